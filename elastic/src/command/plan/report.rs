@@ -54,8 +54,22 @@ pub(super) fn figures(
 }
 
 pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> String {
-    let (layout, model) = (&planned.layout, &planned.costs.model);
-    let (run, mesh, mut table) = (&model.run, layout.mesh, Table::default());
+    let mut table = Table::default();
+    model_rows(&mut table, config, planned);
+    table.mesh(args, planned);
+    batch_rows(&mut table, planned);
+    memory_rows(&mut table, config, planned);
+    traffic_rows(&mut table, config, planned);
+    peer_copy_rows(&mut table, config, planned);
+    step_rows(&mut table, args, config, planned);
+    goodput_rows(&mut table, args, config, planned);
+    table.0 + &notes(config, planned)
+}
+
+fn model_rows(table: &mut Table, config: &Config, planned: &Planned) {
+    let model = &planned.costs.model;
+    let run = &model.run;
+    let mesh = planned.layout.mesh;
     let parameters = config.footprint().map_or(0, |model| model.parameters);
     table.row("model", format!("{} parameters", grouped(parameters as u64)));
     if let Some(text) = config.describe_experts() {
@@ -73,7 +87,12 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Strin
         );
     }
     table.row("device", format!("{}, backend {}", config.elastic.device.text(), config.backend()));
-    table.mesh(args, planned);
+}
+
+fn batch_rows(table: &mut Table, planned: &Planned) {
+    let run = &planned.costs.model.run;
+    let layout = &planned.layout;
+    let mesh = layout.mesh;
     let global = u64::from(run.micro_batches) * u64::from(run.local_batch);
     table.row(
         "global batch",
@@ -93,14 +112,19 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Strin
     if run.reshards && !layout.reshards {
         table.row("  weights", "stay gathered during a step, as under ZeRO-2");
     }
+}
+
+fn memory_rows(table: &mut Table, config: &Config, planned: &Planned) {
+    let model = &planned.costs.model;
+    let mesh = planned.layout.mesh;
     table.row(
         "training state",
         format!(
             "{} per rank: weights, gradients and optimizer state in float32",
-            size(run.state_bytes(mesh))
+            size(model.run.state_bytes(mesh))
         ),
     );
-    let memory = layout.peak;
+    let memory = planned.layout.peak;
     if config.uses_gpus() {
         table.breakdown("GPU memory per rank", &memory_parts(memory));
         table.breakdown("host memory per rank", &model.host_parts(mesh));
@@ -109,7 +133,12 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Strin
     } else {
         table.breakdown("host memory per rank", &memory_parts(memory));
     }
-    let traffic = layout.traffic;
+}
+
+fn traffic_rows(table: &mut Table, config: &Config, planned: &Planned) {
+    let run = &planned.costs.model.run;
+    let mesh = planned.layout.mesh;
+    let traffic = planned.layout.traffic;
     table.row(
         "communication per step",
         format!("{} sent by the busiest rank", size(traffic.total())),
@@ -132,8 +161,13 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Strin
         let cost = tree_cost(run.micro_batches, mesh.degree());
         table.row("  ordered reduction", format!("{cost:.2} times the bytes of a ring all-reduce"));
     }
+}
+
+fn peer_copy_rows(table: &mut Table, config: &Config, planned: &Planned) {
+    let layout = &planned.layout;
     if layout.copies > 0 {
-        let (key, [memory, peak]) = (config.elastic.peer_copies.text(), layout.copy_memory());
+        let key = config.elastic.peer_copies.text();
+        let [memory, peak] = layout.copy_memory();
         table.row(
             "peer copies",
             format!(
@@ -154,13 +188,18 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Strin
         "on a node's network link",
         format!("{} per step, with peer copies", size(layout.bytes_between_nodes())),
     );
+}
+
+fn step_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &Planned) {
+    let run = &planned.costs.model.run;
+    let mesh = planned.layout.mesh;
     table.row("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
     let step = planned.step();
     let seconds = args.step_seconds.or(step.map(|step| step.total()));
-    planned.bills(&mut table, config, run.checkpoint_bytes(), seconds);
+    planned.bills(table, config, run.checkpoint_bytes(), seconds);
     if let Some((step, gpu)) = step.zip(planned.gpu) {
-        let (seconds, rate) = (step.total(), run.tokens_per_rank(mesh) / step.total());
-        let rate = grouped(rate as u64);
+        let seconds = step.total();
+        let rate = grouped((run.tokens_per_rank(mesh) / seconds) as u64);
         table.row(
             "estimated step time",
             format!("{seconds:.3} s on {}s, {rate} tokens/s per GPU", gpu.name),
@@ -169,37 +208,47 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Strin
             table.row(&format!("  {name}"), format!("{seconds:.3} s"));
         }
     }
-    if let Some(step) = args.step_seconds {
-        let mtbf = 3600.0 / (args.failures_per_node_hour * f64::from(args.nodes)).max(1e-12);
-        let recovery =
-            args.recovery_seconds.unwrap_or(config.elastic.failure_budget_ms as f64 / 1e3);
-        let interval = step * config.checkpoint.interval as f64;
-        let live =
-            layout.tolerance.nodes > 0 || (layout.order.len() == 1 && run.survives_live(mesh));
-        let redo = if live { step } else { interval };
-        let share = goodput(mtbf, recovery, redo, args.save_seconds, interval);
+}
+
+/// Only with `--step-seconds`.
+fn goodput_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &Planned) {
+    let Some(step) = args.step_seconds else { return };
+    let run = &planned.costs.model.run;
+    let layout = &planned.layout;
+    let mtbf = 3600.0 / (args.failures_per_node_hour * f64::from(args.nodes)).max(1e-12);
+    let recovery = args.recovery_seconds.unwrap_or(config.elastic.failure_budget_ms as f64 / 1e3);
+    let interval = step * config.checkpoint.interval as f64;
+    let live =
+        layout.tolerance.nodes > 0 || (layout.order.len() == 1 && run.survives_live(layout.mesh));
+    let redo = if live { step } else { interval };
+    let share = goodput(mtbf, recovery, redo, args.save_seconds, interval);
+    table.row(
+        "goodput",
+        format!(
+            "{:.2} % with a failure every {:.0} s; a lost rank's state is {}",
+            100.0 * share,
+            mtbf,
+            match (live, layout.copies) {
+                (true, 0) => "restored from a replica",
+                (true, _) => "restored from a peer copy",
+                (false, _) => "read from a checkpoint",
+            }
+        ),
+    );
+    if !live && args.save_seconds > 0.0 {
+        let best = best_interval(args.save_seconds, mtbf) / step;
         table.row(
-            "goodput",
-            format!(
-                "{:.2} % with a failure every {:.0} s; a lost rank's state is {}",
-                100.0 * share,
-                mtbf,
-                match (live, layout.copies) {
-                    (true, 0) => "restored from a replica",
-                    (true, _) => "restored from a peer copy",
-                    (false, _) => "read from a checkpoint",
-                }
-            ),
+            "best checkpoint.interval",
+            format!("{:.0} steps (Young's formula)", best.max(1.0)),
         );
-        if !live && args.save_seconds > 0.0 {
-            let best = best_interval(args.save_seconds, mtbf) / step;
-            table.row(
-                "best checkpoint.interval",
-                format!("{:.0} steps (Young's formula)", best.max(1.0)),
-            );
-        }
     }
-    let mut out = table.0;
+}
+
+/// What follows the table.
+fn notes(config: &Config, planned: &Planned) -> String {
+    let run = &planned.costs.model.run;
+    let mesh = planned.layout.mesh;
+    let mut out = String::new();
     if config.uses_gpus() {
         out += "\nGPU memory counts the live tensors at the peak, which may come before any \
                 gradient exists.\nLeave room for NCCL's buffers, the CUDA context and fragmentation.\n";

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use common::print::counted;
-use config::{Config, Resolved};
+use config::{Config, Resolved, Start};
 use datasets::mixture;
 use prepare::examples::{Counts, Leeway};
 
@@ -70,4 +70,12 @@ pub(super) fn packing_warning(config: &Config, epochs: f64, steps: u64) -> Optio
             counted(steps as usize, "update")
         )
     })
+}
+
+/// DATA-2: the batch of the checkpoint that a job without `training.global_batch_size` continues.
+pub(super) fn kept_micro_batches(config: &Config) -> Option<u32> {
+    if config.micro_batches().is_some() {
+        return None;
+    }
+    Start::read(config, false).micro_batches(config)
 }

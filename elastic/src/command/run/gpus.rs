@@ -1,4 +1,5 @@
-//! This machine's GPUs: waits for their driver, and ends a node whose GPU is dead.
+//! This machine's GPUs: waits for their driver, assigns them to nodes, and ends a node whose GPU
+//! is dead.
 
 use std::{
     env,
@@ -9,7 +10,17 @@ use std::{
 
 use actors::unstable::{Leader, Vitals};
 use common::driver;
+use config::Config;
 use job::{NodeId, unstable::hosts::Cause};
+
+use super::unfit::cannot_train;
+use crate::{
+    cli::RunArgs,
+    command::{doctor, usage},
+    console,
+    exit::Exit,
+    launch::{self, STANDALONE},
+};
 
 /// The seconds for which a driver that is starting is retried.
 const WAIT: &str = "ELASTIC_DRIVER_WAIT_S";
@@ -56,4 +67,40 @@ impl DeadGpu {
         let has_lasted = self.excluded_since.is_some_and(|since| since.elapsed() > INHERITED);
         (actors::unstable::has_dead_gpu() || has_lasted).then_some(exclusion?.reason.clone())
     }
+}
+
+/// The GPUs of each node on this machine; none on the CPU.
+pub(super) fn assign(
+    args: &RunArgs,
+    config: &Config,
+    node: &NodeId,
+    nodes: u32,
+    workers: u32,
+) -> Result<Vec<String>, Exit> {
+    if !config.uses_gpus() {
+        return Ok(Vec::new());
+    }
+    let assigned = launch::gpus::assign(nodes, workers)
+        .map_err(|why| cannot_train(args, config, node, (Exit::DoNotRequeue, why)))?;
+    if std::env::var_os(STANDALONE).is_none() {
+        let (gpus, used) = (crate::machine::gpu_count(), nodes * workers);
+        let unused = match nodes {
+            1 => usage::unused_gpus("this machine", gpus, used as usize),
+            _ => (gpus > used as usize).then(|| {
+                format!(
+                    "the nodes use {used} of {gpus} GPUs: raise --standalone or --nproc-per-node"
+                )
+            }),
+        };
+        for note in unused.into_iter().chain(config.gpu_note(None)) {
+            console::err(&format!("elastic: note: {note}"));
+        }
+        let is_networked = args.standalone.is_none() && config.elastic.max_nodes > 1;
+        let rdma = is_networked.then(transport::collective::Gpu::rdma_warning).flatten();
+        let shared = doctor::shared_memory(used).0.err().filter(|_| is_networked || used > 1);
+        rdma.iter()
+            .chain(&shared)
+            .for_each(|why| console::err(&format!("elastic: warning: {why}")));
+    }
+    Ok(assigned)
 }

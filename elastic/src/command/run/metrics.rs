@@ -5,6 +5,7 @@
 use std::{path::PathBuf, sync::atomic::AtomicU64, time::Duration};
 
 use actors::agent::{Request as Ask, Response as Answer, Status};
+use config::Config;
 use hyper::{Request, StatusCode, body::Incoming};
 use job::state::Standing;
 use prometheus_client::{
@@ -14,7 +15,8 @@ use prometheus_client::{
 };
 use tokio::net::TcpListener;
 
-use crate::{command::status_storage::StorageSummary, http};
+use super::addresses::{FOUNDER, address};
+use crate::{command::status_storage::StorageSummary, http, launch::STANDALONE};
 
 /// Scrapes at a time; further ones are hung up on.
 const CONNECTIONS: usize = 8;
@@ -139,4 +141,19 @@ fn standing(standing: &Standing) -> &'static str {
         Standing::Refused(_) => "refused",
         Standing::Gone(_) => "gone",
     }
+}
+
+/// Where this node is to be scraped. Nodes of one launcher share their configuration,
+/// and so the address: the one that founds has it.
+pub(super) fn listen(config: &Config) -> Result<Option<tokio::net::TcpListener>, String> {
+    let silent = std::env::var_os(STANDALONE).is_some() && std::env::var_os(FOUNDER).is_none();
+    let Some(listen) = config.metrics.prometheus_listen.as_deref().filter(|_| !silent) else {
+        return Ok(None);
+    };
+    let address = address(listen, "metrics.prometheus_listen")?;
+    let cannot =
+        |error| format!("metrics.prometheus_listen = {listen}: {error}: choose another port");
+    let listener = std::net::TcpListener::bind(address).map_err(cannot)?;
+    listener.set_nonblocking(true).map_err(cannot)?;
+    tokio::net::TcpListener::from_std(listener).map_err(cannot).map(Some)
 }

@@ -2,21 +2,24 @@
 //! incidents from the one that leads.
 
 use std::{
+    net::SocketAddr,
     path::PathBuf,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use actors::unstable::Notice;
 pub(super) use actors::unstable::format_duration as clock;
+use actors::{agent::Options, unstable::Notice};
 use common::print::bytes;
 use config::{Config, schema::ComputePrecision};
 use job::{NodeId, failure::FailureKind, report::Progress, state::JobState, unstable::Event};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{
     gpus::DeadGpu,
-    join_line, opening,
+    join_line, node_folder, opening,
     pace::Pace,
+    preemption,
     recovery::{Line, Recoveries, unmarked},
     relaunch,
     restart::Restart,
@@ -26,6 +29,7 @@ use super::{
     watch::Watch,
 };
 use crate::{
+    cli::RunArgs,
     command::{timeline, usage::Usage},
     console::{self, out as say},
     launch::{
@@ -34,159 +38,231 @@ use crate::{
     },
 };
 
-/// How other nodes get in.
-pub(super) struct Door {
-    /// This node's, where the line for them is kept.
-    pub(super) folder: PathBuf,
-    /// That line as far as it does not depend on where this node listens.
-    pub(super) command: String,
+/// Turns the agent's notices into lines, TensorBoard scalars and alerts.
+pub(super) struct Printer {
+    restart: Restart,
+    node: NodeId,
+    /// This node's folder.
+    folder: PathBuf,
+    /// The command with which other nodes join, without this node's address and the token.
+    join_command: String,
+    watch: Watch,
+    received: Received,
+    /// Whether this node is one of a local group.
+    standalone: bool,
+    silence: Silence,
+    pace: Pace,
+    board: Option<Board>,
+    recoveries: Recoveries,
+    dead_gpu: DeadGpu,
+    wait: Option<Wait>,
+    /// The state that came with the latest event.
+    newest: Option<Arc<JobState>>,
+    /// The notes on the use of workers that have been printed and still hold.
+    noted: Vec<String>,
+    /// Whether the job's opening summary is yet to be printed here.
+    opens: bool,
+    /// Whether the cost of losing a node is yet to be warned of here.
+    warns_of_loss: bool,
 }
 
-/// Prints until the agent has ended.
-pub(super) async fn print(
-    mut notices: mpsc::Receiver<Notice>,
-    restart: &Restart,
-    node: &NodeId,
-    door: Door,
-    mut silence: Silence,
-    watch: &Watch,
-    received: &Received,
-) {
-    let config = &restart.resolved.config;
-    let mut pace = Pace::new(config);
-    let mut board = Board::new(config, node.as_str());
-    let mut wait = None;
-    let mut newest: Option<std::sync::Arc<JobState>> = None;
-    let standalone = std::env::var_os(STANDALONE).is_some();
-    let mut warns_of_loss = !standalone;
-    let (mut dead_gpu, mut noted) = (DeadGpu::default(), Vec::new());
-    let mut recoveries = Recoveries::default();
-    let mut opens = !standalone || std::env::var_os(STANDALONE_OPENS).is_some();
-    loop {
-        let tick = || {
-            silence.tick(watch);
-            report(recoveries.overdue(Instant::now()), newest.as_deref(), watch);
-        };
-        let Some(notice) = next(&mut notices, &mut wait, tick).await else {
-            return report(recoveries.release(), newest.as_deref(), watch);
-        };
-        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
-            && std::mem::take(&mut opens)
-        {
-            let here = if standalone { String::new() } else { format!(", node {node}") };
-            say(&format!("job {}{here}\n{}", short(state), opening::summary(restart, state)));
+impl Printer {
+    /// Prints until the agent has ended. It has a thread of its own, because the terminal and
+    /// TensorBoard's file may block.
+    pub(super) fn spawn(
+        notices: mpsc::Receiver<Notice>,
+        args: &RunArgs,
+        restart: &Restart,
+        options: &Options,
+        watch: &Watch,
+        received: &Received,
+    ) -> JoinHandle<()> {
+        let restart = restart.clone();
+        let node = options.node.clone();
+        let join_command = join_line::command(args, &restart.resolved.config);
+        let watch = watch.clone();
+        let received = received.clone();
+        let silence = Silence::new(options.timeouts, &options.dump_folder, options.founds);
+        let runtime = tokio::runtime::Handle::current();
+        tokio::task::spawn_blocking(move || {
+            let config = &restart.resolved.config;
+            let standalone = std::env::var_os(STANDALONE).is_some();
+            let printer = Self {
+                folder: node_folder(config, &node),
+                pace: Pace::new(config),
+                board: Board::new(config, node.as_str()),
+                restart,
+                node,
+                join_command,
+                watch,
+                received,
+                standalone,
+                silence,
+                recoveries: Recoveries::default(),
+                dead_gpu: DeadGpu::default(),
+                wait: None,
+                newest: None,
+                noted: Vec::new(),
+                opens: !standalone || std::env::var_os(STANDALONE_OPENS).is_some(),
+                warns_of_loss: !standalone,
+            };
+            runtime.block_on(printer.run(notices));
+        })
+    }
+
+    async fn run(mut self, mut notices: mpsc::Receiver<Notice>) {
+        loop {
+            self.tick();
+            match tokio::time::timeout(TICK, notices.recv()).await {
+                Ok(Some(notice)) => self.on_notice(notice),
+                Ok(None) => break,
+                Err(_elapsed) => {}
+            }
         }
-        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice {
-            // The summary has said it.
-            noted.extend(batch_note(state, restart));
+        report(self.recoveries.release(), self.newest.as_deref(), &self.watch);
+    }
+
+    /// Prints what is due by the clock.
+    fn tick(&mut self) {
+        self.silence.tick(&self.watch);
+        report(self.recoveries.overdue(Instant::now()), self.newest.as_deref(), &self.watch);
+        if let Some(Wait { what, .. }) = self.wait.take_if(|wait| wait.due <= Instant::now()) {
+            say(&what);
         }
-        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
-            && let Some(line) = restart.not_applied(state)
-        {
-            console::err(&format!("elastic: {line}"));
-        }
-        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
-            && let Err(error) = report::About::write(&door.folder, &state.spec)
-        {
-            tracing::warn!(%error, "cannot write job.json");
-        }
-        if let Notice::Event { event, state, leads } = &notice {
-            report(recoveries.on_event(event, state, *leads), Some(state), watch);
-            watch.on_event(event, state, *leads);
-            newest = Some(std::sync::Arc::clone(state));
-        }
+    }
+
+    fn on_notice(&mut self, notice: Notice) {
         match notice {
-            Notice::Founded { address, token, .. } => {
-                let line = format!("{} --join {address} --token {token}", door.command);
-                let line = join_line::keep(&door.folder, &line);
-                let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
-                let notices = super::preemption::note(config).filter(|_| !standalone);
-                for note in [config.schedule_note(), config.precision_note(ranks, None), notices]
-                    .iter()
-                    .flatten()
-                {
-                    console::err(&format!("elastic: note: {note}"));
-                }
-                if !standalone {
-                    say(&format!("listening on {address}; {}", join_line::invite(config, &line)));
-                }
+            Notice::Founded { address, token, state } => {
+                self.on_entry(&state);
+                let command = format!("{} --join {address} --token {token}", self.join_command);
+                self.on_founded(&command, address);
             }
-            Notice::Joined { .. } => {}
-            Notice::Admitted => relaunch::note_admission(&door.folder),
+            Notice::Joined { state } => self.on_entry(&state),
+            Notice::Admitted => relaunch::note_admission(&self.folder),
             // It may crash before it has left.
-            Notice::Drained if !standalone => supervisor::report(Report::StaysOut),
+            Notice::Drained if !self.standalone => supervisor::report(Report::StaysOut),
             Notice::Drained => {}
-            Notice::Stepped { progress, state } => {
-                wait = None;
-                board.iter_mut().for_each(|board| board.stepped(&progress, &state));
-                skipped(&progress, config).inspect(|line| say(line));
-                if let Some(measured) = pace.measure(&progress, &state) {
-                    say(&measured.line());
-                    let tokens_seen = state.incidents.last_step().and_then(|last| last.tokens_seen);
-                    let values = tensorboard::scalars(&measured, tokens_seen);
-                    board.iter().for_each(|board| board.measured(progress.step.0, &values));
-                    watch.log(progress.step.0, values, &state);
-                }
-            }
-            Notice::Validated { step, loss } => {
-                say(&format!("validate step {step}  loss {loss:.5}"));
-                if let Some(state) = newest.as_deref() {
-                    board.iter_mut().for_each(|board| board.validated(step.0, loss, state));
-                    watch.log(step.0, vec![(tensorboard::VALIDATION, loss)], state);
-                }
-            }
-            Notice::Event { event, state, leads } => {
-                if let Event::Sealed { .. } = event {
-                    wait = None;
-                    if warns_of_loss
-                        && leads
-                        && let Some(why) = costly_loss(config, &state)
-                    {
-                        console::err(&format!("elastic: warning: {why}"));
-                        warns_of_loss = false;
-                    }
-                }
-                if let Some(line) = describe(&event, &state) {
-                    tracing::info!("{}", unmarked(&line));
-                    // The log has the details of a recovery, and the console its plain line.
-                    if leads && !matches!(event, Event::Planned { .. } | Event::Resumed { .. }) {
-                        say(&line);
-                    }
-                }
-                let is_mine = |of: &NodeId| of == node && !standalone;
-                let changes_usage = match &event {
-                    Event::Sealed { .. } => leads,
-                    Event::NodeAdmitted { node, .. } => leads || is_mine(node),
-                    _ => false,
-                };
-                if changes_usage {
-                    note_usage(&state, restart, &mut noted);
-                }
-            }
+            Notice::Stepped { progress, state } => self.on_step(&progress, &state),
+            Notice::Validated { step, loss } => self.on_validation(step.0, loss),
+            Notice::Event { event, state, leads } => self.on_event(&event, &state, leads),
             Notice::Vitals(vitals) => {
                 // Nothing would replace a node of a standalone group.
-                if let Some(why) = dead_gpu.reason(&vitals, node).filter(|_| !standalone) {
-                    received.dead_gpu.get_or_init(|| why);
+                if let Some(why) = self.dead_gpu.reason(&vitals, &self.node)
+                    && !self.standalone
+                {
+                    self.received.dead_gpu.get_or_init(|| why);
                 }
-                watch.on_vitals(&vitals);
-                silence.on_vitals(vitals, watch);
+                self.watch.on_vitals(&vitals);
+                self.silence.on_vitals(vitals, &self.watch);
             }
-            Notice::Stall(alert) => silence.on_alert(alert, watch),
+            Notice::Stall(alert) => self.silence.on_alert(alert, &self.watch),
             Notice::Alert { event, message } => {
                 tracing::warn!("{message}");
                 say(&format!("! {message}"));
-                watch.on_alert(event, message, silence.vitals());
+                self.watch.on_alert(event, message, self.silence.vitals());
             }
             Notice::Waiting(what) => {
                 let due =
-                    wait.take().map_or_else(|| Instant::now() + PATIENCE, |wait: Wait| wait.due);
-                wait = Some(Wait { what, due });
+                    self.wait.take().map_or_else(|| Instant::now() + PATIENCE, |wait| wait.due);
+                self.wait = Some(Wait { what, due });
             }
-            Notice::WaitEnded => wait = None,
+            Notice::WaitEnded => self.wait = None,
             Notice::Warning(what) => console::err(&format!("elastic: {what}")),
             Notice::TaskProgress { task, done, total } => {
                 say(&format!("{task}: {} of {}", bytes(done), bytes(total)))
             }
+        }
+    }
+
+    /// This node has started a job, or joined one.
+    fn on_entry(&mut self, state: &JobState) {
+        let restart = &self.restart;
+        if std::mem::take(&mut self.opens) {
+            let here =
+                if self.standalone { String::new() } else { format!(", node {}", self.node) };
+            say(&format!("job {}{here}\n{}", short(state), opening::summary(restart, state)));
+        }
+        // The summary has said it.
+        self.noted.extend(batch_note(state, restart));
+        if let Some(line) = restart.not_applied(state) {
+            console::err(&format!("elastic: {line}"));
+        }
+        if let Err(error) = report::About::write(&self.folder, &state.spec) {
+            tracing::warn!(%error, "cannot write job.json");
+        }
+    }
+
+    /// Prints the notes on a new job, and the command that joins it at this node's `address`.
+    fn on_founded(&self, command: &str, address: SocketAddr) {
+        let config = &self.restart.resolved.config;
+        let line = join_line::keep(&self.folder, command);
+        let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
+        let preemption = if self.standalone { None } else { preemption::note(config) };
+        let notes = [config.schedule_note(), config.precision_note(ranks, None), preemption];
+        for note in notes.iter().flatten() {
+            console::err(&format!("elastic: note: {note}"));
+        }
+        if !self.standalone {
+            say(&format!("listening on {address}; {}", join_line::invite(config, &line)));
+        }
+    }
+
+    fn on_step(&mut self, progress: &Progress, state: &JobState) {
+        self.wait = None;
+        if let Some(board) = &mut self.board {
+            board.stepped(progress, state);
+        }
+        if let Some(line) = skipped(progress, &self.restart.resolved.config) {
+            say(&line);
+        }
+        let Some(measured) = self.pace.measure(progress, state) else { return };
+        say(&measured.line());
+        let tokens_seen = state.incidents.last_step().and_then(|last| last.tokens_seen);
+        let values = tensorboard::scalars(&measured, tokens_seen);
+        if let Some(board) = &self.board {
+            board.measured(progress.step.0, &values);
+        }
+        self.watch.log(progress.step.0, values, state);
+    }
+
+    fn on_validation(&mut self, step: u64, loss: f64) {
+        say(&format!("validate step {step}  loss {loss:.5}"));
+        let Some(state) = self.newest.as_deref() else { return };
+        if let Some(board) = &mut self.board {
+            board.validated(step, loss, state);
+        }
+        self.watch.log(step, vec![(tensorboard::VALIDATION, loss)], state);
+    }
+
+    fn on_event(&mut self, event: &Event, state: &Arc<JobState>, leads: bool) {
+        report(self.recoveries.on_event(event, state, leads), Some(state), &self.watch);
+        self.watch.on_event(event, state, leads);
+        self.newest = Some(Arc::clone(state));
+        if let Event::Sealed { .. } = event {
+            self.wait = None;
+            if self.warns_of_loss
+                && leads
+                && let Some(why) = costly_loss(&self.restart.resolved.config, state)
+            {
+                console::err(&format!("elastic: warning: {why}"));
+                self.warns_of_loss = false;
+            }
+        }
+        if let Some(line) = describe(event, state) {
+            tracing::info!("{}", unmarked(&line));
+            // The log has the details of a recovery, and the console its plain line.
+            if leads && !matches!(event, Event::Planned { .. } | Event::Resumed { .. }) {
+                say(&line);
+            }
+        }
+        let changes_usage = match event {
+            Event::Sealed { .. } => leads,
+            Event::NodeAdmitted { node, .. } => leads || (*node == self.node && !self.standalone),
+            _ => false,
+        };
+        if changes_usage {
+            note_usage(state, &self.restart, &mut self.noted);
         }
     }
 }
@@ -248,23 +324,6 @@ struct Wait {
 
 /// A shorter wait is no news: every new generation waits for its ranks to stop.
 const PATIENCE: Duration = Duration::from_secs(3);
-
-/// The next notice. Meanwhile it calls `tick`, and tells a wait that is due.
-async fn next(
-    notices: &mut mpsc::Receiver<Notice>,
-    wait: &mut Option<Wait>,
-    mut tick: impl FnMut(),
-) -> Option<Notice> {
-    loop {
-        tick();
-        if let Some(Wait { what, .. }) = wait.take_if(|wait| wait.due <= Instant::now()) {
-            say(&what);
-        }
-        if let Ok(notice) = tokio::time::timeout(TICK, notices.recv()).await {
-            return notice;
-        }
-    }
-}
 
 #[deny(clippy::wildcard_enum_match_arm)]
 fn describe(event: &Event, state: &JobState) -> Option<String> {

@@ -10,7 +10,11 @@ use job::{
     state::{JobState, Phase},
 };
 
-use super::{batch, dataset, kept_micro_batches, proposal};
+use super::{
+    batch::{self, kept_micro_batches},
+    dataset,
+    options::proposal,
+};
 use crate::{
     command::{counted, hold::Hold},
     launch::allocation::Size,

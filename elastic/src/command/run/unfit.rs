@@ -6,9 +6,17 @@ use actors::{
     control_group::{self, StoreError},
 };
 use config::Config;
+use job::NodeId;
 use nix::libc;
 
-use crate::{command::Status, console, exit::Exit, launch::STANDALONE};
+use super::summary;
+use crate::{
+    cli::RunArgs,
+    command::{Status, fail},
+    console,
+    exit::Exit,
+    launch::STANDALONE,
+};
 
 /// The exit for a problem with this machine's GPUs, disks or mounts. If the job runs on other
 /// machines, they do not have the problem.
@@ -63,4 +71,19 @@ fn is_running(config: &Config) -> Option<bool> {
     };
     // The caller may be in a runtime already.
     std::thread::scope(|scope| scope.spawn(watch).join()).ok()?
+}
+
+/// Ends the run like a worker that cannot run: with a summary, and without a requeue.
+pub(super) fn cannot_train(
+    args: &RunArgs,
+    config: &Config,
+    node: &NodeId,
+    refusal: (Exit, String),
+) -> Exit {
+    let (exit, why) = (fail(refusal.0, &refusal.1), refusal.1);
+    let Some(path) = &args.summary else { return exit };
+    match summary::write(path, node, &Err(why), config, std::time::Duration::ZERO) {
+        Ok(()) => exit,
+        Err(why) => fail(exit, &why),
+    }
 }

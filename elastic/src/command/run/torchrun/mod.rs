@@ -135,7 +135,7 @@ async fn serve(
             }
         });
     }
-    let (notices, mut lines) = mpsc::channel(super::NOTICES);
+    let (notices, mut lines) = mpsc::channel(super::serve::NOTICES);
     let (formed, last_call) = (Arc::new(AtomicBool::new(false)), rendezvous.last_call);
     let sealed = Arc::clone(&formed);
     tokio::task::spawn_blocking(move || {

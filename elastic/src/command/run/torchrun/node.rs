@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     cli::RunArgs,
-    command::run::{absolute, host_name, options, preemption, script},
+    command::run::{absolute, addresses::host_name, options::options, preemption, script},
     console,
 };
 

@@ -1,0 +1,67 @@
+//! Host names and addresses on the command line, and whether they are this node's.
+
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+
+use job::NodeId;
+
+/// torchrun's default port has a neighbour.
+pub(super) const DEFAULT_PORT: u16 = 29400;
+
+pub(super) fn address(text: &str, flag: &str) -> Result<SocketAddr, String> {
+    let mut found = text.to_socket_addrs().map_err(|error| {
+        format!("{flag} {text}: {error}; expected HOST:PORT, such as host1:29400")
+    })?;
+    found.next().ok_or_else(|| format!("{flag} {text}: the host name does not resolve"))
+}
+
+/// Whether a text is HOST:PORT; the name may come to be known later.
+pub(super) fn named(text: &str, flag: &str) -> Result<(), String> {
+    let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
+    match port.map(|(_, port)| port.parse::<u16>()) {
+        Some(Ok(_)) => Ok(()),
+        _ => Err(format!("{flag} {text}: expected HOST:PORT, such as host1:29400")),
+    }
+}
+
+/// Whether the first of `--join` is this node, which then founds. A name that nobody
+/// knows yet may be its own: some clusters publish it only once the node answers.
+pub(super) fn names_this_node(
+    first: &str,
+    listen: SocketAddr,
+    advertise: Option<SocketAddr>,
+) -> bool {
+    let found: Vec<SocketAddr> = first.to_socket_addrs().into_iter().flatten().collect();
+    if found.is_empty() {
+        let system = rustix::system::uname();
+        let own = system.nodename().to_string_lossy();
+        return first.rsplit_once(':').is_some_and(|(host, port)| {
+            let label = host.split('.').next();
+            port == listen.port().to_string() && label == own.split('.').next()
+        });
+    }
+    found.into_iter().any(|first| is_this_node(first, listen, advertise))
+}
+
+/// Whether an address is this node's own.
+fn is_this_node(address: SocketAddr, listen: SocketAddr, advertise: Option<SocketAddr>) -> bool {
+    if advertise == Some(address) {
+        return true;
+    }
+    // Several nodes of one machine may have the same port at different addresses.
+    if !listen.ip().is_unspecified() && listen.port() != 0 {
+        return address == listen;
+    }
+    let local = UdpSocket::bind(SocketAddr::new(address.ip(), 0)).is_ok();
+    local
+        && (address.port() == listen.port()
+            || listen.port() == 0 && std::env::var_os(FOUNDER).is_some())
+}
+
+/// Set by the launcher for the node that founds.
+pub(crate) const FOUNDER: &str = "ELASTIC_STANDALONE_FOUNDER";
+
+pub(super) fn host_name() -> Result<NodeId, String> {
+    let system = rustix::system::uname();
+    NodeId::new(system.nodename().to_string_lossy())
+        .map_err(|error| format!("{error}: give this node a name with --node-id"))
+}

@@ -1,0 +1,115 @@
+//! Sets up this node: its GPUs, its folder, its runtime and its watchers.
+
+use std::{num::NonZero, path::Path};
+
+use actors::{agent::Options, unstable::announced};
+use config::{Config, Resolved};
+use tokio::runtime::Runtime;
+
+use super::{
+    batch::kept_micro_batches,
+    dataset, fresh, gpus, initial, join_line, logs, node_folder,
+    options::options,
+    relaunch,
+    restart::Restart,
+    serve::serve,
+    signals::Received,
+    unfit, usage_error,
+    watch::{self, Watch},
+};
+use crate::{
+    cli::RunArgs,
+    command::{Status, fail, hold::Hold, usage},
+    exit::Exit,
+    launch::{
+        STANDALONE,
+        allocation::Size,
+        supervisor::{self, Report},
+    },
+};
+
+/// Runs this node to its end. `data` is `training.dataset_path` as it was given. An error is the
+/// status of a node that did not start.
+pub(super) fn run(args: &RunArgs, resolved: &Resolved, data: String) -> Result<Status, Status> {
+    let config = &resolved.config;
+    let (mut options, size) = options(args, resolved).map_err(usage_error)?;
+    check_machine(args, config, &options).map_err(|exit| unfit::exit(config, exit))?;
+    prepare_start(args, config, &options).map_err(usage_error)?;
+    let batch = choose_batch(config, size, &mut options);
+    let folder = node_folder(config, &options.node);
+    prepare_folder(args, config, &folder)?;
+
+    let runtime = runtime()
+        .map_err(|error| fail(Exit::Failed, &format!("cannot start the runtime: {error}")))?;
+    let received = Received::default();
+    let watch = Watch::start(config, &options, &folder, &received).map_err(usage_error)?;
+    let policy = Restart {
+        resolved: resolved.clone(),
+        data,
+        is_first: options.founds,
+        reform: args.reform,
+        batch,
+        may_resume: !relaunch::was_admitted(&folder),
+        hold: Hold::new(&options.checkpoint_folder),
+    };
+    let status = runtime.block_on(serve(args, &policy, options, &watch, &received));
+    runtime.block_on(watch.finish(received.interrupt(watch::FLUSH)));
+    runtime.shutdown_background();
+    appender::flush_all();
+    status
+}
+
+/// Whether this machine has the GPUs and the data.
+fn check_machine(args: &RunArgs, config: &Config, options: &Options) -> Result<(), Exit> {
+    gpus::assign(args, config, &options.node, 1, options.slots)?;
+    dataset::check(config)
+        .map_err(|refusal| unfit::cannot_train(args, config, &options.node, refusal))
+}
+
+/// Applies `--fresh`. The first node also downloads the initial weights.
+fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<(), String> {
+    if args.fresh {
+        fresh::prepare_node(config, options)?;
+    }
+    if std::env::var_os(STANDALONE).is_none() {
+        supervisor::report(Report::StartedFresh);
+    }
+    if options.founds {
+        let download = || initial::prefetch(config).and_then(|()| initial::replace_purged(config));
+        announced("downloading the weights", || Some(config.checkpoint_folder()), download)?;
+    }
+    Ok(())
+}
+
+/// Sets the micro-batches to propose. Returns those that follow from the allocation's `size`,
+/// unless a checkpoint records others.
+fn choose_batch(config: &Config, size: Option<Size>, options: &mut Options) -> Option<(u32, Size)> {
+    let kept = kept_micro_batches(config);
+    let batch = match kept {
+        Some(_) => None,
+        None => size.and_then(|size| Some((size.micro_batches(config)?, size))),
+    };
+    let allocated = batch.as_ref().map(|(micro_batches, _)| *micro_batches);
+    options.proposal.micro_batches = config.micro_batches().or(kept).or(allocated);
+    batch
+}
+
+/// Starts the logs in the node's folder, and records its GPUs and whether its token was given.
+fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), Status> {
+    logs::start(folder).map_err(|why| unfit::exit(config, usage_error(why)))?;
+    usage::record_gpus(folder, if config.uses_gpus() { crate::machine::gpu_count() } else { 0 });
+    if args.token.is_some() && std::env::var_os(join_line::GENERATED_TOKEN).is_none() {
+        join_line::mark_given(folder).map_err(usage_error)?;
+    }
+    Ok(())
+}
+
+fn runtime() -> std::io::Result<Runtime> {
+    // On a small machine a second thread costs time that steps need: they wake each other.
+    let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(if processors < 8 { 1 } else { 2 })
+        .thread_name("agent")
+        .enable_all()
+        .build()
+}

@@ -1,0 +1,168 @@
+//! The agent's options, from the command line, the configuration and the launcher's allocation.
+
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+use actors::agent::{Options, Proposal, Script};
+use config::{
+    Config, Resolved,
+    schema::{Reduction, Scope, TensorTransport},
+};
+use job::NodeId;
+
+use super::{
+    absolute,
+    addresses::{DEFAULT_PORT, address, host_name, named, names_this_node},
+    initial, node_folder, script,
+};
+use crate::{
+    cli::RunArgs,
+    console,
+    launch::{
+        STANDALONE,
+        allocation::{self, Allocation, Size},
+    },
+};
+
+pub(super) fn options(
+    args: &RunArgs,
+    resolved: &Resolved,
+) -> Result<(Options, Option<Size>), String> {
+    let mut config = resolved.config.clone();
+    let listen = match &args.listen {
+        Some(text) => address(text, "--listen")?,
+        None => SocketAddr::from(([0, 0, 0, 0], DEFAULT_PORT)),
+    };
+    let advertise =
+        args.advertise.as_deref().map(|text| address(text, "--advertise")).transpose()?;
+    args.join.iter().try_for_each(|text| named(text, "--join"))?;
+    let discovery = args.host_discovery_script.clone();
+    let discovery = discovery.map(|path| Script { path, port: DEFAULT_PORT });
+    let port = if listen.port() == 0 { DEFAULT_PORT } else { listen.port() };
+    let allocation = Allocation::read(args, discovery.as_ref(), resolved, port)?;
+    let node = match (&args.node_id, &allocation.name) {
+        (Some(node), _) => node.clone(),
+        (None, Some(host)) => NodeId::new(host).map_err(|error| error.to_string())?,
+        (None, None) => host_name()?,
+    };
+    let is_member = !args.fresh && allocation::is_member(&node_folder(&config, &node));
+    let Allocation { size, peers: join, is_first, address: own_ip, slots, notes, .. } =
+        allocation.checked(is_member)?;
+    notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    let advertise = match own_ip {
+        Some(ip) if listen.ip().is_unspecified() && listen.port() != 0 => {
+            advertise.or(Some(SocketAddr::new(ip, listen.port())))
+        }
+        _ => advertise,
+    };
+    let own = slots.into_iter().zip(&join).find(|(_, at)| names_this_node(at, listen, advertise));
+    if let Some((Some(slots), _)) = own
+        && !resolved.origins.contains_key("elastic.nproc_per_node")
+    {
+        config.elastic.nproc_per_node = slots;
+    }
+    let founds = join
+        .first()
+        .is_none_or(|first| is_first.unwrap_or_else(|| names_this_node(first, listen, advertise)));
+    // Of a group on this machine, its launcher looked.
+    if founds && std::env::var_os(STANDALONE).is_none() {
+        config.check_start(config.elastic.min_nodes, 1)?;
+    }
+    let worker = worker_program(&config)?;
+    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    let console = config.is_script().then(script::share_console).transpose()?;
+    let options = Options {
+        node,
+        dump_folder: absolute(Path::new(&config.job.dump_folder))?,
+        checkpoint_folder: match config.checkpoint_folder() {
+            url if dcp::storage::is_url(&url) => url,
+            path => absolute(&path)?,
+        },
+        listen,
+        advertise,
+        tensor_port: args.tensor_port.unwrap_or(0),
+        shares_memory: config.elastic.tensor_transport == TensorTransport::Auto,
+        join,
+        discovery,
+        token: args.token.clone(),
+        founds,
+        reforms: args.reform,
+        slots: config.elastic.nproc_per_node,
+        proposal: proposal(&config)?,
+        worker,
+        worker_environment: worker_environment().into_iter().chain(console).collect(),
+        timeouts,
+        difference,
+        adopt,
+        initial: initial::initial,
+    };
+    Ok((options, size))
+}
+
+fn worker_program(config: &Config) -> Result<PathBuf, String> {
+    let worker = config.worker_program()?;
+    if !worker.exists() {
+        return Err(format!(
+            "worker program {} does not exist: put it next to `elastic`, or set elastic.worker_bin",
+            worker.display()
+        ));
+    }
+    Ok(worker)
+}
+
+/// Several ranks on one machine: more threads than cores make each step slower.
+fn worker_environment() -> Vec<(String, String)> {
+    [("OMP_NUM_THREADS", "1"), ("OMP_WAIT_POLICY", "PASSIVE"), ("MKL_CBWR", "AUTO")]
+        .into_iter()
+        .filter(|(key, _)| std::env::var_os(key).is_none())
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .collect()
+}
+
+pub(super) fn proposal(config: &Config) -> Result<Proposal, String> {
+    Ok(Proposal {
+        config: serde_json::to_string(config).map_err(|error| error.to_string())?,
+        config_digest: config.digest(),
+        seed: config.training.seed,
+        min_nodes: config.elastic.min_nodes,
+        max_nodes: config.elastic.max_nodes,
+        micro_batches: config.micro_batches(),
+        total_steps: config.last_step(),
+        sharding: config.sharding(),
+        parallel: config.parallel(),
+        max_failures: config.elastic.max_failures,
+        max_preemptions: config.elastic.max_preemptions,
+        exact: matches!(config.elastic.reduction, Reduction::Ordered),
+        checkpoints: config.checkpoint.enable,
+        keep_latest_k: config.checkpoint.keep_latest_k,
+        encrypt_tensors: config.elastic.encrypt_tensors,
+    })
+}
+
+/// The keys in which a job differs from this node's configuration.
+fn difference(mine: &str, theirs: &str) -> String {
+    let parsed = (serde_json::from_str::<Config>(mine), serde_json::from_str::<Config>(theirs));
+    let (Ok(mine), Ok(theirs)) = parsed else {
+        return "its configuration was written by an incompatible version".into();
+    };
+    let differences = mine.difference(&theirs);
+    let identity = differences.iter().filter(|difference| {
+        config::Key::find(&difference.key).is_some_and(|key| key.scope == Scope::Identity)
+    });
+    let lines: Vec<String> = identity.map(ToString::to_string).collect();
+    let mut text = lines.join(", ");
+    if mine.schedule_steps() != theirs.schedule_steps() && mine.lr_scheduler.total_steps.is_none() {
+        text += " (lr_scheduler.total_steps is unset, so it follows training.steps)";
+    }
+    text
+}
+
+/// This node's own keys under the job's.
+fn adopt(mine: &str, job: &str) -> String {
+    let text = job.to_owned();
+    let parsed = (serde_json::from_str::<Config>(mine), serde_json::from_str::<Config>(job));
+    let (Ok(mine), Ok(job)) = parsed else { return text };
+    serde_json::to_string(&mine.adopt(&job)).unwrap_or(text)
+}

@@ -1,0 +1,99 @@
+//! Runs this node's agent beside its console and its metrics, and reports how it ended.
+
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use actors::{
+    agent::{Ended, Error as AgentError, Options, Outcome},
+    control_group::{self, StoreError},
+};
+use job::{failure::FailureKind, state::Phase};
+
+use super::{
+    dataset, ending, join_line, metrics, node_folder, preemption,
+    progress::Printer,
+    restart::Restart,
+    signals::{self, Received},
+    summary, unfit, usage_error,
+    watch::Watch,
+};
+use crate::{
+    cli::RunArgs,
+    command::{Status, fail},
+    exit::Exit,
+    launch::supervisor::{self, Report},
+};
+
+/// Lines for a person that may wait; further ones are dropped.
+pub(super) const NOTICES: usize = 1024;
+
+/// How long the last of them may take to print.
+const PRINT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An error is the status of a node whose agent did not start.
+pub(super) async fn serve(
+    args: &RunArgs,
+    policy: &Restart,
+    options: Options,
+    watch: &Watch,
+    received: &Received,
+) -> Result<Status, Status> {
+    let config = &policy.resolved.config;
+    let hold = &policy.hold;
+    let preemption = preemption::Source::new(config).map_err(usage_error)?;
+    let wishes = signals::wishes(preemption, hold, received)
+        .map_err(|error| fail(Exit::Failed, &format!("cannot listen for signals: {error}")))?;
+    let folder = node_folder(config, &options.node);
+    let started = Instant::now();
+    let node = options.node.clone();
+    let (notices, lines) = tokio::sync::mpsc::channel(NOTICES);
+    let printer = Printer::spawn(lines, args, policy, &options, watch, received);
+    let listener = metrics::listen(config).map_err(usage_error)?;
+    let scraped = listener.map(|listener| tokio::spawn(metrics::serve(listener, folder.clone())));
+
+    let served =
+        actors::unstable::serve(options, policy, wishes, notices, watch.take_commands()).await;
+    let kind = served.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
+    let refused = served.as_ref().err().map(|error| match error {
+        AgentError::Refused(_) if dataset::other_commit(&policy.resolved).is_some() => {
+            Exit::Left.into()
+        }
+        error => unfit::exit_of(config, error),
+    });
+    let mut ended = served.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
+    if let Some(scraped) = scraped {
+        scraped.abort();
+    }
+    let _ = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
+    ended.iter().for_each(|ended| watch.on_end(ended));
+    if let Ok(Ended { outcome: Outcome::Finished, state, .. }) = &mut ended {
+        // A node that learned of the end from the ledger holds an outdated state.
+        state.take_if(|state| !matches!(state.phase, Phase::Finished(_)));
+    }
+    if ending::stays_out(ended.as_ref().ok(), kind, received) {
+        supervisor::report(Report::StaysOut);
+    }
+    let summarize = |path: &PathBuf| summary::write(path, &node, &ended, config, started.elapsed());
+    // A missing summary spoils a success, but must not change whether the node is requeued.
+    let success = match args.summary.as_ref().map(summarize) {
+        Some(Err(why)) => fail(Exit::Failed, &why),
+        _ => Exit::Finished,
+    };
+    match ended {
+        Ok(ended) => Ok(ending::conclude(&ended, kind, &node, config, hold, received, success)),
+        Err(_) if hold.was_seen() => Err(hold.refuse().into()),
+        Err(why) => Err(fail(refused.unwrap_or(Exit::Usage.into()), &why)),
+    }
+}
+
+/// A store in use is a running job: say how to join it.
+fn explain(error: &AgentError, folder: &Path) -> String {
+    match (error, join_line::printable(folder)) {
+        (AgentError::Group(control_group::Error::Store(StoreError::InUse { .. })), Some(line)) => {
+            format!("{error}; the job is running, to add a node:\n  {}", line.trim())
+        }
+        _ => error.to_string(),
+    }
+}

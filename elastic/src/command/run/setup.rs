@@ -1,0 +1,120 @@
+//! What a run does before it becomes a node or a launcher. Each error has been printed.
+
+use std::path::Path;
+
+use actors::unstable::announced;
+use config::{Config, Resolved, schema::Device};
+use transport::control::JoinToken;
+
+use super::{dataset, fresh, gpus, initial, unfit, usage_error};
+use crate::{
+    cli::RunArgs,
+    command::{Status, fail, hold::Hold, preflight, worker},
+    console,
+    exit::Exit,
+    launch::{STANDALONE, STANDALONE_CUDA},
+};
+
+/// Refuses a job that is on hold, and a machine whose GPU driver does not work. The launcher of a
+/// local group checks both for its nodes.
+pub(super) fn check_hold_and_driver(args: &RunArgs) -> Result<(), Status> {
+    if std::env::var_os(STANDALONE).is_some() {
+        return Ok(());
+    }
+    // Before the driver, the model and the data, which may take minutes.
+    if args.config.as_deref().is_none_or(Path::is_file)
+        && let Some(config) = without_script(args)
+        && let hold = Hold::new(&config.checkpoint_folder())
+        && hold.is_set_promptly()
+    {
+        return Err(hold.refuse().into());
+    }
+    let wants_cpu =
+        || without_script(args).is_some_and(|config| config.elastic.device == Device::Cpu);
+    gpus::check_driver(wants_cpu).map_err(|why| fail(Status::NodeUnfit, &why))
+}
+
+/// Loads the configuration, and chooses the device.
+pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
+    let folder = || {
+        if !is_awaited(args) {
+            return None;
+        }
+        Some(without_script(args)?.checkpoint_folder())
+    };
+    let mut resolved = announced("loading the model or the script", folder, || args.load())
+        .map_err(usage_error)?;
+    worker::check_engine(&resolved.config).map_err(usage_error)?;
+    if std::env::var_os(STANDALONE).is_none() {
+        resolved.notes.extend(resolved.config.resolve_device());
+        if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
+            resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());
+        }
+        resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    } else {
+        let cuda = std::env::var_os(STANDALONE_CUDA).is_some();
+        resolved.config.elastic.device = if cuda { Device::Cuda } else { Device::Cpu };
+    }
+    Ok(resolved)
+}
+
+/// Refuses a configuration that cannot run, and a malformed token.
+pub(super) fn check(args: &RunArgs, resolved: &Resolved) -> Result<(), Status> {
+    let config = &resolved.config;
+    preflight::check(resolved).map_err(usage_error)?;
+    preflight::check_group(config, args.standalone).map_err(usage_error)?;
+    config.check_health_command().map_err(|why| machine_error(args, config, usage_error(why)))?;
+    if let Some(token) = &args.token {
+        token.parse::<JoinToken>().map_err(usage_error)?;
+    }
+    Ok(())
+}
+
+/// Prepares the data, and points the configuration at the result.
+pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<(), Status> {
+    let folder = resolved.config.checkpoint_folder();
+    let prepare = || {
+        if args.standalone.is_none()
+            && let Some(applied) = fresh::as_applied(resolved)
+        {
+            *resolved = applied;
+            return Ok(());
+        }
+        dataset::prepare(resolved, args.standalone)
+    };
+    announced("preparing the data", || is_awaited(args).then_some(folder), prepare)
+        .map_err(|(exit, why)| machine_error(args, &resolved.config, fail(exit, &why)))
+}
+
+/// Refuses `--fresh` before it moves the previous job aside.
+pub(super) fn check_fresh(args: &RunArgs, resolved: &Resolved) -> Result<(), Status> {
+    if !args.fresh {
+        return Ok(());
+    }
+    // A hold would be moved aside with its job.
+    let hold = Hold::new(&resolved.config.checkpoint_folder());
+    if hold.is_set().unwrap_or(false) {
+        return Err(hold.refuse().into());
+    }
+    if args.standalone.is_some() {
+        initial::preview(resolved).map_err(usage_error)?;
+    }
+    Ok(())
+}
+
+/// Whether other nodes may wait for this process. None wait for the launcher of a local group.
+fn is_awaited(args: &RunArgs) -> bool {
+    args.standalone.is_none()
+}
+
+/// The status for an error that the job's other machines may not have.
+fn machine_error(args: &RunArgs, config: &Config, exit: Exit) -> Status {
+    if args.standalone.is_some() { exit.into() } else { unfit::exit(config, exit) }
+}
+
+/// The configuration, as far as it is known without running a script.
+fn without_script(args: &RunArgs) -> Option<Config> {
+    // A pipe can be read only once.
+    let is_toml = |path: &&Path| path.is_file() && path.extension() != Some("py".as_ref());
+    Resolved::unchecked(args.config.as_deref().filter(is_toml), &args.keys())
+}
