@@ -1,7 +1,7 @@
 //! Worlds with a `checkpoint.command` (CMD-1).
 
 use job::spec::Sharding;
-use world::{Random, Settings, World};
+use world::{Random, Settings, World, unstable::prelude::*};
 
 use crate::{
     END, Injector, Scenario, check,

@@ -5,7 +5,10 @@ use job::{
     Step, divergence::Divergence, failure::FailureKind, spec::Sharding, state::Phase,
     unstable::Event,
 };
-use world::{Random, Settings, World, unstable::Seen};
+use world::{
+    Random, Settings, World,
+    unstable::{Seen, prelude::*},
+};
 
 use crate::{
     END,

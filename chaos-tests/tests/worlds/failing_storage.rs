@@ -1,7 +1,7 @@
 //! Worlds in which the checkpoint folder and the nodes' disks fill up, in any phase (STORE-1).
 
 use job::{Step, activity::Phase, spec::Sharding, state::JobState, unstable::Event};
-use world::{Micros, Random, Settings, World};
+use world::{Micros, Random, Settings, World, unstable::prelude::*};
 
 use crate::{
     END, Scenario, invariants, layout,

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use job::{mesh::Parallel, spec::Sharding, timeouts::Timeouts};
-use world::{Cut, Micros, Random, Settings, World, nodes, unstable::Process};
+use world::{
+    Cut, Micros, Random, Settings, World, nodes,
+    unstable::{Process, prelude::*},
+};
 
 use crate::{
     BUDGET, Scenario, check, invariants,

@@ -14,7 +14,10 @@ use job::{
         cost::{Costs, Machine, Model, Speeds},
     },
 };
-use world::{Random, Settings, World, unstable::Hardware};
+use world::{
+    Random, Settings, World,
+    unstable::{Hardware, prelude::*},
+};
 
 use crate::{
     Scenario, check,

@@ -43,7 +43,10 @@ use std::{
 };
 
 use job::{mesh::Parallel, spec::Sharding, timeouts::Timeouts};
-use world::{Micros, Random, Settings, World, unstable::Seen};
+use world::{
+    Micros, Random, Settings, World,
+    unstable::{Seen, prelude::*},
+};
 
 use chronicle::Chronicle;
 use faults::Faults;

@@ -1,7 +1,10 @@
 //! A world that a test drives itself, under the safety invariants.
 
 use job::{mesh::Parallel, spec::Sharding, unstable::Event};
-use world::{Micros, Settings, World, unstable::Seen};
+use world::{
+    Micros, Settings, World,
+    unstable::{Seen, prelude::*},
+};
 
 use crate::{
     chronicle::Chronicle,

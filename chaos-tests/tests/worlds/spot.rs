@@ -4,7 +4,10 @@
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use job::{spec::Sharding, timeouts::Timeouts};
-use world::{Micros, Random, Settings, World, unstable::Inheritance};
+use world::{
+    Micros, Random, Settings, World,
+    unstable::{Inheritance, prelude::*},
+};
 
 use crate::{
     BUDGET, Scenario, check,

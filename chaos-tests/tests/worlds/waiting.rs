@@ -4,7 +4,10 @@
 use std::{cell::Cell, rc::Rc};
 
 use job::{activity::Phase, spec::Sharding};
-use world::{Micros, Random, Settings, World, unstable::Process};
+use world::{
+    Micros, Random, Settings, World,
+    unstable::{Process, prelude::*},
+};
 
 use crate::{
     Scenario, check,

@@ -189,61 +189,6 @@ impl Journal {
         Ok(journal)
     }
 
-    /// For a job of which only the record in this checkpoint folder is at hand.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn without_logs(folder: &Path) -> Self {
-        Self {
-            dump: None,
-            folder: folder.file_name().map(|name| name.to_string_lossy().into_owned()),
-            about: None,
-            events: Events::default(),
-            history: None,
-            metrics: BTreeMap::new(),
-            record: None,
-            live: None,
-            recorded_steps: Vec::new(),
-        }
-    }
-
-    /// Whether it follows a dump folder.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_logs(&self) -> bool {
-        self.dump.is_some()
-    }
-
-    /// Whether the logs are those of the job with this record.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn belongs_to(&self, record: &JobRecord) -> bool {
-        self.about.as_ref().is_some_and(|about| about.job == record.job.to_string())
-    }
-
-    /// Takes a running node's view of the job, which is newer than any file.
-    #[doc(hidden)]
-    pub fn set_live(&mut self, overview: Option<Overview>) {
-        self.live = overview;
-    }
-
-    /// Takes the job's latest record. One of another job than the logs' is dropped.
-    #[doc(hidden)]
-    pub fn set_record(&mut self, record: JobRecord) {
-        if self.dump.is_none() {
-            self.about = Some(About::of_record(&record));
-            self.history = None;
-        }
-        if !self.belongs_to(&record) {
-            self.record = None;
-            self.recorded_steps.clear();
-            return;
-        }
-        let copies = self.history.take().into_iter().chain(record.history.clone());
-        self.history = copies.max_by_key(History::version);
-        self.recorded_steps = record.curve.points().iter().map(Step::from).collect();
-        self.record = Some(record);
-    }
-
     /// Reads what was logged since.
     ///
     /// # Errors
@@ -323,5 +268,69 @@ impl Journal {
             steps.get(index(from)..index(to))
         });
         in_era.max_by_key(|steps| steps.len()).unwrap_or_default()
+    }
+}
+/// What a [`Journal`] takes besides logs: the job's record, and the answer of a running node.
+pub trait JobSources {
+    /// For a job of which only the record in this checkpoint folder is at hand.
+    #[must_use]
+    fn without_logs(folder: &Path) -> Self;
+
+    /// Whether it follows a dump folder.
+    #[must_use]
+    fn has_logs(&self) -> bool;
+
+    /// Whether the logs are those of the job with this record.
+    #[must_use]
+    fn belongs_to(&self, record: &JobRecord) -> bool;
+
+    /// Takes a running node's view of the job, which is newer than any file.
+    fn set_live(&mut self, overview: Option<Overview>);
+
+    /// Takes the job's latest record. One of another job than the logs' is dropped.
+    fn set_record(&mut self, record: JobRecord);
+}
+
+impl JobSources for Journal {
+    fn without_logs(folder: &Path) -> Self {
+        Self {
+            dump: None,
+            folder: folder.file_name().map(|name| name.to_string_lossy().into_owned()),
+            about: None,
+            events: Events::default(),
+            history: None,
+            metrics: BTreeMap::new(),
+            record: None,
+            live: None,
+            recorded_steps: Vec::new(),
+        }
+    }
+
+    fn has_logs(&self) -> bool {
+        self.dump.is_some()
+    }
+
+    fn belongs_to(&self, record: &JobRecord) -> bool {
+        self.about.as_ref().is_some_and(|about| about.job == record.job.to_string())
+    }
+
+    fn set_live(&mut self, overview: Option<Overview>) {
+        self.live = overview;
+    }
+
+    fn set_record(&mut self, record: JobRecord) {
+        if self.dump.is_none() {
+            self.about = Some(About::of_record(&record));
+            self.history = None;
+        }
+        if !self.belongs_to(&record) {
+            self.record = None;
+            self.recorded_steps.clear();
+            return;
+        }
+        let copies = self.history.take().into_iter().chain(record.history.clone());
+        self.history = copies.max_by_key(History::version);
+        self.recorded_steps = record.curve.points().iter().map(Step::from).collect();
+        self.record = Some(record);
     }
 }

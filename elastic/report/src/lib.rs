@@ -20,5 +20,8 @@ pub use view::View;
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]
 pub mod unstable {
-    pub use crate::journal::Events;
+    pub use crate::{
+        journal::{Events, JobSources},
+        view::set_liveness,
+    };
 }

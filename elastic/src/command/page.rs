@@ -12,7 +12,10 @@ use actors::unstable::JobRecord;
 use dcp::Folder;
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
 use job::unstable::record::Overview;
-use report::Journal;
+use report::{
+    Journal,
+    unstable::{JobSources, set_liveness},
+};
 use tokio::sync::watch;
 
 use super::{
@@ -294,7 +297,7 @@ fn respond(journal: &mut Journal, news: News, request: &Request<Incoming>) -> ht
     }
     let mut view = journal.view();
     view.storage = news.storage;
-    view.set_liveness((silence > MAX_SILENCE).then_some(silence), news.doing);
+    set_liveness(&mut view, (silence > MAX_SILENCE).then_some(silence), news.doing);
     match path {
         "/" => http::ok("text/html; charset=utf-8", report::html(&view, true)),
         _ => http::ok("application/json", report::json(&view)),

@@ -4,25 +4,39 @@ use job::timeouts::Timeouts;
 
 use crate::world::World;
 
-impl World {
+/// Stall alerts, and the facts against which they are checked.
+pub trait Alerts {
     /// From now on, alerts are observed, and nodes tell each other of them. Those messages draw
     /// random numbers, so a seed gives another world with them than without.
-    #[doc(hidden)]
-    pub fn enable_alerts(&mut self) {
+    fn enable_alerts(&mut self);
+
+    /// The job's timeouts.
+    #[must_use]
+    fn timeouts(&self) -> Timeouts;
+
+    /// Identifies a node's agent process across eras, until it begins to exit.
+    #[must_use]
+    fn agent_process(&self, node: usize) -> Option<u64>;
+
+    /// Whether a node's agent is paused.
+    #[must_use]
+    fn is_paused(&self, node: usize) -> bool;
+
+    /// Whether two agents run in one era, and messages pass both ways.
+    #[must_use]
+    fn are_connected(&self, a: usize, b: usize) -> bool;
+}
+
+impl Alerts for World {
+    fn enable_alerts(&mut self) {
         self.alerts = true;
     }
 
-    /// The job's timeouts.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn timeouts(&self) -> Timeouts {
+    fn timeouts(&self) -> Timeouts {
         self.timeouts
     }
 
-    /// Identifies a node's agent process across eras, until it begins to exit.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn agent_process(&self, node: usize) -> Option<u64> {
+    fn agent_process(&self, node: usize) -> Option<u64> {
         let node = &self.nodes[node];
         let first = node.former_boots.first().copied();
         match &node.agent {
@@ -32,17 +46,11 @@ impl World {
         }
     }
 
-    /// Whether a node's agent is paused.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_paused(&self, node: usize) -> bool {
+    fn is_paused(&self, node: usize) -> bool {
         self.nodes[node].stopped(self.now).is_some()
     }
 
-    /// Whether two agents run in one era, and messages pass both ways.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn are_connected(&self, a: usize, b: usize) -> bool {
+    fn are_connected(&self, a: usize, b: usize) -> bool {
         let era = |node: usize| self.nodes[node].agent.as_ref().map(|it| it.core.job().era);
         let reaches = |from, to| self.runs(from) && (a == b || self.links.pass(from, to, self.now));
         era(a) == era(b) && reaches(a, b) && reaches(b, a)

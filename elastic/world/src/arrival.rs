@@ -5,7 +5,7 @@ use std::time::Duration;
 use actors::agent::{ledger, storage::SharedFolder};
 use job::{Era, era::Claim, reforming::Pulse};
 
-use crate::{queue::Micros, world::World};
+use crate::{queue::Micros, views::StorageViews, world::World};
 
 /// What shows that a job is running: its newest era, and the storage heartbeats.
 type Signs = (Option<Era>, Option<Pulse>, u64);

@@ -52,17 +52,30 @@ struct Runner {
     exits_at: Option<Micros>,
 }
 
-impl World {
+/// Runs and disturbs `checkpoint.command`.
+pub trait CheckpointCommands {
     /// Gives every node a `checkpoint.command`. Call it before the first [`World::step`].
-    #[doc(hidden)]
-    pub fn enable_commands(&mut self, longest: Micros, failure_percent: u64) {
+    fn enable_commands(&mut self, longest: Micros, failure_percent: u64);
+
+    /// Sends SIGTERM to a node's command, if one runs. With a handler, it exits with its own code.
+    fn terminate_command(&mut self, node: usize, has_handler: bool) -> bool;
+
+    /// Whether a leader, or a node whose agent has ended, may still run commands.
+    #[must_use]
+    fn awaits_commands(&self) -> bool;
+
+    /// Whether the folder holds a published checkpoint.
+    #[must_use]
+    fn has_checkpoint(&self, step: u64) -> bool;
+}
+
+impl CheckpointCommands for World {
+    fn enable_commands(&mut self, longest: Micros, failure_percent: u64) {
         self.commands.behavior = Some((longest, failure_percent));
         self.later(POLL, Event::PollCommands);
     }
 
-    /// Sends SIGTERM to a node's command, if one runs. With a handler, it exits with its own code.
-    #[doc(hidden)]
-    pub fn terminate_command(&mut self, node: usize, has_handler: bool) -> bool {
+    fn terminate_command(&mut self, node: usize, has_handler: bool) -> bool {
         let runner = self.commands.runners.get_mut(&node);
         let Some(Runner { task: Some((Task::Run(_), ends)), signalled, .. }) = runner else {
             return false;
@@ -72,10 +85,7 @@ impl World {
         true
     }
 
-    /// Whether a leader, or a node whose agent has ended, may still run commands.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn awaits_commands(&self) -> bool {
+    fn awaits_commands(&self) -> bool {
         self.commands.runners.keys().any(|node| {
             self.nodes[*node]
                 .agent
@@ -84,13 +94,12 @@ impl World {
         })
     }
 
-    /// Whether the folder holds a published checkpoint.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_checkpoint(&self, step: u64) -> bool {
+    fn has_checkpoint(&self, step: u64) -> bool {
         self.memory.open().dir().exists(&format!("step-{step}")).unwrap_or(false)
     }
+}
 
+impl World {
     /// Whether a node's process outlives its agent to run commands.
     pub(crate) fn drains_commands(&self, node: usize) -> bool {
         self.commands.runners.get(&node).is_some_and(|runner| runner.exits_at.is_some())

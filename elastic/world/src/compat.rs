@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use job::{Era, command::Event as Fact, state::JobState};
 
-use crate::{History, Micros, Place, World, unstable::Seen as LiveSeen};
+use crate::{History, Micros, Place, World, unstable::Seen as LiveSeen, world::Hosting};
 
 /// Something that a test may want to know.
 #[derive(Clone, Debug)]

@@ -6,9 +6,11 @@ use actors::{agent::Wish, unstable::agent::Input};
 use job::{Incarnation, NodeId, StoreId};
 
 use crate::{
+    gray::GrayFaults,
     links::{Cut, Nodes},
     node::Node,
     queue::Micros,
+    spot::SpotFleet,
     worker::Worker,
     world::{Event, Settings, World},
 };
@@ -185,19 +187,6 @@ impl World {
         (0..self.settings.nodes).for_each(|_| self.add_node());
     }
 
-    /// Changes a key that defines the trajectory, for the machines that are added from now on.
-    #[doc(hidden)]
-    pub fn revise(&mut self) {
-        self.revision += 1;
-    }
-
-    /// Whether a node's command line lacks such a change.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_outdated(&self, node: usize) -> bool {
-        self.nodes[node].revision != self.revision
-    }
-
     /// A node is told to save and stop the job.
     pub fn stop_job(&mut self, node: usize) {
         self.wish(node, Wish::StopJob);
@@ -288,5 +277,24 @@ impl World {
     fn worker_on(&self, node: usize) -> Option<usize> {
         let boot = self.nodes[node].agent.as_ref()?.core.me().boot;
         self.workers.iter().rposition(|worker| worker.boot == boot && worker.alive)
+    }
+}
+/// Changes of the configuration between starts.
+pub trait Revisions {
+    /// Changes a key that defines the trajectory, for the machines that are added from now on.
+    fn revise(&mut self);
+
+    /// Whether a node's command line lacks such a change.
+    #[must_use]
+    fn is_outdated(&self, node: usize) -> bool;
+}
+
+impl Revisions for World {
+    fn revise(&mut self) {
+        self.revision += 1;
+    }
+
+    fn is_outdated(&self, node: usize) -> bool {
+        self.nodes[node].revision != self.revision
     }
 }

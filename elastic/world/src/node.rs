@@ -22,8 +22,9 @@ use crate::{
     arrival::Arrival,
     links::Connection,
     queue::Micros,
+    spot::SpotFleet,
     storage::{BUCKET, Memory, Mount},
-    views::{Access, Latency},
+    views::{Access, Latency, StorageViews},
     worker::Happening,
     world::{Costs, Event, Seen, World, address},
 };

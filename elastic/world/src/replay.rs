@@ -18,10 +18,11 @@ use job::{
 
 use crate::{
     Micros, Nodes, Settings, World,
-    gray::Process,
+    gray::{GrayFaults, Process},
     hardware::{Hardware, Held},
+    spot::SpotFleet,
     worker::Happening,
-    world::{Event, Seen},
+    world::{Event, Hosting, Seen},
 };
 use unstable::Pause;
 

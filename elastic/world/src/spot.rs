@@ -2,7 +2,7 @@
 
 use actors::{agent::core::Request, unstable::agent::Input};
 
-use crate::world::World;
+use crate::{gray::GrayFaults, world::World};
 
 /// What a new machine takes over from the one that it replaces.
 #[derive(Clone, Copy, Debug, Default)]
@@ -15,23 +15,42 @@ pub struct Inheritance {
     pub address: bool,
 }
 
-impl World {
+/// Zones, machines that vanish, and operators' commands.
+pub trait SpotFleet {
     /// Spreads the nodes over failure domains in turn. Call it before the first [`World::step`].
-    #[doc(hidden)]
-    pub fn set_zones(&mut self, zones: usize) {
+    fn set_zones(&mut self, zones: usize);
+
+    /// A node's `--failure-domain`.
+    #[must_use]
+    fn zone(&self, node: usize) -> Option<String>;
+
+    /// A machine loses its power. No peer gets a reset, on any connection.
+    fn vanish(&mut self, node: usize);
+
+    /// Starts a new machine in place of one that has vanished, with the same command.
+    fn replace(&mut self, old: usize, takes: Inheritance);
+
+    /// `elastic drain`, answered by the agent of `via`.
+    fn request_drain(&mut self, via: usize, node: usize);
+
+    /// `elastic evict`, answered by the agent of `via`.
+    fn declare_dead(&mut self, via: usize, node: usize);
+
+    /// The agent of a node, for what `elastic status` would show.
+    #[must_use]
+    fn agent(&self, node: usize) -> Option<&actors::agent::core::Agent>;
+}
+
+impl SpotFleet for World {
+    fn set_zones(&mut self, zones: usize) {
         self.zones = zones;
     }
 
-    /// A node's `--failure-domain`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn zone(&self, node: usize) -> Option<String> {
+    fn zone(&self, node: usize) -> Option<String> {
         node.checked_rem(self.zones).map(|zone| format!("zone-{zone}"))
     }
 
-    /// A machine loses its power. No peer gets a reset, on any connection.
-    #[doc(hidden)]
-    pub fn vanish(&mut self, node: usize) {
+    fn vanish(&mut self, node: usize) {
         for worker in self.workers_on(node) {
             (self.workers[worker].faulty, self.workers[worker].at) = (true, None);
             self.exit(worker, "vanishes");
@@ -43,9 +62,7 @@ impl World {
         self.nodes[node].is_silent = false;
     }
 
-    /// Starts a new machine in place of one that has vanished, with the same command.
-    #[doc(hidden)]
-    pub fn replace(&mut self, old: usize, takes: Inheritance) {
+    fn replace(&mut self, old: usize, takes: Inheritance) {
         let new = self.nodes.len();
         self.add_node();
         if takes.name || takes.disk {
@@ -60,9 +77,7 @@ impl World {
         (0..new).for_each(|peer| self.tell(peer, Input::PeerDied(gone.store, gone.boot)));
     }
 
-    /// `elastic drain`, answered by the agent of `via`.
-    #[doc(hidden)]
-    pub fn request_drain(&mut self, via: usize, node: usize) {
+    fn request_drain(&mut self, via: usize, node: usize) {
         let name = self.name(node).clone();
         let known = self.nodes[via].agent.as_ref().and_then(|of| of.core.job().nodes.get(&name));
         if let Some(incarnation) = known.map(|known| known.incarnation) {
@@ -70,21 +85,18 @@ impl World {
         }
     }
 
-    /// `elastic evict`, answered by the agent of `via`.
-    #[doc(hidden)]
-    pub fn declare_dead(&mut self, via: usize, node: usize) {
+    fn declare_dead(&mut self, via: usize, node: usize) {
         self.tell(via, Input::DeclareDead(vec![self.name(node).clone()]));
     }
 
-    /// The agent of a node, for what `elastic status` would show.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn agent(&self, node: usize) -> Option<&actors::agent::core::Agent> {
+    fn agent(&self, node: usize) -> Option<&actors::agent::core::Agent> {
         let node = &self.nodes[node];
         let previous = node.between_eras.as_ref().map(|(core, _)| &**core);
         node.agent.as_ref().map(|agent| &agent.core).or(previous)
     }
+}
 
+impl World {
     fn tell(&mut self, node: usize, input: Input) {
         if let Some(boot) = self.agent(node).map(|agent| agent.me().boot) {
             self.input_later(0, (node, boot), input);

@@ -55,44 +55,54 @@ impl View {
     }
 }
 
-impl World {
+/// The checkpoint folder as each node finds it.
+pub trait StorageViews {
     /// Keeps the checkpoints in a bucket. Call it before the first [`World::step`].
-    #[doc(hidden)]
-    pub fn use_bucket(&mut self) {
+    fn use_bucket(&mut self);
+
+    /// Changes what a node finds under `checkpoint.folder`.
+    fn set_access(&mut self, node: usize, access: Access);
+
+    /// See [`Self::set_access`].
+    #[must_use]
+    fn access(&self, node: usize) -> Access;
+
+    /// Whether a node can write to the job's folder now.
+    #[must_use]
+    fn can_write(&self, node: usize) -> bool;
+
+    /// Sets the latency of one node's requests, or that of all other nodes.
+    fn set_latency(&mut self, node: Option<usize>, latency: Latency);
+}
+
+impl StorageViews for World {
+    fn use_bucket(&mut self) {
         self.memory.make_bucket();
         self.create_job();
     }
 
-    /// Changes what a node finds under `checkpoint.folder`.
-    #[doc(hidden)]
-    pub fn set_access(&mut self, node: usize, access: Access) {
+    fn set_access(&mut self, node: usize, access: Access) {
         let view = self.nodes[node].storage.view();
         *view.access.lock().unwrap_or_else(PoisonError::into_inner) = access;
     }
 
-    /// See [`Self::set_access`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn access(&self, node: usize) -> Access {
+    fn access(&self, node: usize) -> Access {
         self.nodes[node].storage.view().access()
     }
 
-    /// Whether a node can write to the job's folder now.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn can_write(&self, node: usize) -> bool {
+    fn can_write(&self, node: usize) -> bool {
         self.access(node) == Access::Works && self.now >= self.full_until
     }
 
-    /// Sets the latency of one node's requests, or that of all other nodes.
-    #[doc(hidden)]
-    pub fn set_latency(&mut self, node: Option<usize>, latency: Latency) {
+    fn set_latency(&mut self, node: Option<usize>, latency: Latency) {
         match node {
             Some(node) => self.nodes[node].latency = Some(latency),
             None => self.latency = latency,
         }
     }
+}
 
+impl World {
     /// The time for so many requests in a row.
     pub(crate) fn request_time(&mut self, node: usize, requests: u64) -> Micros {
         let Latency { typical, tail } = self.nodes[node].latency.unwrap_or(self.latency);

@@ -34,19 +34,26 @@ impl WorkerError {
     pub const TEXT: &str = "CUDA error: unspecified launch failure";
 }
 
-impl World {
+/// Makes workers report a fatal error.
+pub trait WorkerErrors {
     /// From now on, workers have this error.
-    #[doc(hidden)]
-    pub fn set_worker_error(&mut self, error: WorkerError) {
+    fn set_worker_error(&mut self, error: WorkerError);
+
+    /// Ends the error that was set.
+    fn clear_worker_error(&mut self);
+}
+
+impl WorkerErrors for World {
+    fn set_worker_error(&mut self, error: WorkerError) {
         self.worker_error = Some(error);
     }
 
-    /// Ends the error that was set.
-    #[doc(hidden)]
-    pub fn clear_worker_error(&mut self) {
+    fn clear_worker_error(&mut self) {
         self.worker_error = None;
     }
+}
 
+impl World {
     /// The error of worker `w` in the step that begins at `step`, or with `None`, at its start.
     pub(crate) fn take_error(&mut self, w: usize, step: Option<Step>) -> Option<WorkerError> {
         let error = self.worker_error?;

@@ -35,6 +35,7 @@ use crate::{
     queue::{Micros, Queue},
     random::Random,
     replica::Facts,
+    spot::SpotFleet,
     storage::Memory,
     views::Latency,
     worker::{Happening, Mesh, Place, Worker},
@@ -306,12 +307,6 @@ impl World {
         self.phases.insert(phase, longest);
     }
 
-    /// From now on a phase takes exactly this long on every rank.
-    #[doc(hidden)]
-    pub fn set_exact_length(&mut self, phase: activity::Phase, length: Micros) {
-        self.exact.insert(phase, length);
-    }
-
     /// Sets `checkpoint.interval_minutes`. Call it before the first [`World::step`].
     pub fn set_save_interval(&mut self, interval: Micros) {
         self.save_minutes = Some(interval as f64 / 60e6);
@@ -360,19 +355,6 @@ impl World {
     pub fn fail_from(&mut self, step: job::Step, kind: Option<FailureKind>, why: &str) {
         self.fatal = Some((step, kind, why.into()));
         self.connects_in_background &= kind.is_some();
-    }
-
-    /// Makes every trainer end training once it has applied `step`, as a script's callback can.
-    #[doc(hidden)]
-    pub fn stop_early_at(&mut self, step: Step) {
-        self.early_stop = Some(step);
-    }
-
-    /// The step at which the job is to finish.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn last_step(&self) -> Step {
-        Step(self.settings.steps).min(self.early_stop.unwrap_or(Step(u64::MAX)))
     }
 
     /// What checkpoints have cost a node since its agent started.
@@ -427,18 +409,6 @@ impl World {
     /// When it is damaged.
     pub fn ledger(&self) -> Result<Vec<(u64, Record)>, String> {
         self.memory.open().records().map_err(|error| error.to_string())
-    }
-
-    /// What happened since the last call.
-    #[doc(hidden)]
-    pub fn observe(&mut self) -> Vec<Seen> {
-        std::mem::take(&mut self.seen)
-    }
-
-    /// From now on, the messages of agents, and the inputs and effects of workers, are observed.
-    #[doc(hidden)]
-    pub fn enable_trace(&mut self) {
-        self.traces = true;
     }
 
     pub(crate) fn trace(&mut self, process: Process, arrow: &str, what: &dyn std::fmt::Debug) {
@@ -639,5 +609,45 @@ impl World {
             }
             None => self.seen.push(Seen::Broken(format!("a plan names nobody: {plan:?}"))),
         }
+    }
+}
+/// Sets the course of training, and observes it.
+pub trait Hosting {
+    /// From now on a phase takes exactly this long on every rank.
+    fn set_exact_length(&mut self, phase: activity::Phase, length: Micros);
+
+    /// Makes every trainer end training once it has applied `step`, as a script's callback can.
+    fn stop_early_at(&mut self, step: Step);
+
+    /// The step at which the job is to finish.
+    #[must_use]
+    fn last_step(&self) -> Step;
+
+    /// What happened since the last call.
+    fn observe(&mut self) -> Vec<Seen>;
+
+    /// From now on, the messages of agents, and the inputs and effects of workers, are observed.
+    fn enable_trace(&mut self);
+}
+
+impl Hosting for World {
+    fn set_exact_length(&mut self, phase: activity::Phase, length: Micros) {
+        self.exact.insert(phase, length);
+    }
+
+    fn stop_early_at(&mut self, step: Step) {
+        self.early_stop = Some(step);
+    }
+
+    fn last_step(&self) -> Step {
+        Step(self.settings.steps).min(self.early_stop.unwrap_or(Step(u64::MAX)))
+    }
+
+    fn observe(&mut self) -> Vec<Seen> {
+        std::mem::take(&mut self.seen)
+    }
+
+    fn enable_trace(&mut self) {
+        self.traces = true;
     }
 }

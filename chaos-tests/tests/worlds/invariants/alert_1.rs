@@ -9,7 +9,7 @@ use std::time::Duration;
 use job::timeouts::Timeouts;
 use world::{
     Micros, World,
-    unstable::{Alert, Change, Seen},
+    unstable::{Alert, Change, Seen, prelude::*},
 };
 
 use super::Invariant;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use job::{Step, state::JobState, unstable::Event};
 use world::{
     World,
-    unstable::{CommandEvent, Position, Seen},
+    unstable::{CommandEvent, Position, Seen, prelude::*},
 };
 
 use super::Invariant;

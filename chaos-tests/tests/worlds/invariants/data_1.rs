@@ -3,7 +3,10 @@
 //! official one all of them.
 
 use job::Step;
-use world::{World, unstable::Seen};
+use world::{
+    World,
+    unstable::{Seen, prelude::*},
+};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -1,7 +1,10 @@
 //! GRAY-1: a suspicion destroys no state. The checks use what the simulator knows about its
 //! processes, and none of the job's reports or verdicts.
 
-use world::{World, unstable::Seen};
+use world::{
+    World,
+    unstable::{Seen, prelude::*},
+};
 
 use super::{Invariant, newest::Newest};
 use crate::chronicle::Chronicle;

@@ -4,7 +4,10 @@
 use std::{cell::Cell, rc::Rc};
 
 use job::unstable::Event;
-use world::{Micros, World, unstable::Seen};
+use world::{
+    Micros, World,
+    unstable::{Seen, prelude::*},
+};
 
 use super::Invariant;
 use crate::{chronicle::Chronicle, scripted::SECOND};

@@ -3,7 +3,10 @@
 use std::{cell::RefCell, rc::Rc};
 
 use job::{state::Standing, unstable::Event};
-use world::{Micros, World, unstable::Seen};
+use world::{
+    Micros, World,
+    unstable::{Seen, prelude::*},
+};
 
 use super::{
     Invariant, Orders,

@@ -31,7 +31,10 @@ use std::{
     rc::Rc,
 };
 
-use world::{Micros, World, unstable::Seen};
+use world::{
+    Micros, World,
+    unstable::{Seen, prelude::*},
+};
 
 use crate::{chronicle::Chronicle, scripted::SECOND};
 pub(crate) use gray_3::Loss;

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use job::{Era, Generation, plan::Shard, unstable::Event};
-use world::{History, Worker, World, unstable::Seen};
+use world::{
+    History, Worker, World,
+    unstable::{Seen, prelude::*},
+};
 
 use crate::chronicle::Chronicle;
 

@@ -6,7 +6,7 @@ use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 use job::unstable::Event;
 use world::{
     Micros, World,
-    unstable::{Access, Seen},
+    unstable::{Access, Seen, prelude::*},
 };
 
 use super::{Invariant, Orders};

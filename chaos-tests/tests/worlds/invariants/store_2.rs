@@ -4,7 +4,10 @@
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
 use job::{NodeId, unstable::Event};
-use world::{Micros, Worker, World, unstable::Seen};
+use world::{
+    Micros, Worker, World,
+    unstable::{Seen, prelude::*},
+};
 
 use super::{
     Invariant, Orders,

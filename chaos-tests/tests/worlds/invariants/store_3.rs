@@ -2,7 +2,10 @@
 //! storage.
 
 use job::Era;
-use world::{Micros, World, unstable::Seen};
+use world::{
+    Micros, World,
+    unstable::{Seen, prelude::*},
+};
 
 use super::Invariant;
 use crate::{WATCH, chronicle::Chronicle, scripted::SECOND};

@@ -148,16 +148,6 @@ impl<'a> View<'a> {
         !["stopped", "finished", "failed"].contains(&self.state)
     }
 
-    /// Adds what only a live dashboard knows.
-    #[doc(hidden)]
-    pub fn set_liveness(&mut self, silent_for: Option<Duration>, doing: Option<String>) {
-        if self.is_going() {
-            self.silent_for = silent_for.map(|time| time.as_secs() * 1_000_000);
-            self.doing = doing.filter(|_| silent_for.is_none());
-            self.time_left.take_if(|_| silent_for.is_some());
-        }
-    }
-
     /// `steps` are those of the current mesh.
     fn time_left(&self, steps: &[Step]) -> Option<u64> {
         let (first, last) = (steps.get(steps.len().saturating_sub(PACE_STEPS))?, steps.last()?);
@@ -220,5 +210,14 @@ impl<'a> View<'a> {
         if let Some(checkpoint) = self.checkpoints.iter_mut().rfind(|saved| saved.step == step) {
             (checkpoint.state, checkpoint.error) = (state, error.map(String::as_str));
         }
+    }
+}
+
+/// Adds what only a live dashboard knows.
+pub fn set_liveness(view: &mut View, silent_for: Option<Duration>, doing: Option<String>) {
+    if view.is_going() {
+        view.silent_for = silent_for.map(|time| time.as_secs() * 1_000_000);
+        view.doing = doing.filter(|_| silent_for.is_none());
+        view.time_left.take_if(|_| silent_for.is_some());
     }
 }

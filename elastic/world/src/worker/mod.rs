@@ -31,6 +31,7 @@ use crate::{
     gray::Process,
     history::History,
     queue::Micros,
+    spot::SpotFleet,
     worker_errors::WorkerError,
     world::{Event, Seen, World, address},
 };
@@ -98,18 +99,25 @@ impl Worker {
     pub fn step(&self) -> Step {
         Step(self.state.as_ref().map_or(0, History::steps))
     }
+}
 
+/// What invariants need to know of a worker.
+pub trait WorkerState {
     /// The shards of its state that it holds, peer copies included.
-    #[doc(hidden)]
     #[must_use]
-    pub fn shards(&self) -> &[Shard] {
+    fn shards(&self) -> &[Shard];
+
+    /// Whether an injected fault killed it or its agent, or made it hang for ever.
+    #[must_use]
+    fn is_faulty(&self) -> bool;
+}
+
+impl WorkerState for Worker {
+    fn shards(&self) -> &[Shard] {
         &self.device.shards.held
     }
 
-    /// Whether an injected fault killed it or its agent, or made it hang for ever.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_faulty(&self) -> bool {
+    fn is_faulty(&self) -> bool {
         self.faulty
     }
 }
