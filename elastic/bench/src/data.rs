@@ -41,13 +41,18 @@ pub fn data(args: &BenchDataArgs) -> Exit {
 fn measure(args: &BenchDataArgs) -> Result<()> {
     let scratch = common::scratch::Scratch::new()?;
     let [corpus, large, out] = ["a.jsonl", "b.jsonl", "out"].map(|name| scratch.path().join(name));
-    let prepare = |input: &Path| -> Result<f64> {
+    let command = |input: &Path| -> Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["data", "prepare", "--validation-fraction=0", "--tokenizer"]);
         command.arg(&args.tokenizer).arg("--out").arg(&out).arg(input);
-        let started = Instant::now();
         // With one shard, the header holds the digest of all tokens.
-        run(command.env("ELASTIC_SHARD_TOKENS", u64::MAX.to_string()))?;
+        command.env("ELASTIC_SHARD_TOKENS", u64::MAX.to_string());
+        Ok(command)
+    };
+    let prepare = |input: &Path| -> Result<f64> {
+        let mut command = command(input)?;
+        let started = Instant::now();
+        run(&mut command)?;
         Ok(started.elapsed().as_secs_f64())
     };
 
@@ -59,10 +64,12 @@ fn measure(args: &BenchDataArgs) -> Result<()> {
         print_line(&format!("peak memory {peak} for {} of input", bytes(path.metadata()?.len())));
     }
 
-    let mut record = b"{\"text\": \"".chain(io::repeat(b'a').take(2 * MAX_RECORD_BYTES as u64));
+    // Nothing but its size is wrong with this record.
+    let text = io::repeat(b'a').take(2 * MAX_RECORD_BYTES as u64);
+    let mut record = b"{\"text\": \"".chain(text).chain(&b"\"}\n"[..]);
     let size = bytes(io::copy(&mut record, &mut File::create(&large)?)?);
     let started = Instant::now();
-    if !prepare(&large).is_err_and(|error| error.to_string().contains("larger than the limit")) {
+    if command(&large)?.output()?.status.code() != Some(Exit::Usage as i32) {
         return Err("an oversized record was not refused for its size".into());
     }
     print_line(&format!("a record of {size} is refused in {:.2?}", started.elapsed()));

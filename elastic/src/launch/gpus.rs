@@ -8,7 +8,8 @@ use crate::command::counted;
 pub(crate) const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The value of [`VISIBLE_DEVICES`] for each of `nodes` nodes with `workers` workers each.
-pub(crate) fn assign(nodes: u32, workers: u32) -> Result<Vec<String>, String> {
+/// `flag` is the one that has set `nodes`.
+pub(crate) fn assign(nodes: u32, workers: u32, flag: &str) -> Result<Vec<String>, String> {
     let visible = std::env::var(VISIBLE_DEVICES).ok();
     let count = Gpu::count(&Libraries::default()).map_err(|error| {
         let selection = selection(visible.as_deref());
@@ -17,7 +18,7 @@ pub(crate) fn assign(nodes: u32, workers: u32) -> Result<Vec<String>, String> {
              {error}; set elastic.device = \"cpu\" to train without one"
         )
     })?;
-    partition(visible.as_deref(), count as usize, nodes as usize, workers as usize)
+    partition(visible.as_deref(), count as usize, nodes as usize, workers as usize, flag)
 }
 
 fn partition(
@@ -25,6 +26,7 @@ fn partition(
     count: usize,
     nodes: usize,
     workers: usize,
+    flag: &str,
 ) -> Result<Vec<String>, String> {
     // Entries are indices or UUIDs. The driver ignores those from the first invalid one on.
     let gpus: Vec<String> = match visible {
@@ -37,8 +39,8 @@ fn partition(
     let remedy = match (gpus.len(), nodes, workers) {
         (0, ..) => "make a GPU visible",
         (_, 1, _) => "lower elastic.nproc_per_node",
-        (_, _, 1) => "lower --standalone",
-        _ => "lower --standalone or elastic.nproc_per_node",
+        (_, _, 1) => &format!("lower {flag}"),
+        _ => &format!("lower {flag} or elastic.nproc_per_node"),
     };
     Err(format!(
         "NCCL needs one GPU per worker, {} in all ({} × {}), but this machine has {}{}: {remedy}, \
@@ -61,14 +63,17 @@ mod tests {
 
     #[test]
     fn nodes_get_disjoint_gpus_from_the_users_selection() {
-        assert_eq!(partition(None, 8, 2, 3).unwrap(), ["0,1,2", "3,4,5"]);
-        assert_eq!(partition(Some("7, 2,GPU-ab,0"), 4, 2, 2).unwrap(), ["7,2", "GPU-ab,0"]);
+        assert_eq!(partition(None, 8, 2, 3, "--standalone").unwrap(), ["0,1,2", "3,4,5"]);
+        assert_eq!(
+            partition(Some("7, 2,GPU-ab,0"), 4, 2, 2, "--standalone").unwrap(),
+            ["7,2", "GPU-ab,0"]
+        );
     }
 
     #[test]
     fn too_few_gpus_are_refused_with_the_counts() {
         assert_eq!(
-            partition(Some("3,-1,2"), 1, 2, 1).unwrap_err(),
+            partition(Some("3,-1,2"), 1, 2, 1, "--standalone").unwrap_err(),
             "NCCL needs one GPU per worker, 2 in all (2 nodes × 1 worker), but this machine has 1 \
              visible GPU (CUDA_VISIBLE_DEVICES=3,-1,2): lower --standalone, or set elastic.device \
              = \"cpu\""

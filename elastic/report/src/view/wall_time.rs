@@ -62,6 +62,9 @@ struct Incident<'a> {
     start: u64,
     end: u64,
     causes: Vec<String>,
+    /// The first cause is a lost quorum that the logs only suggest.
+    #[serde(skip)]
+    is_cause_assumed: bool,
     failure: bool,
     ranks: (usize, usize),
     tier: &'a str,
@@ -80,6 +83,7 @@ impl<'a> Incident<'a> {
             start,
             end: start.saturating_add(pause.micros()),
             causes: vec![without_layout(&incident.cause)],
+            is_cause_assumed: false,
             failure: incident.failure,
             ranks: (incident.mesh_before.len(), incident.mesh_after.len()),
             tier: &incident.tier,
@@ -127,7 +131,10 @@ impl<'a> WallTime<'a> {
                 self.continue_to(at.0);
                 self.ranks = mesh.len();
                 if let Some(incident) = self.open() {
-                    incident.causes.extend((generation.0 == 1).then(|| LOST_QUORUM.to_owned()));
+                    if generation.0 == 1 {
+                        incident.is_cause_assumed |= incident.causes.is_empty();
+                        incident.causes.push(LOST_QUORUM.to_owned());
+                    }
                     incident.causes.push(without_layout(reason));
                     incident.failure |= failure;
                     incident.ranks.1 = mesh.len();
@@ -156,7 +163,7 @@ impl<'a> WallTime<'a> {
                 if let Some(last) = self.incidents.last_mut().filter(|_| incident.is_some()) {
                     // The logs cannot tell a lost quorum from a crash of all nodes.
                     if let (Some(cause), Some(incident)) = (last.causes.first_mut(), incident)
-                        && cause == LOST_QUORUM
+                        && std::mem::take(&mut last.is_cause_assumed)
                     {
                         *cause = without_layout(&incident.cause);
                     }

@@ -47,8 +47,11 @@ pub(super) fn prepare(
         ));
     }
     config.check_start(nodes as u32, most as u32)?;
-    let gpus = if config.uses_gpus() { gpus::assign(most as u32, workers) } else { Ok(Vec::new()) };
-    let gpus = gpus.map_err(|why| why.replace("--standalone", "--nodes"))?;
+    let gpus = if config.uses_gpus() {
+        gpus::assign(most as u32, workers, "--nodes")?
+    } else {
+        Vec::new()
+    };
     let timeouts = config.timeouts().map_err(|error| error.to_string())?;
     let notices = preemption::Source::new(config)?.is_some();
     pin_trajectory(config, nodes as u32)?;

@@ -37,7 +37,7 @@ pub(super) fn gpus(config: &Config) -> Finding {
     if config.elastic.device == Device::Cpu {
         return Err(format!("{found}, not tested because elastic.device is cpu"));
     }
-    crate::launch::gpus::assign(1, config.elastic.nproc_per_node)?;
+    crate::launch::gpus::assign(1, config.elastic.nproc_per_node, "--standalone")?;
     Ok(found)
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use job::failure::FailureKind;
 use serde_json::{Value, json};
 
-use super::{Finding, Line, rendezvous::list, trial::Outcome};
+use super::{Finding, Line, compat::blamed_ranks, rendezvous::list, trial::Outcome};
 use crate::command::{bytes, counted};
 
 /// The ratio of measured to estimated step time that gets a note.
@@ -241,11 +241,7 @@ impl<'a> Verdict<'a> {
         for event in of_kind(&self.events, "collective_broke") {
             let (node, reason) = (&event["node"], text(&event["reason"]));
             let Some(mesh) = meshes.get(&event["generation"].as_u64()) else { continue };
-            let lost =
-                reason.split_once(" is lost").and_then(|(start, _)| start.rsplit(' ').next());
-            let awaited = reason.split_once("ranks [").and_then(|(_, end)| end.split(']').next());
-            let ranks = lost.or(awaited).unwrap_or_default().split(", ");
-            for peer in ranks.filter_map(|rank| mesh.get(rank.parse::<usize>().ok()?)) {
+            for peer in blamed_ranks(reason).filter_map(|rank| mesh.get(rank)) {
                 let ends: &mut BTreeMap<_, _> = blamed.entry(link(node, peer)).or_default();
                 ends.insert(text(node), reason);
             }

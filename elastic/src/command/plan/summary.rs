@@ -120,8 +120,9 @@ pub(super) fn text(
         (None, _) => "unknown: measure a step, and pass --step-seconds".into(),
     };
     let nodes = layout.order.len() as u32;
-    if time.starts_with("about") && args.step_seconds.is_none() && planned.assumes_link && nodes > 1
-    {
+    let is_estimated =
+        verdict.fits != Some(false) && seconds.is_some() && args.step_seconds.is_none();
+    if is_estimated && planned.assumes_link && nodes > 1 {
         time += &format!(", at an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT);
     }
     table.row("training time", time);

@@ -80,7 +80,7 @@ pub(super) fn assign(
     if !config.uses_gpus() {
         return Ok(Vec::new());
     }
-    let assigned = launch::gpus::assign(nodes, workers)
+    let assigned = launch::gpus::assign(nodes, workers, "--standalone")
         .map_err(|why| cannot_train(args, config, node, (Exit::DoNotRequeue, why)))?;
     if std::env::var_os(STANDALONE).is_none() {
         let (gpus, used) = (crate::machine::gpu_count(), nodes * workers);

@@ -57,10 +57,10 @@ pub(super) fn command(args: &RunArgs, job: &Config) -> String {
     join(&mut words.chain(config.as_deref()).chain(keys.iter().map(String::as_str)))
 }
 
-/// Says how to add nodes, given the printable command.
-pub(super) fn invite(config: &Config, line: &str) -> String {
+/// Says how to add nodes, given the folder of this node and its printable command.
+pub(super) fn invite(config: &Config, node_folder: &Path, line: &str) -> String {
     let folder = config.checkpoint_folder();
-    if dcp::storage::is_url(&folder) && line.contains("$ELASTIC_TOKEN") {
+    if dcp::storage::is_url(&folder) && is_given(node_folder) {
         return "other nodes with the same command and token find this one in the bucket".into();
     }
     if dcp::storage::is_url(&folder) || !config.checkpoint.enable {
@@ -74,6 +74,11 @@ pub(super) fn invite(config: &Config, line: &str) -> String {
 pub(super) fn mark_given(folder: &Path) -> Result<(), String> {
     let path = folder.join(GIVEN);
     fs::write(&path, "").map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+/// In doubt the token counts as the user's, which is never printed.
+fn is_given(folder: &Path) -> bool {
+    folder.join(GIVEN).try_exists().unwrap_or(true)
 }
 
 /// Stores the command, and returns it as it may be printed.
@@ -92,8 +97,8 @@ pub(crate) fn printable(folder: &Path) -> Option<String> {
 }
 
 fn redact(folder: &Path, line: &str) -> String {
-    match (line.split_once(" --token "), folder.join(GIVEN).try_exists()) {
-        (Some((start, _)), Ok(true) | Err(_)) => format!("{start} --token \"$ELASTIC_TOKEN\""),
+    match line.split_once(" --token ") {
+        Some((start, _)) if is_given(folder) => format!("{start} --token \"$ELASTIC_TOKEN\""),
         _ => line.to_owned(),
     }
 }

@@ -204,11 +204,14 @@ impl Printer {
             console::err(&format!("elastic: note: {note}"));
         }
         if !self.standalone {
-            say(&format!("listening on {address}; {}", join_line::invite(config, &line)));
+            say(&format!(
+                "listening on {address}; {}",
+                join_line::invite(config, &self.folder, &line)
+            ));
         }
     }
 
-    fn on_step(&mut self, progress: &Progress, state: &JobState) {
+    fn on_step(&mut self, progress: &Progress, state: &Arc<JobState>) {
         self.wait = None;
         if let Some(board) = &mut self.board {
             board.stepped(progress, state);

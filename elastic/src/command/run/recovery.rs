@@ -29,8 +29,30 @@ const LISTED: usize = 20;
 #[derive(Default)]
 pub(super) struct Recoveries {
     /// A cause that waits for its outcome, and when to print it without.
-    held: Option<(Line, Instant)>,
+    held: Option<(Cause, Instant)>,
     reported: Reported,
+}
+
+/// Why a generation was planned.
+struct Cause {
+    failure: bool,
+    /// The plan's reason, as it is printed.
+    reason: String,
+}
+
+impl Cause {
+    fn new(failure: bool, reason: &str) -> Self {
+        Self { failure, reason: without_layout(&printable(reason)) }
+    }
+
+    fn headline(&self) -> String {
+        format!("{} {}", if self.failure { '!' } else { '-' }, self.reason)
+    }
+
+    /// The headline and a `suffix`, with an alert if it is a failure.
+    fn line(&self, suffix: &str) -> Line {
+        Line::new(self.headline() + suffix, self.failure.then_some("failure"))
+    }
 }
 
 /// What has been said of the current incident.
@@ -73,16 +95,14 @@ impl Recoveries {
                 let open = state.incidents().last().filter(|it| it.resumed.is_none());
                 let open = open.filter(|it| it.to == *generation);
                 let mut lines = Vec::from_iter(self.release());
-                let mut text = headline(*failure, reason);
+                let cause = Cause::new(*failure, reason);
                 let is_restart = open.is_some_and(|open| was_requested(open, state.stop_cause()));
-                if mesh.is_empty() && !is_restart {
-                    text += ". Training is paused.";
-                }
-                let line = Line::new(text, failure.then_some("failure"));
                 let trains = plan.is_some_and(|plan| plan.purpose == Purpose::Train);
                 if leads && open.is_some() && trains && !mesh.is_empty() && !is_restart {
-                    self.held = Some((line, Instant::now() + PATIENCE));
+                    self.held = Some((cause, Instant::now() + PATIENCE));
                 } else if leads {
+                    let is_paused = mesh.is_empty() && !is_restart;
+                    let line = cause.line(if is_paused { ". Training is paused." } else { "" });
                     self.reported.add(&line);
                     lines.push(line);
                 }
@@ -95,14 +115,14 @@ impl Recoveries {
                 Vec::from_iter(line)
             }
             Event::Resumed { incident, pause, .. } => {
-                let held = self.held.take().map(|(line, _)| line);
+                let held = self.held.take().map(|(cause, _)| cause);
                 let reported = std::mem::take(&mut self.reported);
                 match incident {
                     Some(incident) if leads => {
                         let pause = pause.unwrap_or_else(|| Pause::estimate(incident));
                         Vec::from_iter(last_line(incident, pause, held, reported))
                     }
-                    _ => Vec::from_iter(held),
+                    _ => Vec::from_iter(held.map(|cause| cause.line(""))),
                 }
             }
             Event::JobFailed { .. } | Event::JobStopping { .. } | Event::JobFinished { .. } => {
@@ -119,7 +139,8 @@ impl Recoveries {
 
     /// The cause that has not been printed yet.
     pub(super) fn release(&mut self) -> Option<Line> {
-        let (line, _) = self.held.take()?;
+        let (cause, _) = self.held.take()?;
+        let line = cause.line("");
         self.reported.add(&line);
         Some(line)
     }
@@ -162,15 +183,14 @@ fn was_requested(incident: &Incident, stop: Option<StopCause>) -> bool {
 fn last_line(
     incident: &Incident,
     pause: Pause,
-    held: Option<Line>,
+    held: Option<Cause>,
     reported: Reported,
 ) -> Option<Line> {
     if was_requested(incident, pause.stop) && incident.steps_redone == 0 {
-        return held;
+        return held.map(|cause| cause.line(""));
     }
-    let holds_failure = held.as_ref().is_some_and(|held| !held.alerts.is_empty());
-    let cause =
-        unprinted_cause(incident, held.map(|held| held.text), reported != Reported::Nothing);
+    let holds_failure = held.as_ref().is_some_and(|held| held.failure);
+    let cause = unprinted_cause(incident, held, reported != Reported::Nothing);
     let text = format!("{cause} {}", outcome(incident, pause));
     let redone = incident.steps_redone;
     let event = match (incident.failure && redone == 0, reported == Reported::Alert) {
@@ -212,23 +232,19 @@ pub(super) fn unmarked(line: &str) -> &str {
 }
 
 /// The start of an incident's last line. `held` is the cause of its last plan.
-fn unprinted_cause(incident: &Incident, held: Option<String>, has_printed: bool) -> String {
-    let first = headline(incident.failure, &incident.cause);
+fn unprinted_cause(incident: &Incident, held: Option<Cause>, has_printed: bool) -> String {
+    let first = Cause::new(incident.failure, &incident.cause).headline();
     let cause = match held {
         None if has_printed => return "-".into(),
-        Some(last) if has_printed || !incident.failure => last,
-        // Another leader has planned for the first failure, and may not have reported it.
-        Some(last) => match last.strip_prefix("! ").filter(|last| !first.contains(last)) {
-            Some(last) => format!("{first}, then {last}"),
-            None => first,
-        },
-        None => first,
+        Some(last) if has_printed || !incident.failure => last.headline(),
+        // Another leader has planned for the first failure, and may not have reported it. The job
+        // stores an incident's causes as one text, which may include the last one already.
+        Some(last) if last.failure && !first.contains(&last.reason) => {
+            format!("{first}, then {}", last.reason)
+        }
+        _ => first,
     };
     cause + "."
-}
-
-fn headline(failure: bool, reason: &str) -> String {
-    format!("{} {}", if failure { '!' } else { '-' }, without_layout(&printable(reason)))
 }
 
 fn lost(incident: &Incident) -> String {
@@ -272,15 +288,16 @@ mod tests {
     #[test]
     fn every_cause_is_printed_once() {
         for (failure, held, has_printed, expected) in [
-            (true, Some("! lost node x"), false, "! lost node x."),
-            (true, Some("! lost node a"), false, "! lost node x, then lost node a."),
-            (true, Some("- started with 2 ranks"), false, "! lost node x."),
-            (true, Some("- 2 ranks are ready"), true, "- 2 ranks are ready."),
+            (true, Some((true, "lost node x")), false, "! lost node x."),
+            (true, Some((true, "lost node a")), false, "! lost node x, then lost node a."),
+            (true, Some((false, "started with 2 ranks")), false, "! lost node x."),
+            (true, Some((false, "2 ranks are ready")), true, "- 2 ranks are ready."),
             (true, None, true, "-"),
-            (false, Some("- restarted after a stop"), false, "- restarted after a stop."),
+            (false, Some((false, "restarted after a stop")), false, "- restarted after a stop."),
         ] {
             let incident = Incident { failure, ..rollback() };
-            assert_eq!(unprinted_cause(&incident, held.map(Into::into), has_printed), expected);
+            let held = held.map(|(failure, reason)| Cause::new(failure, reason));
+            assert_eq!(unprinted_cause(&incident, held, has_printed), expected);
         }
     }
 
@@ -306,7 +323,7 @@ mod tests {
             (2, false, Reported::Alert, &["rollback"]),
         ] {
             let incident = Incident { steps_redone, ..rollback() };
-            let held = is_held.then(|| Line::new("! lost node x".into(), Some("failure")));
+            let held = is_held.then(|| Cause::new(true, "lost node x"));
             let line = last_line(&incident, Pause::estimate(&incident), held, reported).unwrap();
             assert_eq!(Vec::from_iter(line.alerts.iter().map(|(event, _)| *event)), expected);
             assert!(line.alerts.iter().all(|(_, message)| message.ends_with(unmarked(&line.text))));
