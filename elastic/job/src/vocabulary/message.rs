@@ -7,8 +7,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use super::{FinalChecksums, Heartbeat};
 use crate::unstable::{
-    cost::{FirstProfile, Measurements, Profile, ScriptMemory},
+    cost::{FirstProfile, Profile, ScriptMemory},
     links::{Diagnosis, Probe},
 };
 use crate::{
@@ -17,15 +18,13 @@ use crate::{
     admission::TokenChange,
     clock::Reading,
     codec::DecodeError,
-    explosion::{NodeRises, Rise},
+    explosion::Rise,
     failure::FailureKind,
-    health::{Health, NodeHealth},
+    health::Health,
     message::Broken,
     plan::{Plan, Seal},
     reforming::Pulse,
-    report::{
-        Digests, FinalReport, NodeReport, Progress, ResumeTiming, SaveFailed, Sealed, ShardSaved,
-    },
+    report::{Digests, FinalReport, Progress, ResumeTiming, SaveFailed, Sealed, ShardSaved},
     spec::JobSpec,
     state::CheckpointRecord,
     storage::StorageError,
@@ -107,94 +106,6 @@ pub enum AgentMessage {
         address: String,
         ca_pin: String,
     },
-}
-
-/// What a node tells the leader in each heartbeat interval.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Heartbeat {
-    /// On the sender's clock. Its lease runs from then (LS-1).
-    pub sent_micros: u64,
-    /// The job's time at the node.
-    pub clock: Option<Reading>,
-    pub report: NodeReport,
-    pub machine: Option<crate::hosts::MachineId>,
-    pub health: NodeHealth,
-    /// The kind of each fatal error in the report.
-    pub failures: Vec<(WorkerId, FailureKind)>,
-    /// A write that keeps failing on the node.
-    pub storage_error: Option<StorageError>,
-    /// Those of its uncommitted saves that are recovery checkpoints.
-    pub recovery_saves: Vec<(Generation, Step)>,
-    /// The node is leaving, but its notice leaves time for a step after the one in progress.
-    pub trains_on: bool,
-    /// The node has a preemption notice.
-    pub preempted: bool,
-    /// The latest validation of a rank on the node.
-    pub validation: Option<(Step, f64)>,
-    pub rises: NodeRises,
-    pub checksums: Option<FinalChecksums>,
-    /// The latest [`FromWorker::TokensSeen`].
-    pub tokens_seen: Option<(Step, u64)>,
-    /// The latest [`FromWorker::StopsAfterSave`] of this era.
-    pub stops_after_save: Option<(Generation, Step)>,
-    /// The best [`FromWorker::Diagnosed`] of the newest generation.
-    pub diagnosis: Option<Diagnosis>,
-    /// Live workers that are silent or hung. The report shows those past their timeout as dying.
-    pub unresponsive: Vec<WorkerId>,
-    /// The newest generation that the node knows of.
-    pub generation: Generation,
-    /// Its lease has run out, so the leader's messages may not be reaching it.
-    pub lease_expired: bool,
-    pub measurements: Option<Box<Measurements>>,
-    /// `elastic.failure_domain`.
-    pub domain: Option<String>,
-    /// Its probes of the checkpoint folder, with ages in place of times.
-    pub access: Option<crate::access::Access>,
-    /// The step that its ranks had reached in an earlier era, until the leader has heard of it.
-    pub reached_before: Option<(crate::Era, Step)>,
-}
-
-/// The checksums of a job that also ends with SHA-256 digests.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct FinalChecksums {
-    /// Identifies the final report that they belong to.
-    pub weights_sha256: String,
-    /// Of the weights and of the state.
-    pub sums: [String; 2],
-}
-
-impl Heartbeat {
-    /// A heartbeat with nothing but the report.
-    #[must_use]
-    pub fn new(sent_micros: u64, report: NodeReport) -> Self {
-        let (clock, health, failures, storage_error, recovery_saves, trains_on, rises, checksums) =
-            Default::default();
-        Self {
-            sent_micros,
-            clock,
-            report,
-            machine: None,
-            preempted: false,
-            validation: None,
-            health,
-            failures,
-            storage_error,
-            recovery_saves,
-            trains_on,
-            rises,
-            checksums,
-            tokens_seen: None,
-            stops_after_save: None,
-            diagnosis: None,
-            unresponsive: Vec::new(),
-            generation: Generation(0),
-            lease_expired: false,
-            measurements: None,
-            domain: None,
-            access: None,
-            reached_before: None,
-        }
-    }
 }
 
 impl From<Heartbeat> for AgentMessage {

@@ -7,13 +7,15 @@
 
 mod command;
 mod event;
+mod heartbeat;
 mod message;
 
 use std::sync::Arc;
 
 pub use command::Command;
 pub use event::Event;
-pub use message::{AgentMessage, FinalChecksums, Frame, FromWorker, Heartbeat, ToWorker};
+pub use heartbeat::{FinalChecksums, Heartbeat};
+pub use message::{AgentMessage, Frame, FromWorker, ToWorker};
 
 use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobState};
 

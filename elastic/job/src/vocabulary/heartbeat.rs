@@ -1,0 +1,98 @@
+//! The heartbeat.
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(doc)]
+use super::FromWorker;
+use crate::{
+    Era, Generation, Step, WorkerId, access::Access, clock::Reading, explosion::NodeRises,
+    failure::FailureKind, health::NodeHealth, hosts::MachineId, measurements::Measurements,
+    probe::Diagnosis, report::NodeReport, storage::StorageError,
+};
+
+/// What a node tells the leader in each heartbeat interval. The leader keeps each node's newest
+/// one whole, so a new field needs no other storage.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// On the sender's clock. Its lease runs from then (LS-1).
+    pub sent_micros: u64,
+    /// The job's time at the node.
+    pub clock: Option<Reading>,
+    pub report: NodeReport,
+    pub machine: Option<MachineId>,
+    pub health: NodeHealth,
+    /// The kind of each fatal error in the report.
+    pub failures: Vec<(WorkerId, FailureKind)>,
+    /// A write that keeps failing on the node.
+    pub storage_error: Option<StorageError>,
+    /// Those of its uncommitted saves that are recovery checkpoints.
+    pub recovery_saves: Vec<(Generation, Step)>,
+    /// The node is leaving, but its notice leaves time for a step after the one in progress.
+    pub trains_on: bool,
+    /// The node has a preemption notice.
+    pub preempted: bool,
+    /// The latest validation of a rank on the node.
+    pub validation: Option<(Step, f64)>,
+    pub rises: NodeRises,
+    pub checksums: Option<FinalChecksums>,
+    /// The latest [`FromWorker::TokensSeen`].
+    pub tokens_seen: Option<(Step, u64)>,
+    /// The latest [`FromWorker::StopsAfterSave`] of this era.
+    pub stops_after_save: Option<(Generation, Step)>,
+    /// The best [`FromWorker::Diagnosed`] of the newest generation.
+    pub diagnosis: Option<Diagnosis>,
+    /// Live workers that are silent or hung. The report shows those past their timeout as dying.
+    pub unresponsive: Vec<WorkerId>,
+    /// The newest generation that the node knows of.
+    pub generation: Generation,
+    /// Its lease has run out, so the leader's messages may not be reaching it.
+    pub lease_expired: bool,
+    pub measurements: Option<Box<Measurements>>,
+    /// `elastic.failure_domain`.
+    pub domain: Option<String>,
+    /// Its probes of the checkpoint folder, with ages in place of times.
+    pub access: Option<Access>,
+    /// The step that its ranks had reached in an earlier era, until the leader has heard of it.
+    pub reached_before: Option<(Era, Step)>,
+}
+
+/// The checksums of a job that also ends with SHA-256 digests.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct FinalChecksums {
+    /// Identifies the final report that they belong to.
+    pub weights_sha256: String,
+    /// Of the weights and of the state.
+    pub sums: [String; 2],
+}
+
+impl Heartbeat {
+    /// A heartbeat with nothing but the report.
+    #[must_use]
+    pub fn new(sent_micros: u64, report: NodeReport) -> Self {
+        Self {
+            sent_micros,
+            clock: None,
+            report,
+            machine: None,
+            preempted: false,
+            validation: None,
+            health: Vec::new(),
+            failures: Vec::new(),
+            storage_error: None,
+            recovery_saves: Vec::new(),
+            trains_on: false,
+            rises: Vec::new(),
+            checksums: None,
+            tokens_seen: None,
+            stops_after_save: None,
+            diagnosis: None,
+            unresponsive: Vec::new(),
+            generation: Generation(0),
+            lease_expired: false,
+            measurements: None,
+            domain: None,
+            access: None,
+            reached_before: None,
+        }
+    }
+}
