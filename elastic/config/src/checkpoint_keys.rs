@@ -101,6 +101,7 @@ mod tests {
             JobSettings { checkpoint_folder, ..JobSettings::DEFAULT }
         );
         let expected = JobSettings {
+            is_script: true,
             checkpoint_folder: "s3://b/c".into(),
             save_interval: Some(Duration::from_secs(90)),
             permanent_interval: 1000,
@@ -115,6 +116,7 @@ mod tests {
             uses_gpus: true,
             rotate_mib: Some(3),
         };
+        config.job.script = Some("train.py".into());
         let Config { checkpoint, elastic, metrics, .. } = &mut config;
         (checkpoint.folder, checkpoint.interval_minutes) = ("s3://b/c".into(), Some(1.5));
         (checkpoint.permanent_interval, checkpoint.recovery) = (Some(1000), expected.recovery);

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     NodeId,
     plan::{Plan, Purpose},
+    planner::view::View,
     state::JobState,
 };
 
@@ -55,58 +56,71 @@ struct Success {
     heard: Duration,
 }
 
-/// The nodes' probes, as the leader has heard of them.
-#[derive(Debug, Default)]
+/// A node's probes, on the leader's clock.
+#[derive(Debug)]
 pub(crate) struct Probes {
-    /// For a node that fails, also another node's success from after its first failure.
-    nodes: BTreeMap<NodeId, (Access, Option<Success>)>,
-    /// When the latest successful probe of any node began.
-    latest_success: Option<Duration>,
+    access: Access,
+    /// If they fail: another node's success from after the first failure.
+    other_success: Option<Success>,
 }
 
 impl Probes {
-    /// Takes the probes in a heartbeat. `margin` covers the delay of heartbeats.
-    pub(crate) fn hear(&mut self, name: &NodeId, ages: &Access, margin: Duration, now: Duration) {
+    /// Takes the `ages` in a heartbeat, and advances the job's `latest_success`. `margin` covers
+    /// the delay of heartbeats.
+    pub(crate) fn new(
+        ages: &Access,
+        before: Option<&Self>,
+        latest_success: &mut Option<Duration>,
+        margin: Duration,
+        now: Duration,
+    ) -> Self {
         let access = ages.relative_to(now);
-        let known = self.nodes.remove(name).and_then(|(_, success)| success);
-        let mut success = None;
         if access.error.is_none() {
-            self.latest_success = self.latest_success.max(Some(access.began));
-        } else {
-            let latest = self.latest_success.map(|began| Success { began, heard: now });
-            let mut candidates = known.into_iter().chain(latest);
-            success = candidates.find(|success| success.began >= access.since + margin);
+            *latest_success = (*latest_success).max(Some(access.began));
+            return Self { access, other_success: None };
         }
-        self.nodes.insert(name.clone(), (access, success));
+        let known = before.and_then(|before| before.other_success);
+        let latest = latest_success.map(|began| Success { began, heard: now });
+        let mut candidates = known.into_iter().chain(latest);
+        let other_success = candidates.find(|success| success.began >= access.since + margin);
+        Self { access, other_success }
     }
+}
 
-    pub(crate) fn remove(&mut self, name: &NodeId) {
-        self.nodes.remove(name);
-    }
-
-    pub(crate) fn any_works_besides(&self, node: &NodeId) -> bool {
-        self.nodes.iter().any(|(name, (access, _))| name != node && access.error.is_none())
+impl View {
+    /// Whether the latest probe of any other node has succeeded.
+    #[must_use]
+    pub fn has_writer_besides(&self, node: &NodeId) -> bool {
+        self.latest_probe_success.is_some()
+            && self.probes().any(|(name, probes)| name != node && probes.access.error.is_none())
     }
 
     /// Whether the folder works for another node, and this one has yet to show that it can write.
-    pub(crate) fn is_unproven(&self, name: &NodeId) -> bool {
-        !self.has_worked_for(name, Duration::ZERO) && self.any_works_besides(name)
+    pub(crate) fn is_unproven_writer(&self, name: &NodeId) -> bool {
+        !self.has_written_for(name, Duration::ZERO) && self.has_writer_besides(name)
     }
 
-    pub(crate) fn has_worked_for(&self, name: &NodeId, time: Duration) -> bool {
-        self.nodes
-            .get(name)
-            .is_some_and(|(access, _)| access.error.is_none() && access.duration() >= time)
+    /// Whether the node's probes have succeeded for this `time`.
+    pub(crate) fn has_written_for(&self, name: &NodeId, time: Duration) -> bool {
+        let probes = self.heard.get(name).and_then(|heard| heard.probes.as_ref());
+        probes.is_some_and(|Probes { access, .. }| {
+            access.error.is_none() && access.duration() >= time
+        })
     }
 
     /// The nodes that have failed for this `time`, both before and after another node's success, and
     /// why. An outage of the whole storage never looks like that, in whatever order the nodes notice
     /// its start and its end.
     pub(crate) fn failing_alone(&self, time: Duration) -> impl Iterator<Item = (&NodeId, &String)> {
-        self.nodes.iter().filter_map(move |(name, (access, success))| {
-            let is_alone = success.as_ref()?.heard <= access.began && access.duration() >= time;
+        self.probes().filter_map(move |(name, Probes { access, other_success })| {
+            let is_alone =
+                other_success.as_ref()?.heard <= access.began && access.duration() >= time;
             is_alone.then_some((name, access.error.as_ref()?))
         })
+    }
+
+    fn probes(&self) -> impl Iterator<Item = (&NodeId, &Probes)> {
+        self.heard.iter().filter_map(|(name, heard)| Some((name, heard.probes.as_ref()?)))
     }
 }
 

@@ -3,14 +3,12 @@
 //! Trainers detect it, from state that they save with the weights. The leader replicates what the
 //! newest rank reports, and retention keeps a checkpoint from before it.
 
-use std::collections::BTreeMap;
-
 pub use job_types::explosion::{NodeRises, Rise};
 
 use crate::{
-    NodeId, Step,
+    Step,
     divergence::Divergence,
-    planner::View,
+    planner::view::View,
     state::JobState,
     unstable::{Command, Event},
 };
@@ -49,12 +47,10 @@ impl JobState {
 }
 
 /// The command that brings the state up to date with the rank that has got furthest.
-pub(crate) fn update(
-    state: &JobState,
-    view: &View,
-    rises: &BTreeMap<NodeId, NodeRises>,
-) -> Option<Command> {
-    if !state.is_going() || rises.is_empty() && state.ext().rise.is_none() {
+pub(crate) fn update(state: &JobState, view: &View) -> Option<Command> {
+    let has_rise =
+        state.ext().rise.is_some() || view.heartbeats().any(|(_, beat)| !beat.rises.is_empty());
+    if !state.is_going() || !has_rise {
         return None;
     }
     let plan = state.plan.as_ref()?;
@@ -65,7 +61,7 @@ pub(crate) fn update(
         Some((stepped.max(finished)?, &member.worker))
     });
     let (_, newest) = reached.max_by_key(|(reached, _)| *reached)?;
-    let mut reported = rises.get(&newest.node).into_iter().flatten();
+    let mut reported = view.heartbeat(&newest.node)?.rises.iter();
     let rise = reported.find(|(worker, _)| *worker == newest.worker).map(|(_, rise)| *rise);
     (rise != state.ext().rise).then_some(Command::LossRise(rise))
 }

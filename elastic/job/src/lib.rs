@@ -149,7 +149,6 @@ pub mod leader;
 pub mod links;
 #[doc(hidden)]
 mod measurements;
-mod news;
 mod overview;
 pub mod plan;
 mod plan_cause;

@@ -14,6 +14,8 @@ pub const DEFAULT_MAX_NODES: u32 = 1024;
 /// takes their defaults from [`Self::DEFAULT`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSettings {
+    /// `job.script` is set.
+    pub is_script: bool,
     /// `checkpoint.folder`
     pub checkpoint_folder: String,
     /// `checkpoint.interval_minutes`
@@ -44,6 +46,7 @@ pub struct JobSettings {
 
 impl JobSettings {
     pub const DEFAULT: Self = Self {
+        is_script: false,
         checkpoint_folder: String::new(),
         save_interval: None,
         permanent_interval: 0,
@@ -67,6 +70,7 @@ impl JobSettings {
         let (checkpoint, elastic) = (&config["checkpoint"], &config["elastic"]);
         let time = |value: &Value, unit| Duration::try_from_secs_f64(value.as_f64()? * unit).ok();
         Self {
+            is_script: config["job"]["script"].is_string(),
             checkpoint_folder: checkpoint["folder"].as_str().unwrap_or_default().into(),
             save_interval: time(&checkpoint["interval_minutes"], 60.0).or(default.save_interval),
             permanent_interval: checkpoint["permanent_interval"]

@@ -5,7 +5,12 @@ pub use job_types::{backoff, finish::FinalDigests};
 pub use crate::{
     access::{Access, patience as storage_patience},
     hosts,
+    leader::{
+        heartbeats::{Arrival, Receipt},
+        live::Leader,
+    },
     plan_cause::PlanCause,
+    planner::view::View,
     probe as links, recovery,
     settings::{DEFAULT_MAX_NODES, JobSettings},
     standby::Standby,

@@ -8,13 +8,13 @@ use job::{
     entry::Entry,
     failure::FailureKind,
     incident::LastStep,
-    leader::{Beat, Hearing, Leader, Members},
+    leader::Members,
     plan::Timestamp,
     planner::{self, Limits},
-    report::{ShardSaved, WorkerState},
+    report::NodeReport,
     state::Node,
     storage::{Retry, StorageError},
-    unstable::{AgentMessage, Command, Event, FinalChecksums, Heartbeat},
+    unstable::{AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Receipt},
 };
 
 use super::{
@@ -31,13 +31,9 @@ use crate::agent::folder::storage::{LeaderResult, Task, Write};
 /// The longest pause between two attempts at an index.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// A shard index by generation, step and rank.
-type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
-
 #[derive(Debug)]
 pub(super) struct Leadership {
     planner: Leader,
-    nodes: BTreeMap<NodeId, Reported>,
     verifications: Verifications,
     commits: Commits,
     /// The earliest retry of a failed write to the ledger.
@@ -57,26 +53,9 @@ pub(super) struct Leadership {
     /// When a rank was last reported to be at work (LIVE-3).
     last_work: Duration,
     next_round: Duration,
-    /// This leader's own lease has expired, so those of others say nothing about them.
-    lease_expired: bool,
     deadlines: Deadlines,
     waiting: Option<String>,
     decisions: u64,
-}
-
-/// What is kept of a node's newest heartbeat.
-#[derive(Debug, Default)]
-struct Reported {
-    boot: u64,
-    sent_micros: u64,
-    heard: Duration,
-    indexes: Indexes,
-    storage_error: Option<StorageError>,
-    recovery_saves: Vec<(Generation, Step)>,
-    checksums: Option<FinalChecksums>,
-    tokens_seen: Option<(Step, u64)>,
-    /// Without a lease by then, its workers are left out.
-    deaf_at: Duration,
 }
 
 impl Leadership {
@@ -84,8 +63,7 @@ impl Leadership {
     pub(super) fn take_over(cx: &mut Context) -> Self {
         cx.publish();
         Self {
-            planner: Leader::new(cx.me.node.clone(), cx.at),
-            nodes: BTreeMap::new(),
+            planner: Leader::new(cx.me.node.clone(), cx.settings.clone(), cx.at),
             verifications: Verifications::new(cx.raft.term),
             commits: Commits::default(),
             republish_at: cx.now(),
@@ -97,7 +75,6 @@ impl Leadership {
             fallback: None,
             last_work: cx.now(),
             next_round: cx.now(),
-            lease_expired: true,
             deadlines: Deadlines::new(cx.now()),
             waiting: None,
             decisions: 0,
@@ -113,7 +90,8 @@ impl Leadership {
     }
 
     pub(super) fn domains(&self) -> BTreeMap<NodeId, String> {
-        self.planner.domains().clone()
+        let heartbeats = self.planner.view().heartbeats();
+        heartbeats.filter_map(|(name, beat)| Some((name.clone(), beat.domain.clone()?))).collect()
     }
 
     /// The time since a rank was at work.
@@ -167,8 +145,8 @@ impl Leadership {
             self.planner.repeat_save(*generation, *step);
         }
         self.announcements.tick(cx);
-        let errors = self.nodes.iter().filter_map(|(name, node)| {
-            node.storage_error.as_ref().filter(|_| !stands_by_as_non_writer(cx, name))
+        let errors = self.planner.view().heartbeats().filter_map(|(name, beat)| {
+            beat.storage_error.as_ref().filter(|_| !stands_by_as_non_writer(cx, name))
         });
         self.storage_error = errors.min_by_key(|error| error.since).cloned();
         // The oldest error may be this node's, which only misses the other's shards.
@@ -237,123 +215,37 @@ impl Leadership {
     }
 
     fn on_heartbeat(&mut self, cx: &mut Context, heartbeat: Heartbeat) -> bool {
-        let Heartbeat {
-            sent_micros,
-            mut report,
-            machine,
-            health,
-            failures,
-            storage_error,
-            recovery_saves,
-            trains_on,
-            preempted,
-            rises,
-            stops_after_save,
-            diagnosis,
-            measurements,
-            checksums,
-            tokens_seen,
-            mut unresponsive,
-            generation,
-            lease_expired,
-            domain,
-            access,
-            reached_before,
-            // `Context::hear_time` has taken them.
-            clock: _,
-            validation: _,
-        } = heartbeat;
-        let (store, boot, name) = (report.store, report.boot, report.node.clone());
-        let known = self.nodes.get(&name).filter(|known| known.boot == boot);
-        if known.is_some_and(|known| known.sent_micros > sent_micros) {
-            return false;
-        }
-        // A shard counts as saved once its index is here, and those of the worker's earlier saves.
-        let (mut indexes, mut missing) = (Indexes::new(), false);
-        for worker in &mut report.workers {
-            let mut complete = true;
-            worker.saved.retain_mut(|shard| {
-                let has_index = !shard.index.is_empty()
-                    || known.is_some_and(|known| known.indexes.contains_key(&key(shard)));
-                indexes.extend(has_index.then(|| (key(shard), std::mem::take(&mut shard.index))));
-                complete &= has_index;
-                complete
-            });
-            missing |= !complete;
-        }
-        if store == cx.me.store {
-            self.lease_expired = lease_expired;
-        }
-        let is_current = cx.job.nodes.get(&name).is_some_and(|node| node.boot == boot);
-        // A node that is heard but does not hear would hold up every step, and every plan.
-        // A pause of either agent does not count: the node first needs time to renew its lease.
-        let postponed = |known: &Reported| {
-            let pause = cx.since(known.heard).saturating_sub(cx.timeouts.suspect);
-            known.deaf_at + pause * u32::from(known.deaf_at > known.heard)
+        let NodeReport { store, boot, .. } = heartbeat.report;
+        let reached_before = heartbeat.reached_before;
+        let arrival = Arrival {
+            at: cx.at,
+            is_own: store == cx.me.store,
+            limits: Limits::from(&cx.timeouts),
+            lease_grace: cx.stretched().seal,
         };
-        let deaf_at = match known.map(postponed) {
-            _ if cx.job.may_return(&name) && is_current => Duration::ZERO,
-            Some(at) if lease_expired && (at <= cx.now() || !self.lease_expired) => at,
-            _ => cx.now() + cx.stretched().seal,
-        };
-        for worker in report.workers.iter_mut().filter(|_| deaf_at <= cx.now()) {
-            if worker.state == WorkerState::Ready {
-                worker.state = WorkerState::Dying("its node does not hear the leader".into());
-                unresponsive.push(worker.worker);
+        match self.planner.hear(&cx.job, heartbeat, arrival) {
+            Receipt::Stale => false,
+            Receipt::Fenced { kind, cause, refused } => {
+                cx.send(store, AgentMessage::Fenced { boot, kind, cause, refused });
+                false
+            }
+            Receipt::Accepted { is_news, ends_silence, lacks_indexes } => {
+                if ends_silence {
+                    cx.doubt();
+                }
+                if let Some(reached) = reached_before {
+                    self.announcements.on_reached(cx, reached);
+                }
+                if let Some(error) = self.storage_error.clone() {
+                    cx.send(store, AgentMessage::StorageError(error));
+                }
+                if lacks_indexes {
+                    cx.send(store, AgentMessage::ResendIndexes);
+                }
+                self.begin_round(cx);
+                is_news
             }
         }
-        let beat = Beat { from: Some(store).filter(|store| *store != cx.me.store), sent_micros };
-        let hearing = self.planner.hear_from(machine, &cx.job, beat, report, cx.at);
-        if let Hearing::Fenced { cause, refused } = hearing {
-            // A refusal may hold for the name. An eviction concerns one process.
-            let kind = cx.job.removal(&name).filter(|_| refused || is_current).unwrap_or_default();
-            cx.send(store, AgentMessage::Fenced { boot, kind, cause, refused });
-            return false;
-        }
-        if cx.job.removal(&name) == Some(FailureKind::Silent) && is_current && known.is_none() {
-            cx.doubt();
-        }
-        // GEN-1: its workers could otherwise go on in a generation that has been replaced.
-        if (Generation(1)..cx.job.generation()).contains(&generation) {
-            self.planner.withhold_lease(beat);
-        }
-        self.planner.hear_unresponsive(&name, unresponsive);
-        self.planner.hear_domain(&name, domain);
-        self.planner.hear_access(&name, access, &Limits::from(&cx.timeouts), cx.now());
-        if let Some(reached) = reached_before {
-            self.announcements.on_reached(cx, reached);
-        }
-        self.planner.hear_health(&name, health);
-        self.planner.hear_failures(&name, failures);
-        self.planner.hear_trains_on(&name, trains_on);
-        self.planner.hear_preempted(&name, preempted);
-        self.planner.hear_rises(&name, rises);
-        self.planner.hear_stop(stops_after_save);
-        self.planner.hear_diagnosis(diagnosis);
-        self.planner.hear_measurements(&name, measurements);
-        let known = self.nodes.entry(name).or_default();
-        for (key, index) in indexes.iter_mut().filter(|(_, index)| index.is_empty()) {
-            *index = known.indexes.remove(key).unwrap_or_default();
-        }
-        *known = Reported {
-            boot,
-            sent_micros,
-            heard: cx.now(),
-            indexes,
-            storage_error,
-            recovery_saves,
-            checksums,
-            tokens_seen,
-            deaf_at,
-        };
-        if let Some(error) = self.storage_error.clone() {
-            cx.send(store, AgentMessage::StorageError(error));
-        }
-        if missing {
-            cx.send(store, AgentMessage::ResendIndexes);
-        }
-        self.begin_round(cx);
-        hearing == Hearing::News
     }
 
     /// LS-1: heartbeats are answered after a quorum round that began after they arrived. A round
@@ -385,9 +277,6 @@ impl Leadership {
         self.planner.on_event(event, event.failure_kind(&cx.job), cx.at);
         match event {
             Event::Planned { .. } => self.deadlines.on_planned(cx.now()),
-            Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
-                _ = self.nodes.remove(node)
-            }
             Event::CheckpointCommitted { step, .. } => {
                 self.commits.on_committed(cx, *step);
                 cx.publish();
@@ -399,9 +288,7 @@ impl Leadership {
                 cx.publish()
             }
             Event::CheckpointRetired { step } => {
-                let verified =
-                    self.planner.view().verified.iter().filter(|(_, found)| found.is_ok());
-                let verified = verified.map(|(step, _)| *step).collect();
+                let verified = self.planner.intact_checkpoints().collect();
                 cx.write(Write::Retire { era: cx.job.era, through: *step, verified });
             }
             Event::JobFailed { .. } => self.commits.clear(),
@@ -414,6 +301,8 @@ impl Leadership {
                 cx.warn(format!("the loss has recovered from its rise at step {}", rise.first))
             }
             Event::NodeAdmitted { .. }
+            | Event::NodeEvicted { .. }
+            | Event::NodeRefused { .. }
             | Event::DigestsRecorded { .. }
             | Event::NodeTolerated { .. }
             | Event::ReformingSet(_)
@@ -438,9 +327,10 @@ impl Leadership {
     pub(super) fn on_storage(&mut self, cx: &mut Context, result: LeaderResult) {
         match result {
             LeaderResult::Assembled(step, generation, result) => {
-                let mut nodes = self.nodes.values();
-                let is_recovery =
-                    nodes.any(|node| node.recovery_saves.contains(&(generation, step)));
+                let view = self.planner.view();
+                let is_recovery = view
+                    .heartbeats()
+                    .any(|(_, beat)| beat.recovery_saves.contains(&(generation, step)));
                 let command = match result {
                     Ok(Some(command)) if is_recovery => Some(Command::from(command).for_recovery()),
                     Ok(command) => command.map(Command::from),
@@ -532,7 +422,8 @@ impl Leadership {
     fn record_checksums(&self, commands: &mut Vec<Command>) {
         let sums = commands.iter().find_map(|command| {
             let Command::Finish { report, .. } = command else { return None };
-            let mut reported = self.nodes.values().filter_map(|node| node.checksums.as_ref());
+            let heartbeats = self.planner.view().heartbeats();
+            let mut reported = heartbeats.filter_map(|(_, beat)| beat.checksums.as_ref());
             reported.find(|checksums| checksums.weights_sha256 == report.weights_sha256)
         });
         commands.splice(..0, sums.map(|found| Command::RecordChecksums(found.sums.clone())));
@@ -548,7 +439,7 @@ impl Leadership {
         })?;
         let members = cx.job.plan.iter().flat_map(|plan| &plan.members);
         let (_, tokens) = members
-            .filter_map(|member| self.nodes.get(&member.worker.node)?.tokens_seen)
+            .filter_map(|member| self.planner.view().heartbeat(&member.worker.node)?.tokens_seen)
             .find(|(reported, _)| *reported == step && step > Step(0))?;
         // Steps are ordered by time, and this one replaces all that have been heard of.
         let heard = cx.time.clock.last_step().map_or(cx.job.incidents.until(), |last| last.at);
@@ -579,7 +470,7 @@ impl Leadership {
         if let Some(backlog) = &cx.backlog {
             self.planner.retain_checkpoints(backlog.retained(&cx.job));
         }
-        let decision = self.planner.next_decision(&cx.job, &cx.settings, &limits, cx.at, entropy);
+        let decision = self.planner.decide(&cx.job, &limits, cx.at, entropy);
         let Some(mut decision) = decision else {
             return;
         };
@@ -606,42 +497,41 @@ impl Leadership {
             cx.emit(Effect::Raft(RaftCall::Decide(Entry::pack(&cx.job, decision.commands))));
         }
         for effect in decision.effects {
-            match effect {
-                planner::Effect::Verify(step) => {
-                    // CKPT-1: in another folder, every checkpoint would seem to be gone.
-                    let others_write = self.planner.knows_a_writer_besides(&cx.me.node);
-                    if others_write && !cx.prober.works() {
-                        self.planner.unread(step);
-                    } else {
-                        let taint = self.planner.taint(&cx.job, step);
-                        self.verifications.start(cx, step, taint, others_write);
-                    }
-                }
-                planner::Effect::Discard { era, generation, step } => {
-                    cx.write(Write::Discard { era, generation, step })
-                }
-                planner::Effect::Assemble { era, generation, step, mut shards } => {
-                    let indexes: BTreeMap<_, _> =
-                        self.nodes.values().flat_map(|node| &node.indexes).collect();
-                    for shard in &mut shards {
-                        shard.index =
-                            indexes.get(&key(shard)).copied().cloned().unwrap_or_default();
-                    }
-                    self.commits.on_assembling(cx, (step, generation));
-                    cx.emit(Effect::Storage(Task::Assemble {
-                        era,
-                        generation,
-                        step,
-                        shards,
-                        at: cx.at.clock,
-                    }));
-                }
-            }
+            self.perform(cx, effect);
         }
         if decision.waiting != self.waiting {
             let notice = decision.waiting.clone().map_or(Notice::WaitEnded, Notice::Waiting);
             cx.emit(Effect::Notice(notice));
             self.waiting = decision.waiting;
+        }
+    }
+
+    fn perform(&mut self, cx: &mut Context, effect: planner::Effect) {
+        match effect {
+            planner::Effect::Verify(step) => {
+                // CKPT-1: in another folder, every checkpoint would seem to be gone.
+                let others_write = self.planner.view().has_writer_besides(&cx.me.node);
+                if others_write && !cx.prober.works() {
+                    self.planner.unread(step);
+                } else {
+                    let taint = self.planner.taint(&cx.job, step);
+                    self.verifications.start(cx, step, taint, others_write);
+                }
+            }
+            planner::Effect::Discard { era, generation, step } => {
+                cx.write(Write::Discard { era, generation, step })
+            }
+            planner::Effect::Assemble { era, generation, step, mut shards } => {
+                self.planner.attach_indexes(&mut shards);
+                self.commits.on_assembling(cx, (step, generation));
+                cx.emit(Effect::Storage(Task::Assemble {
+                    era,
+                    generation,
+                    step,
+                    shards,
+                    at: cx.at.clock,
+                }));
+            }
         }
     }
 }
@@ -654,8 +544,4 @@ fn non_writer_with_rank(cx: &Context) -> Option<(&NodeId, &String)> {
 fn stands_by_as_non_writer(cx: &Context, name: &NodeId) -> bool {
     let mut members = cx.job.plan.iter().flat_map(|plan| &plan.members);
     cx.job.non_writers().contains_key(name) && members.all(|member| member.worker.node != *name)
-}
-
-fn key(shard: &ShardSaved) -> (Generation, Step, u32) {
-    (shard.generation, shard.step, shard.rank)
 }

@@ -11,8 +11,9 @@ use std::{
 
 use dcp::FileDigest;
 use job::{
-    Generation, Step, StoreId, codec, leader::Leader, state::CheckpointRecord,
-    unstable::AgentMessage,
+    Generation, Step, StoreId, codec,
+    state::CheckpointRecord,
+    unstable::{AgentMessage, Leader},
 };
 
 use super::{Context, io::Effect};

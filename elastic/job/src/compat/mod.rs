@@ -8,6 +8,7 @@ mod convert;
 mod envelope;
 pub mod ext;
 mod frames;
+pub(crate) mod leader;
 pub mod message;
 pub(crate) mod planner;
 

@@ -1,17 +1,111 @@
-//! The planner and the leader, in released commands and events.
+//! The planner, in the released view and commands.
 
-use super::{
-    command::{Command, Event},
-    ext::AnyCommand,
-    released,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
 };
+
+#[cfg(doc)]
+use super::leader::Leader;
+use super::{command::Command, ext::AnyCommand, released};
 use crate::{
-    failure::legacy,
-    leader::{Leader, Moment},
-    planner::{self, Effect, Limits, Observed, View},
+    NodeId, Step,
+    leader::Moment,
+    plan::Timestamp,
+    planner::{self, Effect, Limits, view},
+    report::NodeReport,
     state::JobState,
-    unstable::{self as live, JobSettings},
+    trust::Trust,
+    unstable::{self as live, Heartbeat, JobSettings},
 };
+
+/// What the leader has heard. Soft state: it is rebuilt from beats.
+#[derive(Clone, Debug)]
+pub struct View {
+    /// The leader's own node.
+    pub me: NodeId,
+    /// Newest report of each node and when it arrived.
+    pub heard: BTreeMap<NodeId, Heard>,
+    /// Since when this node leads.
+    pub leader_since: Duration,
+    /// Since when the newest plan is known.
+    pub planned_since: Duration,
+    /// Since when the set of ready workers has not changed.
+    pub quiet_since: Duration,
+    /// When an incarnation was last evicted or replaced.
+    pub evicted_at: Duration,
+    /// Since when a member reports a broken connection in the newest generation.
+    pub accused_since: Option<Duration>,
+    /// Nodes that kept ending generations (LS-2).
+    pub trust: BTreeMap<NodeId, Trust>,
+    /// When the leader last heard of a new step.
+    pub last_step: Timestamp,
+    /// What verifying a checkpoint found.
+    pub verified: BTreeMap<Step, Result<(), String>>,
+    /// Raft ids with a vote in the control group; none while that is not known.
+    pub voters: Option<BTreeSet<u64>>,
+    /// The leader's own tick came late: it accuses nobody (LS-2).
+    pub late: bool,
+    /// Now, on a clock that counts suspended time.
+    pub now: Duration,
+    /// Now, for records.
+    pub clock: Timestamp,
+}
+
+/// A report and when it arrived.
+#[derive(Clone, Debug)]
+pub struct Heard {
+    /// The report.
+    pub report: NodeReport,
+    /// When it arrived.
+    pub at: Duration,
+}
+
+impl View {
+    pub(super) fn from_live(live: &live::View) -> Self {
+        let heard = live.heard.iter().map(|(name, heard)| {
+            (name.clone(), Heard { report: heard.report().clone(), at: heard.at })
+        });
+        Self {
+            me: live.me.clone(),
+            heard: heard.collect(),
+            leader_since: live.leader_since,
+            planned_since: live.planned_since,
+            quiet_since: live.quiet_since,
+            evicted_at: live.evicted_at,
+            accused_since: live.accused_since,
+            trust: live.trust.clone(),
+            last_step: live.last_step,
+            verified: live.verified.clone(),
+            voters: live.voters.clone(),
+            late: live.late,
+            now: live.now,
+            clock: live.clock,
+        }
+    }
+
+    pub(crate) fn to_live(&self, state: &JobState) -> live::View {
+        let heard = self.heard.iter().map(|(name, heard)| {
+            (name.clone(), view::Heard::new(Heartbeat::new(0, heard.report.clone()), heard.at))
+        });
+        let settings = JobSettings::parse(&state.spec.config);
+        let at = Moment { now: self.now, clock: self.clock };
+        live::View {
+            heard: heard.collect(),
+            leader_since: self.leader_since,
+            planned_since: self.planned_since,
+            quiet_since: self.quiet_since,
+            evicted_at: self.evicted_at,
+            accused_since: self.accused_since,
+            trust: self.trust.clone(),
+            last_step: self.last_step,
+            verified: self.verified.clone(),
+            voters: self.voters.clone(),
+            late: self.late,
+            ..live::View::new(self.me.clone(), settings, at)
+        }
+    }
+}
 
 /// What to do now, and what the job is waiting for.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -53,85 +147,7 @@ impl<C: Into<AnyCommand>> From<Vec<C>> for DecisionExt {
 /// It sees neither health nor failure kinds, unlike [`Leader::decide_any`].
 #[must_use]
 pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
-    let (health, failures, training_on, verifying) = &Default::default();
-    let settings = &JobSettings::parse(&state.spec.config);
-    let observed = Observed {
-        machines: &Default::default(),
-        view,
-        health,
-        failures,
-        training_on,
-        preempted: &Default::default(),
-        verifying,
-        settings,
-        stops_after_save: None,
-        retained: &Default::default(),
-        diagnosis: None,
-        absences: &Default::default(),
-        pricing: &Default::default(),
-        probes: &Default::default(),
-        incomplete_save: None,
-    };
     let live::Decision { commands, effects, waiting } =
-        planner::decide_observed(state, &observed, limits, entropy);
+        planner::next_decision(state, &view.to_live(state), limits, entropy);
     Decision { commands: released(commands), effects, waiting }
-}
-
-impl Leader {
-    /// [`Self::applied_in`] for a host that names no failure kinds.
-    pub fn applied(&mut self, event: &Event, at: Moment) {
-        let kind = match event {
-            Event::NodeEvicted { cause, .. } | Event::NodeRefused { cause, .. } => {
-                Some(legacy::removal(cause))
-            }
-            _ => None,
-        };
-        self.on_event(&event.clone().into(), kind, at);
-    }
-
-    /// Takes note of an event that led to `state`.
-    pub fn applied_in(&mut self, state: &JobState, event: &Event, at: Moment) {
-        self.on_event(&event.clone().into(), state.kind_of(event), at);
-    }
-
-    /// [`Self::decide_any`] for a host that knows only [`Command`].
-    pub fn decide(
-        &mut self,
-        state: &JobState,
-        limits: &Limits,
-        at: Moment,
-        entropy: [u8; 32],
-    ) -> Option<Decision> {
-        let (commands, effects, waiting) = self.decide_as(state, limits, at, entropy)?;
-        Some(Decision { commands, effects, waiting })
-    }
-
-    /// Asks the planner. None while a proposal is under way; what is decided is
-    /// to be proposed, and each effect to be carried out once.
-    pub fn decide_any(
-        &mut self,
-        state: &JobState,
-        limits: &Limits,
-        at: Moment,
-        entropy: [u8; 32],
-    ) -> Option<DecisionExt> {
-        let (commands, effects, waiting) = self.decide_as(state, limits, at, entropy)?;
-        Some(DecisionExt { commands, effects, waiting })
-    }
-
-    fn decide_as<C: TryFrom<live::Command>>(
-        &mut self,
-        state: &JobState,
-        limits: &Limits,
-        at: Moment,
-        entropy: [u8; 32],
-    ) -> Option<(Vec<C>, Vec<Effect>, Option<String>)> {
-        let settings = JobSettings::parse(&state.spec.config);
-        let decision = self.next_decision(state, &settings, limits, at, entropy)?;
-        let commands = released(decision.commands);
-        if commands.is_empty() {
-            self.proposal_ended();
-        }
-        Some((commands, decision.effects, decision.waiting))
-    }
 }

@@ -17,12 +17,13 @@ use crate::{
     failure::FailureKind,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Limits, Observed, certainly_dead, first_of, handover,
+        Limits, first_of, handover,
         mesh::{self, is_leaving, workers_of_plan},
         sealing,
+        view::View,
     },
     reforming::former,
-    report::{NodeReport, Progress, WorkerState},
+    report::{Progress, WorkerState},
     state::{JobState, Phase},
     suspicion::among,
     trust::Trust,
@@ -35,33 +36,16 @@ pub(super) const MAX_WAIT: u32 = 10;
 /// The leader's soft state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Absences {
-    /// From `Heartbeat::unresponsive`.
-    pub(crate) unresponsive: BTreeMap<NodeId, Vec<WorkerId>>,
     /// Nodes that an operator has declared dead.
     pub(crate) declared: BTreeSet<NodeId>,
     /// How long each rank has been absent while this leader was running.
     pub(crate) durations: BTreeMap<WorkerRef, Duration>,
     pub(crate) waited: Waited,
-    /// Since when each node has had a worker that is starting.
-    pub(crate) starting: BTreeMap<NodeId, Duration>,
     /// How long the latest start of a node's workers took, or zero if this leader has seen none.
     pub(crate) start_time: Duration,
 }
 
 impl Absences {
-    /// Times the starts of workers.
-    pub(crate) fn hear(&mut self, report: &NodeReport, now: Duration) {
-        if report.workers.iter().any(|worker| worker.state == WorkerState::Starting) {
-            self.starting.entry(report.node.clone()).or_insert(now);
-        } else if let Some(since) = self.starting.remove(&report.node) {
-            self.start_time = now.saturating_sub(since);
-        }
-    }
-
-    fn is_unresponsive(&self, worker: &WorkerRef) -> bool {
-        self.unresponsive.get(&worker.node).is_some_and(|ids| ids.contains(&worker.worker))
-    }
-
     fn duration(&self, worker: &WorkerRef) -> Duration {
         self.durations.get(worker).copied().unwrap_or_default()
     }
@@ -70,7 +54,7 @@ impl Absences {
 /// [`Absences::durations`] after `elapsed`. Trying a broken link again does not restart its wait.
 pub(crate) fn advance(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     elapsed: Duration,
 ) -> BTreeMap<WorkerRef, Duration> {
     let mut durations = view.absences.durations.clone();
@@ -94,12 +78,12 @@ fn is_saved(state: &JobState) -> bool {
         && state.chain.last().is_some_and(|link| state.checkpoints.contains_key(&link.restore))
 }
 
-fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {
+fn absent<'a>(state: &'a JobState, view: &View) -> Vec<&'a WorkerRef> {
     if is_saved(state) {
         return Vec::new();
     }
     let planned = LazyCell::new(|| workers_of_plan(state).collect::<BTreeSet<_>>());
-    let dead = LazyCell::new(|| certainly_dead(view));
+    let dead = LazyCell::new(|| view.certainly_dead());
     let is_absent = |worker: &&WorkerRef| {
         let node = match state.nodes.get(&worker.node) {
             _ if !state.may_be_alive(worker) => return false,
@@ -108,9 +92,9 @@ fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {
             Some(node) => return !dead.contains(&(worker.node.clone(), node.boot)),
             None => return true,
         };
-        let heard = view.heard.get(&worker.node).filter(|heard| heard.report.boot == node.boot);
+        let heard = view.heard.get(&worker.node).filter(|heard| heard.is_from(node));
         let Some(heard) = heard else { return true };
-        let mut reports = heard.report.workers.iter();
+        let mut reports = heard.workers().iter();
         reports.find(|report| report.worker == worker.worker).is_some_and(|report| {
             match report.state {
                 // It has yet to leave the previous era.
@@ -121,7 +105,7 @@ fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {
                     ![Generation(0), state.generation()].contains(&answer.generation)
                         && !planned.contains(worker)
                 }),
-                WorkerState::Dying(_) => view.absences.is_unresponsive(worker),
+                WorkerState::Dying(_) => view.is_unresponsive(worker),
                 WorkerState::Lost(_) | WorkerState::Fatal(_) => false,
             }
         })
@@ -130,8 +114,8 @@ fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {
 }
 
 /// As long as it would take to redo the steps since the newest checkpoint, within limits.
-fn wait_limit(state: &JobState, view: &Observed, limits: &Limits) -> Duration {
-    let workers = view.heard.values().flat_map(|heard| &heard.report.workers);
+fn wait_limit(state: &JobState, view: &View, limits: &Limits) -> Duration {
+    let workers = view.heard.values().flat_map(|heard| heard.workers());
     let latest = workers.filter_map(|worker| worker.progress).max_by_key(|progress| progress.step);
     let inherited = state.ext().origin.as_ref().map(|origin| origin.unsaved);
     let redo = latest.map(|at| time_to_redo(state, at)).or(inherited).unwrap_or_default();
@@ -144,11 +128,7 @@ pub(crate) fn time_to_redo(state: &JobState, at: Progress) -> Duration {
 }
 
 /// The absent ranks that still have time to return.
-pub(super) fn awaited<'a>(
-    state: &'a JobState,
-    view: &Observed,
-    limits: &Limits,
-) -> Vec<&'a WorkerRef> {
+pub(super) fn awaited<'a>(state: &'a JobState, view: &View, limits: &Limits) -> Vec<&'a WorkerRef> {
     let mut absent = absent(state, view);
     let limit = LazyCell::new(|| wait_limit(state, view, limits));
     absent.retain(|worker| view.absences.duration(worker) < *limit);
@@ -156,11 +136,7 @@ pub(super) fn awaited<'a>(
 }
 
 /// Tells the user why the job does not roll back yet, if it must not.
-pub(super) fn forbids_rollback(
-    state: &JobState,
-    view: &Observed,
-    limits: &Limits,
-) -> Option<String> {
+pub(super) fn forbids_rollback(state: &JobState, view: &View, limits: &Limits) -> Option<String> {
     let nodes = BTreeSet::from_iter(awaited(state, view, limits).into_iter().map(|of| &of.node));
     let nodes = Vec::from_iter(nodes);
     (!nodes.is_empty()).then(|| {
@@ -173,16 +149,15 @@ pub(super) fn forbids_rollback(
 }
 
 /// Whether a lost worker is only suspected, and not known to be dead.
-pub(super) fn is_suspected(state: &JobState, view: &Observed, worker: &WorkerRef) -> bool {
-    state.may_be_alive(worker)
-        && (!state.is_current(worker) || view.absences.is_unresponsive(worker))
+pub(super) fn is_suspected(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
+    state.may_be_alive(worker) && (!state.is_current(worker) || view.is_unresponsive(worker))
 }
 
 /// Tells the user why the mesh is kept although it has `lost` members, if it is. The generation
 /// then simply continues when they answer, or the next one includes their replacements.
 pub(super) fn postpones_plan(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     limits: &Limits,
     (plan, lost): (&Plan, &[&Member]),
     enough: bool,
@@ -215,7 +190,7 @@ pub(super) fn postpones_plan(
 }
 
 /// Whether the mesh is known to lose unsaved steps without these members.
-fn hold_only_copy(state: &JobState, view: &Observed, plan: &Plan, lost: &[&Member]) -> bool {
+fn hold_only_copy(state: &JobState, view: &View, plan: &Plan, lost: &[&Member]) -> bool {
     let gone: BTreeSet<&WorkerRef> = lost.iter().map(|member| &member.worker).collect();
     let mut rest = plan.members.clone();
     rest.retain(|member| !gone.contains(&member.worker));
@@ -230,7 +205,7 @@ fn hold_only_copy(state: &JobState, view: &Observed, plan: &Plan, lost: &[&Membe
 }
 
 /// The holders that are back from an absence, if the unsealed plan would lose steps without them.
-pub(super) fn returned(state: &JobState, view: &Observed) -> Vec<WorkerRef> {
+pub(super) fn returned(state: &JobState, view: &View) -> Vec<WorkerRef> {
     let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
     let may_lack_holder =
         || state.is_recovering() || state.holders().any(|holder| !state.is_writer(&holder.node));
@@ -245,11 +220,7 @@ pub(super) fn returned(state: &JobState, view: &Observed) -> Vec<WorkerRef> {
 }
 
 /// The unresponsive workers whose state the job does not need.
-pub(crate) fn unneeded(
-    state: &JobState,
-    view: &Observed,
-    limits: &Limits,
-) -> Vec<(NodeId, WorkerId)> {
+pub(crate) fn unneeded(state: &JobState, view: &View, limits: &Limits) -> Vec<(NodeId, WorkerId)> {
     let needed = LazyCell::new(|| {
         let is_idle = state.plan.as_ref().is_none_or(|plan| plan.members.is_empty());
         let ready = || mesh::ready(state, view);
@@ -257,7 +228,8 @@ pub(crate) fn unneeded(
         let awaited = awaited(state, view, limits).into_iter().filter(|_| !is_held);
         awaited.map(|worker| (worker.node.clone(), worker.worker)).collect::<BTreeSet<_>>()
     });
-    let workers = view.absences.unresponsive.iter();
-    let workers = workers.flat_map(|(node, ids)| ids.iter().map(|id| (node.clone(), *id)));
+    let workers = view
+        .heartbeats()
+        .flat_map(|(node, beat)| beat.unresponsive.iter().map(|id| (node.clone(), *id)));
     workers.filter(|worker| !needed.contains(worker)).collect()
 }

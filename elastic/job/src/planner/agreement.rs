@@ -11,7 +11,7 @@ use std::{cell::LazyCell, collections::BTreeMap};
 use crate::{
     failure::FailureKind,
     plan::Member,
-    planner::{Limits, View, health},
+    planner::{Limits, health, view::View},
     report::{Digests, SCRIPT_FAILED, WorkerReport, WorkerState},
     state::{JobState, hex},
     unstable::Command,
@@ -30,14 +30,14 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
 /// BLAME-1: fails a new job if all its nodes would be refused for their canary digest. The recorded
 /// digest is that of one of their workers, so even the workers of one machine differ.
 fn no_node_agrees(state: &JobState, view: &View, refusals: &[Command]) -> Option<Command> {
-    if state.has_run() || refusals.len() < 2 || !health::is_script(state) {
+    if state.has_run() || refusals.len() < 2 || !view.settings.is_script {
         return None;
     }
     let differs = |command: &&Command| {
         matches!(command, Command::Refuse { kind: Some(FailureKind::CanaryMismatch), .. })
     };
     let heard = view.live(state).filter_map(|(_, _, heard)| heard);
-    let nodes = heard.filter(|heard| ready_digests(&heard.report.workers).next().is_some()).count();
+    let nodes = heard.filter(|heard| ready_digests(heard.workers()).next().is_some()).count();
     if refusals.iter().filter(differs).count() < nodes {
         return None;
     }
@@ -68,7 +68,7 @@ pub(super) fn canary(state: &JobState, view: &View, limits: &Limits, members: &[
     };
     let Some(new) = majority(state, view, members) else { return Canary::Unchanged };
     let starting = view.live(state).any(|(_, _, heard)| {
-        heard.is_none_or(|heard| ready_digests(&heard.report.workers).next().is_none())
+        heard.is_none_or(|heard| ready_digests(heard.workers()).next().is_none())
     });
     let patient = view.now.saturating_sub(view.quiet_since) < limits.step;
     if (starting && patient) || !state.is_restarted() {
@@ -91,12 +91,12 @@ pub(super) fn canary(state: &JobState, view: &View, limits: &Limits, members: &[
 /// agent that trained with it still runs.
 fn is_binding(state: &JobState, view: &View) -> bool {
     let heard = view.live(state).filter_map(|(_, _, heard)| heard);
-    let mut workers = heard.flat_map(|heard| &heard.report.workers);
+    let mut workers = heard.flat_map(|heard| heard.workers());
     !state.spec.exact
         || !state.has_run()
         || workers.any(|worker| worker.digests == state.digests)
         || state.latest_workers().any(|worker| {
-            let boot = view.heard.get(&worker.node).map(|heard| heard.report.boot);
+            let boot = view.heard.get(&worker.node).map(|heard| heard.report().boot);
             state.current(worker).is_some_and(|node| Some(node.boot) == boot)
         })
 }
@@ -112,7 +112,7 @@ fn misfits(
     let binding = LazyCell::new(binding);
     let mut commands = Vec::new();
     for (name, node, heard) in view.live(state) {
-        let digests = heard.into_iter().flat_map(|heard| ready_digests(&heard.report.workers));
+        let digests = heard.into_iter().flat_map(|heard| ready_digests(heard.workers()));
         let mut differences = digests.filter_map(|own| difference(&own, common));
         let Some((what, mine, theirs)) =
             differences.find(|(what, ..)| *what == What::Dataset || *binding)

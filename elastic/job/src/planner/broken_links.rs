@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{
     NodeId, links,
     plan::{Plan, WorkerRef},
-    planner::View,
+    planner::view::View,
     state::JobState,
     trust::Trust,
     unstable::links::Diagnosis,

@@ -8,12 +8,13 @@ use crate::{
     NodeId,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Limits, Observed, View, absence, broken_links, ending,
+        Limits, absence, broken_links, ending,
         growth::{abandons_step, grows, settled},
         handover::{self, Save},
         layout,
         mesh::{can_train, is_leaving, is_training, outgoing, wanted, workers_of_plan},
         planning::{NextMesh, reached},
+        view::View,
         writers,
     },
     preemption::StopCause,
@@ -43,7 +44,7 @@ pub(super) struct Because {
 /// What the rules look at.
 struct Situation<'a> {
     state: &'a JobState,
-    view: &'a Observed<'a>,
+    view: &'a View,
     limits: &'a Limits,
     /// The newest plan.
     plan: &'a Plan,
@@ -81,7 +82,7 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     joiners,
 ];
 
-pub(super) fn cause(state: &JobState, view: &Observed, limits: &Limits, next: &NextMesh) -> Cause {
+pub(super) fn cause(state: &JobState, view: &View, limits: &Limits, next: &NextMesh) -> Cause {
     let Some(plan) = &state.plan else {
         let reason = format!("started with {}", counted(&next.ranks, "rank", "ranks"));
         return start(state, view, limits, next, reason);
@@ -112,13 +113,7 @@ fn after_step(reason: impl Into<String>) -> Cause {
 }
 
 /// Training begins once enough nodes are ready, and no more are about to be.
-fn start(
-    state: &JobState,
-    view: &Observed,
-    limits: &Limits,
-    next: &NextMesh,
-    reason: String,
-) -> Cause {
+fn start(state: &JobState, view: &View, limits: &Limits, next: &NextMesh, reason: String) -> Cause {
     match next.enough {
         true if settled(state, view, limits) => now(reason),
         true => Cause::Settling,
@@ -212,7 +207,8 @@ fn broken_collective(&Situation { state, view, limits, plan, .. }: &Situation) -
     if view.now.saturating_sub(view.accused_since?) < limits.accusation || !state.is_sealed() {
         return None;
     }
-    let diagnosis = view.diagnosis.filter(|diagnosis| diagnosis.generation == plan.generation);
+    let diagnosis =
+        view.diagnosis.as_ref().filter(|diagnosis| diagnosis.generation == plan.generation);
     let (culprits, why) = broken_links::culprits(state, view, plan, diagnosis);
     if !culprits.is_empty() && !view.late {
         return Some(Cause::Evict(culprits, why));
@@ -457,9 +453,9 @@ fn counted(ranks: &[Member], one: &str, many: &str) -> String {
 /// the benefit of the doubt until it is suspected.
 fn is_working(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
     let Some(node) = state.current(worker) else { return false };
-    match view.heard.get(&worker.node).filter(|heard| heard.report.boot == node.boot) {
+    match view.heard.get(&worker.node).filter(|heard| heard.is_from(node)) {
         Some(heard) => {
-            let report = heard.report.workers.iter().find(|report| report.worker == worker.worker);
+            let report = heard.workers().iter().find(|report| report.worker == worker.worker);
             report.is_some_and(|report| report.state == WorkerState::Ready)
         }
         None => true,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Era, Generation, Step,
-    planner::{Effect, Observed, View},
+    planner::{Effect, view::View},
     report::{SaveFailed, ShardSaved},
     state::JobState,
     unstable::{Command, Decision},
@@ -13,7 +13,7 @@ use crate::{
 /// A save: which step, begun by which generation.
 type Save = (Step, Era, Generation);
 
-pub(super) fn decide(state: &JobState, view: &Observed) -> Decision {
+pub(super) fn decide(state: &JobState, view: &View) -> Decision {
     let mut decision = Decision::default();
     for ((step, era, generation), shards) in saved(view) {
         let complete = shards.values().next().is_some_and(|any| any.ranks as usize == shards.len());
@@ -35,7 +35,7 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> Decision {
 
 /// CKPT-3: a recovery checkpoint goes once there are two newer checkpoints of any kind. If no
 /// older one remains, one of those is verified first (CKPT-1).
-fn rotate(state: &JobState, view: &Observed, decision: &mut Decision) {
+fn rotate(state: &JobState, view: &View, decision: &mut Decision) {
     let steps = state.checkpoints.keys().copied();
     let Some(second) = steps.clone().nth_back(1) else { return };
     let older = steps.clone().take_while(|step| *step < second);
@@ -65,7 +65,7 @@ fn rotate(state: &JobState, view: &Observed, decision: &mut Decision) {
 
 /// A checkpoint displaces old ones once it, or a newer one, is verified (CKPT-1). Verifying may take
 /// longer than the interval between saves, so one runs at a time and skips to the newest.
-fn retire(state: &JobState, view: &Observed, decision: &mut Decision) {
+fn retire(state: &JobState, view: &View, decision: &mut Decision) {
     let (keep, steps) = (state.spec.keep_latest_k as usize, state.checkpoints.keys().copied());
     // These neither count nor go (DIV-2).
     let mut held = state.permanent(view.settings.permanent_interval);
@@ -111,7 +111,7 @@ fn is_healthy(state: &JobState, view: &View, checkpoint: Step) -> bool {
 fn saved(view: &View) -> BTreeMap<Save, BTreeMap<u32, &ShardSaved>> {
     let mut saves: BTreeMap<Save, BTreeMap<u32, &ShardSaved>> = BTreeMap::new();
     for heard in view.heard.values() {
-        for saved in heard.report.workers.iter().flat_map(|worker| &worker.saved) {
+        for saved in heard.workers().iter().flat_map(|worker| &worker.saved) {
             let save = (saved.step, saved.era, saved.generation);
             saves.entry(save).or_default().insert(saved.rank, saved);
         }
@@ -125,7 +125,7 @@ pub(super) fn failed(view: &View) -> Vec<&SaveFailed> {
     let saved = saved(view);
     let mut failures: BTreeMap<Save, BTreeMap<u32, &SaveFailed>> = BTreeMap::new();
     for heard in view.heard.values() {
-        for failed in heard.report.workers.iter().filter_map(|worker| worker.save_failed.as_ref()) {
+        for failed in heard.workers().iter().filter_map(|worker| worker.save_failed.as_ref()) {
             let save = (failed.step, failed.era, failed.generation);
             failures.entry(save).or_default().insert(failed.rank, failed);
         }

@@ -7,13 +7,13 @@ use std::{
 
 use crate::{
     plan::{Member, Shard, WorkerRef},
-    planner::Observed,
+    planner::view::View,
     reforming::former,
     state::JobState,
 };
 
 /// Moves a small set of groups that hold the whole state to the front.
-pub(super) fn holders_first(state: &JobState, view: &Observed, groups: &mut Vec<Vec<Member>>) {
+pub(super) fn holders_first(state: &JobState, view: &View, groups: &mut Vec<Vec<Member>>) {
     if !view.has_copies() {
         return;
     }
@@ -28,7 +28,7 @@ pub(super) fn holders_first(state: &JobState, view: &Observed, groups: &mut Vec<
 
 fn smallest_cover(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     groups: &[Vec<Member>],
     trained: &BTreeSet<&WorkerRef>,
 ) -> Option<BTreeSet<usize>> {
@@ -52,7 +52,7 @@ fn smallest_cover(
 
 /// Whether `chosen` leaves out survivors before a new leader knows which shards each one holds.
 /// A node's heartbeat or its eviction ends the wait.
-pub(super) fn is_uninformed(state: &JobState, view: &Observed, chosen: &[Member]) -> bool {
+pub(super) fn is_uninformed(state: &JobState, view: &View, chosen: &[Member]) -> bool {
     let chosen: BTreeSet<&WorkerRef> = chosen.iter().map(|member| &member.worker).collect();
     let survivors = || state.sealed_members.iter().filter(|worker| state.is_current(worker));
     state.mesh().shard(0) != Shard::WHOLE

@@ -4,9 +4,10 @@ use crate::{
     Step,
     failure::FailureKind,
     planner::{
-        Limits, Observed, View, absence, checkpoints,
+        Limits, absence, checkpoints,
         handover::{self, Save},
         mesh::can_save,
+        view::View,
         worker_errors,
     },
     state::{JobState, Phase},
@@ -14,7 +15,7 @@ use crate::{
     unstable::Command,
 };
 
-pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<Command> {
+pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
     let at = view.clock;
     // GRAY-1: suspicions count only once they have kept the job from training for a long time.
     let patience = limits.step.saturating_mul(absence::MAX_WAIT).as_micros();
@@ -66,12 +67,10 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
 
 /// DIV-1: divergence is the job's failure, not that of the node that reports it. So is a
 /// failure of the user's script.
-pub(super) fn job_failure(state: &JobState, view: &Observed) -> Option<Command> {
-    let heard = view.live(state).filter_map(|(name, _, heard)| Some((name, heard?)));
-    let mut errors = heard.flat_map(|(name, heard)| {
-        heard.report.workers.iter().filter_map(move |worker| view.fatal_error(name, worker))
-    });
-    let (kind, why) = errors.find(|(kind, _)| state.is_going() && kind.fails_job())?;
+pub(super) fn job_failure(state: &JobState, view: &View) -> Option<Command> {
+    let mut errors =
+        view.live(state).filter_map(|(_, _, heard)| heard).flat_map(|heard| heard.fatal_errors());
+    let (_, kind, why) = errors.find(|(_, kind, _)| state.is_going() && kind.fails_job())?;
     Some(Command::Fail { why: why.into(), final_: true, at: view.clock, kind: Some(kind) })
 }
 
@@ -122,7 +121,7 @@ fn last_save_failed(state: &JobState, view: &View) -> Option<String> {
 
 /// The reason for a new generation, if the save that preceded an early stop has failed (STORE-1).
 /// That generation stops first, so all its ranks save the same state, with retries.
-pub(super) fn early_stop_unsaved(state: &JobState, view: &Observed) -> Option<String> {
+pub(super) fn early_stop_unsaved(state: &JobState, view: &View) -> Option<String> {
     let (_, step) = view.stops_after_save.filter(|(of, _)| *of == state.generation())?;
     Some(format!("step {step} was not saved: {}", lost_save(state, view, step)?))
 }

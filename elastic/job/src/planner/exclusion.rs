@@ -17,7 +17,7 @@ use crate::{
     NodeId,
     plan::Member,
     planner::{
-        Observed, View, handover, health::is_suspect, layout, mesh, step_time::step_time, writers,
+        handover, health::is_suspect, layout, mesh, step_time::step_time, view::View, writers,
     },
     state::{JobState, Node},
     suspicion::among,
@@ -73,21 +73,21 @@ pub(super) struct Pool {
 }
 
 /// The ready workers, less those that a mesh cannot use at all.
-pub(super) fn able(state: &JobState, view: &Observed) -> Pool {
+pub(super) fn able(state: &JobState, view: &View) -> Pool {
     let workers = mesh::ready_workers(state, view);
     let pool = Pool { workers, exclusions: Vec::new(), ranks: OnceCell::new() };
     pool.exclude(state, view, broken_links(view))
 }
 
 /// The workers that can train now.
-pub(super) fn eligible(state: &JobState, view: &Observed) -> Pool {
+pub(super) fn eligible(state: &JobState, view: &View) -> Pool {
     let pool = able(state, view);
     let unstable = unstable(state, view, &pool.workers);
     pool.exclude(state, view, unstable)
 }
 
 /// Those of them that train fastest.
-pub(super) fn fastest(state: &JobState, view: &Observed) -> Pool {
+pub(super) fn fastest(state: &JobState, view: &View) -> Pool {
     let pool =
         eligible(state, view).exclude_non_writers(state, view).exclude(state, view, slow(view));
     let incomplete = incomplete(state, view, &pool.workers);
@@ -101,7 +101,7 @@ pub(super) fn fastest(state: &JobState, view: &Observed) -> Pool {
 
 impl Pool {
     /// The ranks of the best mesh, in rank order.
-    pub(super) fn ranks(&self, state: &JobState, view: &Observed) -> &[Member] {
+    pub(super) fn ranks(&self, state: &JobState, view: &View) -> &[Member] {
         self.ranks.get_or_init(|| mesh::best(state, view, self.workers.clone(), false))
     }
 
@@ -112,7 +112,7 @@ impl Pool {
     }
 
     /// If some have to stay, one at a time makes room for a writer, to which they can hand over.
-    fn exclude_non_writers(self, state: &JobState, view: &Observed) -> Self {
+    fn exclude_non_writers(self, state: &JobState, view: &View) -> Self {
         let found = non_writers(state, &self.workers);
         let mut pool = self.exclude(state, view, found.clone());
         for one in found {
@@ -127,7 +127,7 @@ impl Pool {
     }
 
     /// Applies the findings of one detector: all of them, or none.
-    fn exclude(self, state: &JobState, view: &Observed, mut found: Vec<Exclusion>) -> Self {
+    fn exclude(self, state: &JobState, view: &View, mut found: Vec<Exclusion>) -> Self {
         found.retain(|new| {
             self.workers.binary_search_by(|member| member.worker.node.cmp(&new.node)).is_ok()
         });
@@ -157,7 +157,7 @@ impl Pool {
     fn can_shrink_to(
         &self,
         state: &JobState,
-        view: &Observed,
+        view: &View,
         rest: &Self,
         dropped: &BTreeSet<&NodeId>,
     ) -> bool {
@@ -189,7 +189,7 @@ impl Pool {
     fn is_slower_than(
         &self,
         state: &JobState,
-        view: &Observed,
+        view: &View,
         rest: &Self,
         found: &[Exclusion],
     ) -> bool {
@@ -257,9 +257,9 @@ fn non_writers(state: &JobState, workers: &[Member]) -> Vec<Exclusion> {
 }
 
 /// The nodes with a worker that asks to be replaced, or with a slow link.
-fn slow(view: &Observed) -> Vec<Exclusion> {
-    let stragglers = view.health.iter().filter_map(|(name, workers)| {
-        let percent = workers.iter().filter_map(|(_, health)| health.slowdown).max()?;
+fn slow(view: &View) -> Vec<Exclusion> {
+    let stragglers = view.heartbeats().filter_map(|(name, beat)| {
+        let percent = beat.health.iter().filter_map(|(_, health)| health.slowdown).max()?;
         Some((name, Reason::Straggler { percent }))
     });
     let links = view.pricing.slow_links().map(|(name, rate)| (name, Reason::SlowLink { rate }));
@@ -267,7 +267,7 @@ fn slow(view: &Observed) -> Vec<Exclusion> {
 }
 
 /// Losing one GPU must not make a step slower than losing its whole node.
-fn incomplete(state: &JobState, view: &Observed, workers: &[Member]) -> Vec<Exclusion> {
+fn incomplete(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion> {
     let exclusion = |(name, node, ready): (&NodeId, &Node, u32)| {
         let reason = Reason::Incomplete { ready, slots: node.slots };
         let is_incomplete = ready < node.slots && !mesh::is_leaving(state, name);

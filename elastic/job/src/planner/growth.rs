@@ -7,8 +7,9 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Plan, Purpose, Stop, Timestamp},
     planner::{
-        Limits, Observed, layout,
+        Limits, layout,
         mesh::{distinct_nodes, mesh},
+        view::View,
     },
     report::WorkerState,
     state::{JobState, Standing},
@@ -29,7 +30,7 @@ const MIN_GAIN: f64 = 0.01;
 const MIN_ABANDONED: f64 = 60.0;
 
 /// In seconds. Without measurements, in the micro-batches of the busiest pipeline.
-pub(super) fn step_time(state: &JobState, view: &Observed, mesh: Mesh) -> f64 {
+pub(super) fn step_time(state: &JobState, view: &View, mesh: Mesh) -> f64 {
     match view.pricing.calibrated() {
         Some((costs, given)) => costs.price(mesh).seconds(given.speeds),
         None => state.micro_batches.unwrap_or(1).div_ceil(mesh.degree()).into(),
@@ -37,7 +38,7 @@ pub(super) fn step_time(state: &JobState, view: &Observed, mesh: Mesh) -> f64 {
 }
 
 /// Whether it is worth a pause to shorten the step from `before` to `after`.
-pub(super) fn pays(state: &JobState, view: &Observed, before: f64, after: f64) -> bool {
+pub(super) fn pays(state: &JobState, view: &View, before: f64, after: f64) -> bool {
     let [after, saved] = [after, before - after].map(|time| (time * 1e6) as usize);
     worth(state.incidents(), view.clock, after, saved)
 }
@@ -45,7 +46,7 @@ pub(super) fn pays(state: &JobState, view: &Observed, before: f64, after: f64) -
 /// Whether to replace the mesh of `plan` by the `wanted` ranks, `joiners` of which are new.
 pub(super) fn grows(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     plan: &Plan,
     wanted: &[Member],
     joiners: usize,
@@ -72,7 +73,7 @@ pub(super) fn grows(
 
 /// Whether a mesh of `wanted` ranks adds less than `elastic.min_growth`. That does not hold back a
 /// mesh whose last step trained on nothing, such as a launcher's before it starts its script.
-pub(super) fn is_too_small(state: &JobState, view: &Observed, wanted: usize) -> bool {
+pub(super) fn is_too_small(state: &JobState, view: &View, wanted: usize) -> bool {
     let Some(plan) = &state.plan else { return false };
     let percent = view.settings.min_growth as usize;
     let has_work = |member: &Member| {
@@ -86,12 +87,7 @@ pub(super) fn is_too_small(state: &JobState, view: &Observed, wanted: usize) -> 
 
 /// Whether to abandon the step that is under way, because the `wanted` ranks would finish it much
 /// sooner. They include all ranks that compute it, so no state is lost.
-pub(super) fn abandons_step(
-    state: &JobState,
-    view: &Observed,
-    plan: &Plan,
-    wanted: &[Member],
-) -> bool {
+pub(super) fn abandons_step(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
     let is_under_way = state.is_sealed() || plan.stop == Stop::AtStepBoundary;
     let grows =
         wanted.len() > state.sealed_members.len() && !is_too_small(state, view, wanted.len());
@@ -107,12 +103,7 @@ pub(super) fn abandons_step(
 
 /// The estimated seconds until the ranks that train finish their step, and those in which so many
 /// `ranks` would compute it anew. `None` unless a step is under way.
-fn times_to_finish(
-    state: &JobState,
-    view: &Observed,
-    plan: &Plan,
-    ranks: usize,
-) -> Option<[f64; 2]> {
+fn times_to_finish(state: &JobState, view: &View, plan: &Plan, ranks: usize) -> Option<[f64; 2]> {
     let generation = state.chain.last()?.generation;
     let report = view.worker(state, state.sealed_members.first()?)?;
     let progress = report.progress.filter(|progress| progress.generation == generation);
@@ -142,13 +133,13 @@ fn times_to_finish(
 }
 
 /// Nobody else is about to be ready, or that has lasted.
-pub(super) fn settled(state: &JobState, view: &Observed, limits: &Limits) -> bool {
+pub(super) fn settled(state: &JobState, view: &View, limits: &Limits) -> bool {
     let quiet = view.now.saturating_sub(view.quiet_since);
     let starting = state.live_nodes().any(|(name, node)| {
         node.standing == Standing::Active
             && view.heard.get(name).is_none_or(|heard| {
-                heard.report.workers.len() < node.slots as usize
-                    || heard.report.workers.iter().any(|w| w.state == WorkerState::Starting)
+                heard.workers().len() < node.slots as usize
+                    || heard.workers().iter().any(|w| w.state == WorkerState::Starting)
             })
     });
     quiet >= limits.settle_max || (!starting && quiet >= limits.settle)

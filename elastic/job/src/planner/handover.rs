@@ -11,8 +11,9 @@ use crate::{
     Generation, NodeId, Step,
     plan::{Member, Plan, Purpose, Restore, Shard, WorkerRef},
     planner::{
-        Observed, View, absence, checkpoints,
+        absence, checkpoints,
         mesh::{can_save, is_leaving, is_training, savers},
+        view::View,
     },
     report::{WorkerReport, WorkerState},
     state::{JobState, Phase, Standing},
@@ -44,7 +45,7 @@ pub(super) fn save<'a>(state: &JobState, view: &'a View) -> Option<Save<'a>> {
 }
 
 /// Whether the state must be saved before `heirs` take over. They are empty if the job will wait.
-pub(super) fn must_save(state: &JobState, view: &Observed, heirs: &[Member]) -> bool {
+pub(super) fn must_save(state: &JobState, view: &View, heirs: &[Member]) -> bool {
     let Some(plan) = state.plan.as_ref().filter(|_| state.spec.checkpoints) else { return false };
     if matches!(save(state, view), Some(Save::Done | Save::Failed(..))) {
         return false;
@@ -66,7 +67,7 @@ pub(super) fn must_save(state: &JobState, view: &Observed, heirs: &[Member]) -> 
 
 /// The ranks that must hand shards over before `heirs` can train alone, leavers included. `None`
 /// if that is not needed or would not help.
-pub(super) fn givers(state: &JobState, view: &Observed, heirs: &[Member]) -> Option<Vec<Member>> {
+pub(super) fn givers(state: &JobState, view: &View, heirs: &[Member]) -> Option<Vec<Member>> {
     let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train)?;
     let any_leaves = state.nodes.keys().any(|name| is_leaving(state, name));
     let is_loading = state.is_sealed() && !restores_from_memory(state) && !is_training(state, view);
@@ -94,12 +95,7 @@ pub(super) fn givers(state: &JobState, view: &Observed, heirs: &[Member]) -> Opt
 
 /// Whether a generation that trains must give way to one of the `wanted` ranks, because it was
 /// planned before some of its members began to leave.
-pub(super) fn is_outdated(
-    state: &JobState,
-    view: &Observed,
-    plan: &Plan,
-    wanted: &[Member],
-) -> bool {
+pub(super) fn is_outdated(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
     if plan.purpose != Purpose::Train || !has_new_leavers(state, plan) || !view.has_copies() {
         return false;
     }
@@ -117,20 +113,21 @@ pub(super) fn is_outdated(
 /// Whether the leavers, which the `wanted` ranks do not need, all have time for another step.
 pub(super) fn train_on(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     leaving: &[&Member],
     wanted: &[Member],
 ) -> bool {
     // One rank's report will do: the leavers' may come a moment later.
     let has_copies = |worker| is_protected(state, view, worker, state.generation());
-    leaving.iter().all(|member| view.training_on.contains(&member.worker.node))
+    let has_time = |node| view.heartbeat(node).is_some_and(|beat| beat.trains_on);
+    leaving.iter().all(|member| has_time(&member.worker.node))
         && state.sealed_members.iter().any(has_copies)
         && !wanted.iter().any(|member| is_leaving(state, &member.worker.node))
 }
 
 /// Whether the new mesh still builds its shards and copies. Nodes that are planned out stay for
 /// that long, since a further loss may make their shards the last ones.
-pub(super) fn is_transferring(state: &JobState, view: &Observed) -> bool {
+pub(super) fn is_transferring(state: &JobState, view: &View) -> bool {
     let Some(plan) = &state.plan else { return false };
     let may_have_copies = view.has_copies() || is_uninformed(state, view);
     restores_from_memory(state) && may_have_copies && !has_restored(state, view, plan)
@@ -168,17 +165,17 @@ fn has_restored(state: &JobState, view: &View, plan: &Plan) -> bool {
 }
 
 /// Whether the generation has made all the copies that it will make, and reported them.
-pub(super) fn has_settled(state: &JobState, view: &Observed, plan: &Plan) -> bool {
+pub(super) fn has_settled(state: &JobState, view: &View, plan: &Plan) -> bool {
     let reported = |member: &Member| is_protected(state, view, &member.worker, plan.generation);
     state.is_sealed() && (plan.members.iter().all(reported) || is_training(state, view))
 }
 
-fn is_protected(state: &JobState, view: &Observed, worker: &WorkerRef, of: Generation) -> bool {
+fn is_protected(state: &JobState, view: &View, worker: &WorkerRef, of: Generation) -> bool {
     view.health(state, worker).is_some_and(|health| health.tolerance_in(of).is_some())
 }
 
 /// Whether these workers now hold the newest state between them, in any layout.
-fn report_every_shard(state: &JobState, view: &Observed, members: &[Member]) -> bool {
+fn report_every_shard(state: &JobState, view: &View, members: &[Member]) -> bool {
     let Some(link) = state.chain.last() else { return false };
     let mut reports = state.sealed_members.iter().filter_map(|worker| view.worker(state, worker));
     let has_trained =
@@ -193,7 +190,7 @@ fn report_every_shard(state: &JobState, view: &Observed, members: &[Member]) -> 
 }
 
 /// Whether a node may hold unsaved steps of a job that a failure has left waiting for nodes.
-pub(super) fn holds_unsaved(state: &JobState, view: &Observed, name: &NodeId) -> bool {
+pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> bool {
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.failure) else { return false };
     let saved = state.saved_step();
     let holds = |report: &WorkerReport| {
@@ -213,7 +210,7 @@ pub(super) fn holds_unsaved(state: &JobState, view: &Observed, name: &NodeId) ->
 /// Until the generation has restored, its ranks may end up in the old or in the new layout.
 pub(super) fn hold_every_shard(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     plan: &Plan,
     heirs: &[Member],
 ) -> bool {

@@ -1,20 +1,16 @@
-//! The leader's view together with the workers' [`Health`], and the response to corruption (SDC-1).
+//! The response to corruption (SDC-1).
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Deref,
-};
+use std::collections::BTreeSet;
 
 use crate::{
-    Generation, NodeId, Step, Token, WorkerId,
-    failure::{FailureKind, legacy},
-    health::{Health, NodeHealth},
+    NodeId, Step,
+    failure::FailureKind,
     integrity::{Corruption, QUARANTINED},
-    plan::{Restore, Shard, WorkerRef},
-    planner::{View, first_of, mesh},
-    report::{SCRIPT_FAILED, WorkerReport, WorkerState},
+    plan::Restore,
+    planner::{first_of, mesh, view::View},
+    report::{SCRIPT_FAILED, WorkerState},
     state::JobState,
-    unstable::{Command, JobSettings, links::Diagnosis},
+    unstable::Command,
 };
 
 /// For a script whose ranks differ although no node stands out. Only without exact arithmetic may
@@ -30,92 +26,10 @@ const CALLBACKS: &str = "Callbacks that only rank 0 runs, such as on_step, must 
     model, the optimizer or anything that the loss reads. Use after_update, in the same way on \
     every rank";
 
-/// All that the leader has heard.
-pub(crate) struct Observed<'a> {
-    pub(crate) view: &'a View,
-    /// From the same heartbeats as [`View::heard`].
-    pub(crate) health: &'a BTreeMap<NodeId, NodeHealth>,
-    /// The kinds of the fatal errors in those heartbeats.
-    pub(crate) failures: &'a BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
-    /// The machines that sent those heartbeats.
-    pub(crate) machines: &'a BTreeMap<NodeId, crate::unstable::hosts::MachineId>,
-    /// Leaving nodes whose heartbeats say that they have time for another step.
-    pub(crate) training_on: &'a BTreeSet<NodeId>,
-    /// Nodes whose heartbeats say that they have a preemption notice.
-    pub(crate) preempted: &'a BTreeSet<NodeId>,
-    /// Checkpoints that are being verified.
-    pub(crate) verifying: &'a BTreeSet<Step>,
-    /// Checkpoints that wait for `checkpoint.command` (CMD-1).
-    pub(crate) retained: &'a BTreeSet<Step>,
-    pub(crate) settings: &'a JobSettings,
-    /// The newest generation that has stopped early at a step whose save had begun, and that step.
-    pub(crate) stops_after_save: Option<(Generation, Step)>,
-    /// The newest that any node has reported.
-    pub(crate) diagnosis: Option<&'a Diagnosis>,
-    pub(crate) absences: &'a super::absence::Absences,
-    pub(crate) pricing: &'a super::pricing::Pricing,
-    pub(crate) probes: &'a crate::access::Probes,
-    /// The latest save of which the folder lacks shards.
-    pub(crate) incomplete_save: Option<(Generation, Step)>,
-}
-
-impl Deref for Observed<'_> {
-    type Target = View;
-
-    fn deref(&self) -> &View {
-        self.view
-    }
-}
-
-impl<'a> Observed<'a> {
-    pub(super) fn health(&self, state: &JobState, worker: &WorkerRef) -> Option<&'a Health> {
-        let (_, health) =
-            self.health.get(&worker.node)?.iter().find(|(id, _)| *id == worker.worker)?;
-        self.worker(state, worker).map(|_| health)
-    }
-
-    /// The fatal error of a worker on `node`, if it has one.
-    pub(super) fn fatal_error<'w>(
-        &self,
-        node: &NodeId,
-        worker: &'w WorkerReport,
-    ) -> Option<(FailureKind, &'w str)> {
-        let WorkerState::Fatal(why) = &worker.state else { return None };
-        let named =
-            self.failures.get(node).into_iter().flatten().find(|(id, _)| *id == worker.worker);
-        Some((named.map_or_else(|| legacy::fatal_error(why), |(_, kind)| *kind), why))
-    }
-
-    /// The shards of a worker that reports them.
-    pub(super) fn shards(&self, state: &JobState, worker: &WorkerRef) -> &'a [Shard] {
-        self.health(state, worker).map_or(&[], |health| &health.shards)
-    }
-
-    /// Whether any worker holds more than its own shard.
-    pub(super) fn has_copies(&self) -> bool {
-        self.health.values().flatten().any(|(_, health)| health.shards.len() > 1)
-    }
-
-    /// The check that the newest sealed generation failed. The next seal settles it.
-    pub(crate) fn corruption(&self, state: &JobState) -> Option<&'a Corruption> {
-        let link = state.chain.last()?;
-        let token = Token { job: state.spec.job, era: link.era, generation: link.generation };
-        let workers = self.health.values().flatten();
-        workers
-            .filter_map(|(_, health)| health.corruption.as_ref())
-            .find(|found| found.token == token)
-    }
-}
-
 /// Whether a failed check has named the node, without enough evidence to remove it. Checks need
 /// exact arithmetic, and only without that is a node tolerated for its canary digest.
 pub(super) fn is_suspect(state: &JobState, node: &NodeId) -> bool {
     state.spec.exact && state.nodes.get(node).is_some_and(|node| node.differs)
-}
-
-pub(super) fn is_script(state: &JobState) -> bool {
-    let config = serde_json::from_str(&state.spec.config).unwrap_or(serde_json::Value::Null);
-    config["job"]["script"].is_string()
 }
 
 /// Responds to a failed check, beyond the rollback.
@@ -124,14 +38,14 @@ pub(super) fn is_script(state: &JobState) -> bool {
 /// node that is outvoted once is only a suspect. All workers restart, which clears what the script
 /// has left in them, and suspects get the last ranks. The next mismatch then follows either the
 /// node or rank 0.
-pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
+pub(super) fn quarantine(state: &JobState, view: &View) -> Vec<Command> {
     let Some(found) = view.corruption(state) else { return Vec::new() };
-    let is_script = is_script(state);
+    let is_script = view.settings.is_script;
     let at = view.clock;
     let names_culprits = found.mismatch.outvoted && !outvotes_most_nodes(state, found);
     // Suspects are judged before the next plan and recorded after it, so no check counts twice.
     let is_judged = state.is_sealed();
-    if is_judged && let Some(failure) = repeated(state, view, found, is_script) {
+    if is_judged && let Some(failure) = repeated(state, view, found) {
         return vec![failure];
     }
     let respond = |name: &NodeId| {
@@ -186,13 +100,9 @@ fn has_rank_0(state: &JobState, node: &NodeId) -> bool {
 }
 
 /// Fails the job if the steps that a rollback repeats fail a check again, and no node is to blame.
-fn repeated(
-    state: &JobState,
-    view: &Observed,
-    found: &Corruption,
-    is_script: bool,
-) -> Option<Command> {
+fn repeated(state: &JobState, view: &View, found: &Corruption) -> Option<Command> {
     let Corruption { step, trusted, mismatch, .. } = found;
+    let is_script = view.settings.is_script;
     let restore = &state.seal.as_ref()?.restore;
     let is_redone = (!matches!(restore, Restore::Live { .. }) && restore.step() == *step)
         || state.incidents().iter().any(|of| of.steps_redone > 0 && *trusted < of.committed);
@@ -247,9 +157,9 @@ fn repeated(
 }
 
 /// Whether a worker is starting or joining.
-fn may_gain_majority(state: &JobState, view: &Observed) -> bool {
+fn may_gain_majority(state: &JobState, view: &View) -> bool {
     let heard = view.live(state).filter_map(|(_, _, heard)| heard);
-    let mut workers = heard.flat_map(|heard| &heard.report.workers);
+    let mut workers = heard.flat_map(|heard| heard.workers());
     workers.any(|worker| worker.state == WorkerState::Starting)
         || mesh::wanted(state, view).len() > state.sealed_members.len()
 }

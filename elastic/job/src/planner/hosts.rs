@@ -3,7 +3,7 @@
 use crate::{
     NodeId,
     failure::FailureKind,
-    planner::{Observed, mesh::workers_of_plan},
+    planner::{mesh::workers_of_plan, view::View},
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
     unstable::{
@@ -17,7 +17,7 @@ const MAX_ERROR: usize = 300;
 
 /// Adds its commands to `decision`, and applies them to `next`. Runs before evictions, which remove
 /// the nodes whose workers report a fatal error.
-pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &Observed) {
+pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &View) {
     if next.is_going() {
         update_records(decision, next, view);
     }
@@ -26,9 +26,11 @@ pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &Observ
 }
 
 /// Ties new records to their machine, and ends those of a machine that was replaced.
-fn machines(state: &JobState, view: &Observed) -> Vec<Command> {
+fn machines(state: &JobState, view: &View) -> Vec<Command> {
     let runs_on = |name: NodeId| {
-        let (report, machine) = (&view.heard.get(&name)?.report, *view.machines.get(&name)?);
+        let heartbeat = view.heartbeat(&name)?;
+        let report = &heartbeat.report;
+        let machine = heartbeat.machine?;
         let has_name = state.nodes.get(&name)?.boot == report.boot
             || state.replaces_quarantined(report, machine);
         (has_name && state.recorded_machine(&name) != Some(machine))
@@ -37,7 +39,7 @@ fn machines(state: &JobState, view: &Observed) -> Vec<Command> {
     state.tracked_nodes().into_iter().filter_map(runs_on).collect()
 }
 
-fn update_records(decision: &mut Decision, next: &mut JobState, view: &Observed) {
+fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
     let (limit, at) = (view.settings.max_node_failures, view.clock);
     let mut change = |next: &mut JobState, node: &NodeId, change| {
         decision.add(next, vec![Command::ChangeHost(node.clone(), change)].into());
@@ -87,16 +89,15 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &Observed)
 /// The workers of active nodes for which their agents name a kind of failure.
 fn findings<'a>(
     state: &JobState,
-    view: &Observed<'a>,
+    view: &'a View,
 ) -> Vec<(&'a NodeId, FailureKind, &'a WorkerReport)> {
     let mut found = Vec::new();
-    for (name, kinds) in view.failures {
-        let Some((node, heard)) = state.nodes.get(name).zip(view.view.heard.get(name)) else {
-            continue;
-        };
-        if node.standing == Standing::Active && node.boot == heard.report.boot {
-            found.extend(kinds.iter().filter_map(|(id, kind)| {
-                Some((name, *kind, heard.report.workers.iter().find(|it| it.worker == *id)?))
+    for (name, heard) in view.heard.iter().filter(|(_, heard)| !heard.heartbeat.failures.is_empty())
+    {
+        let Some(node) = state.nodes.get(name) else { continue };
+        if node.standing == Standing::Active && heard.is_from(node) {
+            found.extend(heard.heartbeat.failures.iter().filter_map(|(id, kind)| {
+                Some((name, *kind, heard.workers().iter().find(|report| report.worker == *id)?))
             }));
         }
     }
@@ -104,10 +105,10 @@ fn findings<'a>(
 }
 
 /// A worker starts only after a health check that passed.
-fn has_passed(state: &JobState, view: &Observed, name: &NodeId) -> bool {
+fn has_passed(state: &JobState, view: &View, name: &NodeId) -> bool {
     let runs = |it: &&WorkerReport| matches!(it.state, WorkerState::Starting | WorkerState::Ready);
     state.nodes.get(name).zip(view.heard.get(name)).is_some_and(|(node, heard)| {
-        let running = heard.report.workers.iter().filter(runs).count();
-        node.boot == heard.report.boot && running >= node.slots as usize
+        let running = heard.workers().iter().filter(runs).count();
+        heard.is_from(node) && running >= node.slots as usize
     })
 }

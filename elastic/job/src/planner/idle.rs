@@ -3,7 +3,7 @@
 
 use crate::{
     mesh::Mesh,
-    planner::{Limits, Observed, layout, mesh, sealing},
+    planner::{Limits, layout, mesh, sealing, view::View},
     report::WorkerState,
     state::JobState,
 };
@@ -13,12 +13,12 @@ const SAVE_AFTER: u32 = 4;
 
 /// Whether the survivors that started this era are still entering it. A plan without them would
 /// cost a second mesh change.
-pub(super) fn is_gathering(state: &JobState, view: &Observed, limits: &Limits) -> bool {
+pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bool {
     let Some(origin) = &state.ext().origin else { return false };
     let has_entered = |name| {
         let rejoins = |worker: &crate::report::WorkerReport| worker.state == WorkerState::Starting;
         state.nodes.contains_key(name)
-            && view.heard.get(name).is_some_and(|of| !of.report.workers.iter().any(rejoins))
+            && view.heard.get(name).is_some_and(|heard| !heard.workers().iter().any(rejoins))
     };
     view.now.saturating_sub(view.leader_since) < limits.seal * 2
         && !origin.members.iter().all(has_entered)
@@ -26,7 +26,7 @@ pub(super) fn is_gathering(state: &JobState, view: &Observed, limits: &Limits) -
 
 /// Whether a job with too few nodes saves now. It does not if the state
 /// would not fit on them: running out of memory would lose it.
-pub(super) fn must_save(state: &JobState, view: &Observed, limits: &Limits) -> bool {
+pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool {
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.members.is_empty()) else {
         return false;
     };

@@ -8,9 +8,10 @@ use crate::{
     plan::{Member, Plan, Timestamp},
     plan_cause::LAYOUT_CHANGES,
     planner::{
-        Observed, cover, growth, handover,
+        cover, growth, handover,
         health::is_suspect,
         mesh::{is_leaving, is_training, mesh, ready, wanted, workers_of_plan},
+        view::View,
     },
     state::JobState,
     suspicion::among,
@@ -23,7 +24,7 @@ pub(super) const MIN_SAVING: f64 = 0.07;
 const MAX_CHANGES: (usize, u64) = (LAYOUT_CHANGES, 6 * 3600 * 1_000_000);
 
 /// The layout of a new mesh of at most so many ranks.
-pub(super) fn of(state: &JobState, view: &Observed, ranks: usize) -> Option<Mesh> {
+pub(super) fn of(state: &JobState, view: &View, ranks: usize) -> Option<Mesh> {
     let ranks = ranks as u32;
     match view.pricing.auto() {
         Some((costs, given)) => costs.choose(ranks..=ranks, given),
@@ -34,7 +35,7 @@ pub(super) fn of(state: &JobState, view: &Observed, ranks: usize) -> Option<Mesh
 /// The layout of a plan. Ranks that save or hand over keep their shards, to meet their deadline.
 pub(super) fn planned(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     members: &[Member],
     saves: bool,
 ) -> Option<Mesh> {
@@ -46,7 +47,7 @@ pub(super) fn planned(
 
 /// Orders the candidates for [`size`], so that whole nodes stand by: those that lack a worker
 /// first, then joiners, and then equally many of each zone.
-pub(super) fn prioritize(state: &JobState, view: &Observed, candidates: &mut Vec<Member>) {
+pub(super) fn prioritize(state: &JobState, view: &View, candidates: &mut Vec<Member>) {
     let Some((costs, _)) = view.pricing.calibrated().and(view.pricing.auto()) else { return };
     let (mut nodes, mut places) = (Vec::<Vec<Member>>::new(), BTreeMap::<NodeId, usize>::new());
     for member in candidates.drain(..) {
@@ -68,7 +69,7 @@ pub(super) fn prioritize(state: &JobState, view: &Observed, candidates: &mut Vec
 
 /// How many of the first `candidates` train fastest. Only `auto` leaves out ranks that hold state,
 /// and only if the others hold every shard.
-pub(super) fn size(state: &JobState, view: &Observed, candidates: &[Member]) -> usize {
+pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usize {
     let Some((costs, given)) = view.pricing.calibrated() else { return candidates.len() };
     let (most, mut nodes) = (candidates.len(), BTreeSet::new());
     // SDC-1: a standby may be needed to outvote a faulty node.
@@ -103,7 +104,7 @@ pub(super) fn size(state: &JobState, view: &Observed, candidates: &[Member]) -> 
 }
 
 /// Puts the nodes of `members` in rank order. Under a fixed sharding in one zone, their names do that.
-pub(super) fn arrange(state: &JobState, view: &Observed, members: &mut Vec<Member>) {
+pub(super) fn arrange(state: &JobState, view: &View, members: &mut Vec<Member>) {
     let known = view.pricing.known().map(|(costs, _)| costs);
     let Some(costs) = known.filter(|costs| costs.model.auto || costs.machine.zones > 1) else {
         return;
@@ -124,7 +125,7 @@ pub(super) fn arrange(state: &JobState, view: &Observed, members: &mut Vec<Membe
 }
 
 /// Whether the `wanted` ranks, which all train already, are worth a new layout.
-pub(super) fn improves(state: &JobState, view: &Observed, plan: &Plan, wanted: &[Member]) -> bool {
+pub(super) fn improves(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
     let step = view.pricing.step_seconds(plan.generation);
     let Some(((costs, given), step)) = view.pricing.auto().zip(step) else { return false };
     let Some(next) = of(state, view, wanted.len()) else { return false };
@@ -140,7 +141,7 @@ pub(super) fn improves(state: &JobState, view: &Observed, plan: &Plan, wanted: &
 
 /// For the console, once the current mesh is measured: why ranks stand by, and which keys
 /// would make it much faster.
-pub(crate) fn notes(state: &JobState, view: &Observed) -> Option<(Option<String>, Vec<String>)> {
+pub(crate) fn notes(state: &JobState, view: &View) -> Option<(Option<String>, Vec<String>)> {
     let is_measured = view.pricing.step_seconds(state.generation()).is_some();
     let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
     let (now, on_node) = (state.mesh(), costs.machine.ranks);

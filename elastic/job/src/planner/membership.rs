@@ -8,10 +8,11 @@ use crate::{
     failure::FailureKind,
     plan::Timestamp,
     planner::{
-        Heard, Limits, Observed, View, absence, certainly_dead,
+        Limits, absence,
         exclusion::{self, Exclusion, Reason},
         handover, idle,
         mesh::workers_of_plan,
+        view::{Heard, View},
     },
     report::NodeReport,
     state::{JobState, Node, Phase, Standing},
@@ -21,8 +22,8 @@ use crate::{
 /// Why the agents of a job that has stopped are gone.
 const STOPPED: &str = "the job stopped";
 
-pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<Command> {
-    let dead = certainly_dead(view);
+pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
+    let dead = view.certainly_dead();
     let training: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| workers_of_plan(state).map(|worker| &worker.node).collect());
     let is_transferring = LazyCell::new(|| handover::is_transferring(state, view));
@@ -74,14 +75,14 @@ pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
 /// links first has to be planned out.
 pub(super) fn returns(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
     let is_back = |heard: &&Heard| {
-        let name = &heard.report.node;
+        let name = &heard.report().node;
         state.may_return(name)
-            && state.nodes.get(name).is_some_and(|node| node.boot == heard.report.boot)
+            && state.nodes.get(name).is_some_and(|node| heard.is_from(node))
             && view.now.saturating_sub(heard.at) <= limits.suspect
             && (state.removal(name) == Some(FailureKind::Silent)
                 || workers_of_plan(state).all(|worker| worker.node != *name))
     };
-    view.heard.values().filter(is_back).map(|heard| admit(&heard.report, view.clock)).collect()
+    view.heard.values().filter(is_back).map(|heard| admit(heard.report(), view.clock)).collect()
 }
 
 fn admit(report: &NodeReport, at: Timestamp) -> Command {
@@ -90,7 +91,7 @@ fn admit(report: &NodeReport, at: Timestamp) -> Command {
 }
 
 /// Says of nodes that come and go that they stand by, and for how long (LS-2).
-pub(super) fn held_back(state: &JobState, view: &Observed) -> Vec<Command> {
+pub(super) fn held_back(state: &JobState, view: &View) -> Vec<Command> {
     if view.trust.is_empty() {
         return Vec::new();
     }
@@ -105,18 +106,13 @@ pub(super) fn held_back(state: &JobState, view: &Observed) -> Vec<Command> {
 
 /// Whether its store speaks under a newer process start, which is about to be admitted.
 fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
-    view.heard.get(name).is_some_and(|Heard { report, .. }| {
+    view.heard.get(name).map(Heard::report).is_some_and(|report| {
         report.boot != node.boot && report.store == node.store && report.incarnation.is_none()
     })
 }
 
 /// A leaving node has left once a sealed (or an empty) plan goes without it.
-fn has_left(
-    state: &JobState,
-    view: &Observed,
-    training: &BTreeSet<&NodeId>,
-    name: &NodeId,
-) -> bool {
+fn has_left(state: &JobState, view: &View, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
     match &state.plan {
         None => true,
         Some(plan) if plan.members.is_empty() => !handover::holds_unsaved(state, view, name),
@@ -136,15 +132,15 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
     // meet the same wish again.
     let stopped = state.can_start();
     let wished = |(name, node): (&NodeId, &Node)| {
-        let heard = view.heard.get(name).filter(|heard| heard.report.boot == node.boot);
-        heard.is_some_and(|heard| heard.report.stop_job)
+        let heard = view.heard.get(name).filter(|heard| heard.is_from(node));
+        heard.is_some_and(|heard| heard.report().stop_job)
     };
     if stopped && state.live_nodes().any(wished) {
         return commands;
     }
     let mut arrives = false;
     for heard in view.heard.values() {
-        let report = &heard.report;
+        let report = heard.report();
         let known = state.nodes.get(&report.node);
         match known {
             Some(node) if node.boot == report.boot => continue,
@@ -182,11 +178,12 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
 }
 
 /// Members that ask to leave, or to stop the job.
-pub(super) fn wishes(state: &JobState, view: &Observed) -> Vec<Command> {
+pub(super) fn wishes(state: &JobState, view: &View) -> Vec<Command> {
     let (at, mut commands) = (view.clock, Vec::new());
     for (name, node, heard) in view.live(state) {
-        let Some(Heard { report, .. }) = heard else { continue };
-        if view.preempted.contains(name) && !state.is_preempted(name) {
+        let Some(heard) = heard else { continue };
+        let report = heard.report();
+        if heard.heartbeat.preempted && !state.is_preempted(name) {
             let incarnation = node.incarnation;
             commands.push(Command::RecordPreemption { node: name.clone(), incarnation, at });
         }

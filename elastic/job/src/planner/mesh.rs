@@ -10,8 +10,7 @@ use crate::{
     mesh::{Mesh, Parallel},
     plan::{Member, Shard, WorkerRef},
     planner::{
-        Observed, View, absence, cover, exclusion, health::is_suspect, layout, worker_errors,
-        writers,
+        absence, cover, exclusion, health::is_suspect, layout, view::View, worker_errors, writers,
     },
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
@@ -27,18 +26,18 @@ pub(super) fn mesh(state: &JobState, ranks: u32) -> Option<Mesh> {
 /// more ranks than the mesh has places, those that hold the training state first,
 /// different parts of it before the same; the rest stands by. Leaving nodes are not in it, except when nobody who stays has
 /// the state: then they hand it over before they go.
-pub(super) fn wanted(state: &JobState, view: &Observed) -> Vec<Member> {
+pub(super) fn wanted(state: &JobState, view: &View) -> Vec<Member> {
     exclusion::fastest(state, view).ranks(state, view).to_vec()
 }
 
 /// The ranks that save the state, leaving ones included: the current mesh if it is intact, so
 /// that no shard has to move.
-pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
+pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
     writers::savers(state, view, holders(state, view))
 }
 
 /// The same, although some of them may be unable to write.
-fn holders(state: &JobState, view: &Observed) -> Vec<Member> {
+fn holders(state: &JobState, view: &View) -> Vec<Member> {
     // Going back to a mesh without a writer would undo the handover that makes a save possible.
     if let Some(members) = outgoing(state, view)
         && writers::has_writer(state, &members)
@@ -55,7 +54,7 @@ fn holders(state: &JobState, view: &Observed) -> Vec<Member> {
 }
 
 /// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.
-pub(super) fn outgoing(state: &JobState, view: &Observed) -> Option<Vec<Member>> {
+pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
     state.plan.as_ref().filter(|plan| !plan.members.is_empty() && !plan.breaks_mesh())?;
     if state.is_sealed() || state.sealed_members.is_empty() {
         return None;
@@ -67,7 +66,7 @@ pub(super) fn outgoing(state: &JobState, view: &Observed) -> Option<Vec<Member>>
 
 pub(super) fn best(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     ready: Vec<Member>,
     with_leavers: bool,
 ) -> Vec<Member> {
@@ -191,7 +190,7 @@ pub(super) fn is_training(state: &JobState, view: &View) -> bool {
 
 /// Whether these ranks may train. Standbys count towards `min_nodes`, except for the first mesh of a
 /// job that takes its global batch from that mesh.
-pub(super) fn can_train(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
+pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool {
     let with_standbys = || {
         let training: BTreeSet<&NodeId> = ranks.iter().map(|member| &member.worker.node).collect();
         let counts = |name: &NodeId| training.contains(name) || !is_leaving(state, name);
@@ -217,7 +216,7 @@ pub(super) fn is_leaving(state: &JobState, name: &NodeId) -> bool {
 
 /// Whether a stopping job has something to save and somebody to save it. That takes
 /// fewer nodes than training does: below `min_nodes` what is left saves too.
-pub(super) fn can_save(state: &JobState, view: &Observed) -> bool {
+pub(super) fn can_save(state: &JobState, view: &View) -> bool {
     let ready = ready(state, view);
     state.spec.checkpoints
         && (state.has_trained() || !state.chain.is_empty())
@@ -232,7 +231,7 @@ fn has_state(report: &WorkerReport) -> bool {
 }
 
 /// Workers that can train now.
-pub(super) fn ready(state: &JobState, view: &Observed) -> Vec<Member> {
+pub(super) fn ready(state: &JobState, view: &View) -> Vec<Member> {
     exclusion::eligible(state, view).workers
 }
 
@@ -254,7 +253,7 @@ pub(super) fn ready_workers(state: &JobState, view: &View) -> Vec<Member> {
             ready.extend(known.filter(|member| state.is_current(&member.worker)).cloned());
             continue;
         };
-        for worker in &heard.report.workers {
+        for worker in heard.workers() {
             if let (WorkerState::Ready, Some(address)) = (&worker.state, worker.address) {
                 let worker_ref = WorkerRef {
                     node: name.clone(),

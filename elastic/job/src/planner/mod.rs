@@ -14,18 +14,13 @@
 //! Absent on purpose: memory. A decision that needs to know how long something
 //! has been so finds that in [`View`], which the leader's shell keeps up.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::time::Duration;
 
 use crate::{
-    Era, Generation, NodeId, Step,
-    plan::{Timestamp, WorkerRef},
-    report::{NodeReport, ShardSaved, WorkerReport},
-    state::{JobState, Node},
+    Era, Generation, Step,
+    report::ShardSaved,
+    state::JobState,
     timeouts::Timeouts,
-    trust::Trust,
     unstable::{self as live, Command},
 };
 
@@ -53,55 +48,13 @@ pub(crate) mod standbys;
 mod step_time;
 #[cfg(test)]
 mod tests;
+pub(crate) mod view;
 mod worker_errors;
 mod writers;
 
-pub use crate::compat::planner::{Decision, DecisionExt, decide};
+pub use crate::compat::planner::{Decision, DecisionExt, Heard, View, decide};
 pub(crate) use handover::is_complete;
-pub(crate) use health::Observed;
 pub(crate) use job_types::first_of;
-
-/// What the leader has heard. Soft state: it is rebuilt from beats.
-#[derive(Clone, Debug)]
-pub struct View {
-    /// The leader's own node.
-    pub me: NodeId,
-    /// Newest report of each node and when it arrived.
-    pub heard: BTreeMap<NodeId, Heard>,
-    /// Since when this node leads.
-    pub leader_since: Duration,
-    /// Since when the newest plan is known.
-    pub planned_since: Duration,
-    /// Since when the set of ready workers has not changed.
-    pub quiet_since: Duration,
-    /// When an incarnation was last evicted or replaced.
-    pub evicted_at: Duration,
-    /// Since when a member reports a broken connection in the newest generation.
-    pub accused_since: Option<Duration>,
-    /// Nodes that kept ending generations (LS-2).
-    pub trust: BTreeMap<NodeId, Trust>,
-    /// When the leader last heard of a new step.
-    pub last_step: Timestamp,
-    /// What verifying a checkpoint found.
-    pub verified: BTreeMap<Step, Result<(), String>>,
-    /// Raft ids with a vote in the control group; none while that is not known.
-    pub voters: Option<BTreeSet<u64>>,
-    /// The leader's own tick came late: it accuses nobody (LS-2).
-    pub late: bool,
-    /// Now, on a clock that counts suspended time.
-    pub now: Duration,
-    /// Now, for records.
-    pub clock: Timestamp,
-}
-
-/// A report and when it arrived.
-#[derive(Clone, Debug)]
-pub struct Heard {
-    /// The report.
-    pub report: NodeReport,
-    /// When it arrived.
-    pub at: Duration,
-}
 
 /// Durations that decisions depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,9 +121,9 @@ pub enum Effect {
 }
 
 /// Decides. `entropy` becomes the key of a planned generation.
-pub(crate) fn decide_observed(
+pub(crate) fn next_decision(
     state: &JobState,
-    view: &Observed,
+    view: &live::View,
     limits: &Limits,
     entropy: [u8; 32],
 ) -> live::Decision {
@@ -226,30 +179,6 @@ pub(crate) fn decide_observed(
     decision
 }
 
-impl View {
-    /// What the leader heard of a worker, from the process start that owns it:
-    /// worker ids begin anew with each (ID-2).
-    pub(crate) fn worker(&self, state: &JobState, worker: &WorkerRef) -> Option<&WorkerReport> {
-        let node = state.current(worker)?;
-        let heard = self.heard.get(&worker.node).filter(|heard| heard.report.boot == node.boot)?;
-        heard.report.workers.iter().find(|report| report.worker == worker.worker)
-    }
-
-    /// Every live node with what its newest process start said. One pass over both maps,
-    /// since there may be thousands of nodes.
-    fn live<'a>(
-        &'a self,
-        state: &'a JobState,
-    ) -> impl Iterator<Item = (&'a NodeId, &'a Node, Option<&'a Heard>)> {
-        let mut heard = self.heard.iter().peekable();
-        state.live_nodes().map(move |(name, node)| {
-            while heard.next_if(|(other, _)| *other < name).is_some() {}
-            let heard = heard.next_if(|(other, _)| *other == name).map(|(_, heard)| heard);
-            (name, node, heard.filter(|heard| heard.report.boot == node.boot))
-        })
-    }
-}
-
 impl live::Decision {
     fn propose(&mut self, command: Command) {
         self.commands.push(command);
@@ -272,17 +201,4 @@ impl From<Vec<Command>> for live::Decision {
     fn from(commands: Vec<Command>) -> Self {
         Self { commands, ..Self::default() }
     }
-}
-
-/// Nodes that are certainly dead, by process start: the leader saw the reset
-/// and the refusal itself, or two other nodes did (LS-2).
-fn certainly_dead(view: &View) -> BTreeSet<(NodeId, u64)> {
-    let mut accusers: BTreeMap<(NodeId, u64), u32> = BTreeMap::new();
-    for (name, heard) in &view.heard {
-        let weight = if *name == view.me { 2 } else { 1 };
-        for dead in &heard.report.dead_peers {
-            *accusers.entry(dead.clone()).or_default() += weight;
-        }
-    }
-    accusers.into_iter().filter(|(_, weight)| *weight >= 2).map(|(dead, _)| dead).collect()
 }

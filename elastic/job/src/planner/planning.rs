@@ -10,13 +10,14 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Plan, Purpose, WorkerRef},
     planner::{
-        Limits, Observed, View, absence,
+        Limits, absence,
         agreement::{self, Canary},
         cause::{Because, Cause, cause},
         cover,
         exclusion::{self, Exclusion},
         handover, idle, layout,
         mesh::{can_save, can_train, distinct_nodes, is_leaving, ready, savers},
+        view::View,
         writers,
     },
     shares::Shares,
@@ -44,7 +45,7 @@ impl NextMesh {
 
 pub(super) fn decide(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     limits: &Limits,
     entropy: [u8; 32],
 ) -> Decision {
@@ -82,7 +83,7 @@ fn waiting(line: impl Into<String>) -> Decision {
 /// Plans the `next` mesh, once the leader knows what its ranks hold and that they agree.
 fn begin(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     limits: &Limits,
     next: NextMesh,
     mut because: Because,
@@ -116,7 +117,7 @@ fn begin(
 /// The plan, and the commands that add to it.
 fn announce(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     purpose: Purpose,
     members: Vec<Member>,
     because: Because,
@@ -159,7 +160,7 @@ fn announce(
     commands
 }
 
-fn next_mesh(state: &JobState, view: &Observed, limits: &Limits) -> NextMesh {
+fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
     let save = |ranks: Vec<Member>, enough| {
         let precedes_save = enough && writers::hand_over_first(state, view, &ranks);
         let purpose = if precedes_save { Purpose::Train } else { Purpose::SaveAndStop };
@@ -195,7 +196,7 @@ fn next_mesh(state: &JobState, view: &Observed, limits: &Limits) -> NextMesh {
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
-fn arrangement(state: &JobState, view: &Observed, mesh: Mesh, members: &[Member]) -> String {
+fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) -> String {
     let parallel = &state.spec.parallel;
     let mut text = match parallel.is_arranged() || view.pricing.auto().is_some() {
         true => format!("; {mesh}"),
@@ -224,7 +225,7 @@ fn arrangement(state: &JobState, view: &Observed, mesh: Mesh, members: &[Member]
 }
 
 /// What keeps the job from training.
-fn missing(state: &JobState, view: &Observed, nodes: usize) -> String {
+fn missing(state: &JobState, view: &View, nodes: usize) -> String {
     let mut staying = ready(state, view);
     let (team, ready) = (state.spec.parallel.team() as usize, staying.len());
     if (1..team).contains(&ready) {
@@ -249,7 +250,7 @@ fn missing(state: &JobState, view: &Observed, nodes: usize) -> String {
 pub(super) fn reached(state: &JobState, view: &View) -> Step {
     let trained = &state.sealed_members;
     if trained.iter().all(|member| view.worker(state, member).is_none()) {
-        let recorded = view.heard.values().map(|heard| heard.report.recorded);
+        let recorded = view.heard.values().map(|heard| heard.report().recorded);
         return recorded.max().unwrap_or_default();
     }
     let members = state.plan.iter().flat_map(|plan| &plan.members);

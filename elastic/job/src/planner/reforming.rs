@@ -3,14 +3,14 @@
 //! is where two halves that both try find out about each other.
 
 use crate::{
-    planner::Observed, reforming::Reforming, spec::SELF_MANAGED, state::JobState, unstable::Command,
+    planner::view::View, reforming::Reforming, spec::SELF_MANAGED, state::JobState, unstable::Command,
 };
 
-pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
+pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
     wanted(state, view).map(Command::SetReforming).into_iter().collect()
 }
 
-fn wanted(state: &JobState, view: &Observed) -> Option<Reforming> {
+fn wanted(state: &JobState, view: &View) -> Option<Reforming> {
     if !state.spec.checkpoints && state.spec.total_steps != SELF_MANAGED {
         return Some(Reforming::off("no checkpoints are saved (checkpoint.enable = false)"));
     }
@@ -23,10 +23,10 @@ fn wanted(state: &JobState, view: &Observed) -> Option<Reforming> {
             known &= !may_vote;
             continue;
         }
-        match heard.and_then(|heard| heard.report.shared) {
+        match heard.and_then(|heard| heard.report().shared) {
             Some(true) => {}
             // It gets no vote, and is about to become a non-writer.
-            Some(false) if state.spec.checkpoints && !may_vote && view.probes.is_unproven(name) => {
+            Some(false) if state.spec.checkpoints && !may_vote && view.is_unproven_writer(name) => {
                 known = false;
             }
             Some(false) => {

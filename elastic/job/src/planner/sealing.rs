@@ -6,7 +6,7 @@ use crate::{
     Step,
     failure::FailureKind,
     plan::{Member, Plan, Purpose, Restore, Seal, Shard, Source, Stop, WorkerRef},
-    planner::{Effect, Limits, Observed, View, absence},
+    planner::{Effect, Limits, absence, view::View},
     report::{Position, ResumeTiming, Sealed, WorkerReport, WorkerState},
     spec::SELF_MANAGED,
     state::JobState,
@@ -14,7 +14,7 @@ use crate::{
     unstable::{Command, Decision},
 };
 
-pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Decision {
+pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision {
     let mut decision = Decision::default();
     let Some(plan) = state.plan.as_ref().filter(|plan| !plan.members.is_empty()) else {
         return decision;
@@ -124,10 +124,11 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
 /// the worker.
 fn is_reaped(view: &View, member: &WorkerRef) -> bool {
     let heard = view.heard.get(&member.node);
-    let Some(heard) = heard.filter(|h| h.report.incarnation == Some(member.incarnation)) else {
+    let Some(heard) = heard.filter(|heard| heard.report().incarnation == Some(member.incarnation))
+    else {
         return false;
     };
-    let workers = &heard.report.workers;
+    let workers = heard.workers();
     match workers.iter().find(|worker| worker.worker == member.worker) {
         Some(worker) => matches!(worker.state, WorkerState::Lost(_)),
         None => workers.iter().any(|worker| worker.worker > member.worker),
@@ -143,7 +144,7 @@ enum Choice {
 /// GN-3: the newest step for which a complete set of shards exists, among
 /// members' memory and committed checkpoints. Only state on the official
 /// history donates (HEAL-1).
-fn restore(state: &JobState, view: &Observed, plan: &Plan, answers: &[&Sealed]) -> Choice {
+fn restore(state: &JobState, view: &View, plan: &Plan, answers: &[&Sealed]) -> Choice {
     // SDC-1: a rank may have missed the result of a failed check, and kept its state.
     let corruption = view.corruption(state);
     let donors = donors(state, view, &plan.members, answers);
@@ -178,7 +179,7 @@ fn restore(state: &JobState, view: &Observed, plan: &Plan, answers: &[&Sealed]) 
 
 /// Whether a seal for these members would lose no step. `None` until all have answered
 /// the newest plan.
-pub(super) fn hold_newest(state: &JobState, view: &Observed, members: &[Member]) -> Option<bool> {
+pub(super) fn hold_newest(state: &JobState, view: &View, members: &[Member]) -> Option<bool> {
     let answer = |member: &Member| {
         let answer = view.worker(state, &member.worker)?.sealed.as_ref();
         answer.filter(|answer| answer.generation == state.generation())
@@ -211,11 +212,7 @@ pub(super) fn hold_newest(state: &JobState, view: &Observed, members: &[Member])
 }
 
 /// The newest complete state that these workers of a job without a mesh hold.
-pub(super) fn step_in_memory(
-    state: &JobState,
-    view: &Observed,
-    members: &[Member],
-) -> Option<Step> {
+pub(super) fn step_in_memory(state: &JobState, view: &View, members: &[Member]) -> Option<Step> {
     let answer = |of: &Member| Some((of.clone(), view.worker(state, &of.worker)?.sealed.as_ref()?));
     let (members, answers): (Vec<_>, Vec<_>) = members.iter().filter_map(answer).unzip();
     let donors = donors(state, view, &members, &answers);
@@ -224,7 +221,7 @@ pub(super) fn step_in_memory(
 
 fn donors<'a>(
     state: &JobState,
-    view: &Observed<'a>,
+    view: &'a View,
     members: &[Member],
     answers: &[&'a Sealed],
 ) -> Vec<Donor<'a>> {

@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use crate::{
     NodeId,
     planner::{
-        Observed,
         exclusion::{self, Pool},
         growth, mesh,
+        view::View,
     },
     state::{JobState, Standing},
     unstable::Standby,
 };
 
 /// Empty while the job has no mesh: it then says what it waits for instead.
-pub(crate) fn standbys(state: &JobState, view: &Observed) -> Vec<Standby> {
+pub(crate) fn standbys(state: &JobState, view: &View) -> Vec<Standby> {
     let training: BTreeSet<&NodeId> = mesh::workers_of_plan(state).map(|rank| &rank.node).collect();
     if training.is_empty() || !state.is_going() {
         return Vec::new();
@@ -39,7 +39,7 @@ pub(crate) fn standbys(state: &JobState, view: &Observed) -> Vec<Standby> {
 }
 
 /// Why a mesh on so many `nodes` does not take one more that is ready.
-fn surplus(state: &JobState, view: &Observed, pool: &Pool, nodes: usize) -> (&'static str, String) {
+fn surplus(state: &JobState, view: &View, pool: &Pool, nodes: usize) -> (&'static str, String) {
     let max_nodes = state.spec.max_nodes;
     if nodes >= max_nodes as usize {
         return ("max_nodes", format!("is a spare beyond --max-nodes {max_nodes}"));

@@ -4,7 +4,7 @@ use crate::{
     NodeId,
     mesh::Mesh,
     plan::Member,
-    planner::{Observed, layout, mesh::distinct_nodes},
+    planner::{layout, mesh::distinct_nodes, view::View},
     state::JobState,
     stragglers::{NORMAL, Workload},
     unstable::cost::{PER_GBIT, Speeds, saves},
@@ -14,7 +14,7 @@ use crate::{
 const UNMEASURED_LINK: f64 = 25.0 * PER_GBIT;
 
 /// The time of a step on these ranks, in percent of a micro-batch. `None` if they cannot train.
-pub(super) fn step_time(state: &JobState, view: &Observed, ranks: &[Member]) -> Option<f64> {
+pub(super) fn step_time(state: &JobState, view: &View, ranks: &[Member]) -> Option<f64> {
     let mesh = layout::of(state, view, ranks.len())?;
     if distinct_nodes(ranks) < state.spec.min_nodes as usize && !has_memory(state, view, mesh) {
         return None;
@@ -28,13 +28,13 @@ pub(super) fn step_time(state: &JobState, view: &Observed, ranks: &[Member]) -> 
 }
 
 /// Users promise only that `min_nodes` nodes have the memory for the job.
-fn has_memory(state: &JobState, view: &Observed, mesh: Mesh) -> bool {
+fn has_memory(state: &JobState, view: &View, mesh: Mesh) -> bool {
     state.sealed_mesh().is_some_and(|sealed| sealed.shard(0).of <= mesh.shard(0).of)
         || view.pricing.known().is_none_or(|(costs, given)| costs.fits(mesh, given))
 }
 
 /// How many times as long the network makes a step, if that is known and noticeable.
-fn network_factor(view: &Observed, mesh: Mesh, ranks: &[Member]) -> Option<f64> {
+fn network_factor(view: &View, mesh: Mesh, ranks: &[Member]) -> Option<f64> {
     let (costs, given) = view.pricing.known().filter(|(_, given)| given.speeds.turn > 0.0)?;
     let typical = view.pricing.calibrated().map_or(UNMEASURED_LINK, |_| given.speeds.link);
     let is_member = |name: &NodeId| ranks.iter().any(|member| member.worker.node == *name);

@@ -16,7 +16,11 @@ use crate::{
         worker_errors::{WorkerErrors, WorkerFailure},
     },
     plan::{Member, WorkerRef},
-    planner::{Heard, Limits, Observed, absence, first_of, mesh::workers_of_plan},
+    planner::{
+        Limits, absence, first_of,
+        mesh::workers_of_plan,
+        view::{Heard, View},
+    },
     report::{WorkerReport, WorkerState},
     state::{JobState, Node, Phase, Standing},
     unstable::{Command, Decision},
@@ -63,7 +67,7 @@ impl<'a> NodeError<'a> {
     }
 }
 
-pub(super) fn record_crashes(state: &JobState, view: &Observed) -> Vec<Command> {
+pub(super) fn record_crashes(state: &JobState, view: &View) -> Vec<Command> {
     let crashes = crashes(state, view);
     let Some(first) = crashes.first() else { return Vec::new() };
     // Workers of a node that die one after another would otherwise count once for each new plan.
@@ -75,7 +79,7 @@ pub(super) fn record_crashes(state: &JobState, view: &Observed) -> Vec<Command> 
 }
 
 /// Removes the nodes whose workers report a fatal error or keep crashing, or fails the job.
-pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Decision {
+pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision {
     if !state.is_going() {
         return Decision::default();
     }
@@ -119,7 +123,7 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
 /// Whether the next plan waits for the ranks that may be about to report the same error. It would
 /// abort them, and the fastest node would look like the only one that fails. The first error of a
 /// job that has trained is most likely a node's, so that recovery does not wait.
-pub(super) fn awaits_other_ranks(state: &JobState, view: &Observed, limits: &Limits) -> bool {
+pub(super) fn awaits_other_ranks(state: &JobState, view: &View, limits: &Limits) -> bool {
     if state.phase != Phase::Running || view.now.saturating_sub(view.quiet_since) >= limits.seal {
         return false;
     }
@@ -145,7 +149,7 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &Observed, limits: &Lim
 }
 
 /// The failures that do not count against `elastic.max_failures`, because one node caused them.
-pub(super) fn of_one_node(state: &JobState, view: &Observed) -> u32 {
+pub(super) fn of_one_node(state: &JobState, view: &View) -> u32 {
     match state.most_failing_node() {
         Some((node, _)) if can_blame(state, view, node) => state.ext().worker_errors.excess(node),
         _ => 0,
@@ -154,7 +158,7 @@ pub(super) fn of_one_node(state: &JobState, view: &Observed) -> u32 {
 
 /// Whether failures that follow a node are evidence against it. One with more than half of the ranks
 /// computes some samples wherever it is placed.
-fn can_blame(state: &JobState, view: &Observed, node: &NodeId) -> bool {
+fn can_blame(state: &JobState, view: &View, node: &NodeId) -> bool {
     let ranks = &state.sealed_members;
     let own = ranks.iter().filter(|worker| worker.node == *node).count();
     view.settings.max_node_failures > 0 && !ranks.is_empty() && 2 * own <= ranks.len()
@@ -181,7 +185,7 @@ enum Verdict {
 /// `record` includes the errors that are being decided on.
 fn verdict(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     limits: &Limits,
     first: &NodeError,
     record: &WorkerErrors,
@@ -216,31 +220,27 @@ fn verdict(
     if expects_nodes { Verdict::Wait } else { Verdict::FailJob }
 }
 
-fn reported<'a>(state: &'a JobState, view: &'a Observed) -> Vec<NodeError<'a>> {
+fn reported<'a>(state: &'a JobState, view: &'a View) -> Vec<NodeError<'a>> {
     let mut errors = Vec::new();
     for (name, node, heard) in view.live(state) {
-        let mut reports = heard.iter().flat_map(|heard| &heard.report.workers);
-        errors.extend(reports.find_map(|report| {
-            let (kind, why) = view.fatal_error(name, report)?;
+        if let Some((report, kind, why)) = heard.and_then(|heard| heard.fatal_errors().next()) {
             let incarnation = node.incarnation;
             let worker = WorkerRef { node: name.clone(), incarnation, worker: report.worker };
-            Some(NodeError::new(state, worker, report, kind, why))
-        }));
+            errors.push(NodeError::new(state, worker, report, kind, why));
+        }
     }
     errors
 }
 
 /// Of the ranks of the newest plan. One that only hangs may still return.
-fn crashes<'a>(state: &'a JobState, view: &'a Observed) -> Vec<NodeError<'a>> {
-    if view.failures.is_empty() || !state.is_going() {
+fn crashes<'a>(state: &'a JobState, view: &'a View) -> Vec<NodeError<'a>> {
+    if view.heartbeats().all(|(_, beat)| beat.failures.is_empty()) || !state.is_going() {
         return Vec::new();
     }
     let crash = |worker: &WorkerRef| {
-        let kinds = view.failures.get(&worker.node)?;
         let report = view.worker(state, worker)?;
         let (WorkerState::Dying(why) | WorkerState::Lost(why)) = &report.state else { return None };
-        let has_crashed = kinds.contains(&(worker.worker, FailureKind::Crashed))
-            && !absence::is_suspected(state, view, worker);
+        let has_crashed = view.has_crashed(worker) && !absence::is_suspected(state, view, worker);
         has_crashed
             .then(|| NodeError::new(state, worker.clone(), report, FailureKind::Crashed, why))
     };
@@ -254,12 +254,12 @@ fn is_rank(state: &JobState, error: &NodeError) -> bool {
 }
 
 pub(super) fn has_error(heard: &Heard) -> bool {
-    heard.report.workers.iter().any(|worker| matches!(worker.state, WorkerState::Fatal(_)))
+    heard.workers().iter().any(|worker| matches!(worker.state, WorkerState::Fatal(_)))
 }
 
 /// Whether a node shows that the job's workers can start.
 fn has_started(heard: &Heard) -> bool {
-    let has = |state| heard.report.workers.iter().any(|worker| worker.state == state);
+    let has = |state| heard.workers().iter().any(|worker| worker.state == state);
     has(WorkerState::Ready) && !has(WorkerState::Starting) && !has_error(heard)
 }
 
@@ -270,7 +270,7 @@ fn wait(error: &NodeError) -> Decision {
     Decision { waiting: Some(line), ..Decision::default() }
 }
 
-fn fail(view: &Observed, error: &NodeError, record: &WorkerErrors) -> Command {
+fn fail(view: &View, error: &NodeError, record: &WorkerErrors) -> Command {
     let node = &error.worker.node;
     let mut others = record.with_fatal_errors();
     others.retain(|other| *other != node);
@@ -286,7 +286,7 @@ fn fail(view: &Observed, error: &NodeError, record: &WorkerErrors) -> Command {
 }
 
 /// Removes a node whose worker cannot start, although others have started.
-fn remove_unfit(state: &JobState, view: &Observed, error: &NodeError) -> Command {
+fn remove_unfit(state: &JobState, view: &View, error: &NodeError) -> Command {
     match state.has_advanced() {
         true => evict(view, error),
         false => refuse(view, error, format!("its worker cannot run: {}", error.why)),
@@ -296,7 +296,7 @@ fn remove_unfit(state: &JobState, view: &Observed, error: &NodeError) -> Command
 /// Refuses a node whose failures alone would end the job, so that its machine gets replaced.
 fn refuse_if_bad(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     error: &NodeError,
     record: &WorkerErrors,
 ) -> Option<Command> {
@@ -317,13 +317,13 @@ fn refuse_if_bad(
     Some(refuse(view, error, cause))
 }
 
-fn evict(view: &Observed, error: &NodeError) -> Command {
+fn evict(view: &View, error: &NodeError) -> Command {
     let cause = format!("its worker cannot run: {}", error.why);
     let WorkerRef { node, incarnation, .. } = error.worker.clone();
     Command::Evict { node, incarnation, cause, at: view.clock, kind: Some(FailureKind::Other) }
 }
 
-fn refuse(view: &Observed, error: &NodeError, cause: String) -> Command {
+fn refuse(view: &View, error: &NodeError, cause: String) -> Command {
     let WorkerRef { node, incarnation, .. } = error.worker.clone();
     Command::Refuse { node, incarnation, cause, at: view.clock, kind: Some(FailureKind::Other) }
 }

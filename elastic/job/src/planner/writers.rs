@@ -11,19 +11,20 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Purpose, Shard},
     planner::{
-        Limits, Observed, ending,
+        Limits, ending,
         handover::{self, Save},
         layout,
         mesh::{self, is_training},
         planning::reached,
         sealing,
+        view::View,
     },
     state::{JobState, Phase},
     unstable::Command,
 };
 
 /// Updates the list of non-writers.
-pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<Command> {
+pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
     if !state.spec.checkpoints {
         return Vec::new();
     }
@@ -39,9 +40,9 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
         } else {
             access::patience(limits.step) / 2
         };
-        (is_member || state.may_return(name)) && !view.probes.has_worked_for(name, probation)
+        (is_member || state.may_return(name)) && !view.has_written_for(name, probation)
     });
-    for (name, why) in view.probes.failing_alone(limits.seal) {
+    for (name, why) in view.failing_alone(limits.seal) {
         if state.nodes.get(name).is_some_and(|node| node.is_live()) {
             nodes.entry(name.clone()).or_insert_with(|| why.clone());
         }
@@ -68,14 +69,14 @@ pub(super) fn has_writer(state: &JobState, ranks: &[Member]) -> bool {
 }
 
 /// Whether these ranks can train in place of a mesh with non-writers.
-pub(super) fn can_train(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
+pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool {
     mesh::can_train(state, view, ranks)
         && has_memory(state, view, ranks)
         && lose_nothing(state, view, ranks)
 }
 
 /// The ranks that save in place of the `usual` ones: only writers, if they hold the state.
-pub(super) fn savers(state: &JobState, view: &Observed, usual: Vec<Member>) -> Vec<Member> {
+pub(super) fn savers(state: &JobState, view: &View, usual: Vec<Member>) -> Vec<Member> {
     if non_writers(state, &usual).is_empty() {
         return usual;
     }
@@ -94,7 +95,7 @@ pub(super) fn savers(state: &JobState, view: &Observed, usual: Vec<Member>) -> V
 
 /// Whether the `savers` must first copy the shards of non-writers among them, or are doing so.
 /// Only a generation that trains makes copies.
-pub(super) fn hand_over_first(state: &JobState, view: &Observed, savers: &[Member]) -> bool {
+pub(super) fn hand_over_first(state: &JobState, view: &View, savers: &[Member]) -> bool {
     let is_copying = || {
         let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train);
         plan.is_some_and(|plan| !handover::has_settled(state, view, plan))
@@ -111,7 +112,7 @@ pub(super) fn plan_has_writer(state: &JobState) -> bool {
 
 /// Whether a mesh with non-writers is intact. If it has too few nodes to train, it was only formed
 /// for such a handover or for a save, which is still to come.
-pub(super) fn is_intact_handover(state: &JobState, view: &Observed) -> bool {
+pub(super) fn is_intact_handover(state: &JobState, view: &View) -> bool {
     let Some(plan) = &state.plan else { return false };
     if non_writers(state, &plan.members).is_empty()
         || matches!(handover::save(state, view), Some(Save::Done | Save::Failed(..)))
@@ -123,7 +124,7 @@ pub(super) fn is_intact_handover(state: &JobState, view: &Observed) -> bool {
 }
 
 /// The best mesh of the ready workers on nodes that can write, leaving ones included.
-fn all_writers(state: &JobState, view: &Observed) -> Vec<Member> {
+fn all_writers(state: &JobState, view: &View) -> Vec<Member> {
     let mut ready = mesh::ready(state, view);
     ready.retain(|member| state.is_writer(&member.worker.node));
     mesh::best(state, view, ready, true)
@@ -131,7 +132,7 @@ fn all_writers(state: &JobState, view: &Observed) -> Vec<Member> {
 
 /// Whether these ranks have the memory for what the job has to do next. A trainer that describes no
 /// model is assumed to fit.
-pub(super) fn has_memory(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
+pub(super) fn has_memory(state: &JobState, view: &View, ranks: &[Member]) -> bool {
     let Some(mesh) = layout::of(state, view, ranks.len()) else { return false };
     let Some((costs, given)) = view.pricing.known() else { return true };
     // A script is measured in its first step, and a non-writer cannot load the checkpoint before it.
@@ -143,7 +144,7 @@ pub(super) fn has_memory(state: &JobState, view: &Observed, ranks: &[Member]) ->
 }
 
 /// Whether the job holds the state of its last step, so that it only has to save it.
-fn only_saves(state: &JobState, view: &Observed) -> bool {
+fn only_saves(state: &JobState, view: &View) -> bool {
     let restored = state.seal.as_ref().map_or(state.committed, |seal| seal.restore.step());
     let trained = if is_training(state, view) { reached(state, view) } else { restored };
     trained >= ending::last_step(state, view) && mesh::can_save(state, view)
@@ -158,7 +159,7 @@ fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
 }
 
 /// Whether a mesh of these `writers` has all the state that one with the non-writers would have.
-fn lose_nothing(state: &JobState, view: &Observed, writers: &[Member]) -> bool {
+fn lose_nothing(state: &JobState, view: &View, writers: &[Member]) -> bool {
     let Some(plan) = &state.plan else { return true };
     if state.holders().all(|holder| state.is_writer(&holder.node)) {
         return true;
@@ -183,6 +184,6 @@ fn lose_nothing(state: &JobState, view: &Observed, writers: &[Member]) -> bool {
 }
 
 /// Whether the sealed generation starts from a checkpoint or from initial weights, and has made no step.
-pub(super) fn is_loading(state: &JobState, view: &Observed) -> bool {
+pub(super) fn is_loading(state: &JobState, view: &View) -> bool {
     !handover::restores_from_memory(state) && !is_training(state, view)
 }

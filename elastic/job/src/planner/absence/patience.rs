@@ -7,9 +7,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     Generation, NodeId, Step,
-    failure::FailureKind,
     plan::{Member, Plan},
-    planner::{Limits, Observed, first_of, growth, layout, mesh, worker_errors},
+    planner::{Limits, first_of, growth, layout, mesh, view::View, worker_errors},
     report::{WorkerReport, WorkerState},
     spec::SELF_MANAGED,
     state::JobState,
@@ -36,7 +35,7 @@ pub(crate) struct Waited {
 }
 
 impl Waited {
-    pub(crate) fn after(self, state: &JobState, view: &Observed, elapsed: Duration) -> Self {
+    pub(crate) fn after(self, state: &JobState, view: &View, elapsed: Duration) -> Self {
         let mut step = Step(0);
         let mut is_whole = true;
         for worker in mesh::workers_of_plan(state) {
@@ -69,7 +68,7 @@ pub(super) struct Missing<'a> {
 /// without the missing members.
 pub(super) fn waits(
     state: &JobState,
-    view: &Observed,
+    view: &View,
     limits: &Limits,
     plan: &Plan,
     missing: &Missing,
@@ -117,7 +116,7 @@ pub(super) fn waits(
         let (share, cap) = match view.worker(state, &member.worker) {
             None => (NODE_SHARE, limits.lease * SHORT),
             // It has already had the step timeout.
-            Some(_) if is_hung(view, member) => (0.0, Duration::ZERO),
+            Some(_) if view.has_crashed(&member.worker) => (0.0, Duration::ZERO),
             Some(_) => (WORKER_SHARE, limits.step),
         };
         let allowed = cost.mul_f64(share);
@@ -133,37 +132,32 @@ pub(super) fn waits(
 
 /// Whether the processes of these lost members have died, and their agents start others. A crash
 /// before the generation's first step may repeat, so the job then goes on without them.
-pub(super) fn are_restarted(state: &JobState, view: &Observed, lost: &[&Member]) -> bool {
+pub(super) fn are_restarted(state: &JobState, view: &View, lost: &[&Member]) -> bool {
     let is_restarted = |member: &&Member| {
         state.is_current(&member.worker)
-            && !view.absences.is_unresponsive(&member.worker)
+            && !view.is_unresponsive(&member.worker)
             && !state.exclusions().contains_key(&member.worker.node)
             && !view.heard.get(&member.worker.node).is_some_and(worker_errors::has_error)
     };
     lost.is_empty() || (lost.iter().all(is_restarted) && mesh::is_training(state, view))
 }
 
-fn is_replaced(view: &Observed, member: &Member) -> bool {
+fn is_replaced(view: &View, member: &Member) -> bool {
     let mut workers = workers_beside(view, member).iter();
     workers.any(|report| report.slot == member.slot && report.state == WorkerState::Ready)
 }
 
-fn workers_beside<'a>(view: &'a Observed, member: &Member) -> &'a [WorkerReport] {
-    view.heard.get(&member.worker.node).map_or(&[], |heard| &heard.report.workers)
-}
-
-fn is_hung(view: &Observed, member: &Member) -> bool {
-    let failures = view.failures.get(&member.worker.node);
-    failures.is_some_and(|kinds| kinds.contains(&(member.worker.worker, FailureKind::Crashed)))
+fn workers_beside<'a>(view: &'a View, member: &Member) -> &'a [WorkerReport] {
+    view.heard.get(&member.worker.node).map_or(&[], |heard| heard.workers())
 }
 
 /// Whether most nodes are late together, which points at an overload or at the network (GRAY-2).
-fn most_nodes_lag(view: &Observed, limits: &Limits, plan: &Plan) -> bool {
+fn most_nodes_lag(view: &View, limits: &Limits, plan: &Plan) -> bool {
     let nodes: BTreeSet<&NodeId> = plan.members.iter().map(|member| &member.worker.node).collect();
     let lags = |name: &NodeId| {
         let silence = view.heard.get(name).map(|heard| view.now.saturating_sub(heard.at));
         (*name != view.me && silence.is_none_or(|silence| silence > limits.suspect / 2))
-            || view.absences.unresponsive.contains_key(name)
+            || view.heartbeat(name).is_some_and(|beat| !beat.unresponsive.is_empty())
     };
     let lagging = nodes.iter().filter(|name| lags(name)).count();
     lagging >= 2 && lagging * 2 > nodes.len()
@@ -171,7 +165,7 @@ fn most_nodes_lag(view: &Observed, limits: &Limits, plan: &Plan) -> bool {
 
 /// The latest step, or else the cost model's estimate. All of it counts, wherever in the step the
 /// member was lost, so that a pause has the same outcome at any moment.
-fn latest_step_time(state: &JobState, view: &Observed, plan: &Plan) -> Option<Duration> {
+fn latest_step_time(state: &JobState, view: &View, plan: &Plan) -> Option<Duration> {
     let reports = plan.members.iter().filter_map(|member| view.worker(state, &member.worker));
     let latest = reports
         .filter_map(|report| report.progress)
@@ -184,7 +178,7 @@ fn latest_step_time(state: &JobState, view: &Observed, plan: &Plan) -> Option<Du
 }
 
 /// What a new mesh has worked since its seal, or zero once it has made a step.
-fn time_in_first_step(state: &JobState, view: &Observed) -> Duration {
+fn time_in_first_step(state: &JobState, view: &View) -> Duration {
     match &state.seal {
         Some(seal) if !mesh::is_training(state, view) => {
             let since_seal = Duration::from_micros(view.clock.0.saturating_sub(seal.at.0));
@@ -195,7 +189,7 @@ fn time_in_first_step(state: &JobState, view: &Observed) -> Duration {
 }
 
 /// The median of the recent mesh changes. Before the first, what the mesh took to start.
-fn mesh_change(state: &JobState, view: &Observed, plan: &Plan) -> Duration {
+fn mesh_change(state: &JobState, view: &View, plan: &Plan) -> Duration {
     let start = || {
         let reports = plan.members.iter().filter_map(|member| view.worker(state, &member.worker));
         let timings = reports.filter_map(|report| report.resumed);
@@ -207,13 +201,7 @@ fn mesh_change(state: &JobState, view: &Observed, plan: &Plan) -> Duration {
 
 /// The cost of training on a smaller mesh until the members are back. There is none if standbys
 /// take their places, or if the job cannot train without them.
-fn detour(
-    state: &JobState,
-    view: &Observed,
-    plan: &Plan,
-    step: Duration,
-    enough: bool,
-) -> Duration {
+fn detour(state: &JobState, view: &View, plan: &Plan, step: Duration, enough: bool) -> Duration {
     let ranks = mesh::wanted(state, view).len();
     if !enough || ranks >= plan.members.len() {
         return Duration::ZERO;

@@ -51,8 +51,8 @@ impl World {
 
     /// The agent says that its worker is silent, or that it responds again.
     fn set_silent(&mut self, number: u64, silent: bool) {
-        self.absences.unresponsive.remove(&id(number));
-        self.absences.unresponsive.extend(silent.then(|| (id(number), vec![WorkerId(1)])));
+        self.unresponsive.remove(&id(number));
+        self.unresponsive.extend(silent.then(|| (id(number), vec![WorkerId(1)])));
         self.worker(number).state =
             if silent { WorkerState::Dying("silent".into()) } else { WorkerState::Ready };
     }
@@ -190,7 +190,7 @@ fn gray_1_suspicions_fail_a_job_only_after_ten_step_timeouts_without_a_step() {
 fn gray_2_many_suspects_at_once_get_four_timeouts() {
     let mut world = World::training(3, |_| ());
     world.set_silent(2, true);
-    world.absences.unresponsive.insert(id(3), vec![WorkerId(1)]);
+    world.unresponsive.insert(id(3), vec![WorkerId(1)]);
     world.pass(3_199);
     check(&mut world, &[&postponed(4, SILENT)]);
     world.pass(1);

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    leader::{Beat, Hearing, Leader, Moment},
-    unstable::hosts::MachineId,
+    leader::Moment,
+    unstable::{Arrival, Heartbeat, JobSettings, Leader, Receipt, hosts::MachineId},
 };
 
 impl World {
@@ -21,11 +21,13 @@ impl World {
         let machine = machine.map(MachineId);
         self.machines = machine.map(|it| (id(3), it)).into_iter().collect();
         let (report, at) = (self.report(3).clone(), Moment { now: self.view.now, clock: at });
-        let beat = Beat { from: Some(report.store), sent_micros: 0 };
-        let hearing = Leader::new(id(1), at).hear_from(machine, &self.state, beat, report, at);
+        let heartbeat = Heartbeat { machine, ..Heartbeat::new(0, report) };
+        let arrival = Arrival { at, is_own: false, limits: LIMITS, lease_grace: LIMITS.seal };
+        let mut leader = Leader::new(id(1), JobSettings::DEFAULT, at);
+        let receipt = leader.hear(&self.state, heartbeat, arrival);
         self.settle();
         self.settle();
-        assert_eq!(matches!(hearing, Hearing::Fenced { .. }), self.state.is_quarantined(&id(3)));
+        assert_eq!(matches!(receipt, Receipt::Fenced { .. }), self.state.is_quarantined(&id(3)));
     }
 }
 

@@ -1,23 +1,27 @@
 //! Tables over small worlds: what is decided, one line a command.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
 use super::*;
 use crate::{
-    Incarnation, StoreId, WorkerId,
-    plan::{Purpose, Restore, Shard, Stop},
-    report::{FinalReport, Position, Progress, ResumeTiming, Sealed, WorkerReport, WorkerState},
+    Incarnation, NodeId, StoreId, WorkerId,
+    plan::{Purpose, Restore, Shard, Stop, Timestamp, WorkerRef},
+    report::{
+        FinalReport, NodeReport, Position, Progress, ResumeTiming, Sealed, WorkerReport,
+        WorkerState,
+    },
     spec::{JobSpec, Sharding},
     state::Phase,
+    trust::Trust,
 };
 use crate::{
     failure::FailureKind,
     health::{Health, NodeHealth},
-    unstable::{Decision, JobSettings, hosts::HostChange},
+    unstable::{Decision, hosts::HostChange},
 };
 
 mod absence;
@@ -60,6 +64,7 @@ pub(super) struct World {
     pub(super) preempted: BTreeSet<NodeId>,
     pub(super) failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     pub(super) machines: BTreeMap<NodeId, crate::unstable::hosts::MachineId>,
+    pub(super) unresponsive: BTreeMap<NodeId, Vec<WorkerId>>,
     pub(super) absences: super::absence::Absences,
     pub(super) diagnosis: Option<crate::unstable::links::Diagnosis>,
     pub(super) measurements: BTreeMap<NodeId, Box<crate::unstable::cost::Measurements>>,
@@ -105,6 +110,7 @@ impl World {
             training_on,
             failures,
             machines: BTreeMap::new(),
+            unresponsive: BTreeMap::new(),
             absences,
             diagnosis: None,
             measurements,
@@ -275,34 +281,25 @@ impl World {
     }
 
     pub(super) fn decide(&self) -> Decision {
-        self.observe(|view| decide_observed(&self.state, view, &LIMITS, [7; 32]))
+        self.observe(|view| next_decision(&self.state, view, &LIMITS, [7; 32]))
     }
 
-    pub(super) fn observe<T>(&self, look: impl FnOnce(&Observed) -> T) -> T {
-        let Self { view, health, training_on, failures, absences, .. } = self;
-        let verifying = &Default::default();
-        let settings = &JobSettings::parse(&self.state.spec.config);
-        let mut pricing = pricing::Pricing::default();
-        pricing.nodes = self.measurements.clone();
-        pricing.refresh(&self.state, view.clock);
-        let observed = Observed {
-            pricing: &pricing,
-            probes: &Default::default(),
-            incomplete_save: None,
-            machines: &self.machines,
-            view,
-            health,
-            failures,
-            training_on,
-            preempted: &self.preempted,
-            verifying,
-            settings,
-            stops_after_save: None,
-            retained: &Default::default(),
-            diagnosis: self.diagnosis.as_ref(),
-            absences,
-        };
-        look(&observed)
+    pub(super) fn observe<T>(&self, look: impl FnOnce(&live::View) -> T) -> T {
+        let mut view = self.view.to_live(&self.state);
+        for (name, heard) in &mut view.heard {
+            let heartbeat = &mut heard.heartbeat;
+            heartbeat.health = self.health.get(name).cloned().unwrap_or_default();
+            heartbeat.failures = self.failures.get(name).cloned().unwrap_or_default();
+            heartbeat.unresponsive = self.unresponsive.get(name).cloned().unwrap_or_default();
+            heartbeat.machine = self.machines.get(name).copied();
+            heartbeat.trains_on = self.training_on.contains(name);
+            heartbeat.preempted = self.preempted.contains(name);
+        }
+        view.diagnosis = self.diagnosis.clone();
+        view.absences = self.absences.clone();
+        view.pricing.nodes = self.measurements.clone();
+        view.pricing.refresh(&self.state, view.clock);
+        look(&view)
     }
 
     /// Makes one decision a fact, as the leader's shell does. Applying it once

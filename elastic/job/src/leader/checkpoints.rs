@@ -1,0 +1,71 @@
+//! Tracks the checkpoints that the host assembles, verifies and discards for the planner.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{heartbeats::index_key, live::Leader};
+use crate::{Generation, Step, planner::Effect, report::ShardSaved, state::JobState};
+
+impl Leader {
+    /// Drops the effects that the host has already been given.
+    pub(super) fn retain_new(&mut self, effects: &mut Vec<Effect>) {
+        // Only saves that are still reported as failed need to be remembered.
+        let discarded = std::mem::take(&mut self.discarded);
+        effects.retain(|effect| match effect {
+            Effect::Assemble { step, era, generation, .. } => {
+                self.assembled.insert((*step, *era, *generation))
+            }
+            Effect::Verify(step) => self.view.verifying.insert(*step),
+            Effect::Discard { era, generation, step } => {
+                let save = (*step, *era, *generation);
+                self.discarded.insert(save) && !discarded.contains(&save)
+            }
+        });
+    }
+
+    /// Gives the shards of an [`Effect::Assemble`] their indexes.
+    pub fn attach_indexes(&self, shards: &mut [ShardSaved]) {
+        let indexes: BTreeMap<_, _> =
+            self.view.heard.values().flat_map(|heard| &heard.indexes).collect();
+        for shard in shards {
+            shard.index = indexes.get(&index_key(shard)).copied().cloned().unwrap_or_default();
+        }
+    }
+
+    /// The index of a save could not be written: it is asked for again, if it is still needed.
+    pub fn reassemble(&mut self, step: Step, generation: Generation) {
+        self.assembled.retain(|save| (save.0, save.2) != (step, generation));
+    }
+
+    /// The folder lacks shards of this save. If the job waits for it, a new generation repeats it.
+    pub fn repeat_save(&mut self, generation: Generation, step: Step) {
+        self.view.incomplete_save = Some((generation, step));
+    }
+
+    /// Sets the checkpoints that retention must keep for `checkpoint.command`.
+    pub fn retain_checkpoints(&mut self, steps: BTreeSet<Step>) {
+        self.view.retained = steps;
+    }
+
+    /// A committed checkpoint was read through.
+    pub fn verified(&mut self, step: Step, found: Result<(), String>) {
+        self.view.verifying.remove(&step);
+        self.view.verified.insert(step, found);
+    }
+
+    /// A checkpoint could not be read now: it is asked for again.
+    pub fn unread(&mut self, step: Step) {
+        self.view.verifying.remove(&step);
+    }
+
+    /// Why a checkpoint must not be used even if its files are intact (SDC-1).
+    #[must_use]
+    pub fn taint(&self, state: &JobState, step: Step) -> Option<String> {
+        let found = self.view.corruption(state)?;
+        (step > found.trusted).then(|| found.to_string())
+    }
+
+    /// The checkpoints that were found intact.
+    pub fn intact_checkpoints(&self) -> impl Iterator<Item = Step> {
+        self.view.verified.iter().filter(|(_, found)| found.is_ok()).map(|(step, _)| *step)
+    }
+}

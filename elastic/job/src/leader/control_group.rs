@@ -1,0 +1,94 @@
+//! Makes the control group's membership follow the live nodes (CG).
+
+use std::collections::BTreeSet;
+
+use super::live::Leader;
+use crate::{
+    NodeId,
+    state::{JobState, Node, Standing},
+    voters,
+};
+
+/// The members of the control group, as its leader knows them.
+#[derive(Clone, Copy, Debug)]
+pub struct Members<'a> {
+    /// With a vote, by Raft id.
+    pub voters: &'a [u64],
+    /// Without.
+    pub learners: &'a [u64],
+    /// The leader itself.
+    pub leader: u64,
+}
+
+impl Leader {
+    /// One step of the control group's membership towards the live nodes (CG);
+    /// none while another is under way.
+    pub fn change(
+        &mut self,
+        state: &JobState,
+        members: Members<'_>,
+    ) -> Option<(voters::Change, voters::Reason)> {
+        self.view.voters = Some(members.voters.iter().copied().collect());
+        if self.changing {
+            return None;
+        }
+        let alive: BTreeSet<u64> = state.live_nodes().map(|(_, n)| n.store.raft_id()).collect();
+        let all = members.voters.iter().chain(members.learners).copied();
+        let gone: Vec<u64> = all.filter(|id| !alive.contains(id)).collect();
+        let (live, leaving) = self.candidates(state, members.voters);
+        let view = voters::View {
+            voters: members.voters,
+            learners: members.learners,
+            live: &live,
+            leaving: &leaving,
+            gone: &gone,
+            leader: members.leader,
+        };
+        let change = voters::next_change(&view).or_else(|| voters::rebalance(&view))?;
+        self.changing = true;
+        Some(change)
+    }
+
+    /// A membership change ended, one way or the other.
+    pub fn change_ended(&mut self) {
+        self.changing = false;
+    }
+
+    /// The Raft members that may vote, and those that are to give their vote up. A leader completes
+    /// the checkpoints, so a node that leaves is still better than one that cannot write (STORE-2).
+    fn candidates(&self, state: &JobState, voters: &[u64]) -> (Vec<u64>, Vec<u64>) {
+        let keeps_leavers = !state.non_writers().is_empty() && state.all_writers_leave();
+        // Recovery from quorum loss is safe only while every voter has the job's folder.
+        let needs_folder = state.spec.checkpoints && state.reforming.automatic;
+        let may_vote = |name: &NodeId, node: &Node| {
+            let is_voter = voters.contains(&node.store.raft_id());
+            if needs_folder && !is_voter && self.view.is_unproven_writer(name) {
+                return false;
+            }
+            state.is_writer(name) && (node.standing == Standing::Active || keeps_leavers)
+        };
+        let others = self.answering(state, voters, |name, node| !may_vote(name, node));
+        (self.answering(state, voters, may_vote), others)
+    }
+
+    /// The `chosen` Raft members that answer, best suited to vote first: the leader,
+    /// then by failure domain and name.
+    fn answering(
+        &self,
+        state: &JobState,
+        voters: &[u64],
+        chosen: impl Fn(&NodeId, &Node) -> bool,
+    ) -> Vec<u64> {
+        let mut live: Vec<(bool, &NodeId, u64)> = state
+            .live_nodes()
+            .filter(|(name, node)| chosen(name, node))
+            .filter(|(name, node)| {
+                self.view.heard.get(*name).is_some_and(|heard| heard.is_from(node))
+            })
+            .map(|(name, node)| (*name != self.view.me, name, node.store.raft_id()))
+            .collect();
+        live.sort();
+        let domain = |name| self.view.heartbeat(name)?.domain.as_deref();
+        voters::spread(voters, live.into_iter().map(|(_, name, id)| (id, domain(name))).collect())
+    }
+}

@@ -1,0 +1,132 @@
+//! Asks the planner, one proposal at a time.
+
+use std::{borrow::Cow, collections::BTreeSet, time::Duration};
+
+use super::{Moment, live::Leader};
+use crate::{
+    Generation, NodeId, WorkerId, explosion,
+    planner::{self, Limits, absence, layout},
+    state::JobState,
+    unstable::{Decision, Standby},
+};
+
+impl Leader {
+    /// Asks the planner. None while a proposal is under way; what is decided is
+    /// to be proposed, and each effect to be carried out once.
+    pub fn decide(
+        &mut self,
+        state: &JobState,
+        limits: &Limits,
+        at: Moment,
+        entropy: [u8; 32],
+    ) -> Option<Decision> {
+        if self.proposing {
+            return None;
+        }
+        // A longer gap means that this leader was not running, or could not decide.
+        let elapsed = at.now.saturating_sub(self.view.now).min(limits.accusation);
+        self.refresh(state, at);
+        self.view.pricing.refresh(state, at.clock);
+        self.view.trust = self.reputation.trust(self.newest_step, at.now, limits.settle_max);
+        if state.is_sealed() && state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()) {
+            self.view.trust.extend(self.reputation.not_worth_trying(at.now, limits.step));
+        }
+        self.view.absences.durations = absence::advance(state, &self.view, elapsed);
+        self.view.absences.waited = self.view.absences.waited.after(state, &self.view, elapsed);
+        // DIV-2: retention and the end of the job must already know of a rise.
+        let rise = explosion::update(state, &self.view);
+        let mut next = Cow::Borrowed(state);
+        if let Some(rise) = &rise {
+            next.to_mut().execute(rise.clone());
+        }
+        let mut decision = planner::next_decision(&next, &self.view, limits, entropy);
+        decision.commands.splice(..0, rise);
+        self.proposing = !decision.commands.is_empty();
+        self.retain_new(&mut decision.effects);
+        Some(decision)
+    }
+
+    /// Whether a decision's proposal has yet to end.
+    #[must_use]
+    pub fn is_proposing(&self) -> bool {
+        self.proposing
+    }
+
+    /// A proposal ended, one way or the other.
+    pub fn proposal_ended(&mut self) {
+        self.proposing = false;
+    }
+
+    /// The leader's own tick came, in time or late (LS-2).
+    pub fn ticked(&mut self, late: bool) {
+        self.view.late = late;
+    }
+
+    /// A worker is on its way to answer this plan, under its agent's watchdog: the seal
+    /// timeout starts again (LIVE-3).
+    pub fn extend_seal(&mut self, generation: Generation, now: Duration) {
+        if generation == self.planned {
+            self.view.planned_since = now;
+        }
+    }
+
+    /// Sets the nodes that an operator has declared dead.
+    pub fn set_declared_dead(&mut self, nodes: BTreeSet<NodeId>) {
+        self.view.absences.declared = nodes;
+    }
+
+    /// The unresponsive workers whose state the job does not need (GRAY-1).
+    #[must_use]
+    pub fn unneeded(&self, state: &JobState, limits: &Limits) -> Vec<(NodeId, WorkerId)> {
+        absence::unneeded(state, &self.view, limits)
+    }
+
+    /// The nodes without a rank, each with its reason.
+    #[must_use]
+    pub fn standbys(&self, state: &JobState) -> Vec<Standby> {
+        planner::standbys::standbys(state, &self.view)
+    }
+
+    /// What is new to say about the layout, after a decision that changed nothing.
+    pub fn notes(&mut self, state: &JobState) -> Vec<String> {
+        let subject = Some((state.generation(), self.view.quiet_since));
+        if self.noted == subject || !state.is_going() {
+            return Vec::new();
+        }
+        let Some((standby, mut hints)) = layout::notes(state, &self.view) else {
+            return Vec::new();
+        };
+        self.noted = subject;
+        if !hints.is_empty() && std::mem::replace(&mut self.has_hinted, true) {
+            hints.clear();
+        }
+        standby.into_iter().chain(hints).collect()
+    }
+
+    /// Brings the view up to now.
+    pub(super) fn refresh(&mut self, state: &JobState, at: Moment) {
+        self.view.now = at.now;
+        self.view.clock = at.clock;
+        if self.view.late {
+            // LS-2: who did not listen accuses nobody; from now on it listens again.
+            self.view.heard.values_mut().for_each(|heard| heard.at = at.now);
+        }
+        let generation = state.generation();
+        if generation != self.planned {
+            self.planned = generation;
+            self.view.planned_since = at.now;
+            // What was sound at an earlier restore may be damaged or rewritten by now.
+            self.view.verified.clear();
+            self.view.accused_since = None;
+        }
+        let reports = self.view.heard.values().flat_map(|heard| heard.workers());
+        let accused = reports
+            .filter_map(|worker| worker.accuses)
+            .any(|(accused_in, _)| accused_in == generation);
+        match (accused, self.view.accused_since) {
+            (true, None) => self.view.accused_since = Some(at.now),
+            (false, Some(_)) => self.view.accused_since = None,
+            _ => {}
+        }
+    }
+}

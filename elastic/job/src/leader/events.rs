@@ -1,0 +1,88 @@
+//! Keeps the soft state in step with committed events.
+
+use std::collections::BTreeSet;
+
+use super::{Moment, heartbeats::ready_workers, live::Leader, news::Awaited};
+use crate::{NodeId, failure::FailureKind, unstable::Event};
+
+impl Leader {
+    /// Takes a committed event, and its [`Event::failure_kind`].
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub fn on_event(&mut self, event: &Event, kind: Option<FailureKind>, at: Moment) {
+        match event {
+            Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
+                self.on_removal(node, kind, at);
+            }
+            Event::NodeAdmitted { .. } => {
+                self.view.evicted_at = at.now;
+                self.view.quiet_since = at.now;
+            }
+            Event::Planned { generation, mesh, failure, .. } => {
+                let before = std::mem::replace(&mut self.mesh, mesh.clone());
+                self.awaited = Awaited::new(*generation, mesh);
+                self.view.heard.values().for_each(|heard| self.awaited.hear(heard.report()));
+                if *failure {
+                    self.lost(before, at);
+                }
+            }
+            Event::Resumed { step, .. } => self.reputation.hold(&self.mesh, *step),
+            Event::CheckpointCommitted { step, .. } => {
+                self.assembled.retain(|(saved, ..)| saved > step);
+                self.view.verified.remove(step);
+            }
+            Event::CheckpointRetired { step } => {
+                self.view.verified.remove(step);
+            }
+            Event::DigestsRecorded { .. }
+            | Event::NodeTolerated { .. }
+            | Event::ReformingSet(_)
+            | Event::TokenAdded { .. }
+            | Event::TokenRevoked { .. }
+            | Event::NodeHeldBack { .. }
+            | Event::NodeExcluded { .. }
+            | Event::NodeReadmitted { .. }
+            | Event::LayoutChosen { .. }
+            | Event::NodeLeaving { .. }
+            | Event::Sealed { .. }
+            | Event::CheckpointDistrusted { .. }
+            | Event::JobStopping { .. }
+            | Event::JobStopped { .. }
+            | Event::JobStarted { .. }
+            | Event::JobFinished { .. }
+            | Event::JobFailed { .. }
+            | Event::LossExploded { .. }
+            | Event::NodePreempted { .. }
+            | Event::LossRecovered { .. } => {}
+        }
+    }
+
+    fn on_removal(&mut self, node: &NodeId, kind: Option<FailureKind>, at: Moment) {
+        self.view.evicted_at = at.now;
+        if kind == Some(FailureKind::BrokenLinks) {
+            self.reputation.broke(node, at.now);
+            if let Some(diagnosis) = &self.view.diagnosis
+                && diagnosis.generation == self.planned
+                && diagnosis.broken.iter().any(|link| link.contains(node))
+            {
+                self.reputation.diagnosed(node, at.now);
+            }
+        }
+        // The next process with this name starts with a new record.
+        let heard = self.view.heard.remove(node);
+        if heard.is_some_and(|heard| !ready_workers(&heard).is_empty()) {
+            self.view.quiet_since = at.now;
+        }
+    }
+
+    /// Of the nodes that trained before a failure, those that are not in the mesh any
+    /// more and could not be are lost.
+    fn lost(&mut self, before: Vec<NodeId>, at: Moment) {
+        let now: BTreeSet<&NodeId> = self.mesh.iter().collect();
+        for node in before.iter().filter(|node| !now.contains(node)) {
+            let heard = self.view.heard.get(node);
+            if heard.is_none_or(|heard| ready_workers(heard).is_empty()) {
+                self.reputation.lost(node, self.newest_step, at.now);
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Heartbeats are answered after a quorum round that began after they arrived (LS-1).
+
+use std::time::Duration;
+
+use super::live::Leader;
+use crate::StoreId;
+
+/// A round asks every member. With 16,000 nodes this allows one round in a heartbeat interval, and
+/// with 100 it makes no difference.
+const ROUND_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(5);
+
+/// A beat that waits for a quorum round before it is answered (LS-1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Beat {
+    /// Whose; none for the leader's own.
+    pub from: Option<StoreId>,
+    /// When it was sent, on the sender's clock.
+    pub sent_micros: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Rounds {
+    /// Beats to answer after the next round.
+    waiting: Vec<Beat>,
+    is_running: bool,
+    /// The earliest start of the next round.
+    next: Duration,
+}
+
+impl Rounds {
+    pub(super) fn new(now: Duration) -> Self {
+        Self { waiting: Vec::new(), is_running: false, next: now }
+    }
+
+    pub(super) fn enqueue(&mut self, beat: Beat) {
+        self.waiting.push(beat);
+    }
+}
+
+impl Leader {
+    /// Begins a quorum round for the beats that wait; one round serves them all,
+    /// and one is under way at a time. It asks every member, so that with thousands of
+    /// them the next one waits a little. The leader's own beat waits for another node's,
+    /// or for its own next one.
+    pub fn begin_round(&mut self, now: Duration) -> Option<Vec<Beat>> {
+        let members = self.view.heard.len();
+        let rounds = &mut self.rounds;
+        let is_needed = match rounds.waiting[..] {
+            [] => false,
+            [Beat { from: None, .. }] => members <= 1,
+            _ => true,
+        };
+        if rounds.is_running || !is_needed || now < rounds.next {
+            return None;
+        }
+        rounds.is_running = true;
+        rounds.next = now + ROUND_INTERVAL_PER_MEMBER * members as u32;
+        Some(std::mem::take(&mut rounds.waiting))
+    }
+
+    /// The round ended, one way or the other.
+    pub fn round_ended(&mut self) {
+        self.rounds.is_running = false;
+    }
+}

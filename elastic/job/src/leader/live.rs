@@ -1,0 +1,65 @@
+//! The leader's soft state. The other files of this folder each add one of its jobs.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::{Moment, leases::Rounds, news::Awaited};
+use crate::{
+    Era, Generation, NodeId, Step, planner::view::View, trust::Reputation, unstable::JobSettings,
+};
+
+/// The soft state of a leading node.
+#[derive(Debug)]
+pub struct Leader {
+    pub(crate) view: View,
+    pub(super) rounds: Rounds,
+    /// This leader's own lease has expired, so those of others say nothing about them.
+    pub(super) lease_expired: bool,
+    /// A proposal is under way: its outcome decides what comes next.
+    pub(super) proposing: bool,
+    /// A membership change of the control group is under way.
+    pub(super) changing: bool,
+    /// Saves newer than the newest checkpoint that were given to be assembled. Another
+    /// generation may save the same step again.
+    pub(super) assembled: BTreeSet<(Step, Era, Generation)>,
+    /// Failed saves whose remains are removed.
+    pub(super) discarded: BTreeSet<(Step, Era, Generation)>,
+    pub(super) newest_step: Step,
+    /// The newest generation that was decided on.
+    pub(super) planned: Generation,
+    /// The nodes of the newest generation.
+    pub(super) mesh: Vec<NodeId>,
+    pub(super) awaited: Awaited,
+    pub(super) reputation: Reputation,
+    /// The mesh and the set of ready workers that [`Self::notes`] last described.
+    pub(super) noted: Option<(Generation, Duration)>,
+    pub(super) has_hinted: bool,
+}
+
+impl Leader {
+    /// A node that begins to lead.
+    #[must_use]
+    pub fn new(me: NodeId, settings: JobSettings, at: Moment) -> Self {
+        Self {
+            view: View::new(me, settings, at),
+            rounds: Rounds::new(at.now),
+            lease_expired: true,
+            proposing: false,
+            changing: false,
+            assembled: BTreeSet::new(),
+            discarded: BTreeSet::new(),
+            newest_step: Step(0),
+            planned: Generation(0),
+            mesh: Vec::new(),
+            awaited: Awaited::default(),
+            reputation: Reputation::default(),
+            noted: None,
+            has_hinted: false,
+        }
+    }
+
+    /// What the leader has heard so far.
+    #[must_use]
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+}

@@ -1,0 +1,126 @@
+use super::*;
+use crate::{
+    Era, Incarnation, NodeId, Step, StoreId, WorkerId,
+    command::Command,
+    failure::FailureKind,
+    planner::view::Heard,
+    report::NodeReport,
+    spec::JobSpec,
+    state::JobState,
+    unstable::{Heartbeat, JobSettings},
+};
+
+fn node(name: &str) -> NodeId {
+    NodeId::new(name).expect("a good name")
+}
+
+fn at(millis: u64) -> Moment {
+    Moment { now: Duration::from_millis(millis), clock: Timestamp(millis * 1000) }
+}
+
+fn report(name: &str) -> NodeReport {
+    NodeReport {
+        node: node(name),
+        store: StoreId(uuid::Uuid::nil()),
+        boot: 1,
+        incarnation: None,
+        address: ([127, 0, 0, 1], 4000).into(),
+        slots: 1,
+        pid: 1,
+        leaving: false,
+        stop_job: false,
+        recorded: Step(0),
+        shared: None,
+        dead_peers: Vec::new(),
+        workers: Vec::new(),
+    }
+}
+
+#[test]
+fn the_leaders_own_beat_shares_a_round_with_others() {
+    let state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
+    let mut leader = Leader::new(node("n1"), at(0));
+    let beat = |from, sent_micros| Beat { from, sent_micros };
+    let (own, other) = (None, Some(StoreId(uuid::Uuid::nil())));
+    let round = |leader: &mut Leader, from, name, ms| {
+        leader.hear(&state, beat(from, ms), report(name), at(ms));
+        let answered = leader.begin_round(at(ms).now).map(|beats| beats.len());
+        leader.round_ended();
+        answered
+    };
+    assert_eq!(round(&mut leader, own, "n1", 100), Some(1), "nobody else beats");
+    assert_eq!(round(&mut leader, other, "n2", 150), Some(1));
+    assert_eq!(round(&mut leader, own, "n1", 200), None);
+    assert_eq!(round(&mut leader, other, "n2", 250), Some(2));
+    assert_eq!(round(&mut leader, own, "n1", 300), None);
+    assert_eq!(round(&mut leader, own, "n1", 400), Some(2), "the other one is silent");
+}
+
+#[test]
+fn a_driver_that_knows_only_released_messages_carries_heartbeats() {
+    use crate::ext::{AnyAgentMessage, Heartbeat};
+    for health in [Vec::new(), vec![(WorkerId(1), Default::default())]] {
+        let beat = AnyAgentMessage::from(Heartbeat { health, ..Heartbeat::new(5, report("n1")) });
+        assert_eq!(beat.clone().into_base().map(AnyAgentMessage::from_base), Some(beat));
+    }
+}
+
+#[test]
+fn a_driver_of_extended_messages_carries_what_a_survivor_holds() {
+    use crate::{era::Survivor, ext::AnyAgentMessage, message, unstable};
+    let shards = [crate::plan::Shard { index: 1, of: 2, stages: 1 }].into();
+    let report =
+        unstable::AgentMessage::Survivor(Box::new(Survivor { shards, ..Survivor::default() }));
+    let carried = AnyAgentMessage::try_from(report.clone()).unwrap();
+    assert_eq!(unstable::AgentMessage::from(carried.clone()), report);
+    assert_eq!(carried.into_base(), Some(message::AgentMessage::Orphan { reaches: Vec::new() }));
+}
+
+#[test]
+fn departed_nodes_are_forgotten_but_stay_fenced() {
+    let mut state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
+    for number in 1..=4096 {
+        let NodeReport { node, store, boot, address, slots, pid, .. } =
+            report(&format!("n{number}"));
+        let (incarnation, cause, at) = (Incarnation(number), String::new(), Timestamp(0));
+        state.apply(Command::Admit { node: node.clone(), store, boot, address, slots, pid, at });
+        match number {
+            1 => {}
+            2 => _ = state.apply(Command::Refuse { node, incarnation, cause, at }),
+            _ => {
+                let evict = Command::Evict { node, incarnation, cause, at };
+                state.apply_any(evict.with_kind(FailureKind::Other));
+            }
+        }
+    }
+    assert_eq!(state.nodes.len(), 1024 + 3);
+    assert_eq!(state.ext().removals.len(), 1024 + 1);
+    let known = ["n1", "n2", "n3", "n4095"].map(|name| state.nodes.contains_key(&node(name)));
+    assert_eq!(known, [true, true, false, true]);
+    let is_fenced = [Some(3), None, Some(4097)].map(|own| {
+        let report = NodeReport { incarnation: own.map(Incarnation), ..report("n3") };
+        let beat = Beat { from: Some(report.store), sent_micros: 0 };
+        let heard = Leader::new(node("n1"), at(0)).hear(&state, beat, report, at(0));
+        matches!(heard, Hearing::Fenced { .. })
+    });
+    assert_eq!(is_fenced, [true, false, false]);
+}
+
+#[test]
+fn ls_2_whoever_did_not_listen_accuses_nobody() {
+    let spec = JobSpec::plain();
+    let state = JobState::found(spec, Era(0), Timestamp(0));
+    let mut leader = live::Leader::new(node("n1"), JobSettings::DEFAULT, at(0));
+    let heard = Heard::new(Heartbeat::new(0, report("n2")), at(0).now);
+    leader.record(&state, Beat { from: None, sent_micros: 0 }, heard, at(0));
+    let silence = |leader: &live::Leader| leader.view.now - leader.view.heard[&node("n2")].at;
+    leader.refresh(&state, at(500));
+    assert_eq!(silence(&leader), Duration::from_millis(500), "it listened");
+    // Stopped for seconds: what the others said meanwhile is still in the queue.
+    leader.ticked(true);
+    leader.refresh(&state, at(3_000));
+    assert_eq!(silence(&leader), Duration::ZERO, "it was away itself");
+    leader.ticked(false);
+    leader.refresh(&state, at(3_100));
+    assert_eq!(silence(&leader), Duration::from_millis(100), "silence counts anew");
+}

@@ -1,0 +1,249 @@
+//! What the leader knows beside the replicated state. It is soft: heartbeats rebuild it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{absence::Absences, pricing::Pricing};
+use crate::{
+    Generation, NodeId, Step, Token, WorkerId,
+    access::Probes,
+    compat,
+    failure::FailureKind,
+    health::Health,
+    integrity::Corruption,
+    leader::Moment,
+    plan::{Shard, Timestamp, WorkerRef},
+    report::{NodeReport, WorkerReport, WorkerState},
+    state::{JobState, Node},
+    trust::Trust,
+    unstable::{Heartbeat, JobSettings, links::Diagnosis},
+};
+
+/// The planner's input beside the replicated state.
+#[derive(Debug)]
+pub struct View {
+    /// The leader's own node.
+    pub(crate) me: NodeId,
+    pub(crate) settings: JobSettings,
+    /// One record for each node. An eviction or a refusal removes it.
+    pub(crate) heard: BTreeMap<NodeId, Heard>,
+    /// Since when this node leads.
+    pub(crate) leader_since: Duration,
+    /// Since when the newest plan is known.
+    pub(crate) planned_since: Duration,
+    /// Since when the set of ready workers has not changed.
+    pub(crate) quiet_since: Duration,
+    /// When an incarnation was last evicted or replaced.
+    pub(crate) evicted_at: Duration,
+    /// Since when a member reports a broken connection in the newest generation.
+    pub(crate) accused_since: Option<Duration>,
+    /// Nodes that kept ending generations (LS-2).
+    pub(crate) trust: BTreeMap<NodeId, Trust>,
+    /// When the leader last heard of a new step.
+    pub(crate) last_step: Timestamp,
+    /// The results of verifying checkpoints.
+    pub(crate) verified: BTreeMap<Step, Result<(), String>>,
+    /// Checkpoints that are being verified.
+    pub(crate) verifying: BTreeSet<Step>,
+    /// Checkpoints that wait for `checkpoint.command` (CMD-1).
+    pub(crate) retained: BTreeSet<Step>,
+    /// The newest generation that has stopped early at a step whose save had begun, and that step.
+    pub(crate) stops_after_save: Option<(Generation, Step)>,
+    /// The latest save of which the folder lacks shards.
+    pub(crate) incomplete_save: Option<(Generation, Step)>,
+    /// When the latest successful probe of the checkpoint folder began, on any node.
+    pub(crate) latest_probe_success: Option<Duration>,
+    /// The newest that any node has reported.
+    pub(crate) diagnosis: Option<Diagnosis>,
+    pub(crate) absences: Absences,
+    pub(crate) pricing: Pricing,
+    /// Raft ids with a vote in the control group; `None` while they are unknown.
+    pub(crate) voters: Option<BTreeSet<u64>>,
+    /// The leader's own tick came late, so it accuses nobody (LS-2).
+    pub(crate) late: bool,
+    /// The current time, on a clock that counts suspended time.
+    pub(crate) now: Duration,
+    /// The current time, for records.
+    pub(crate) clock: Timestamp,
+}
+
+/// Shard indexes by generation, step and rank.
+pub(crate) type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
+
+/// The leader's record of one node.
+#[derive(Debug)]
+pub(crate) struct Heard {
+    /// The newest one. Its shard indexes are in [`Self::indexes`], and its measurements in
+    /// [`View::pricing`], because both outlast it.
+    pub(crate) heartbeat: Heartbeat,
+    /// When the heartbeat arrived.
+    pub(crate) arrived: Duration,
+    /// The start of the node's silence: that arrival, or a later pause of the leader (LS-2).
+    pub(crate) at: Duration,
+    /// The kinds of the fatal errors that a sender of an older release gives only as texts.
+    legacy_failures: Vec<(WorkerId, FailureKind)>,
+    /// Of the shards in the report. A node sends each of them once.
+    pub(crate) indexes: Indexes,
+    /// Without a lease by then, the node's workers are left out.
+    pub(crate) deaf_at: Duration,
+    /// Since when the node has had a worker that is starting.
+    pub(crate) starting_since: Option<Duration>,
+    pub(crate) probes: Option<Probes>,
+}
+
+impl View {
+    /// The view of a node that begins to lead.
+    pub(crate) fn new(me: NodeId, settings: JobSettings, Moment { now, clock }: Moment) -> Self {
+        Self {
+            me,
+            settings,
+            heard: BTreeMap::new(),
+            leader_since: now,
+            planned_since: now,
+            quiet_since: now,
+            evicted_at: now,
+            accused_since: None,
+            trust: BTreeMap::new(),
+            last_step: clock,
+            verified: BTreeMap::new(),
+            verifying: BTreeSet::new(),
+            retained: BTreeSet::new(),
+            stops_after_save: None,
+            incomplete_save: None,
+            latest_probe_success: None,
+            diagnosis: None,
+            absences: Absences::default(),
+            pricing: Pricing::default(),
+            voters: None,
+            late: false,
+            now,
+            clock,
+        }
+    }
+
+    /// A node's newest heartbeat.
+    #[must_use]
+    pub fn heartbeat(&self, node: &NodeId) -> Option<&Heartbeat> {
+        self.heard.get(node).map(|heard| &heard.heartbeat)
+    }
+
+    /// Each node's newest heartbeat, in the order of their names.
+    pub fn heartbeats(&self) -> impl Iterator<Item = (&NodeId, &Heartbeat)> {
+        self.heard.iter().map(|(name, heard)| (name, &heard.heartbeat))
+    }
+
+    /// A worker's report, from the process start that owns it: worker ids begin anew with each
+    /// (ID-2).
+    pub(crate) fn worker(&self, state: &JobState, worker: &WorkerRef) -> Option<&WorkerReport> {
+        let node = state.current(worker)?;
+        let heard = self.heard.get(&worker.node).filter(|heard| heard.is_from(node))?;
+        heard.workers().iter().find(|report| report.worker == worker.worker)
+    }
+
+    /// Every live node with the record of its newest process start. One pass over both maps,
+    /// since there may be thousands of nodes.
+    pub(super) fn live<'a>(
+        &'a self,
+        state: &'a JobState,
+    ) -> impl Iterator<Item = (&'a NodeId, &'a Node, Option<&'a Heard>)> {
+        let mut heard = self.heard.iter().peekable();
+        state.live_nodes().map(move |(name, node)| {
+            while heard.next_if(|(other, _)| *other < name).is_some() {}
+            let heard = heard.next_if(|(other, _)| *other == name).map(|(_, heard)| heard);
+            (name, node, heard.filter(|heard| heard.is_from(node)))
+        })
+    }
+
+    /// Nodes that are certainly dead, by process start: the leader saw the reset
+    /// and the refusal itself, or two other nodes did (LS-2).
+    pub(super) fn certainly_dead(&self) -> BTreeSet<(NodeId, u64)> {
+        let mut accusers: BTreeMap<(NodeId, u64), u32> = BTreeMap::new();
+        for (name, heard) in &self.heard {
+            let weight = if *name == self.me { 2 } else { 1 };
+            for dead in &heard.report().dead_peers {
+                *accusers.entry(dead.clone()).or_default() += weight;
+            }
+        }
+        accusers.into_iter().filter(|(_, weight)| *weight >= 2).map(|(dead, _)| dead).collect()
+    }
+
+    /// Whether the worker's agent says that it is silent or hung.
+    pub(super) fn is_unresponsive(&self, worker: &WorkerRef) -> bool {
+        self.heartbeat(&worker.node).is_some_and(|beat| beat.unresponsive.contains(&worker.worker))
+    }
+
+    /// Whether the worker's agent says that it has crashed or hangs.
+    pub(super) fn has_crashed(&self, worker: &WorkerRef) -> bool {
+        let crash = (worker.worker, FailureKind::Crashed);
+        self.heartbeat(&worker.node).is_some_and(|beat| beat.failures.contains(&crash))
+    }
+
+    pub(super) fn health(&self, state: &JobState, worker: &WorkerRef) -> Option<&Health> {
+        let workers = &self.heartbeat(&worker.node)?.health;
+        let (_, health) = workers.iter().find(|(id, _)| *id == worker.worker)?;
+        self.worker(state, worker).map(|_| health)
+    }
+
+    /// The shards of a worker that reports them.
+    pub(super) fn shards(&self, state: &JobState, worker: &WorkerRef) -> &[Shard] {
+        self.health(state, worker).map_or(&[], |health| &health.shards)
+    }
+
+    /// Whether any worker holds more than its own shard.
+    pub(super) fn has_copies(&self) -> bool {
+        self.all_health().any(|health| health.shards.len() > 1)
+    }
+
+    /// The check that the newest sealed generation failed. The next seal settles it.
+    pub(crate) fn corruption(&self, state: &JobState) -> Option<&Corruption> {
+        let link = state.chain.last()?;
+        let token = Token { job: state.spec.job, era: link.era, generation: link.generation };
+        let mut found = self.all_health().filter_map(|health| health.corruption.as_ref());
+        found.find(|found| found.token == token)
+    }
+
+    fn all_health(&self) -> impl Iterator<Item = &Health> {
+        self.heartbeats().flat_map(|(_, beat)| &beat.health).map(|(_, health)| health)
+    }
+}
+
+impl Heard {
+    /// A record of nothing but this heartbeat.
+    pub(crate) fn new(heartbeat: Heartbeat, now: Duration) -> Self {
+        Self {
+            legacy_failures: compat::leader::unnamed_failures(&heartbeat),
+            heartbeat,
+            arrived: now,
+            at: now,
+            indexes: Indexes::new(),
+            deaf_at: Duration::ZERO,
+            starting_since: None,
+            probes: None,
+        }
+    }
+
+    pub(crate) fn report(&self) -> &NodeReport {
+        &self.heartbeat.report
+    }
+
+    pub(crate) fn workers(&self) -> &[WorkerReport] {
+        &self.report().workers
+    }
+
+    /// Whether the heartbeat is from the process start that the job has admitted as `node`.
+    pub(crate) fn is_from(&self, node: &Node) -> bool {
+        self.report().boot == node.boot
+    }
+
+    /// The node's workers that have a fatal error, each with the error's kind and text.
+    pub(super) fn fatal_errors(&self) -> impl Iterator<Item = (&WorkerReport, FailureKind, &str)> {
+        self.workers().iter().filter_map(|worker| {
+            let WorkerState::Fatal(why) = &worker.state else { return None };
+            let mut kinds = self.heartbeat.failures.iter().chain(&self.legacy_failures);
+            let kind = kinds.find(|(id, _)| *id == worker.worker).map(|(_, kind)| *kind);
+            Some((worker, kind.unwrap_or_default(), why.as_str()))
+        })
+    }
+}
