@@ -1,13 +1,17 @@
 use super::*;
 use crate::{
-    Era, Incarnation, NodeId, Step, StoreId, WorkerId,
+    Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
     command::Command,
     failure::FailureKind,
+    planner::Limits,
     planner::view::Heard,
     report::NodeReport,
+    report::{ShardSaved, WorkerState},
     spec::JobSpec,
     state::JobState,
-    unstable::{Heartbeat, JobSettings},
+    supervised::Supervised,
+    timeouts::Timeouts,
+    unstable::{Arrival, Event, Heartbeat, JobSettings, Receipt},
 };
 
 fn node(name: &str) -> NodeId {
@@ -123,4 +127,121 @@ fn ls_2_whoever_did_not_listen_accuses_nobody() {
     leader.ticked(false);
     leader.refresh(&state, at(3_100));
     assert_eq!(silence(&leader), Duration::from_millis(100), "silence counts anew");
+}
+
+/// A live leader, n1, and the heartbeats of n2, which has one ready worker.
+struct Pair {
+    state: JobState,
+    leader: live::Leader,
+}
+
+impl Pair {
+    fn new() -> Self {
+        Self {
+            state: JobState::found(JobSpec::plain(), Era(0), Timestamp(0)),
+            leader: live::Leader::new(node("n1"), JobSettings::DEFAULT, at(0)),
+        }
+    }
+
+    fn hear(&mut self, millis: u64, fill: impl FnOnce(&mut Heartbeat)) -> Receipt {
+        let mut worker = Supervised::new(WorkerId(1), 0, 1).report;
+        worker.state = WorkerState::Ready;
+        let mut heartbeat = Heartbeat::new(millis * 1000, report("n2"));
+        heartbeat.report.workers.push(worker);
+        fill(&mut heartbeat);
+        let timeouts = Timeouts::derive(Duration::from_secs(2), Duration::from_secs(60)).unwrap();
+        let arrival = Arrival {
+            at: at(millis),
+            is_own: heartbeat.report.node == node("n1"),
+            limits: Limits::from(&timeouts),
+            lease_grace: Duration::from_millis(300),
+        };
+        self.leader.hear(&self.state, heartbeat, arrival)
+    }
+
+    fn newest(&self) -> Option<&Heartbeat> {
+        self.leader.view().heartbeat(&node("n2"))
+    }
+}
+
+#[test]
+fn a_record_is_the_newest_heartbeat_until_its_node_is_evicted() {
+    let mut pair = Pair::new();
+    let stop = Some((Generation(1), Step(7)));
+    pair.hear(100, |beat| {
+        beat.preempted = true;
+        beat.stops_after_save = stop;
+    });
+    assert_eq!(pair.hear(110, |beat| beat.sent_micros = 90_000), Receipt::Stale);
+    assert!(pair.newest().unwrap().preempted);
+    pair.hear(200, |_| {});
+    assert!(!pair.newest().unwrap().preempted);
+
+    let eviction = Event::NodeEvicted {
+        node: node("n2"),
+        incarnation: Incarnation(1),
+        cause: String::new(),
+        at: at(300).clock,
+    };
+    pair.leader.on_event(&eviction, None, at(300));
+    assert_eq!(pair.newest(), None);
+    assert_eq!(pair.leader.view.stops_after_save, stop, "that is a fact about the job");
+}
+
+#[test]
+fn a_shard_counts_as_saved_only_while_the_leader_has_its_index() {
+    let shard = |index: &[u8]| ShardSaved {
+        era: Era(0),
+        generation: Generation(1),
+        step: Step(5),
+        rank: 0,
+        ranks: 1,
+        stall_micros: 0,
+        index: index.to_vec(),
+    };
+    let mut pair = Pair::new();
+    for (what, boot, sent, kept) in [
+        ("the index went to an earlier leader", 1, &[][..], &[][..]),
+        ("it is sent again", 1, &[7], &[7]),
+        ("later heartbeats omit it", 1, &[], &[7]),
+        ("another process start", 2, &[], &[]),
+    ] {
+        let receipt = pair.hear(100, |beat| {
+            beat.report.boot = boot;
+            beat.report.workers[0].saved.push(shard(sent));
+        });
+        let asks_again = matches!(receipt, Receipt::Accepted { lacks_indexes: true, .. });
+        assert_eq!(asks_again, kept.is_empty(), "{what}");
+        assert_eq!(pair.newest().unwrap().report.workers[0].saved.is_empty(), asks_again, "{what}");
+        let mut shards = [shard(&[])];
+        pair.leader.attach_indexes(&mut shards);
+        assert_eq!(shards[0].index, kept, "{what}");
+    }
+}
+
+#[test]
+fn a_node_without_a_lease_is_left_out_only_if_the_leader_has_one() {
+    for leader_has_lease in [true, false] {
+        let mut pair = Pair::new();
+        pair.hear(0, |beat| {
+            beat.report.node = node("n1");
+            beat.lease_expired = !leader_has_lease;
+        });
+        let is_left_out = [0, 200, 400].map(|millis| {
+            pair.hear(millis, |beat| beat.lease_expired = true);
+            pair.newest().unwrap().unresponsive == [WorkerId(1)]
+        });
+        assert_eq!(is_left_out, [false, false, leader_has_lease]);
+    }
+}
+
+#[test]
+fn the_released_view_follows_each_change() {
+    let state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
+    let mut leader = Leader::new(node("n1"), at(0));
+    assert!(leader.view().heard.is_empty());
+    leader.hear(&state, Beat { from: None, sent_micros: 0 }, report("n1"), at(100));
+    assert_eq!(leader.view().heard[&node("n1")].at, at(100).now);
+    leader.verified(Step(5), Ok(()));
+    assert_eq!(leader.view().verified[&Step(5)], Ok(()));
 }
