@@ -7,6 +7,7 @@ pub use crate::agent::core::vitals::{Leader, Vitals};
 pub use crate::agent::driver::serve::serve;
 pub use crate::agent::folder::preparing::{Preparations, announced};
 pub use crate::agent::folder::record::JobRecord;
+pub use crate::agent::joining::policy::EntryPolicy;
 pub use crate::agent::processes::health::has_dead_gpu;
 pub use crate::agent::processes::oom::cgroup_memory_limit;
 

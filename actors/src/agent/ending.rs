@@ -1,6 +1,6 @@
 //! How an agent is told to end, how it ended, or why it did not start.
 
-use std::sync::Arc;
+use std::{fmt::Display, io, path::Path, sync::Arc};
 
 use job::{failure::FailureKind, state::JobState};
 
@@ -61,7 +61,7 @@ pub enum Error {
         /// Where.
         path: String,
         /// The system's word.
-        error: std::io::Error,
+        error: io::Error,
     },
     /// The control group's store.
     #[error(transparent)]
@@ -75,6 +75,16 @@ pub enum Error {
     /// The checkpoint folder.
     #[error("{0}")]
     Checkpoints(String),
+}
+
+impl Error {
+    pub(crate) fn control(error: impl Display) -> Self {
+        Self::Control(error.to_string())
+    }
+
+    pub(crate) fn file(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |error| Self::File { what, path: path.display().to_string(), error }
+    }
 }
 
 /// Tells a running agent what a person wants.

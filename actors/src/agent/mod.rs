@@ -17,7 +17,7 @@ pub mod core;
 pub(crate) mod driver;
 mod ending;
 pub(crate) mod folder;
-mod joining;
+pub(crate) mod joining;
 mod options;
 pub(crate) mod processes;
 

@@ -17,7 +17,7 @@ use crate::{
         remote::Client,
         restart::{Policy, Previous, Revision},
     },
-    unstable::{self, Notice as LiveNotice, admin::Request as LiveRequest},
+    unstable::{self, EntryPolicy, Notice as LiveNotice, admin::Request as LiveRequest},
 };
 
 /// What a person asks.
@@ -147,6 +147,37 @@ impl Policy for SameDigest {
     }
 }
 
+/// A released policy, with the default rules of entry.
+struct Released<'a>(&'a dyn Policy);
+
+impl EntryPolicy for Released<'_> {}
+
+impl Policy for Released<'_> {
+    fn dataset(&self, config: &str) -> Option<String> {
+        self.0.dataset(config)
+    }
+
+    fn differs(&self, job: &Previous) -> bool {
+        self.0.differs(job)
+    }
+
+    fn revise(&self, job: &Previous) -> Result<Revision, String> {
+        self.0.revise(job)
+    }
+
+    fn retries(&self, job: &JobState) -> bool {
+        self.0.retries(job)
+    }
+
+    fn stopped_early(&self, job: &Previous) -> bool {
+        self.0.stopped_early(job)
+    }
+
+    fn ignored(&self, job: &Previous) -> Option<String> {
+        self.0.ignored(job)
+    }
+}
+
 /// Runs an agent to its end. `wishes` comes from signals, `notices` goes to the
 /// person who watches; a watcher that does not keep up misses notices.
 ///
@@ -190,7 +221,8 @@ pub async fn serve(
             let _ = notices.try_send(notice);
         }
     };
-    let mut agent = pin!(unstable::serve(options, policy, wishes, sender, None));
+    let policy = Released(policy);
+    let mut agent = pin!(unstable::serve(options, &policy, wishes, sender, None));
     let ending = loop {
         tokio::select! {
             ending = &mut agent => break ending,

@@ -2,7 +2,7 @@
 //!
 //! The actor and its workers outlive an era. Everything that belongs to one era is in `EraState`.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use job::{
     codec,
@@ -13,10 +13,10 @@ use job::{
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use serde_json::json;
 use tokio::{
-    sync::{Mutex, mpsc, oneshot, watch},
+    sync::{broadcast, mpsc, oneshot, watch},
     task::{JoinHandle, JoinSet},
 };
-use transport::control::{Control, Lane, LinkEvent, TurnedAway};
+use transport::control::{Control, Lane, LinkEvent, LinkEvents, TurnedAway};
 
 use super::{
     command_queue::Client, history_writer::HistoryWriter, links::Links, sampler::Sampler,
@@ -30,9 +30,9 @@ use crate::{
             io::{Effect, Input, Record, WorkerEvent},
             notice::Notice,
         },
-        ending::{Ended, Ending, Error, Outcome, Wish},
+        ending::{Ended, Ending, Error},
         folder::{fate, probe, storage::TaskResult, survivors},
-        joining::{enter::Entered, reforming},
+        joining::{Entered, endpoint::Endpoint, member::Member, reforming},
         options::Options,
         processes::{
             self, Processes, health,
@@ -45,7 +45,7 @@ use crate::{
     observer::{Place, Recorder},
 };
 
-struct NodeAgent;
+pub(super) struct NodeAgent;
 
 pub(super) enum Message {
     /// Begins an era. Its state is returned when its core exits.
@@ -69,8 +69,19 @@ impl From<Report> for Message {
     }
 }
 
+/// Where an era's messages come from.
+pub(super) struct Sources {
+    pub(super) links: LinkEvents,
+    pub(super) group: Group<ReplicatedJob>,
+    pub(super) applied: broadcast::Receiver<Arc<Applied<Event>>>,
+    /// The time between two ticks.
+    pub(super) beat: Duration,
+    /// Holds the admin socket.
+    pub(super) node_folder: PathBuf,
+}
+
 #[derive(Default)]
-struct State {
+pub(super) struct State {
     era: Option<(Box<EraState>, oneshot::Sender<Box<EraState>>)>,
     processes: Processes,
     /// Inputs for the next era. Workers are suspended until then, so they send few.
@@ -78,7 +89,7 @@ struct State {
 }
 
 pub(super) struct EraState {
-    core: Agent,
+    pub(super) core: Agent,
     options: Options,
     control: Control,
     group: Group<ReplicatedJob>,
@@ -92,219 +103,14 @@ pub(super) struct EraState {
     is_led: watch::Sender<bool>,
     replies: Replies,
     recorder: Recorder,
-    history: HistoryWriter,
+    pub(super) history: HistoryWriter,
     sampler: Sampler,
-    commands: Option<Client>,
+    pub(super) commands: Option<Client>,
     /// The counts of rejected peers that were recorded last, and when.
     rejected: (TurnedAway, Duration),
     notices: mpsc::Sender<Notice>,
     /// The argument of [`Effect::Exit`], once the core has exited.
     exit: Option<Option<Ended>>,
-}
-
-/// Keeps the actor and the previous core between eras.
-#[derive(Default)]
-pub(super) struct Host(Option<(Running, Agent)>, Option<Client>);
-
-/// Dropping it stops the actor, which kills its workers.
-struct Running(ActorRef<Message>);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.stop(None);
-    }
-}
-
-impl Host {
-    pub(super) fn new(commands: Option<Client>) -> Self {
-        Self(None, commands)
-    }
-
-    /// Ends the last era.
-    pub(super) fn close(self, ended: &Ended) {
-        self.1.into_iter().for_each(|commands| commands.close(ended));
-    }
-
-    /// Serves one era. Returns `None` to continue in a newer one (LG-3).
-    pub(super) async fn serve(
-        &mut self,
-        options: Options,
-        entered: Entered,
-        wishes: Arc<Mutex<mpsc::Receiver<Wish>>>,
-        notices: mpsc::Sender<Notice>,
-    ) -> Result<Option<Ending>, Error> {
-        let Entered {
-            store,
-            boot,
-            address,
-            control,
-            mut links,
-            group,
-            mut applied,
-            folder,
-            checkpoints,
-            seeds,
-            met,
-            gate,
-            is_led,
-            may_resume,
-        } = entered;
-        let file = |error| Error::File {
-            what: "cannot open the records in",
-            path: folder.display().to_string(),
-            error,
-        };
-        let rotate_mib = JobSettings::parse(&options.proposal.config).rotate_mib;
-        let recorder =
-            Recorder::configured(&folder, options.node.clone(), rotate_mib).map_err(file)?;
-        let (ended, end) = oneshot::channel();
-        let beat = options.timeouts.beat;
-        let mut committed = group.state();
-        let (node, slots, pid) = (options.node.clone(), options.slots, std::process::id());
-        let setup = Setup {
-            me: Identity { node, store, boot, address, slots, pid },
-            timeouts: options.timeouts,
-            job: Arc::clone(&committed.borrow_and_update().state.0),
-            raft: group.status().borrow().clone(),
-            recorded: recorder.newest(),
-            entropy,
-        };
-        let mut era = EraState {
-            core: Agent::new(setup, clock::moment()).on_machine(health::machine::id()),
-            options,
-            control: control.clone(),
-            group: group.clone(),
-            committed,
-            history: HistoryWriter::new(Arc::clone(&checkpoints), folder.clone()),
-            storage: StorageQueue::new(Arc::clone(&checkpoints)),
-            checkpoints,
-            links: Links::new(seeds, met),
-            tasks: JoinSet::new(),
-            gate,
-            is_led,
-            replies: Replies::default(),
-            recorder,
-            sampler: Sampler::default(),
-            commands: None,
-            rejected: (TurnedAway::default(), Duration::ZERO),
-            notices,
-            exit: None,
-        };
-        let config: serde_json::Value =
-            serde_json::from_str(&era.options.proposal.config).unwrap_or_default();
-        era.core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));
-        era.core.set_may_resume(may_resume);
-        era.commands = self.1.take().map(|commands| commands.swap_backlog(&mut era.core));
-        era.core.recall(era.recorder.recalled());
-        let running = match self.0.take() {
-            Some((running, previous)) => {
-                era.core.inherit(previous);
-                running
-            }
-            None => {
-                let spawned = Actor::spawn(None, NodeAgent, ()).await;
-                Running(
-                    spawned
-                        .map_err(|error| {
-                            Error::Control(format!("cannot start the agent: {error}"))
-                        })?
-                        .0,
-                )
-            }
-        };
-        let agent = &running.0;
-        let _ = agent.send_message(Message::Begin(Box::new(era), ended));
-
-        let mut feeders = JoinSet::new();
-        let (mailbox, raft) = (agent.clone(), group.clone());
-        feeders.spawn(async move {
-            while let Some(event) = links.recv().await {
-                match event {
-                    // Raft goes to Raft: its messages need no turn of this actor.
-                    LinkEvent::Frame { lane: Lane::Raft | Lane::Bulk, bytes, .. } => {
-                        if let Err(error) = raft.step(&bytes) {
-                            tracing::debug!(%error, "raft message dropped");
-                        }
-                    }
-                    event => {
-                        if mailbox.send_message(Message::Link(event)).is_err() {
-                            return;
-                        }
-                    }
-                }
-            }
-        });
-        let mailbox = agent.clone();
-        feeders.spawn(async move {
-            loop {
-                match applied.recv().await {
-                    Ok(entry) => {
-                        if mailbox.send_message(Message::Applied(entry)).is_err() {
-                            return;
-                        }
-                    }
-                    Err(tokio::sync::broadcast::error::RecvError::Lagged(_)) => {}
-                    Err(tokio::sync::broadcast::error::RecvError::Closed) => return,
-                }
-            }
-        });
-        let (mailbox, mut status) = (agent.clone(), group.status());
-        feeders.spawn(async move {
-            loop {
-                if mailbox.send_message(Message::Status).is_err() || status.changed().await.is_err()
-                {
-                    return;
-                }
-            }
-        });
-        let mailbox = agent.clone();
-        feeders.spawn(async move {
-            let mut ticks = tokio::time::interval(beat);
-            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            loop {
-                ticks.tick().await;
-                if mailbox.send_message(Message::Tick).is_err() {
-                    return;
-                }
-            }
-        });
-        let mailbox = agent.clone();
-        feeders.spawn(async move {
-            while let Some(wish) = wishes.lock().await.recv().await {
-                if mailbox.send_message(Message::Core(Input::Wish(wish))).is_err() {
-                    return;
-                }
-            }
-        });
-        let mailbox = agent.clone();
-        feeders.spawn(admin::serve(folder, move |request, reply| {
-            mailbox.send_message(Message::Admin(request, reply)).is_ok()
-        }));
-
-        let ended = match end.await {
-            Ok(mut era) => {
-                // No result of this era may reach the next.
-                era.tasks.shutdown().await;
-                let kind = era.core.failure_kind();
-                let ended = era.exit.take().flatten().map(|ended| Ending { ended, kind });
-                if let Some(ending) = &ended {
-                    era.history.close(&era.core, ending.ended.speaks).await;
-                }
-                self.1 = era.commands.take().map(|commands| commands.swap_backlog(&mut era.core));
-                self.0 = ended.is_none().then_some((running, era.core));
-                ended
-            }
-            // The actor failed, which killed its workers. The job recovers as from the loss of the node.
-            Err(_) => {
-                let outcome = Outcome::Fenced("its agent panicked".into());
-                Some(Ending::of_no_kind(Ended { outcome, state: None, speaks: false }))
-            }
-        };
-        feeders.shutdown().await;
-        group.stop().await;
-        control.close(Duration::from_millis(300)).await;
-        Ok(ended)
-    }
 }
 
 impl Actor for NodeAgent {
@@ -367,6 +173,86 @@ impl Actor for NodeAgent {
 }
 
 impl EraState {
+    /// Also returns the sources of the era's messages.
+    pub(super) fn new(
+        options: Options,
+        entered: Entered,
+        notices: mpsc::Sender<Notice>,
+    ) -> Result<(Self, Sources), Error> {
+        let Entered { member, endpoint, checkpoints, seeds, voters, may_resume } = entered;
+        let Member { store, group, applied, gate, is_led } = member;
+        let Endpoint { control, events, address } = endpoint;
+        let node_folder = options.node_folder();
+        let rotate_mib = JobSettings::parse(&options.proposal.config).rotate_mib;
+        let recorder = Recorder::configured(&node_folder, options.node.clone(), rotate_mib)
+            .map_err(Error::file("cannot open the records in", &node_folder))?;
+
+        let mut committed = group.state();
+        let setup = Setup {
+            me: Identity {
+                node: options.node.clone(),
+                store,
+                boot: control.boot(),
+                address,
+                slots: options.slots,
+                pid: std::process::id(),
+            },
+            timeouts: options.timeouts,
+            job: Arc::clone(&committed.borrow_and_update().state.0),
+            raft: group.status().borrow().clone(),
+            recorded: recorder.newest(),
+            entropy,
+        };
+        let mut core = Agent::new(setup, clock::moment()).on_machine(health::machine::id());
+        let config: serde_json::Value =
+            serde_json::from_str(&options.proposal.config).unwrap_or_default();
+        core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));
+        core.set_may_resume(may_resume);
+
+        let sources = Sources {
+            links: events,
+            group: group.clone(),
+            applied,
+            beat: options.timeouts.beat,
+            node_folder: node_folder.clone(),
+        };
+        let era = Self {
+            core,
+            options,
+            control,
+            group,
+            committed,
+            history: HistoryWriter::new(Arc::clone(&checkpoints), node_folder),
+            storage: StorageQueue::new(Arc::clone(&checkpoints)),
+            checkpoints,
+            links: Links::new(seeds, voters),
+            tasks: JoinSet::new(),
+            gate,
+            is_led,
+            replies: Replies::default(),
+            recorder,
+            sampler: Sampler::default(),
+            commands: None,
+            rejected: (TurnedAway::default(), Duration::ZERO),
+            notices,
+            exit: None,
+        };
+        Ok((era, sources))
+    }
+
+    /// Tells the core what this node's records hold from earlier runs.
+    pub(super) fn recall(&mut self) {
+        self.core.recall(self.recorder.recalled());
+    }
+
+    /// How the core has exited: `None` if a newer era follows. Cancels the background work, so that
+    /// no result of this era reaches the next.
+    pub(super) async fn take_ending(&mut self) -> Option<Ending> {
+        self.tasks.shutdown().await;
+        let kind = self.core.failure_kind();
+        self.exit.take().flatten().map(|ended| Ending { ended, kind })
+    }
+
     fn handle(&mut self, myself: &ActorRef<Message>, processes: &Processes, message: Message) {
         self.catch_up(myself, processes);
         let maintains = matches!(message, Message::Tick | Message::Applied(_));

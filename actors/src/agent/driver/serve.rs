@@ -4,13 +4,13 @@ use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{command_queue::Client, node_agent};
+use super::{command_queue::Client, host::Host};
 use crate::{
     agent::{
         core::notice::Notice,
         ending::{Ended, Ending, Error, Outcome, Wish},
         folder::{ledger, restart},
-        joining::{enter, policy::Policy},
+        joining::{self, Entered, Occasion, policy::EntryPolicy},
         options::Options,
     },
     breakpoint::Point,
@@ -25,28 +25,28 @@ use crate::{
 /// When the agent could not start.
 pub async fn serve(
     options: Options,
-    policy: &dyn Policy,
+    policy: &dyn EntryPolicy,
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
     commands: Option<Client>,
 ) -> Result<Ending, Error> {
-    let mut agent = node_agent::Host::new(commands);
+    let mut agent = Host::new(commands);
     let ending = serve_eras(&mut agent, options, policy, wishes, notices).await?;
     agent.close(&ending.ended);
     Ok(ending)
 }
 
 async fn serve_eras(
-    agent: &mut node_agent::Host,
+    agent: &mut Host,
     options: Options,
-    policy: &dyn Policy,
+    policy: &dyn EntryPolicy,
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
 ) -> Result<Ending, Error> {
     Place::change(|place| place.node = Some(options.node.clone()));
     crate::open_files::raise_limit();
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
-    let mut occasion = enter::Occasion::Start;
+    let mut occasion = Occasion::Start;
     loop {
         let entered = tokio::select! {
             biased;
@@ -71,10 +71,11 @@ async fn serve_eras(
                 }));
             }
         };
-        let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
+        let folder = Arc::clone(&entered.checkpoints);
+        let boot = entered.endpoint.control.boot();
         let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
         let Some(ending) = served.await? else {
-            occasion = enter::Occasion::NewEra(folder);
+            occasion = Occasion::NewEra(folder);
             continue;
         };
         // A node that was suspended may read its eviction after the others have finished.
@@ -97,20 +98,20 @@ async fn serve_eras(
         if !retries {
             return Ok(ending);
         }
-        occasion = enter::Occasion::Retry;
+        occasion = Occasion::Retry;
     }
 }
 
 /// GRAY-1: between two eras the workers hold state, so a failing disk is waited out.
 async fn enter_patiently(
     options: &Options,
-    policy: &dyn Policy,
-    occasion: &enter::Occasion,
+    policy: &dyn EntryPolicy,
+    occasion: &Occasion,
     notices: &mpsc::Sender<Notice>,
-) -> Result<ControlFlow<Outcome, enter::Entered>, Error> {
+) -> Result<ControlFlow<Outcome, Entered>, Error> {
     let until = clock::now() + options.timeouts.long_phase();
     loop {
-        let entered = enter::enter(options, policy, occasion, notices).await;
+        let entered = joining::enter(options, policy, occasion, notices).await;
         let retries = occasion.is_new_era() && clock::now() < until;
         match entered {
             Err(error) if retries && !matches!(error, Error::Refused(_)) => {

@@ -1,6 +1,6 @@
 //! Creates a job, or a new era of one, with this node as its only member. Blocking.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use dcp::{
     Folder,
@@ -13,15 +13,17 @@ use job::{
     replicated::StateMachine,
     state::JobState,
 };
+use tokio::sync::mpsc;
 use transport::control::{Authority, Identity, JoinToken};
 
 use super::{
-    enter::control,
-    join::Admission,
+    admission::Admission,
+    founder_lock::{FounderLock, WAITING},
     policy::{Policy, Revision},
 };
 use crate::{
     agent::{
+        core::notice::Notice,
         ending::Error,
         folder::{
             checkpoints, history,
@@ -35,12 +37,49 @@ use crate::{
     control_group::Founding,
 };
 
+/// The right to create a job, and the checkpoint that it starts from.
+pub(super) struct Prepared {
+    pub(super) lock: FounderLock,
+    pub(super) initial: Option<Commit>,
+}
+
+/// Stages what a new job starts from, if this node is the one that founds it.
+pub(super) async fn prepare(
+    options: &Options,
+    folder: &dcp::Folder,
+    notices: &mpsc::Sender<Notice>,
+) -> Result<Option<Prepared>, Error> {
+    if !options.founds {
+        return Ok(None);
+    }
+    let mut next_notice = clock::now() + options.timeouts.reform;
+    let on_wait = || {
+        if clock::now() >= next_notice {
+            next_notice += Duration::from_secs(60);
+            let _ = notices.try_send(Notice::Warning(WAITING.into()));
+        }
+    };
+    let Some(lock) = FounderLock::acquire(folder, Era(0), &options.timeouts, on_wait).await? else {
+        return Ok(None);
+    };
+    let failed = |error: FolderError| Error::Checkpoints(error.to_string());
+    // `options.initial` adopts a lone `step-N`, which may be another program's, after stricter
+    // checks.
+    if options.proposal.checkpoints
+        && folder.unrecorded().map_err(failed)?.len() > usize::from(!folder.is_bucket())
+    {
+        folder.salvage().map_err(failed)?;
+    }
+    let initial = (options.initial)(&options.proposal.config, folder).map_err(Error::Refused)?;
+    Ok(Some(Prepared { lock, initial }))
+}
+
 pub(super) struct Founder<'a> {
-    pub(crate) options: &'a Options,
+    pub(super) options: &'a Options,
     pub(super) policy: &'a dyn Policy,
-    pub(crate) folder: &'a Folder,
-    pub(crate) store: StoreId,
-    pub(crate) address: SocketAddr,
+    pub(super) folder: &'a Folder,
+    pub(super) store: StoreId,
+    pub(super) address: SocketAddr,
 }
 
 impl Founder<'_> {
@@ -54,7 +93,7 @@ impl Founder<'_> {
             return Ok(None);
         }
         let (job, era) = (JobId(uuid::Uuid::new_v4()), Era(folder.next_era().map_err(failed)?));
-        let authority = Authority::generate(job).map_err(control)?;
+        let authority = Authority::generate(job).map_err(Error::control)?;
         let state = self.state(proposal, job, era, &authority)?;
         let revision = Revision { proposal: proposal.clone(), changes: Vec::new() };
         let mut commits = ledger::committed(&records);
@@ -92,7 +131,7 @@ impl Founder<'_> {
         let job = ledger::owner(folder).map_err(Error::Checkpoints)?;
         let Some(job) = job else { return Ok(None) };
         let era = Era(found.era.0 + 1);
-        let authority = Authority::generate(job).map_err(control)?;
+        let authority = Authority::generate(job).map_err(Error::control)?;
         let mut state = self.state(&revision.proposal, job, era, &authority)?;
         if let Some(stored) = stored {
             self.inherit_tokens(&mut state, stored);
@@ -141,7 +180,7 @@ impl Founder<'_> {
     ) -> Result<JobState, Error> {
         let token = match &self.options.token {
             Some(token) => token.clone(),
-            None => JoinToken::generate(None).map_err(control)?.to_string(),
+            None => JoinToken::generate(None).map_err(Error::control)?.to_string(),
         };
         let spec = proposal.spec(job, authority.to_pem(), token);
         let mut state = JobState::found(spec, era, clock::timestamp());
@@ -179,6 +218,6 @@ impl Founder<'_> {
         let identity = Identity::found(authority, self.options.node.clone(), self.store);
         let (job, founder) = (state.spec.job, self.store.raft_id());
         let founding = Founding { job, founder, state: StateMachine::snapshot(&state) };
-        Ok(Admission { identity: identity.map_err(control)?, founding, voters: Vec::new() })
+        Ok(Admission { identity: identity.map_err(Error::control)?, founding, voters: Vec::new() })
     }
 }

@@ -14,19 +14,97 @@ use std::{
 };
 
 use dcp::Folder;
-use job::Era;
+use job::{Era, NodeId, state::JobState, unstable::recovery};
 use transport::control::Identity;
 
-use crate::agent::folder::ledger;
+use crate::{
+    agent::{ending::Error, folder::ledger},
+    control_group::{Founding, Store},
+};
 
 pub(super) const IDENTITY: &str = "identity.pem";
-pub(super) const STORE: &str = "raft.redb";
+const STORE: &str = "raft.redb";
 
 /// Where the founder of the home's era lets others in.
 const FOUNDER: &str = "founder";
 
+/// A node's store in its newest era.
+pub(super) struct Home {
+    pub(super) store: Store,
+    /// Set if the store belongs to a member.
+    pub(super) identity: Option<Identity>,
+    /// The first state of a store that has just been admitted.
+    pub(super) founding: Option<Founding>,
+}
+
+impl Home {
+    /// Opens the store, and removes those of older eras.
+    pub(super) fn open(node_folder: &Path, node: &NodeId) -> Result<Self, Error> {
+        let home = current(node_folder);
+        leave_older(node_folder, &home);
+        let mut store = open_store(&home)?;
+        let identity_path = home.join(IDENTITY);
+        // A purge by age takes the identity, which is written once, and leaves the store. Without its
+        // key the store cannot vote again, so the node enters as it does after losing its disk.
+        if store.founding().is_some() && matches!(identity_path.try_exists(), Ok(false)) {
+            let path = home.join(STORE);
+            fs::remove_file(&path).map_err(Error::file("cannot remove", &path))?;
+            drop(store);
+            store = open_store(&home)?;
+        }
+        let identity = match identity_path.exists() && store.founding().is_some() {
+            true => Some(Identity::load(&identity_path).map_err(Error::control)?),
+            false => None,
+        };
+        if let Some(other) = identity.as_ref().map(Identity::node)
+            && other != node
+        {
+            return Err(Error::Refused(format!(
+                "{} is a copy of the folder of node {other} and contains its Raft store: remove it, \
+                 so that node {node} can join with a new store",
+                node_folder.display(),
+            )));
+        }
+        Ok(Self { store, identity, founding: None })
+    }
+
+    pub(super) fn is_member(&self) -> bool {
+        self.identity.is_some()
+    }
+
+    /// The job in the store, if that is a member's.
+    pub(super) fn stored_job(&self) -> Result<Option<JobState>, Error> {
+        if !self.is_member() {
+            return Ok(None);
+        }
+        let states = self.store.states::<JobState>();
+        let (mut committed, logged) = states.map_err(|error| Error::Group(error.into()))?;
+        // CKPT-1: the commit index is stored lazily, and a checkpoint is complete once it is logged.
+        recovery::set_marks(&mut committed, recovery::marks(&logged).to_vec());
+        Ok(Some(JobState { checkpoints: logged.checkpoints, ..committed }))
+    }
+
+    /// Makes the store a member's.
+    pub(super) fn accept(&mut self, identity: Identity, founding: Founding) -> Result<(), Error> {
+        identity.save(&self.store.dir().join(IDENTITY)).map_err(Error::control)?;
+        self.identity = Some(identity);
+        self.founding = Some(founding);
+        Ok(())
+    }
+
+    /// The address of the era's founder, if this node followed it after a lost quorum.
+    pub(super) fn founder(&self) -> Option<String> {
+        let text = fs::read_to_string(self.store.dir().join(FOUNDER)).ok()?;
+        Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+    }
+}
+
+pub(super) fn open_store(home: &Path) -> Result<Store, Error> {
+    Store::open(home).map_err(|error| Error::Group(error.into()))
+}
+
 /// The newest home that is complete, or else the first.
-pub(super) fn current(node: &Path) -> PathBuf {
+fn current(node: &Path) -> PathBuf {
     eras(node)
         .into_iter()
         .rev()
@@ -45,14 +123,8 @@ pub(super) fn note_founder(home: &Path, address: &str) -> io::Result<()> {
     fs::write(home.join(FOUNDER), address)
 }
 
-/// Whom to ask in a home's era, when it was joined after a re-forming.
-pub(super) fn founder(home: &Path) -> Option<String> {
-    let text = fs::read_to_string(home.join(FOUNDER)).ok()?;
-    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
-}
-
 /// Removes the homes of eras that are over: no vote of them may be given again.
-pub(super) fn leave_older(node: &Path, home: &Path) {
+fn leave_older(node: &Path, home: &Path) {
     if home == node {
         return;
     }

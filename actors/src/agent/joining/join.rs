@@ -9,9 +9,9 @@ use std::{
 use dcp::Folder;
 use job::{StoreId, codec, message::Welcome};
 use tokio::task::JoinSet;
-use transport::control::{Control, Fingerprint, Identity, JoinError, JoinToken};
+use transport::control::{Control, Fingerprint, JoinError, JoinToken};
 
-use super::{enter::control, knocking::Knocking};
+use super::{admission::Admission, knocking::Knocking};
 use crate::{
     agent::{
         ending::Error,
@@ -29,18 +29,10 @@ use crate::{
 /// more than this.
 pub(super) const STAGGER: Duration = Duration::from_millis(100);
 
-/// What a node needs to start as a member.
-pub(super) struct Admission {
-    pub(super) identity: Identity,
-    pub(super) founding: Founding,
-    /// Where the voters listen.
-    pub(super) voters: Vec<SocketAddr>,
-}
-
 pub(super) struct Joiner<'a> {
-    pub(crate) options: &'a Options,
+    pub(super) options: &'a Options,
     pub(super) endpoint: &'a Control,
-    pub(crate) folder: &'a Folder,
+    pub(super) folder: &'a Folder,
     pub(super) knocking: &'a Knocking,
     pub(super) store: StoreId,
     pub(super) tokens: &'a [JoinToken],
@@ -50,7 +42,7 @@ pub(super) struct Joiner<'a> {
 
 impl Joiner<'_> {
     /// Asks until a member admits this node, or a node that the user listed refuses it.
-    pub(crate) async fn join(&self) -> Result<Admission, Error> {
+    pub(super) async fn join(&self) -> Result<Admission, Error> {
         let Self { options, knocking, store, .. } = *self;
         let mut discover_at = clock::now() + discovery::PAUSE;
         let mut listed = options.join.clone();
@@ -63,7 +55,7 @@ impl Joiner<'_> {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let answer = tokio::select! {
-                Some(answer) = requests.join_next() => Some(answer.map_err(control)?),
+                Some(answer) = requests.join_next() => Some(answer.map_err(Error::control)?),
                 _ = ticks.tick() => None,
             };
             let Some((request, is_listed, sent, answer)) = answer else {
@@ -96,8 +88,8 @@ impl Joiner<'_> {
             let error = match answer {
                 Ok(joined) => {
                     let Welcome { founding, voters } =
-                        codec::decode(&joined.welcome).map_err(control)?;
-                    let founding: Founding = codec::decode(&founding).map_err(control)?;
+                        codec::decode(&joined.welcome).map_err(Error::control)?;
+                    let founding: Founding = codec::decode(&founding).map_err(Error::control)?;
                     return Ok(Admission { identity: joined.identity, founding, voters });
                 }
                 Err(error) => error,

@@ -1,11 +1,137 @@
-//! How a node gets into a job, or into a newer era of it.
+//! How a node gets into a job. [`enter`] shows the whole sequence.
+//!
+//! It calls these modules, in this order, and none of them calls back:
+//!
+//! - `checkpoint_folder` opens the folder that the nodes share
+//! - `home` opens this node's Raft store
+//! - `endpoint` opens its ports
+//! - `route` decides between its store, joining (`join`) and beginning an era (`found`)
+//! - `member` starts its member of the control group, which then admits others
+//!
+//! After a lost quorum, a running agent first makes its store in the next era with `reforming`,
+//! and then enters again.
 
-mod arrival;
-pub(crate) mod enter;
+mod admission;
+mod checkpoint_folder;
+pub(crate) mod endpoint;
 mod found;
 pub(crate) mod founder_lock;
 pub(crate) mod home;
 mod join;
 mod knocking;
+pub(crate) mod member;
 pub(crate) mod policy;
 pub(crate) mod reforming;
+mod route;
+
+use std::{fs, net::SocketAddr, ops::ControlFlow, sync::Arc};
+
+use tokio::sync::mpsc;
+
+use super::{
+    core::notice::Notice,
+    ending::{Error, Outcome},
+    options::Options,
+};
+use endpoint::Endpoint;
+use home::Home;
+use member::Member;
+use policy::EntryPolicy;
+use route::{Arrival, Route};
+
+/// Why a node enters.
+pub(crate) enum Occasion {
+    /// Its process has started.
+    Start,
+    /// It has made a store in a newer era. Its workers hold state, so it goes on with the folder that
+    /// it has open, whether or not that works now.
+    NewEra(Arc<dcp::Folder>),
+    /// The job has failed and restarts by itself.
+    Retry,
+}
+
+impl Occasion {
+    pub(crate) fn is_new_era(&self) -> bool {
+        matches!(self, Self::NewEra(_))
+    }
+}
+
+/// A node that is a member of a control group.
+pub(crate) struct Entered {
+    pub(crate) member: Member,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) checkpoints: Arc<dcp::Folder>,
+    /// Whom to dial before the group's own list is known.
+    pub(crate) seeds: Vec<String>,
+    /// Where the voters listen, according to the node that admitted this one.
+    pub(crate) voters: Vec<SocketAddr>,
+    /// See [`EntryPolicy::may_resume`].
+    pub(crate) may_resume: bool,
+}
+
+/// Makes this node a member of its job's control group. Breaks if there is no job to take part in.
+pub(crate) async fn enter(
+    options: &Options,
+    policy: &dyn EntryPolicy,
+    occasion: &Occasion,
+    notices: &mpsc::Sender<Notice>,
+) -> Result<ControlFlow<Outcome, Entered>, Error> {
+    let node_folder = options.node_folder();
+    fs::create_dir_all(&node_folder).map_err(Error::file("cannot create", &node_folder))?;
+    let checkpoints = match occasion {
+        Occasion::NewEra(checkpoints) => Arc::clone(checkpoints),
+        _ => match checkpoint_folder::open(&options.checkpoint_folder, notices)? {
+            Some(checkpoints) => Arc::new(checkpoints),
+            None => return Ok(ControlFlow::Break(Outcome::Left)),
+        },
+    };
+    checkpoints.forget();
+
+    let mut home = Home::open(&node_folder, &options.node)?;
+    let was_member = home.is_member();
+    // Before the ports open: copying a checkpoint may take longer than joining nodes wait.
+    let prepared =
+        if was_member { None } else { found::prepare(options, &checkpoints, notices).await? };
+    let endpoint = Endpoint::open(options, !matches!(occasion, Occasion::Start)).await?;
+
+    let stored = if occasion.is_new_era() { None } else { home.stored_job()? };
+    let arrival = Arrival {
+        options,
+        policy,
+        notices,
+        endpoint: &endpoint,
+        folder: &checkpoints,
+        stored: stored.as_ref(),
+    };
+    let route = match &stored {
+        Some(stored) => arrival.of_member(stored, &node_folder, &mut home.store).await?,
+        None if was_member => Route::Stored,
+        None => arrival.of_newcomer(home.store.id(), prepared).await?,
+    };
+    let is_founder = matches!(route, Route::Founded(_)) || was_member && options.join.is_empty();
+    let voters = match route {
+        Route::Ended(outcome) => return Ok(ControlFlow::Break(outcome)),
+        Route::Stored => Vec::new(),
+        Route::Joined(admission) | Route::Founded(admission) => {
+            let job = admission.job()?;
+            policy.check_entry().map_err(Error::Refused)?;
+            policy::check_configuration(options, policy, &job)?;
+            home.accept(admission.identity, admission.founding)?;
+            admission.voters
+        }
+    };
+
+    let seeds = options.join.iter().cloned().chain(home.founder()).collect();
+    let started = member::start(home, &endpoint.control, &options.timeouts)?;
+    let state = started.job();
+    policy::check_configuration(options, policy, &state)?;
+    endpoint.record_address(&options.node, &checkpoints, notices, occasion.is_new_era());
+    let (member, token) = started.open_gate(&endpoint.control, &state, node_folder)?;
+
+    let _ = notices.try_send(match is_founder {
+        true => Notice::Founded { address: endpoint.address, token, state },
+        false => Notice::Joined { state },
+    });
+    let may_resume = policy.may_resume();
+    Ok(ControlFlow::Continue(Entered { member, endpoint, checkpoints, seeds, voters, may_resume }))
+}

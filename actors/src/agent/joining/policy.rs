@@ -6,8 +6,9 @@ use job::{
 };
 
 use crate::agent::{
+    ending::Error,
     folder::{restart::Previous, settings::Settings},
-    options::Proposal,
+    options::{Options, Proposal},
 };
 
 /// Decides what a node's settings mean for an existing job.
@@ -32,8 +33,15 @@ pub trait Policy: Send + Sync {
         false
     }
 
+    /// Names the settings of this node that a finished job has not followed.
+    fn ignored(&self, _job: &Previous) -> Option<String> {
+        None
+    }
+}
+
+/// A [`Policy`] that also has a say when its node enters a job.
+pub trait EntryPolicy: Policy {
     /// The error of a node whose configuration has this `difference` from the job's.
-    #[doc(hidden)]
     fn mismatch(&self, difference: String) -> String {
         format!(
             "the job of this folder or address has another configuration: {difference}; use the \
@@ -42,20 +50,16 @@ pub trait Policy: Send + Sync {
     }
 
     /// False for a member that a launcher has restarted: it must not undo `elastic stop`.
-    #[doc(hidden)]
     fn may_resume(&self) -> bool {
         true
     }
 
     /// Refuses a node whose settings are outdated by the time that it enters the job.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    /// Says what is outdated.
     fn check_entry(&self) -> Result<(), String> {
         Ok(())
-    }
-
-    /// Names the settings of this node that a finished job has not followed.
-    fn ignored(&self, _job: &Previous) -> Option<String> {
-        None
     }
 }
 
@@ -81,4 +85,17 @@ impl Revision {
             fresh: None,
         }
     }
+}
+
+/// One job, one configuration.
+pub(super) fn check_configuration(
+    options: &Options,
+    policy: &dyn EntryPolicy,
+    state: &JobState,
+) -> Result<(), Error> {
+    if state.spec.config_digest == options.proposal.config_digest {
+        return Ok(());
+    }
+    let difference = (options.difference)(&options.proposal.config, &state.spec.config);
+    Err(Error::Refused(policy.mismatch(difference)))
 }

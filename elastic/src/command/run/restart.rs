@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use actors::agent::restart::{Policy, Previous, Revision};
+use actors::unstable::EntryPolicy;
 use config::{Config, RECONFIGURE, Resolved};
 use job::{
     Step,
@@ -123,6 +124,16 @@ impl Restart {
     }
 }
 
+impl EntryPolicy for Restart {
+    fn may_resume(&self) -> bool {
+        self.may_resume
+    }
+
+    fn check_entry(&self) -> Result<(), String> {
+        dataset::other_commit(&self.resolved).map_or(Ok(()), Err)
+    }
+}
+
 impl Policy for Restart {
     fn dataset(&self, config: &str) -> Option<String> {
         dataset::digest(&self.resolved.config.adopt(&serde_json::from_str(config).ok()?))
@@ -221,14 +232,6 @@ impl Policy for Restart {
         // Keys of this node and of the job may conflict.
         serde_json::from_str::<Config>(&proposal.config).map_err(|error| error.to_string())?;
         Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
-    }
-
-    fn may_resume(&self) -> bool {
-        self.may_resume
-    }
-
-    fn check_entry(&self) -> Result<(), String> {
-        dataset::other_commit(&self.resolved).map_or(Ok(()), Err)
     }
 
     fn retries(&self, job: &JobState) -> bool {

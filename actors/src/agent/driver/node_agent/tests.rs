@@ -8,6 +8,7 @@ use std::{
 use job::{NodeId, Step, mesh::Parallel, spec::Sharding, timeouts::Timeouts};
 
 use super::*;
+use crate::agent::ending::Outcome;
 use crate::{
     agent::{joining::home::is_in_use, options::Proposal},
     compat::agent::run,

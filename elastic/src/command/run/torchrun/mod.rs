@@ -24,7 +24,7 @@ use actors::agent::{
     Outcome, Proposal, Wish,
     restart::{Policy, Previous, Revision},
 };
-use actors::unstable::{Notice, UNKNOWN_DEADLINE};
+use actors::unstable::{EntryPolicy, Notice, UNKNOWN_DEADLINE};
 use job::{state::JobState, unstable::Event};
 use nix::sys::signal::Signal;
 use tokio::{
@@ -212,6 +212,12 @@ fn describe(notice: Notice, last_call: Duration, min_growth: u32) -> Option<Stri
 /// Like torchrun, the same command runs the script again after it has finished.
 struct RunAgain(Proposal);
 
+impl EntryPolicy for RunAgain {
+    fn mismatch(&self, difference: String) -> String {
+        difference
+    }
+}
+
 impl Policy for RunAgain {
     fn dataset(&self, _: &str) -> Option<String> {
         None
@@ -225,10 +231,6 @@ impl Policy for RunAgain {
 
     fn revise(&self, _: &Previous) -> Result<Revision, String> {
         Ok(Revision { proposal: self.0.clone(), changes: Vec::new() })
-    }
-
-    fn mismatch(&self, difference: String) -> String {
-        difference
     }
 
     fn retries(&self, _: &JobState) -> bool {

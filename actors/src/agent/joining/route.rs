@@ -1,27 +1,27 @@
 //! Chooses how a node gets into its job: with its store, by joining, or by creating or
 //! restarting the job (RES-1).
 
-use std::{fs, net::SocketAddr, path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
-use dcp::{Folder, folder::Commit};
+use dcp::Folder;
 use job::{
     Era, StoreId,
     era::Claim,
-    replicated::StateMachine,
     state::{JobState, Phase},
     unstable::DEFAULT_MAX_NODES,
 };
 use tokio::{sync::mpsc, time};
-use transport::control::{Control, JoinToken};
+use transport::control::JoinToken;
 
 use super::{
-    enter::control,
-    found::Founder,
+    admission::Admission,
+    endpoint::Endpoint,
+    found::{Founder, Prepared},
     founder_lock::{FounderLock, WAITING},
     home,
-    join::{Admission, Joiner},
+    join::Joiner,
     knocking::Knocking,
-    policy::Policy,
+    policy::EntryPolicy,
 };
 use crate::{
     agent::{
@@ -55,10 +55,9 @@ pub(super) enum Route {
 
 pub(super) struct Arrival<'a> {
     pub(super) options: &'a Options,
-    pub(super) policy: &'a dyn Policy,
+    pub(super) policy: &'a dyn EntryPolicy,
     pub(super) notices: &'a mpsc::Sender<Notice>,
-    pub(super) endpoint: &'a Control,
-    pub(super) address: SocketAddr,
+    pub(super) endpoint: &'a Endpoint,
     pub(super) folder: &'a Folder,
     /// The job in this node's store.
     pub(super) stored: Option<&'a JobState>,
@@ -124,7 +123,7 @@ impl Arrival<'_> {
         let home = home::of_era(node_folder, Era(stored.era.0 + 1));
         // Left by an interrupted start.
         let _ = fs::remove_dir_all(&home);
-        let next = Store::open(&home).map_err(|error| Error::Group(error.into()))?;
+        let next = home::open_store(&home)?;
         let route = self.join_or_restart(next.id()).await;
         match route {
             Ok(Route::Joined(_) | Route::Founded(_)) => *store = next,
@@ -137,7 +136,7 @@ impl Arrival<'_> {
     pub(super) async fn of_newcomer(
         &self,
         store: StoreId,
-        initial: Option<(FounderLock, Option<Commit>)>,
+        prepared: Option<Prepared>,
     ) -> Result<Route, Error> {
         if self.tokens()?.is_empty() && !self.options.founds {
             return Err(Error::Refused(
@@ -146,7 +145,7 @@ impl Arrival<'_> {
                     .into(),
             ));
         }
-        if let Some((_lock, initial)) = initial
+        if let Some(Prepared { lock: _lock, initial }) = prepared
             && let Some(admission) = self.founder(store).create(initial)?
         {
             return Ok(Route::Founded(admission));
@@ -162,7 +161,7 @@ impl Arrival<'_> {
         let (tokens, only_survivors) = (self.tokens()?, !self.may_join());
         let joiner = Joiner {
             options,
-            endpoint,
+            endpoint: &endpoint.control,
             folder,
             knocking: &knocking,
             store,
@@ -233,7 +232,7 @@ impl Arrival<'_> {
     async fn join(&self, joiner: &Joiner<'_>) -> Result<Route, Error> {
         loop {
             let admission = joiner.join().await?;
-            let job = JobState::restore(&admission.founding.state).map_err(Error::Control)?;
+            let job = admission.job()?;
             let same_job = ledger::owner(self.folder) == Ok(Some(job.spec.job));
             let latest = self.find().ok().flatten().filter(|_| same_job);
             match self.stored {
@@ -373,7 +372,7 @@ impl Arrival<'_> {
         if self.policy.may_resume() || !found.has_ended {
             return None;
         }
-        let fate = fate::look_up(self.folder, self.stored?, self.endpoint.boot());
+        let fate = fate::look_up(self.folder, self.stored?, self.endpoint.control.boot());
         if !matches!(fate, Fate::Stopped | Fate::StoppedEarlier) {
             return None;
         }
@@ -386,14 +385,14 @@ impl Arrival<'_> {
     }
 
     fn founder(&self, store: StoreId) -> Founder<'_> {
-        let Self { options, policy, folder, address, .. } = *self;
-        Founder { options, policy, folder, store, address }
+        let Self { options, policy, folder, endpoint, .. } = *self;
+        Founder { options, policy, folder, store, address: endpoint.address }
     }
 
     fn tokens(&self) -> Result<Vec<JoinToken>, Error> {
         let known = self.stored.into_iter().flat_map(ledger::secrets);
         let texts = self.options.token.clone().into_iter().chain(known);
-        texts.map(|text| text.parse().map_err(control)).collect()
+        texts.map(|text| text.parse().map_err(Error::control)).collect()
     }
 
     fn tell(&self, line: String) {

@@ -1,0 +1,106 @@
+//! Runs the `NodeAgent` actor through one era after another.
+
+use std::{sync::Arc, time::Duration};
+
+use ractor::{Actor, ActorRef};
+use tokio::sync::{Mutex, mpsc, oneshot};
+
+use super::{
+    command_queue::Client,
+    feeders,
+    node_agent::{EraState, Message, NodeAgent},
+};
+use crate::agent::{
+    core::{Agent, notice::Notice},
+    ending::{Ended, Ending, Error, Outcome, Wish},
+    joining::Entered,
+    options::Options,
+};
+
+/// How long the endpoint may take to close its links.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Keeps what outlives an era.
+pub(super) struct Host {
+    /// The actor, and the core of the previous era.
+    previous: Option<(Running, Agent)>,
+    commands: Option<Client>,
+}
+
+impl Host {
+    pub(super) fn new(commands: Option<Client>) -> Self {
+        Self { previous: None, commands }
+    }
+
+    /// Serves one era. Returns `None` to continue in a newer one (LG-3).
+    pub(super) async fn serve(
+        &mut self,
+        options: Options,
+        entered: Entered,
+        wishes: Arc<Mutex<mpsc::Receiver<Wish>>>,
+        notices: mpsc::Sender<Notice>,
+    ) -> Result<Option<Ending>, Error> {
+        let group = entered.member.group.clone();
+        let control = entered.endpoint.control.clone();
+        let (mut era, sources) = EraState::new(options, entered, notices)?;
+        era.commands = self.commands.take().map(|commands| commands.swap_backlog(&mut era.core));
+        era.recall();
+        let actor = match self.previous.take() {
+            Some((actor, core)) => {
+                era.core.inherit(core);
+                actor
+            }
+            None => Running::spawn().await?,
+        };
+
+        let (reply, exited) = oneshot::channel();
+        let _ = actor.0.send_message(Message::Begin(Box::new(era), reply));
+        let mut feeders = feeders::spawn(&actor.0, sources, wishes);
+        let ending = match exited.await {
+            Ok(mut era) => {
+                let ending = era.take_ending().await;
+                if let Some(ending) = &ending {
+                    era.history.close(&era.core, ending.ended.speaks).await;
+                }
+                self.commands = era.commands.map(|commands| commands.swap_backlog(&mut era.core));
+                self.previous = ending.is_none().then_some((actor, era.core));
+                ending
+            }
+            // The actor failed, which killed its workers. The job recovers as from the loss of the node.
+            Err(_) => {
+                let outcome = Outcome::Fenced("its agent panicked".into());
+                Some(Ending::of_no_kind(Ended { outcome, state: None, speaks: false }))
+            }
+        };
+
+        feeders.shutdown().await;
+        group.stop().await;
+        control.close(CLOSE_TIMEOUT).await;
+        Ok(ending)
+    }
+
+    /// Ends the last era.
+    pub(super) fn close(self, ended: &Ended) {
+        if let Some(commands) = self.commands {
+            commands.close(ended);
+        }
+    }
+}
+
+/// Dropping it stops the actor, which kills its workers.
+struct Running(ActorRef<Message>);
+
+impl Running {
+    async fn spawn() -> Result<Self, Error> {
+        match Actor::spawn(None, NodeAgent, ()).await {
+            Ok((actor, _)) => Ok(Self(actor)),
+            Err(error) => Err(Error::Control(format!("cannot start the agent: {error}"))),
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.stop(None);
+    }
+}
