@@ -139,10 +139,9 @@ impl Model {
         let Some(script) = &self.script else {
             return self.run.round_size(mesh, self.gpu, workload, (self.max_round, budget));
         };
-        let peak = |size| script.peak(&self.run, mesh, workload, size).total();
+        let peak = |size| script.peak(&self.run, mesh, workload, size);
         let limit = self.max_round.min(script.max_round);
-        let available = peak(1) + budget as f64;
-        self.run.largest_round(mesh, workload, limit, |size| peak(size) <= available)
+        self.run.largest_round(mesh, workload, (limit, budget), peak)
     }
 
     /// What a rank needs on any GPU and with any documents. Only this may refuse a job.

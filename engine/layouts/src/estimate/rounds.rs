@@ -24,19 +24,20 @@ impl Estimator {
         workload: &Workload,
         (limit, spare): (u32, u64),
     ) -> u32 {
-        // Most layouts have no rounds, and the planner asks about all of them.
-        let available = LazyCell::new(|| self.peak(mesh, 0, gpu).total() + spare as f64);
-        let fits = |size| self.round_peak(mesh, gpu, workload, size).total() <= *available;
-        self.largest_round(mesh, workload, limit, fits)
+        self.largest_round(mesh, workload, (limit, spare), |size| match size {
+            1 => self.peak(mesh, 0, gpu),
+            _ => self.round_peak(mesh, gpu, workload, size),
+        })
     }
 
-    /// All micro-batches of a rank, up to `limit`, or else the largest power of two that `fits`.
+    /// All micro-batches of a rank, up to `limit`, or else the largest power of two whose `peak`
+    /// is at most `spare` bytes above that of one micro-batch at a time.
     pub(crate) fn largest_round(
         &self,
         mesh: Mesh,
         workload: &Workload,
-        limit: u32,
-        fits: impl Fn(u32) -> bool,
+        (limit, spare): (u32, u64),
+        peak: impl Fn(u32) -> Memory,
     ) -> u32 {
         if !self.scatters(mesh) || mesh.stages > 1 {
             return 1;
@@ -44,6 +45,9 @@ impl Estimator {
         let turns = replicas(mesh, workload).map(|(own, ranks)| (own.len() as u32).div_ceil(ranks));
         let most = turns.max().unwrap_or(1).min(limit).max(1);
         let smaller = (1..=most.ilog2()).rev().map(|level| 1 << level);
+        // Most layouts have no rounds, and the planner asks about all of them.
+        let available = LazyCell::new(|| peak(1).total() + spare as f64);
+        let fits = |size| peak(size).total() <= *available;
         [most].into_iter().chain(smaller).find(|size| *size > 1 && fits(*size)).unwrap_or(1)
     }
 
