@@ -1,11 +1,11 @@
 //! From the configuration to the cost model that evaluates its layouts.
 
 use job::{
-    estimate::{Estimator, GpuOptions, Run},
+    estimate::{GpuOptions, Run},
     mesh::Mesh,
     model::{Declaration, Float8Recipe},
     spec::Sharding,
-    unstable::cost::{Costs, Kernels, Machine, Model, ScriptMemory},
+    unstable::cost::{Costs, Estimator, Kernels, Machine, Model, ScriptMemory},
 };
 
 use super::{
@@ -61,7 +61,7 @@ impl Config {
             max_copies: if has_copies { self.elastic.max_peer_copies } else { 0 },
             requires_copies: self.elastic.peer_copies == PeerCopies::On,
             checkpoints: self.checkpoint.enable,
-            ..Model::new(Estimator { run, bfloat16_sums: self.sums_in_bfloat16() })
+            ..Model::new(Estimator { bfloat16_sums: self.sums_in_bfloat16(), ..run.into() })
         }
     }
 

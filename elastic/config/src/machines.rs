@@ -163,7 +163,11 @@ impl Config {
         let available = own.gpu_bytes.map_or(host, |bytes| bytes as f64);
         Ok(RankPlan {
             host: own.host(capacity.map_or(0, |(_, capacity)| *capacity)),
-            run: Run { reshards: found.reshards, node: machine.ranks, ..costs.model.run.run },
+            run: Run {
+                reshards: found.reshards,
+                node: machine.ranks,
+                ..costs.model.run.into_released()
+            },
             round: (costs.model.max_round, found.round_budget),
             spare: (available - HEADROOM * found.memory.total()) as u64,
         })

@@ -6,12 +6,12 @@
 //! tensors that autograd keeps of a block (counted from its operations), per
 //! micro-batch in flight; small buffers are left out.
 
-#[doc(hidden)]
-pub mod attention;
+pub(crate) mod attention;
+mod compat;
+pub(crate) mod estimator;
 mod gpu;
 pub(crate) mod links;
 mod peak;
-mod released;
 mod rounds;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub(crate) mod script;
@@ -19,20 +19,13 @@ pub(crate) mod time;
 pub(crate) mod traffic;
 pub(crate) mod wire;
 
-use serde::{Deserialize, Serialize};
-
+pub(crate) use self::estimator::Estimator;
 pub use self::{
+    compat::Run,
     gpu::GpuOptions,
     time::{Rates, StepTime, Workload},
 };
-use crate::{
-    Sharding,
-    mesh::{Deal, Mesh},
-    model::{Elements, Footprint, Moe},
-    pipeline::Schedule,
-    recompute::{Keeps, Recompute},
-    shares::Shares,
-};
+use crate::shares::Shares;
 
 /// Bytes of an f32.
 const F32: f64 = 4.0;
@@ -40,58 +33,6 @@ const F32: f64 = 4.0;
 /// Elements of weights, 32 MB, that ZeRO-3 leaves gathered where nobody needs them for now:
 /// small units would come and go more often than they are worth.
 pub const IDLE_WEIGHTS: usize = 8 << 20;
-
-/// A run, as far as its cost depends on it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Run {
-    /// The model.
-    pub model: Footprint,
-    /// Tokens of a sequence.
-    pub seq_len: u32,
-    /// Sequences of a micro-batch.
-    pub local_batch: u32,
-    /// Micro-batches M of a step.
-    pub micro_batches: u32,
-    /// Bytes of an element of forward and backward: 4, or 2 in bfloat16.
-    pub compute_bytes: u32,
-    /// How state is spread.
-    pub sharding: Sharding,
-    /// Order of a pipeline's passes.
-    pub schedule: Schedule,
-    /// Chunks of the model on each rank of a pipeline.
-    pub chunks: u32,
-    /// How blocks are dealt to stages.
-    pub deal: Deal,
-    /// Which blocks compute activations again.
-    pub recompute: Recompute,
-    /// Whether ZeRO-3 gives weights up between forward and backward.
-    pub reshards: bool,
-    /// Ranks of a node, which are neighbours in the mesh.
-    pub node: u32,
-}
-
-/// A [`Run`] with the settings that its released fields have no room for.
-#[doc(hidden)]
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Estimator {
-    pub run: Run,
-    /// `training.mixed_precision_reduce = "bfloat16"`
-    pub bfloat16_sums: bool,
-}
-
-impl From<Run> for Estimator {
-    fn from(run: Run) -> Self {
-        Self { run, bfloat16_sums: false }
-    }
-}
-
-impl std::ops::Deref for Estimator {
-    type Target = Run;
-
-    fn deref(&self) -> &Run {
-        &self.run
-    }
-}
 
 /// Bytes of memory, by what they hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -169,154 +110,16 @@ pub fn goodput(mtbf: f64, recovery: f64, redo: f64, save: f64, interval: f64) ->
     (1.0 - lost).clamp(0.0, 1.0)
 }
 
-impl Estimator {
-    /// Bytes of an element of a partial sum.
-    #[must_use]
-    pub fn sum_bytes(&self) -> f64 {
-        if self.bfloat16_sums { 2.0 } else { F32 }
-    }
-
-    /// Bytes in which an element of one micro-batch's gradient is sent.
-    fn gradient_bytes(&self) -> f64 {
-        self.sum_bytes().min(self.compute_bytes.into())
-    }
-
-    /// Memory of the device that needs most.
-    #[must_use]
-    pub fn memory(&self, mesh: Mesh) -> Memory {
-        self.memory_of_ranks(mesh, 1)
-    }
-
-    /// Memory of so many ranks together, those that need most.
-    #[must_use]
-    pub fn memory_of_ranks(&self, mesh: Mesh, ranks: u32) -> Memory {
-        let mut stages: Vec<Memory> =
-            (0..mesh.stages).map(|stage| self.peak(mesh, stage, None)).collect();
-        stages.sort_by(|a, b| b.total().total_cmp(&a.total()));
-        let (each, mut left) = (mesh.ranks() / mesh.stages, ranks);
-        stages.into_iter().fold(Memory::default(), |sum, stage| {
-            let ranks = left.min(each);
-            left -= ranks;
-            let of = |sum: f64, one: f64| sum + one * f64::from(ranks);
-            Memory {
-                weights: of(sum.weights, stage.weights),
-                optimizer: of(sum.optimizer, stage.optimizer),
-                gradients: of(sum.gradients, stage.gradients),
-                activations: of(sum.activations, stage.activations),
-            }
-        })
-    }
-}
-
-impl Run {
-    /// Bytes of a checkpoint: weights and both moments in f32.
-    #[must_use]
-    pub fn checkpoint_bytes(&self) -> f64 {
-        3.0 * F32 * self.model.parameters as f64
-    }
-
-    /// Bytes of weights, gradients and both moments on a rank, as guides count them: 4, 4 and 8
-    /// for a parameter, each divided as the sharding says.
-    #[must_use]
-    pub fn state_bytes(&self, mesh: Mesh) -> f64 {
-        let (model, lanes) = (&self.model, f64::from(mesh.tensor));
-        // Without FSDP, expert parallelism replicates everything but the experts.
-        let copies =
-            if self.divides_only_experts() && !self.shards_dense(mesh) { lanes - 1.0 } else { 0.0 };
-        let dense = model.embedding.copied + model.layers * model.block.copied + model.head.copied;
-        let own =
-            (model.parameters as f64 + copies * dense as f64) / f64::from(mesh.stages) / lanes;
-        let cut = |is_cut| if is_cut { own / f64::from(mesh.cuts()) } else { own };
-        F32 * cut(self.sharding == Sharding::Zero3)
-            + F32 * cut(self.sharding.cuts_gradients())
-            + 2.0 * F32 * cut(self.sharding.is_sharded())
-    }
-
-    /// Whether a lost rank's state is always held by another one, so that nothing
-    /// is read from a checkpoint and at most one step is redone.
-    #[must_use]
-    pub fn survives_live(&self, mesh: Mesh) -> bool {
-        mesh.copies() > 1
-    }
-
-    /// Passes of a pipeline in a step, a replica's ranks taking turns or not.
-    #[must_use]
-    pub fn turns(&self, mesh: Mesh) -> u32 {
-        self.micro_batches.div_ceil(mesh.degree().max(1))
-    }
-
-    /// The share of the time in which ranks of a pipeline wait for each other.
-    #[must_use]
-    pub fn bubble(&self, mesh: Mesh) -> f64 {
-        if mesh.stages == 1 {
-            return 0.0;
-        }
-        self.schedule.timeline(mesh.stages, self.chunks, self.turns(mesh)).bubble()
-    }
-
-    /// Whether the mesh's tensor dimension is that of expert parallelism.
-    fn divides_only_experts(&self) -> bool {
-        matches!(&self.model.facts.divides[..], [(what, _)] if what == Moe::DIVIDED)
-    }
-
-    /// Whether the state of the parameters outside the experts is sharded over that dimension too.
-    fn shards_dense(&self, mesh: Mesh) -> bool {
-        mesh.tensor > 1 && self.sharding.cuts_gradients() && self.divides_only_experts()
-    }
-
-    /// Elements of a stage of which a rank has the master weights and moments.
-    pub(crate) fn held(&self, mesh: Mesh, stage: u32) -> f64 {
-        let copies = if self.shards_dense(mesh) { f64::from(mesh.tensor) } else { 1.0 };
-        let part =
-            |unit: &Elements| unit.part(mesh.tensor) - unit.copied as f64 * (1.0 - 1.0 / copies);
-        self.units_by(mesh, stage, part).iter().sum::<f64>() / f64::from(mesh.cuts())
-    }
-
-    /// Elements of each unit of a stage that a rank has a part of.
-    fn units(&self, mesh: Mesh, stage: u32) -> Vec<f64> {
-        self.units_by(mesh, stage, |unit| unit.part(mesh.tensor))
-    }
-
-    fn units_by(&self, mesh: Mesh, stage: u32, size: impl Fn(&Elements) -> f64) -> Vec<f64> {
-        let Footprint { embedding, block, head, .. } = &self.model;
-        let [embedding, block, head] = [embedding, block, head].map(size);
-        let mut units = Vec::new();
-        for (part, parts, blocks) in self.parts(mesh, stage) {
-            if part == 0 {
-                units.push(embedding);
-            }
-            units.extend(std::iter::repeat_n(block, blocks.len()));
-            if part + 1 == parts {
-                units.push(head);
-            }
-        }
-        units
-    }
-
-    /// Parts of the model on a stage: which, of how many, and what their blocks keep.
-    fn parts(&self, mesh: Mesh, stage: u32) -> Vec<(u32, u32, Vec<Keeps>)> {
-        let chunks = if mesh.stages == 1 { 1 } else { self.chunks };
-        let parts = mesh.stages * chunks;
-        let split = self.deal.blocks(self.model.layers as u32, parts);
-        let keeps = self.recompute.blocks(&self.model, mesh.tensor);
-        let part = |chunk| {
-            let part = chunk * mesh.stages + stage;
-            let blocks = &split[part as usize];
-            (part, parts, keeps[blocks.start as usize..blocks.end as usize].to_vec())
-        };
-        (0..chunks).map(part).collect()
-    }
-
-    /// Tokens of a micro-batch that a rank computes with.
-    pub(crate) fn tokens(&self, mesh: Mesh) -> f64 {
-        f64::from(self.local_batch) * f64::from(self.seq_len) / f64::from(mesh.context)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::find;
+    use crate::{
+        Sharding,
+        mesh::{Deal, Mesh},
+        model::{Footprint, find},
+        pipeline::Schedule,
+        recompute::Recompute,
+    };
 
     fn run(sharding: Sharding) -> Run {
         run_of("debugmodel", sharding)
@@ -406,7 +209,8 @@ mod tests {
             recompute: Recompute::Every(1),
             ..run_of("8B", Sharding::Zero3)
         };
-        let size = |limit, gb: u64| run.round_size(mesh, gpu, &run.even(mesh), (limit, gb << 30));
+        let even = |mesh| Estimator::from(run.clone()).even(mesh);
+        let size = |limit, gb: u64| run.round_size(mesh, gpu, &even(mesh), (limit, gb << 30));
         assert_eq!([0, 20, 60].map(|gb| size(u32::MAX, gb)), [1, 4, 16]);
         assert_eq!([1, 6].map(|limit| size(limit, 60)), [1, 6]);
         let memory = |size| run.memory_in_rounds(mesh, gpu, size).total();
@@ -419,7 +223,7 @@ mod tests {
         let gpipe = Run { schedule: Schedule::GPipe, ..run.clone() };
         assert_eq!(gpipe.traffic_in_rounds(mesh, 1).gather, single.gather);
         let pipeline = Mesh { stages: 2, ..mesh };
-        assert_eq!(run.round_size(pipeline, gpu, &run.even(pipeline), (u32::MAX, u64::MAX)), 1);
+        assert_eq!(run.round_size(pipeline, gpu, &even(pipeline), (u32::MAX, u64::MAX)), 1);
     }
 
     #[test]

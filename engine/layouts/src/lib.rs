@@ -19,6 +19,7 @@ pub mod recompute;
 pub mod scatter;
 mod sharding;
 pub mod stragglers;
+pub mod unstable;
 
 pub use job_types::{shares, tree};
 pub use sharding::Sharding;

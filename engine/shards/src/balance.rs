@@ -9,7 +9,8 @@ use std::{
 use job_types::Step;
 use layouts::{
     Sharding,
-    estimate::{Estimator, GpuOptions, Run},
+    cost::Estimator,
+    estimate::{GpuOptions, Run},
     mesh::Mesh,
     stragglers::{Detector, NORMAL, RETRY_STEPS, Workload},
 };

@@ -2,7 +2,10 @@
 
 use std::time::Instant;
 
-use layouts::estimate::{Estimator, GpuOptions, Run};
+use layouts::{
+    cost::Estimator,
+    estimate::{GpuOptions, Run},
+};
 pub(crate) use shards::ComputeTimer;
 use transport::collective::{Communicator, Reduction, blocked};
 
@@ -55,8 +58,11 @@ impl Engine {
             cpu_offload: self.options.cpu_offload,
             fast_reduction: self.options.reduction == Reduction::Fast,
         });
-        let run = Run { micro_batches: self.config.micro_batches(), ..run };
-        let run = Estimator { run, bfloat16_sums: self.options.bfloat16_sums };
+        let run = Estimator {
+            micro_batches: self.config.micro_batches(),
+            bfloat16_sums: self.options.bfloat16_sums,
+            ..run.into()
+        };
         Ok(cluster.limit_rebalancing_of(comm, (run, gpu), spare, deadline)?)
     }
 

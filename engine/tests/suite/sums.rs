@@ -7,8 +7,8 @@ use engine::{
 };
 use job_types::NodeId;
 use layouts::{
-    cost::{Costs, Machine, Model, Node},
-    estimate::{Estimator, Run},
+    cost::{Costs, Estimator, Machine, Model, Node},
+    estimate::Run,
 };
 use proptest::{
     prelude::*,
@@ -105,7 +105,7 @@ impl Job {
                 .for_each(|(rank, bytes)| sent[node_of[*rank]] += bytes);
         }
 
-        let run = Estimator { run, bfloat16_sums: self.bfloat16_sums };
+        let run = Estimator { bfloat16_sums: self.bfloat16_sums, ..run.into() };
         let model = Model {
             always_reshards: true,
             max_round: self.round,

@@ -88,13 +88,15 @@ mod tests {
             [codec::encode(&(u32::MAX, u32::MAX, number)), fields].concat()
         };
         assert_eq!(Live::LinkRate(7).encode(), frame(33, codec::encode(&7_u64)));
-        let run = crate::measurements::tests::llama().run.run;
+        let run = crate::measurements::tests::llama().run.into_released();
         let model =
             (&run, None::<u8>, None::<u8>, true, false, false, 3_u32, 1_u32, true, Some(2.0));
         let bytes = frame(32, codec::encode(&(model, Some(9_u64), 8_u64, "m", Some("z"))));
         let Ok(Live::FirstProfile(profile)) = Live::decode(&bytes) else { panic!("{bytes:?}") };
         let profile = profile.upgrade(crate::NodeId::new("n").unwrap());
-        assert!(profile.model.auto && profile.model.run.run == run && profile.model.max_round == 3);
+        assert!(
+            profile.model.auto && profile.model.run == run.into() && profile.model.max_round == 3
+        );
         assert_eq!((profile.node.gpu_bytes, profile.node.zone), (Some(9), Some("z".into())));
     }
 }

@@ -96,7 +96,7 @@ impl Sizing {
 
     pub(super) fn connect(&mut self, mut model: Model, machine: Machine) {
         // All ranks must choose alike, also if their nodes have different sizes.
-        model.run.run.node = machine.ranks;
+        model.run.node = machine.ranks;
         let has_rounds = model.script.is_some_and(|script| script.max_round > 1);
         self.costs = (has_rounds && model.max_round > 1).then_some((model, machine));
     }

@@ -32,6 +32,7 @@ pub use self::{
     order::{Candidate, order},
 };
 pub use crate::estimate::{
+    estimator::Estimator,
     script::{Activations, ScriptMemory, UnitBytes},
     time::Kernels,
 };

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{Kernels, ScriptMemory, USABLE_HOST};
 use crate::{
     Sharding,
-    estimate::{Estimator, GpuOptions, Memory, Rates, Run},
+    estimate::{Estimator, GpuOptions, Memory, Rates},
     mesh::{Mesh, Parallel},
     peers::DEFAULT_COPIES,
     recompute::Keeps,
@@ -103,7 +103,7 @@ impl Model {
     /// The seconds that a GPU with these `rates` computes for one micro-batch.
     #[must_use]
     pub fn turn_at(&self, parallel: &Parallel, rates: &Rates) -> Option<f64> {
-        let run = Run { micro_batches: SAMPLE_TURNS, ..self.run.run.clone() };
+        let run = Estimator { micro_batches: SAMPLE_TURNS, ..self.run.clone() };
         let mesh = parallel.over(run.sharding, parallel.stages() * parallel.team(), 1);
         Some(run.kernel_time(mesh, self.kernels.as_ref()?, rates).total() / f64::from(SAMPLE_TURNS))
     }
@@ -182,9 +182,9 @@ impl Model {
         if self.max_copies == 0 { 0 } else { room as u32 }
     }
 
-    pub(super) fn runs_mut(&mut self) -> impl Iterator<Item = &mut Run> {
-        let frozen = self.frozen.iter_mut().map(|of| &mut of.run.run);
-        frozen.chain([&mut self.run.run])
+    pub(super) fn runs_mut(&mut self) -> impl Iterator<Item = &mut Estimator> {
+        let frozen = self.frozen.iter_mut().map(|frozen| &mut frozen.run);
+        frozen.chain([&mut self.run])
     }
 
     /// A script does not run the engine's kernels, so their workspaces do not count.
@@ -226,7 +226,7 @@ impl Model {
 
 impl Experts {
     /// What a rank sends within the mesh's tensor dimension, where a `dense` model would send so much.
-    pub(super) fn traffic(&self, run: &Run, mesh: Mesh, dense: f64) -> f64 {
+    pub(super) fn traffic(&self, run: &Estimator, mesh: Mesh, dense: f64) -> f64 {
         let (ranks, stages) = (f64::from(mesh.tensor), f64::from(mesh.stages));
         let keeps = run.recompute.blocks(&run.model, mesh.tensor);
         let passes = |layer: &usize| if keeps[*layer] == Keeps::Input { 3.0 } else { 2.0 };

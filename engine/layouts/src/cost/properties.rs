@@ -45,8 +45,8 @@ fn job(random: &mut Random) -> (Costs, Conditions) {
     let ranks = random.pick(&[1, 2, 4, 8]);
     let run = &mut model.run;
     run.bfloat16_sums = random.pick(&[false, true]);
-    run.run.seq_len = random.pick(&[2048, 8192]);
-    run.run.recompute = random.pick(&[Recompute::Every(1), Recompute::Every(1), Recompute::Cheap]);
+    run.seq_len = random.pick(&[2048, 8192]);
+    run.recompute = random.pick(&[Recompute::Every(1), Recompute::Every(1), Recompute::Cheap]);
     let footprint = run.model.clone();
     model.kernels =
         Some(Kernels { model: footprint, inactive: 0.0, float8: 0.0, frozen: false, fast: false });
@@ -78,7 +78,7 @@ fn time(costs: &Costs, mesh: Mesh, given: &Conditions) -> f64 {
 /// The same job with a fixed sharding.
 fn fixed(costs: &Costs, sharding: Sharding, shards: u32) -> Costs {
     let mut model = Model { auto: false, ..costs.model.clone() };
-    model.run.run.sharding = sharding;
+    model.run.sharding = sharding;
     Costs::new(model, costs.machine, Parallel { shards, ..costs.parallel }, costs.micro_batches)
 }
 
@@ -152,7 +152,7 @@ fn peer_1_the_evaluated_tolerance_is_the_real_one_under_every_sharding() {
             Model { auto: false, max_copies: random.pick(&[1, 2, 2]), ..on_gpus("qwen2", "3B") };
         let sharding =
             random.pick(&[Sharding::Replicated, Sharding::Zero1, Sharding::Zero2, Sharding::Zero3]);
-        model.run.run.sharding = sharding;
+        model.run.sharding = sharding;
         let (node, zones, count) =
             (random.pick(&[1, 2, 4]), random.pick(&[1, 2, 2, 3]), 2 + random.below(8));
         let shards = if sharding.cuts_gradients() { random.pick(&[0, node, 2 * node]) } else { 0 };

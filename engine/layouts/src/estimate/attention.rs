@@ -7,7 +7,7 @@
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
-use super::Run;
+use super::Estimator;
 use crate::mesh::Mesh;
 
 /// Tokens on a side of the kernel's tiles.
@@ -15,7 +15,7 @@ pub const TILE: i64 = 128;
 /// The streaming multiprocessors of an H100.
 pub(super) const SMS: i64 = 132;
 
-impl Run {
+impl Estimator {
     /// The 16-bit elements that the pass allocates for each token on a GPU with so many `sms`, if
     /// each sequence is one document.
     pub(super) fn attention_workspace(&self, mesh: Mesh, sms: i64) -> f64 {

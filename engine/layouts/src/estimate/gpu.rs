@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Estimator, F32, Memory, Run};
+use super::{Estimator, F32, Memory};
 use crate::mesh::Mesh;
 
 /// The settings that change what a GPU holds.
@@ -24,13 +24,11 @@ impl Estimator {
         let mut least = self.clone();
         // Ranks that are short of memory all-reduce as if they were on one node.
         if !self.scatters(mesh) {
-            least.run.node = mesh.ranks();
+            least.node = mesh.ranks();
         }
         least.fullest(mesh, Some(options), 1)
     }
-}
 
-impl Run {
     /// Host bytes of a rank's master weights and both moments, with CPU offload.
     #[must_use]
     pub fn offloaded_bytes(&self, mesh: Mesh) -> f64 {

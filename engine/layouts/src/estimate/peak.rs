@@ -2,7 +2,7 @@
 //!
 //! A backward pass frees activations as it allocates gradients, so the peak is at one of its ends.
 
-use super::{Estimator, F32, GpuOptions, IDLE_WEIGHTS, Memory, Run, attention::SMS};
+use super::{Estimator, F32, GpuOptions, IDLE_WEIGHTS, Memory, attention::SMS};
 use crate::{
     Sharding, mesh::Mesh, pipeline::Schedule, recompute::Keeps, shares::covering,
     stragglers::Workload,
@@ -98,9 +98,7 @@ impl Estimator {
             .max_by(|a, b| a.total().total_cmp(&b.total()))
             .unwrap_or(state)
     }
-}
 
-impl Run {
     pub(crate) fn even(&self, mesh: Mesh) -> Workload {
         Workload::even(mesh, self.sharding, self.micro_batches)
     }

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{F32, GpuOptions, Run, Traffic, wire::Wire};
+use super::{Estimator, F32, GpuOptions, Traffic, wire::Wire};
 use crate::{mesh::Mesh, model::Footprint, recompute::Keeps};
 
 /// Times that a block's other kernels move each activation that it keeps.
@@ -74,11 +74,11 @@ impl Rates {
     };
 }
 
-/// What the time of a step depends on besides its [`Run`].
+/// What the time of a step depends on besides its [`Run`](super::Run).
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Workload {
-    /// The whole model. With LoRA, the [`Run`] has only the adapters.
+    /// The whole model. With LoRA, the [`Run`](super::Run) has only the adapters.
     pub model: Footprint,
     /// Including experts and frozen weights.
     pub traffic: Traffic,
@@ -92,7 +92,7 @@ pub struct Workload {
     pub frozen: bool,
     /// How many other ranks' shards each rank updates on the host.
     pub peer_copies: u32,
-    /// The [`Run::round_size`] of the traffic.
+    /// The [`Run::round_size`](super::Run::round_size) of the traffic.
     pub round_size: u32,
 }
 
@@ -114,7 +114,7 @@ impl Workload {
     }
 }
 
-/// What the kernels of a step depend on besides its [`Run`]. The fields are those of [`Workload`].
+/// What the kernels of a step depend on besides its [`Estimator`]. The fields are those of [`Workload`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "only reachable through `job::unstable`")]
 pub struct Kernels {
@@ -148,7 +148,7 @@ pub(crate) struct Step {
 impl Step {
     /// A rank updates so many peer `copies`. On CPUs, where `gpu` is `None`, that counts as compute.
     pub(crate) fn new(
-        run: &Run,
+        run: &Estimator,
         mesh: Mesh,
         (kernels, wire): (StepTime, Wire),
         (gpu, copies): (Option<GpuOptions>, u32),
@@ -232,7 +232,7 @@ impl StepTime {
     }
 }
 
-impl Run {
+impl Estimator {
     /// The tokens of a step, divided by the ranks.
     #[must_use]
     pub fn tokens_per_rank(&self, mesh: Mesh) -> f64 {

@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use super::{
-    Estimator, F32, Footprint, GpuOptions, IDLE_WEIGHTS, Traffic,
+    Estimator, F32, GpuOptions, IDLE_WEIGHTS, Traffic,
     links::{Bytes, Group, Sites},
 };
 use crate::{
     Sharding,
     mesh::Mesh,
+    model::Footprint,
     pipeline::{Action, Pass, Schedule},
     recompute::Keeps,
     scatter::{self, Teams, Wave},

@@ -1,7 +1,7 @@
 //! Calls of libtorch's FlashAttention-2 on GPUs: documents and sliding windows in variable-length
 //! calls, and a deterministic backward pass that fills the GPU.
 
-use layouts::estimate::attention::{Launch, TILE};
+use layouts::unstable::{Launch, TILE};
 use tch::{Device, Kind, Tensor};
 
 use crate::{

@@ -4,7 +4,8 @@
 use std::{sync::Arc, time::Instant};
 
 use layouts::{
-    estimate::{Estimator, GpuOptions, Run},
+    cost::Estimator,
+    estimate::{GpuOptions, Run},
     mesh::Mesh,
     peers::Host,
     scatter::Route,
@@ -91,8 +92,11 @@ impl Engine {
             cpu_offload: all.iter().all(|(.., offloads)| *offloads),
             fast_reduction: self.options.reduction == Reduction::Fast,
         });
-        let run = Run { micro_batches: self.config.micro_batches(), ..run };
-        let run = Estimator { run, bfloat16_sums: self.options.bfloat16_sums };
+        let run = Estimator {
+            micro_batches: self.config.micro_batches(),
+            bfloat16_sums: self.options.bfloat16_sums,
+            ..run.into()
+        };
         parallel.set_limit(RoundLimit { run, gpu, most });
         Ok(())
     }

@@ -65,7 +65,7 @@ fn a_joiner_that_would_slow_the_step_stands_by_under_every_sharding() {
     for sharding in [Replicated, Zero1, Zero2, Zero3] {
         for (gbit, expected) in [(100.0, 4), (10_000.0, 5)] {
             let mut model = Model { auto: false, ..llama() };
-            model.run.run.sharding = sharding;
+            model.run.sharding = sharding;
             let mut world = Cluster { model, gb: 500, gbit }.training(4, 32);
             let mut join = |numbers: std::ops::RangeInclusive<u64>| {
                 numbers.for_each(|number| world.join(number));
@@ -118,7 +118,7 @@ fn a_wrong_estimate_changes_the_layout_only_a_few_times() {
         // Whichever layout trains, the other one looks faster.
         let is_sharded = world.state.mesh().shards > 1;
         (cluster.model.max_round, cluster.model.max_copies) = (if is_sharded { 1 } else { 8 }, 0);
-        cluster.model.run.run.reshards = is_sharded;
+        cluster.model.run.reshards = is_sharded;
         cluster.measure(&mut world);
         resume(&mut world);
     }
@@ -128,7 +128,7 @@ fn a_wrong_estimate_changes_the_layout_only_a_few_times() {
 #[test]
 fn slow_1_a_node_with_a_slow_link_stands_by() {
     let mut model = Model { auto: false, ..llama() };
-    model.run.run.sharding = Sharding::Replicated;
+    model.run.sharding = Sharding::Replicated;
     let cluster = Cluster { model, gb: 500, gbit: 400.0 };
     for (nodes, expected) in [(5, vec![1, 2, 4, 5]), (4, vec![1, 2, 3, 4])] {
         let mut world = cluster.training(nodes, 40);

@@ -1,0 +1,3 @@
+//! What the workspace's crates share beyond the stable API. It may change in any release.
+
+pub use crate::estimate::attention::{Launch, TILE};
