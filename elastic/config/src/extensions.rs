@@ -170,7 +170,7 @@ impl Config {
             if self.is_foreign() {
                 return Err("lora.trainable_token_indices needs a built-in model: remove it".into());
             }
-            lora.set_tokens(text, self.shape()?.vocab_size)?;
+            job::unstable::set_lora_tokens(&mut lora, text, self.shape()?.vocab_size)?;
         }
         if !self.is_foreign() {
             lora.target_modules.extend(self.lora_targets()?.modules);

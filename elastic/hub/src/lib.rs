@@ -32,7 +32,7 @@ use serde_json::{Value, json};
 
 use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
 pub use download::{Files, is_commit, was_unavailable};
-pub use format::is_tied;
+pub use job::unstable::is_tied;
 
 /// The file that describes a model.
 pub const CONFIG_FILE: &str = "config.json";

@@ -8,7 +8,7 @@ use layouts::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, NodeId, mesh::Mesh, report::Progress, stragglers::median};
+use crate::{Generation, NodeId, mesh::Mesh, report::Progress, unstable::median};
 
 /// The steps whose median counts.
 const WINDOW: usize = 9;

@@ -81,7 +81,7 @@ impl Probe {
             .links
             .iter()
             .filter(|of| of.error.is_none() && !of.slow && of.nodes[0] != of.nodes[1]);
-        crate::stragglers::median(working.map(|link| link.bytes_per_s))
+        crate::unstable::median(working.map(|link| link.bytes_per_s))
     }
 
     /// The bytes per second of a node's best link, if it has several and all are slow. One slow link

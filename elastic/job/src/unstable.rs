@@ -1,6 +1,9 @@
 //! What the workspace's crates share beyond the stable API. It may change in any release.
 
 pub use job_types::{backoff, finish::FinalDigests};
+pub use layouts::unstable::{
+    all_reduce_groups, check_float8_shards, is_tied, median, set_lora_tokens,
+};
 
 pub use crate::{
     access::{Access, patience as storage_patience},

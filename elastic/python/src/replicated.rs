@@ -11,7 +11,7 @@ use job::{
     spec::Sharding,
     stragglers::Workload,
     tree::{self, Counter},
-    unstable::{FinalDigests, cost::Node},
+    unstable::{FinalDigests, all_reduce_groups, cost::Node},
 };
 use shards::{
     Buffer,
@@ -60,7 +60,7 @@ impl Strategy for Replicated {
     }
 
     fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload) {
-        let groups = trainer.mesh.all_reduce_groups(Sharding::Replicated);
+        let groups = all_reduce_groups(trainer.mesh, Sharding::Replicated);
         trainer.strategy.routes = trainer.protection.cluster.as_ref().map(|cluster| {
             let node = |rank: u32| &cluster.hosts()[rank as usize].node;
             Routes::new(&Teams::new(groups, trainer.rank as u32, node), &workload.shares)

@@ -22,8 +22,8 @@ pub(super) fn check(resolved: &Resolved) -> Result<(), String> {
     }
     check_min_nodes(config)?;
     if let Some(float8) = config.extensions()?.float8 {
-        float8
-            .check_shards(&config.outline()?, config.parallelism.tensor_parallel_degree as usize)?;
+        let degree = config.parallelism.tensor_parallel_degree as usize;
+        job::unstable::check_float8_shards(&float8, &config.outline()?, degree)?;
     }
     // A restart may leave out the frozen weights.
     let start = config.uses_lora().then(|| resolved.start());

@@ -11,6 +11,7 @@
 #[allow(missing_docs, reason = "only reachable through `job::unstable`")]
 pub mod cost;
 pub mod estimate;
+mod median;
 pub mod mesh;
 pub mod model;
 pub mod peers;

@@ -243,16 +243,6 @@ impl Mesh {
         self.degree() * self.context / self.cuts()
     }
 
-    /// The same ranks as a mesh whose `shards` are the groups that reduce accumulated gradients: the
-    /// replicas of a shard under FSDP, and all pipelines otherwise.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn all_reduce_groups(&self, sharding: Sharding) -> Self {
-        let shards = if sharding.cuts_gradients() { self.replicas } else { self.degree() };
-        let tensor = self.ranks() / self.stages / shards;
-        Self { stages: self.stages, shards, tensor, sharded: true, ..Self::SOLO }
-    }
-
     /// Sizes of the dimensions, that of the stages first.
     #[must_use]
     pub fn shape(&self) -> [usize; 5] {

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeSet, BinaryHeap},
 };
 
-use crate::{Sharding, mesh::Mesh, shares::Shares};
+use crate::{Sharding, median::median, mesh::Mesh, shares::Shares};
 
 /// Compute times are in percent of the median of a pipeline stage's ranks.
 pub const NORMAL: u32 = 100;
@@ -81,14 +81,6 @@ impl Detector {
             _ => {}
         }
     }
-}
-
-/// The lower median.
-#[doc(hidden)]
-pub fn median<T: Ord + Copy>(values: impl IntoIterator<Item = T>) -> Option<T> {
-    let mut values = Vec::from_iter(values);
-    values.sort_unstable();
-    values.get(values.len().saturating_sub(1) / 2).copied()
 }
 
 /// Who computes a step's micro-batches.

@@ -9,6 +9,7 @@ use std::{ops::Range, sync::Arc, time::Instant};
 use layouts::{
     scatter::{Route, Teams, Transfer},
     shares::Shares,
+    unstable::route_of_shares,
 };
 use transport::collective::{Communicator, Pending, Reduction};
 
@@ -42,9 +43,10 @@ pub enum AllReduce<B: Buffer> {
 }
 
 impl Routes {
-    /// `teams` are those of [`layouts::mesh::Mesh::all_reduce_groups`].
+    /// `teams` are those of [`layouts::unstable::all_reduce_groups`].
     pub fn new(teams: &Teams, shares: &Shares) -> Self {
-        let (there, back) = (teams.route_of_shares(shares).into(), teams.full_route().into());
+        let there = route_of_shares(teams, shares).into();
+        let back = teams.full_route().into();
         Self { shares: shares.clone(), there, back }
     }
 

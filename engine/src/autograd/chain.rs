@@ -5,6 +5,7 @@ use std::cell::OnceCell;
 use layouts::{
     model::{Extensions, Footprint, Outline},
     recompute::Keeps,
+    unstable::expert_batches,
 };
 use tch::{Kind, Tensor};
 
@@ -16,7 +17,7 @@ use crate::{
         Error, MicroBatch, Model, Part, Pass, Peers, Recompute, Shape, Unit,
         batch::Sequences,
         loss, registry,
-        rope::Rotations,
+        rope::{Rotations, local_theta},
         unit::Notes,
         weights::{Weight, Weights},
     },
@@ -113,7 +114,7 @@ impl Chain {
             z_loss: options.z_loss,
             router_z_loss: options.router_z_loss,
             overlaps: options.async_tensor_parallel && config.device.torch().is_cuda(),
-            expert_ranks: extensions.moe.as_ref().map_or(1, |moe| moe.batches(lanes as usize)),
+            expert_ranks: expert_batches(&extensions, lanes as usize),
             extensions,
             ..chain
         }
@@ -358,7 +359,7 @@ impl Chain {
         notes: Notes<'a>,
     ) -> Result<Unit<'a>, Error> {
         let (weights, kind) = (self.bound(index)?, self.compute);
-        let own_base = self.extensions.attention.local_theta(index.saturating_sub(1));
+        let own_base = local_theta(&self.extensions.attention, index.saturating_sub(1));
         let rotations = if own_base.is_some() { &self.unscaled } else { &self.rotations };
         let widened = weights.slots.iter().map(|_| OnceCell::new()).collect();
         let [tensor, _] = peers.tensor.factors(self.expert_ranks);

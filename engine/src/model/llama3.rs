@@ -2,11 +2,12 @@
 //! positions, and SwiGLU (arXiv 2002.05202). All families but GPT-2 use this block, with their
 //! [`Variant`] and their [`Extensions`](layouts::model::Extensions).
 
-use layouts::model::{Temperature, Variant};
+use layouts::{model::Temperature, unstable::Variant};
 use tch::{Kind, Tensor};
 
 use super::{
     Error, Model, Outline, Pairs, Rotary, Shape, Unit, fused::gated, latent, moe, registry,
+    rope::local_theta,
 };
 
 #[derive(Debug)]
@@ -98,7 +99,7 @@ impl Llama3 {
                 .f_mul(&steps.f_log1p()?.f_mul_scalar(scale)?.f_add_scalar(1.0)?)?
                 .f_to_kind(x.kind())?;
         }
-        let rotary = match settings.local_theta(unit.index()) {
+        let rotary = match local_theta(settings, unit.index()) {
             Some(theta) => Rotary { theta, scaling: None, ..self.rotary },
             None => self.rotary,
         };

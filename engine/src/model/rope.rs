@@ -3,7 +3,10 @@
 
 use std::cell::RefCell;
 
-use layouts::model::{Attention, LongRope, Yarn};
+use layouts::{
+    model::{Attention, Yarn},
+    unstable::LongRope,
+};
 use tch::{Device, Kind, Tensor};
 
 use super::{Error, Group, Shape, batch::upload, registry::RopeScaling};
@@ -194,4 +197,10 @@ fn stretch(frequencies: &Tensor, scaling: &RopeScaling) -> Result<Tensor, Error>
     let kept = smooth.f_mul(frequencies)?;
     let rest = smooth.f_neg()?.f_add_scalar(1.0)?.f_mul(&stretched)?;
     Ok(kept.f_add(&rest)?)
+}
+
+/// The base of a layer's RoPE, if it has one of its own.
+pub(crate) fn local_theta(attention: &Attention, layer: usize) -> Option<f64> {
+    let (theta, layers) = attention.local_rope.as_ref()?;
+    layers.contains(&layer).then_some(*theta)
 }

@@ -11,6 +11,7 @@ use layouts::{
     scatter::{self, Teams, Transfer, Wave},
     shares::Shares,
     stragglers::Workload,
+    unstable::all_reduce_groups,
 };
 use shards::unstable::all_reduce::Routes;
 use tch::Kind;
@@ -139,7 +140,7 @@ impl ParallelContext {
             idle: workload.idle,
             rounds: Vec::new(),
             teams: (strided && mesh.cuts() > 1).then(|| Teams::new(mesh, rank as u32, |rank| rank)),
-            replicas: Teams::new(mesh.all_reduce_groups(sharding), rank as u32, |rank| rank),
+            replicas: Teams::new(all_reduce_groups(mesh, sharding), rank as u32, |rank| rank),
             routes: None,
             sharding,
             keeps_weights: false,
@@ -173,13 +174,13 @@ impl ParallelContext {
     pub(crate) fn set_nodes<N: PartialEq>(&mut self, node: impl Fn(u32) -> N) {
         let (mesh, rank) = (self.mesh, self.rank as u32);
         self.teams = self.scatters().then(|| Teams::new(mesh, rank, &node));
-        self.replicas = Teams::new(mesh.all_reduce_groups(self.sharding), rank, node);
+        self.replicas = Teams::new(all_reduce_groups(mesh, self.sharding), rank, node);
         self.deal();
     }
 
     /// Makes the all-reduce treat all ranks as those of one node.
     pub(crate) fn flatten_replicas(&mut self) {
-        let groups = self.mesh.all_reduce_groups(self.sharding);
+        let groups = all_reduce_groups(self.mesh, self.sharding);
         self.replicas = Teams::new(groups, self.rank as u32, |_| ());
         self.deal();
     }

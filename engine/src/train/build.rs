@@ -2,7 +2,10 @@
 
 use std::{ops::Range, sync::Arc};
 
-use layouts::model::{Footprint, Outline};
+use layouts::{
+    model::{Footprint, Outline},
+    unstable::{check_float8_shards, expert_batches},
+};
 
 use crate::{
     Config, Device, Error, Options, config,
@@ -34,7 +37,7 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     let trained = adapters.as_ref().unwrap_or(&whole);
 
     let lanes = config.parallelism.mesh.tensor.max(1) as usize;
-    let batches = extensions.moe.as_ref().map_or(1, |moe| moe.batches(lanes));
+    let batches = expert_batches(extensions, lanes);
     let balance_step = extensions.moe.as_ref().and_then(|moe| moe.load_balance_coeff);
     let layout = Layout::in_batches(trained.parameters(), lanes, batches)?;
     let layout = Arc::new(layout.with_balance_step(balance_step));
@@ -74,7 +77,7 @@ fn check(
         return Err(invalid("training.local_batch_size", batch, rule));
     }
     let Some(float8) = &options.extensions.float8 else { return Ok(()) };
-    let fits = float8.check_shards(whole, lanes / layout.batches());
+    let fits = check_float8_shards(float8, whole, lanes / layout.batches());
     fits.map_err(|rule| invalid("parallelism.tensor_parallel_degree", lanes, rule))?;
     if let (Device::Gpu(index), false) = (config.device, float8.emulate) {
         let gpu = &cuda::context(index)?.properties;

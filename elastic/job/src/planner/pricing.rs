@@ -6,8 +6,8 @@ use crate::{
     Generation, NodeId,
     plan::Timestamp,
     state::JobState,
-    stragglers::median,
     unstable::cost::{Conditions, Costs, Machine, Measurements, Model, Node, ScriptMemory},
+    unstable::median,
 };
 
 /// Changes of the mesh from which the time to the next one is estimated.

@@ -226,8 +226,11 @@ impl Shards {
         let (groups, replicas) = groups::connect(world, place, own, deadline)?;
         self.copy_threads = cluster.copy_threads();
         self.replicas = replicas.map(|comm| {
-            let teams =
-                Teams::new(self.mesh.all_reduce_groups(Sharding::Zero3), self.rank as u32, node);
+            let teams = Teams::new(
+                job::unstable::all_reduce_groups(self.mesh, Sharding::Zero3),
+                self.rank as u32,
+                node,
+            );
             let even = Workload::even(self.mesh, Sharding::Zero3, self.workload.shares.total());
             Replicas { comm, routes: Routes::new(&teams, &even.shares), teams }
         });

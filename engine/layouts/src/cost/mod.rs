@@ -39,8 +39,8 @@ pub use crate::estimate::{
 use crate::{
     Sharding,
     estimate::Rates,
+    median::median,
     mesh::{Mesh, Parallel},
-    stragglers::median,
 };
 
 /// Workspaces and fragmentation are not planned: Llama 8B reserves 3% more than its tensors.

@@ -7,7 +7,7 @@ use crate::{
     mesh::Mesh,
     recompute::Keeps,
     scatter::{self, Wave},
-    shares::{Shares, covering},
+    shares::covering,
     stragglers::Workload,
 };
 

@@ -14,6 +14,7 @@ use crate::{
     recompute::Keeps,
     scatter::{self, Teams, Wave},
     shares::covering,
+    unstable::all_reduce_groups,
 };
 
 /// Waves are sampled beyond this many for all ranks together.
@@ -302,7 +303,7 @@ impl Estimator {
         elements: impl Fn(u32) -> f64,
     ) {
         let (groups, is_fsdp) =
-            (mesh.all_reduce_groups(self.sharding), self.sharding.cuts_gradients());
+            (all_reduce_groups(mesh, self.sharding), self.sharding.cuts_gradients());
         let purpose = if is_fsdp { Purpose::Replicas } else { Purpose::Reduce };
         // ZeRO-1 has no all-gather of gradients.
         let passes = if self.sharding == Sharding::Zero1 { 1.0 } else { 2.0 };

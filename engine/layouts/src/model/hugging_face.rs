@@ -2,6 +2,7 @@
 //! changes the computation is either honored or refused by name.
 
 mod rope;
+pub(crate) mod tying;
 
 use serde_json::{Value, json};
 
@@ -180,15 +181,6 @@ pub fn read(config: &Value) -> Result<Pretrained, String> {
     };
     model.shape.validate().map_err(|error| error.to_string())?;
     Ok(Pretrained { is_nested: config["model_type"] == "gemma3", ..model })
-}
-
-/// Whether a `config.json` ties the output projection to the embedding, by its family's default if
-/// it does not say.
-#[doc(hidden)]
-#[must_use]
-pub fn is_tied(config: &Value) -> bool {
-    let defaults = family(config).map_or(json!({}), |family| (family.hugging_face.defaults)());
-    merged(defaults, imported(config))["tie_word_embeddings"] == true
 }
 
 impl Format {

@@ -5,7 +5,7 @@
 //! what a mesh has to know of a model, whoever wrote it. A [`Family`] describes a built-in one.
 
 mod deepseek_v3;
-mod extensions;
+pub(crate) mod extensions;
 mod family;
 mod features;
 mod footprint;
@@ -28,12 +28,11 @@ mod qwen2;
 mod qwen3;
 mod qwen3_moe;
 mod smollm3;
-mod variant;
+pub(crate) mod variant;
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use self::{
+pub(crate) use self::{
     extensions::{LongRope, Scales},
     variant::Variant,
 };

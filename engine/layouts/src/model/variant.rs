@@ -3,7 +3,6 @@
 use super::{Declaration, Initial, Outline, Shape, Split};
 
 /// What all models of a family with [`Block::Llama`](super::Block::Llama) have, and no key changes.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Variant {

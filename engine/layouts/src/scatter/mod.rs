@@ -8,8 +8,8 @@
 //!
 //! Every addition joins two siblings of the [tree](crate::tree), so no choice here changes a bit.
 
-mod route;
-mod teams;
+pub(crate) mod route;
+pub(crate) mod teams;
 #[cfg(test)]
 mod tests;
 

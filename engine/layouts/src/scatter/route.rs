@@ -91,16 +91,6 @@ impl Teams {
         Route { own: share(self.rank), is_summed: wave.size > 1, hops: self.hops_of(held, total) }
     }
 
-    /// This rank's route for the partial sums that each rank has accumulated over its share.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn route_of_shares(&self, shares: &Shares) -> Route {
-        let total = shares.total();
-        let pieces = |rank| shares.pieces(rank).iter().map(|node| (0, node.range(total))).collect();
-        let hops = self.hops_of((0..shares.ranks()).map(pieces).collect(), total);
-        Route { own: shares.of(self.rank as usize), is_summed: true, hops }
-    }
-
     /// `held` has the sums of each rank.
     fn hops_of(&self, mut held: Vec<Vec<Subtree>>, total: u32) -> Vec<Hop> {
         let mut hops = Vec::new();
@@ -211,4 +201,13 @@ fn fuse(mut arrivals: Vec<Sum>, total: u32) -> Vec<Sum> {
         }
     }
     sums
+}
+
+/// This rank's route for the partial sums that each rank has accumulated over its share.
+#[must_use]
+pub fn route_of_shares(teams: &Teams, shares: &Shares) -> Route {
+    let total = shares.total();
+    let pieces = |rank| shares.pieces(rank).iter().map(|node| (0, node.range(total))).collect();
+    let hops = teams.hops_of((0..shares.ranks()).map(pieces).collect(), total);
+    Route { own: shares.of(teams.rank as usize), is_summed: true, hops }
 }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::Wave;
 use crate::{
+    Sharding,
     mesh::{Mesh, Place},
     shares::covering,
 };
@@ -135,4 +136,13 @@ pub(crate) fn widths(shards: u32, nodes: u32, on_node: u32) -> [Option<u32>; 2] 
     let count = if node.is_some() { nodes } else { shards };
     let each = (count > DIRECT).then(|| ((count - 1).isqrt() + 1).next_power_of_two());
     [node, each.map(|each| each * node.unwrap_or(1))]
+}
+
+/// The ranks of `mesh` as a mesh whose `shards` are the groups that reduce accumulated gradients:
+/// the replicas of a shard under FSDP, and all pipelines otherwise.
+#[must_use]
+pub fn all_reduce_groups(mesh: Mesh, sharding: Sharding) -> Mesh {
+    let shards = if sharding.cuts_gradients() { mesh.replicas } else { mesh.degree() };
+    let tensor = mesh.ranks() / mesh.stages / shards;
+    Mesh { stages: mesh.stages, shards, tensor, sharded: true, ..Mesh::SOLO }
 }

@@ -45,7 +45,6 @@ pub struct Attention {
 }
 
 /// LongRoPE (arXiv 2402.13753).
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LongRope {
@@ -109,13 +108,6 @@ pub struct Yarn {
 }
 
 impl Attention {
-    /// The base of a layer's RoPE, if it has one of its own.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn local_theta(&self, layer: usize) -> Option<f64> {
-        self.local_rope.as_ref().filter(|(_, layers)| layers.contains(&layer)).map(|it| it.0)
-    }
-
     pub(super) fn apply(&self, shape: &Shape, outline: &mut Outline) -> Result<(), Error> {
         if let Some((Local::Window(size) | Local::Chunks(size), _)) = self.local {
             check(size > 0, "sliding_window", size, "must be positive")?;

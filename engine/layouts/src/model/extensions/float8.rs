@@ -48,25 +48,24 @@ impl Float8 {
             |filter: &String| module.contains(filter) || (filter == AUTO_FILTER && is_small);
         n.is_multiple_of(16) && k.is_multiple_of(16) && !self.filter_fqns.iter().any(filters)
     }
+}
 
-    /// Checks that the converted matrices stay multiples of 16 when `tensor` ranks divide them.
-    /// Leaving the others out would make the model depend on the degree.
-    #[doc(hidden)]
-    pub fn check_shards(&self, model: &Outline, tensor: usize) -> Result<(), String> {
-        for param in model.units().skip(1).flatten().filter(|param| self.converts(param)) {
-            let (size, what) = match param.split {
-                Split::Copied => continue,
-                Split::Rows => (param.shape[0], "rows"),
-                Split::Columns => (param.shape[1], "columns"),
-            };
-            if !size.is_multiple_of(16 * tensor) {
-                return Err(format!(
-                    "float8 needs multiples of 16, but the {size} {what} of {} are split {tensor} \
-                     ways: add the layer to quantize.linear.float8.filter_fqns",
-                    param.name
-                ));
-            }
+/// Checks that the converted matrices stay multiples of 16 when `tensor` ranks divide them.
+/// Leaving the others out would make the model depend on the degree.
+pub fn check_float8_shards(float8: &Float8, model: &Outline, tensor: usize) -> Result<(), String> {
+    for param in model.units().skip(1).flatten().filter(|param| float8.converts(param)) {
+        let (size, what) = match param.split {
+            Split::Copied => continue,
+            Split::Rows => (param.shape[0], "rows"),
+            Split::Columns => (param.shape[1], "columns"),
+        };
+        if !size.is_multiple_of(16 * tensor) {
+            return Err(format!(
+                "float8 needs multiples of 16, but the {size} {what} of {} are split {tensor} \
+                 ways: add the layer to quantize.linear.float8.filter_fqns",
+                param.name
+            ));
         }
-        Ok(())
     }
+    Ok(())
 }

@@ -50,19 +50,6 @@ impl Declaration {
 }
 
 impl Lora {
-    /// Sets the trained tokens, which are written as indexes and Python slices.
-    #[doc(hidden)]
-    pub fn set_tokens(&mut self, text: &str, vocab_size: usize) -> Result<(), String> {
-        let ids = layers::parse(text.trim_matches(['[', ']']), vocab_size);
-        self.tokens = Vec::from_iter(ids.filter(|ids| !ids.is_empty()).ok_or_else(|| {
-            format!(
-                "lora.trainable_token_indices = {text:?}: must be ids below model.vocab_size = \
-                 {vocab_size} or slices of them, such as \"2,100:104\""
-            )
-        })?);
-        Ok(())
-    }
-
     /// The trained parameters of a model.
     ///
     /// # Errors
@@ -152,4 +139,16 @@ impl BaseFormat {
             Self::Nf4Double => (256 * 64, 256 * 32 + 256 + 4 + 4),
         }
     }
+}
+
+/// Sets the trained tokens, which are written as indexes and Python slices.
+pub fn set_lora_tokens(lora: &mut Lora, text: &str, vocab_size: usize) -> Result<(), String> {
+    let ids = layers::parse(text.trim_matches(['[', ']']), vocab_size);
+    lora.tokens = Vec::from_iter(ids.filter(|ids| !ids.is_empty()).ok_or_else(|| {
+        format!(
+            "lora.trainable_token_indices = {text:?}: must be ids below model.vocab_size = \
+             {vocab_size} or slices of them, such as \"2,100:104\""
+        )
+    })?);
+    Ok(())
 }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     attention::{Attention, Latent, Local, LongRope, Temperature, Yarn},
-    float8::{Float8, Float8Recipe},
-    lora::{BaseFormat, Lora},
+    float8::{Float8, Float8Recipe, check_float8_shards},
+    lora::{BaseFormat, Lora, set_lora_tokens},
     moe::{ClampedSwiglu, Moe, Scores},
     scales::Scales,
 };
@@ -61,5 +61,14 @@ impl Extensions {
             moe.apply(shape, &mut outline)?;
         }
         Ok(outline)
+    }
+}
+
+/// Into how many parts a tensor dimension of `ranks` divides the sequences of a micro-batch.
+#[must_use]
+pub fn expert_batches(extensions: &Extensions, ranks: usize) -> usize {
+    match &extensions.moe {
+        Some(moe) if moe.expert_parallel => (ranks / moe.tensor_parallel.max(1)).max(1),
+        _ => 1,
     }
 }

@@ -91,13 +91,6 @@ impl Moe {
         name.ends_with("moe.expert_bias")
     }
 
-    /// Into how many parts a tensor dimension of `ranks` divides the sequences of a micro-batch.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn batches(&self, ranks: usize) -> usize {
-        if self.expert_parallel { (ranks / self.tensor_parallel.max(1)).max(1) } else { 1 }
-    }
-
     pub(super) fn apply(&self, shape: &Shape, outline: &mut Outline) -> Result<(), Error> {
         self.validate(shape)?;
         for &layer in &self.layers {

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 /// `None` stands for a factor of 1, or for no cap.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Scales {
