@@ -24,15 +24,8 @@ impl Divergence {
     #[must_use]
     #[deprecated(note = "use `JobState::failure` and `FailureKind::divergence`")]
     pub fn find_in(message: &str) -> Option<Self> {
-        Self::parse(message)
-    }
-
-    /// Reads the text that older releases stored.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
         const STORED: &str = "training diverged: the loss or gradient was not finite from step ";
-        let (first, rest) = text.split_once(STORED)?.1.split_once(" to step ")?;
+        let (first, rest) = message.split_once(STORED)?.1.split_once(" to step ")?;
         let last = rest.split(|c: char| !c.is_ascii_digit()).next()?;
         Some(Self { first: Step(first.parse().ok()?), last: Step(last.parse().ok()?) })
     }

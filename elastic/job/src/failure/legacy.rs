@@ -8,8 +8,9 @@ use crate::divergence::Divergence;
 
 /// Of a worker's fatal error, or of the job failure that it caused.
 #[must_use]
+#[expect(deprecated, reason = "the text is all that there is")]
 pub fn fatal_error(text: &str) -> FailureKind {
-    Divergence::parse(text).map_or_else(|| build_error(text), FailureKind::Diverged)
+    Divergence::find_in(text).map_or_else(|| build_error(text), FailureKind::Diverged)
 }
 
 /// Of an error in building a trainer, which cannot have diverged.
