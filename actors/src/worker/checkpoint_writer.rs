@@ -7,7 +7,7 @@ use std::{
 };
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use transport::collective::GpuFault;
+use transport::collective::unstable::GpuFault;
 
 use super::{
     driver::Driver,

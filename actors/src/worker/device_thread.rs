@@ -18,8 +18,9 @@ use job::{
 };
 use ractor::ActorRef;
 use transport::collective::{
-    AbortHandle, Communicator, Error as Collective, GpuFault, HostMesh, Listener, PeerWatch,
-    Record, State, Topology, blocked,
+    AbortHandle, Communicator, Error as Collective, HostMesh, Listener, Record, State, Topology,
+    blocked,
+    unstable::{GpuFault, PeerWatch},
 };
 
 use super::{

@@ -11,7 +11,7 @@ use std::{
 use job::{plan::Plan, unstable::FromWorker};
 use ractor::ActorRef;
 use tokio::sync::mpsc;
-use transport::collective::{AbortHandle, PeerWatch, Recorder, State};
+use transport::collective::{AbortHandle, Recorder, State, unstable::PeerWatch};
 
 use super::{
     Monitor,

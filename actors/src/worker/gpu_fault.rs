@@ -7,7 +7,7 @@
 use std::{fmt::Display, time::Duration};
 
 use job::unstable::FromWorker;
-use transport::collective::GpuFault;
+use transport::collective::unstable::GpuFault;
 
 use super::{driver::Driver, rank};
 

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use transport::collective::{Gpu, Libraries};
+use transport::collective::{
+    Libraries,
+    unstable::{driver_error, driver_version},
+};
 
 const STUB_LIBRARY: u32 = 34;
 const NO_DEVICE: u32 = 100;
@@ -21,7 +24,7 @@ pub struct Failure {
 /// `None` if the driver works, or if this machine has no NVIDIA GPU.
 #[must_use]
 pub fn failure() -> Option<Failure> {
-    let (code, text) = Gpu::driver_error(&Libraries::default())?;
+    let (code, text) = driver_error(&Libraries::default())?;
     // Container images bring the library to machines without the kernel module.
     classify(code, &text, Path::new("/dev/nvidiactl").exists())
 }
@@ -36,7 +39,7 @@ fn classify(code: u32, text: &str, has_module: bool) -> Option<Failure> {
 /// The newest CUDA that the driver supports, as major and minor version.
 #[must_use]
 pub fn cuda_version() -> Option<(u32, u32)> {
-    Gpu::driver_version(&Libraries::default()).map(|number| (number / 1000, number % 1000 / 10))
+    driver_version(&Libraries::default()).map(|number| (number / 1000, number % 1000 / 10))
 }
 
 /// What to do if the driver sees GPUs and torch does not.

@@ -10,7 +10,7 @@ use std::{fmt, time::Instant};
 use actors::worker::TrainerError;
 use job::{codec, failure::FailureKind, report::SCRIPT_FAILED};
 use serde::{Deserialize, Serialize};
-use transport::collective::{Communicator, GpuFault};
+use transport::collective::{Communicator, unstable::GpuFault};
 
 use crate::{
     replica::Raised,

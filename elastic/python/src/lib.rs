@@ -162,7 +162,7 @@ fn await_exit() -> ! {
 /// The variables to set unless the user has chosen their values.
 #[pyfunction]
 fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
-    transport::collective::nccl_defaults()
+    transport::collective::unstable::nccl_defaults()
 }
 
 #[pymodule]

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use common::machine;
 use config::schema;
 use engine::Device;
-use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, nccl_defaults};
+use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, unstable::nccl_defaults};
 
 /// Makes cuBLAS deterministic; it is read when cuBLAS is first used.
 const REPEATABLE: (&str, &str) = ("CUBLAS_WORKSPACE_CONFIG", ":4096:8");

@@ -65,8 +65,6 @@ pub use api::{
     view::{Cuda, View, ViewMut},
 };
 pub use flight_recorder::{Record, Recorder, State, blocked};
-#[doc(hidden)]
-pub use host::peer_watch::PeerWatch;
 pub use host::{
     bootstrap::listener::{Listener, ListenerStats, ListenerWatch, MeshSpec},
     mesh::HostMesh,
@@ -77,11 +75,18 @@ pub use nccl::{
     CopyGuard, CopyStream, DeviceAllocator, DeviceBlock, Gpu, GpuProperties, Libraries, Module,
     NCCL_ENVIRONMENT, NcclMesh, Pinned,
 };
-#[doc(hidden)]
-pub use nccl::{GpuFault, Pair, nccl_defaults};
 pub use overlap::Overlapped;
 pub use reduce::{counter::Counter, tree};
 pub use solo::Solo;
+
+/// For the other crates of this workspace. It may change in any release.
+#[doc(hidden)]
+pub mod unstable {
+    pub use super::{
+        host::peer_watch::PeerWatch,
+        nccl::{GpuFault, Pair, driver_error, driver_version, is_remote_error, nccl_defaults},
+    };
+}
 
 #[cfg(target_endian = "big")]
 compile_error!("tensors travel as they lie in memory, in little-endian order");

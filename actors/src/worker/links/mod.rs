@@ -26,7 +26,7 @@ use job::{
     },
 };
 use serde::{Deserialize, Serialize};
-use transport::collective::{Communicator, Error, Topology};
+use transport::collective::{Communicator, Error, Topology, unstable::is_remote_error};
 
 use super::{Start, Trainer, driver::Driver};
 use pace::{Gauge, Pace, Wish};
@@ -145,7 +145,7 @@ impl Links {
     pub(super) fn on_failure(&mut self, error: &Error, node: &NodeId) -> Option<Diagnosis> {
         let mut why = format!("{node}: {}", shortened(error));
         match error {
-            Error::System { .. } if !error.is_remote() => self.error = Some(why.clone()),
+            Error::System { .. } if !is_remote_error(error) => self.error = Some(why.clone()),
             // It names the rank that it comes from.
             Error::Aborted { reason } => why.clone_from(reason),
             // Only the start of a backend has a deadline.

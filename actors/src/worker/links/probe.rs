@@ -8,7 +8,10 @@ use job::{
     unstable::links::{Link, Probe},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use transport::collective::{self, Communicator, Error, Gpu, GpuFault, View, ViewMut};
+use transport::collective::{
+    Communicator, Error, Gpu, View, ViewMut,
+    unstable::{GpuFault, Pair as GpuPair},
+};
 
 use super::survey::{Pair, Rate, Survey, rounds_for};
 
@@ -108,7 +111,7 @@ impl Prober<'_> {
             Some(gpu) => {
                 let mut end = None;
                 let all = self.between_gpus(&gpu, own, &mut end);
-                end.map_or(Ok(()), collective::Pair::close)?;
+                end.map_or(Ok(()), GpuPair::close)?;
                 all?
             }
             None => {
@@ -141,7 +144,7 @@ impl Prober<'_> {
         &mut self,
         gpu: &Gpu,
         own: Option<[usize; 2]>,
-        end: &mut Option<collective::Pair>,
+        end: &mut Option<GpuPair>,
     ) -> Result<Vec<Measured>, Error> {
         let (rank, timeout) = (self.mesh.rank(), self.timeout);
         let describe = |error| match error {
@@ -149,8 +152,13 @@ impl Prober<'_> {
             error => shortened(&error),
         };
         let offer = own.and_then(|[first, _]| {
-            let id = |end: &collective::Pair| if rank == first { end.id() } else { Ok(Vec::new()) };
-            Some(gpu.pair().transpose()?.and_then(|pair| id(end.insert(pair))).map_err(describe))
+            let id = |end: &GpuPair| if rank == first { end.id() } else { Ok(Vec::new()) };
+            Some(
+                GpuPair::new(gpu)
+                    .transpose()?
+                    .and_then(|pair| id(end.insert(pair)))
+                    .map_err(describe),
+            )
         });
         check_context(offer.as_ref())?;
         let offers = gather(self.mesh, &offer, Instant::now() + self.patience)?;

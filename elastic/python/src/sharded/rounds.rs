@@ -17,7 +17,7 @@ use job::{
 use pyo3::FromPyObject;
 use serde::{Deserialize, Serialize};
 use shards::transfer::all_gather;
-use transport::collective::{Communicator, GpuFault};
+use transport::collective::{Communicator, unstable::GpuFault};
 
 use super::Shards;
 use crate::{

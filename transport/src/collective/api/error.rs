@@ -93,13 +93,6 @@ impl Error {
         }
     }
 
-    /// Whether this is `ncclRemoteError`, which a peer's abort or death causes.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_remote(&self) -> bool {
-        matches!(self, Self::System { why, .. } if why.starts_with("remote process exited"))
-    }
-
     /// All ranks that may be at the root.
     pub(crate) fn peers(&self) -> &[usize] {
         match self {

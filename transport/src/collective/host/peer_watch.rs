@@ -7,11 +7,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use crate::collective::{Error, HostMesh};
 
 /// Watches the connections of a [`HostMesh`], without reading from them or keeping them open.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct PeerWatch(OwnedFd);
 
 impl PeerWatch {
+    /// Starts to watch the TCP connections of `mesh`.
     pub fn new(mesh: &HostMesh) -> Result<Self, Error> {
         let failed = |errno| Error::system("epoll", errno);
         let set = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(failed)?;

@@ -8,7 +8,6 @@ const DEFAULTS: [(&str, &str); 1] = [("NCCL_PXN_DISABLE", "1")];
 
 /// The variables that a process should set before it starts threads. Those in NCCL's configuration
 /// files are left out, because the environment would override them.
-#[doc(hidden)]
 #[must_use]
 pub fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
     let named = env::var_os("NCCL_CONF_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);

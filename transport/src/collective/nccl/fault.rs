@@ -1,15 +1,15 @@
-//! Sticky CUDA errors, which only a new process cures.
+//! Classifies the errors of CUDA and NCCL: which only a new process cures, and which a peer caused.
 
 use std::sync::{Arc, Mutex, Weak};
 
 use super::{ffi::Device, lock};
+use crate::collective::Error;
 
 /// The GPUs that this process has opened.
 static DEVICES: Mutex<Vec<Weak<Device>>> = Mutex::new(Vec::new());
 
 /// An error that has killed a CUDA context, such as an illegal address or an uncorrectable ECC
 /// error. Every later call in that context fails, and its memory is lost.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("GPU {device} had an error that only a new process cures: {description}")]
 #[non_exhaustive]
@@ -38,4 +38,11 @@ pub(super) fn register(device: &Arc<Device>) {
     let mut devices = lock(&DEVICES);
     devices.retain(|device| device.strong_count() > 0);
     devices.push(Arc::downgrade(device));
+}
+
+/// Whether this is `ncclRemoteError`, which a peer's abort or death causes. [`Error::System`] has no
+/// room for a code, so this reads the text of `ncclGetErrorString`.
+#[must_use]
+pub fn is_remote_error(error: &Error) -> bool {
+    matches!(error, Error::System { why, .. } if why.starts_with("remote process exited"))
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    CopyStream, DeviceAllocator, Module, NcclMesh, Pair, Pinned, Sums,
+    CopyStream, DeviceAllocator, Module, NcclMesh, Pinned, Sums,
     connect::{Former, connect},
     fault,
     ffi::{Device, Library, Nccl, Stream},
@@ -24,7 +24,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(300);
 const SCRATCH_LIMIT: usize = 256 << 20;
 
 /// An estimate of the GPU memory that a communicator takes before it connects any peer.
-const COMMUNICATOR_BYTES: u64 = 512 << 20;
+pub(super) const COMMUNICATOR_BYTES: u64 = 512 << 20;
 
 /// What the driver reports about a GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Default for Libraries {
 /// A GPU and NCCL. Opened once; each generation's mesh is made from it.
 #[derive(Clone, Debug)]
 pub struct Gpu {
-    context: Context,
+    pub(super) context: Context,
     former: Arc<Mutex<Option<Former>>>,
 }
 
@@ -195,20 +195,6 @@ impl Gpu {
         Device::count(&Self::cuda(libraries)?)
     }
 
-    /// The code and the text of the error with which an installed driver fails to start.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn driver_error(libraries: &Libraries) -> Option<(u32, String)> {
-        Device::init_error(&Self::cuda(libraries).ok()?).ok()?
-    }
-
-    /// The newest CUDA that the driver supports: 12080 for 12.8.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn driver_version(libraries: &Libraries) -> Option<u32> {
-        Device::driver_version(&Self::cuda(libraries).ok()?).ok()
-    }
-
     /// The version of the NCCL that would be used, without a GPU: `2.28.9`.
     ///
     /// # Errors
@@ -276,13 +262,6 @@ impl Gpu {
         Ok(mesh)
     }
 
-    /// One end of a link test, unless too little memory is free for its communicator.
-    #[doc(hidden)]
-    pub fn pair(&self) -> Result<Option<Pair>, Error> {
-        let has_room = self.free_memory()? >= 2 * COMMUNICATOR_BYTES;
-        has_room.then(|| Pair::new(&self.context)).transpose()
-    }
-
     /// Frees the communicators of the mesh that was dropped last, which the next connect does
     /// otherwise. Its other ranks must have stopped too.
     ///
@@ -309,4 +288,16 @@ impl Gpu {
     pub fn counter(&self, total: u32, length: usize) -> Counter {
         Counter::on_device(total, length, Sums::new(&self.context))
     }
+}
+
+/// The code and the text of the error with which an installed driver fails to start.
+#[must_use]
+pub fn driver_error(libraries: &Libraries) -> Option<(u32, String)> {
+    Device::init_error(&Gpu::cuda(libraries).ok()?).ok()?
+}
+
+/// The newest CUDA that the driver supports: 12080 for 12.8.
+#[must_use]
+pub fn driver_version(libraries: &Libraries) -> Option<u32> {
+    Device::driver_version(&Gpu::cuda(libraries).ok()?).ok()
 }

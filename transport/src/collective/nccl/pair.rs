@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     ffi::ID,
-    gpu::Context,
+    gpu::{COMMUNICATOR_BYTES, Context, Gpu},
     memory::Allocation,
     registry::{Registry, back_off},
 };
@@ -22,8 +22,7 @@ const TIMED: usize = 32 << 20;
 
 const POLL: Duration = Duration::from_millis(10);
 
-/// One end of a link test, from [`Gpu::pair`](super::Gpu::pair).
-#[doc(hidden)]
+/// One end of a link test.
 #[derive(Debug)]
 pub struct Pair {
     registry: Registry,
@@ -31,10 +30,15 @@ pub struct Pair {
 }
 
 impl Pair {
-    pub(super) fn new(context: &Context) -> Result<Self, Error> {
+    /// Allocates its buffers, unless too little memory is free for its communicator.
+    pub fn new(gpu: &Gpu) -> Result<Option<Self>, Error> {
+        if gpu.free_memory()? < 2 * COMMUNICATOR_BYTES {
+            return Ok(None);
+        }
+        let context = &gpu.context;
         let memory = Allocation::new(context, 2 * TIMED)?;
         context.compute.clear(memory.view())?;
-        Ok(Self { registry: Registry::new(context, AbortHandle::new()?), memory })
+        Ok(Some(Self { registry: Registry::new(context, AbortHandle::new()?), memory }))
     }
 
     /// The id that one end creates, and both pass to [`Self::measure`].

@@ -17,7 +17,7 @@ use super::{
     comm::Comm,
     ffi::{Handle, Nccl, Stream},
     gpu::Context,
-    lock,
+    is_remote_error, lock,
 };
 use crate::collective::{AbortHandle, Error, HostMesh};
 
@@ -108,7 +108,7 @@ impl Registry {
     /// in one of those for peers that wait for its GPU.
     pub(super) fn fail_outside_operation(&self, error: Error) {
         let cause = self.fail(error);
-        if matches!(cause, Error::System { .. }) && !cause.is_remote() {
+        if matches!(cause, Error::System { .. }) && !is_remote_error(&cause) {
             self.abort.abort(cause.to_string());
         }
     }

@@ -12,7 +12,7 @@ use super::{
     super::lock,
     library::{Library, call},
 };
-use crate::collective::{Cuda, DeviceBlock, Error, GpuFault, GpuProperties};
+use crate::collective::{Cuda, DeviceBlock, Error, GpuProperties, nccl::GpuFault};
 
 const SUCCESS: u32 = cuda::CUresult::CUDA_SUCCESS as u32;
 const NOT_READY: u32 = cuda::CUresult::CUDA_ERROR_NOT_READY as u32;
