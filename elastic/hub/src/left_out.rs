@@ -8,7 +8,8 @@ use std::{
 use common::console;
 use dcp::{
     Dtype, Region,
-    convert::{Error, Source, Tensor, cast, experts},
+    convert::{Error, Source, Tensor, cast},
+    unstable::omitted,
 };
 
 /// The rows that are compared at a time.
@@ -16,7 +17,7 @@ const ROWS: u64 = 1024;
 
 /// Names the vision encoder and the multi-token prediction layers of a model's files.
 pub fn note_other_parts(files: &dyn Source) {
-    let parts = Vec::from_iter(experts::omitted(files).into_iter().map(|it| format!("{it}*")));
+    let parts = Vec::from_iter(omitted(files).into_iter().map(|it| format!("{it}*")));
     if !parts.is_empty() {
         say_once(format!("note: only the language model is loaded, without {}", parts.join(", ")));
     }

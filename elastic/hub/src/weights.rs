@@ -68,7 +68,8 @@ impl Names {
         let names = (0..rows.len().max(1)).map_while(|first| {
             let rows = &rows[first..];
             let is_listed = rows.iter().any(|row| row.1.iter().any(|own| name.ends_with(own)));
-            (first == 0 || is_listed).then(|| self.layout().hf_name_of(name, rows))?
+            (first == 0 || is_listed)
+                .then(|| dcp::unstable::hugging_face_name(self.layout(), name, rows))?
         });
         let mut names = Vec::from_iter(names);
         names.dedup();

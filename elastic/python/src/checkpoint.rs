@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use actors::worker::{Snapshot, TrainerError};
-use dcp::{Checkpoint, Dtype, Region, Value};
+use dcp::{Dtype, Region, Value};
 use job::Step;
 use shards::{
     Buffer, Checked,
@@ -103,8 +103,8 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     pub(crate) fn read_checkpoint(&mut self, path: &Path) -> Result<Step> {
         let needs = self.strategy.needs();
-        let checkpoint =
-            Checkpoint::open_part(path, &|fqn, saved| needs.meets(fqn, saved)).map_err(classify)?;
+        let checkpoint = dcp::unstable::open_part(path, &|fqn, saved| needs.meets(fqn, saved))
+            .map_err(classify)?;
         let values = KEYS.iter().map(|key| checkpoint.object(&format!("train_state.{key}")));
         let values = values.collect::<Result<Vec<_>, _>>().map_err(classify)?;
         let (mut progress, skeleton) = train_state(&values)

@@ -203,7 +203,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let folder = folder.filter(|_| self.config.checkpoint.enable).map(dcp::Dir::at);
         let Some(Ok(folder)) = folder else { return };
         let (path, since) = (dcp::Folder::look(folder).step(step.0), Instant::now());
-        let is_missing = || dcp::Checkpoint::open_part(&path, &|_, _| false).is_err();
+        let is_missing = || dcp::unstable::open_part(&path, &|_, _| false).is_err();
         while is_missing() && since.elapsed() < COMMIT_TIMEOUT {
             self.replica.monitor.iter().for_each(Monitor::progress);
             std::thread::sleep(POLL);

@@ -74,7 +74,7 @@ impl Line {
         print(&format!(
             "{mark:<5}{:<12}{}\n",
             self.check,
-            dcp::storage::hide_passwords(&self.text)
+            dcp::unstable::hide_passwords(&self.text)
         ));
     }
 }

@@ -11,8 +11,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::dtype::Dtype;
 use crate::error::{Error, SliceError};
-use crate::index::{self, Chunk, Form, Index, Place, TensorEntry, Wanted};
+use crate::index::{Form, Index, Place, TensorEntry};
 use crate::item::{Edges, Item, Slice};
+use crate::partial::{open_part, open_part_in};
 use crate::payload;
 use crate::region::Region;
 use crate::storage::{Dir, Object, is_url};
@@ -69,22 +70,7 @@ impl Checkpoint {
     /// # Errors
     /// When there is no index, or a damaged one.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        Self::open_part(path, &|_, _| true)
-    }
-
-    /// [`open`](Self::open) for a reader of only the `wanted` shards. If we wrote the index, it holds
-    /// no others but whole tensors, and reading them is an error.
-    #[doc(hidden)]
-    pub fn open_part(path: &Path, wanted: Wanted<'_>) -> Result<Self, Error> {
-        let opened = Self::open_part_in(Dir::at(path)?, wanted);
-        if matches!(opened, Err(Error::NoIndex(_)))
-            && path.extension().is_some_and(|end| end == "safetensors")
-            && let Some((dir, name)) = Dir::above(path)?
-        {
-            let index = index::of_file(&dir, name)?;
-            return Ok(Self::of(dir, index));
-        }
-        opened
+        open_part(path, &|_, _| true)
     }
 
     /// Opens a folder of a storage.
@@ -92,27 +78,7 @@ impl Checkpoint {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_in(dir: Dir) -> Result<Self, Error> {
-        Self::open_part_in(dir, &|_, _| true)
-    }
-
-    /// [`open_part`](Self::open_part) for a folder of a storage.
-    #[doc(hidden)]
-    pub fn open_part_in(dir: Dir, wanted: Wanted<'_>) -> Result<Self, Error> {
-        let index = index::find(&dir, wanted)?;
-        Ok(Self::of(dir, index))
-    }
-
-    /// About the bytes that the index holds for tensors, shards and files. For benchmarks.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn index_bytes(&self) -> usize {
-        let name = |name: &str| size_of::<String>() + name.len();
-        let tensor = |(fqn, entry): (&String, &TensorEntry)| {
-            let chunk = size_of::<Chunk>() + 2 * size_of_val(&entry.shape[..]);
-            // Its path repeats the key twice.
-            3 * name(fqn) + size_of::<TensorEntry>() + entry.chunks.len() * chunk
-        };
-        self.index.tensors.iter().map(tensor).chain(self.files().map(name)).sum()
+        open_part_in(dir, &|_, _| true)
     }
 
     pub(crate) fn of(dir: Dir, index: Index) -> Self {

@@ -54,6 +54,7 @@ pub mod fuzzing;
 mod index;
 mod item;
 pub mod load;
+mod partial;
 mod payload;
 pub mod pickle;
 pub mod region;
@@ -62,6 +63,8 @@ pub mod storage;
 mod stream;
 mod threads;
 pub mod titan;
+#[doc(hidden)]
+pub mod unstable;
 pub mod value;
 pub mod verify;
 pub mod writer;

@@ -159,7 +159,7 @@ fn check_index_memory(ranks: u64) {
 
     MEMORY.reset_peak_usage();
     let (before, own) = (MEMORY.current_usage(), rows(ranks / 3));
-    let part = Checkpoint::open_part(scratch.path(), &|_, saved| *saved == own).unwrap();
+    let part = dcp::unstable::open_part(scratch.path(), &|_, saved| *saved == own).unwrap();
     let took = MEMORY.peak_usage() - before;
     println!("{took} bytes of memory for an index of {}", index.bytes);
     assert!(took < 6_000_000 && index.bytes > 6_000_000, "{took} bytes of memory");

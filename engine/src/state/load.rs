@@ -49,7 +49,7 @@ impl Engine {
         abort: &dyn Fn() -> bool,
     ) -> Result<Step, Error> {
         let needs = self.needs(self.target());
-        let checkpoint = Checkpoint::open_part(folder, &|fqn, saved| needs.meets(fqn, saved))?;
+        let checkpoint = dcp::unstable::open_part(folder, &|fqn, saved| needs.meets(fqn, saved))?;
         let source = Source { checkpoint: checkpoint.with_torchtitan_names()?, folder };
         let saved = Saved::new(&source.checkpoint, folder, abort);
         let slots =

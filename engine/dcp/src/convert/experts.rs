@@ -8,10 +8,11 @@
 //! | Llama 4, in `feed_forward` | Those two, transposed |
 //! | GPT-OSS, with biases | Those two, transposed; gate and up are interleaved and stay together |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::dequantize::Dequantized;
 use super::hugging_face::odd;
+use super::omitted::omitted;
 use super::views::{Matrix, View, Views};
 use super::{Error, Source, Tensor};
 
@@ -89,19 +90,6 @@ pub fn unstack<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
 
 pub(super) fn stacked_name(module: &str, projection: &str) -> String {
     format!("{module}{EXPERTS}*.{projection}.weight")
-}
-
-/// The prefixes of the tensors that [`stack`] leaves out.
-#[doc(hidden)]
-pub fn omitted(source: &dyn Source) -> BTreeSet<String> {
-    let prefix = |fqn: String| {
-        let rest = fqn.strip_prefix("model.").unwrap_or(&fqn);
-        let parts = ["vision_model.", "vision_tower.", "multi_modal_projector."];
-        let vision = parts.into_iter().find_map(|part| fqn.strip_suffix(rest.strip_prefix(part)?));
-        // Only a multi-token prediction layer has this projection.
-        vision.or(fqn.strip_suffix("eh_proj.weight")).map(str::to_owned)
-    };
-    source.tensors().into_iter().filter_map(|tensor| prefix(tensor.fqn)).collect()
 }
 
 fn language_model<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {

@@ -70,13 +70,6 @@ impl Family {
         }
     }
 
-    /// Hugging Face's name for one of ours, in an architecture whose layers have `extra` tensors.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn hf_name_of(self, own: &str, extra: &'static [Row]) -> Option<String> {
-        self.hf_name(own, extra).map(|(name, ..)| name)
-    }
-
     /// Outside of layers, and in a layer, whose names there begin as said.
     fn rows(self) -> (&'static [Row], &'static [Row], &'static str) {
         match self {
@@ -101,7 +94,11 @@ impl Family {
     }
 
     /// Hugging Face's name for one of ours, which of its parts it is, and the row.
-    fn hf_name(self, own: &str, extra: &'static [Row]) -> Option<(String, usize, &'static Row)> {
+    pub(crate) fn hf_name(
+        self,
+        own: &str,
+        extra: &'static [Row],
+    ) -> Option<(String, usize, &'static Row)> {
         let (outer, inner, layers) = self.rows();
         let find = |rows: &'static [Row], name: &str| {
             rows.iter().find_map(|row| Some((row, row.1.iter().position(|own| *own == name)?)))

@@ -39,6 +39,7 @@ pub mod experts;
 mod fresh;
 pub mod hugging_face;
 pub mod litgpt;
+pub(crate) mod omitted;
 mod pieces;
 mod reader;
 mod safetensors;

@@ -29,7 +29,7 @@
 mod beneath;
 mod local;
 mod metered;
-mod passwords;
+pub(crate) mod passwords;
 mod remote;
 
 use std::fmt;
@@ -43,8 +43,7 @@ use crate::error::Error;
 pub use local::Local;
 #[doc(hidden)]
 pub use metered::{Metered, Traffic};
-#[doc(hidden)]
-pub use passwords::hide_passwords;
+use passwords::hide_passwords;
 pub use remote::{Remote, outlast_outages, take_outage};
 
 static TRANSFERRED: AtomicU64 = AtomicU64::new(0);

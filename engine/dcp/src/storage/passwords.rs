@@ -4,7 +4,6 @@
 const SECRETS: [&str; 6] = ["sig", "signature", "token", "password", "secret", "key"];
 
 /// `text` with `***` for the credentials of each URL in it. A URL need not be valid.
-#[doc(hidden)]
 #[must_use]
 pub fn hide_passwords(text: &str) -> String {
     let mut parts = text.split("://");

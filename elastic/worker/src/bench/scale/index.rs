@@ -4,7 +4,7 @@ use std::{error::Error, time::Instant};
 
 use dcp::{
     Checkpoint, Dtype, Region, ShardIndex, ShardWriter,
-    storage::Metered,
+    unstable::{Metered, index_bytes, open_part_in},
     writer::{Entry, Kind},
 };
 
@@ -38,13 +38,13 @@ fn open(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
 
     let began = Instant::now();
     let needs = engine.needs(mesh.shard(mesh.ranks() / 2));
-    let checkpoint = Checkpoint::open_part_in(bucket.dir(), &|fqn, saved| needs.meets(fqn, saved))?;
+    let checkpoint = open_part_in(bucket.dir(), &|fqn, saved| needs.meets(fqn, saved))?;
     let (time, traffic) = (began.elapsed(), bucket.take());
     Ok(Cost {
         time: Some(time),
         bytes: Some(traffic.bytes),
         launches: Some(traffic.requests),
-        memory: Some(checkpoint.index_bytes() as u64),
+        memory: Some(index_bytes(&checkpoint) as u64),
         sockets: None,
     })
 }

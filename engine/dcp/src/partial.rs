@@ -1,0 +1,40 @@
+//! Opens a checkpoint with only the part of its index that a reader needs.
+
+use std::path::Path;
+
+use crate::checkpoint::Checkpoint;
+use crate::error::Error;
+use crate::index::{self, Chunk, TensorEntry, Wanted};
+use crate::storage::Dir;
+
+/// [`Checkpoint::open`] for a reader of only the `wanted` shards. If we wrote the index, it holds
+/// no others but whole tensors, and reading them is an error.
+pub fn open_part(path: &Path, wanted: Wanted<'_>) -> Result<Checkpoint, Error> {
+    let opened = open_part_in(Dir::at(path)?, wanted);
+    if matches!(opened, Err(Error::NoIndex(_)))
+        && path.extension().is_some_and(|end| end == "safetensors")
+        && let Some((dir, name)) = Dir::above(path)?
+    {
+        let index = index::of_file(&dir, name)?;
+        return Ok(Checkpoint::of(dir, index));
+    }
+    opened
+}
+
+/// [`open_part`] for a folder of a storage.
+pub fn open_part_in(dir: Dir, wanted: Wanted<'_>) -> Result<Checkpoint, Error> {
+    let index = index::find(&dir, wanted)?;
+    Ok(Checkpoint::of(dir, index))
+}
+
+/// About the bytes that the index holds for tensors, shards and files. For benchmarks.
+#[must_use]
+pub fn index_bytes(checkpoint: &Checkpoint) -> usize {
+    let name = |name: &str| size_of::<String>() + name.len();
+    let tensor = |(fqn, entry): (&String, &TensorEntry)| {
+        let chunk = size_of::<Chunk>() + 2 * size_of_val(&entry.shape[..]);
+        // Its path repeats the key twice.
+        3 * name(fqn) + size_of::<TensorEntry>() + entry.chunks.len() * chunk
+    };
+    checkpoint.index.tensors.iter().map(tensor).chain(checkpoint.files().map(name)).sum()
+}

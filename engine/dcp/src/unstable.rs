@@ -1,0 +1,13 @@
+//! What the workspace's crates share beyond the stable API. It may change in any release.
+
+use crate::convert::hugging_face::{Family, Row};
+
+pub use crate::convert::omitted::omitted;
+pub use crate::partial::{index_bytes, open_part, open_part_in};
+pub use crate::storage::passwords::hide_passwords;
+
+/// Hugging Face's name for one of ours, in an architecture whose layers have `extra` tensors.
+#[must_use]
+pub fn hugging_face_name(family: Family, own: &str, extra: &'static [Row]) -> Option<String> {
+    family.hf_name(own, extra).map(|(name, ..)| name)
+}
