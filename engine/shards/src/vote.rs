@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use job_types::codec;
 use trajectory::{
-    unstable::relay::{Count, Relay},
+    unstable::{Count, Relay},
     vote::Ballot,
 };
 use transport::collective::Communicator;

@@ -5,8 +5,7 @@ pub mod ledger;
 mod loss_chain;
 pub mod norms;
 pub mod permutation;
-#[doc(hidden)]
-pub mod relay;
+mod relay;
 pub mod spikes;
 #[doc(hidden)]
 pub mod unstable;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use job_types::{Step, codec};
 
-pub use crate::count::Count;
+use crate::count::Count;
 use crate::{
     norms::join,
     vote::{Ballot, Error},

@@ -160,19 +160,12 @@ fn norm(verdict: &Verdict) -> f32 {
     (verdict.grad_norm as f32).min(f32::MAX)
 }
 
-/// Attributes the history to `data`, unless it was saved with the identity of its data.
-#[doc(hidden)]
-pub fn assume_data(monitor: &mut LossMonitor, data: u64) {
-    if monitor.data == 0 {
-        monitor.data = data;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use job_types::Step;
 
     use super::*;
+    use crate::unstable::assume_data;
 
     /// The skipped steps, and the first step and the explosion of the last rise. The monitor goes
     /// through a checkpoint after every step.

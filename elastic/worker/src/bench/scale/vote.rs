@@ -11,7 +11,7 @@ use job::{
 };
 use trajectory::{
     norms,
-    unstable::relay::{Count, Relay},
+    unstable::{Count, Relay},
     vote::{Ballot, Verdict},
 };
 use transport::collective::Rehearsal;
