@@ -1,0 +1,206 @@
+//! Lays out a model's parameters: checks their declarations, splits them over lanes, and places them.
+
+use std::{collections::HashSet, ops::Range};
+
+use layouts::model::Moe;
+
+use super::{Declaration, Layout, Param, Split};
+use crate::aligned::LINE;
+
+/// A model whose parameters have no layout.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// Two parameters of one name.
+    #[error("two parameters are named {0:?}: names are identities and must differ")]
+    Duplicate(String),
+    /// A tie that leads nowhere.
+    #[error("parameter {name:?} is tied to {to:?}, of which there is none of its shape and split")]
+    Tied {
+        /// Name of the parameter.
+        name: String,
+        /// What it is tied to.
+        to: String,
+    },
+    /// A dimension that lanes do not divide.
+    #[error("parameter {name:?} of shape {shape:?} does not split into {lanes} equal parts")]
+    Uneven {
+        /// Name of the parameter.
+        name: String,
+        /// Its shape.
+        shape: Vec<usize>,
+        /// Lanes.
+        lanes: usize,
+    },
+    /// More elements or blocks than can be counted.
+    #[error("parameter {name:?} of shape {shape:?} makes the model too large to lay out")]
+    TooLarge {
+        /// Name of the parameter.
+        name: String,
+        /// Its shape.
+        shape: Vec<usize>,
+    },
+}
+
+impl Layout {
+    /// Lays parameters out in the order given, whole.
+    ///
+    /// # Errors
+    /// [`Error`]: a name used twice, or sizes beyond the address space.
+    pub fn new(declarations: impl IntoIterator<Item = Declaration>) -> Result<Self, Error> {
+        Self::in_lanes(declarations, 1)
+    }
+
+    /// Lays them out for tensor-parallel groups of `lanes` ranks.
+    ///
+    /// # Errors
+    /// As [`Self::new`]; [`Error::Uneven`].
+    pub fn in_lanes(
+        declarations: impl IntoIterator<Item = Declaration>,
+        lanes: usize,
+    ) -> Result<Self, Error> {
+        Self::in_batches(declarations, lanes, 1)
+    }
+
+    /// Lays them out for expert parallelism: all `lanes` divide the experts, and they form
+    /// `batches` tensor-parallel groups, each of which divides the other parameters.
+    #[doc(hidden)]
+    pub fn in_batches(
+        declarations: impl IntoIterator<Item = Declaration>,
+        lanes: usize,
+        batches: usize,
+    ) -> Result<Self, Error> {
+        let is_stack =
+            |param: &Declaration| Moe::is_expert(&param.name) && param.split == Split::Rows;
+        Self::build(declarations, lanes, batches, is_stack)
+    }
+
+    /// [`Self::new`], where shards may cut between the rows of any stack of matrices.
+    #[doc(hidden)]
+    pub fn stacked(declarations: impl IntoIterator<Item = Declaration>) -> Result<Self, Error> {
+        Self::build(declarations, 1, 1, |param| !param.shape.contains(&0))
+    }
+
+    /// Marks the expert biases.
+    #[doc(hidden)]
+    pub fn with_balance_step(mut self, step: Option<f64>) -> Self {
+        for param in self.params.iter_mut().filter(|param| Moe::is_balance_bias(&param.name)) {
+            param.balance_step = step.map(|step| step as f32);
+        }
+        self
+    }
+
+    fn build(
+        declarations: impl IntoIterator<Item = Declaration>,
+        lanes: usize,
+        batches: usize,
+        is_stack: fn(&Declaration) -> bool,
+    ) -> Result<Self, Error> {
+        let declarations: Vec<_> = declarations.into_iter().collect();
+        check_names(&declarations)?;
+        check_ties(&declarations)?;
+        let mut layout = Self { params: Vec::new(), elements: 0, blocks: 0, lanes, batches };
+        for lane in 0..lanes {
+            for (index, declaration) in declarations.iter().enumerate() {
+                let Declaration { name, shape, .. } = declaration;
+                let lanes = if Moe::is_expert(name) { lanes } else { lanes / batches };
+                let Some(part) = divide(declaration, is_stack(declaration), lane, lanes) else {
+                    return Err(Error::Uneven { name: name.clone(), shape: shape.clone(), lanes });
+                };
+                if layout.place(index, part).is_none() {
+                    return Err(Error::TooLarge { name: name.clone(), shape: shape.clone() });
+                }
+            }
+        }
+        Ok(layout)
+    }
+
+    /// Appends a part of the `index`-th parameter. `None` if a size overflows.
+    fn place(&mut self, index: usize, part: Param) -> Option<()> {
+        let product = |product: usize, size: &usize| product.checked_mul(*size);
+        // The first lane has the largest part, and every lane has room for that.
+        let largest = if part.lane == 0 { &part } else { &self.params[index] };
+        let elements = largest.shape.iter().try_fold(1usize, product)?;
+        let end = self.elements.checked_add(elements)?.checked_next_multiple_of(LINE)?;
+        end.checked_mul(size_of::<f32>())?;
+        let param = Param { offset: self.elements, first_block: self.blocks, ..part };
+        self.blocks = self.blocks.checked_add(u32::try_from(param.blocks()).ok()?)?;
+        self.elements = end;
+        self.params.push(param);
+        Some(())
+    }
+}
+
+fn check_names(declarations: &[Declaration]) -> Result<(), Error> {
+    let mut names = HashSet::new();
+    match declarations.iter().find(|param| !names.insert(&param.name)) {
+        Some(duplicate) => Err(Error::Duplicate(duplicate.name.clone())),
+        None => Ok(()),
+    }
+}
+
+/// Each tie must name an untied parameter of the same shape and split.
+fn check_ties(declarations: &[Declaration]) -> Result<(), Error> {
+    for param in declarations {
+        let Some(target) = &param.tied else { continue };
+        let is_target = |other: &Declaration| {
+            other.name == *target
+                && other.shape == param.shape
+                && other.split == param.split
+                && other.tied.is_none()
+        };
+        if !declarations.iter().any(is_target) {
+            return Err(Error::Tied { name: param.name.clone(), to: target.clone() });
+        }
+    }
+    Ok(())
+}
+
+/// A lane's part of a parameter, without a place yet. None where lanes do not divide it.
+fn divide(declaration: &Declaration, is_stack: bool, lane: usize, lanes: usize) -> Option<Param> {
+    let Declaration { name, shape, split, initial, decay, tied } = declaration.clone();
+    let (experts, shape) = match shape[..] {
+        [experts, rows, columns] if is_stack => {
+            (Some(experts), vec![experts.checked_mul(rows)?, columns])
+        }
+        _ => (None, shape),
+    };
+    let (mut part, mut origin) = (shape.clone(), vec![0; shape.len()]);
+    let dimension = match split {
+        Split::Copied => None,
+        Split::Rows => Some(0),
+        Split::Columns => Some(1),
+    };
+    if let Some(dimension) = dimension.filter(|_| lanes > 1) {
+        let size = *part.get(dimension)?;
+        let may_be_uneven = split == Split::Rows && !Moe::is_expert(&name) && size > lanes;
+        if !(may_be_uneven || size.is_multiple_of(lanes)) {
+            return None;
+        }
+        let own = part_of(size, lane % lanes, lanes);
+        (origin[dimension], part[dimension]) = (own.start, own.len());
+    }
+    Some(Param {
+        name,
+        shape: part,
+        whole: shape,
+        origin,
+        split,
+        lane,
+        offset: 0,
+        initial,
+        decay,
+        tied,
+        parts: if split == Split::Copied { 1 } else { lanes },
+        first_block: 0,
+        experts,
+        balance_step: None,
+    })
+}
+
+/// The `index`-th of `parts` consecutive parts of `0..size`. The first ones take the remainder.
+#[doc(hidden)]
+#[must_use]
+pub fn part_of(size: usize, index: usize, parts: usize) -> Range<usize> {
+    let start = |index: usize| size / parts * index + index.min(size % parts);
+    start(index)..start(index + 1)
+}
