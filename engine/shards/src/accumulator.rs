@@ -5,7 +5,7 @@ use std::ops::Range;
 use layouts::tree::Counter;
 use transport::collective::Reduction;
 
-use crate::{Buffer, Result, Rows};
+use crate::{Buffer, Result, Rows, buffer::cast};
 
 /// Accumulates the gradients of consecutive micro-batches.
 ///
@@ -196,15 +196,4 @@ impl<B: Buffer> Accumulator<B> {
             None => Open { first: current, sum: self.buffer.allocate(self.kind)? },
         })
     }
-}
-
-/// A complete sum in float32.
-#[doc(hidden)]
-pub fn widen<B: Buffer>(sum: B) -> Result<B> {
-    if sum.kind() == B::F32 { Ok(sum) } else { cast(&sum, B::F32) }
-}
-
-fn cast<B: Buffer>(values: &B, kind: B::Kind) -> Result<B> {
-    let mut copy = B::empty(values.len(), kind, values.device())?;
-    copy.accumulate(values, false).map(|()| copy)
 }

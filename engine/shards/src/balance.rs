@@ -137,22 +137,7 @@ impl Cluster {
         spare: u64,
         deadline: Instant,
     ) -> Result<()> {
-        self.limit_rebalancing_of(comm, (run.into(), gpu), spare, deadline)
-    }
-
-    /// [`Self::limit_rebalancing`] for sums in any dtype.
-    #[doc(hidden)]
-    pub fn limit_rebalancing_of(
-        &mut self,
-        comm: &mut dyn Communicator,
-        (run, gpu): (Estimator, Option<GpuOptions>),
-        spare: u64,
-        deadline: Instant,
-    ) -> Result<()> {
-        let Some(balancer) = &mut self.balancer else { return Ok(()) };
-        let spare = all_gather(comm, &spare, deadline)?.into_iter().fold(spare, u64::min);
-        balancer.limit = Some(MemoryLimit { run, gpu, spare });
-        Ok(())
+        limit_rebalancing(self, comm, (run.into(), gpu), spare, deadline)
     }
 
     /// Deals the next steps' `total` micro-batches for these compute times by rank, in percent of
@@ -197,6 +182,20 @@ impl Cluster {
         }
         Some(workload)
     }
+}
+
+/// [`Cluster::limit_rebalancing`] for sums in any dtype.
+pub fn limit_rebalancing(
+    cluster: &mut Cluster,
+    comm: &mut dyn Communicator,
+    (run, gpu): (Estimator, Option<GpuOptions>),
+    spare: u64,
+    deadline: Instant,
+) -> Result<()> {
+    let Some(balancer) = &mut cluster.balancer else { return Ok(()) };
+    let spare = all_gather(comm, &spare, deadline)?.into_iter().fold(spare, u64::min);
+    balancer.limit = Some(MemoryLimit { run, gpu, spare });
+    Ok(())
 }
 
 #[cfg(test)]

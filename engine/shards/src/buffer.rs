@@ -141,3 +141,13 @@ impl<B: Buffer> Rows<'_, B> {
         rows.map(move |row| self.matrix.slice(row * length..(row + 1) * length))
     }
 }
+
+/// A complete sum in float32.
+pub fn widen<B: Buffer>(sum: B) -> Result<B> {
+    if sum.kind() == B::F32 { Ok(sum) } else { cast(&sum, B::F32) }
+}
+
+pub(crate) fn cast<B: Buffer>(values: &B, kind: B::Kind) -> Result<B> {
+    let mut copy = B::empty(values.len(), kind, values.device())?;
+    copy.accumulate(values, false).map(|()| copy)
+}

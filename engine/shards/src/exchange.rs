@@ -131,8 +131,7 @@ impl<B: Buffer> Exchange<B> {
 
     /// Exchanges `own` directions instead of a gradient, and returns those of the copies once they
     /// have arrived. They cover a `part` of each shard. The exchange must not overlap.
-    #[doc(hidden)]
-    pub fn directions(
+    pub(crate) fn directions(
         mut self,
         (own, kind): (&Sharded<B>, B::Kind),
         part: impl Fn(&Portion) -> Portion,

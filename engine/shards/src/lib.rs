@@ -8,8 +8,7 @@
 
 pub mod accumulator;
 mod aligned;
-#[doc(hidden)]
-pub mod all_reduce;
+mod all_reduce;
 mod balance;
 mod buffer;
 pub mod checksum;
@@ -17,23 +16,19 @@ mod cluster;
 pub mod digest;
 mod error;
 pub mod exchange;
-#[doc(hidden)]
-pub mod final_digests;
+mod final_digests;
 pub mod gather;
 mod kernels;
 pub mod layout;
 pub mod load;
-#[doc(hidden)]
-pub mod matrices;
+mod matrices;
 pub mod moves;
-#[doc(hidden)]
-pub mod needs;
+mod needs;
 pub mod norm;
 pub mod optimizer;
 mod pages;
 pub mod placement;
-#[doc(hidden)]
-pub mod policy;
+mod policy;
 pub mod reduce_scatter;
 mod reshard;
 pub mod save;
@@ -44,8 +39,7 @@ mod threads;
 pub mod transfer;
 #[doc(hidden)]
 pub mod unstable;
-#[doc(hidden)]
-pub mod vote;
+mod vote;
 
 pub use balance::ComputeTimer;
 pub use buffer::{Buffer, Rows};

@@ -1,6 +1,43 @@
 //! What the engine and `elastic.fit` share beyond the stable API. It may change in any release.
 
 pub use crate::{
-    all_reduce, final_digests as digests, matrices, needs, optimizer::element_wise as optimizer,
-    policy, threads::for_each, vote,
+    balance::limit_rebalancing,
+    buffer::widen,
+    layout::build::{expert_parallel_layout, part_of},
+    threads::for_each,
 };
+
+/// The reduction of accumulated gradients in tree order (TRAJ-1): the all-reduce of DDP and HSDP,
+pub mod all_reduce {
+    pub use crate::all_reduce::*;
+}
+
+/// The digests of the final state, computed with bounded memory.
+pub mod digests {
+    pub use crate::final_digests::*;
+}
+
+/// The part of an optimizer step that needs whole matrices, such as Muon's orthogonalization.
+pub mod matrices {
+    pub use crate::matrices::*;
+}
+
+/// Which saved shards a rank reads, so that it holds no others of a checkpoint's index.
+pub mod needs {
+    pub use crate::needs::*;
+}
+
+/// The element-wise optimizers of the engine and of `fit(shard=True)`.
+pub mod optimizer {
+    pub use crate::optimizer::element_wise::*;
+}
+
+/// What a trainer does between steps and after the last one: divergence (DIV-1), loss explosions
+pub mod policy {
+    pub use crate::policy::*;
+}
+
+/// Runs the [`Relay`] of a vote.
+pub mod vote {
+    pub use crate::vote::*;
+}

@@ -1,10 +1,11 @@
 //! The embedding and the output head, with the rows that LoRA trains for some tokens. Every
 //! tensor-parallel rank holds all those rows, as differences to the frozen ones.
 
+use shards::unstable::part_of;
 use tch::Tensor;
 
 use super::{Error, Unit, batch::upload};
-use crate::{layout::part_of, parallel::tensor::TIME};
+use crate::parallel::tensor::TIME;
 
 impl Unit<'_> {
     /// [`Self::embedding`] of `tok_embeddings`.

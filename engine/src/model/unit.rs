@@ -9,6 +9,7 @@ use std::{
 };
 
 use layouts::model::{Extensions, Local};
+use shards::unstable::part_of;
 use tch::{Device, Kind, Tensor};
 
 use super::{
@@ -18,7 +19,6 @@ use super::{
 use crate::{
     autograd::{deferred_wgrad::Products, selective_ac::Cheap},
     ffi::flash::is_deterministic,
-    layout::part_of,
     parallel::{context::attend, tensor::TIME},
     quantize::float8,
 };

@@ -1,7 +1,7 @@
 //! Data parallelism over accumulated gradients: the all-reduce of DDP and HSDP, and the
 //! reduce-scatter of ZeRO-1. A bucket's reduction overlaps with the rest of the backward pass.
 
-use shards::{accumulator::widen, unstable::all_reduce::AllReduce};
+use shards::unstable::{all_reduce::AllReduce, widen};
 use transport::collective::{Reduce, Reduction};
 
 use super::{fsdp::Splits, groups::Comms};

@@ -7,6 +7,7 @@ use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use dcp::Checkpoint;
 use layouts::model::{BaseFormat, Lora, Moe};
+use shards::unstable::expert_parallel_layout;
 use tch::{Device, Kind, Tensor};
 
 use super::sharded::Sharded;
@@ -47,15 +48,18 @@ impl Base {
         let kind = |name: &str| if Moe::is_balance_bias(name) { Kind::Float } else { compute };
         let formats: Vec<_> =
             params.iter().map(|param| (lora.format(param), kind(&param.name))).collect();
-        let unpacked = Layout::in_batches(params, lanes, batches)?;
+        let unpacked = expert_parallel_layout(params, lanes, batches)?;
         let records = |(param, (format, kind)): (&Param, &(BaseFormat, Kind))| {
             let (elements, bytes) = format.record(kind.elt_size_in_bytes());
             let split = if param.split == Split::Copied { Split::Copied } else { Split::Rows };
             let shape = [param.parts() * param.elements().div_ceil(elements), bytes / WORD];
             Declaration::new(&param.name, &shape, split, Initial::Zeros)
         };
-        let packed =
-            Layout::in_batches(unpacked.lane(0).iter().zip(&formats).map(records), lanes, batches)?;
+        let packed = expert_parallel_layout(
+            unpacked.lane(0).iter().zip(&formats).map(records),
+            lanes,
+            batches,
+        )?;
         Ok(Self { unpacked, packed: Arc::new(packed), formats, folder, seed: config.training.seed })
     }
 

@@ -63,7 +63,7 @@ impl Engine {
             bfloat16_sums: self.options.bfloat16_sums,
             ..run.into()
         };
-        Ok(cluster.limit_rebalancing_of(comm, (run, gpu), spare, deadline)?)
+        Ok(shards::unstable::limit_rebalancing(cluster, comm, (run, gpu), spare, deadline)?)
     }
 
     /// Deals the next steps' micro-batches for these compute times by rank, in percent of the usual

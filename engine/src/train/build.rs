@@ -6,6 +6,7 @@ use layouts::{
     model::{Footprint, Outline},
     unstable::{check_float8_shards, expert_batches},
 };
+use shards::unstable::expert_parallel_layout;
 
 use crate::{
     Config, Device, Error, Options, config,
@@ -39,7 +40,7 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     let lanes = config.parallelism.mesh.tensor.max(1) as usize;
     let batches = expert_batches(extensions, lanes);
     let balance_step = extensions.moe.as_ref().and_then(|moe| moe.load_balance_coeff);
-    let layout = Layout::in_batches(trained.parameters(), lanes, batches)?;
+    let layout = expert_parallel_layout(trained.parameters(), lanes, batches)?;
     let layout = Arc::new(layout.with_balance_step(balance_step));
     check(config, options, &whole, &layout)?;
     let base = extensions.lora.as_ref().map(|lora| {

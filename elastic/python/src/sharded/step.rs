@@ -6,10 +6,10 @@ use actors::worker::TrainerError;
 use job::{codec, shares::TreeNode};
 use shards::{
     Buffer, Cluster, Sharded,
-    accumulator::{Accumulator, widen},
+    accumulator::Accumulator,
     exchange::Exchange,
     norm,
-    unstable::{all_reduce::AllReduce, policy::Context, vote::cast},
+    unstable::{all_reduce::AllReduce, policy::Context, vote::cast, widen},
 };
 use trajectory::vote::Ballot;
 use transport::collective::Communicator;

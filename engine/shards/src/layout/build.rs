@@ -58,20 +58,7 @@ impl Layout {
         declarations: impl IntoIterator<Item = Declaration>,
         lanes: usize,
     ) -> Result<Self, Error> {
-        Self::in_batches(declarations, lanes, 1)
-    }
-
-    /// Lays them out for expert parallelism: all `lanes` divide the experts, and they form
-    /// `batches` tensor-parallel groups, each of which divides the other parameters.
-    #[doc(hidden)]
-    pub fn in_batches(
-        declarations: impl IntoIterator<Item = Declaration>,
-        lanes: usize,
-        batches: usize,
-    ) -> Result<Self, Error> {
-        let is_stack =
-            |param: &Declaration| Moe::is_expert(&param.name) && param.split == Split::Rows;
-        Self::build(declarations, lanes, batches, is_stack)
+        expert_parallel_layout(declarations, lanes, 1)
     }
 
     /// [`Self::new`], where shards may cut between the rows of any stack of matrices.
@@ -128,6 +115,17 @@ impl Layout {
         self.params.push(param);
         Some(())
     }
+}
+
+/// Lays parameters out for expert parallelism: all `lanes` divide the experts, and they form
+/// `batches` tensor-parallel groups, each of which divides the other parameters.
+pub fn expert_parallel_layout(
+    declarations: impl IntoIterator<Item = Declaration>,
+    lanes: usize,
+    batches: usize,
+) -> Result<Layout, Error> {
+    let is_stack = |param: &Declaration| Moe::is_expert(&param.name) && param.split == Split::Rows;
+    Layout::build(declarations, lanes, batches, is_stack)
 }
 
 fn check_names(declarations: &[Declaration]) -> Result<(), Error> {
@@ -198,7 +196,6 @@ fn divide(declaration: &Declaration, is_stack: bool, lane: usize, lanes: usize) 
 }
 
 /// The `index`-th of `parts` consecutive parts of `0..size`. The first ones take the remainder.
-#[doc(hidden)]
 #[must_use]
 pub fn part_of(size: usize, index: usize, parts: usize) -> Range<usize> {
     let start = |index: usize| size / parts * index + index.min(size % parts);

@@ -30,8 +30,6 @@ use std::ops::Range;
 
 pub use layouts::model::{Declaration, Initial, Split};
 
-#[doc(hidden)]
-pub use self::build::part_of;
 pub use self::{blocks::BLOCK_ELEMENTS, build::Error, cuts::Slice, param::Param};
 pub use crate::aligned::AlignedBuffer;
 
@@ -52,7 +50,7 @@ impl Layout {
         self.lanes
     }
 
-    /// Number of tensor-parallel groups; see [`Self::in_batches`].
+    /// Number of tensor-parallel groups; see [`expert_parallel_layout`](crate::unstable::expert_parallel_layout).
     #[doc(hidden)]
     #[must_use]
     pub fn batches(&self) -> usize {

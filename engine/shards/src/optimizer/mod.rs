@@ -2,6 +2,5 @@
 
 pub mod adamw;
 pub mod clip;
-#[doc(hidden)]
-pub mod element_wise;
+pub(crate) mod element_wise;
 pub mod sgd;
