@@ -7,6 +7,8 @@
 //! Nothing here knows actors, QUIC or Raft; `tch` types stay inside.
 
 mod autograd;
+mod bench;
+mod compat;
 pub mod config;
 pub mod data;
 mod device;

@@ -10,6 +10,15 @@ pub use shards::unstable::{
 use transport::collective::Gpu;
 
 use crate::{Device, Engine, Error, device::cuda};
+pub use crate::{
+    parallel::fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered},
+    state::cursor::last_loss,
+};
+
+/// What benchmarks ask of an engine.
+pub mod bench {
+    pub use crate::bench::*;
+}
 
 /// The digests for the final report. All ranks call it together.
 pub fn final_digests(

@@ -17,7 +17,8 @@ use dcp::staging::Buffers;
 use engine::{
     Device, Engine,
     unstable::{
-        Request, TASK, all_gather, final_digests, gpu_without_cache,
+        Request, TASK, all_gather, all_reduce_in_one_hop, final_digests, gpu_without_cache,
+        keep_weights_gathered, last_loss,
         policy::{self, Context, Diverged},
     },
 };
@@ -405,9 +406,9 @@ impl Trainer for EngineTrainer {
             // Keys such as `training.enable_cpu_offload` are each node's own.
             let all = all_gather(mesh, &(run.reshards, spare), deadline)?;
             run.reshards = all.iter().any(|(reshards, _)| *reshards);
-            engine.keep_weights_gathered(!run.reshards);
+            keep_weights_gathered(engine, !run.reshards);
             if all.iter().any(|(_, spare)| *spare == 0) {
-                engine.all_reduce_in_one_hop();
+                all_reduce_in_one_hop(engine);
             }
             engine.group_micro_batches(mesh, run.clone(), round, deadline)?;
             engine.introduce_with(mesh, &host, &peers, deadline)?;
@@ -589,7 +590,7 @@ impl Trainer for EngineTrainer {
             |done, total| monitor.iter().for_each(|of| of.task_progress(TASK, done, total));
         let request = Request::new(kind.has_sha256(), checksums, &progress);
         let digests = |of: &mut Engine, cx: &mut Context| final_digests(of, &request, cx);
-        let loss = self.engine()?.last_loss().unwrap_or(f32::NAN);
+        let loss = last_loss(self.engine()?).unwrap_or(f32::NAN);
         let cx = &mut Context { comm: mesh, abort, deadline };
         let finished = self.call(|engine| policy::finish(engine, loss, validate, digests, cx))?;
         let (mut report, checksums) = finished.map_err(|diverged| self.diverged(diverged))?;

@@ -54,7 +54,7 @@ pub(crate) struct ParallelContext {
     replicas: Teams,
     pub(crate) routes: Option<Routes>,
     sharding: Sharding,
-    /// See [`crate::Engine::keep_weights_gathered`].
+    /// See [`crate::unstable::keep_weights_gathered`].
     pub(crate) keeps_weights: bool,
     limit: Option<RoundLimit>,
     /// Whether all pipelines have equally many turns.

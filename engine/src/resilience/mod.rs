@@ -68,12 +68,6 @@ impl Engine {
         policy::protect(self, &mut Context { comm, abort, deadline })
     }
 
-    /// Waits for the background update of the peer copies, as the next step would. For benchmarks.
-    #[doc(hidden)]
-    pub fn wait_for_peer_copy(&mut self) -> Result<(), Error> {
-        Ok(self.state.store.spares.settled().map(drop)?)
-    }
-
     /// This rank's shards and findings.
     #[must_use]
     pub fn health(&self) -> Health {

@@ -84,14 +84,6 @@ impl Engine {
         self.position().and(self.cursor.losses.rise(self.options.spikes))
     }
 
-    /// The loss of the latest step, whichever rank or run computed it. `None` if it was not finite,
-    /// or if the state comes from a checkpoint without it.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn last_loss(&self) -> Option<f32> {
-        self.position().and(self.cursor.last_loss).map(f32::from_bits)
-    }
-
     /// The cursor at the first sample of the step after `step`.
     pub(crate) fn cursor_after(&self, step: Step) -> Cursor {
         let skips = self.skips.iter().filter(|(after, _)| *after == step.0);
@@ -108,6 +100,13 @@ impl Engine {
         next.losses.observe(self.options.spikes, verdict, batches.map_or(0, Batches::identity));
         next
     }
+}
+
+/// The loss of the latest step, whichever rank or run computed it. `None` if it was not finite,
+/// or if the state comes from a checkpoint without it.
+#[must_use]
+pub fn last_loss(engine: &Engine) -> Option<f32> {
+    engine.position().and(engine.cursor.last_loss).map(f32::from_bits)
 }
 
 #[cfg(test)]

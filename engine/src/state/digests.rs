@@ -85,16 +85,6 @@ impl Engine {
         Ok(self.state.store.checksums(comm, (mesh, progress.step), abort, deadline)?)
     }
 
-    /// What the holder of `shard` adds to [`Self::checksums`] if all its values are zero. It reads
-    /// one chunk of host memory again and again. For benchmarks.
-    #[doc(hidden)]
-    pub fn checksum_zeros(&self, shard: Shard) -> Result<Vec<u64>, Error> {
-        let zeros = Flat::empty(CHUNK, Kind::Float, Device::Cpu)?.filled(0.0)?;
-        let read = |_, elements: &Range<usize>| Ok(zeros.slice(0..elements.len())?);
-        let tensors = 1 + self.state.store.slots().len();
-        Ok(sums(&self.layout, &self.placement.portion(shard), tensors, read)?)
-    }
-
     /// The mesh and the progress, once the rank holds just what its place asks for.
     pub(crate) fn settled(&mut self, comm: &dyn Communicator) -> Result<(Mesh, Progress), Error> {
         self.check_mesh(comm)?;

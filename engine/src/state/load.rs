@@ -108,36 +108,8 @@ impl Engine {
     }
 
     /// What the holder of a shard reads of a checkpoint.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn needs(&self, shard: Shard) -> Needs {
+    pub(crate) fn needs(&self, shard: Shard) -> Needs {
         Needs::new(&self.layout, &self.placement.portion(shard), self.state.store.slots())
-    }
-
-    /// The key, the tensor's shape and the box of what `rank` of `mesh` saves, for benchmarks.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn saved_boxes(&self, mesh: Mesh, rank: u32) -> Vec<(String, Vec<u64>, Region)> {
-        let (held, mut boxes) = (self.placement.portion(mesh.shard(rank)), Vec::new());
-        let own = self.placement.cut(&held, mesh.copy(rank), mesh.copies());
-        for (param, slice) in own.slices(&self.layout).filter(|(param, _)| !param.is_copy()) {
-            for (_, region) in regions(param, slice.rows) {
-                let slots = self.state.store.slots().iter();
-                let keys = slots.map(|slot| state_key(&param.name, slot).0);
-                let keys = keys.chain([param.name.clone()]);
-                boxes.extend(keys.map(|fqn| (fqn, shape(param), region.clone())));
-            }
-        }
-        boxes
-    }
-
-    /// The reads that fill the weights of a shard.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn shard_reads(&self, shard: Shard) -> Vec<(String, Region)> {
-        let portion = self.placement.portion(shard);
-        let reads = pieces(&self.layout, &portion);
-        reads.map(|(param, _, region)| (param.key().to_owned(), region)).collect()
     }
 }
 

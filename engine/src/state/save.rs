@@ -99,7 +99,7 @@ impl Engine {
             scalars.write(&whole, &progress, copy)?;
             let path = ["train_state".into(), CURSOR.into()];
             copy.object(&format!("train_state.{CURSOR}"), &path, self.cursor.to_value());
-            if let Some(loss) = self.last_loss() {
+            if let Some(loss) = super::cursor::last_loss(self) {
                 let path = ["train_state".into(), LOSS.into()];
                 copy.object(&format!("train_state.{LOSS}"), &path, Value::Float(loss.into()));
             }

@@ -65,17 +65,4 @@ impl Engine {
             .state
             .replace(|store| store.commit_sync((mesh, self.protection.cluster.as_mut()), rank))?)
     }
-
-    /// Plans a rank's part of a reshard as [`Self::sync`] does, and returns the bytes that it would
-    /// receive. `held` and `wanted` are the shards of each rank. For benchmarks.
-    #[doc(hidden)]
-    pub fn plan_reshard(
-        &self,
-        rank: usize,
-        sources: &[Source],
-        shards: [&[Vec<Shard>]; 2],
-    ) -> Result<usize, Error> {
-        let [trained, frozen] = shards::moves::received(&self.placement, rank, sources, shards)?;
-        Ok(size_of::<f32>() * ((1 + self.state.store.slots().len()) * trained + frozen))
-    }
 }

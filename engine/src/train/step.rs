@@ -267,14 +267,7 @@ impl Engine {
     /// The number of parameters that this rank's place in the mesh owns.
     #[must_use]
     pub fn shard_elements(&self) -> usize {
-        self.elements_of(self.target())
-    }
-
-    /// The number of parameters in a shard.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn elements_of(&self, shard: Shard) -> usize {
-        self.placement.portion(shard).len()
+        self.placement.portion(self.target()).len()
     }
 
     /// Takes a place in a new generation: rank `rank` of a mesh in which `width` ranks

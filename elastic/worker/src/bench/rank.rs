@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 use common::machine;
 use config::Config;
-use engine::{Device, Engine};
+use engine::{Device, Engine, unstable::bench};
 use job::{
     Era, Generation, JobId, NodeId, Token,
     peers::Host,
@@ -117,7 +117,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
             update = prepared.elapsed();
         }
         // Background work must not run in the time of the next group.
-        engine.wait_for_peer_copy().map_err(text)?;
+        bench::wait_for_peer_copy(&mut engine).map_err(text)?;
         let memory = watch.as_ref().map_or(0, Watch::most);
         say(&Seen { update: update.as_secs_f64(), memory })?;
     }

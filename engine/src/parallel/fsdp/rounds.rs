@@ -101,24 +101,22 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes ZeRO-3 keep its weights gathered during each step of the generation entered, as ZeRO-2
-    /// does. All ranks must agree.
-    #[doc(hidden)]
-    pub fn keep_weights_gathered(&mut self, keeps: bool) {
-        self.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
-    }
-
-    /// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer, in the
-    /// generation entered. The bits are the same. All ranks must agree.
-    #[doc(hidden)]
-    pub fn all_reduce_in_one_hop(&mut self) {
-        self.parallel.iter_mut().for_each(|parallel| parallel.flatten_replicas());
-    }
-
     /// The most micro-batches that this rank runs together.
     #[must_use]
     pub fn round_size(&self) -> usize {
         let rounds = self.parallel.iter().flat_map(|parallel| &parallel.rounds);
         rounds.map(|round| round.micro_batches.len()).max().unwrap_or(0)
     }
+}
+
+/// Makes ZeRO-3 keep its weights gathered during each step of the generation entered, as ZeRO-2
+/// does. All ranks must agree.
+pub fn keep_weights_gathered(engine: &mut Engine, keeps: bool) {
+    engine.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
+}
+
+/// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer, in the
+/// generation entered. The bits are the same. All ranks must agree.
+pub fn all_reduce_in_one_hop(engine: &mut Engine) {
+    engine.parallel.iter_mut().for_each(|parallel| parallel.flatten_replicas());
 }

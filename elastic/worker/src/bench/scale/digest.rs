@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use engine::unstable::bench;
 use job::codec;
 
 use super::{Cost, Scale};
@@ -9,7 +10,7 @@ use super::{Cost, Scale};
 pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
     let (engine, ranks) = (scale.engine()?, scale.mesh.ranks());
     let began = Instant::now();
-    let sums = engine.checksum_zeros(scale.mesh.shard(ranks / 3));
+    let sums = bench::checksum_zeros(&engine, scale.mesh.shard(ranks / 3));
     let (time, sums) = (began.elapsed(), sums.map_err(|error| error.to_string())?);
     let bytes = codec::encode(&sums).len() as u64 * u64::from(ranks - 1);
     Ok(Cost { time: Some(time), bytes: Some(bytes), ..Cost::default() })

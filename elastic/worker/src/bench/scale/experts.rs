@@ -2,6 +2,8 @@
 
 use super::{Cost, Scale};
 
+use engine::unstable::bench;
+
 /// DeepSeek's own expert-parallel degree.
 const DEGREE: u32 = 64;
 /// Float32 weights, gradients and both moments.
@@ -19,7 +21,8 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
     ];
     let scale = Scale::new(ranks, &keys)?;
     let engine = scale.engine()?;
-    let elements = (0..ranks).map(|rank| engine.elements_of(scale.mesh.shard(rank)) as u64);
+    let elements =
+        (0..ranks).map(|rank| bench::elements_of(&engine, scale.mesh.shard(rank)) as u64);
     Ok(Cost { memory: elements.max().map(|most| BYTES_PER_ELEMENT * most), ..Cost::default() })
 }
 

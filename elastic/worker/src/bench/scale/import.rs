@@ -9,6 +9,7 @@ use dcp::{
     convert::{self, Source, Tensor, read_ahead},
     unstable::Metered,
 };
+use engine::unstable::bench;
 use job::model::Moe;
 use serde_json::json;
 
@@ -49,7 +50,7 @@ fn count(
     run: impl FnOnce(&Metered, &Path, Reads) -> Counted<()>,
 ) -> Result<Cost, String> {
     let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let reads = scale.engine()?.shard_reads(scale.mesh.shard(scale.mesh.ranks() / 2));
+    let reads = bench::shard_reads(&scale.engine()?, scale.mesh.shard(scale.mesh.ranks() / 2));
     let bucket = Metered::new(folder.path());
     run(&bucket, folder.path(), reads).map_err(|error| error.to_string())?;
     let traffic = bucket.take();

@@ -7,6 +7,7 @@ use dcp::{
     unstable::{Metered, index_bytes, open_part_in},
     writer::{Entry, Kind},
 };
+use engine::unstable::bench;
 
 use super::{Cost, Scale};
 
@@ -28,7 +29,7 @@ fn open(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
             let kind = Kind::Tensor { dtype: Dtype::F32, shape, region };
             Entry { path: vec![fqn.as_str().into()], fqn, offset, length, kind }
         };
-        let entries = engine.saved_boxes(mesh, rank).into_iter().map(entry).collect();
+        let entries = bench::saved_boxes(&engine, mesh, rank).into_iter().map(entry).collect();
         // The data files stay empty.
         let file = ShardWriter::create_in(&bucket.dir(), rank, 0)?.finish()?.file;
         shards.push(ShardIndex { file, entries });
@@ -37,7 +38,7 @@ fn open(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
     let _ = bucket.take();
 
     let began = Instant::now();
-    let needs = engine.needs(mesh.shard(mesh.ranks() / 2));
+    let needs = bench::needs(&engine, mesh.shard(mesh.ranks() / 2));
     let checkpoint = open_part_in(bucket.dir(), &|fqn, saved| needs.meets(fqn, saved))?;
     let (time, traffic) = (began.elapsed(), bucket.take());
     Ok(Cost {

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use config::schema::PeerCopies;
+use engine::unstable::bench;
 use job::{
     NodeId,
     peers::{Host, Partners},
@@ -30,7 +31,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
     let (engine, wanted) = (scale.engine()?, shards(&after)?);
 
     let began = Instant::now();
-    let bytes = engine.plan_reshard(held.len() / 3, &sources, [&held, &wanted]);
+    let bytes = bench::plan_reshard(&engine, held.len() / 3, &sources, [&held, &wanted]);
     let (time, bytes) = (began.elapsed(), bytes.map_err(|error| error.to_string())?);
     Ok(Cost { time: Some(time), bytes: Some(bytes as u64), ..Cost::default() })
 }

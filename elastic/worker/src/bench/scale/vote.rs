@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use engine::unstable::bench;
 use job::{
     Step, codec,
     shares::{Shares, TreeNode, cover},
@@ -34,8 +35,9 @@ fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
     let (blocks, size) = (engine.layout().blocks(), mesh.ranks() as usize);
     // Each block adds 1 to the square of the norm.
     let sum = |node: TreeNode| (node, node.range(blocks).len() as f64);
-    let own =
-        |rank: usize| Vec::from_iter(engine.norm_nodes(mesh, rank as u32).into_iter().map(sum));
+    let own = |rank: usize| {
+        Vec::from_iter(bench::norm_nodes(&engine, mesh, rank as u32).into_iter().map(sum))
+    };
     let (mut sent, mut received) = (vec![Messages::new(); size], vec![Vec::new(); size]);
     for (from, sent) in sent.iter_mut().enumerate() {
         let parts = norms::scatter(&own(from), blocks, size).into_iter().enumerate();
