@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use job_types::{Step, Token, shard::Shard};
+use shards::unstable::OutOfMemory;
 
 use crate::{config, data, layout, model, train::vote};
 
@@ -213,17 +214,7 @@ impl Error {
     /// Whether an allocation failed, on the GPU or on the host.
     #[must_use]
     pub fn is_out_of_memory(&self) -> bool {
-        use transport::collective::Error as Collective;
-        // tch passes on the text of an exception, not its type.
-        let phrases = ["out of memory", "can't allocate memory", "std::bad_alloc"];
-        match self {
-            Self::Staging(dcp::staging::Error::Memory { .. }) => true,
-            Self::Model(model::Error::Torch(text))
-            | Self::Collective(
-                Collective::Refused { what: text } | Collective::System { why: text, .. },
-            ) => phrases.iter().any(|phrase| text.contains(phrase)),
-            _ => false,
-        }
+        out_of_memory(self).is_some()
     }
 
     /// Whether the caller asked for it, by the abort poll or the abort handle.
@@ -241,5 +232,22 @@ impl model::Error {
     /// Fails if `abort` says so.
     pub(crate) fn poll(abort: &dyn Fn() -> bool) -> Result<(), Self> {
         if abort() { Err(Self::Aborted) } else { Ok(()) }
+    }
+}
+
+/// The failed allocation behind an error, if any.
+#[must_use]
+pub fn out_of_memory(error: &Error) -> Option<OutOfMemory> {
+    use transport::collective::Error as Collective;
+    match error {
+        Error::Staging(dcp::staging::Error::Memory { .. }) => {
+            Some(OutOfMemory { is_on_gpu: false, cause: error.to_string() })
+        }
+        // These carry the text of libtorch, NCCL or the driver.
+        Error::Model(model::Error::Torch(_))
+        | Error::Collective(Collective::Refused { .. } | Collective::System { .. }) => {
+            OutOfMemory::classify(&error.to_string())
+        }
+        _ => None,
     }
 }

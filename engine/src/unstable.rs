@@ -3,6 +3,7 @@
 use job_types::finish::FinalDigests;
 pub use shards::transfer::all_gather;
 pub use shards::unstable::{
+    OutOfMemory,
     digests::{Request, TASK},
     policy,
 };
@@ -11,6 +12,7 @@ use transport::collective::Gpu;
 
 use crate::{Device, Engine, Error, device::cuda};
 pub use crate::{
+    error::out_of_memory,
     parallel::fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered},
     state::cursor::last_loss,
 };

@@ -26,7 +26,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
-    unstable::policy::{self, Context, Diverged, Protection},
+    unstable::{
+        is_device_full,
+        policy::{self, Context, Diverged, Protection},
+    },
 };
 use trajectory::{
     LossChain,
@@ -140,11 +143,6 @@ pub(crate) fn fatal(error: impl ToString) -> TrainerError {
     TrainerError::Fatal(error.to_string())
 }
 
-/// PyTorch's allocator says so only in its text.
-pub(crate) fn is_out_of_memory(error: &shards::Error) -> bool {
-    matches!(error, shards::Error::Device(text) if text.contains("out of memory"))
-}
-
 /// Classifies an error of the sharded state.
 pub(crate) fn failed(error: shards::Error) -> TrainerError {
     match error {
@@ -153,7 +151,7 @@ pub(crate) fn failed(error: shards::Error) -> TrainerError {
         shards::Error::Checkpoint(error) if error.is_damage() => {
             TrainerError::Damaged(error.to_string())
         }
-        shards::Error::Device(ref text) if is_out_of_memory(&error) => fatal(format!(
+        shards::Error::Device(ref text) if is_device_full(&error) => fatal(format!(
             "{text}. More ranks hold less each: see `elastic plan`, and raise elastic.min_nodes"
         )),
         error => fatal(error),

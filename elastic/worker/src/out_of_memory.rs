@@ -1,20 +1,23 @@
 //! The one message for a failed allocation: what was asked for, and which keys reduce it.
 
 use config::{Config, schema::ComputePrecision};
-use engine::config::{Recompute, Sharding};
+use engine::{
+    config::{Recompute, Sharding},
+    unstable::OutOfMemory,
+};
 
 /// Bytes of one parameter: master weight, two moments and gradient, all float32.
 const STATE_BYTES: f64 = 16.0;
 
-/// Explains the allocator's `cause` for a rank that owns `parameters` parameters, and runs
+/// Explains a failed allocation for a rank that owns `parameters` parameters, and runs
 /// `round` micro-batches together.
-pub(crate) fn explain(cause: &str, parameters: usize, round: usize, config: &Config) -> String {
-    // The words of libtorch, NCCL and the driver.
-    let on_gpu = ["CUDA", "Cuda failure", "cuMem"].iter().any(|word| cause.contains(word));
-    let start = ["CUDA out of memory", "can't allocate"].iter().find_map(|text| cause.find(text));
-    let cause = cause[start.unwrap_or(0)..].lines().next().unwrap_or_default();
-    let cause = cause.trim_end_matches(['.', ' ']);
-
+pub(crate) fn explain(
+    failure: &OutOfMemory,
+    parameters: usize,
+    round: usize,
+    config: &Config,
+) -> String {
+    let on_gpu = failure.is_on_gpu;
     let training = &config.training;
     let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
     let remedies = [
@@ -36,10 +39,11 @@ pub(crate) fn explain(cause: &str, parameters: usize, round: usize, config: &Con
     ];
     let remedies = remedies.iter().filter(|(helps, _)| *helps).map(|(_, remedy)| *remedy);
     format!(
-        "out of {} memory: {cause}. This rank owns {parameters} parameters ({:.1} MiB with their \
+        "out of {} memory: {}. This rank owns {parameters} parameters ({:.1} MiB with their \
          gradients and optimizer state) and computes micro-batches of {} × {} tokens. To need less, \
          {}, or lower training.seq_len; `elastic plan` predicts the memory of each choice",
         if on_gpu { "GPU" } else { "host" },
+        failure.cause,
         parameters as f64 * STATE_BYTES / f64::from(1 << 20),
         training.local_batch_size,
         training.seq_len,

@@ -181,16 +181,13 @@ impl EngineTrainer {
     }
 
     fn failed(&self, error: engine::Error) -> TrainerError {
+        if let Some(failure) = engine::unstable::out_of_memory(&error) {
+            let parameters = self.engine.as_ref().map_or(0, Engine::shard_elements);
+            let round = self.engine.as_ref().map_or(0, Engine::round_size);
+            let message = out_of_memory::explain(&failure, parameters, round, &self.config);
+            return TrainerError::Fatal(message);
+        }
         match error {
-            error if error.is_out_of_memory() => {
-                let parameters = self.engine.as_ref().map_or(0, Engine::shard_elements);
-                TrainerError::Fatal(out_of_memory::explain(
-                    &error.to_string(),
-                    parameters,
-                    self.engine.as_ref().map_or(0, Engine::round_size),
-                    &self.config,
-                ))
-            }
             engine::Error::Collective(error) => TrainerError::Collective(error),
             engine::Error::Model(engine::model::Error::Aborted) => TrainerError::Aborted,
             engine::Error::Checkpoint(error) if error.is_damage() => {

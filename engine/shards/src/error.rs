@@ -68,8 +68,4 @@ impl Error {
     pub fn device(error: impl ToString) -> Self {
         Self::Device(error.to_string())
     }
-
-    pub(crate) fn is_out_of_memory(&self) -> bool {
-        matches!(self, Self::Device(text) if text.contains("out of memory"))
-    }
 }

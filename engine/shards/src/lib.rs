@@ -26,6 +26,7 @@ pub mod moves;
 mod needs;
 pub mod norm;
 pub mod optimizer;
+mod out_of_memory;
 mod pages;
 pub mod placement;
 mod policy;

@@ -18,6 +18,7 @@ use transport::collective::Communicator;
 use crate::{
     Buffer, Checked, Cluster, Error, Result, Store, Tensors,
     moves::{Move, Reshard},
+    out_of_memory::is_device_full,
     placement::Portion,
     transfer::Transfer,
 };
@@ -165,7 +166,7 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
                 .min((1 + slots) * portion[0].len().max(self.held().len()) + portion[1].len());
             let reserve = B::empty(TRANSFER_BUFFERS * round, B::F32, device);
             match reserve.and_then(|_reserve| Tensors::empty(&portion, slots, device)) {
-                Err(error) if error.is_out_of_memory() => {
+                Err(error) if is_device_full(&error) => {
                     tracing::info!(
                         "the old and the new shard do not both fit the GPU: resharding through host memory"
                     );

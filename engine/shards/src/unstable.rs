@@ -4,6 +4,7 @@ pub use crate::{
     balance::limit_rebalancing,
     buffer::widen,
     layout::build::{expert_parallel_layout, part_of},
+    out_of_memory::{OutOfMemory, is_device_full},
     threads::for_each,
 };
 

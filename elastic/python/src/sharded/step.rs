@@ -9,7 +9,7 @@ use shards::{
     accumulator::Accumulator,
     exchange::Exchange,
     norm,
-    unstable::{all_reduce::AllReduce, policy::Context, vote::cast, widen},
+    unstable::{all_reduce::AllReduce, is_device_full, policy::Context, vote::cast, widen},
 };
 use trajectory::vote::Ballot;
 use transport::collective::Communicator;
@@ -23,7 +23,7 @@ use crate::{
     exceptions::Task,
     step::Loss,
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, failed, fatal, is_out_of_memory},
+    trainer::{Result, ScriptTrainer, failed, fatal},
 };
 
 /// For the changes that one rank's micro-batches make to the model's buffers.
@@ -48,7 +48,7 @@ impl Shards {
         let mut lockstep = self.collectives.lock();
         match work(lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?) {
             // The other ranks wait in a collective, so it takes a new generation.
-            Err(error) if self.round_size > 1 && is_out_of_memory(&error) => {
+            Err(error) if self.round_size > 1 && is_device_full(&error) => {
                 let limit = self.sizing.halve(self.round_size, self.mesh);
                 tracing::warn!(%error, limit, "making rounds smaller");
                 Err(TrainerError::Aborted)
