@@ -4,9 +4,15 @@ use dcp::Region;
 use job_types::shard::{Shard, Source};
 use layouts::{mesh::Mesh, shares::TreeNode};
 
-use crate::{Engine, Error, bench};
+use crate::{Engine, Error, bench, resilience::integrity};
 
 impl Engine {
+    /// Fault injection: while set, one bit of each micro-batch's gradient is flipped.
+    #[deprecated(note = "only `elastic chaos` needs it")]
+    pub fn flip_gradient_bits(&mut self, flips: bool) {
+        integrity::flip_gradient_bits(self, flips);
+    }
+
     /// The number of parameters in a shard.
     #[must_use]
     #[deprecated(note = "only benchmarks need it")]

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use job_types::{Step, Token, shard::Shard};
 use shards::unstable::OutOfMemory;
+use trajectory::vote;
 
-use crate::{config, data, layout, model, train::vote};
+use crate::{config, data, layout, model};
 
 /// Why an operation of the engine failed. The state is what it was before,
 /// unless the variant says otherwise.

@@ -40,7 +40,5 @@ pub use parallel::connector::Connector;
 pub use params::{gradient, layout};
 pub use shards::{checksum::StateChecksums, digest};
 pub use state::{Progress, digests::Digests, save::PendingSnapshot};
-pub use train::{
-    step::{Engine, StepReport},
-    vote::Verdict,
-};
+pub use train::step::{Engine, StepReport};
+pub use trajectory::vote::Verdict;

@@ -14,6 +14,7 @@ use crate::{Device, Engine, Error, device::cuda};
 pub use crate::{
     error::out_of_memory,
     parallel::fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered},
+    resilience::integrity::flip_gradient_bits,
     state::cursor::last_loss,
 };
 

@@ -17,8 +17,8 @@ use dcp::staging::Buffers;
 use engine::{
     Device, Engine,
     unstable::{
-        Request, TASK, all_gather, all_reduce_in_one_hop, final_digests, gpu_without_cache,
-        keep_weights_gathered, last_loss,
+        Request, TASK, all_gather, all_reduce_in_one_hop, final_digests, flip_gradient_bits,
+        gpu_without_cache, keep_weights_gathered, last_loss,
         policy::{self, Context, Diverged},
     },
 };
@@ -420,7 +420,7 @@ impl Trainer for EngineTrainer {
         deadline: Instant,
     ) -> Result<(), TrainerError> {
         let (flips, cx) = (self.bit_flips.poll(), &mut Context { comm: mesh, abort, deadline });
-        self.engine()?.flip_gradient_bits(flips);
+        flip_gradient_bits(self.engine()?, flips);
         let (limit, may_roll_back) =
             (self.config.training.max_non_finite_steps, self.config.may_roll_back());
         self.call(|engine| policy::before_step(engine, limit, may_roll_back, cx))?

@@ -18,7 +18,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use job_types::shard::Shard;
 use layouts::mesh::Deal;
 
-use crate::layout::{Layout, Param, Slice};
+use crate::layout::{Layout, Param, Slice, lanes::dense_lanes};
 
 /// The rules by which the flat buffer is cut; they depend on no rank.
 #[derive(Clone, Debug)]
@@ -66,19 +66,6 @@ impl Placement {
     /// See [`Self::with_dense_shards`].
     pub fn shards_dense(&self) -> bool {
         !self.dense.ranges.is_empty()
-    }
-
-    /// The lane in which the state of the dense parameters of `lane` has its place.
-    #[doc(hidden)]
-    pub fn dense_lane(&self, lane: usize) -> usize {
-        lane % self.dense_lanes()
-    }
-
-    fn dense_lanes(&self) -> usize {
-        match self.layout.batches() {
-            1 => 1,
-            batches => self.layout.lanes() / batches,
-        }
     }
 
     /// Whether a range of a shard's lane is one of the parameters of [`Self::with_dense_shards`].
@@ -212,7 +199,7 @@ impl Placement {
         if !self.is_dense(shard, bucket) {
             return own;
         }
-        let each = self.dense_lanes();
+        let each = dense_lanes(&self.layout);
         let own = self.nth_cut(&own, self.layout.lanes() / each, lane / each);
         let start = (lane - lane % each) * self.layout.lane_elements();
         own.start - start..own.end - start
@@ -229,7 +216,7 @@ impl Placement {
         if !self.is_dense(shard, bucket) {
             return cuts;
         }
-        let groups = self.layout.lanes() / self.dense_lanes();
+        let groups = self.layout.lanes() / dense_lanes(&self.layout);
         cuts.iter().flat_map(|cut| self.layout.cut(cut, groups)).collect()
     }
 
@@ -237,7 +224,7 @@ impl Placement {
     /// of each lane names them.
     pub fn vacant(&self, shard: Shard) -> Vec<Range<usize>> {
         let (_, cut, lane) = self.locate(shard);
-        if !self.shards_dense() || cut > 0 || lane < self.dense_lanes() {
+        if !self.shards_dense() || cut > 0 || lane < dense_lanes(&self.layout) {
             return Vec::new();
         }
         self.buckets(shard).into_iter().filter(|bucket| self.is_dense(shard, bucket)).collect()
@@ -260,7 +247,7 @@ impl Placement {
             for bucket in self.stage(like.stages, stage, 0) {
                 // The ranks that share a bucket are those of one lane, or of one in each group.
                 let is_dense = self.is_dense(like, &bucket);
-                let stride = if is_dense { self.dense_lanes() as u32 } else { lanes };
+                let stride = if is_dense { dense_lanes(&self.layout) as u32 } else { lanes };
                 for lane in 0..stride {
                     let shard = |at| Shard { index: stage * each + at * stride + lane, ..like };
                     let held = |at| {

@@ -3,12 +3,15 @@
 pub use crate::{
     balance::limit_rebalancing,
     buffer::widen,
-    layout::build::{expert_parallel_layout, part_of},
+    layout::{
+        build::expert_parallel_layout,
+        lanes::{dense_lane, part_of},
+    },
     out_of_memory::{OutOfMemory, is_device_full},
     threads::for_each,
 };
 
-/// The reduction of accumulated gradients in tree order (TRAJ-1): the all-reduce of DDP and HSDP,
+/// The reduction of accumulated gradients in tree order (TRAJ-1).
 pub mod all_reduce {
     pub use crate::all_reduce::*;
 }
@@ -33,12 +36,12 @@ pub mod optimizer {
     pub use crate::optimizer::element_wise::*;
 }
 
-/// What a trainer does between steps and after the last one: divergence (DIV-1), loss explosions
+/// What a trainer does between steps and after the last one.
 pub mod policy {
     pub use crate::policy::*;
 }
 
-/// Runs the [`Relay`] of a vote.
+/// Runs the relay of a vote.
 pub mod vote {
     pub use crate::vote::*;
 }

@@ -28,7 +28,9 @@ impl Ties {
     pub(crate) fn new(placement: &Placement, mesh: &Mesh, rank: u32) -> Self {
         // Tied parameters are dense ones.
         let lane = |rank| match mesh.place(rank).tensor as usize {
-            lane if placement.shards_dense() => placement.dense_lane(lane),
+            lane if placement.shards_dense() => {
+                shards::unstable::dense_lane(placement.layout(), lane)
+            }
             lane => lane,
         };
         let pairs: Vec<Pair> = placement.ties(lane(rank));

@@ -74,12 +74,6 @@ impl Engine {
         self.state.store.checked.note_save(step);
     }
 
-    /// Fault injection: while set, one bit of each micro-batch's gradient is flipped.
-    #[doc(hidden)]
-    pub fn flip_gradient_bits(&mut self, flips: bool) {
-        self.flips_bits = flips;
-    }
-
     /// The micro-batch that all ranks recompute in a check at `step`.
     pub(crate) fn checked_micro_batch(&self, step: Step) -> u32 {
         (step.0 % u64::from(self.micro_batches(step))) as u32
@@ -88,6 +82,11 @@ impl Engine {
     pub(crate) fn checks_integrity(&self) -> bool {
         self.protection.check_interval > 0
     }
+}
+
+/// Fault injection: while set, one bit of each micro-batch's gradient is flipped.
+pub fn flip_gradient_bits(engine: &mut Engine, flips: bool) {
+    engine.flips_bits = flips;
 }
 
 /// A copy of `gradient` with one bit of its first element flipped.

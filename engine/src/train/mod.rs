@@ -8,4 +8,3 @@ mod grad_reduce;
 pub(crate) mod matrices;
 pub(crate) mod step;
 pub(crate) mod update;
-pub(crate) mod vote;

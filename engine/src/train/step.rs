@@ -37,6 +37,7 @@ use shards::{
     },
 };
 use tch::Kind;
+use trajectory::vote::{Ballot, Verdict};
 use transport::collective::{Communicator, Reduction};
 
 use super::{
@@ -44,7 +45,6 @@ use super::{
     executor::{Executor, Outputs},
     grad_reduce::Reducer,
     matrices, update,
-    vote::{Ballot, Verdict},
 };
 use crate::{
     Error,

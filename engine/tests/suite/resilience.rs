@@ -5,6 +5,7 @@ use std::{path::Path, sync::Mutex};
 use engine::{
     Config, Engine, Options,
     config::{Dtype, Parallel, PipelineSchedule, Sharding},
+    unstable::flip_gradient_bits,
 };
 use job_types::{
     NodeId, Step,
@@ -211,7 +212,7 @@ fn sdc_1_a_flipped_bit_names_its_node() {
         let expected = Mismatch { nodes, outvoted: blamed.len() == 1, in_state: false };
         generation(&config, layout.2, Vec::new(), |engine, comm| {
             train(engine, comm, Step(3));
-            engine.flip_gradient_bits(comm.rank() == 1);
+            flip_gradient_bits(engine, comm.rank() == 1);
             train(engine, comm, Step(4));
             engine.before_step(comm, &|| false, deadline()).unwrap_err();
             let found = engine.health().corruption.unwrap();
@@ -229,7 +230,7 @@ impl Rank for FlipsOnce<'_> {
 
     fn integrity_checksums(&mut self, cx: &mut Context) -> Result<Vec<Checksum>, Self::Error> {
         let checksums = self.0.integrity_checksums(cx);
-        self.0.flip_gradient_bits(false);
+        flip_gradient_bits(self.0, false);
         checksums
     }
 
@@ -271,7 +272,7 @@ fn blame_1_ranks_of_several_nodes_that_do_not_repeat_their_bits_are_not_outvoted
         let expected = Mismatch { nodes, outvoted, in_state: false };
         generation(&config, 5, Vec::new(), |engine, comm| {
             train(engine, comm, Step(1));
-            engine.flip_gradient_bits(flipping.contains(&comm.rank()));
+            flip_gradient_bits(engine, flipping.contains(&comm.rank()));
             let mut cx = Context { comm, abort: &|| false, deadline: deadline() };
             policy::check_integrity(&mut FlipsOnce(engine), &mut cx).unwrap_err();
             assert_eq!(engine.health().corruption.unwrap().mismatch, expected);

@@ -1,10 +1,10 @@
 //! Lays out a model's parameters: checks their declarations, splits them over lanes, and places them.
 
-use std::{collections::HashSet, ops::Range};
+use std::collections::HashSet;
 
 use layouts::model::Moe;
 
-use super::{Declaration, Layout, Param, Split};
+use super::{Declaration, Layout, Param, Split, lanes::part_of};
 use crate::aligned::LINE;
 
 /// A model whose parameters have no layout.
@@ -193,11 +193,4 @@ fn divide(declaration: &Declaration, is_stack: bool, lane: usize, lanes: usize) 
         experts,
         balance_step: None,
     })
-}
-
-/// The `index`-th of `parts` consecutive parts of `0..size`. The first ones take the remainder.
-#[must_use]
-pub fn part_of(size: usize, index: usize, parts: usize) -> Range<usize> {
-    let start = |index: usize| size / parts * index + index.min(size % parts);
-    start(index)..start(index + 1)
 }

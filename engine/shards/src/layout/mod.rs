@@ -22,6 +22,7 @@
 mod blocks;
 pub(crate) mod build;
 mod cuts;
+pub(crate) mod lanes;
 mod param;
 #[cfg(test)]
 mod tests;

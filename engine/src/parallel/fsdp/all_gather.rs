@@ -131,7 +131,7 @@ impl Buckets {
     /// The parameter with this index in the layout, at the place of its master weights.
     pub(super) fn master_of(&self, index: usize) -> &Param {
         let own = &self.layout().params()[index];
-        let first = self.layout().lane(self.placement.dense_lane(own.lane));
+        let first = self.layout().lane(shards::unstable::dense_lane(self.layout(), own.lane));
         let is_dense = self.placement.is_dense(self.shard, &own.range());
         if is_dense { &first[index % first.len()] } else { own }
     }

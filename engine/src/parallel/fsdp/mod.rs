@@ -9,7 +9,7 @@
 mod all_gather;
 mod compute;
 mod float8;
-mod rounds;
+pub(crate) mod rounds;
 
 pub(crate) use shards::reduce_scatter::{Splits, slots};
 
