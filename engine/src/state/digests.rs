@@ -1,16 +1,15 @@
 //! The whole state out of the shards of all ranks: digests, checksums, and weights for generation.
 
-use std::{ops::Range, time::Instant};
+use std::time::Instant;
 
 use job_types::shard::Shard;
 use layouts::mesh::Mesh;
 use serde::{Deserialize, Serialize};
-use shards::checksum::{StateChecksums, sums};
-use tch::{Device, Kind};
+use shards::checksum::StateChecksums;
 use transport::collective::Communicator;
 
-use super::{CHUNK, Progress};
-use crate::{Engine, Error, device::Flat};
+use super::Progress;
+use crate::{Engine, Error};
 
 /// Digests that anyone can recompute with PyTorch; see [`crate::digest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,9 +5,8 @@ use std::{ops::Range, path::Path};
 
 use dcp::{Checkpoint, Dtype, Region, Value, convert};
 use job_types::{Step, shard::Shard};
-use layouts::mesh::Mesh;
 use shards::{
-    load::{self, Saved, pieces},
+    load::{self, Saved},
     save::{regions, shape, state_key},
     unstable::needs::Needs,
 };

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use job_types::shard::{Shard, Source};
+use job_types::shard::Source;
 use transport::collective::Communicator;
 
 use crate::{Engine, Error};

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, error::Error, fs::File, io::Write, path::Path};
 use dcp::{
     Checkpoint, Dtype, Region, ShardWriter,
     convert::{self, Source, Tensor, read_ahead},
-    unstable::Metered,
+    storage::Metered,
 };
 use engine::unstable::bench;
 use job::model::Moe;

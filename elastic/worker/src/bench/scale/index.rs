@@ -3,8 +3,9 @@
 use std::{error::Error, time::Instant};
 
 use dcp::{
-    Checkpoint, Dtype, Region, ShardIndex, ShardWriter,
-    unstable::{Metered, index_bytes, open_part_in},
+    Dtype, Region, ShardIndex, ShardWriter,
+    storage::Metered,
+    unstable::{index_bytes, open_part_in},
     writer::{Entry, Kind},
 };
 use engine::unstable::bench;
