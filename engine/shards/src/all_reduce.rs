@@ -31,14 +31,18 @@ pub struct Routes {
 /// A reduction under way. All ranks of the group advance theirs in the same order.
 #[derive(Debug)]
 pub enum AllReduce<B: Buffer> {
+    /// The partial sums travel to their owners.
     Scattering {
+        /// The transfers.
         scatter: ReduceScatter<B>,
+        /// The sum of the elements that this rank owns.
         shard: Accumulator<B>,
         /// For the all-gather, if one follows.
         back: Option<(Arc<Route>, Splits)>,
     },
     /// The inputs of the last collectives, and then the result.
     Ending(Pending<Vec<B>>),
+    /// The result.
     Done(B),
 }
 
