@@ -3,6 +3,7 @@
 use crate::convert::hugging_face::{Family, Row};
 
 pub use crate::convert::omitted::omitted;
+pub use crate::folder::history::known_history;
 pub use crate::partial::{index_bytes, open_part, open_part_in};
 pub use crate::storage::passwords::hide_passwords;
 

@@ -216,7 +216,7 @@ pub(super) fn count_pending(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
 ) -> Result<usize, String> {
-    let history = folder.known_history().map_err(|error| error.to_string())?;
+    let history = dcp::unstable::known_history(folder).map_err(|error| error.to_string())?;
     let stages = history.iter().filter_map(|(_, record)| match record {
         Record::Commit(commit) => Some(&commit.stage),
         _ => None,

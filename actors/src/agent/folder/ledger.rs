@@ -298,7 +298,7 @@ pub(super) fn append_unless(
     is_unnecessary: impl Fn(&[(u64, Record)]) -> Result<bool, String>,
 ) -> Result<(), String> {
     // If these records are behind, the append fails.
-    let mut history = folder.known_history();
+    let mut history = dcp::unstable::known_history(folder);
     loop {
         let records = history.map_err(|error| error.to_string())?;
         if is_unnecessary(&records)? {

@@ -47,16 +47,6 @@ impl Folder {
         Ok(Arc::clone(&self.refreshed()?.records))
     }
 
-    /// The [`history`](Self::history) as this process last read it, which costs a bucket no request.
-    /// It may be behind. An [`append`](Self::append) then fails with [`Error::Taken`].
-    ///
-    /// # Errors
-    /// As [`history`](Self::history).
-    #[doc(hidden)]
-    pub fn known_history(&self) -> Result<Arc<Vec<(u64, Record)>>, Error> {
-        Ok(Arc::clone(&self.known()?.records))
-    }
-
     /// For frequent callers who have seen the records before `seq`: the further ones, usually for
     /// one request. If those were deleted, a later call returns the whole [`history`](Self::history).
     ///
@@ -278,4 +268,13 @@ fn compact(records: &mut Vec<(u64, Record)>, recent_from: u64) {
         Record::Retire { .. } => *seq >= recent_from,
         _ => true,
     });
+}
+
+/// The [`history`](Folder::history) as this process last read it, which costs a bucket no request.
+/// It may be behind. An [`append`](Folder::append) then fails with [`Error::Taken`].
+///
+/// # Errors
+/// As [`history`](Folder::history).
+pub fn known_history(folder: &Folder) -> Result<Arc<Vec<(u64, Record)>>, Error> {
+    Ok(Arc::clone(&folder.known()?.records))
 }

@@ -39,7 +39,7 @@
 //! `quarantine-<stage>` beside it.
 
 mod error;
-mod history;
+pub(crate) mod history;
 mod ledger;
 mod publish;
 mod quarantine;

@@ -36,7 +36,7 @@ impl Marks {
 
 /// Gives the first state of an era the ledger's marks. Without any, it keeps those it inherited.
 pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
-    let records = folder.known_history().map_err(|error| error.to_string());
+    let records = dcp::unstable::known_history(folder).map_err(|error| error.to_string());
     match records.and_then(|records| Marks::read(folder, &records)) {
         Ok(Some(marks)) => recovery::set_marks(job, marks.recovery),
         Ok(None) => {}

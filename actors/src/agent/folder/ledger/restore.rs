@@ -62,7 +62,7 @@ pub(crate) fn restore(folder: &Folder, job: &JobState) -> Result<(), Error> {
 
 /// Whether this is the job's folder: it has its ledger, or one of its checkpoints.
 pub(crate) fn is_of_job(folder: &Folder, job: &JobState) -> Result<bool, Error> {
-    let records = folder.known_history()?;
+    let records = dcp::unstable::known_history(folder)?;
     Ok(match genesis(&records) {
         Some(owner) => owner.job == job.spec.job.to_string(),
         None => holds_checkpoint(folder, job),
