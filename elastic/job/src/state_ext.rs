@@ -157,7 +157,7 @@ impl JobState {
 
     pub(crate) fn from_snapshot(bytes: &[u8]) -> Result<Self, String> {
         let (mut state, rest) =
-            codec::decode_prefix::<Self>(bytes).map_err(|error| error.to_string())?;
+            job_types::unstable::decode_prefix::<Self>(bytes).map_err(|error| error.to_string())?;
         if !rest.is_empty() {
             *state.ext_mut() = serde_json::from_slice(rest)
                 .map_err(|error| format!("cannot decode the end of the job's state: {error}"))?;
