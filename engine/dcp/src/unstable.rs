@@ -7,6 +7,10 @@ pub use crate::folder::history::known_history;
 pub use crate::partial::{index_bytes, open_part, open_part_in};
 pub use crate::storage::passwords::hide_passwords;
 
+/// A [`fault`](crate::fault) file. While it exists, each request to a bucket takes a second longer,
+/// and one in fifty 20 s.
+pub const BUCKET_SLOW: &str = "bucket-slow";
+
 /// Hugging Face's name for one of ours, in an architecture whose layers have `extra` tensors.
 #[must_use]
 pub fn hugging_face_name(family: Family, own: &str, extra: &'static [Row]) -> Option<String> {

@@ -217,7 +217,7 @@ mod tests {
             (Kind::BucketExpired, dcp::fault::BUCKET_EXPIRED),
             (Kind::BucketError, dcp::fault::BUCKET_ERROR),
             (Kind::BucketHang, dcp::fault::BUCKET_HANG),
-            (Kind::BucketSlow, dcp::fault::BUCKET_SLOW),
+            (Kind::BucketSlow, dcp::unstable::BUCKET_SLOW),
         ] {
             assert_eq!(kind.to_string(), file);
         }
