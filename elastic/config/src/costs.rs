@@ -83,7 +83,6 @@ impl Config {
     ///
     /// # Errors
     /// When a script could not train it that way.
-    #[doc(hidden)]
     pub fn as_script(&self, built_in: &Model) -> Result<Model, String> {
         let parallel = self.parallel();
         let is_plain = parallel.stages() * parallel.team() == 1 && built_in.frozen.is_none();

@@ -1,7 +1,7 @@
 //! Chooses how many micro-batches share each all-gather and reduce-scatter.
 //!
 //! The script's code runs interleaved in a round, which changes the result if it keeps state where
-//! Python's `_lanes` cannot switch it. So a trial precedes the first round, and follows each
+//! Python's `lanes` cannot switch it. So a trial precedes the first round, and follows each
 //! integrity check. Rounds of one are the reference: a step that fails in larger ones is repeated.
 
 use std::time::Instant;
