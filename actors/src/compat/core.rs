@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use job::{
-    Era, Generation, NodeId, Step, StoreId, WorkerId,
+    Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
+    admission::TokenChange,
     command::Event,
     ext::{AnyAgentMessage, AnyToWorker, Envelope, FromWorkerExt},
     leader::Moment,
@@ -19,7 +20,7 @@ use job::{
 use crate::{
     agent::{
         Ended, Notice, Wish,
-        core::{Agent, NewEra, RaftCall, RaftResult, Request},
+        core::{Agent, NewEra, RaftCall, RaftResult},
         storage::{SharedFolder, Task, TaskResult},
     },
     agent::{
@@ -29,7 +30,7 @@ use crate::{
     control_group::Status,
     observer::Recorder,
     unstable::agent::{
-        Effect as LiveEffect, Input as LiveInput, Record as LiveRecord,
+        Effect as LiveEffect, Input as LiveInput, Record as LiveRecord, Request as LiveRequest,
         WorkerEvent as LiveWorkerEvent,
     },
 };
@@ -50,6 +51,12 @@ pub enum Input {
     Wish(Wish),
     Request(u64, Request),
     EraChanged(Result<(), String>),
+}
+
+#[derive(Clone, Debug)]
+pub enum Request {
+    Drain(NodeId, Incarnation),
+    Tokens(TokenChange),
 }
 
 #[derive(Debug)]
@@ -177,8 +184,11 @@ fn live(input: AnyInput) -> LiveInput {
             [
                 Tick, Flushed, State(job), RaftStatus(status), Raft(result), Storage(result),
                 LinkUp(store, node), LinkDown(store), PeerDied(store, boot), Wish(wish),
-                Request(id, request), EraChanged(result),
+                EraChanged(result),
             ]
+            Input::Request(id, request) => LiveInput::Request(id, map_variants!(
+                request, Request => LiveRequest, [Drain(node, incarnation), Tokens(change)]
+            )),
             Input::Applied(index, events) =>
                 LiveInput::Applied(index, events.into_iter().map(Into::into).collect()),
             Input::Peer(from, message) => LiveInput::Peer(from, message.into()),

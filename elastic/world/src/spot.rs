@@ -1,6 +1,6 @@
 //! A spot fleet: machines that vanish without a reset, their replacements, and operators' commands.
 
-use actors::{agent::core::Request, unstable::agent::Input};
+use actors::unstable::agent::{Input, Request};
 
 use crate::{gray::GrayFaults, world::World};
 

@@ -8,7 +8,10 @@ use tokio::sync::oneshot;
 use super::{Request, Response, Status, WorkerStatus, tokens::Gatekeeper};
 use crate::{
     agent::{
-        core::{self, Agent, io::Input},
+        core::{
+            Agent,
+            io::{self, Input},
+        },
         ending::Wish,
     },
     clock,
@@ -36,7 +39,7 @@ impl Replies {
             Request::Readmit { node } => readmit(agent.job(), node),
             Request::Token(request) => gate
                 .token_asked(agent.job(), request)
-                .map(|(change, answer)| (core::Request::Tokens(change), answer)),
+                .map(|(change, answer)| (io::Request::Tokens(change), answer)),
             Request::Evict { nodes } => match evict(agent, &nodes) {
                 Ok(answer) => {
                     let _ = reply.send(Response::Accepted(answer));
@@ -71,7 +74,7 @@ impl Replies {
     }
 }
 
-fn drain(job: &JobState, node: NodeId) -> Result<(core::Request, String), Response> {
+fn drain(job: &JobState, node: NodeId) -> Result<(io::Request, String), Response> {
     let Some(known) = job.nodes.get(&node).filter(|known| known.is_live()) else {
         let live: Vec<&str> = job.live_nodes().map(|(name, _)| name.as_str()).collect();
         let live = live.join(", ");
@@ -80,7 +83,7 @@ fn drain(job: &JobState, node: NodeId) -> Result<(core::Request, String), Respon
         )));
     };
     let answer = format!("node {node} will leave after the step in progress");
-    Ok((core::Request::Drain(node, known.incarnation), answer))
+    Ok((io::Request::Drain(node, known.incarnation), answer))
 }
 
 /// Promises a checkpoint only where the job is known to hold its state.
@@ -137,7 +140,7 @@ fn evict(agent: &Agent, nodes: &[NodeId]) -> Result<String, String> {
     nodes.iter().map(answer).collect::<Result<Vec<_>, _>>().map(|lines| lines.join("\n"))
 }
 
-fn readmit(job: &JobState, node: NodeId) -> Result<(core::Request, String), Response> {
+fn readmit(job: &JobState, node: NodeId) -> Result<(io::Request, String), Response> {
     if !job.is_barred(&node) {
         return Err(Response::Refused(format!(
             "node {node} is neither excluded nor quarantined: `elastic status` lists those that are"
@@ -147,7 +150,7 @@ fn readmit(job: &JobState, node: NodeId) -> Result<(core::Request, String), Resp
         true => format!("node {node} is readmitted, unless it fails a health check"),
         false => format!("node {node} is readmitted, and can be started again"),
     };
-    Ok((core::Request::readmit(node), answer))
+    Ok((io::Request::Readmit(node), answer))
 }
 
 fn status(agent: &Agent) -> Status {

@@ -321,6 +321,7 @@ impl Agent {
             AgentMessage::Clock { .. } => {}
             AgentMessage::Heartbeat(_)
             | AgentMessage::Drain(..)
+            | AgentMessage::Readmit(_)
             | AgentMessage::Tokens(_)
             | AgentMessage::Sealing(_)
             | AgentMessage::Working

@@ -15,7 +15,7 @@ use job::{
     voters::Change,
 };
 
-use super::{Request, notice::Notice};
+use super::notice::Notice;
 use crate::{
     agent::{
         ending::{Ended, Wish},
@@ -28,6 +28,8 @@ use crate::{
     control_group::{Handle, Status},
     observer::stacks::Cause,
 };
+
+pub use super::requests::Request;
 
 pub enum Input {
     /// Once in every heartbeat interval.

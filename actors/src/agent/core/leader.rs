@@ -14,7 +14,7 @@ use job::{
     report::NodeReport,
     state::Node,
     storage::{Retry, StorageError},
-    unstable::{AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Receipt},
+    unstable::{AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Receipt, hosts::HostChange},
 };
 
 use super::{
@@ -179,7 +179,10 @@ impl Leadership {
                 return self.verifications.on_answer(cx, &mut self.planner, id, intact);
             }
             AgentMessage::Drain(node, incarnation) => {
-                cx.propose(super::requests::drain_command(node, incarnation, cx.at.clock))
+                cx.propose(Command::Leave { node, incarnation, at: cx.at.clock })
+            }
+            AgentMessage::Readmit(node) => {
+                cx.propose(Command::ChangeHost(node, HostChange::Readmit { at: cx.at.clock }))
             }
             AgentMessage::Tokens(change) => cx.propose(Command::ChangeTokens(change)),
             AgentMessage::Sealing(generation) => {

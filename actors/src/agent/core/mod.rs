@@ -49,7 +49,7 @@ use job::{
 use crate::agent::ending::Outcome;
 pub use crate::agent::folder::storage::NewEra;
 pub use crate::compat::core::{
-    AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, Record, WorkerEvent,
+    AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, Record, Request, WorkerEvent,
 };
 use crate::control_group::Status;
 use context::Context;
@@ -57,7 +57,6 @@ pub use context::Identity;
 pub use io::{RaftCall, RaftFuture, RaftResult};
 use leader::Leadership;
 use quorum::Quorum;
-pub use requests::Request;
 use requests::Requests;
 use shutdown::Shutdown;
 use verification::Verifier;

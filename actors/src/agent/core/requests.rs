@@ -6,9 +6,8 @@ use std::time::Duration;
 use job::{
     Incarnation, NodeId,
     admission::TokenChange,
-    plan::Timestamp,
     state::{JobState, Standing},
-    unstable::{AgentMessage, Command, hosts::HostChange},
+    unstable::AgentMessage,
 };
 
 use super::{Context, io::Effect};
@@ -17,21 +16,11 @@ const MAX_PENDING: usize = 16;
 /// The longest that an answer may wait for the group.
 const LONGEST_ANSWER: Duration = Duration::from_secs(4);
 
-/// [`Request`] is released and cannot grow, so a readmission is a `Drain` of this incarnation, which
-/// no node ever has.
-const READMISSION: Incarnation = Incarnation(u64::MAX);
-
-/// What the leader proposes for an [`AgentMessage::Drain`].
-pub(super) fn drain_command(node: NodeId, incarnation: Incarnation, at: Timestamp) -> Command {
-    match incarnation {
-        READMISSION => Command::ChangeHost(node, HostChange::Readmit { at }),
-        _ => Command::Leave { node, incarnation, at },
-    }
-}
-
 #[derive(Clone, Debug)]
 pub enum Request {
     Drain(NodeId, Incarnation),
+    /// Ends a node's exclusion or quarantine.
+    Readmit(NodeId),
     Tokens(TokenChange),
 }
 
@@ -40,13 +29,9 @@ pub enum Request {
 pub(super) struct Requests(Vec<(u64, Request, Duration)>);
 
 impl Request {
-    pub(in crate::agent) fn readmit(node: NodeId) -> Self {
-        Self::Drain(node, READMISSION)
-    }
-
     fn is_committed(&self, job: &JobState) -> bool {
         match self {
-            Self::Drain(node, READMISSION) => !job.is_barred(node),
+            Self::Readmit(node) => !job.is_barred(node),
             Self::Drain(node, incarnation) => !job.nodes.get(node).is_some_and(|node| {
                 node.incarnation == *incarnation && node.standing == Standing::Active
             }),
@@ -58,6 +43,7 @@ impl Request {
     fn send(&self, cx: &mut Context) {
         cx.send_to_leader(match self.clone() {
             Self::Drain(node, incarnation) => AgentMessage::Drain(node, incarnation),
+            Self::Readmit(node) => AgentMessage::Readmit(node),
             Self::Tokens(change) => AgentMessage::Tokens(change),
         });
     }

@@ -8,6 +8,7 @@ use super::{
         Envelope, FromWorkerExt, Heartbeat, ToWorkerExt,
     },
     message::{AgentMessage, FromWorker, ToWorker},
+    readmission::{READMISSION, from_drain},
 };
 use crate::{
     failure::legacy,
@@ -160,11 +161,12 @@ mirror! {
 
 mirror! {
     AgentMessage <=> LiveAgentMessage [
-        Answer { sent_micros, pulse }, Drain(node, incarnation), Tokens(change),
+        Answer { sent_micros, pulse }, Tokens(change),
         Sealing(generation), Working, Stalled(generation), TimedOut(generation), ResendIndexes,
         Verify { id, step, record }, Verified { id, intact }, AbandonIn(time), Hurry(generation),
     ]
     to_live {
+        AgentMessage::Drain(node, incarnation) => from_drain(node, incarnation),
         AgentMessage::Orphan { reaches } =>
             Self::Survivor(Box::new(crate::era::Survivor { reaches, ..Default::default() })),
         AgentMessage::Beat { sent_micros, report } => live::Heartbeat::new(sent_micros, report).into(),
@@ -181,6 +183,8 @@ mirror! {
                 false => Self::HealthBeat { sent_micros, report, health },
             }
         }
+        LiveAgentMessage::Drain(node, incarnation) => Self::Drain(node, incarnation),
+        LiveAgentMessage::Readmit(node) => Self::Drain(node, READMISSION),
         LiveAgentMessage::Survivor(survivor) => Self::Orphan { reaches: survivor.reaches },
         LiveAgentMessage::Fenced { boot, cause, refused, .. } => Self::Fenced { boot, cause, refused },
     }

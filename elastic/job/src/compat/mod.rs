@@ -11,6 +11,7 @@ mod frames;
 pub(crate) mod leader;
 pub mod message;
 pub(crate) mod planner;
+mod readmission;
 
 use std::{collections::BTreeSet, time::Duration};
 

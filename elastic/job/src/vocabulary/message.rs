@@ -33,6 +33,7 @@ use crate::{
 /// A message between agents. It is never stored. Raise `transport::control::PROTOCOL` once in a
 /// release that changes it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum AgentMessage {
     // To the leader.
     Heartbeat(Box<Heartbeat>),
@@ -106,6 +107,9 @@ pub enum AgentMessage {
         address: String,
         ca_pin: String,
     },
+
+    /// To the leader: asks for a node's exclusion or quarantine to end.
+    Readmit(NodeId),
 }
 
 impl From<Heartbeat> for AgentMessage {
