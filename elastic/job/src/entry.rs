@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Incarnation, NodeId,
-    explosion::Rise,
+    compat::log::{Annotated, Stored, join_plan, split_plan},
     failure::FailureKind,
     plan::{Member, Plan, Timestamp},
     state::JobState,
-    unstable::{Command, Event},
+    unstable::{Command, Event, NewPlan},
 };
 
 /// What [`JobState`] takes from the log.
@@ -23,7 +23,7 @@ pub struct Entry(Vec<Packed>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Packed {
-    Command(Command),
+    Command(Stored),
     /// For one reason, at one time.
     Evict {
         gone: Vec<Incarnation>,
@@ -38,16 +38,6 @@ enum Packed {
         cause: String,
         at: Timestamp,
     },
-}
-
-/// How the log stores the fields that [`Command`] skips, and the first command that was added.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename = "CommandExt")]
-#[doc(hidden)]
-pub enum Annotated {
-    WithKind(FailureKind, Command),
-    Recovery(Command),
-    LossRise(Option<Rise>),
 }
 
 /// A plan that follows another one.
@@ -89,18 +79,21 @@ impl Entry {
                         None => Packed::Evict { gone, cause, at },
                     }
                 }
-                Command::Plan(plan) => {
-                    Packed::Plan(Next::new(next.as_ref().unwrap_or(state), plan))
+                Command::Plan(new) => {
+                    let (plan, details) = split_plan(new);
+                    packed.push(Packed::Plan(Next::new(next.as_ref().unwrap_or(state), plan)));
+                    packed.extend(details.into_iter().map(Packed::Command));
+                    continue;
                 }
                 Command::Refuse { kind: Some(kind), .. }
                 | Command::Fail { kind: Some(kind), .. } => {
-                    Packed::Ext(Annotated::WithKind(kind, command))
+                    Packed::Ext(Annotated::WithKind(kind, command.into()))
                 }
                 Command::CommitCheckpoint { recovery: true, .. } => {
-                    Packed::Ext(Annotated::Recovery(command))
+                    Packed::Ext(Annotated::Recovery(command.into()))
                 }
                 Command::LossRise(rise) => Packed::Ext(Annotated::LossRise(rise)),
-                command => Packed::Command(command),
+                command => Packed::Command(command.into()),
             };
             packed.push(item);
         }
@@ -110,36 +103,45 @@ impl Entry {
     /// Applies each command to what the ones before it led to.
     pub(crate) fn apply(self, state: &mut JobState) -> Vec<Event> {
         let mut events = Vec::new();
-        for packed in self.0 {
-            let commands = packed.unpack(state).into_iter();
-            events.extend(commands.filter_map(|command| state.execute(command)).flatten());
+        let mut items = self.0.into_iter().peekable();
+        while let Some(item) = items.next() {
+            let applied = match item {
+                Packed::Command(command) => command.apply(state, None, false),
+                Packed::Ext(command) => command.apply(state),
+                Packed::Evict { gone, cause, at } => Some(evict(state, &gone, None, &cause, at)),
+                Packed::EvictWithKind { gone, kind, cause, at } => {
+                    Some(evict(state, &gone, Some(kind), &cause, at))
+                }
+                Packed::Plan(next) => {
+                    let plan = next.unpack(state).filter(|plan| state.accepts_plan(plan));
+                    let Some(mut new) = plan.map(NewPlan::from) else { continue };
+                    while let Some(Packed::Command(detail)) = items.peek()
+                        && join_plan(&mut new, detail)
+                    {
+                        items.next();
+                    }
+                    state.execute(Command::Plan(new))
+                }
+            };
+            events.extend(applied.into_iter().flatten());
         }
         events
     }
 }
 
-impl Packed {
-    fn unpack(self, state: &JobState) -> Vec<Command> {
-        let evict = |gone: &[Incarnation], kind, cause: &str, at| {
-            let evict = |(node, incarnation)| Command::Evict {
-                node,
-                incarnation,
-                cause: cause.into(),
-                at,
-                kind,
-            };
-            named(state, gone).into_iter().map(evict).collect()
-        };
-        match self {
-            Self::Command(command) => vec![command],
-            Self::Ext(Annotated::WithKind(kind, command)) => vec![command.with_kind(kind)],
-            Self::Ext(Annotated::Recovery(command)) => vec![command.for_recovery()],
-            Self::Ext(Annotated::LossRise(rise)) => vec![Command::LossRise(rise)],
-            Self::Evict { gone, cause, at } => evict(&gone, None, &cause, at),
-            Self::EvictWithKind { gone, kind, cause, at } => evict(&gone, Some(kind), &cause, at),
-            Self::Plan(next) => next.unpack(state).map(Command::Plan).into_iter().collect(),
-        }
+fn evict(
+    state: &mut JobState,
+    gone: &[Incarnation],
+    kind: Option<FailureKind>,
+    cause: &str,
+    at: Timestamp,
+) -> Vec<Event> {
+    let mut events = Vec::new();
+    for (node, incarnation) in named(state, gone) {
+        let command = Command::Evict { node, incarnation, cause: cause.into(), at, kind };
+        events.extend(state.execute(command).into_iter().flatten());
     }
+    events
 }
 
 /// Who goes for the same reason, among those that go one after the other.
@@ -217,9 +219,11 @@ mod tests {
     use super::*;
     use crate::{
         Era, Generation, Step, StoreId, WorkerId, codec,
+        explosion::Rise,
         plan::{Purpose, Restore, Seal, Stop, WorkerRef},
         shares::Shares,
         spec::JobSpec,
+        unstable::PlanCause,
     };
 
     const AT: Timestamp = Timestamp(7);
@@ -247,6 +251,16 @@ mod tests {
     }
 
     fn plan(state: &JobState, nodes: impl IntoIterator<Item = u64>) -> Command {
+        Command::Plan(bare_plan(state, nodes).into())
+    }
+
+    fn detailed_plan(state: &JobState) -> Command {
+        let plan = bare_plan(state, 1..=4);
+        let cause = Some(PlanCause::FasterLayout);
+        Command::Plan(NewPlan { plan, shards: Some(2), cause, is_excused: true })
+    }
+
+    fn bare_plan(state: &JobState, nodes: impl IntoIterator<Item = u64>) -> Plan {
         let member = |node: u64| Member {
             worker: WorkerRef {
                 node: name(node),
@@ -259,7 +273,7 @@ mod tests {
         };
         let members: Vec<Member> = nodes.into_iter().map(member).collect();
         let ranks = members.len() as u32;
-        Command::Plan(Plan {
+        Plan {
             era: Era(0),
             generation: state.generation().next(),
             members,
@@ -273,7 +287,7 @@ mod tests {
             last_step: AT,
             noticed: AT,
             at: AT,
-        })
+        }
     }
 
     fn evict(node: u64, cause: &str) -> Command {
@@ -347,6 +361,39 @@ mod tests {
         assert!(state.is_recovery_checkpoint(Step(1)) && state.loss_explosion().is_some());
         let kinds = [state.removal(&name(1)), state.removal(&name(2)), state.failure()];
         assert_eq!(kinds, [kind, Some(FailureKind::Left), kind]);
+    }
+
+    #[test]
+    fn a_plan_is_stored_as_the_four_commands_that_released_logs_have() {
+        let mut state = job(4);
+        let generation = Generation(1);
+        let command = |index: u32, fields| [codec::encode(&(0_u32, index)), fields].concat();
+        let released = [
+            codec::encode(&4_u64),
+            codec::encode(&(2_u32, Next::new(&state, bare_plan(&state, 1..=4)))),
+            command(25, codec::encode(&(generation, 2_u32))),
+            command(23, codec::encode(&(generation, AT))),
+            command(26, codec::encode(&(generation, 1_u32))),
+        ];
+        let new = detailed_plan(&state);
+        assert_eq!(codec::encode(&Entry::pack(&state, vec![new.clone()])), released.concat());
+        check(&mut state, vec![new]);
+        assert_eq!(state.chosen_shards(), Some(2));
+        assert_eq!(state.plan_cause(generation), Some(PlanCause::FasterLayout));
+        assert_eq!(state.ext().excused.map(|excused| excused.count), Some(1));
+    }
+
+    #[test]
+    fn the_details_of_a_plan_that_lost_a_race_count_once_for_the_winner() {
+        let mut state = job(4);
+        let late = Entry::pack(&state, vec![detailed_plan(&state)]);
+        let mut expected = state.clone();
+        expected.execute(detailed_plan(&state));
+        state.execute(plan(&state, 1..=4));
+        assert!(matches!(late.clone().apply(&mut state)[..], [Event::LayoutChosen { .. }]));
+        assert_eq!(state, expected);
+        assert!(late.apply(&mut state).is_empty());
+        assert_eq!(state, expected);
     }
 
     #[test]

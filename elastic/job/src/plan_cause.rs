@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, state::JobState};
+use crate::{Generation, plan::Timestamp, state::JobState};
 
 /// How many of the latest [`PlanCause::FasterLayout`] plans the job remembers.
 pub(crate) const LAYOUT_CHANGES: usize = 3;
@@ -25,13 +25,8 @@ impl JobState {
         self.ext().plan_cause.filter(|_| generation == self.generation())
     }
 
-    pub(crate) fn can_explain(&self, generation: Generation) -> bool {
-        generation == self.generation() && !self.is_sealed() && self.ext().plan_cause.is_none()
-    }
-
-    pub(crate) fn explain_plan(&mut self, generation: Generation, cause: PlanCause) {
-        let plan = self.plan.as_ref().filter(|_| self.can_explain(generation));
-        let Some(at) = plan.map(|plan| plan.at) else { return };
+    /// Sets the cause of the newest plan, which was made at `at`.
+    pub(crate) fn record_cause(&mut self, cause: PlanCause, at: Timestamp) {
         let ext = self.ext_mut();
         ext.plan_cause = Some(cause);
         if cause == PlanCause::FasterLayout {

@@ -111,17 +111,14 @@ impl JobState {
         self.ext_mut().left_out = out.cloned().collect();
     }
 
-    /// Whether [`Self::excuse`] would change anything.
-    pub(crate) fn can_excuse(&self, generation: Generation) -> bool {
-        let known = self.ext().excused;
-        generation == self.generation() && known.is_none_or(|known| known.generation != generation)
-    }
-
-    pub(crate) fn excuse(&mut self, generation: Generation, at: Timestamp) {
-        if self.can_excuse(generation) {
-            let (count, since) = self.ext().excused.map_or((0, at), |of| (of.count, of.since));
-            self.ext_mut().excused = Some(Excused { count: count + 1, since, generation });
-        }
+    /// Counts the failure of the newest plan as a suspicion, once.
+    pub(crate) fn excuse(&mut self, at: Timestamp) {
+        let generation = self.generation();
+        self.ext_mut().excused = Some(match self.ext().excused {
+            Some(known) if known.generation == generation => known,
+            Some(known) => Excused { count: known.count + 1, generation, ..known },
+            None => Excused { count: 1, since: at, generation },
+        });
     }
 
     /// Call it whenever `failures_in_a_row` may have fallen.

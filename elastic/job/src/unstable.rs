@@ -19,7 +19,7 @@ pub use crate::{
     standby::Standby,
     vocabulary::{
         AgentMessage, Command, Decision, Event, FinalChecksums, Frame, FromWorker, Heartbeat,
-        ReplicatedJob, ToWorker,
+        NewPlan, ReplicatedJob, ToWorker,
     },
 };
 
@@ -38,4 +38,9 @@ pub mod cost {
     pub use layouts::cost::*;
 
     pub use crate::measurements::{FirstProfile, Measurements, Meter, Profile};
+}
+
+/// The encoding of commands in the Raft log.
+pub mod log {
+    pub use crate::compat::log::{Annotated, Stored};
 }

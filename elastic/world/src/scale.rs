@@ -575,7 +575,7 @@ fn training(members: &[Identity]) -> JobState {
     let (restore, reason) = (Restore::Initial, String::new());
     for command in [
         Command::RecordDigests { digests: DIGESTS, at },
-        Command::Plan(plan),
+        Command::Plan(plan.into()),
         Command::Seal(Seal { generation: FIRST, restore, reason, at }),
         Command::Resume { generation: FIRST, step: STEP, timing, at },
     ] {

@@ -10,7 +10,7 @@ use job::{
     leader::Moment,
     state::JobState,
     unstable::{
-        AgentMessage, Command, Heartbeat,
+        AgentMessage, Command, Heartbeat, NewPlan,
         record::{Curve, Observation, Overview, Point},
     },
 };
@@ -109,7 +109,7 @@ impl Context {
     pub(super) fn date_plans(&self, commands: &mut [Command]) {
         let Some(last) = self.time.clock.last_step() else { return };
         for command in commands {
-            let Command::Plan(plan) = command else { continue };
+            let Command::Plan(NewPlan { plan, .. }) = command else { continue };
             plan.last_step = last.at.max(self.job.incidents.until()).min(plan.at);
             if plan.failure && self.time.clock.is_before_start(plan.last_step) {
                 plan.noticed = plan.last_step;

@@ -5,15 +5,16 @@ use std::{fs, net::SocketAddr, path::Path};
 use job::{
     admission::TokenChange,
     codec,
-    entry::{Annotated, Entry},
+    entry::Entry,
     failure::FailureKind,
     plan::{Purpose, Restore, Stop},
     reforming::Pulse,
     spec::Sharding,
     state::{JobState, Phase, Standing},
     unstable::{
-        Command, PlanCause,
+        PlanCause,
         hosts::{Cause, HostChange},
+        log::{Annotated, Stored},
     },
 };
 use serde_reflection::{Format, Tracer, TracerConfig};
@@ -42,7 +43,7 @@ fn schema() -> String {
     trace!(Cause, HostChange, PlanCause);
     trace!(
         FailureKind,
-        Command,
+        Stored,
         Annotated,
         Entry,
         JobState,

@@ -96,10 +96,11 @@ mirror! {
         Admit { node, store, boot, address, slots, pid, at }, RecordDigests { digests, at },
         Tolerate { node, incarnation, cause, at }, SetReforming(reforming), ChangeTokens(change),
         HoldBack { node, incarnation, stays, pause_micros, at }, Leave { node, incarnation, at },
-        Plan(plan), Seal(seal), Resume { generation, step, timing, at }, Retire { step },
+        Seal(seal), Resume { generation, step, timing, at }, Retire { step },
         Distrust { step, why }, StopJob { at }, Stopped { at }, Start { at }, Finish { report, at },
     ]
     to_live {
+        Command::Plan(plan) => Self::Plan(plan.into()),
         Command::Evict { node, incarnation, cause, at } =>
             Self::Evict { node, incarnation, cause, at, kind: None },
         Command::Refuse { node, incarnation, cause, at } =>
@@ -111,6 +112,7 @@ mirror! {
         }
     }
     back {
+        LiveCommand::Plan(new) => Self::Plan(new.plan),
         LiveCommand::Evict { node, incarnation, cause, at, .. } =>
             Self::Evict { node, incarnation, cause, at },
         LiveCommand::Refuse { node, incarnation, cause, at, .. } =>

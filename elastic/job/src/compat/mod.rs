@@ -9,6 +9,7 @@ mod envelope;
 pub mod ext;
 mod frames;
 pub(crate) mod leader;
+pub(crate) mod log;
 pub mod message;
 pub(crate) mod planner;
 mod readmission;

@@ -1,4 +1,4 @@
-//! Plans a new generation (GN-1): its ranks, and the commands that announce it. `cause` says when.
+//! Plans a new generation (GN-1): its ranks, and the command that begins it. `cause` says when.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::{
     },
     shares::Shares,
     state::{JobState, Phase},
-    unstable::{Command, Decision},
+    unstable::{Command, Decision, NewPlan},
 };
 
 /// What a new generation would be, if one began now.
@@ -110,19 +110,19 @@ fn begin(
             because.reason += &format!("; {note}");
         }
     }
-    decision.commands.extend(announce(state, view, next.purpose, members, because, entropy));
+    let plan = new_plan(state, view, next.purpose, members, because, entropy);
+    decision.commands.push(Command::Plan(plan));
     decision
 }
 
-/// The plan, and the commands that add to it.
-fn announce(
+fn new_plan(
     state: &JobState,
     view: &View,
     purpose: Purpose,
     members: Vec<Member>,
     because: Because,
     entropy: [u8; 32],
-) -> Vec<Command> {
+) -> NewPlan {
     let mesh = layout::planned(state, view, &members, purpose == Purpose::SaveAndStop);
     let shares = mesh.map(|mesh| {
         let micro_batches = state.micro_batches;
@@ -151,13 +151,8 @@ fn announce(
     };
     let is_excused = because.suspected && state.counts_as_failure(&plan);
     let is_auto = view.pricing.auto().is_some() || state.ext().sealed_mesh.is_some();
-    let mut commands = vec![Command::Plan(plan)];
-    if is_auto && let Some(mesh) = mesh {
-        commands.push(Command::ChooseLayout { generation, shards: mesh.shards });
-    }
-    commands.extend(is_excused.then_some(Command::Excuse { generation, at: view.clock }));
-    commands.extend(because.kind.map(|cause| Command::ExplainPlan { generation, cause }));
-    commands
+    let shards = if is_auto { mesh.map(|mesh| mesh.shards) } else { None };
+    NewPlan { plan, shards, cause: because.kind, is_excused }
 }
 
 fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {

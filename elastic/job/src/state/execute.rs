@@ -49,15 +49,6 @@ impl JobState {
             Command::RecordWorkerError(error) => self.record_worker_failure(&error).then(Vec::new),
             Command::SetNonWriters(nodes) => self.set_non_writers(nodes).then(Vec::new),
             Command::Plan(plan) => self.plan(plan),
-            Command::ChooseLayout { generation, shards } => self.choose_layout(generation, shards),
-            Command::ExplainPlan { generation, cause } => {
-                self.can_explain(generation).then(|| self.explain_plan(generation, cause))?;
-                Some(Vec::new())
-            }
-            Command::Excuse { generation, at } => {
-                self.can_excuse(generation).then(|| self.excuse(generation, at))?;
-                Some(Vec::new())
-            }
             Command::Seal(seal) => self.seal(seal),
             Command::Resume { generation, step, timing, at } => {
                 self.resume(generation, step, timing, at)

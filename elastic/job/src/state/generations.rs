@@ -6,7 +6,7 @@ use crate::{
     plan::{Plan, Purpose, Restore, Seal, Timestamp},
     report::ResumeTiming,
     shares::Shares,
-    unstable::Event,
+    unstable::{Event, NewPlan},
 };
 
 /// How many links of the official history are kept: as many as any message or
@@ -31,7 +31,8 @@ impl JobState {
             && plan.members.iter().all(|member| self.is_current(&member.worker))
     }
 
-    pub(super) fn plan(&mut self, plan: Plan) -> Option<Vec<Event>> {
+    pub(super) fn plan(&mut self, new: NewPlan) -> Option<Vec<Event>> {
+        let NewPlan { plan, shards, cause, is_excused } = new;
         if !self.accepts_plan(&plan) {
             return None;
         }
@@ -40,10 +41,18 @@ impl JobState {
         self.count_failure(&plan);
         self.incidents.plan(&plan, self.committed);
         self.enlist(&plan);
-        let event = planned(&plan);
+        let mut events = vec![planned(&plan)];
+        let at = plan.at;
         self.plan = Some(plan);
         self.seal = None;
-        Some(vec![event])
+        events.extend(shards.and_then(|shards| self.choose_layout(shards)));
+        if let Some(cause) = cause {
+            self.record_cause(cause, at);
+        }
+        if is_excused {
+            self.excuse(at);
+        }
+        Some(events)
     }
 
     /// Records the standing of a new plan's members.
@@ -69,20 +78,13 @@ impl JobState {
         self.ext_mut().plan_cause = None;
     }
 
-    pub(super) fn choose_layout(
-        &mut self,
-        generation: Generation,
-        shards: u32,
-    ) -> Option<Vec<Event>> {
-        let is_open = !self.is_sealed() && self.chosen_shards().is_none();
-        if generation != self.generation()
-            || !is_open
-            || !self.mesh().degree().is_multiple_of(shards)
-        {
+    /// Sets the shard degree of the newest plan, if it divides the plan's data-parallel degree.
+    pub(crate) fn choose_layout(&mut self, shards: u32) -> Option<Event> {
+        if !self.mesh().degree().is_multiple_of(shards) {
             return None;
         }
         self.ext_mut().shards = Some(shards);
-        Some(vec![Event::LayoutChosen { generation, layout: self.mesh() }])
+        Some(Event::LayoutChosen { generation: self.generation(), layout: self.mesh() })
     }
 
     fn accepts_seal(&self, seal: &Seal) -> bool {

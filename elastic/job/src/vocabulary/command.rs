@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use serde::{Deserialize, Serialize};
-
 use crate::hosts::HostChange;
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId,
@@ -12,16 +10,16 @@ use crate::{
     failure::FailureKind,
     incident::LastStep,
     plan::{Plan, Seal, Timestamp},
+    plan_cause::PlanCause,
     reforming::Reforming,
     report::{Digests, FinalReport, ResumeTiming},
 };
 
 /// A change of the replicated state, applied by `JobState::execute`.
 ///
-/// Raft logs store it by variant index: append variants, and change none. The skipped fields are
-/// stored beside the command (see [`crate::entry`]). A `kind` is `None` in the logs of older
-/// releases, and is then guessed from the text.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+/// `compat::log` has its encoding. A `kind` is `None` in the logs of older releases, and is then
+/// guessed from the text.
+#[derive(Clone, PartialEq, Debug)]
 pub enum Command {
     /// Makes a start of a node's agent a member, also again after an eviction on a suspicion.
     Admit {
@@ -39,7 +37,6 @@ pub enum Command {
         incarnation: Incarnation,
         cause: String,
         at: Timestamp,
-        #[serde(skip)]
         kind: Option<FailureKind>,
     },
     /// Sets the digests that all nodes must have. A later one replaces the canary digest of a job
@@ -51,7 +48,6 @@ pub enum Command {
         incarnation: Incarnation,
         cause: String,
         at: Timestamp,
-        #[serde(skip)]
         kind: Option<FailureKind>,
     },
     /// Accepts a node that is not bit-identical to the others.
@@ -71,7 +67,7 @@ pub enum Command {
     /// Leaves a node out of the next plan, at its own request.
     Leave { node: NodeId, incarnation: Incarnation, at: Timestamp },
     /// Begins the next generation (GN-1).
-    Plan(Plan),
+    Plan(NewPlan),
     /// Says where the planned generation continues from (GN-3).
     Seal(Seal),
     /// Records the first step of a generation, with the slowest rank's timing.
@@ -89,7 +85,6 @@ pub enum Command {
         stall_micros: u64,
         at: Timestamp,
         /// It is a recovery checkpoint (CKPT-3).
-        #[serde(skip)]
         recovery: bool,
     },
     /// Allows a checkpoint to be deleted.
@@ -105,33 +100,39 @@ pub enum Command {
     /// Ends the job after its last step and checkpoint (ST-4).
     Finish { report: FinalReport, at: Timestamp },
     /// Ends the job with an error. With `final_`, a restart is useless.
-    Fail {
-        why: String,
-        final_: bool,
-        at: Timestamp,
-        #[serde(skip)]
-        kind: Option<FailureKind>,
-    },
+    Fail { why: String, final_: bool, at: Timestamp, kind: Option<FailureKind> },
     /// Records that the loss has risen, exploded or recovered (DIV-2).
     LossRise(Option<Rise>),
     /// Records the checksums of the final weights and state. Comes just before [`Self::Finish`].
     RecordChecksums([String; 2]),
     /// Records a node's failure, excludes it or readmits it.
     ChangeHost(NodeId, HostChange),
-    /// Follows the [`Self::Plan`] of a failure that is only a suspicion (GRAY-1).
-    Excuse { generation: Generation, at: Timestamp },
     /// Records the step at which the job ends. Comes just before [`Self::Finish`] or [`Self::Stopped`].
     RecordLastStep(LastStep),
-    /// Follows each [`Self::Plan`] under `sharding = "auto"`, with its shard degree.
-    ChooseLayout { generation: Generation, shards: u32 },
-    /// Follows a [`Self::Plan`] whose cause later decisions depend on.
-    ExplainPlan { generation: Generation, cause: crate::plan_cause::PlanCause },
     /// Counts a worker's fatal error or crash (BLAME-1).
     RecordWorkerError(crate::failure::worker_errors::WorkerFailure),
     /// Names the nodes that cannot write to the checkpoint folder, each with its reason (STORE-2).
     SetNonWriters(BTreeMap<NodeId, String>),
     /// Records that a node has a preemption notice. Comes before its [`Self::Leave`].
     RecordPreemption { node: NodeId, incarnation: Incarnation, at: Timestamp },
+}
+
+/// A plan, and what the job records with it.
+#[derive(Clone, PartialEq, Debug)]
+pub struct NewPlan {
+    pub plan: Plan,
+    /// The shard degree that `sharding = "auto"` has chosen.
+    pub shards: Option<u32>,
+    /// Set if later decisions depend on its cause.
+    pub cause: Option<PlanCause>,
+    /// Its failure is only a suspicion (GRAY-1).
+    pub is_excused: bool,
+}
+
+impl From<Plan> for NewPlan {
+    fn from(plan: Plan) -> Self {
+        Self { plan, shards: None, cause: None, is_excused: false }
+    }
 }
 
 impl Command {

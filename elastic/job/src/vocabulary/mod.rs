@@ -12,7 +12,7 @@ mod message;
 
 use std::sync::Arc;
 
-pub use command::Command;
+pub use command::{Command, NewPlan};
 pub use event::Event;
 pub use heartbeat::{FinalChecksums, Heartbeat};
 pub use message::{AgentMessage, Frame, FromWorker, ToWorker};

@@ -38,7 +38,7 @@ fn steps_that_are_trained_again_forgive_no_failure() {
         let plan = state.plan.clone().expect("it trained");
         let generation = plan.generation.next();
         let (reached, failure) = (Step(reached), true);
-        state.execute(Command::Plan(Plan { generation, reached, failure, ..plan }));
+        state.execute(Command::Plan(Plan { generation, reached, failure, ..plan }.into()));
         state.failures_in_a_row
     };
     let resume = |state: &mut JobState, restore: u64| {

@@ -17,6 +17,7 @@ use crate::{
     spec::{JobSpec, Sharding},
     state::Phase,
     trust::Trust,
+    unstable::NewPlan,
 };
 use crate::{
     failure::FailureKind,
@@ -348,7 +349,10 @@ pub(super) fn check(world: &mut World, expected: &[&str]) {
 }
 
 fn lines(decision: &Decision) -> Vec<String> {
-    let commands = decision.commands.iter().map(line);
+    let commands = decision
+        .commands
+        .iter()
+        .flat_map(|command| [line(command)].into_iter().chain(details(command)));
     let effects = decision.effects.iter().map(|effect| match effect {
         Effect::Assemble { generation, step, shards, .. } => {
             format!("assemble {step} of generation {generation} from {} shards", shards.len())
@@ -360,6 +364,15 @@ fn lines(decision: &Decision) -> Vec<String> {
     });
     let waiting = decision.waiting.iter().map(|waiting| format!("... {waiting}"));
     commands.chain(effects).chain(waiting).collect()
+}
+
+/// What a plan comes with, one line each.
+fn details(command: &Command) -> Vec<String> {
+    let Command::Plan(new) = command else { return Vec::new() };
+    let layout = new.shards.map(|shards| format!("shard over {shards}"));
+    let excuse = new.is_excused.then(|| "excuse".to_owned());
+    let cause = new.cause.map(|cause| format!("{cause:?}"));
+    [layout, excuse, cause].into_iter().flatten().collect()
 }
 
 fn line(command: &Command) -> String {
@@ -379,7 +392,7 @@ fn line(command: &Command) -> String {
             if reforming.automatic { "on" } else { "off" },
             reforming.why.split(':').next().unwrap_or_default()
         ),
-        Command::Plan(plan) => {
+        Command::Plan(NewPlan { plan, .. }) => {
             let nodes: Vec<&str> = plan.members.iter().map(|m| m.worker.node.as_str()).collect();
             let stop = match plan.stop {
                 Stop::Now => "now",
@@ -414,15 +427,12 @@ fn line(command: &Command) -> String {
         Command::Start { .. } => "start".into(),
         Command::Finish { report, .. } => format!("finish at {}", report.step),
         Command::Fail { why, .. } => format!("fail: {why}"),
-        Command::ExplainPlan { cause, .. } => format!("{cause:?}"),
         Command::RecordWorkerError(failure) => {
             format!("error on {} after {}", failure.node, failure.step)
         }
         Command::SetNonWriters(nodes) => format!("cannot write: {:?}", nodes.keys()),
         Command::RecordPreemption { node, .. } => format!("preempt {node}"),
-        Command::Excuse { .. } => "excuse".into(),
         Command::RecordChecksums(_) => "checksums".into(),
-        Command::ChooseLayout { shards, .. } => format!("shard over {shards}"),
         Command::RecordLastStep(last) => format!("last step {}", last.step),
         Command::ChangeHost(node, HostChange::Failed { .. }) => format!("blame {node}"),
         Command::ChangeHost(node, HostChange::Exclude(_)) => format!("exclude {node}"),

@@ -42,10 +42,10 @@ fn gen_1_commands_of_a_deposed_leader_change_nothing() {
         ..seal.clone()
     };
     let stale = [
-        Command::Plan(plan),
-        Command::Plan(skipped),
-        Command::Plan(gone),
-        Command::Plan(era),
+        Command::Plan(plan.into()),
+        Command::Plan(skipped.into()),
+        Command::Plan(gone.into()),
+        Command::Plan(era.into()),
         Command::Seal(seal),
         Command::Seal(unknown),
         resume,

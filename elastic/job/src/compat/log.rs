@@ -1,0 +1,269 @@
+//! Commands as the Raft log stores them.
+//!
+//! The log has a plan and each of its details as separate commands, which follow each other in one
+//! entry. Fields that a command gained after its first release are stored beside it.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Era, Generation, Incarnation, NodeId, Step, StoreId,
+    admission::TokenChange,
+    explosion::Rise,
+    failure::{FailureKind, worker_errors::WorkerFailure},
+    hosts::HostChange,
+    incident::LastStep,
+    map_variants,
+    plan::{Plan, Seal, Timestamp},
+    reforming::Reforming,
+    report::{Digests, FinalReport, ResumeTiming},
+    state::JobState,
+    unstable::{Command, Event, NewPlan, PlanCause},
+};
+
+/// The encoding of a [`Command`], by variant index: append variants, and change none.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "Command")]
+#[allow(missing_docs, reason = "the live commands document them")]
+pub enum Stored {
+    Admit {
+        node: NodeId,
+        store: StoreId,
+        boot: u64,
+        address: SocketAddr,
+        slots: u32,
+        pid: u32,
+        at: Timestamp,
+    },
+    Evict {
+        node: NodeId,
+        incarnation: Incarnation,
+        cause: String,
+        at: Timestamp,
+    },
+    RecordDigests {
+        digests: Digests,
+        at: Timestamp,
+    },
+    Refuse {
+        node: NodeId,
+        incarnation: Incarnation,
+        cause: String,
+        at: Timestamp,
+    },
+    Tolerate {
+        node: NodeId,
+        incarnation: Incarnation,
+        cause: String,
+        at: Timestamp,
+    },
+    HoldBack {
+        node: NodeId,
+        incarnation: Incarnation,
+        stays: u32,
+        pause_micros: u64,
+        at: Timestamp,
+    },
+    SetReforming(Reforming),
+    ChangeTokens(TokenChange),
+    Leave {
+        node: NodeId,
+        incarnation: Incarnation,
+        at: Timestamp,
+    },
+    Plan(Plan),
+    Seal(Seal),
+    Resume {
+        generation: Generation,
+        step: Step,
+        timing: ResumeTiming,
+        at: Timestamp,
+    },
+    CommitCheckpoint {
+        era: Era,
+        generation: Generation,
+        step: Step,
+        stage: String,
+        files: Vec<u8>,
+        stall_micros: u64,
+        at: Timestamp,
+    },
+    Retire {
+        step: Step,
+    },
+    Distrust {
+        step: Step,
+        why: String,
+    },
+    StopJob {
+        at: Timestamp,
+    },
+    Stopped {
+        at: Timestamp,
+    },
+    Start {
+        at: Timestamp,
+    },
+    Finish {
+        report: FinalReport,
+        at: Timestamp,
+    },
+    Fail {
+        why: String,
+        final_: bool,
+        at: Timestamp,
+    },
+    LossRise(Option<Rise>),
+    RecordChecksums([String; 2]),
+    ChangeHost(NodeId, HostChange),
+    Excuse {
+        generation: Generation,
+        at: Timestamp,
+    },
+    RecordLastStep(LastStep),
+    ChooseLayout {
+        generation: Generation,
+        shards: u32,
+    },
+    ExplainPlan {
+        generation: Generation,
+        cause: PlanCause,
+    },
+    RecordWorkerError(WorkerFailure),
+    SetNonWriters(BTreeMap<NodeId, String>),
+    RecordPreemption {
+        node: NodeId,
+        incarnation: Incarnation,
+        at: Timestamp,
+    },
+}
+
+/// A command with a field that [`Stored`] lacks, and the first command that was added.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "CommandExt")]
+#[allow(missing_docs, reason = "the released `CommandExt` documents them")]
+pub enum Annotated {
+    WithKind(FailureKind, Stored),
+    Recovery(Stored),
+    LossRise(Option<Rise>),
+}
+
+/// [`map_variants`] with the variants that are equal in [`Stored`] and [`Command`].
+macro_rules! map_command {
+    ($value:expr, $from:ident => $to:ident, $($arms:tt)*) => {
+        map_variants!($value, $from => $to, [
+            Admit { node, store, boot, address, slots, pid, at }, RecordDigests { digests, at },
+            Tolerate { node, incarnation, cause, at }, SetReforming(reforming),
+            HoldBack { node, incarnation, stays, pause_micros, at }, ChangeTokens(change),
+            Leave { node, incarnation, at }, Seal(seal), Resume { generation, step, timing, at },
+            Retire { step }, Distrust { step, why }, StopJob { at }, Stopped { at }, Start { at },
+            Finish { report, at }, LossRise(rise), RecordChecksums(checksums),
+            ChangeHost(node, change), RecordLastStep(last), RecordWorkerError(failure),
+            SetNonWriters(nodes), RecordPreemption { node, incarnation, at },
+        ] $($arms)*)
+    };
+}
+
+/// Drops what is stored beside the command.
+impl From<Command> for Stored {
+    fn from(command: Command) -> Self {
+        map_command!(command, Command => Stored,
+            Command::Plan(new) => Self::Plan(new.plan),
+            Command::Evict { node, incarnation, cause, at, .. } =>
+                Self::Evict { node, incarnation, cause, at },
+            Command::Refuse { node, incarnation, cause, at, .. } =>
+                Self::Refuse { node, incarnation, cause, at },
+            Command::Fail { why, final_, at, .. } => Self::Fail { why, final_, at },
+            Command::CommitCheckpoint { era, generation, step, stage, files, stall_micros, at, .. } =>
+                Self::CommitCheckpoint { era, generation, step, stage, files, stall_micros, at },
+        )
+    }
+}
+
+impl Stored {
+    /// Like [`JobState::execute`], with the fields that were stored beside the command.
+    pub(crate) fn apply(
+        self,
+        state: &mut JobState,
+        kind: Option<FailureKind>,
+        recovery: bool,
+    ) -> Option<Vec<Event>> {
+        let command = map_command!(self, Stored => Command,
+            Self::Plan(plan) => Command::Plan(plan.into()),
+            Self::Evict { node, incarnation, cause, at } =>
+                Command::Evict { node, incarnation, cause, at, kind },
+            Self::Refuse { node, incarnation, cause, at } =>
+                Command::Refuse { node, incarnation, cause, at, kind },
+            Self::Fail { why, final_, at } => Command::Fail { why, final_, at, kind },
+            Self::CommitCheckpoint { era, generation, step, stage, files, stall_micros, at } =>
+                Command::CommitCheckpoint {
+                    era, generation, step, stage, files, stall_micros, at, recovery,
+                },
+            detail @ (Self::ChooseLayout { .. } | Self::Excuse { .. } | Self::ExplainPlan { .. }) =>
+                return detail.amend_newest_plan(state),
+        );
+        state.execute(command)
+    }
+
+    /// Applies a detail whose own plan was rejected. If another leader has planned the same
+    /// generation, it counts for that plan, and every release must replay it alike.
+    fn amend_newest_plan(self, state: &mut JobState) -> Option<Vec<Event>> {
+        let newest = state.generation();
+        let is_open = |generation| generation == newest && !state.is_sealed();
+        match self {
+            Self::ChooseLayout { generation, shards }
+                if is_open(generation) && state.chosen_shards().is_none() =>
+            {
+                return state.choose_layout(shards).map(|event| vec![event]);
+            }
+            Self::ExplainPlan { generation, cause }
+                if is_open(generation) && state.plan_cause(generation).is_none() =>
+            {
+                state.record_cause(cause, state.plan.as_ref()?.at);
+            }
+            Self::Excuse { generation, at } if generation == newest => state.excuse(at),
+            _ => return None,
+        }
+        Some(Vec::new())
+    }
+}
+
+impl Annotated {
+    /// Like [`JobState::execute`].
+    pub(crate) fn apply(self, state: &mut JobState) -> Option<Vec<Event>> {
+        match self {
+            Self::WithKind(kind, command) => command.apply(state, Some(kind), false),
+            Self::Recovery(command) => command.apply(state, None, true),
+            Self::LossRise(rise) => state.execute(Command::LossRise(rise)),
+        }
+    }
+}
+
+/// The plan, and the commands that follow it in the log.
+pub(crate) fn split_plan(new: NewPlan) -> (Plan, Vec<Stored>) {
+    let NewPlan { plan, shards, cause, is_excused } = new;
+    let generation = plan.generation;
+    let details = [
+        shards.map(|shards| Stored::ChooseLayout { generation, shards }),
+        is_excused.then_some(Stored::Excuse { generation, at: plan.at }),
+        cause.map(|cause| Stored::ExplainPlan { generation, cause }),
+    ];
+    (plan, details.into_iter().flatten().collect())
+}
+
+/// Adds `next` to the plan before it, if it is one of its details. Returns whether it was.
+pub(crate) fn join_plan(new: &mut NewPlan, next: &Stored) -> bool {
+    let own = new.plan.generation;
+    match *next {
+        Stored::ChooseLayout { generation, shards } if generation == own => {
+            new.shards = Some(shards)
+        }
+        Stored::Excuse { generation, at } if generation == own && at == new.plan.at => {
+            new.is_excused = true
+        }
+        Stored::ExplainPlan { generation, cause } if generation == own => new.cause = Some(cause),
+        _ => return false,
+    }
+    true
+}
