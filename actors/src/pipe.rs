@@ -23,7 +23,7 @@ pub(crate) const OTHER_BUILD: &str = "elastic and its worker program must be of 
 #[must_use]
 pub(crate) fn split<O: Frame, I: Frame>(stream: UnixStream) -> (Sender<O>, Receiver<I>) {
     let (read, write) = stream.into_split();
-    (Sender { write, message: PhantomData }, Receiver { read, message: PhantomData })
+    (Sender { write, message: PhantomData }, Receiver { read, partial: Default::default() })
 }
 
 /// The sending half.
@@ -35,9 +35,9 @@ pub(crate) struct Sender<O> {
 
 /// The receiving half.
 #[derive(Debug)]
-pub(crate) struct Receiver<I> {
+pub(crate) struct Receiver<I: Frame> {
     read: OwnedReadHalf,
-    message: PhantomData<fn() -> I>,
+    partial: I::Partial,
 }
 
 impl<O: Frame> Sender<O> {
@@ -46,15 +46,15 @@ impl<O: Frame> Sender<O> {
     /// # Errors
     /// When the other side is gone.
     pub(crate) async fn send(&mut self, message: O) -> io::Result<()> {
-        let body = message.encode();
-        let length = u32::try_from(body.len())
-            .ok()
-            .filter(|length| *length as usize <= MAX_FRAME)
-            .ok_or_else(|| io::Error::other("message too large for the worker's pipe"))?;
-        let mut frame = Vec::with_capacity(4 + body.len());
-        frame.extend_from_slice(&length.to_le_bytes());
-        frame.extend_from_slice(&body);
-        self.write.write_all(&frame).await
+        let mut frames = Vec::new();
+        for body in message.encode() {
+            if body.len() > MAX_FRAME {
+                return Err(io::Error::other("message too large for the worker's pipe"));
+            }
+            frames.extend_from_slice(&(body.len() as u32).to_le_bytes());
+            frames.extend_from_slice(&body);
+        }
+        self.write.write_all(&frames).await
     }
 }
 
@@ -65,6 +65,15 @@ impl<I: Frame> Receiver<I> {
     /// # Errors
     /// When the bytes are no message.
     pub(crate) async fn receive(&mut self) -> io::Result<Option<I>> {
+        while let Some(frame) = self.read_frame().await? {
+            if let Some(message) = I::decode(&frame, &mut self.partial).map_err(io::Error::other)? {
+                return Ok(Some(message));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_frame(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut length = [0; 4];
         match self.read.read_exact(&mut length).await {
             Ok(_) => {}
@@ -78,6 +87,6 @@ impl<I: Frame> Receiver<I> {
         }
         let mut body = vec![0; length];
         self.read.read_exact(&mut body).await?;
-        I::decode(&body).map(Some).map_err(io::Error::other)
+        Ok(Some(body))
     }
 }

@@ -143,7 +143,13 @@ impl Agent {
         if effects.iter().any(|effect| matches!(effect, LiveEffect::Probe { .. })) {
             effects.extend(self.on_input(LiveInput::Probed(Ok(())), at));
         }
-        let effects = effects.into_iter().filter_map(released);
+        let effects = effects.into_iter().flat_map(|effect| match effect {
+            LiveEffect::Tell(to, message) => {
+                let tell = |frame| Envelope::Ext(EffectExt::Tell(to, frame));
+                message.into_released().map(tell).collect()
+            }
+            effect => Vec::from_iter(released(effect)),
+        });
         // The released events do not include explosions.
         let now = self.job().loss_explosion();
         let change = now.or(before).filter(|_| now != before);
@@ -207,7 +213,6 @@ fn live(input: AnyInput) -> LiveInput {
     }
 }
 
-#[allow(unreachable_patterns, reason = "an effect that is added later has no released form")]
 fn released(effect: LiveEffect) -> Option<AnyEffect> {
     Some(Envelope::Base(map_variants!(effect, LiveEffect => Effect,
         [
@@ -216,8 +221,6 @@ fn released(effect: LiveEffect) -> Option<AnyEffect> {
         ]
         LiveEffect::Send(to, message) =>
             return Some(Envelope::Ext(EffectExt::Send(to, message.try_into().ok()?))),
-        LiveEffect::Tell(to, message) =>
-            return Some(Envelope::Ext(EffectExt::Tell(to, message.try_into().ok()?))),
         LiveEffect::Notice(notice) => Effect::Notice(super::agent::released(notice)?),
         LiveEffect::Record(record) => Effect::Record(map_variants!(record, LiveRecord => Record,
             [Step(rank, progress), Broke(broken), Rejected(counts)]

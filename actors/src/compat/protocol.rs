@@ -12,6 +12,7 @@ use job::{
     map_variants,
     message::{FromWorker, ToWorker},
     plan::Plan,
+    unstable::ToWorker as LiveToWorker,
 };
 
 use crate::{
@@ -83,12 +84,16 @@ impl Protocol {
 
     /// `now` is on the clock that leases use.
     pub fn handle_any(&mut self, input: AnyInput, now: Duration) -> Vec<AnyEffect> {
-        self.on_input(live(input), now).into_iter().filter_map(released).collect()
+        if let Envelope::Ext(InputExt::Agent(ToWorkerExt::Leavers(ranks))) = input {
+            return vec![Envelope::Ext(EffectExt::Leavers(ranks))];
+        }
+        let effects = live(input).map(|input| self.on_input(input, now)).unwrap_or_default();
+        effects.into_iter().filter_map(released).collect()
     }
 }
 
-fn live(input: AnyInput) -> LiveInput {
-    match input {
+fn live(input: AnyInput) -> Option<LiveInput> {
+    Some(match input {
         Envelope::Base(input) => map_variants!(input, Input => LiveInput,
             [Built(settings, address), Done(result), Sample(sample)]
             Input::Agent(message) => LiveInput::Agent(message.into()),
@@ -96,9 +101,13 @@ fn live(input: AnyInput) -> LiveInput {
         ),
         Envelope::Ext(input) => map_variants!(input, InputExt => LiveInput,
             [Failed(kind, why), ConnectsInBackground, Connected(era, generation, succeeded)]
-            InputExt::Agent(message) => LiveInput::Agent(message.into()),
+            InputExt::Agent(message) => LiveInput::Agent(map_variants!(
+                message, ToWorkerExt => LiveToWorker,
+                [Outlook { saved, between_rollbacks }]
+                _ => return None,
+            )),
         ),
-    }
+    })
 }
 
 #[allow(unreachable_patterns, reason = "an effect that is added later has no released form")]

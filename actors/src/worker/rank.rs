@@ -14,7 +14,7 @@ use job::{
     Era, Generation,
     activity::Activity,
     failure::FailureKind,
-    unstable::{FromWorker, ToWorker},
+    unstable::{Assignment, FromWorker, ToWorker},
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::sync::mpsc;
@@ -200,7 +200,7 @@ impl Actor for Rank {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             Message::Agent(message) => {
-                if let ToWorker::Plan { plan, rank } = &message {
+                if let ToWorker::Plan(Assignment { plan, rank, .. }) = &message {
                     Place::change(|place| {
                         (place.generation, place.rank) = (Some(plan.generation), *rank)
                     });

@@ -6,7 +6,7 @@ use crate::{
     plan::{Plan, Stop, WorkerRef},
     report::{ShardSaved, WorkerReport, WorkerState},
     state::JobState,
-    unstable::{FromWorker, ToWorker},
+    unstable::{Assignment, FromWorker, PlanCause, ToWorker},
 };
 
 /// Durable shards that are reported at most: older saves were overtaken.
@@ -95,7 +95,7 @@ impl Supervised {
                 let (generation, members) = (self.told_plan.next(), Vec::new());
                 let missed =
                     Plan { generation, members, shares: None, stop: Stop::Now, ..plan.clone() };
-                orders.push(ToWorker::Plan { plan: Box::new(missed), rank: None });
+                orders.push(ToWorker::Plan(Assignment::new(missed, None)));
             }
             self.told_plan = plan.generation;
             self.ranks.extend(rank.map(|rank| (plan.generation, rank)));
@@ -103,8 +103,12 @@ impl Supervised {
             self.ranks.drain(..surplus);
             self.report.accuses = None;
             self.report.unloadable = None;
-            orders.extend(state.chosen_shards().map(ToWorker::Layout));
-            orders.push(ToWorker::Plan { plan: Box::new(plan.clone()), rank });
+            let cause = state.plan_cause(plan.generation);
+            orders.push(ToWorker::Plan(Assignment {
+                shards: state.chosen_shards(),
+                probes_links: cause == Some(PlanCause::BrokenCollective),
+                ..Assignment::new(plan.clone(), rank)
+            }));
         }
         if let Some(seal) = &state.seal
             && rank.is_some()
@@ -112,7 +116,8 @@ impl Supervised {
             && self.told_plan == seal.generation
         {
             self.told_seal = seal.generation;
-            orders.push(ToWorker::Seal { seal: Box::new(seal.clone()) });
+            let leavers = Some(state.leavers().to_vec());
+            orders.push(ToWorker::Seal { seal: Box::new(seal.clone()), leavers });
         }
         forget_saved(&mut self.report, state);
         orders

@@ -18,8 +18,8 @@ pub use crate::{
     settings::{DEFAULT_MAX_NODES, JobSettings},
     standby::Standby,
     vocabulary::{
-        AgentMessage, Command, Decision, Event, FinalChecksums, Frame, FromWorker, Heartbeat,
-        NewPlan, ReplicatedJob, ToWorker,
+        AgentMessage, Assignment, Command, Decision, Event, FinalChecksums, Frame, FromWorker,
+        Heartbeat, NewPlan, ReplicatedJob, ToWorker,
     },
 };
 

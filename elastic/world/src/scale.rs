@@ -352,8 +352,8 @@ impl Scale {
                     self.later(after, Happens::Told { to, from: node, message });
                 }
             }
-            Effect::Tell(worker, ToWorker::Plan { plan, .. }) => {
-                let message = FromWorker::Sealed(sealed(plan.generation));
+            Effect::Tell(worker, ToWorker::Plan(assignment)) => {
+                let message = FromWorker::Sealed(sealed(assignment.plan.generation));
                 let after = self.random.range(100, 2_000);
                 self.later(after, Happens::Worker { node, worker, message });
             }

@@ -15,10 +15,7 @@ use job::{
     health::NodeHealth,
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
-    unstable::{
-        AgentMessage, FinalChecksums, FromWorker, PlanCause, ToWorker, cost::Meter,
-        links::Diagnosis,
-    },
+    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker, cost::Meter, links::Diagnosis},
 };
 
 use super::{
@@ -82,9 +79,9 @@ struct Worker {
     suspicion: Suspicion,
     watchdog: Watchdog,
     findings: Findings,
-    /// Workers of older releases do not understand [`ToWorker::Leavers`].
+    /// It has sent [`FromWorker::HandsOver`], which workers of older releases do not.
     hands_over: bool,
-    /// The same for [`ToWorker::ProbeLinks`].
+    /// The same for [`FromWorker::ProbesLinks`].
     probes_links: bool,
     /// The newest checkpoint in its latest [`ToWorker::Outlook`], once it has asked for one.
     outlook: Option<Step>,
@@ -250,16 +247,14 @@ impl Workers {
     pub(super) fn reconcile(&mut self, cx: &mut Context) {
         for (id, worker) in self.running.iter_mut().filter(|(_, of)| of.suspicion.listens()) {
             let Some(name) = cx.worker_ref(*id) else { continue };
-            for order in worker.known.catch_up(&cx.job, &name) {
-                if let ToWorker::Plan { plan, .. } = &order {
-                    worker.unanswered = Some(plan.generation);
-                    let cause = cx.job.plan_cause(plan.generation);
-                    if worker.probes_links && cause == Some(PlanCause::BrokenCollective) {
-                        cx.tell(*id, ToWorker::ProbeLinks(plan.era, plan.generation));
+            for mut order in worker.known.catch_up(&cx.job, &name) {
+                match &mut order {
+                    ToWorker::Plan(assignment) => {
+                        worker.unanswered = Some(assignment.plan.generation);
+                        assignment.probes_links &= worker.probes_links;
                     }
-                }
-                if worker.hands_over && matches!(order, ToWorker::Seal { .. }) {
-                    cx.tell(*id, ToWorker::Leavers(cx.job.leavers().into()));
+                    ToWorker::Seal { leavers, .. } if !worker.hands_over => *leavers = None,
+                    _ => {}
                 }
                 cx.tell(*id, order);
             }

@@ -13,7 +13,7 @@ use std::{
 
 use job::{
     WorkerId,
-    unstable::{FromWorker, ToWorker},
+    unstable::{Assignment, FromWorker, ToWorker},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
@@ -243,10 +243,10 @@ impl Actor for WorkerProcess {
         match message {
             Message::Send(message) => {
                 match &message {
-                    ToWorker::Plan { plan, rank: rank @ Some(_) } => {
+                    ToWorker::Plan(Assignment { plan, rank: rank @ Some(_), .. }) => {
                         state.planned = (plan.generation, *rank)
                     }
-                    ToWorker::Seal { seal } if seal.generation == state.planned.0 => {
+                    ToWorker::Seal { seal, .. } if seal.generation == state.planned.0 => {
                         state.place = state.planned
                     }
                     _ => {}

@@ -143,7 +143,7 @@ mod tests {
         report::Digests,
         shares::Shares,
         spec::{JobSpec, Sharding},
-        unstable::ToWorker,
+        unstable::{Assignment, ToWorker},
     };
 
     use super::*;
@@ -172,7 +172,7 @@ mod tests {
             noticed: Timestamp(0),
             at: Timestamp(0),
         };
-        Input::Agent(ToWorker::Plan { plan: Box::new(plan), rank: Some(0) })
+        Input::Agent(ToWorker::Plan(Assignment::new(plan, Some(0))))
     }
 
     /// A worker in its first step, with a lease until the second 10.
@@ -215,7 +215,7 @@ mod tests {
             Input::Agent(ToWorker::Lease { until_micros: 10_000_000 }),
             plan(1, Stop::Now),
             Input::Done(Ok(Output::Holding(None, Shard::WHOLE))),
-            Input::Agent(ToWorker::Seal { seal }),
+            Input::Agent(ToWorker::Seal { seal, leavers: None }),
             done(),
             done(),
             done(),

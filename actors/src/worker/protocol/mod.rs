@@ -22,7 +22,7 @@ use job::{
     report::{Position, ResumeTiming, Sealed},
     spec::{JobSpec, SELF_MANAGED},
     storage::Retry,
-    unstable::{FromWorker, JobSettings, ToWorker},
+    unstable::{Assignment, FromWorker, JobSettings, ToWorker},
 };
 
 use super::{STUCK, Settings};
@@ -111,8 +111,6 @@ pub struct Protocol {
     member: Option<Membership>,
     /// The newest plan and this worker's rank in it, until it is answered.
     unanswered: Option<(Box<Plan>, Option<u32>)>,
-    /// See [`ToWorker::Layout`].
-    next_shards: Option<u32>,
     lease_until: Duration,
     held: Held,
     writing: bool,
@@ -160,7 +158,6 @@ impl Protocol {
             state: State::Starting,
             member: None,
             unanswered: None,
-            next_shards: None,
             lease_until: Duration::ZERO,
             held: Held {
                 step: Step(0),
@@ -226,17 +223,11 @@ impl Protocol {
                 self.lease_until = self.lease_until.max(Duration::from_micros(until_micros));
                 self.report(FromWorker::Beat);
             }
-            ToWorker::Layout(shards) => self.next_shards = Some(shards),
-            ToWorker::Plan { mut plan, rank } => {
-                let shards = self.next_shards.take();
-                plan.shares.iter_mut().for_each(|shares| shares.set_shards(shards));
-                if plan.stop == Stop::Now {
-                    self.abort(format!("generation {} was planned", plan.generation));
-                }
-                self.connect_in_background(&plan, rank);
-                self.unanswered = Some((plan, rank));
+            ToWorker::Plan(assignment) => self.on_plan(assignment),
+            ToWorker::Seal { seal, leavers } => {
+                self.effects.extend(leavers.map(io::Effect::Leavers));
+                self.on_seal(*seal);
             }
-            ToWorker::Seal { seal } => self.on_seal(*seal),
             ToWorker::Hurry => {
                 if let Some(member) = &mut self.member {
                     member.hurried = self.unanswered.is_some();
@@ -262,12 +253,23 @@ impl Protocol {
                     self.save_timer.on_outlook(saved, between_rollbacks, &member.plan);
                 }
             }
-            ToWorker::ProbeLinks(era, generation) => {
-                self.effects.push(io::Effect::ProbeLinks(era, generation))
-            }
-            ToWorker::Leavers(ranks) => self.effects.push(io::Effect::Leavers(ranks)),
             ToWorker::Start { .. } => {}
         }
+    }
+
+    fn on_plan(&mut self, Assignment { mut plan, rank, shards, probes_links }: Assignment) {
+        if probes_links {
+            self.effects.push(io::Effect::ProbeLinks(plan.era, plan.generation));
+        }
+        // `Trainer::enter` is released, and has no other argument that could carry the degree.
+        if let Some(shares) = &mut plan.shares {
+            shares.set_shards(shards);
+        }
+        if plan.stop == Stop::Now {
+            self.abort(format!("generation {} was planned", plan.generation));
+        }
+        self.connect_in_background(&plan, rank);
+        self.unanswered = Some((plan, rank));
     }
 
     fn on_output(&mut self, output: Output) {

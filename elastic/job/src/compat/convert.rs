@@ -4,17 +4,17 @@
 use super::{
     command::{Command, Event},
     ext::{
-        AgentMessageExt, AnyAgentMessage, AnyCommand, AnyFromWorker, AnyToWorker, CommandExt,
-        Envelope, FromWorkerExt, Heartbeat, ToWorkerExt,
+        AgentMessageExt, AnyAgentMessage, AnyCommand, AnyFromWorker, CommandExt, Envelope,
+        FromWorkerExt, Heartbeat,
     },
-    message::{AgentMessage, FromWorker, ToWorker},
+    message::{AgentMessage, FromWorker},
     readmission::{READMISSION, from_drain},
 };
 use crate::{
     failure::legacy,
     unstable::{
         self as live, AgentMessage as LiveAgentMessage, Command as LiveCommand, Event as LiveEvent,
-        FromWorker as LiveFromWorker, ToWorker as LiveToWorker,
+        FromWorker as LiveFromWorker,
     },
 };
 
@@ -87,7 +87,6 @@ macro_rules! mirror_envelope {
 mirror_envelope!(
     AnyCommand <=> LiveCommand,
     AnyAgentMessage <=> LiveAgentMessage,
-    AnyToWorker <=> LiveToWorker,
     AnyFromWorker <=> LiveFromWorker
 );
 
@@ -218,18 +217,6 @@ mirror! {
         LiveAgentMessage::Heartbeat(beat) => Self::Heartbeat(copy_heartbeat!(beat => Heartbeat)),
     }
 }
-
-mirror! {
-    ToWorker <=> LiveToWorker [
-        Start {
-            spec, config, node, worker, slot, dump_folder, checkpoint_folder, bind, advertise,
-            shares_memory, beat
-        },
-        Lease { until_micros }, Plan { plan, rank }, Seal { seal }, End, Hurry, TimedOut(generation),
-    ]
-}
-
-mirror! { ToWorkerExt <=> LiveToWorker [Outlook { saved, between_rollbacks }, Leavers(ranks)] }
 
 mirror! {
     FromWorker <=> LiveFromWorker [

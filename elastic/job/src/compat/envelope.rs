@@ -11,7 +11,7 @@ use serde::{
 };
 
 /// The variant index that introduces an extension.
-const EXT: u32 = u32::MAX;
+pub(super) const EXT: u32 = u32::MAX;
 
 /// A variant of a frozen enum, or of the enum that extends it. For [`crate::codec`] only: it
 /// needs a format that identifies variants by index.

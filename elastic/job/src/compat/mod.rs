@@ -18,7 +18,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use self::{
     command::{Command, Event},
-    ext::AnyCommand,
+    ext::{AnyCommand, Envelope},
     message::{FromWorker, ToWorker},
 };
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
     spec::JobSpec,
     state::JobState,
     supervised::{Supervised, Urgency},
-    unstable::JobSettings,
+    unstable::{self as live, JobSettings},
 };
 
 /// Those of `live` that have a released form.
@@ -108,7 +108,12 @@ impl Supervised {
     /// What the committed state says and the worker, called `name` there, has not
     /// heard.
     pub fn orders(&mut self, state: &JobState, name: &WorkerRef) -> Vec<ToWorker> {
-        released(self.catch_up(state, name))
+        let frames = self.catch_up(state, name).into_iter().flat_map(live::ToWorker::into_released);
+        let base = |frame| match frame {
+            Envelope::Base(message) => Some(message),
+            Envelope::Ext(_) => None,
+        };
+        frames.filter_map(base).collect()
     }
 
     /// Takes a message into the report.

@@ -118,19 +118,24 @@ impl From<Heartbeat> for AgentMessage {
     }
 }
 
-/// The encoding of a message on a worker's pipe. Custom workers may be of an older release, so
-/// released messages keep their bytes, and new variants are only appended.
+/// The encoding of a message on a worker's pipe, in one frame or in several. Custom workers may be
+/// of an older release, so released messages keep their bytes.
 pub trait Frame: Sized {
-    fn encode(self) -> Vec<u8>;
+    /// What a receiver keeps between the frames of one message.
+    type Partial: Default + std::fmt::Debug + Send;
 
+    fn encode(self) -> Vec<Vec<u8>>;
+
+    /// Returns the message that this frame completes, if any.
+    ///
     /// # Errors
-    /// When the bytes are no such message.
-    fn decode(bytes: &[u8]) -> Result<Self, DecodeError>;
+    /// When the bytes are no such frame.
+    fn decode(frame: &[u8], partial: &mut Self::Partial) -> Result<Option<Self>, DecodeError>;
 }
 
-/// From an agent to its worker. A worker exits on a message that it does not know, so send a new
-/// one only to a worker that has asked for it.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+/// From an agent to its worker. A worker exits on what it does not know, so send a new message, or
+/// set a new field, only if it has asked for it.
+#[derive(Clone, PartialEq, Debug)]
 pub enum ToWorker {
     /// The first message.
     Start {
@@ -151,16 +156,13 @@ pub enum ToWorker {
         beat: Duration,
     },
     /// It may vote and apply until then, on the clock that counts suspended time.
-    Lease {
-        until_micros: u64,
-    },
-    /// Stop as the plan says, and report the state. Without a rank, the plan leaves it out.
-    Plan {
-        plan: Box<Plan>,
-        rank: Option<u32>,
-    },
+    Lease { until_micros: u64 },
+    /// Stop as the plan says, and report the state.
+    Plan(Assignment),
     Seal {
         seal: Box<Seal>,
+        /// The generation's leaving ranks (STOP-1). [`FromWorker::HandsOver`] asks for them.
+        leavers: Option<Vec<u32>>,
     },
     /// The job is over.
     End,
@@ -169,19 +171,31 @@ pub enum ToWorker {
     /// Abort this generation's collectives, and report the rank that they waited for.
     TimedOut(Generation),
     /// The step of the newest checkpoint, and the expected time between two rollbacks.
-    Outlook {
-        saved: Step,
-        between_rollbacks: Duration,
-    },
-    /// The leaving ranks of the generation whose seal comes next (STOP-1).
-    Leavers(Vec<u32>),
-    /// The shard degree of the plan that comes next. A [`FromWorker::Profile`] with `auto` asks for it.
-    Layout(u32),
-    /// This generation follows a collective failure without a culprit (LINK-1). Precedes its plan.
-    ProbeLinks(crate::Era, Generation),
+    Outlook { saved: Step, between_rollbacks: Duration },
 }
 
-/// From a worker to its agent.
+/// A plan, and one worker's part in it.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Assignment {
+    pub plan: Box<Plan>,
+    /// `None` if the plan leaves the worker out.
+    pub rank: Option<u32>,
+    /// The chosen shard degree. A [`FromWorker::Profile`] with `auto` asks for it.
+    pub shards: Option<u32>,
+    /// The plan follows a collective failure without a culprit, so its mesh probes its links
+    /// (LINK-1). [`FromWorker::ProbesLinks`] asks for it.
+    pub probes_links: bool,
+}
+
+impl Assignment {
+    /// With nothing that a worker has to ask for.
+    #[must_use]
+    pub fn new(plan: Plan, rank: Option<u32>) -> Self {
+        Self { plan: Box::new(plan), rank, shards: None, probes_links: false }
+    }
+}
+
+/// From a worker to its agent. It is sent by variant index: append variants, and change none.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum FromWorker {
     /// Its model is built, and it accepts tensor connections at this address.
@@ -246,7 +260,7 @@ pub enum FromWorker {
     RecoverySave(Generation, Step),
     /// Asks for a [`ToWorker::Outlook`], now and whenever the newest checkpoint changes.
     AskOutlook,
-    /// Asks for [`ToWorker::Leavers`]. Comes before [`Self::Ready`].
+    /// Asks for the `leavers` of each [`ToWorker::Seal`]. Comes before [`Self::Ready`].
     HandsOver,
     /// It takes over communicators that took this long to create in the background (GN-6).
     ConnectedInBackground(Duration),
@@ -273,7 +287,7 @@ pub enum FromWorker {
     FirstProfile(Box<FirstProfile>),
     /// The bytes per second of a typical link in the latest probe.
     LinkRate(u64),
-    /// Asks for [`ToWorker::ProbeLinks`]. Comes before [`Self::Ready`].
+    /// Asks for [`Assignment::probes_links`]. Comes before [`Self::Ready`].
     ProbesLinks,
     /// Its model and memory. Comes before [`Self::Ready`].
     Profile(Box<Profile>),

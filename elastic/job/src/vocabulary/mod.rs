@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub use command::{Command, NewPlan};
 pub use event::Event;
 pub use heartbeat::{FinalChecksums, Heartbeat};
-pub use message::{AgentMessage, Frame, FromWorker, ToWorker};
+pub use message::{AgentMessage, Assignment, Frame, FromWorker, ToWorker};
 
 use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobState};
 

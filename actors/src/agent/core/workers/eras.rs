@@ -9,7 +9,7 @@ use job::{
     report::{WorkerReport, WorkerState},
     state::JobState,
     supervised::{Lost, Supervised},
-    unstable::{FromWorker, ToWorker},
+    unstable::{Assignment, FromWorker, ToWorker},
 };
 
 use super::{Context, Worker, Workers};
@@ -55,8 +55,8 @@ impl Workers {
                 worker.kill(cx, OBSOLETE.into());
             } else if let Some((address, digests)) = address.zip(digests) {
                 worker.rejoining = Some(FromWorker::Ready { address, digests });
-                let plan = Box::new(empty_plan(cx.job.era, cx.at.clock));
-                cx.tell(*id, ToWorker::Plan { plan, rank: None });
+                let plan = empty_plan(cx.job.era, cx.at.clock);
+                cx.tell(*id, ToWorker::Plan(Assignment::new(plan, None)));
             }
         }
     }
