@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use job::{
-    WorkerId,
-    report::{SaveFailed, ShardSaved},
+    Generation, Step, WorkerId,
+    report::{Progress, SaveFailed, ShardSaved},
     supervised::Urgency,
     unstable::FromWorker,
 };
@@ -23,7 +23,6 @@ const MAX_RECOVERY_SAVES: usize = 4;
 
 impl Workers {
     /// Acts on a message, and then takes it into the worker's report.
-    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn on_message(
         &mut self,
         cx: &mut Context,
@@ -35,50 +34,37 @@ impl Workers {
         if !worker.accept(cx.job.era, &message) {
             return Urgency::Routine;
         }
+        if let FromWorker::Activity(activity) = message {
+            self.worked |= worker.watch(cx, activity);
+            return Urgency::Routine;
+        }
+        if let FromWorker::Health(health) = message {
+            worker.findings.update(cx, worker.known.rank_in(cx.job.generation()), health);
+            return Urgency::Now;
+        }
+        self.act_on(cx, id, &mut message);
+        self.running
+            .get_mut(&id)
+            .map_or(Urgency::Routine, |worker| worker.known.on_message(message))
+    }
+
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn act_on(&mut self, cx: &mut Context, id: WorkerId, message: &mut FromWorker) {
+        let Some(worker) = self.running.get_mut(&id) else { return };
         let rank = worker.known.rank_in(cx.job.generation());
-        match message {
-            FromWorker::Activity(activity) => {
-                self.worked |= worker.watch(cx, activity);
-                return Urgency::Routine;
-            }
-            FromWorker::Health(health) => {
-                worker.findings.update(cx, rank, health);
-                return Urgency::Now;
-            }
+        match *message {
             FromWorker::Sealed(ref sealed) => {
                 worker.unanswered.take_if(|generation| *generation <= sealed.generation);
             }
-            FromWorker::Saved(ref mut shard) => {
-                self.pace.on_saved(shard.step, cx.now());
-                // STORE-2: the leader cannot see this shard, and so would never remove it.
-                if cx.is_non_writer() && cx.prober.is_other_folder() && !cx.prober.has_worked() {
-                    let ShardSaved { era, generation, step, .. } = *shard;
-                    cx.write(Write::Discard { era, generation, step });
-                }
-                let index = std::mem::take(&mut shard.index);
-                self.indexes.insert((id, shard.generation, shard.step), (index, false));
-            }
+            FromWorker::Saved(ref mut shard) => self.on_saved(cx, id, shard),
             FromWorker::Step(progress) => {
-                self.pace.on_step(&progress, cx.now());
-                if progress.generation == cx.job.generation() {
-                    self.meter.on_step(cx.job.mesh(), progress);
-                }
-                (self.reached, self.recorded) = (progress.step, self.recorded.max(progress.step));
                 let rank = worker.known.rank_in(progress.generation);
-                cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
-                if rank == Some(0) {
-                    let state = Arc::clone(&cx.job);
-                    cx.emit(Effect::Notice(Notice::Stepped { progress, state }));
-                }
+                self.on_step(cx, rank, progress);
             }
             FromWorker::Restored(timing) => self.pace.on_restored(&timing, cx.now()),
             FromWorker::Crashed(ref why) => worker.cause = Some(why.clone()),
             FromWorker::TokensSeen(step, tokens) => cx.time.on_tokens_seen(step, tokens),
-            FromWorker::RecoverySave(generation, step) => {
-                self.recovery_saves.retain(|save| *save != (generation, step));
-                self.recovery_saves.insert(0, (generation, step));
-                self.recovery_saves.truncate(MAX_RECOVERY_SAVES);
-            }
+            FromWorker::RecoverySave(generation, step) => self.on_recovery_save(generation, step),
             FromWorker::AskOutlook => worker.tell_outlook(cx),
             FromWorker::HandsOver => worker.hands_over = true,
             FromWorker::ProbesLinks => worker.probes_links = true,
@@ -91,16 +77,6 @@ impl Workers {
                 self.stops_after_save = Some((generation, step))
             }
             FromWorker::Diagnosed(ref diagnosis) => diagnosis.clone().update(&mut self.diagnosis),
-            FromWorker::Probed(ref probe) => {
-                if rank == Some(0) {
-                    probe
-                        .failures()
-                        .into_iter()
-                        .chain(probe.slow_links())
-                        .for_each(|of| cx.warn(of));
-                }
-                cx.emit(Effect::Record(Record::Probed(probe.clone())));
-            }
             FromWorker::Profile(ref profile) => {
                 self.meter.on_profile(worker.known.report.slot, (**profile).clone())
             }
@@ -116,49 +92,101 @@ impl Workers {
                 tracing::error!(rank, why, "worker cannot run");
                 self.slots[worker.known.report.slot as usize].failure = Some((id, kind));
             }
-            FromWorker::SpikeSkipped(step) if rank == Some(0) => {
-                cx.warn(format!("step {step} skipped as a spike (training.spike_sigma)"));
-            }
-            FromWorker::SaveInterrupted(step, ref why) => {
-                let seconds = cx.settings.storage_timeout.as_secs_f64();
-                let line = format!(
-                    "checkpoint of step {step} is not saved yet: {why}; holding the state and \
-                     retrying for {seconds} s (elastic.storage_timeout_s)"
-                );
-                cx.on_save_error(step, line);
-            }
-            FromWorker::SaveFailed(SaveFailed { step, ref why, .. }) => {
-                cx.on_save_error(step, format!("checkpoint of step {step} was not saved: {why}"))
-            }
-            FromWorker::TurnedAway { strangers, stale, late, crowded } => {
-                let counts = [
-                    ("strangers", strangers),
-                    ("stale", stale),
-                    ("late", late),
-                    ("crowded", crowded),
-                ];
-                cx.emit(Effect::Record(Record::Rejected(counts)));
-            }
-            FromWorker::Validated { step, loss } => {
-                cx.emit(Effect::Notice(Notice::Validated { step, loss }))
-            }
-            FromWorker::TaskProgress { ref task, done, total } => {
-                cx.emit(Effect::Notice(Notice::TaskProgress { task: task.clone(), done, total }))
-            }
-            FromWorker::Broke(ref broken) => cx.emit(Effect::Record(Record::Broke(broken.clone()))),
-            FromWorker::Accuses { generation, ref why, .. } => {
-                tracing::info!(generation = generation.0, why, "a collective broke")
-            }
-            FromWorker::Unloadable { generation, ref why } => {
-                tracing::warn!(generation = generation.0, why, "a checkpoint cannot be loaded")
-            }
+            FromWorker::SpikeSkipped(_)
+            | FromWorker::SaveInterrupted(..)
+            | FromWorker::SaveFailed(_)
+            | FromWorker::Probed(_)
+            | FromWorker::TurnedAway { .. }
+            | FromWorker::Validated { .. }
+            | FromWorker::TaskProgress { .. }
+            | FromWorker::Broke(_)
+            | FromWorker::Accuses { .. }
+            | FromWorker::Unloadable { .. } => publish(cx, rank, message),
             FromWorker::Ready { .. }
             | FromWorker::Beat
+            | FromWorker::Activity(_)
+            | FromWorker::Health(_)
             | FromWorker::Resumed(_)
             | FromWorker::Finished(_)
-            | FromWorker::OutOfData(_)
-            | FromWorker::SpikeSkipped(_) => {}
+            | FromWorker::OutOfData(_) => {}
         }
-        worker.known.on_message(message)
+    }
+
+    fn on_saved(&mut self, cx: &mut Context, id: WorkerId, shard: &mut ShardSaved) {
+        self.pace.on_saved(shard.step, cx.now());
+        // STORE-2: the leader cannot see this shard, and so would never remove it.
+        if cx.is_non_writer() && cx.prober.is_other_folder() && !cx.prober.has_worked() {
+            let ShardSaved { era, generation, step, .. } = *shard;
+            cx.write(Write::Discard { era, generation, step });
+        }
+        let index = std::mem::take(&mut shard.index);
+        self.indexes.insert((id, shard.generation, shard.step), (index, false));
+    }
+
+    fn on_step(&mut self, cx: &mut Context, rank: Option<u32>, progress: Progress) {
+        self.pace.on_step(&progress, cx.now());
+        if progress.generation == cx.job.generation() {
+            self.meter.on_step(cx.job.mesh(), progress);
+        }
+        self.reached = progress.step;
+        self.recorded = self.recorded.max(progress.step);
+        cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
+        if rank == Some(0) {
+            let state = Arc::clone(&cx.job);
+            cx.emit(Effect::Notice(Notice::Stepped { progress, state }));
+        }
+    }
+
+    fn on_recovery_save(&mut self, generation: Generation, step: Step) {
+        self.recovery_saves.retain(|save| *save != (generation, step));
+        self.recovery_saves.insert(0, (generation, step));
+        self.recovery_saves.truncate(MAX_RECOVERY_SAVES);
+    }
+}
+
+/// Passes a message on to the user, the event files or the log.
+fn publish(cx: &mut Context, rank: Option<u32>, message: &FromWorker) {
+    match *message {
+        FromWorker::SpikeSkipped(step) if rank == Some(0) => {
+            cx.warn(format!("step {step} skipped as a spike (training.spike_sigma)"));
+        }
+        FromWorker::SaveInterrupted(step, ref why) => {
+            let seconds = cx.settings.storage_timeout.as_secs_f64();
+            let line = format!(
+                "checkpoint of step {step} is not saved yet: {why}; holding the state and \
+                 retrying for {seconds} s (elastic.storage_timeout_s)"
+            );
+            cx.on_save_error(step, line);
+        }
+        FromWorker::SaveFailed(SaveFailed { step, ref why, .. }) => {
+            cx.on_save_error(step, format!("checkpoint of step {step} was not saved: {why}"))
+        }
+        FromWorker::Probed(ref probe) => {
+            if rank == Some(0) {
+                for warning in probe.failures().into_iter().chain(probe.slow_links()) {
+                    cx.warn(warning);
+                }
+            }
+            cx.emit(Effect::Record(Record::Probed(probe.clone())));
+        }
+        FromWorker::TurnedAway { strangers, stale, late, crowded } => {
+            let counts =
+                [("strangers", strangers), ("stale", stale), ("late", late), ("crowded", crowded)];
+            cx.emit(Effect::Record(Record::Rejected(counts)));
+        }
+        FromWorker::Validated { step, loss } => {
+            cx.emit(Effect::Notice(Notice::Validated { step, loss }))
+        }
+        FromWorker::TaskProgress { ref task, done, total } => {
+            cx.emit(Effect::Notice(Notice::TaskProgress { task: task.clone(), done, total }))
+        }
+        FromWorker::Broke(ref broken) => cx.emit(Effect::Record(Record::Broke(broken.clone()))),
+        FromWorker::Accuses { generation, ref why, .. } => {
+            tracing::info!(generation = generation.0, why, "a collective broke")
+        }
+        FromWorker::Unloadable { generation, ref why } => {
+            tracing::warn!(generation = generation.0, why, "a checkpoint cannot be loaded")
+        }
+        _ => {}
     }
 }
