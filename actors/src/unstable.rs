@@ -46,9 +46,12 @@ pub mod admin {
     }
 }
 
-/// What drives the agent core, through `Agent::on_input`.
+/// What drives the agent core, through `AgentCore::on_input`.
 pub mod agent {
-    pub use crate::agent::core::io::{Effect, Input, Record, Request, WorkerEvent};
+    pub use crate::agent::core::{
+        agent::AgentCore,
+        io::{Effect, Input, Record, Request, Setup, WorkerEvent},
+    };
     pub use crate::agent::{
         driver::storage_queue::run_storage_task,
         folder::fate::{Fate, look_up as look_up_fate},

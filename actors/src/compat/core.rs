@@ -9,29 +9,30 @@ use job::{
     admission::TokenChange,
     command::Event,
     ext::{AnyAgentMessage, AnyToWorker, Envelope, FromWorkerExt},
+    failure::FailureKind,
+    incident::{History, LastStep},
     leader::Moment,
     map_variants,
     message::{AgentMessage, Broken, FromWorker, ToWorker},
     reforming::Begun,
     report::Progress,
-    state::JobState,
+    state::{JobState, Node},
+    storage::StorageError,
+    timeouts::Timeouts,
 };
 
 use crate::{
     agent::{
         Ended, Notice, Wish,
-        core::{Agent, NewEra, RaftCall, RaftResult},
-        storage::{SharedFolder, Task, TaskResult},
-    },
-    agent::{
         checkpoints::{AssemblyError, AssemblyErrorKind},
-        storage::LeaderResult,
+        core::{Identity, NewEra, RaftCall, RaftResult},
+        storage::{LeaderResult, SharedFolder, Task, TaskResult},
     },
     control_group::Status,
     observer::Recorder,
     unstable::agent::{
-        Effect as LiveEffect, Input as LiveInput, Record as LiveRecord, Request as LiveRequest,
-        WorkerEvent as LiveWorkerEvent,
+        AgentCore, Effect as LiveEffect, Input as LiveInput, Record as LiveRecord,
+        Request as LiveRequest, Setup as LiveSetup, WorkerEvent as LiveWorkerEvent,
     },
 };
 
@@ -120,7 +121,105 @@ pub enum Record {
     Rejected([(&'static str, u64); 4]),
 }
 
+/// What an agent starts with.
+pub struct Setup {
+    pub me: Identity,
+    pub timeouts: Timeouts,
+    pub job: Arc<JobState>,
+    pub raft: Status,
+    pub recorded: Step,
+    pub entropy: fn() -> [u8; 32],
+}
+
+pub struct Agent {
+    core: AgentCore,
+}
+
 impl Agent {
+    #[must_use]
+    pub fn new(Setup { me, timeouts, job, raft, recorded, entropy }: Setup, at: Moment) -> Self {
+        let setup = LiveSetup { me, timeouts, job, raft, recorded, entropy };
+        Self { core: AgentCore::new(setup, at) }
+    }
+
+    pub fn inherit(&mut self, previous: Self) {
+        self.core.inherit(previous.core);
+    }
+
+    pub fn recall(&mut self, last: Option<LastStep>) {
+        self.core.recall(last);
+    }
+
+    #[must_use]
+    pub fn me(&self) -> &Identity {
+        self.core.me()
+    }
+
+    #[must_use]
+    pub fn job(&self) -> &Arc<JobState> {
+        self.core.job()
+    }
+
+    #[must_use]
+    pub fn job_now(&self) -> JobState {
+        self.core.job_now()
+    }
+
+    #[must_use]
+    pub fn member(&self) -> Option<&Node> {
+        self.core.member()
+    }
+
+    #[must_use]
+    pub fn raft(&self) -> &Status {
+        self.core.raft()
+    }
+
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.core.leads()
+    }
+
+    #[must_use]
+    pub fn decisions(&self) -> u64 {
+        self.core.decisions()
+    }
+
+    #[must_use]
+    pub fn is_exiting(&self) -> bool {
+        self.core.is_exiting()
+    }
+
+    #[must_use]
+    pub fn failure_kind(&self) -> FailureKind {
+        self.core.failure_kind()
+    }
+
+    #[must_use]
+    pub fn storage_error(&self) -> Option<&StorageError> {
+        self.core.storage_error()
+    }
+
+    #[must_use]
+    pub fn soft_state(&self) -> String {
+        self.core.soft_state()
+    }
+
+    #[must_use]
+    pub fn last_step(&self) -> Option<LastStep> {
+        self.core.last_step()
+    }
+
+    #[must_use]
+    pub fn step_just_applied(&self, step: Step) -> LastStep {
+        self.core.step_just_applied(step)
+    }
+
+    #[must_use]
+    pub fn history(&self) -> History {
+        self.core.history()
+    }
+
     /// [`Self::handle_any`] for a driver that knows only [`Input`] and [`Effect`].
     pub fn handle(&mut self, input: Input, at: Moment) -> Vec<Effect> {
         let base = |effect| match effect {
@@ -137,11 +236,11 @@ impl Agent {
     }
 
     pub fn handle_any(&mut self, input: AnyInput, at: Moment) -> Vec<AnyEffect> {
-        let before = self.job().loss_explosion();
-        let mut effects = self.on_input(live(input), at);
+        let before = self.core.job().loss_explosion();
+        let mut effects = self.core.on_input(live(input), at);
         // A released driver knows no probes.
         if effects.iter().any(|effect| matches!(effect, LiveEffect::Probe { .. })) {
-            effects.extend(self.on_input(LiveInput::Probed(Ok(())), at));
+            effects.extend(self.core.on_input(LiveInput::Probed(Ok(())), at));
         }
         let effects = effects.into_iter().flat_map(|effect| match effect {
             LiveEffect::Tell(to, message) => {
@@ -151,7 +250,7 @@ impl Agent {
             effect => Vec::from_iter(released(effect)),
         });
         // The released events do not include explosions.
-        let now = self.job().loss_explosion();
+        let now = self.core.job().loss_explosion();
         let change = now.or(before).filter(|_| now != before);
         let explosion = change.map(|rise| Envelope::Ext(EffectExt::Explosion(rise, now.is_some())));
         explosion.into_iter().chain(effects).collect()

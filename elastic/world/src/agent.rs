@@ -6,12 +6,12 @@ use std::{
 };
 
 use actors::{
-    agent::core::{self, Identity, RaftCall, RaftFuture, RaftResult, Setup},
+    agent::core::{Identity, RaftCall, RaftFuture, RaftResult},
     control_group::{
         Applied, AppliedReceiver, Error, Founding, Handle, Options, Outbound, Status, Stepped,
         VirtualDisk,
     },
-    unstable::agent::{Effect, Input},
+    unstable::agent::{AgentCore, Effect, Input, Setup},
 };
 use job::{Step, leader::Moment, timeouts::Timeouts};
 use tokio::sync::watch;
@@ -41,7 +41,7 @@ pub(crate) struct Planning {
 }
 
 pub(crate) struct Agent {
-    pub(crate) core: core::Agent,
+    pub(crate) core: AgentCore,
     pub(crate) group: Handle<Replica>,
     pub(crate) planning: Planning,
     fixed_members: bool,
@@ -72,7 +72,7 @@ impl Agent {
         let job = group.state().borrow().state.job();
         let raft = group.status().borrow().clone();
         let setup = Setup { me, timeouts, job, raft, recorded: Step(0), entropy: || [0; 32] };
-        let (core, (planning, calls, results)) = (core::Agent::new(setup, at), Default::default());
+        let (core, (planning, calls, results)) = (AgentCore::new(setup, at), Default::default());
         Ok(Self {
             core,
             status: group.status(),

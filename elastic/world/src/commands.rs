@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use actors::{
-    agent::{Ended, Outcome, core},
+    agent::{Ended, Outcome},
     unstable::{
-        agent::Input,
+        agent::{AgentCore, Input},
         command::{Backlog, Exit, Position, Task, TaskResult},
     },
 };
@@ -116,7 +116,7 @@ impl World {
     pub(crate) fn reclaim_backlog(&mut self, node: usize, ended: Option<&Ended>) {
         let Some(runner) = self.commands.runners.get_mut(&node) else { return };
         let agent = self.nodes[node].agent.as_mut().map(|agent| &mut agent.core);
-        runner.backlog = agent.map(core::Agent::backlog_mut).and_then(Option::take);
+        runner.backlog = agent.map(AgentCore::backlog_mut).and_then(Option::take);
         if let Some((backlog, ended)) = runner.backlog.as_mut().zip(ended) {
             backlog.close(ended);
             let is_finished = ended.outcome == Outcome::Finished;

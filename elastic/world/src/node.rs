@@ -3,13 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use actors::{
-    agent::{
-        Outcome, checkpoints,
-        core::{self, Identity},
-        ledger,
-    },
+    agent::{Outcome, checkpoints, core::Identity, ledger},
     control_group::{Founding, VirtualDisk},
-    unstable::agent::Input,
+    unstable::agent::{AgentCore, Input},
 };
 use dcp::folder::Genesis;
 use job::{
@@ -70,7 +66,7 @@ pub(crate) struct Node {
     pub(crate) home: Option<Home>,
     pub(crate) agent: Option<Box<Agent>>,
     /// Between two eras: the previous core, and the inputs for the next.
-    pub(crate) between_eras: Option<(Box<core::Agent>, Vec<Input>)>,
+    pub(crate) between_eras: Option<(Box<AgentCore>, Vec<Input>)>,
     /// The boot ids that the current process had in earlier eras.
     pub(crate) former_boots: Vec<u64>,
     pub(crate) storage: Memory,
@@ -489,7 +485,7 @@ impl World {
     }
 
     /// An agent leaves its Raft group. Others notice when its connections are reset (LS-2).
-    fn close(&mut self, node: usize, restart_after: Micros) -> Option<Box<core::Agent>> {
+    fn close(&mut self, node: usize, restart_after: Micros) -> Option<Box<AgentCore>> {
         let core = Box::new(self.nodes[node].agent.take()?.core);
         self.nodes[node].stopped_until = 0;
         let (peer, peer_boot) = (core.me().store, core.me().boot);

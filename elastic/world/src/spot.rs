@@ -1,6 +1,6 @@
 //! A spot fleet: machines that vanish without a reset, their replacements, and operators' commands.
 
-use actors::unstable::agent::{Input, Request};
+use actors::unstable::agent::{AgentCore, Input, Request};
 
 use crate::{gray::GrayFaults, world::World};
 
@@ -38,7 +38,7 @@ pub trait SpotFleet {
 
     /// The agent of a node, for what `elastic status` would show.
     #[must_use]
-    fn agent(&self, node: usize) -> Option<&actors::agent::core::Agent>;
+    fn agent(&self, node: usize) -> Option<&AgentCore>;
 }
 
 impl SpotFleet for World {
@@ -89,7 +89,7 @@ impl SpotFleet for World {
         self.tell(via, Input::DeclareDead(vec![self.name(node).clone()]));
     }
 
-    fn agent(&self, node: usize) -> Option<&actors::agent::core::Agent> {
+    fn agent(&self, node: usize) -> Option<&AgentCore> {
         let node = &self.nodes[node];
         let previous = node.between_eras.as_ref().map(|(core, _)| &**core);
         node.agent.as_ref().map(|agent| &agent.core).or(previous)

@@ -9,7 +9,7 @@ use super::{Request, Response, Status, WorkerStatus, tokens::Gatekeeper};
 use crate::{
     agent::{
         core::{
-            Agent,
+            AgentCore,
             io::{self, Input},
         },
         ending::Wish,
@@ -28,7 +28,7 @@ pub(crate) struct Replies {
 impl Replies {
     pub(crate) fn on_request(
         &mut self,
-        agent: &Agent,
+        agent: &AgentCore,
         gate: &Gatekeeper,
         request: Request,
         reply: oneshot::Sender<Response>,
@@ -87,7 +87,7 @@ fn drain(job: &JobState, node: NodeId) -> Result<(io::Request, String), Response
 }
 
 /// Promises a checkpoint only where the job is known to hold its state.
-fn stop(agent: &Agent) -> String {
+fn stop(agent: &AgentCore) -> String {
     const IF_COMPLETE: &str =
         "It saves a checkpoint first, if the remaining nodes hold the whole state";
     let job = agent.job();
@@ -115,7 +115,7 @@ fn stop(agent: &Agent) -> String {
     }
 }
 
-fn evict(agent: &Agent, nodes: &[NodeId]) -> Result<String, String> {
+fn evict(agent: &AgentCore, nodes: &[NodeId]) -> Result<String, String> {
     let job = agent.job();
     let answer = |node: &NodeId| match job.nodes.get(node) {
         _ if *node == agent.me().node || agent.hears(node) => {
@@ -153,7 +153,7 @@ fn readmit(job: &JobState, node: NodeId) -> Result<(io::Request, String), Respon
     Ok((io::Request::Readmit(node), answer))
 }
 
-fn status(agent: &Agent) -> Status {
+fn status(agent: &AgentCore) -> Status {
     let name = |raft_id: u64| agent.job().node_of_raft(raft_id).map(|(name, _)| name.clone());
     let mut job = agent.job_now();
     job.report_storage_error(agent.storage_error().cloned());

@@ -11,7 +11,7 @@ use job::{
     unstable::backoff,
 };
 
-use super::{Agent, io::Effect, vitals::Leader};
+use super::{AgentCore, io::Effect, vitals::Leader};
 use crate::agent::{
     ending::{Ended, Outcome},
     folder::command_position::{Checkpoint, Position, Scan, Scanned, due},
@@ -310,10 +310,9 @@ impl Backlog {
     }
 }
 
-impl Agent {
+impl AgentCore {
     /// The backlog of a node that has a `checkpoint.command`. The driver sets it before the first
     /// input, and takes it back after [`Effect::Exit`].
-    #[doc(hidden)]
     pub fn backlog_mut(&mut self) -> &mut Option<Backlog> {
         &mut self.cx.backlog
     }

@@ -14,7 +14,7 @@ use job::{
 };
 
 use super::{
-    Agent, Identity, Leadership, announcements,
+    AgentCore, Identity, Leadership, announcements,
     io::{Effect, Input, RaftCall, RaftResult, Record, WorkerEvent},
     notice::Notice,
 };
@@ -30,9 +30,8 @@ use crate::{
 /// The heartbeats that tell the leader which step a node had reached in an earlier era.
 const REACHED_REPORTS: u32 = 24;
 
-impl Agent {
+impl AgentCore {
     /// Returns the effects that the driver is to perform, in order.
-    #[doc(hidden)]
     pub fn on_input(&mut self, input: Input, at: Moment) -> Vec<Effect> {
         if self.shutdown.has_exited() {
             return Vec::new();

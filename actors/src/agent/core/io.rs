@@ -11,11 +11,12 @@ use job::{
     replicated::StateMachine,
     report::Progress,
     state::JobState,
+    timeouts::Timeouts,
     unstable::{AgentMessage, Event, FromWorker, ToWorker},
     voters::Change,
 };
 
-use super::notice::Notice;
+use super::{Identity, notice::Notice};
 use crate::{
     agent::{
         ending::{Ended, Wish},
@@ -30,6 +31,18 @@ use crate::{
 };
 
 pub use super::requests::Request;
+
+/// What an agent starts with.
+pub struct Setup {
+    pub me: Identity,
+    pub timeouts: Timeouts,
+    pub job: Arc<JobState>,
+    pub raft: Status,
+    /// The newest step in the node's metrics file.
+    pub recorded: Step,
+    /// Makes the key of a generation's tensor connections.
+    pub entropy: fn() -> [u8; 32],
+}
 
 pub enum Input {
     /// Once in every heartbeat interval.
@@ -122,7 +135,7 @@ pub enum Effect {
     Notice(Notice),
     Record(Record),
     /// The last effect. `None` continues in a newer era, with the same workers: see
-    /// [`Agent::inherit`](super::Agent::inherit).
+    /// [`AgentCore::inherit`](super::AgentCore::inherit).
     Exit(Option<Ended>),
 }
 

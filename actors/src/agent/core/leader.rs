@@ -14,7 +14,9 @@ use job::{
     report::NodeReport,
     state::Node,
     storage::{Retry, StorageError},
-    unstable::{AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Receipt, hosts::HostChange},
+    unstable::{
+        AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Receipt, hosts::HostChange,
+    },
 };
 
 use super::{

@@ -4,6 +4,7 @@
 //! the leader the job, with what they should be. The `NodeAgent` actor and the simulator drive
 //! the same core. This module is public for the simulator only.
 
+pub(crate) mod agent;
 mod announcements;
 pub(crate) mod backlog;
 mod commits;
@@ -35,23 +36,24 @@ mod writes;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use job::{
-    Step, StoreId,
+    Step,
     failure::FailureKind,
     leader::Moment,
     plan::Timestamp,
     report::WorkerReport,
     state::{JobState, Node},
     storage::StorageError,
-    timeouts::Timeouts,
     unstable::JobSettings,
 };
 
 use crate::agent::ending::Outcome;
 pub use crate::agent::folder::storage::NewEra;
 pub use crate::compat::core::{
-    AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, Record, Request, WorkerEvent,
+    Agent, AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, Record, Request, Setup,
+    WorkerEvent,
 };
 use crate::control_group::Status;
+pub(crate) use agent::AgentCore;
 use context::Context;
 pub use context::Identity;
 pub use io::{RaftCall, RaftFuture, RaftResult};
@@ -63,52 +65,10 @@ use verification::Verifier;
 use vitals::{Leader, Vitals};
 use workers::Workers;
 
-/// What an agent starts with.
-pub struct Setup {
-    pub me: Identity,
-    pub timeouts: Timeouts,
-    pub job: Arc<JobState>,
-    pub raft: Status,
-    /// The newest step in the node's metrics file.
-    pub recorded: Step,
-    /// Makes the key of a generation's tensor connections.
-    pub entropy: fn() -> [u8; 32],
-}
-
-pub struct Agent {
-    cx: Context,
-    workers: Workers,
-    leadership: Option<Leadership>,
-    quorum: Quorum,
-    survival: survival::Survival,
-    /// `elastic.failure_domain`.
-    domain: Option<String>,
-    verifier: Verifier,
-    requests: Requests,
-    shutdown: Shutdown,
-    stall: stall::Detector,
-    /// Process starts that are certainly dead, until they are evicted (LS-2).
-    dead: BTreeSet<(StoreId, u64)>,
-    /// Set while a flush is pending: whether a heartbeat is due with it.
-    flush: Option<bool>,
-    next_tick: Duration,
-    was_admitted: bool,
-    was_drained: bool,
-    /// See `Policy::may_resume`.
-    may_resume: bool,
-    /// See `Heartbeat::reached_before`.
-    reached_before: Option<(job::Era, Step)>,
-    /// Heartbeats that have carried it under a lease, since this era's first seal.
-    reached_reports: u32,
-    machine: Option<job::unstable::hosts::MachineId>,
-    /// Whether the events are past the admission of this boot ID. Earlier ones are not news.
-    has_replayed: bool,
-    entropy: fn() -> [u8; 32],
-}
-
-impl Agent {
+impl AgentCore {
     #[must_use]
-    pub fn new(Setup { me, timeouts, job, raft, recorded, entropy }: Setup, at: Moment) -> Self {
+    pub fn new(setup: io::Setup, at: Moment) -> Self {
+        let io::Setup { me, timeouts, job, raft, recorded, entropy } = setup;
         let (links, effects, loopback, writes, errors, warned, patience) = Default::default();
         let settings = JobSettings::parse(&job.spec.config);
         let time = timekeeper::Timekeeper::new(at);
@@ -157,7 +117,6 @@ impl Agent {
     }
 
     /// Names the machine that this node's failures and exclusions belong to.
-    #[doc(hidden)]
     #[must_use]
     pub fn on_machine(self, machine: Option<job::unstable::hosts::MachineId>) -> Self {
         Self { machine, ..self }
@@ -181,13 +140,11 @@ impl Agent {
     }
 
     /// Sets this node's `elastic.failure_domain`, over which the leader spreads the voters.
-    #[doc(hidden)]
     pub fn set_failure_domain(&mut self, domain: Option<String>) {
         self.domain = domain;
     }
 
     /// If false, this agent does not undo `elastic stop` (RES-1).
-    #[doc(hidden)]
     pub fn set_may_resume(&mut self, may_resume: bool) {
         self.may_resume = may_resume;
     }
@@ -202,7 +159,7 @@ impl Agent {
 }
 
 /// What drivers may look at.
-impl Agent {
+impl AgentCore {
     #[must_use]
     pub fn me(&self) -> &Identity {
         &self.cx.me
@@ -265,7 +222,6 @@ impl Agent {
     }
 
     /// Whether no leader has answered for longer than an election takes.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_lost_quorum(&self) -> bool {
         self.quorum.unanswered_for(&self.cx) > self.cx.timeouts.lease * 2
@@ -276,7 +232,6 @@ impl Agent {
     }
 
     /// What the job, or else a worker of this node, is waiting for.
-    #[doc(hidden)]
     #[must_use]
     pub fn waiting(&self) -> Option<String> {
         self.without_quorum()

@@ -11,7 +11,7 @@ use job::{
     unstable::{Access, storage_patience},
 };
 
-use super::{Agent, Context, io::Effect};
+use super::{AgentCore, Context, io::Effect};
 use crate::agent::folder::{probe::ProbeError, pulse};
 
 /// Between two probes of a bucket while all is well.
@@ -105,7 +105,7 @@ impl Prober {
     }
 }
 
-impl Agent {
+impl AgentCore {
     /// Runs in each tick.
     pub(super) fn probe_if_due(&mut self) {
         let now = self.cx.now();

@@ -12,7 +12,7 @@ use job::{
 };
 
 use super::{
-    Agent, Context, duration::format_duration, io::Effect, notice::Notice, vitals::Leader,
+    AgentCore, Context, duration::format_duration, io::Effect, notice::Notice, vitals::Leader,
 };
 
 /// A longer time between two ticks means that this process was not running.
@@ -137,7 +137,7 @@ impl Detector {
     }
 }
 
-impl Agent {
+impl AgentCore {
     pub(super) fn check_stall(&mut self) {
         let (cx, leader, pause) = (&self.cx, self.leader(), self.stall.silent);
         let sample = Sample {

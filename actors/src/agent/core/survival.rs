@@ -15,7 +15,7 @@ use job::{
     unstable::{AgentMessage, record::StopCause},
 };
 
-use super::{Agent, Context, NewEra, io::Effect, quorum};
+use super::{AgentCore, Context, NewEra, io::Effect, quorum};
 use crate::agent::{
     ending::Outcome,
     folder::{
@@ -119,7 +119,7 @@ fn write_delay(cx: &Context) -> Duration {
     cx.prober.latency() * WRITE_DELAY_REQUESTS
 }
 
-impl Agent {
+impl AgentCore {
     /// Runs in each tick.
     pub(super) fn survive(&mut self) {
         if let Some(claimed_at) = self.survival.claimed_at {

@@ -16,7 +16,7 @@ use job::{
 };
 
 use super::{
-    Agent, Context,
+    AgentCore, Context,
     io::{Effect, Record},
     notice::Notice,
 };
@@ -123,7 +123,7 @@ impl Context {
     }
 }
 
-impl Agent {
+impl AgentCore {
     /// Takes the last step in this node's metrics log, before the first input.
     pub fn recall(&mut self, last: Option<LastStep>) {
         let (now, clock) = (self.cx.now(), &mut self.cx.time.clock);

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use crate::{
     agent::{
         core::{
-            Agent,
+            AgentCore,
             backlog::{Backlog, Task, TaskResult},
         },
         ending::Ended,
@@ -63,7 +63,7 @@ pub fn queue() -> (Client, Server) {
 
 impl Client {
     /// Lends the backlog to an era's agent, or takes it back.
-    pub(super) fn swap_backlog(mut self, agent: &mut Agent) -> Self {
+    pub(super) fn swap_backlog(mut self, agent: &mut AgentCore) -> Self {
         std::mem::swap(&mut self.backlog, agent.backlog_mut());
         self
     }

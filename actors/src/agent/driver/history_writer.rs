@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 
 use crate::{
     agent::{
-        core::Agent,
+        core::AgentCore,
         folder::{
             history::{HISTORY, LAST_STEP, Latest, stored_curve},
             pulse, sidecar,
@@ -83,7 +83,7 @@ impl HistoryWriter {
     }
 
     /// Starts the writes that are due. Never blocks.
-    pub(super) fn poll(&mut self, agent: &mut Agent) {
+    pub(super) fn poll(&mut self, agent: &mut AgentCore) {
         // A node that has just started may still be replaying its log.
         if agent.member().is_none() {
             return;
@@ -111,7 +111,7 @@ impl HistoryWriter {
         }
     }
 
-    fn poll_latest(&mut self, agent: &mut Agent) {
+    fn poll_latest(&mut self, agent: &mut AgentCore) {
         let tenure = self.tenure.get_or_insert_default();
         if !tenure.is_recalled
             && let Some(stored) = tenure.stored.get()
@@ -138,7 +138,7 @@ impl HistoryWriter {
     }
 
     /// Writes the final record when the agent exits. `speaks` is that of its `Ended`.
-    pub(super) async fn close(mut self, agent: &Agent, speaks: bool) {
+    pub(super) async fn close(mut self, agent: &AgentCore, speaks: bool) {
         if !self.local.has_begun() {
             return;
         }
@@ -161,7 +161,7 @@ impl HistoryWriter {
     }
 
     /// `None` unless this node keeps the record.
-    fn write_latest(&self, agent: &Agent) -> Option<impl FnOnce() -> io::Result<()> + use<>> {
+    fn write_latest(&self, agent: &AgentCore) -> Option<impl FnOnce() -> io::Result<()> + use<>> {
         let tenure = self.tenure.as_ref()?;
         let stored = Arc::clone(&tenure.stored);
         let is_recalled = tenure.is_recalled;
@@ -187,12 +187,12 @@ impl HistoryWriter {
         })
     }
 
-    fn write_local(&self, agent: &Agent) -> impl FnOnce() -> io::Result<()> + use<> {
+    fn write_local(&self, agent: &AgentCore) -> impl FnOnce() -> io::Result<()> + use<> {
         let (folder, history) = (self.node_folder.clone(), agent.history());
         move || observer::write_history(&folder, &history)
     }
 
-    fn write_shared(&self, agent: &Agent) -> impl FnOnce() -> io::Result<()> + use<> {
+    fn write_shared(&self, agent: &AgentCore) -> impl FnOnce() -> io::Result<()> + use<> {
         let (folder, history) = (Arc::clone(&self.folder), agent.history());
         move || sidecar::write(&folder, HISTORY, &serde_json::to_vec(&history)?)
     }

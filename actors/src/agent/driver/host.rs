@@ -11,7 +11,7 @@ use super::{
     node_agent::{EraState, Message, NodeAgent},
 };
 use crate::agent::{
-    core::{Agent, notice::Notice},
+    core::{AgentCore, notice::Notice},
     ending::{Ended, Ending, Error, Outcome, Wish},
     joining::Entered,
     options::Options,
@@ -23,7 +23,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Keeps what outlives an era.
 pub(super) struct Host {
     /// The actor, and the core of the previous era.
-    previous: Option<(Running, Agent)>,
+    previous: Option<(Running, AgentCore)>,
     commands: Option<Client>,
 }
 

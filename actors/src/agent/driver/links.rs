@@ -12,7 +12,7 @@ use transport::control::{Control, LinkEvent};
 
 use crate::{
     agent::{
-        core::{Agent, io::Input, notice::Notice},
+        core::{AgentCore, io::Input, notice::Notice},
         options::discovery,
     },
     clock,
@@ -86,7 +86,7 @@ impl Links {
 
     /// Dials each missing link at most once in `pause`. Voters link to all nodes and the others
     /// only to voters, so links do not grow quadratically. Without a quorum all nodes link.
-    pub(super) fn dial(&mut self, agent: &Agent, control: &Control, pause: Duration) {
+    pub(super) fn dial(&mut self, agent: &AgentCore, control: &Control, pause: Duration) {
         let (me, now) = (agent.me(), clock::now());
         let votes = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
         let everybody = !agent.has_quorum() || votes(me.store);

@@ -26,8 +26,8 @@ use crate::{
     agent::{
         admin::{self, tokens::Gatekeeper, voice::Replies},
         core::{
-            Agent, Identity, Setup,
-            io::{Effect, Input, Record, WorkerEvent},
+            AgentCore, Identity,
+            io::{Effect, Input, Record, Setup, WorkerEvent},
             notice::Notice,
         },
         ending::{Ended, Ending, Error},
@@ -89,7 +89,7 @@ pub(super) struct State {
 }
 
 pub(super) struct EraState {
-    pub(super) core: Agent,
+    pub(super) core: AgentCore,
     options: Options,
     control: Control,
     group: Group<ReplicatedJob>,
@@ -203,7 +203,7 @@ impl EraState {
             recorded: recorder.newest(),
             entropy,
         };
-        let mut core = Agent::new(setup, clock::moment()).on_machine(health::machine::id());
+        let mut core = AgentCore::new(setup, clock::moment()).on_machine(health::machine::id());
         let config: serde_json::Value =
             serde_json::from_str(&options.proposal.config).unwrap_or_default();
         core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));

@@ -6,7 +6,7 @@ use job::plan::Timestamp;
 use serde_json::json;
 
 use crate::{
-    agent::core::{Agent, vitals::Vitals},
+    agent::core::{AgentCore, vitals::Vitals},
     clock,
     observer::Recorder,
 };
@@ -21,7 +21,7 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    pub(super) fn sample(&mut self, agent: &Agent) -> Option<Vitals> {
+    pub(super) fn sample(&mut self, agent: &AgentCore) -> Option<Vitals> {
         (clock::now() >= self.due).then(|| {
             self.due = clock::now() + INTERVAL;
             agent.vitals()
@@ -29,7 +29,7 @@ impl Sampler {
     }
 
     /// Records the start and the end of a storage outage, for the page.
-    pub(super) fn record_outage(&mut self, agent: &Agent, recorder: &mut Recorder) {
+    pub(super) fn record_outage(&mut self, agent: &AgentCore, recorder: &mut Recorder) {
         match (agent.storage_error(), self.outage) {
             (Some(error), None) if agent.speaks() => {
                 self.outage = Some(error.since);

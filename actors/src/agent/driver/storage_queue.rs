@@ -14,7 +14,7 @@ use job::NodeId;
 
 use crate::{
     agent::{
-        core::{Agent, io::Input},
+        core::{AgentCore, io::Input},
         folder::{
             checkpoints::{AssemblyError, AssemblyErrorKind},
             meeting,
@@ -70,7 +70,7 @@ impl StorageQueue {
     }
 
     /// The blocking work of the next task that is due.
-    pub(super) fn pop(&mut self, agent: &Agent) -> Option<Work> {
+    pub(super) fn pop(&mut self, agent: &AgentCore) -> Option<Work> {
         let now = clock::now();
         let due = self.tasks.iter().position(|task| self.is_due(task, agent, now))?;
         let (task, folder) = (self.tasks.remove(due)?, Arc::clone(&self.folder));
@@ -84,7 +84,7 @@ impl StorageQueue {
         Some(Box::new(move || run_storage_task(task, &*folder)))
     }
 
-    fn is_due(&self, task: &Task, agent: &Agent, now: Duration) -> bool {
+    fn is_due(&self, task: &Task, agent: &AgentCore, now: Duration) -> bool {
         match task {
             _ if !self.folder.is_bucket() => true,
             Task::Pulse(_) => now >= self.pulsed_at + BUCKET_INTERVAL,
@@ -96,7 +96,7 @@ impl StorageQueue {
         }
     }
 
-    fn pulse(&mut self, task: Task, agent: &Agent, now: Duration) -> Work {
+    fn pulse(&mut self, task: Task, agent: &AgentCore, now: Duration) -> Work {
         self.pulsed_at = now;
         self.pruner.poll(&self.folder, agent.job(), now);
         let (term, at) = self.announced;
@@ -115,7 +115,7 @@ impl StorageQueue {
     }
 
     /// Without `--join`, the bucket is the only source of addresses for a node without a lease.
-    fn look(&mut self, from: u64, agent: &Agent, now: Duration) -> Work {
+    fn look(&mut self, from: u64, agent: &AgentCore, now: Duration) -> Work {
         let has_lease = now < agent.lease_until();
         (self.read_at, self.reads) = (now, self.reads.saturating_add(has_lease.into()));
         let (folder, cache) = (Arc::clone(&self.folder), Arc::clone(&self.peers));

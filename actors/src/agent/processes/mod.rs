@@ -17,7 +17,7 @@ use job::{
 use ractor::ActorId;
 
 use crate::agent::{
-    core::{Agent, io::WorkerEvent},
+    core::{AgentCore, io::WorkerEvent},
     options::Options,
 };
 use health::Problem;
@@ -58,7 +58,7 @@ impl Processes {
 
 pub(crate) fn spawn(
     options: &Options,
-    core: &Agent,
+    core: &AgentCore,
     worker: WorkerId,
     slot: u32,
     agent: Supervisor,

@@ -7,14 +7,10 @@ use job::{
     ext::CommandExt,
     plan::Timestamp,
     spec::{JobSpec, Sharding},
-    timeouts::Timeouts,
 };
 
 use super::*;
-use crate::{
-    agent::core::{Identity, Setup},
-    control_group::Role,
-};
+use crate::control_group::Role;
 
 const AT: Moment = Moment { now: Duration::from_secs(1), clock: Timestamp(1) };
 
