@@ -5,6 +5,7 @@ pub use crate::agent::core::duration::format_duration;
 pub use crate::agent::core::notice::Notice;
 pub use crate::agent::core::vitals::{Leader, Vitals};
 pub use crate::agent::driver::serve::serve;
+pub use crate::agent::ending::{Ended, Ending};
 pub use crate::agent::folder::preparing::{Preparations, announced};
 pub use crate::agent::folder::record::JobRecord;
 pub use crate::agent::joining::policy::EntryPolicy;
@@ -36,6 +37,7 @@ pub fn previous_job(folder: &dcp::Folder) -> Option<crate::agent::folder::restar
 pub mod admin {
     pub use crate::agent::admin::{Request, request};
     use crate::agent::{Response, remote::Client};
+    pub use crate::compat::status::Status;
 
     /// Like [`request`], for an agent on another machine.
     ///
@@ -55,13 +57,14 @@ pub mod agent {
     pub use crate::agent::{
         driver::storage_queue::run_storage_task,
         folder::fate::{Fate, look_up as look_up_fate},
+        folder::new_era::NewEra,
         folder::probe::{ProbeError, probe},
     };
 
     /// Records that a job has stopped, finished or failed. `boot` is the recording agent's.
     pub fn record_end(
         shared: &impl crate::agent::storage::SharedFolder,
-        job: &job::state::JobState,
+        job: &job::unstable::JobState,
         boot: u64,
     ) {
         crate::agent::folder::restart::record_end(shared, job, boot);

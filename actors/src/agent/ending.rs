@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, io, path::Path, sync::Arc};
 
-use job::{failure::FailureKind, state::JobState};
+use job::{failure::FailureKind, unstable::JobState};
 
 /// How an agent ended.
 #[derive(Clone, Debug)]
@@ -15,9 +15,8 @@ pub struct Ended {
     pub speaks: bool,
 }
 
-/// [`Ended`], and what has been added to it.
+/// [`Ended`], and the kind of its cause.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Ending {
     /// How the agent ended.
     pub ended: Ended,

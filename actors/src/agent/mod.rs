@@ -15,15 +15,15 @@ pub(crate) mod admin;
 #[doc(hidden)]
 pub mod core;
 pub(crate) mod driver;
-mod ending;
+pub(crate) mod ending;
 pub(crate) mod folder;
 pub(crate) mod joining;
 mod options;
 pub(crate) mod processes;
 
-pub use crate::compat::agent::{Notice, Request, request, run, run_with, serve};
+pub use crate::compat::agent::{Ended, Ending, Notice, Request, request, run, run_with, serve};
 pub use admin::{AdminError, Response, Status, TokenLine, TokenRequest, WorkerStatus, remote};
-pub use ending::{Ended, Ending, Error, Outcome, Wish};
+pub use ending::{Error, Outcome, Wish};
 pub use folder::{checkpoints, ledger, storage};
 pub use options::{Options, Proposal, discovery::Script};
 

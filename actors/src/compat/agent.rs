@@ -2,18 +2,23 @@
 
 use std::{net::SocketAddr, path::Path, pin::pin, sync::Arc};
 
+use dcp::folder::Commit;
 use job::{
-    NodeId,
+    Era, NodeId,
     command::Event,
+    failure::FailureKind,
     map_variants,
+    plan::Timestamp,
     report::Progress,
     state::{JobState, hex},
+    unstable::JobState as LiveState,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
     agent::{
-        AdminError, Ended, Ending, Error, Options, Response, TokenRequest, Wish,
+        AdminError, Error, Options, Outcome, Response, TokenRequest, Wish,
+        ledger::next_era,
         remote::Client,
         restart::{Policy, Previous, Revision},
     },
@@ -97,14 +102,59 @@ pub enum Notice {
     Warning(String),
 }
 
+/// How an agent ended.
+#[derive(Clone, Debug)]
+pub struct Ended {
+    /// Why.
+    pub outcome: Outcome,
+    /// The last known state of the job, if it was ever known.
+    pub state: Option<Arc<JobState>>,
+    /// Whether this node spoke for the group at the end: it led, or it held rank 0.
+    pub speaks: bool,
+}
+
+/// [`Ended`], and what has been added to it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Ending {
+    /// How the agent ended.
+    pub ended: Ended,
+    /// The kind of the cause of an [`Outcome::Fenced`], [`Outcome::Refused`] or [`Outcome::Failed`].
+    pub kind: FailureKind,
+}
+
+impl From<unstable::Ended> for Ended {
+    fn from(unstable::Ended { outcome, state, speaks }: unstable::Ended) -> Self {
+        Self { outcome, state: state.as_deref().map(released_state), speaks }
+    }
+}
+
+pub(super) fn released_state(state: &LiveState) -> Arc<JobState> {
+    Arc::new(state.to_released())
+}
+
+/// The job in an era that was just begun: what its nodes had agreed in stays.
+#[must_use]
+pub fn succeed(
+    old: &JobState,
+    era: Era,
+    authority: String,
+    checkpoints: Vec<Commit>,
+    at: Timestamp,
+) -> JobState {
+    next_era(&old.into(), era, authority, checkpoints, at).to_released()
+}
+
 pub(super) fn released(notice: LiveNotice) -> Option<Notice> {
     Some(job::map_variants!(notice, LiveNotice => Notice,
-        [
-            Founded { address, token, state }, Joined { state }, Stepped { progress, state },
-            Validated { step, loss }, Waiting(line), Warning(line),
-        ]
+        [Validated { step, loss }, Waiting(line), Warning(line)]
+        LiveNotice::Founded { address, token, state } =>
+            Notice::Founded { address, token, state: released_state(&state) },
+        LiveNotice::Joined { state } => Notice::Joined { state: released_state(&state) },
+        LiveNotice::Stepped { progress, state } =>
+            Notice::Stepped { progress, state: released_state(&state) },
         LiveNotice::Event { event, state, leads } =>
-            Notice::Event { event: event.try_into().ok()?, state, leads },
+            Notice::Event { event: event.try_into().ok()?, state: released_state(&state), leads },
         _ => return None,
     ))
 }
@@ -230,5 +280,5 @@ pub async fn serve(
         }
     };
     std::iter::from_fn(|| live.try_recv().ok()).for_each(forward);
-    ending
+    ending.map(|ending| Ending { ended: ending.ended.into(), kind: ending.kind })
 }

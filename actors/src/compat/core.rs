@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, reason = "only reachable through a hidden module")]
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use job::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
@@ -14,7 +14,8 @@ use job::{
     leader::Moment,
     map_variants,
     message::{AgentMessage, Broken, FromWorker, ToWorker},
-    reforming::Begun,
+    plan::Timestamp,
+    reforming::{Begun, Pulse},
     report::Progress,
     state::{JobState, Node},
     storage::StorageError,
@@ -25,14 +26,15 @@ use crate::{
     agent::{
         Ended, Notice, Wish,
         checkpoints::{AssemblyError, AssemblyErrorKind},
-        core::{Identity, NewEra, RaftCall, RaftResult},
+        core::{Identity, RaftCall, RaftResult},
         storage::{LeaderResult, SharedFolder, Task, TaskResult},
     },
     control_group::Status,
     observer::Recorder,
     unstable::agent::{
-        AgentCore, Effect as LiveEffect, Input as LiveInput, Record as LiveRecord,
-        Request as LiveRequest, Setup as LiveSetup, WorkerEvent as LiveWorkerEvent,
+        AgentCore, Effect as LiveEffect, Input as LiveInput, NewEra as LiveNewEra,
+        Record as LiveRecord, Request as LiveRequest, Setup as LiveSetup,
+        WorkerEvent as LiveWorkerEvent,
     },
 };
 
@@ -121,6 +123,31 @@ pub enum Record {
     Rejected([(&'static str, u64); 4]),
 }
 
+pub struct NewEra {
+    pub era: Era,
+    pub members: BTreeSet<NodeId>,
+    pub last_pulse: Option<Pulse>,
+    pub previous: Arc<JobState>,
+}
+
+impl NewEra {
+    pub fn claim(
+        &self,
+        shared: &impl SharedFolder,
+        address: SocketAddr,
+        trust: (String, String),
+        at: Timestamp,
+    ) -> Result<JobState, String> {
+        let live = LiveNewEra {
+            era: self.era,
+            members: self.members.clone(),
+            last_pulse: self.last_pulse,
+            previous: Arc::new((&*self.previous).into()),
+        };
+        live.claim(shared, address, trust, at).map(|state| state.to_released())
+    }
+}
+
 /// What an agent starts with.
 pub struct Setup {
     pub me: Identity,
@@ -133,13 +160,16 @@ pub struct Setup {
 
 pub struct Agent {
     core: AgentCore,
+    /// The latest state that the driver has passed in.
+    job: Arc<JobState>,
 }
 
 impl Agent {
     #[must_use]
     pub fn new(Setup { me, timeouts, job, raft, recorded, entropy }: Setup, at: Moment) -> Self {
-        let setup = LiveSetup { me, timeouts, job, raft, recorded, entropy };
-        Self { core: AgentCore::new(setup, at) }
+        let setup =
+            LiveSetup { me, timeouts, job: Arc::new((&*job).into()), raft, recorded, entropy };
+        Self { core: AgentCore::new(setup, at), job }
     }
 
     pub fn inherit(&mut self, previous: Self) {
@@ -157,17 +187,17 @@ impl Agent {
 
     #[must_use]
     pub fn job(&self) -> &Arc<JobState> {
-        self.core.job()
+        &self.job
     }
 
     #[must_use]
     pub fn job_now(&self) -> JobState {
-        self.core.job_now()
+        self.core.job_now().to_released()
     }
 
     #[must_use]
     pub fn member(&self) -> Option<&Node> {
-        self.core.member()
+        self.core.member().and(self.job.nodes.get(&self.me().node))
     }
 
     #[must_use]
@@ -236,6 +266,9 @@ impl Agent {
     }
 
     pub fn handle_any(&mut self, input: AnyInput, at: Moment) -> Vec<AnyEffect> {
+        if let Envelope::Base(Input::State(job)) = &input {
+            self.job = Arc::clone(job);
+        }
         let before = self.core.job().loss_explosion();
         let mut effects = self.core.on_input(live(input), at);
         // A released driver knows no probes.
@@ -287,13 +320,14 @@ fn live(input: AnyInput) -> LiveInput {
     match input {
         Envelope::Base(input) => map_variants!(input, Input => LiveInput,
             [
-                Tick, Flushed, State(job), RaftStatus(status), Raft(result), Storage(result),
+                Tick, Flushed, RaftStatus(status), Raft(result), Storage(result),
                 LinkUp(store, node), LinkDown(store), PeerDied(store, boot), Wish(wish),
                 EraChanged(result),
             ]
             Input::Request(id, request) => LiveInput::Request(id, map_variants!(
                 request, Request => LiveRequest, [Drain(node, incarnation), Tokens(change)]
             )),
+            Input::State(job) => LiveInput::State(Arc::new((&*job).into())),
             Input::Applied(index, events) =>
                 LiveInput::Applied(index, events.into_iter().map(Into::into).collect()),
             Input::Peer(from, message) => LiveInput::Peer(from, message.into()),
@@ -315,9 +349,14 @@ fn live(input: AnyInput) -> LiveInput {
 fn released(effect: LiveEffect) -> Option<AnyEffect> {
     Some(Envelope::Base(map_variants!(effect, LiveEffect => Effect,
         [
-            Flush, Raft(call), Storage(task), Spawn { worker, slot }, Kill(worker), BeginEra(era),
-            EnterEra(begun), Reply(id, result), Exit(ended),
+            Flush, Raft(call), Storage(task), Spawn { worker, slot }, Kill(worker), EnterEra(begun),
+            Reply(id, result),
         ]
+        LiveEffect::BeginEra(LiveNewEra { era, members, last_pulse, previous }) => {
+            let previous = super::agent::released_state(&previous);
+            Effect::BeginEra(NewEra { era, members, last_pulse, previous })
+        }
+        LiveEffect::Exit(ended) => Effect::Exit(ended.map(Into::into)),
         LiveEffect::Send(to, message) =>
             return Some(Envelope::Ext(EffectExt::Send(to, message.try_into().ok()?))),
         LiveEffect::Notice(notice) => Effect::Notice(super::agent::released(notice)?),

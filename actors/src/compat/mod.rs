@@ -6,3 +6,4 @@
 pub(crate) mod agent;
 pub(crate) mod core;
 pub(crate) mod protocol;
+pub(crate) mod status;

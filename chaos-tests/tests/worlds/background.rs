@@ -1,7 +1,7 @@
 //! GN-6: communicators for an announced change are created while the old mesh trains.
 
 use job::{Generation, activity::Phase, spec::Sharding, unstable::Event};
-use world::{Micros, Random, Settings};
+use world::{Micros, Random, Settings, unstable::prelude::*};
 
 use crate::scripted::{SECOND, Script, endless};
 
@@ -28,7 +28,7 @@ fn planned(job: &mut Script) -> Generation {
 #[track_caller]
 fn resumes(job: &mut Script, generation: Generation) -> bool {
     job.train(2);
-    let state = job.world.truth().expect("a job");
+    let state = job.world.state().expect("a job");
     assert_eq!(state.generation(), generation, "{:?}", job.events);
     job.world.connected_in_background(state.era, generation).expect("a backend")
 }

@@ -52,7 +52,7 @@ fn div_1_a_diverged_job_fails_and_keeps_a_healthy_checkpoint() {
         world.diverge(divergence);
         run(&mut world, seed, |event| matches!(event, Event::JobFailed { .. }));
         let failed = Phase::Failed { why: divergence.to_string(), final_: true };
-        assert_eq!(world.truth().map(|job| &job.phase), Some(&failed), "seed={seed}");
+        assert_eq!(world.state().map(|job| &job.phase), Some(&failed), "seed={seed}");
         let kept: Vec<u64> = live(&world.ledger().expect("a ledger")).into_keys().collect();
         assert!(kept[0] + 1 < first, "seed={seed}: {kept:?} are kept, and {divergence}");
     }

@@ -1,6 +1,11 @@
 //! Worlds in which the checkpoint folder and the nodes' disks fill up, in any phase (STORE-1).
 
-use job::{Step, activity::Phase, spec::Sharding, state::JobState, unstable::Event};
+use job::{
+    Step,
+    activity::Phase,
+    spec::Sharding,
+    unstable::{Event, JobState},
+};
 use world::{Micros, Random, Settings, World, unstable::prelude::*};
 
 use crate::{
@@ -136,7 +141,7 @@ fn store_1_a_save_that_fails_before_an_early_stop_is_repeated() {
         job.world.set_phase_length(Phase::Validating, 4 * SECOND);
         job.world.stop_early_at(Step(10));
         job.until(|job| job.applied == 9);
-        let trained = job.world.truth().map(JobState::generation);
+        let trained = job.world.state().map(JobState::generation);
         job.world.fill_folder(job.world.now() + 30 * SECOND);
         // Finishing may change the state, as the rest of a script does.
         job.wait(25 * SECOND);
@@ -147,8 +152,8 @@ fn store_1_a_save_that_fails_before_an_early_stop_is_repeated() {
             _ => None,
         });
         assert_eq!(end, Ok(Step(10)), "seed={seed}");
-        let state = job.world.truth().expect("a job");
-        assert_eq!(job.world.checkpoint(state, Step(10)).map(|saved| saved.steps()), Ok(10));
+        let state = job.world.state().expect("a job");
+        assert_eq!(job.world.load_checkpoint(state, Step(10)).map(|saved| saved.steps()), Ok(10));
         // A callback may have changed the state, so no shard from before the stop is used.
         assert!(Some(state.checkpoints[&Step(10)].generation) > trained);
     }

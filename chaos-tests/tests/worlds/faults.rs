@@ -1,7 +1,7 @@
 //! What goes wrong, and when: storms with quiet spells between them, out of the seed.
 
-use job::state::JobState;
-use world::{Cut, Micros, Random, World, nodes};
+use job::unstable::JobState;
+use world::{Cut, Micros, Random, World, nodes, unstable::prelude::*};
 
 pub(crate) struct Faults {
     random: Random,
@@ -82,7 +82,7 @@ impl Faults {
             }
             76..=79 => {
                 let staying = (0..world.nodes()).filter(|node| world.stays(*node)).count();
-                let min_nodes = world.truth().map_or(0, |state| state.spec.min_nodes as usize);
+                let min_nodes = world.state().map_or(0, |state| state.spec.min_nodes as usize);
                 (staying > min_nodes + 2).then(|| world.drain(node))?;
                 format!("{name} is drained")
             }
@@ -93,7 +93,7 @@ impl Faults {
             }
             83..=87 => {
                 // Not one that was just verified to be restored.
-                let state = world.truth().filter(|state| state.is_sealed())?;
+                let state = world.state().filter(|state| state.is_sealed())?;
                 let step = *state.checkpoints.keys().next_back()?;
                 (step < state.spec.total_steps).then_some(())?;
                 world.damage_checkpoint(step.0).then(|| format!("checkpoint {step} is damaged"))?
@@ -159,7 +159,7 @@ const HOUR: i64 = 3_600 * SECOND as i64;
 /// Before all nodes are known to share the folder, a person has to help (LG-3), and so
 /// where those that know it are lost before the group is formed again.
 fn may_lose_disks(world: &World, gone: &[usize]) -> bool {
-    let automatic = world.truth().is_some_and(|state| state.reforming.automatic);
+    let automatic = world.state().is_some_and(|state| state.reforming.automatic);
     let knows =
         |(node, with): (usize, bool)| with && world.is_member(node) && !gone.contains(&node);
     automatic && world.with_quorum().into_iter().enumerate().any(knows)
@@ -170,6 +170,6 @@ fn members(world: &World) -> Vec<usize> {
         let members = state.plan.iter().flat_map(|plan| &plan.members);
         members.map(|member| member.worker.node.clone()).collect::<Vec<_>>()
     };
-    let names = world.truth().map(plan).unwrap_or_default();
+    let names = world.state().map(plan).unwrap_or_default();
     (0..world.nodes()).filter(|node| names.contains(world.name(*node))).collect()
 }

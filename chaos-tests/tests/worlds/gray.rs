@@ -219,7 +219,7 @@ fn gray_1_a_network_that_comes_back_gets_time_for_an_election() {
             script.wait(outage + (seed % 6 + 1) * SECOND / 12);
         }
         script.train(3);
-        assert_eq!(script.world.truth().map(|job| job.era.0), Some(0), "seed={seed}");
+        assert_eq!(script.world.state().map(|job| job.era.0), Some(0), "seed={seed}");
     }
 }
 

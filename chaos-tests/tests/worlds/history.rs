@@ -1,7 +1,7 @@
 //! The history that a job reports is the one that happened (OBS-1).
 
 use job::{reforming::LOST_QUORUM, spec::Sharding, unstable::Event};
-use world::Settings;
+use world::{Settings, unstable::prelude::*};
 
 use crate::scripted::{SECOND, Script, endless};
 
@@ -20,14 +20,14 @@ fn obs_1_wall_time_and_incidents_outlast_every_node_and_ignore_its_clock() {
         let settings = Settings { max_nodes, save_every: 10, ..endless(2, Sharding::Replicated) };
         let (mut job, mut pauses) = (Script::new(seed, settings), 0);
         for round in 0..4 {
-            job.until(|job| job.world.truth().is_some_and(|state| state.live_nodes().count() == 2));
+            job.until(|job| job.world.state().is_some_and(|state| state.live_nodes().count() == 2));
             job.train(40);
             job.world.jump_clock(round + 1, if round % 2 == 0 { HOUR } else { -HOUR });
             job.train(5);
             let lost = job.world.now();
             job.world.destroy(round);
             resumed(&mut job);
-            let (state, now) = (job.world.truth().unwrap(), job.world.now());
+            let (state, now) = (job.world.state().unwrap(), job.world.now());
             let (incident, time) =
                 (state.incidents().last().unwrap(), state.incidents.accounting());
             assert_eq!(

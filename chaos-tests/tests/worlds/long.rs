@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use job::{activity::Phase, timeouts::Timeouts};
-use world::{Micros, Random, Settings, World};
+use world::{Micros, Random, Settings, World, unstable::prelude::*};
 
 use crate::{BUDGET, Scenario, invariants, layout};
 
@@ -101,7 +101,7 @@ fn with_timeouts(seed: u64, limits: fn(Duration, &mut Random) -> (Duration, Dura
     let faults = move |world: &mut World| {
         // The script starts at a step, or most jobs with short steps would finish before it.
         let reached = || {
-            let state = world.truth()?;
+            let state = world.state()?;
             world.rank(state.era, state.generation(), 0).filter(|rank| rank.step().0 >= trigger)
         };
         origin = origin.or_else(|| reached().map(|_| world.now()));

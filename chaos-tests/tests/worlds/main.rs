@@ -209,7 +209,7 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
             }
         }
         if ends {
-            let era = world.truth().map_or_else(Default::default, |state| state.era);
+            let era = world.state().map_or_else(Default::default, |state| state.era);
             let last = world.last_step();
             return Ok((world.now(), chronicle.line(era).at(era, last).to_string()));
         }

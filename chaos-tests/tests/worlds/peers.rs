@@ -8,7 +8,7 @@ use job::{
     spec::Sharding,
     unstable::Event,
 };
-use world::{Random, Settings};
+use world::{Random, Settings, unstable::prelude::*};
 
 use crate::{
     layout,
@@ -33,7 +33,7 @@ fn survives(job: &mut Script, victims: &[usize]) -> bool {
     victims.iter().for_each(|node| job.world.destroy(*node));
     job.train(3);
     job.world
-        .truth()
+        .state()
         .is_some_and(|state| state.chain.last().is_some_and(|link| link.restore.0 + 1 >= step))
 }
 
@@ -58,7 +58,7 @@ fn peer_1_a_double_loss_rolls_back_only_if_it_takes_every_copy_of_a_shard() {
         let mut random = Random::new(seed);
         let copies = 1 + seed as u32 % 2;
         let mut job = start(seed, &mut random, copies);
-        let (nodes, mesh) = (job.mesh(), job.world.truth().unwrap().mesh());
+        let (nodes, mesh) = (job.mesh(), job.world.state().unwrap().mesh());
         let host = |node: &usize| Host {
             node: job.world.name(*node).clone(),
             domain: None,
@@ -178,7 +178,7 @@ fn stop_1_leavers_stay_until_the_next_mesh_has_its_copies() {
         let group = [0, 2, 4].map(|rank| job.mesh()[rank]);
         group[..2].iter().for_each(|node| job.world.drain(*node));
         job.until(|job| {
-            job.mesh().len() == 4 && job.world.truth().is_some_and(|job| job.is_sealed())
+            job.mesh().len() == 4 && job.world.state().is_some_and(|job| job.is_sealed())
         });
         // The last of their group is lost during the transfer.
         job.wait(seed * SECOND / 50);

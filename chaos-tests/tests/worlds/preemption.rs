@@ -1,7 +1,7 @@
 //! Preemption notices with a deadline (STOP-1), and checkpoints by time.
 
 use job::{activity::Phase, spec::Sharding, unstable::Event};
-use world::Settings;
+use world::{Settings, unstable::prelude::*};
 
 use crate::scripted::{SECOND, Script, endless};
 
@@ -63,7 +63,7 @@ fn stop_1_signals_that_come_a_moment_apart_are_followed_by_a_save_without_reshar
         let is_seal = |event: &Event| matches!(event, Event::Sealed { .. });
         assert!(!job.events.iter().any(is_seal), "seed={seed}: a step takes at least 15 s");
         assert_eq!(job.seal(), job.applied, "seed={seed}");
-        let job_state = job.world.truth().expect("a job");
+        let job_state = job.world.state().expect("a job");
         let savers: Vec<_> = job_state.sealed_members.iter().map(|worker| &worker.node).collect();
         let before: Vec<_> = mesh.iter().map(|node| job.world.name(*node)).collect();
         assert_eq!(savers, before, "seed={seed}");

@@ -1,13 +1,13 @@
 //! Recovery checkpoints time and rotate themselves, and an interrupted save is repeated (CKPT-3).
 
 use job::{activity::Phase, spec::Sharding};
-use world::Settings;
+use world::{Settings, unstable::prelude::*};
 
 use crate::scripted::{SECOND, Script, endless};
 
 /// The recovery checkpoints and the others, according to the job.
 fn kept(job: &Script) -> (Vec<u64>, Vec<u64>) {
-    let state = job.world.truth().expect("a job");
+    let state = job.world.state().expect("a job");
     let steps = state.checkpoints.keys().map(|step| step.0);
     steps.partition(|step| state.is_recovery_checkpoint(job::Step(*step)))
 }

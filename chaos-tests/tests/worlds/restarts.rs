@@ -2,7 +2,7 @@
 //! new hosts (RES-1) with new settings (RES-2).
 
 use job::{mesh::Parallel, spec::Sharding, unstable::Event};
-use world::{Random, Settings};
+use world::{Random, Settings, unstable::prelude::*};
 
 use crate::{
     layout,
@@ -31,7 +31,7 @@ fn lg_3_the_survivor_of_two_nodes_keeps_its_state_era_after_era() {
             job.train(20);
             job.world.destroy(job.world.leaders()[0]);
             assert_eq!(job.seal(), job.applied, "seed={seed}");
-            assert_eq!(job.world.truth().unwrap().era.0, era, "seed={seed}");
+            assert_eq!(job.world.state().unwrap().era.0, era, "seed={seed}");
             job.world.add_node();
         }
     }
@@ -48,7 +48,7 @@ fn lg_3_a_new_era_waits_for_the_survivors_that_complete_the_shards() {
         // One replica is left.
         job.mesh()[2..].iter().for_each(|node| job.world.destroy(*node));
         assert_eq!(job.seal(), job.applied, "seed={seed}");
-        new_eras += job.world.truth().unwrap().era.0;
+        new_eras += job.world.state().unwrap().era.0;
         job.train(2);
     }
     assert_eq!(new_eras, 30);
@@ -115,7 +115,7 @@ fn res_2_new_hosts_resume_with_new_settings_after_a_stop_a_crash_or_the_end() {
         job.world.requeue(next.clone());
         let restored = job.seal();
         assert!(crashes || restored == job.applied, "seed={seed}: step {restored}");
-        let state = job.world.truth().unwrap();
+        let state = job.world.state().unwrap();
         let mesh = next.parallel.fit(next.sharding, next.min_nodes, next.micro_batches);
         assert_eq!(
             (Some(state.mesh()), state.micro_batches),
@@ -125,7 +125,7 @@ fn res_2_new_hosts_resume_with_new_settings_after_a_stop_a_crash_or_the_end() {
         assert_eq!(job.checkpoint() % next.save_every, 0, "seed={seed}");
         job.until(|job| job.world.is_finished());
         assert_eq!(
-            (job.applied, job.world.truth().unwrap().incidents().len()),
+            (job.applied, job.world.state().unwrap().incidents().len()),
             (60, 0),
             "seed={seed}"
         );

@@ -134,7 +134,7 @@ impl Script {
 
     /// The node of each rank.
     pub(crate) fn mesh(&self) -> Vec<usize> {
-        let job = self.world.truth();
+        let job = self.world.state();
         let worker = |rank| self.world.rank(job?.era, job?.generation(), rank);
         (0..).map_while(worker).map(|worker| worker.node).collect()
     }

@@ -2,7 +2,7 @@
 
 use dcp::folder::{Record, live};
 use job::{activity::Phase, spec::Sharding};
-use world::{Micros, Settings};
+use world::{Micros, Settings, unstable::prelude::*};
 
 use crate::scripted::{SECOND, Script, endless};
 
@@ -25,12 +25,12 @@ fn lg_2_every_save_reaches_the_ledger_in_order() {
         job.until(|job| (0..3).all(|node| !job.world.runs(node)));
         assert_eq!(recorded(&job), Vec::from_iter(1..=40), "seed={seed}");
 
-        let state = job.world.truth().unwrap();
+        let state = job.world.state().unwrap();
         let kept: Vec<_> = state.checkpoints.keys().map(|step| step.0).collect();
         let ledger = job.world.ledger().unwrap();
         assert_eq!(Vec::from_iter(live(&ledger).into_keys()), kept, "seed={seed}");
         for &step in state.checkpoints.keys() {
-            assert_eq!(job.world.checkpoint(state, step).unwrap().steps(), step.0);
+            assert_eq!(job.world.load_checkpoint(state, step).unwrap().steps(), step.0);
         }
     }
 }

@@ -88,7 +88,7 @@ fn scenario(seed: u64) -> Scenario {
 }
 
 fn position(world: &World) -> Option<(u32, u64, bool)> {
-    world.truth().map(|job| (job.era.0, job.generation().0, job.is_sealed()))
+    world.state().map(|job| (job.era.0, job.generation().0, job.is_sealed()))
 }
 
 impl Fleet {
@@ -267,7 +267,7 @@ fn gray_1_a_node_that_was_left_behind_waits_for_a_paused_majority() {
     let until = job.world.now() + 30 * SECOND;
     nodes[..2].iter().for_each(|node| job.world.stop_agent(*node, until));
     job.train(20);
-    assert_eq!(job.world.truth().unwrap().era.0, 0);
+    assert_eq!(job.world.state().unwrap().era.0, 0);
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn gray_1_the_wait_for_a_paused_majority_grows_with_the_unsaved_work() {
     let (step, until) = (job.applied, job.world.now() + 85 * SECOND);
     by_vote(&job.world)[..2].iter().for_each(|node| job.world.stop_agent(*node, until));
     job.train(2);
-    let chain = &job.world.truth().unwrap().chain;
+    let chain = &job.world.state().unwrap().chain;
     assert!(chain.len() == 1 || chain.last().unwrap().restore.0 >= step, "{chain:?}");
 }
 
@@ -289,7 +289,7 @@ fn gray_1_a_replacement_lets_the_holders_start_the_era() {
         job.world.stop_agent(1, job.world.now() + 80 * SECOND);
         job.world.replace(4, Inheritance::default());
         job.seal();
-        assert_eq!(job.world.truth().unwrap().chain[0].era.0, 0, "seed={seed}");
+        assert_eq!(job.world.state().unwrap().chain[0].era.0, 0, "seed={seed}");
     }
 }
 

@@ -113,7 +113,7 @@ fn scenario(seed: u64) -> Scenario {
 impl Fleet {
     fn turn(&mut self, world: &mut World) -> Option<String> {
         let now = world.now();
-        if self.is_stopping && world.truth()?.phase == Phase::Stopped {
+        if self.is_stopping && world.state()?.phase == Phase::Stopped {
             self.is_stopping = false;
             for node in 0..world.nodes() {
                 if self.random.percent(50) {
@@ -264,7 +264,7 @@ impl Fleet {
 
 /// The node that has all ranks, if there is one.
 fn sole_rank(world: &World) -> Option<usize> {
-    let members = &world.truth()?.plan.as_ref()?.members;
+    let members = &world.state()?.plan.as_ref()?.members;
     let name = &members.first()?.worker.node;
     let is_alone = members.iter().all(|member| member.worker.node == *name);
     (0..world.nodes()).find(|node| is_alone && world.runs(*node) && world.name(*node) == name)
@@ -290,7 +290,7 @@ fn training(seed: u64, settings: Settings, latency: Option<Micros>) -> Script {
         job.world.set_latency(None, Latency { typical, tail: 0 });
     }
     job.until(|job| job.mesh().len() == settings.nodes);
-    job.until(|job| job.world.truth().is_some_and(|state| state.reforming.automatic));
+    job.until(|job| job.world.state().is_some_and(|state| state.reforming.automatic));
     job.train(25);
     job
 }
@@ -372,26 +372,26 @@ fn store_2_an_outage_for_all_nodes_changes_no_mesh() {
     for latency in [None, Some(SECOND / 2)] {
         let mut job =
             training(1, Settings { save_every: 10, ..endless(4, Sharding::Zero3) }, latency);
-        let generation = job.world.truth().unwrap().generation();
+        let generation = job.world.state().unwrap().generation();
         for seconds in [1, 3, 10, 70] {
             job.world.fill_folder(job.world.now() + seconds * SECOND);
             job.wait((seconds + 5) * SECOND);
         }
-        assert_eq!((job.world.truth().unwrap().generation(), job.alerts.len()), (generation, 0));
+        assert_eq!((job.world.state().unwrap().generation(), job.alerts.len()), (generation, 0));
     }
 }
 
 #[test]
 fn store_2_the_last_node_to_recover_from_a_long_hang_keeps_its_rank() {
     let mut job = training(1, endless(4, Sharding::Zero3), None);
-    let generation = job.world.truth().unwrap().generation();
+    let generation = job.world.state().unwrap().generation();
     for (node, seconds) in [70, 80, 90, 100].into_iter().enumerate() {
         job.world.set_latency(Some(node), Latency { typical: seconds * SECOND, tail: 0 });
     }
     job.wait(15 * SECOND);
     (0..4).for_each(|node| job.world.set_latency(Some(node), Latency::default()));
     job.wait(120 * SECOND);
-    assert_eq!((job.world.truth().unwrap().generation(), job.alerts.len()), (generation, 0));
+    assert_eq!((job.world.state().unwrap().generation(), job.alerts.len()), (generation, 0));
 }
 
 #[test]
@@ -403,7 +403,7 @@ fn store_3_a_freed_disk_gives_no_partitioned_node_the_job() {
         job.world.fill_folder(now + 10 * SECOND + seed * SECOND / 3);
         job.world.split(world::nodes([lone]), now + 25 * SECOND);
         job.wait(30 * SECOND);
-        assert_eq!((job.world.truth().unwrap().era.0, job.mesh().len()), (0, 4), "seed={seed}");
+        assert_eq!((job.world.state().unwrap().era.0, job.mesh().len()), (0, 4), "seed={seed}");
     }
 }
 
@@ -414,7 +414,7 @@ fn store_3_the_steps_of_a_majority_without_storage_are_said_to_be_redone() {
     let (lone, majority) = (nodes[3], &nodes[..3]);
     majority.iter().for_each(|node| job.world.set_access(*node, Access::Failing));
     job.world.split(world::nodes([lone]), job.world.now() + 20 * SECOND);
-    job.until(|job| job.world.truth().unwrap().era.0 == 1);
+    job.until(|job| job.world.state().unwrap().era.0 == 1);
     let restored = job.seal();
     job.wait(20 * SECOND);
     majority.iter().for_each(|node| job.world.set_access(*node, Access::Works));

@@ -101,7 +101,7 @@ impl Case {
 }
 
 fn failure(job: &Script) -> Option<&str> {
-    match &job.world.truth()?.phase {
+    match &job.world.state()?.phase {
         Phase::Failed { why, final_: true } => Some(why),
         _ => None,
     }

@@ -11,7 +11,7 @@ use crate::{
     NodeId,
     plan::{Plan, Purpose},
     planner::view::View,
-    state::JobState,
+    unstable::JobState,
 };
 
 /// The unit of the waits for a node's storage. It does not grow with long steps.
@@ -151,10 +151,9 @@ impl NonWriters {
 
 impl JobState {
     /// The nodes that cannot write to the checkpoint folder although others can, and why.
-    #[doc(hidden)]
     #[must_use]
     pub fn non_writers(&self) -> &BTreeMap<NodeId, String> {
-        &self.ext().non_writers.nodes
+        &self.non_writers.nodes
     }
 
     pub(crate) fn is_writer(&self, name: &NodeId) -> bool {
@@ -162,14 +161,14 @@ impl JobState {
     }
 
     pub(crate) fn non_writers_handed_over(&self) -> bool {
-        self.ext().non_writers.handed_over
+        self.non_writers.handed_over
     }
 
     /// Returns whether that changes anything.
     pub(crate) fn set_non_writers(&mut self, nodes: BTreeMap<NodeId, String>) -> bool {
         let is_new = nodes != *self.non_writers();
         if is_new {
-            self.ext_mut().non_writers = NonWriters { nodes, handed_over: false };
+            self.non_writers = NonWriters { nodes, handed_over: false };
         }
         is_new
     }

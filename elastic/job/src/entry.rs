@@ -12,11 +12,10 @@ use crate::{
     compat::log::{Annotated, Stored, join_plan, split_plan},
     failure::FailureKind,
     plan::{Member, Plan, Timestamp},
-    state::JobState,
-    unstable::{Command, Event, NewPlan},
+    unstable::{Command, Event, JobState, NewPlan},
 };
 
-/// What [`JobState`] takes from the log.
+/// What the job's state takes from the log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Entry(Vec<Packed>);
@@ -53,11 +52,10 @@ struct Next {
     with: Vec<(u32, Member)>,
 }
 
-impl Entry {
+impl JobState {
     /// Packs commands for nodes that have this state.
-    #[doc(hidden)]
     #[must_use]
-    pub fn pack(state: &JobState, commands: Vec<Command>) -> Self {
+    pub fn pack(&self, commands: Vec<Command>) -> Entry {
         let mut packed: Vec<Packed> = Vec::with_capacity(1);
         // As it will be when the plan is applied.
         let mut next: Option<JobState> = None;
@@ -65,7 +63,7 @@ impl Entry {
         let plans = commands.iter().any(is_plan);
         for command in commands {
             if plans && !is_plan(&command) {
-                next.get_or_insert_with(|| state.clone()).execute(command.clone());
+                next.get_or_insert_with(|| self.clone()).execute(command.clone());
             }
             let item = match command {
                 Command::Evict { incarnation, cause, at, kind, .. } => {
@@ -81,7 +79,7 @@ impl Entry {
                 }
                 Command::Plan(new) => {
                     let (plan, details) = split_plan(new);
-                    packed.push(Packed::Plan(Next::new(next.as_ref().unwrap_or(state), plan)));
+                    packed.push(Packed::Plan(Next::new(next.as_ref().unwrap_or(self), plan)));
                     packed.extend(details.into_iter().map(Packed::Command));
                     continue;
                 }
@@ -97,9 +95,11 @@ impl Entry {
             };
             packed.push(item);
         }
-        Self(packed)
+        Entry(packed)
     }
+}
 
+impl Entry {
     /// Applies each command to what the ones before it led to.
     pub(crate) fn apply(self, state: &mut JobState) -> Vec<Event> {
         let mut events = Vec::new();
@@ -298,7 +298,7 @@ mod tests {
     /// The same facts and the same state as without packing.
     #[track_caller]
     fn check(state: &mut JobState, commands: Vec<Command>) {
-        let bytes = codec::encode(&Entry::pack(state, commands.clone()));
+        let bytes = codec::encode(&state.pack(commands.clone()));
         let mut expected = state.clone();
         let events = commands
             .into_iter()
@@ -376,17 +376,17 @@ mod tests {
             command(26, codec::encode(&(generation, 1_u32))),
         ];
         let new = detailed_plan(&state);
-        assert_eq!(codec::encode(&Entry::pack(&state, vec![new.clone()])), released.concat());
+        assert_eq!(codec::encode(&state.pack(vec![new.clone()])), released.concat());
         check(&mut state, vec![new]);
         assert_eq!(state.chosen_shards(), Some(2));
         assert_eq!(state.plan_cause(generation), Some(PlanCause::FasterLayout));
-        assert_eq!(state.ext().excused.map(|excused| excused.count), Some(1));
+        assert_eq!(state.excused.map(|excused| excused.count), Some(1));
     }
 
     #[test]
     fn the_details_of_a_plan_that_lost_a_race_count_once_for_the_winner() {
         let mut state = job(4);
-        let late = Entry::pack(&state, vec![detailed_plan(&state)]);
+        let late = state.pack(vec![detailed_plan(&state)]);
         let mut expected = state.clone();
         expected.execute(detailed_plan(&state));
         state.execute(plan(&state, 1..=4));
@@ -401,7 +401,7 @@ mod tests {
         let mut state = job(6);
         let first = plan(&state, 1..=6);
         state.execute(first);
-        let late = Entry::pack(&state, vec![plan(&state, 1..=5)]);
+        let late = state.pack(vec![plan(&state, 1..=5)]);
         state.execute(evict(2, "gone"));
         assert!(late.clone().apply(&mut state).is_empty(), "a member is gone");
         let mut other = job(6);
@@ -415,7 +415,7 @@ mod tests {
         state.execute(first);
         let next = plan(&state, (1..=5_000).filter(|node| *node != 77));
         let lost = evict(77, "gone").with_kind(FailureKind::Other);
-        let entry = Entry::pack(&state, vec![lost, next]);
+        let entry = state.pack(vec![lost, next]);
         let bytes = codec::encode(&entry).len();
         assert!(bytes < 300, "{bytes} bytes");
         assert_eq!(entry.apply(&mut state).len(), 2);

@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Era, Generation, Incarnation, NodeId, Step,
-    plan::{Shard, WorkerRef},
+    plan::{Plan, Purpose, Shard, Stop, Timestamp, WorkerRef},
     planner::{absence::time_to_redo, is_complete},
     reforming::{self, Pulse},
     report::WorkerReport,
-    state::JobState,
-    suspicion::among,
+    state::suspicion::among,
     timeouts::Timeouts,
+    unstable::JobState,
 };
 
 /// A sealed generation. The default stands for none.
@@ -93,7 +93,7 @@ impl Survivor {
         let restored = job.chain.last().map_or(Step(0), |link| link.restore);
         let (is_holder, is_rank) = (among(job.holders()), among(&job.sealed_members));
         let incarnation = job.nodes.get(node).map_or(Incarnation(0), |of| of.incarnation);
-        let unsaved = job.ext().origin.as_ref().map(|origin| origin.unsaved).unwrap_or_default();
+        let unsaved = job.origin.as_ref().map(|origin| origin.unsaved).unwrap_or_default();
         // A leader may name a seal that a newer plan then prevents.
         let is_up_to_date = newest <= seal || (newest.0 == job.era && newest.1 < job.generation());
         let mut me = Self { unsaved, seal, is_up_to_date, ..Self::default() };
@@ -271,11 +271,38 @@ pub(crate) struct Origin {
     pub(crate) unsaved: Duration,
 }
 
+/// Generation 0 of an era whose workers come from the previous one. As after any failure that
+/// leaves too few nodes, they hold their state and wait.
+#[must_use]
+pub fn empty_plan(era: Era, at: Timestamp) -> Plan {
+    Plan {
+        era,
+        generation: Generation(0),
+        members: Vec::new(),
+        shares: None,
+        key: [0; 32],
+        stop: Stop::Now,
+        purpose: Purpose::Train,
+        reason: "the quorum was lost".into(),
+        failure: true,
+        reached: Step(0),
+        last_step: at,
+        noticed: at,
+        at,
+    }
+}
+
+/// How [`JobState::sealed_members`] names a worker of the previous era. Each era counts
+/// incarnations from 1, so this matches no current worker.
+pub(crate) fn former(worker: &WorkerRef) -> WorkerRef {
+    WorkerRef { incarnation: Incarnation(0), ..worker.clone() }
+}
+
 /// Prepares the state that a new era inherits, so that it repeats no wait.
 pub fn bequeath(job: &mut JobState, verdict: &Verdict, dead: &BTreeSet<NodeId>, waited: Duration) {
     job.sealed_members.retain(|worker| !dead.contains(&worker.node));
-    job.ext_mut().left_out.retain(|worker| !dead.contains(&worker.node));
-    job.ext_mut().origin =
+    job.left_out.retain(|worker| !dead.contains(&worker.node));
+    job.origin =
         Some(Origin { members: verdict.members.clone(), waited, unsaved: verdict.unsaved });
 }
 

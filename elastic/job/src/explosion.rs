@@ -9,21 +9,20 @@ use crate::{
     Step,
     divergence::Divergence,
     planner::view::View,
-    state::JobState,
-    unstable::{Command, Event},
+    unstable::{Command, Event, JobState},
 };
 
 impl JobState {
     /// The explosion that the loss has not recovered from.
     #[must_use]
     pub fn loss_explosion(&self) -> Option<Rise> {
-        self.ext().rise.filter(|rise| rise.exploded.is_some())
+        self.rise.filter(|rise| rise.exploded.is_some())
     }
 
     /// The newest regular checkpoint from before the loss rose. Retention keeps it.
     #[must_use]
     pub fn checkpoint_before_rise(&self) -> Option<Step> {
-        let first = self.ext().rise?.first;
+        let first = self.rise?.first;
         let steps = Divergence { first, last: first };
         let mut all = self.checkpoints.keys().copied();
         all.rfind(|step| steps.is_healthy(*step) && !self.is_recovery_checkpoint(*step))
@@ -31,11 +30,11 @@ impl JobState {
 
     /// Yields an event if an explosion begins or ends.
     pub(crate) fn set_rise(&mut self, rise: Option<Rise>) -> Option<Vec<Event>> {
-        if rise == self.ext().rise {
+        if rise == self.rise {
             return None;
         }
         let before = self.loss_explosion();
-        self.ext_mut().rise = rise;
+        self.rise = rise;
         let checkpoint = self.checkpoint_before_rise();
         let event = match self.loss_explosion() {
             now if now == before => None,
@@ -49,7 +48,7 @@ impl JobState {
 /// The command that brings the state up to date with the rank that has got furthest.
 pub(crate) fn update(state: &JobState, view: &View) -> Option<Command> {
     let has_rise =
-        state.ext().rise.is_some() || view.heartbeats().any(|(_, beat)| !beat.rises.is_empty());
+        state.rise.is_some() || view.heartbeats().any(|(_, beat)| !beat.rises.is_empty());
     if !state.is_going() || !has_rise {
         return None;
     }
@@ -63,5 +62,5 @@ pub(crate) fn update(state: &JobState, view: &View) -> Option<Command> {
     let (_, newest) = reached.max_by_key(|(reached, _)| *reached)?;
     let mut reported = view.heartbeat(&newest.node)?.rises.iter();
     let rise = reported.find(|(worker, _)| *worker == newest.worker).map(|(_, rise)| *rise);
-    (rise != state.ext().rise).then_some(Command::LossRise(rise))
+    (rise != state.rise).then_some(Command::LossRise(rise))
 }

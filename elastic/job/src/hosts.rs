@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::unstable::Event;
 use crate::{
     Era, Generation, NodeId, Step,
     failure::FailureKind,
     plan::{Shard, Timestamp},
     report::NodeReport,
-    state::{JobState, Standing},
+    state::Standing,
+    unstable::{Event, JobState},
 };
 
 /// How long a failure counts.
@@ -135,14 +135,12 @@ struct Failure {
 
 impl JobState {
     /// The excluded nodes, whether or not they are members now.
-    #[doc(hidden)]
     #[must_use]
     pub fn exclusions(&self) -> &BTreeMap<NodeId, Exclusion> {
-        &self.ext().hosts.excluded
+        &self.hosts.excluded
     }
 
     /// Whether [`HostChange::Readmit`] would let the node back in.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_barred(&self, name: &NodeId) -> bool {
         self.exclusions().contains_key(name) || self.is_quarantined(name)
@@ -166,21 +164,20 @@ impl JobState {
     /// A restart may end a quarantine and leave its machine behind, so those count too.
     pub(crate) fn tracked_nodes(&self) -> BTreeSet<NodeId> {
         let mut nodes = self.nodes_with_records();
-        nodes.extend(self.ext().hosts.machines.keys().cloned());
+        nodes.extend(self.hosts.machines.keys().cloned());
         nodes
     }
 
     /// The nodes that have failures, an exclusion or a quarantine.
     fn nodes_with_records(&self) -> BTreeSet<NodeId> {
-        let Hosts { failures, excluded, .. } = &self.ext().hosts;
-        let removals = self.ext().removals.iter();
-        let quarantined = removals.filter(|(_, (_, kind))| *kind == FailureKind::Quarantined);
+        let Hosts { failures, excluded, .. } = &self.hosts;
+        let quarantined =
+            self.nodes.iter().filter(|(_, node)| node.was_removed_for(FailureKind::Quarantined));
         let failed = failures.iter().map(|failure| &failure.node);
         quarantined.map(|(name, _)| name).chain(failed).chain(excluded.keys()).cloned().collect()
     }
 
     /// Whether a member is excluded, and the job can do without it.
-    #[doc(hidden)]
     #[must_use]
     pub fn stays_out(&self, name: &NodeId) -> bool {
         // A sharded state that cannot be saved might not survive the departure.
@@ -199,32 +196,26 @@ impl JobState {
             node.standing == Standing::Active
                 && *other != name
                 && !self.exclusions().contains_key(other)
-                && !self.may_have_broken_links(other)
+                && !node.was_removed_for(FailureKind::BrokenLinks)
         });
         self.is_enough(others.map(|(_, node)| (node, node.slots)))
     }
 
-    /// Whether a node was last removed for broken links, and has not trained since.
-    fn may_have_broken_links(&self, name: &NodeId) -> bool {
-        matches!(self.ext().removals.get(name), Some((_, FailureKind::BrokenLinks)))
-    }
-
     /// Call it when the newest mesh has made a step, which shows that its links work.
     pub(crate) fn forget_broken_links(&mut self) {
-        let mut repaired = Vec::new();
         for worker in &self.sealed_members {
-            if self.may_have_broken_links(&worker.node) && self.is_current(worker) {
-                repaired.push(worker.node.clone());
+            if self.is_current(worker)
+                && let Some(node) = self.nodes.get_mut(&worker.node)
+                && node.was_removed_for(FailureKind::BrokenLinks)
+            {
+                node.removal = None;
             }
-        }
-        for name in repaired {
-            self.ext_mut().removals.remove(&name);
         }
     }
 
     /// The number of a node's failures, if that is reason enough to exclude it.
     pub(crate) fn excess_failures(&self, name: &NodeId, limit: u32) -> Option<usize> {
-        let Hosts { failures, excluded, .. } = &self.ext().hosts;
+        let Hosts { failures, excluded, .. } = &self.hosts;
         let own = failures.iter().filter(|failure| failure.node == *name).count();
         let nodes = self.live_nodes().count();
         let allowance = PEER_WEIGHT * (failures.len() - own) / nodes.saturating_sub(1).max(1);
@@ -242,33 +233,33 @@ impl JobState {
             HostChange::Failed { generation, step, at } if generation == self.generation() => {
                 let open = self.incidents().last().filter(|last| last.resumed.is_none());
                 let incident = (self.era, open.map_or(generation, |open| open.from));
-                self.ext_mut().hosts.count(Failure { node, incident, step, at })
+                self.hosts.count(Failure { node, incident, step, at })
             }
             HostChange::Failed { .. } => None,
             HostChange::Exclude(exclusion) => self.exclude(node, exclusion),
             HostChange::PassedCheck { at } => {
                 self.exclusions().get(&node).filter(|known| known.is_temporary())?;
-                self.ext_mut().hosts.excluded.remove(&node);
+                self.hosts.excluded.remove(&node);
                 Some(vec![Event::NodeReadmitted { node, at }])
             }
             HostChange::Readmit { .. } if !self.is_barred(&node) => None,
             HostChange::Readmit { at } => Some(self.clear_records(node, at)),
             HostChange::RunsOn { .. } if !self.tracked_nodes().contains(&node) => None,
             HostChange::RunsOn { machine, at } => {
-                match self.ext_mut().hosts.machines.insert(node.clone(), machine) {
+                match self.hosts.machines.insert(node.clone(), machine) {
                     None => Some(Vec::new()),
                     Some(known) => (known != machine).then(|| self.clear_records(node, at)),
                 }
             }
         }?;
         let recorded = self.nodes_with_records();
-        self.ext_mut().hosts.machines.retain(|name, _| recorded.contains(name));
+        self.hosts.machines.retain(|name, _| recorded.contains(name));
         Some(events)
     }
 
     /// The machine that a node's records belong to, if it is known.
     pub(crate) fn recorded_machine(&self, name: &NodeId) -> Option<MachineId> {
-        self.ext().hosts.machines.get(name).copied()
+        self.hosts.machines.get(name).copied()
     }
 
     fn clear_records(&mut self, node: NodeId, at: Timestamp) -> Vec<Event> {
@@ -277,10 +268,10 @@ impl JobState {
             && let Some(known) = self.nodes.get_mut(&node)
         {
             known.standing = Standing::Gone("readmitted after a quarantine".into());
-            self.ext_mut().removals.remove(&node);
+            known.removal = None;
         }
         self.forget_worker_failures(&node);
-        let hosts = &mut self.ext_mut().hosts;
+        let hosts = &mut self.hosts;
         hosts.excluded.remove(&node);
         hosts.failures.retain(|failure| failure.node != node);
         Vec::from_iter(was_barred.then_some(Event::NodeReadmitted { node, at }))
@@ -290,7 +281,7 @@ impl JobState {
         if self.exclusions().get(&node).is_some_and(|known| known.cause >= new.cause) {
             return None;
         }
-        let mut excluded = std::mem::take(&mut self.ext_mut().hosts.excluded);
+        let mut excluded = std::mem::take(&mut self.hosts.excluded);
         if excluded.len() >= MAX_RECORDS {
             let is_gone = |name: &NodeId| !self.nodes.get(name).is_some_and(|it| it.is_live());
             let gone = excluded.iter().filter(|(name, _)| is_gone(name));
@@ -299,7 +290,7 @@ impl JobState {
             }
         }
         excluded.insert(node.clone(), new.clone());
-        self.ext_mut().hosts.excluded = excluded;
+        self.hosts.excluded = excluded;
         let Exclusion { cause, reason, at } = new;
         Some(vec![Event::NodeExcluded { node, cause, reason, at }])
     }

@@ -40,8 +40,9 @@
 //! of models, [`recompute`] what their blocks keep, [`estimate`] what a mesh costs, and
 //! [`tokens`] the dataset's files.
 //!
-//! The commands, events and messages named here are the released ones. The product runs on those
-//! in the `unstable` module, where new ones go. Why something ended is a [`failure::FailureKind`].
+//! The state, commands, events and messages named here are the released ones. The product runs on
+//! those in the `unstable` module, where new ones go. Why something ended is a
+//! [`failure::FailureKind`].
 //!
 //! # Example
 //!
@@ -138,42 +139,37 @@ pub mod clock;
 mod compat;
 mod curve;
 pub mod entry;
-#[doc(hidden)]
-pub mod era;
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+mod era;
 pub mod explosion;
 pub mod failure;
-#[doc(hidden)]
-pub mod hosts;
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+mod hosts;
 pub mod incident;
 pub mod leader;
 pub mod links;
-#[doc(hidden)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod measurements;
 mod overview;
 pub mod plan;
-mod plan_cause;
 pub mod planner;
-mod preemption;
-#[doc(hidden)]
-pub mod probe;
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+mod probe;
 pub mod recovery;
 pub mod reforming;
 pub mod replicated;
 pub mod report;
-#[doc(hidden)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod settings;
 pub mod spec;
-mod standby;
 pub mod state;
-mod state_ext;
 pub mod storage;
 pub mod supervised;
-mod suspicion;
 pub mod timeouts;
 pub mod trust;
 #[doc(hidden)]
 pub mod unstable;
-#[doc(hidden)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod vocabulary;
 pub mod voters;
 pub mod witness;

@@ -11,12 +11,12 @@ use crate::{
     Era, Generation, NodeId, Step,
     curve::Curve,
     failure::FailureKind,
-    incident::{Doing, History, LastStep, pause::without_layout},
+    incident::{Doing, LastStep, pause::without_layout},
     mesh::Mesh,
     plan::Timestamp,
-    preemption::StopCause,
     settings::DEFAULT_MAX_NODES,
-    state::{JobState, Phase, Standing},
+    state::{Phase, Standing, preemption::StopCause},
+    unstable::JobState,
 };
 
 /// Characters of a reason that are kept.
@@ -252,7 +252,7 @@ impl Overview {
     /// The one that an agent has attached to this state, or else what the state alone shows.
     #[must_use]
     pub fn of(job: &JobState) -> Self {
-        if let Some(attached) = &job.ext().overview {
+        if let Some(attached) = &job.overview {
             return Self::clone(attached);
         }
         let seen = Observation {
@@ -363,18 +363,8 @@ impl ResultDigests {
 
 impl JobState {
     /// For a copy that an agent reports. It is not replicated.
-    #[doc(hidden)]
     pub fn attach_overview(&mut self, overview: Overview) {
-        self.ext_mut().overview = Some(Box::new(overview));
-    }
-}
-
-impl History {
-    /// The job when this was written. Earlier releases wrote none.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn overview(&self) -> Option<&Overview> {
-        self.incidents.ext.overview.as_deref()
+        self.overview = Some(Box::new(overview));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{Step, plan::Timestamp, state::JobState};
+use crate::{Step, plan::Timestamp, unstable::JobState};
 
 /// Assumed to have passed between two rollbacks before the job began.
 const PRIOR: Duration = Duration::from_secs(4 * 3600);
@@ -39,7 +39,7 @@ impl JobState {
     /// Whether the checkpoint of `step` rotates by itself, outside `checkpoint.keep_latest_k`.
     #[must_use]
     pub fn is_recovery_checkpoint(&self, step: Step) -> bool {
-        self.checkpoints.get(&step).is_some_and(|saved| self.ext().recovery.contains(&saved.stage))
+        self.checkpoints.get(&step).is_some_and(|saved| self.recovery.contains(&saved.stage))
     }
 
     fn holds_stage(&self, stage: &str) -> bool {
@@ -47,31 +47,29 @@ impl JobState {
     }
 
     pub(crate) fn mark_for_recovery(&mut self, stage: &str) {
-        let mut marks = std::mem::take(&mut self.ext_mut().recovery);
+        let mut marks = std::mem::take(&mut self.recovery);
         marks.insert(0, stage.into());
         marks.retain(|stage| self.holds_stage(stage));
-        self.ext_mut().recovery = marks;
+        self.recovery = marks;
     }
 
     /// The checkpoint with which a job ends is a regular one, even if it was saved for recovery.
     pub(crate) fn promote_last_checkpoint(&mut self) {
         if let Some(saved) = self.checkpoints.values().next_back() {
-            self.incidents.ext.recovery.retain(|stage| *stage != saved.stage);
+            self.recovery.retain(|stage| *stage != saved.stage);
         }
     }
-}
 
-/// The staging names of the job's recovery checkpoints.
-#[doc(hidden)]
-#[must_use]
-pub fn marks(job: &JobState) -> &[String] {
-    &job.ext().recovery
-}
+    /// The staging names of the job's recovery checkpoints.
+    #[must_use]
+    pub fn recovery_marks(&self) -> &[String] {
+        &self.recovery
+    }
 
-/// Replaces the [`marks`].
-#[doc(hidden)]
-pub fn set_marks(job: &mut JobState, stages: Vec<String>) {
-    job.ext_mut().recovery = stages;
+    /// Replaces the [`Self::recovery_marks`].
+    pub fn set_recovery_marks(&mut self, stages: Vec<String>) {
+        self.recovery = stages;
+    }
 }
 
 #[cfg(test)]

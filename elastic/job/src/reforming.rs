@@ -10,12 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Era, Generation, Incarnation, NodeId, Step,
-    plan::{Plan, Purpose, Stop, Timestamp, WorkerRef},
-    state::{JobState, Node},
-    suspicion::Excused,
-};
+use crate::{Era, NodeId};
+
+pub use crate::compat::state::inherit_history;
 
 /// The cause of the incident with which such an era begins.
 pub const LOST_QUORUM: &str = "lost the quorum";
@@ -115,67 +112,6 @@ pub fn muster(
     Some(Muster { members, turn })
 }
 
-/// Continues the official history of `old` in `new`, the first state of the next era, so that
-/// state in the survivors' memory can be restored (HEAL-1).
-///
-/// `old` is one node's view, and may lack the last seals. If the ledger has a checkpoint
-/// that came after that view, memory may not descend from the checkpoints, and is not used.
-pub fn inherit_history(new: &mut JobState, old: &JobState) {
-    // SDC-1: a quarantine outlasts the era.
-    for (name, node) in old.nodes.iter().filter(|(name, _)| old.is_quarantined(name)) {
-        new.nodes.insert(name.clone(), Node { incarnation: Incarnation(0), ..node.clone() });
-        new.record_removal(name, Incarnation(0), old.removal(name));
-    }
-    new.ext_mut().origin.clone_from(&old.ext().origin);
-    new.ext_mut().layout_changes.clone_from(&old.ext().layout_changes);
-    new.ext_mut().rise = old.ext().rise;
-    new.ext_mut().excused = old.ext().excused.map(|of| Excused { generation: Generation(0), ..of });
-    new.continue_history(old.history(), LOST_QUORUM, old.incidents.until());
-    let Some(last) = old.chain.last().map(|link| (link.era, link.generation)) else { return };
-    let is_behind = new.checkpoints.values().any(|saved| (saved.era, saved.generation) > last);
-    if is_behind {
-        return;
-    }
-    new.chain.clone_from(&old.chain);
-    new.ext_mut().sealed_to_save = old.ext().sealed_to_save;
-    let survivors =
-        old.sealed_members.iter().filter(|worker| old.is_going() && old.may_be_alive(worker));
-    new.sealed_members = survivors.map(former).collect();
-    let left_out = old.ext().left_out.iter().filter(|of| old.is_going() && old.may_be_alive(of));
-    new.ext_mut().left_out = left_out.map(former).collect();
-    if new.holders().next().is_some() {
-        new.plan = Some(empty_plan(new.era, new.founded));
-    }
-}
-
-/// Generation 0 of an era whose workers come from the previous one. As after any failure that
-/// leaves too few nodes, they hold their state and wait.
-#[doc(hidden)]
-#[must_use]
-pub fn empty_plan(era: Era, at: Timestamp) -> Plan {
-    Plan {
-        era,
-        generation: Generation(0),
-        members: Vec::new(),
-        shares: None,
-        key: [0; 32],
-        stop: Stop::Now,
-        purpose: Purpose::Train,
-        reason: "the quorum was lost".into(),
-        failure: true,
-        reached: Step(0),
-        last_step: at,
-        noticed: at,
-        at,
-    }
-}
-
-/// How [`JobState::sealed_members`] names a worker of the previous era. Each era counts
-/// incarnations from 1, so this matches no current worker.
-pub(crate) fn former(worker: &WorkerRef) -> WorkerRef {
-    WorkerRef { incarnation: Incarnation(0), ..worker.clone() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,8 +133,10 @@ mod tests {
     #[test]
     fn lg_3_history_is_inherited_unless_the_ledger_is_ahead_of_it() {
         use crate::{
+            Generation, Step,
+            plan::Timestamp,
             spec::JobSpec,
-            state::{ChainLink, CheckpointRecord},
+            state::{ChainLink, CheckpointRecord, JobState},
         };
 
         let found = |era| JobState::found(JobSpec::plain(), Era(era), Timestamp(0));

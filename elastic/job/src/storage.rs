@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{plan::Timestamp, state::JobState};
+use crate::{plan::Timestamp, unstable::JobState};
 
 /// The default of `elastic.storage_timeout_s`. With 30 s steps and the default checkpoint
 /// interval, waiting this long costs half as much as the average rollback.
@@ -59,19 +59,19 @@ impl JobState {
     /// When the newest checkpoint was committed, if the job's history says so.
     #[must_use]
     pub fn saved_at(&self) -> Option<Timestamp> {
-        let (step, at) = self.ext().saved?;
+        let (step, at) = self.saved?;
         (self.checkpoints.keys().next_back() == Some(&step)).then_some(at)
     }
 
     /// In an agent's status: the oldest storage error that it knows of.
     #[must_use]
     pub fn storage_error(&self) -> Option<&StorageError> {
-        self.ext().storage_error.as_ref()
+        self.storage_error.as_ref()
     }
 
     /// For the copy in an agent's status. Errors are not replicated, because the Raft log may be
     /// what cannot be written.
     pub fn report_storage_error(&mut self, error: Option<StorageError>) {
-        self.ext_mut().storage_error = error;
+        self.storage_error = error;
     }
 }

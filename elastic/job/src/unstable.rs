@@ -7,16 +7,19 @@ pub use layouts::unstable::{
 
 pub use crate::{
     access::{Access, patience as storage_patience},
-    hosts,
+    incident::timeline::Timeline,
     leader::{
         heartbeats::{Arrival, Receipt},
         live::Leader,
     },
-    plan_cause::PlanCause,
     planner::view::View,
-    probe as links, recovery,
     settings::{DEFAULT_MAX_NODES, JobSettings},
-    standby::Standby,
+    state::{
+        live::JobState,
+        node::{Arithmetic, Node},
+        plan_cause::PlanCause,
+        standby::Standby,
+    },
     vocabulary::{
         AgentMessage, Assignment, Command, Decision, Event, FinalChecksums, Frame, FromWorker,
         Heartbeat, NewPlan, ReplicatedJob, ToWorker,
@@ -29,7 +32,7 @@ pub mod record {
         curve::{Curve, Point},
         incident::pause::{Pause, without_layout},
         overview::{Capacity, Condition, Observation, Overview, ResultDigests},
-        preemption::StopCause,
+        state::preemption::StopCause,
     };
 }
 
@@ -43,4 +46,24 @@ pub mod cost {
 /// The encoding of commands in the Raft log.
 pub mod log {
     pub use crate::compat::log::{Annotated, Stored};
+}
+
+/// The rule for starting an era.
+pub mod era {
+    pub use crate::era::*;
+}
+
+/// The failures and exclusions of nodes.
+pub mod hosts {
+    pub use crate::hosts::*;
+}
+
+/// The results of link probes.
+pub mod links {
+    pub use crate::probe::*;
+}
+
+/// Keeps the records of [`crate::supervised`] up to date.
+pub mod supervised {
+    pub use crate::supervised::updates::{catch_up, prune_lost, record_message};
 }

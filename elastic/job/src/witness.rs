@@ -240,7 +240,7 @@ impl Witness {
     }
 
     /// What to do when that lasts longer than any lease. Whoever is told to begin an
-    /// era says by [`Witness::moved`] how that ended. Agents use `job::era` instead.
+    /// era says by [`Witness::moved`] how that ended. Agents use `unstable::era` instead.
     pub fn alone(
         &mut self,
         me: &NodeId,

@@ -8,9 +8,9 @@ mod stacks;
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
 use actors::{
-    agent::{AdminError, Response, Status},
+    agent::{AdminError, Response},
     observer::LogReader,
-    unstable::admin::Request,
+    unstable::admin::{Request, Status},
 };
 use common::process::send as ask;
 use report::node_folders;
@@ -86,7 +86,7 @@ impl<'a> Agents<'a> {
     /// The status of the first agent that answers.
     pub(super) fn status(&mut self) -> Result<Box<Status>, Unanswered> {
         match self.try_ask(&Request::Status)? {
-            Response::Status(status) => Ok(status),
+            Response::Status(status) => Ok(Box::new((*status).into())),
             _ => {
                 let remote = Absence::Error("the agent sent an unexpected response".into());
                 Err(Unanswered { local: None, remote })
@@ -145,7 +145,7 @@ fn local_others(dump: &Path, first: &Status) -> Vec<Status> {
             continue;
         }
         if let Ok(Response::Status(status)) = ask(&folder, &Request::Status) {
-            all.push(*status);
+            all.push((*status).into());
         }
     }
     all

@@ -120,7 +120,7 @@ fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, Exit> {
     Ok(journal)
 }
 
-fn storage_warning(status: &actors::agent::Status) -> Option<String> {
+fn storage_warning(status: &actors::unstable::admin::Status) -> Option<String> {
     StorageSummary::new(status, std::slice::from_ref(status)).warning()
 }
 

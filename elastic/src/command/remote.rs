@@ -10,11 +10,11 @@ use std::{
 
 use actors::{
     agent::{
-        Response, Status,
+        Response,
         remote::{self, Client},
         restart,
     },
-    unstable::admin::{Request, request_remote},
+    unstable::admin::{Request, Status, request_remote},
 };
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use config::Config;
@@ -229,7 +229,7 @@ impl Remote {
             self.runtime.block_on(request_remote(&self.client.at(address), &Request::Status))
         };
         let answers = nodes.filter_map(|(_, node)| match ask(node.address) {
-            Ok(Response::Status(status)) => Some(*status),
+            Ok(Response::Status(status)) => Some((*status).into()),
             _ => None,
         });
         answers.collect()

@@ -2,7 +2,10 @@
 
 use std::{path::Path, time::Duration};
 
-use actors::{agent::Status, observer::stacks::printable, unstable::JobRecord};
+use actors::{
+    observer::stacks::printable,
+    unstable::{JobRecord, admin::Status},
+};
 use job::{
     plan::Member,
     unstable::record::{Condition, Overview},

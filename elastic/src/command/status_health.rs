@@ -1,7 +1,12 @@
 //! What `elastic status` says about redundancy, slow ranks and excluded nodes.
 
-use actors::agent::Status;
-use job::{NodeId, failure::FailureKind, peers::Tolerance, state::JobState, unstable::Standby};
+use actors::unstable::admin::Status;
+use job::{
+    NodeId,
+    failure::FailureKind,
+    peers::Tolerance,
+    unstable::{JobState, Standby},
+};
 use serde::Serialize;
 
 #[derive(Serialize)]

@@ -2,12 +2,14 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use actors::{agent::Status, unstable::JobRecord};
+use actors::unstable::{JobRecord, admin::Status};
 use job::{
     JobId, NodeId,
-    incident::Incidents,
-    state::{Node, Phase, Standing},
-    unstable::record::{Capacity, Condition, Overview, ResultDigests},
+    state::{Phase, Standing},
+    unstable::{
+        Node, Timeline,
+        record::{Capacity, Condition, Overview, ResultDigests},
+    },
 };
 use serde::Serialize;
 
@@ -134,14 +136,14 @@ impl<'a> StatusJson<'a> {
     }
 
     pub(super) fn recorded(record: &'a JobRecord, is_held: bool) -> Self {
-        let incidents = record.history.as_ref().map(|history| &history.incidents);
+        let incidents = record.history.as_ref().map(|history| Timeline::of(&history.incidents));
         let mut json = Self::new(record.job, &record.overview, incidents);
         json.job.held = Some(is_held);
         json
     }
 
-    fn new(id: JobId, job: &'a Overview, incidents: Option<&Incidents>) -> Self {
-        let (failures, changes) = incidents.map(Incidents::counts).unwrap_or_default();
+    fn new(id: JobId, job: &'a Overview, incidents: Option<&Timeline>) -> Self {
+        let (failures, changes) = incidents.map(Timeline::counts).unwrap_or_default();
         let has_nodes = job.capacity.present > 0;
         Self {
             source: "record",

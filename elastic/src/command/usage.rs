@@ -5,8 +5,8 @@ use std::{fs, path::Path};
 use config::Config;
 use job::{
     NodeId,
-    state::{JobState, Standing},
-    unstable::Standby,
+    state::Standing,
+    unstable::{JobState, Standby},
 };
 
 use super::counted;

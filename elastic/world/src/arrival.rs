@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actors::agent::{ledger, storage::SharedFolder};
-use job::{Era, era::Claim, reforming::Pulse};
+use job::{Era, reforming::Pulse, unstable::era::Claim};
 
 use crate::{queue::Micros, views::StorageViews, world::World};
 

@@ -21,8 +21,7 @@ use job::{
     StoreId, WorkerId,
     activity::Phase,
     plan::WorkerRef,
-    state::JobState,
-    unstable::{AgentMessage, ToWorker},
+    unstable::{AgentMessage, JobState, ToWorker},
 };
 
 use crate::{

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use actors::{
-    agent::{Ended, Outcome},
+    agent::Outcome,
     unstable::{
+        Ended,
         agent::{AgentCore, Input},
         command::{Backlog, Exit, Position, Task, TaskResult},
     },

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use job::{Era, command::Event as Fact, state::JobState};
+use job::{Era, Step, command::Event as Fact, state::JobState};
 
 use crate::{History, Micros, Place, World, unstable::Seen as LiveSeen, world::Hosting};
 
@@ -52,6 +52,20 @@ pub enum Seen {
 }
 
 impl World {
+    /// The newest committed state of the newest era.
+    #[must_use]
+    pub fn truth(&self) -> Option<&JobState> {
+        self.state().map(|state| self.released_truth.get_or_init(|| state.to_released()))
+    }
+
+    /// What a checkpoint of a state holds, published or still in its stage.
+    ///
+    /// # Errors
+    /// Says what is wrong with it.
+    pub fn checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
+        self.load_checkpoint(&state.into(), step)
+    }
+
     /// What happened since the last call.
     pub fn take_seen(&mut self) -> Vec<Seen> {
         self.observe().into_iter().filter_map(released).collect()
@@ -65,7 +79,10 @@ fn released(seen: LiveSeen) -> Option<Seen> {
             Began { worker, at, state }, Applied { worker, at, state, voted, leased },
             EraBegun { era, node }, Broken(what),
         ]
-        LiveSeen::Fact { era, event, state } => Seen::Fact { era, event: event.try_into().ok()?, state },
+        LiveSeen::Fact { era, event, state } => {
+            let state = Arc::new(state.to_released());
+            Seen::Fact { era, event: event.try_into().ok()?, state }
+        }
         _ => return None,
     ))
 }

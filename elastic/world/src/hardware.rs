@@ -6,9 +6,8 @@ use job::{
     NodeId,
     activity::Phase,
     plan::{Shard, WorkerRef},
-    state::JobState,
     unstable::{
-        FromWorker,
+        FromWorker, JobState,
         cost::{Conditions, Costs, Node, Profile, Speeds},
     },
 };

@@ -9,8 +9,12 @@ use actors::{
 };
 use dcp::folder::Genesis;
 use job::{
-    Era, JobId, NodeId, Step, StoreId, plan::Timestamp, reforming::Begun, replicated::StateMachine,
-    spec::JobSpec, state::JobState, unstable::ToWorker,
+    Era, JobId, NodeId, Step, StoreId,
+    plan::Timestamp,
+    reforming::Begun,
+    replicated::StateMachine,
+    spec::JobSpec,
+    unstable::{JobState, ToWorker},
 };
 
 use crate::{

@@ -251,7 +251,7 @@ impl<'a> Player<'a> {
                     self.recovering_until = self.recovering_until.max(self.after_budgets(20));
                     // The job may also wait for a silent rank, and a skip would not count (GRAY-1).
                     let mut ranks =
-                        self.world.truth().into_iter().flat_map(|job| &job.sealed_members);
+                        self.world.state().into_iter().flat_map(|job| &job.sealed_members);
                     if ranks.any(|rank| rank.node == *self.world.name(node)) {
                         let wait = self.replay.timeouts.long_phase().as_micros() as Micros;
                         self.recovering_until = self.after_budgets(20) + wait;
@@ -375,7 +375,7 @@ impl<'a> Player<'a> {
 
     fn awaits_seal(&self) -> bool {
         let plan =
-            self.world.truth().filter(|job| !job.is_sealed()).and_then(|job| job.plan.as_ref());
+            self.world.state().filter(|job| !job.is_sealed()).and_then(|job| job.plan.as_ref());
         plan.is_some_and(|plan| !plan.members.is_empty())
     }
 

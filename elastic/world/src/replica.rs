@@ -5,8 +5,7 @@ use std::sync::Arc;
 use job::{
     entry::Entry,
     replicated::StateMachine,
-    state::JobState,
-    unstable::{Event, ReplicatedJob},
+    unstable::{Event, JobState, ReplicatedJob},
 };
 
 /// [`JobState`], which tells each fact together with the state that it led to.

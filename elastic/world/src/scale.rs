@@ -22,10 +22,12 @@ use job::{
     report::{Digests, NodeReport, Position, Progress, ResumeTiming, Sealed, Usage, WorkerReport},
     shares::Shares,
     spec::{JobSpec, Sharding},
-    state::JobState,
     supervised::Supervised,
     timeouts::Timeouts,
-    unstable::{AgentMessage, Command, Event, FromWorker, Heartbeat, ToWorker},
+    unstable::{
+        AgentMessage, Command, Event, FromWorker, Heartbeat, JobState, ToWorker,
+        supervised::record_message,
+    },
 };
 
 use crate::{
@@ -520,8 +522,8 @@ fn sealed(generation: Generation) -> Sealed {
 
 fn worker(node: usize, generation: Generation) -> WorkerReport {
     let mut known = Supervised::new(WorkerId(1), 0, 1);
-    known.on_message(FromWorker::Ready { address: address(node), digests: DIGESTS });
-    known.on_message(FromWorker::Step(progress(generation)));
+    record_message(&mut known, FromWorker::Ready { address: address(node), digests: DIGESTS });
+    record_message(&mut known, FromWorker::Step(progress(generation)));
     known.report
 }
 

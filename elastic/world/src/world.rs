@@ -19,9 +19,9 @@ use job::{
     mesh::Parallel,
     plan::{Timestamp, WorkerRef},
     spec::Sharding,
-    state::{JobState, Phase},
+    state::Phase,
     timeouts::Timeouts,
-    unstable::{AgentMessage, Event as Fact, FromWorker},
+    unstable::{AgentMessage, Event as Fact, FromWorker, JobState},
 };
 
 use crate::{
@@ -235,6 +235,8 @@ pub struct World {
     /// The steps whose validation loss a rank has reported.
     pub validated: BTreeSet<u64>,
     truth: Option<Arc<JobState>>,
+    /// `truth` for [`Self::truth`], converted on demand.
+    pub(crate) released_truth: std::sync::OnceLock<job::state::JobState>,
     pub(crate) seen: Vec<Seen>,
 }
 
@@ -294,6 +296,7 @@ impl World {
             numbers: 0,
             log: BTreeMap::new(),
             truth: None,
+            released_truth: Default::default(),
             seen: Vec::new(),
             settings,
         };
@@ -369,16 +372,10 @@ impl World {
         self.now
     }
 
-    /// The newest committed state of the newest era.
-    #[must_use]
-    pub fn truth(&self) -> Option<&JobState> {
-        self.truth.as_deref()
-    }
-
     /// Whether the job is finished.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.truth().is_some_and(|state| matches!(state.phase, Phase::Finished(_)))
+        self.state().is_some_and(|state| matches!(state.phase, Phase::Finished(_)))
     }
 
     /// A worker by its number in [`Seen`](crate::Seen).
@@ -392,15 +389,6 @@ impl World {
     pub fn rank(&self, era: Era, generation: Generation, rank: usize) -> Option<&Worker> {
         let mesh = self.meshes.get(&(era, generation))?;
         Some(&self.workers[*mesh.workers.get(rank)?])
-    }
-
-    /// What a checkpoint of a state holds, published or still in its stage.
-    ///
-    /// # Errors
-    /// Says what is wrong with it.
-    pub fn checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
-        let record = state.checkpoints.get(&step).ok_or("there is no record of it")?;
-        self.memory.load(step.0, &record.stage)
     }
 
     /// The ledger beside the checkpoints.
@@ -583,13 +571,14 @@ impl World {
             }
             if self.truth.as_ref().is_none_or(|truth| truth.era <= era) {
                 self.truth = Some(state);
+                self.released_truth.take();
             }
         }
         self.log.insert((era, index), events);
     }
 
     /// Workers from an earlier era get their agent's new incarnation.
-    fn rename_workers(&mut self, era: Era, admitted: &job::state::Node) {
+    fn rename_workers(&mut self, era: Era, admitted: &job::unstable::Node) {
         for (number, worker) in self.workers.iter_mut().enumerate() {
             if worker.boot == admitted.boot {
                 worker.id.incarnation = admitted.incarnation;
@@ -613,6 +602,16 @@ impl World {
 }
 /// Sets the course of training, and observes it.
 pub trait Hosting {
+    /// The newest committed state of the newest era.
+    #[must_use]
+    fn state(&self) -> Option<&JobState>;
+
+    /// What a checkpoint of a state holds, published or still in its stage.
+    ///
+    /// # Errors
+    /// Says what is wrong with it.
+    fn load_checkpoint(&self, state: &JobState, step: Step) -> Result<History, String>;
+
     /// From now on a phase takes exactly this long on every rank.
     fn set_exact_length(&mut self, phase: activity::Phase, length: Micros);
 
@@ -631,6 +630,15 @@ pub trait Hosting {
 }
 
 impl Hosting for World {
+    fn state(&self) -> Option<&JobState> {
+        self.truth.as_deref()
+    }
+
+    fn load_checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
+        let record = state.checkpoints.get(&step).ok_or("there is no record of it")?;
+        self.memory.load(step.0, &record.stage)
+    }
+
     fn set_exact_length(&mut self, phase: activity::Phase, length: Micros) {
         self.exact.insert(phase, length);
     }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use job::{NodeId, state::JobState, unstable::record::Overview};
+use job::{
+    NodeId,
+    unstable::{JobState, record::Overview},
+};
 use tokio::sync::oneshot;
 
 use super::{Request, Response, Status, WorkerStatus, tokens::Gatekeeper};
@@ -132,7 +135,7 @@ fn evict(agent: &AgentCore, nodes: &[NodeId]) -> Result<String, String> {
         _ if job.nodes.is_empty() => Ok(format!(
             "told the reachable nodes that {node} is dead; this node is new, and cannot check the name"
         )),
-        _ if job::era::counts_on(job, node) => {
+        _ if job::unstable::era::counts_on(job, node) => {
             Ok(format!("the job no longer waits for node {node}"))
         }
         _ => Ok(format!("the job is not waiting for a node named {node}")),
@@ -188,6 +191,6 @@ fn status(agent: &AgentCore) -> Status {
         waiting: agent.waiting(),
         workers: workers.collect(),
         health: agent.health(),
-        job,
+        job: job.to_released(),
     }
 }

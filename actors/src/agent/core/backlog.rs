@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use job::{
     Step,
-    state::{JobState, Phase},
-    unstable::backoff,
+    state::Phase,
+    unstable::{JobState, backoff},
 };
 
 use super::{AgentCore, io::Effect, vitals::Leader};

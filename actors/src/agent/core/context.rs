@@ -9,12 +9,10 @@ use std::{
 
 use job::{
     NodeId, StoreId, WorkerId,
-    entry::Entry,
     leader::Moment,
     plan::WorkerRef,
-    state::{JobState, Node},
     timeouts::Timeouts,
-    unstable::{AgentMessage, Command, JobSettings, ToWorker},
+    unstable::{AgentMessage, Command, JobSettings, JobState, Node, ToWorker},
 };
 
 use super::{
@@ -158,7 +156,7 @@ impl Context {
     }
 
     pub(super) fn propose(&mut self, command: Command) {
-        self.emit(Effect::Raft(RaftCall::Propose(Entry::pack(&self.job, vec![command]))));
+        self.emit(Effect::Raft(RaftCall::Propose(self.job.pack(vec![command]))));
     }
 
     pub(super) fn write(&mut self, write: Write) {
@@ -169,7 +167,7 @@ impl Context {
 
     /// Records in the ledger whatever the job has committed.
     pub(super) fn publish(&mut self) {
-        self.write(Write::Publish(Arc::clone(&self.job)));
+        self.write(Write::Publish(Arc::new(self.job.to_released())));
     }
 
     pub(super) fn on_written(&mut self, kind: WriteKind, result: Result<(), WriteError>) {

@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::{NodeId, era, state::JobState};
+use job::{
+    NodeId,
+    unstable::{JobState, era},
+};
 
 /// When each node was declared dead.
 #[derive(Debug, Default)]

@@ -8,9 +8,9 @@ use job::{
     leader::Moment,
     reforming::Begun,
     report::NodeReport,
-    state::{Node, Phase, Standing},
+    state::{Phase, Standing},
     supervised::Urgency,
-    unstable::{AgentMessage, Event, FromWorker, Heartbeat, ToWorker, record::StopCause},
+    unstable::{AgentMessage, Event, FromWorker, Heartbeat, Node, ToWorker, record::StopCause},
 };
 
 use super::{

@@ -10,9 +10,8 @@ use job::{
     reforming::Begun,
     replicated::StateMachine,
     report::Progress,
-    state::JobState,
     timeouts::Timeouts,
-    unstable::{AgentMessage, Event, FromWorker, ToWorker},
+    unstable::{AgentMessage, Event, FromWorker, JobState, ToWorker},
     voters::Change,
 };
 
@@ -22,8 +21,9 @@ use crate::{
         ending::{Ended, Wish},
         folder::{
             fate::Fate,
+            new_era::NewEra,
             probe::ProbeError,
-            storage::{NewEra, Task, TaskResult},
+            storage::{Task, TaskResult},
         },
     },
     control_group::{Handle, Status},

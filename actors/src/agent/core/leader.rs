@@ -5,17 +5,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 use job::{
     Generation, NodeId, Step, StoreId,
-    entry::Entry,
     failure::FailureKind,
     incident::LastStep,
     leader::Members,
     plan::Timestamp,
     planner::{self, Limits},
     report::NodeReport,
-    state::Node,
     storage::{Retry, StorageError},
     unstable::{
-        AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Receipt, hosts::HostChange,
+        AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Node, Receipt, hosts::HostChange,
     },
 };
 
@@ -499,7 +497,7 @@ impl Leadership {
         if decision.commands.is_empty() {
             self.planner.notes(&cx.job).iter().for_each(|note| cx.warn(format!("note: {note}")));
         } else {
-            cx.emit(Effect::Raft(RaftCall::Decide(Entry::pack(&cx.job, decision.commands))));
+            cx.emit(Effect::Raft(RaftCall::Decide(cx.job.pack(decision.commands))));
         }
         for effect in decision.effects {
             self.perform(cx, effect);

@@ -36,20 +36,17 @@ mod writes;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use job::{
-    Step,
     failure::FailureKind,
     leader::Moment,
     plan::Timestamp,
     report::WorkerReport,
-    state::{JobState, Node},
     storage::StorageError,
-    unstable::JobSettings,
+    unstable::{JobSettings, JobState, Node},
 };
 
 use crate::agent::ending::Outcome;
-pub use crate::agent::folder::storage::NewEra;
 pub use crate::compat::core::{
-    Agent, AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, Record, Request, Setup,
+    Agent, AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, NewEra, Record, Request, Setup,
     WorkerEvent,
 };
 use crate::control_group::Status;

@@ -2,7 +2,11 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use job::{Step, report::Progress, state::JobState, unstable::Event};
+use job::{
+    Step,
+    report::Progress,
+    unstable::{Event, JobState},
+};
 
 /// Something for the console, the trackers or the webhook.
 #[derive(Clone, Debug)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use job::{
     Incarnation, NodeId,
     admission::TokenChange,
-    state::{JobState, Standing},
-    unstable::AgentMessage,
+    state::Standing,
+    unstable::{AgentMessage, JobState},
 };
 
 use super::{Context, io::Effect};

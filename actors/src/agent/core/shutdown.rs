@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use job::{
     failure::FailureKind,
-    state::{Node, Phase},
-    unstable::ToWorker,
+    state::Phase,
+    unstable::{Node, ToWorker},
 };
 
 use super::{Context, Workers, deadline::Notice, io::Effect};

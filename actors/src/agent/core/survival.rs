@@ -1,4 +1,4 @@
-//! A node without a quorum: it finds the other survivors, and starts an era when [`job::era`] says
+//! A node without a quorum: it finds the other survivors, and starts an era when [`job::unstable::era`] says
 //! so (LG-3).
 
 use std::{
@@ -9,17 +9,21 @@ use std::{
 
 use job::{
     NodeId, StoreId,
-    era::{self, Claim, SealId, Situation, Survivor, Verdict},
     reforming::{Begun, Pulse},
     state::{Phase, Standing},
-    unstable::{AgentMessage, record::StopCause},
+    unstable::{
+        AgentMessage,
+        era::{self, Claim, SealId, Situation, Survivor, Verdict},
+        record::StopCause,
+    },
 };
 
-use super::{AgentCore, Context, NewEra, io::Effect, quorum};
+use super::{AgentCore, Context, io::Effect, quorum};
 use crate::agent::{
     ending::Outcome,
     folder::{
         fate::{Fate, STOPPED_MEANWHILE},
+        new_era::NewEra,
         pulse::BUCKET_DELAY,
     },
 };

@@ -8,9 +8,8 @@ use job::{
     clock::JobClock,
     incident::{History, LastStep},
     leader::Moment,
-    state::JobState,
     unstable::{
-        AgentMessage, Command, Heartbeat, NewPlan,
+        AgentMessage, Command, Heartbeat, JobState, NewPlan,
         record::{Curve, Observation, Overview, Point},
     },
 };

@@ -3,7 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use job::{
-    incident::LastStep, state::JobState, storage::StorageError, unstable::record::Condition,
+    incident::LastStep,
+    storage::StorageError,
+    unstable::{JobState, record::Condition},
 };
 
 /// The job as one node sees it at one moment.

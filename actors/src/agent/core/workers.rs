@@ -9,13 +9,17 @@ use std::{collections::BTreeMap, time::Duration};
 
 use job::{
     Generation, Step, WorkerId,
-    activity::Activity,
-    activity::Phase,
+    activity::{Activity, Phase},
     failure::FailureKind,
     health::NodeHealth,
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
-    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker, cost::Meter, links::Diagnosis},
+    unstable::{
+        AgentMessage, FinalChecksums, FromWorker, ToWorker,
+        cost::Meter,
+        links::Diagnosis,
+        supervised::{catch_up, prune_lost},
+    },
 };
 
 use super::{
@@ -112,7 +116,7 @@ impl Workers {
     }
 
     /// The latest step that they have made in the newest sealed generation.
-    pub(super) fn latest_step(&self, job: &job::state::JobState) -> Option<Step> {
+    pub(super) fn latest_step(&self, job: &job::unstable::JobState) -> Option<Step> {
         let link = job.chain.last().filter(|link| link.era == job.era)?;
         let progress = self.running.values().filter_map(|worker| worker.known.report.progress);
         progress
@@ -247,7 +251,7 @@ impl Workers {
     pub(super) fn reconcile(&mut self, cx: &mut Context) {
         for (id, worker) in self.running.iter_mut().filter(|(_, of)| of.suspicion.listens()) {
             let Some(name) = cx.worker_ref(*id) else { continue };
-            for mut order in worker.known.catch_up(&cx.job, &name) {
+            for mut order in catch_up(&mut worker.known, &cx.job, &name) {
                 match &mut order {
                     ToWorker::Plan(assignment) => {
                         worker.unanswered = Some(assignment.plan.generation);
@@ -264,7 +268,7 @@ impl Workers {
             worker.check_return(cx);
         }
         self.faults.reconcile(cx);
-        self.lost.reconcile(&cx.job, |id| cx.worker_ref(id));
+        prune_lost(&mut self.lost, &cx.job, |id| cx.worker_ref(id));
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {

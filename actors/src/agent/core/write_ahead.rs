@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use job::era::{self, SealId};
+use job::unstable::era::{self, SealId};
 
 use super::Context;
 

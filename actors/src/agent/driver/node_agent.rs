@@ -7,8 +7,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use job::{
     codec,
     failure::FailureKind,
-    state::JobState,
-    unstable::{Event, FromWorker, JobSettings, PlanCause, ReplicatedJob, links::PROBED},
+    unstable::{Event, FromWorker, JobSettings, JobState, PlanCause, ReplicatedJob, links::PROBED},
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use serde_json::json;

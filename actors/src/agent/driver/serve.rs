@@ -88,7 +88,8 @@ async fn serve_eras(
         }
         let ended = &ending.ended;
         let Some(state) = ended.state.clone() else { return Ok(ending) };
-        let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
+        let retries =
+            matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state.to_released());
         if ended.speaks {
             Point::Ending.pass();
             let record = move || restart::record_end(&*folder, &state, boot);

@@ -11,11 +11,8 @@ use dcp::{
     folder::{Commit, Error as FolderError, Record, stage_name},
 };
 use job::{
-    Era, Generation, Step, codec,
-    command::Command,
-    plan::Timestamp,
-    report::ShardSaved,
-    state::{CheckpointRecord, JobState},
+    Era, Generation, Step, codec, command::Command, plan::Timestamp, report::ShardSaved,
+    state::CheckpointRecord, unstable::JobState,
 };
 
 use super::ledger::{Marks, append_once, append_unless, newer_era, overtaken};

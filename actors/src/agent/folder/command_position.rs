@@ -10,7 +10,7 @@ use std::{
 };
 
 use dcp::{Folder, folder::Commit};
-use job::{JobId, state::JobState};
+use job::{JobId, unstable::JobState};
 use serde::{Deserialize, Serialize};
 
 use super::{

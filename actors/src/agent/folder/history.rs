@@ -11,8 +11,10 @@ use job::{
     JobId,
     incident::{History, LastStep},
     plan::Timestamp,
-    state::JobState,
-    unstable::record::{Curve, Overview},
+    unstable::{
+        JobState,
+        record::{Curve, Overview},
+    },
 };
 use serde::{Deserialize, Serialize};
 

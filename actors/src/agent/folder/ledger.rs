@@ -13,12 +13,13 @@ use job::{
     admission::{FOUNDING, MEMBERS, TokenRecord},
     plan::Timestamp,
     reforming::Begun,
-    state::JobState,
+    unstable::JobState,
     witness::Sight,
 };
 use transport::control::{Fingerprint, JoinToken};
 
 use super::{checkpoints, settings::Settings};
+pub use crate::compat::agent::succeed;
 pub(crate) use marks::{Marks, load_marks, record_promotion};
 pub(crate) use restore::{is_of_job, restore};
 
@@ -245,7 +246,7 @@ pub(crate) fn members_token(old: &JobState, made: Timestamp) -> TokenRecord {
 
 /// The job in an era that was just begun: what its nodes had agreed in stays.
 #[must_use]
-pub fn succeed(
+pub(crate) fn next_era(
     old: &JobState,
     era: Era,
     authority: String,
@@ -258,7 +259,7 @@ pub fn succeed(
     spec.authority = authority;
     let recorded = checkpoints::recorded(checkpoints);
     let mut state = JobState::found(spec, era, at).going_on(recorded);
-    job::reforming::inherit_history(&mut state, old);
+    state.inherit_history(old);
     state.digests = old.digests;
     // Who enters the era found it in the folder that all of them share.
     state.reforming.clone_from(&old.reforming);
@@ -518,7 +519,7 @@ mod tests {
         let mut old = JobState::found(spec(), Era(0), Timestamp(0));
         (old.failures_in_a_row, old.furthest) = (3, job::Step(9));
         old.tokens.clear();
-        let next = succeed(&old, Era(1), "another key".into(), Vec::new(), Timestamp(5));
+        let next = next_era(&old, Era(1), "another key".into(), Vec::new(), Timestamp(5));
         let open = next.tokens.values().filter(|token| token.is_valid(Timestamp(u64::MAX)));
         let open: Vec<&String> = open.map(|token| &token.secret).collect();
         let known = secrets(&old);

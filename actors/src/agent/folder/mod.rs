@@ -7,6 +7,7 @@ pub(crate) mod fate;
 pub(crate) mod history;
 pub mod ledger;
 pub(crate) mod meeting;
+pub(crate) mod new_era;
 pub(crate) mod preparing;
 pub(crate) mod probe;
 pub(crate) mod pulse;

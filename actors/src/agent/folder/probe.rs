@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use dcp::Folder;
-use job::state::JobState;
+use job::unstable::JobState;
 
 use super::{ledger, sidecar};
 

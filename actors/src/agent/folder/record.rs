@@ -60,7 +60,7 @@ impl JobRecord {
         let latest = shared.latest.filter(|(owner, _)| *owner == job);
         let latest = latest.map(|(_, latest)| latest).unwrap_or_default();
 
-        let written = history.as_ref().and_then(History::overview).into_iter();
+        let written = history.as_ref().and_then(Overview::recorded_in).into_iter();
         let newest = written.chain(&latest.overview).max_by_key(|overview| overview.version());
         let mut overview = match newest {
             Some(newest) => newest.clone(),
@@ -107,7 +107,9 @@ impl JobRecord {
         if let Some(history) = &mut history {
             // It is written only when something happens, so a long wait is not in it yet.
             history.incidents.observe(latest.last_step);
-            if history.overview().is_some_and(|then| then.condition != Condition::Training) {
+            if Overview::recorded_in(history)
+                .is_some_and(|then| then.condition != Condition::Training)
+            {
                 history.incidents.pass_time(overview.at, true);
             }
         }
@@ -117,7 +119,8 @@ impl JobRecord {
     /// From a node's own copy of the history, if that shows the job's end.
     #[must_use]
     pub fn of_ended(history: History) -> Option<Self> {
-        let mut overview = history.overview().filter(|last| last.condition.has_ended())?.clone();
+        let mut overview =
+            Overview::recorded_in(&history).filter(|last| last.condition.has_ended())?.clone();
         overview.expire_restart(clock::timestamp());
         Some(Self {
             job: history.job,

@@ -10,9 +10,9 @@ use job::{
     divergence::Divergence,
     failure::{FailureKind, legacy},
     reforming::Pulse,
-    state::{JobState, Phase, hex},
+    state::{Phase, hex},
     timeouts::Timeouts,
-    unstable::record::Overview,
+    unstable::{JobState, record::Overview},
 };
 use serde::{Deserialize, Serialize};
 

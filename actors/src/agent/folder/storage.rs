@@ -1,23 +1,23 @@
 //! Runs the agent core's tasks on the checkpoint folder. Everything here blocks. This module is
 //! public for the simulator only.
 
-use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
 
-use dcp::{Folder, folder::Record};
+use dcp::Folder;
 use job::{
     Era, Generation, NodeId, Step,
     command::Command,
     plan::Timestamp,
     reforming::Pulse,
     report::ShardSaved,
-    state::{CheckpointRecord, JobState, Phase},
+    state::{CheckpointRecord, JobState as ReleasedState, Phase},
+    unstable::JobState,
     witness::Sight,
 };
 
 use super::{
     checkpoints::{self, AssemblyError, AssemblyErrorKind, Doubt},
-    fate,
-    ledger::{self, Contest, Founder, Marks},
+    ledger::{self, Marks},
     meeting, pulse,
 };
 
@@ -72,19 +72,19 @@ pub enum Task {
         shards: Vec<ShardSaved>,
         at: Timestamp,
     },
-    EnsurePublished(Arc<JobState>, Step, CheckpointRecord),
+    EnsurePublished(Arc<ReleasedState>, Step, CheckpointRecord),
     /// Reads the record's files and compares their digests.
     CheckFiles(Step, CheckpointRecord),
     /// Reads a whole checkpoint, and quarantines it if it is damaged.
     Examine(Step, CheckpointRecord),
     /// Quarantines a checkpoint for this reason.
-    Quarantine(Arc<JobState>, Step, CheckpointRecord, String),
+    Quarantine(Arc<ReleasedState>, Step, CheckpointRecord, String),
 }
 
 /// A change that an agent completes before it exits.
 pub enum Write {
     /// Records whatever this state has committed and the ledger lacks.
-    Publish(Arc<JobState>),
+    Publish(Arc<ReleasedState>),
     Retire {
         era: Era,
         through: Step,
@@ -174,6 +174,7 @@ impl Task {
                 TaskResult::Leader(LeaderResult::Assembled(step, generation, result))
             }
             Self::EnsurePublished(job, step, record) => {
+                let job = JobState::from(&*job);
                 // Older checkpoints go first. `Write::Publish` reports their errors.
                 let marks = Some(&Marks::of(&job));
                 let _ = checkpoints::record_pending(folder, &job.checkpoints, marks);
@@ -195,6 +196,7 @@ impl Task {
                 TaskResult::FilesChecked { intact: checked.is_ok() }
             }
             Self::Quarantine(job, step, record, why) => {
+                let job = JobState::from(&*job);
                 let _ =
                     checkpoints::record_pending(folder, &job.checkpoints, Some(&Marks::of(&job)));
                 TaskResult::Leader(LeaderResult::Examined(
@@ -224,6 +226,7 @@ impl Write {
     fn run(self, folder: &Folder) -> Result<(), WriteError> {
         match self {
             Self::Publish(job) => {
+                let job = JobState::from(&*job);
                 publish(folder, &job)?;
                 checkpoints::rotate(folder, &job).map_err(WriteError::Other)
             }
@@ -254,47 +257,4 @@ pub(crate) fn publish(folder: &Folder, job: &JobState) -> Result<(), WriteError>
         _ => Ok(()),
     };
     published.and(finished).map_err(WriteError::Other)
-}
-
-/// An attempt to recover from quorum loss (LG-3).
-pub struct NewEra {
-    pub era: Era,
-    pub members: BTreeSet<NodeId>,
-    /// The attempt is void if the storage heartbeat has moved on from this.
-    pub last_pulse: Option<Pulse>,
-    pub previous: Arc<JobState>,
-}
-
-impl NewEra {
-    /// Claims the era in the ledger, where one contender wins, and returns its first state.
-    pub fn claim(
-        &self,
-        shared: &impl SharedFolder,
-        address: SocketAddr,
-        (authority, ca_pin): (String, String),
-        at: Timestamp,
-    ) -> Result<JobState, String> {
-        let check = |records: &[(u64, Record)]| {
-            if let Some(why) = fate::replacement(shared.folder(), records, &self.previous) {
-                return Err(why);
-            }
-            let pulse = shared.read_pulse().filter(|pulse| pulse.era.0 + 1 >= self.era.0);
-            if pulse != self.last_pulse {
-                let why =
-                    "a node with a quorum has just written a heartbeat to the checkpoint folder";
-                return Err(why.into());
-            }
-            Ok(())
-        };
-        let nodes = self.members.iter().map(NodeId::to_string).collect();
-        let founder = Founder { nodes, address: address.to_string(), ca_pin };
-        match ledger::claim_era(shared.folder(), self.era, &founder, None, check)? {
-            Contest::Won { checkpoints } => {
-                let mut job = ledger::succeed(&self.previous, self.era, authority, checkpoints, at);
-                ledger::load_marks(shared.folder(), &mut job);
-                Ok(job)
-            }
-            Contest::Lost(_) => Err("another node started the new era first".into()),
-        }
-    }
 }

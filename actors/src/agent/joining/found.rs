@@ -11,7 +11,7 @@ use job::{
     admission::{FOUNDING, MEMBERS},
     reforming::Reforming,
     replicated::StateMachine,
-    state::JobState,
+    unstable::JobState,
 };
 use tokio::sync::mpsc;
 use transport::control::{Authority, Identity, JoinToken};

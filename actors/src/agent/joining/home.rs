@@ -14,7 +14,7 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{Era, NodeId, state::JobState, unstable::recovery};
+use job::{Era, NodeId, unstable::JobState};
 use transport::control::Identity;
 
 use crate::{
@@ -80,8 +80,9 @@ impl Home {
         let states = self.store.states::<JobState>();
         let (mut committed, logged) = states.map_err(|error| Error::Group(error.into()))?;
         // CKPT-1: the commit index is stored lazily, and a checkpoint is complete once it is logged.
-        recovery::set_marks(&mut committed, recovery::marks(&logged).to_vec());
-        Ok(Some(JobState { checkpoints: logged.checkpoints, ..committed }))
+        committed.set_recovery_marks(logged.recovery_marks().to_vec());
+        committed.checkpoints = logged.checkpoints;
+        Ok(Some(committed))
     }
 
     /// Makes the store a member's.

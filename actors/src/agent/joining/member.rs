@@ -5,9 +5,8 @@ use std::{path::PathBuf, sync::Arc};
 use job::{
     StoreId, codec,
     message::Welcome,
-    state::JobState,
     timeouts::Timeouts,
-    unstable::{Event, ReplicatedJob},
+    unstable::{Event, JobState, ReplicatedJob},
 };
 use tokio::sync::{broadcast, mpsc, watch};
 use transport::control::{Authority, Control, JoinAsk, JoinToken, Lane};

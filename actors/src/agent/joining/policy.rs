@@ -1,9 +1,6 @@
 //! Decides whether, and with which settings, a node goes on with an existing job (RES-2).
 
-use job::{
-    Step,
-    state::{JobState, hex},
-};
+use job::{Step, state::hex, unstable::JobState};
 
 use crate::agent::{
     ending::Error,
@@ -26,7 +23,7 @@ pub trait Policy: Send + Sync {
     fn revise(&self, job: &Previous) -> Result<Revision, String>;
 
     /// Whether a job that has just ended like this restarts without a new command.
-    fn retries(&self, job: &JobState) -> bool;
+    fn retries(&self, job: &job::state::JobState) -> bool;
 
     /// Whether a job that finished before its configured last step was ended there by its trainer.
     fn stopped_early(&self, _job: &Previous) -> bool {

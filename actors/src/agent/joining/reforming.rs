@@ -7,8 +7,8 @@ use job::{
     message::Welcome,
     reforming::{Begun, LOST_QUORUM},
     replicated::StateMachine,
-    state::JobState,
     timeouts::Timeouts,
+    unstable::JobState,
 };
 use tokio::task::JoinSet;
 use transport::control::{Authority, Control, Identity, JoinError, JoinToken};
@@ -17,7 +17,7 @@ use super::{home, join};
 use crate::{
     agent::{
         core::io::Input,
-        folder::{history, ledger, storage::NewEra},
+        folder::{history, ledger, new_era::NewEra},
         options::{Options, discovery},
     },
     clock,

@@ -6,9 +6,8 @@ use std::{fs, path::Path, time::Duration};
 use dcp::Folder;
 use job::{
     Era, StoreId,
-    era::Claim,
-    state::{JobState, Phase},
-    unstable::DEFAULT_MAX_NODES,
+    state::Phase,
+    unstable::{DEFAULT_MAX_NODES, JobState, era::Claim},
 };
 use tokio::{sync::mpsc, time};
 use transport::control::JoinToken;

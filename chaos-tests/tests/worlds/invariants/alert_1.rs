@@ -88,7 +88,7 @@ impl StallsAreReported {
 
     fn observe(&mut self, world: &World) {
         let (now, leaders, with_quorum) = (world.now(), world.leaders(), world.with_quorum());
-        let plan = world.truth().and_then(|job| job.plan.as_ref());
+        let plan = world.state().and_then(|job| job.plan.as_ref());
         let has_mesh = plan.is_some_and(|plan| !plan.members.is_empty());
         self.nodes.resize_with(world.nodes(), Observer::default);
         let has_alerted =
@@ -114,7 +114,7 @@ impl StallsAreReported {
             }
             if it.cut_off == now
                 || !has_mesh
-                || world.truth().is_some_and(|job| job.has_silent_ranks())
+                || world.state().is_some_and(|job| job.has_silent_ranks())
             {
                 it.halted = now;
             }
@@ -123,7 +123,7 @@ impl StallsAreReported {
             it.told = it.told.or(Some(now)).filter(|_| is_told);
         }
         let alive = self.nodes.iter().filter(|it| it.process.is_some()).count();
-        let has_nodes = world.truth().is_some_and(|job| alive >= job.spec.min_nodes as usize);
+        let has_nodes = world.state().is_some_and(|job| alive >= job.spec.min_nodes as usize);
         if has_mesh && has_nodes && with_quorum.contains(&true) {
             self.could_train = now;
         }
@@ -179,7 +179,7 @@ impl Invariant for StallsAreReported {
         self.observe(world);
         let is_open = self.nodes.iter().any(|it| it.stalled.is_some());
         let has_quorum = world.with_quorum().contains(&true);
-        let is_going = world.truth().is_none_or(|job| job.is_going());
+        let is_going = world.state().is_none_or(|job| job.is_going());
         for (node, it) in self.nodes.iter().enumerate().filter(|(_, it)| it.process.is_some()) {
             let name = world.name(node);
             if it.stalled.is_some_and(|at| it.known > Some(at + STALENESS)) {

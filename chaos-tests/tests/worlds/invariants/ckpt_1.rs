@@ -2,7 +2,10 @@
 //! state of its step, and damage is never loaded.
 
 use job::{plan::Restore, unstable::Event};
-use world::{World, unstable::Seen};
+use world::{
+    World,
+    unstable::{Seen, prelude::*},
+};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;
@@ -17,7 +20,7 @@ impl Invariant for CheckpointsAreWhatTheySay {
     fn see(&mut self, world: &World, chronicle: &Chronicle, seen: &Seen) -> Result<(), String> {
         let Seen::Fact { era, event, state } = seen else { return Ok(()) };
         // An older era commits nothing any more that the ledger takes.
-        if world.truth().is_some_and(|truth| truth.era != *era) {
+        if world.state().is_some_and(|truth| truth.era != *era) {
             return Ok(());
         }
         let (step, official) = match event {
@@ -35,7 +38,7 @@ impl Invariant for CheckpointsAreWhatTheySay {
             _ => return Ok(()),
         };
         let held = world
-            .checkpoint(state, step)
+            .load_checkpoint(state, step)
             .map_err(|why| format!("checkpoint of step {step}: {why}"))?;
         match held == official {
             true => Ok(()),

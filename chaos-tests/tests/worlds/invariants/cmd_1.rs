@@ -3,7 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{Step, state::JobState, unstable::Event};
+use job::{
+    Step,
+    unstable::{Event, JobState},
+};
 use world::{
     World,
     unstable::{CommandEvent, Position, Seen, prelude::*},
@@ -63,7 +66,7 @@ impl EveryCheckpointGetsItsCommand {
             }
             CommandEvent::Interrupted(_) => _ = self.running.remove(&node),
             CommandEvent::Drained if self.last_leader == Some(node) => {
-                let mut kept = world.truth().into_iter().flat_map(regular);
+                let mut kept = world.state().into_iter().flat_map(regular);
                 let waits =
                     |it: &Position| !self.completed.contains(it) && world.has_checkpoint(it.step);
                 if let Some(position) = kept.find(waits) {
@@ -88,7 +91,7 @@ impl Invariant for EveryCheckpointGetsItsCommand {
             Seen::Command(node, event) => self.on_command(world, *node, *event)?,
             Seen::Fact { era, event, state } => {
                 self.regular.extend(regular(state));
-                if world.truth().is_some_and(|truth| truth.era != *era) {
+                if world.state().is_some_and(|truth| truth.era != *era) {
                     return Ok(());
                 }
                 self.by_step.retain(|step, _| !state.checkpoints.contains_key(step));

@@ -32,10 +32,10 @@ impl Invariant for EachStepOnce {
     }
 
     fn end(&mut self, world: &World, chronicle: &Chronicle) -> Result<(), String> {
-        let Some(state) = world.truth() else { return Ok(()) };
+        let Some(state) = world.state() else { return Ok(()) };
         let last: Step = world.last_step();
         let official = chronicle.line(state.era).at(state.era, last);
-        let saved = world.checkpoint(state, last)?;
+        let saved = world.load_checkpoint(state, last)?;
         match saved == official {
             true => Ok(()),
             false => Err(format!("the last checkpoint holds {saved:?}, official is {official:?}")),

@@ -53,7 +53,7 @@ impl Invariant for PausesAreBounded {
 
     fn watch(&mut self, world: &World) -> Result<(), String> {
         let now = world.now();
-        let Some(job) = world.truth().filter(|_| now > self.excused + SECOND) else {
+        let Some(job) = world.state().filter(|_| now > self.excused + SECOND) else {
             return Ok(());
         };
         let agents = || (0..world.nodes()).filter_map(|node| world.agent(node));

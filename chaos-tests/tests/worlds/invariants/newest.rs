@@ -89,7 +89,7 @@ impl Newest {
     }
 
     pub(super) fn is_saved(&self, world: &World) -> bool {
-        let saved = world.truth().and_then(|job| job.checkpoints.keys().next_back());
+        let saved = world.state().and_then(|job| job.checkpoints.keys().next_back());
         saved.map_or(0, |step| step.0) >= self.committed
     }
 }

@@ -51,7 +51,7 @@ impl Invariant for NoWaitInVain {
 
     fn see(&mut self, world: &World, _: &Chronicle, seen: &Seen) -> Result<(), String> {
         match seen {
-            Seen::Fact { era, .. } if world.truth().is_some_and(|job| job.era > *era) => {}
+            Seen::Fact { era, .. } if world.state().is_some_and(|job| job.era > *era) => {}
             // Without a seal, silent nodes may hold steps that the stop could not save.
             Seen::Fact { event: Event::JobStopped { .. }, state, .. } if state.is_sealed() => {
                 self.leaders = world.leaders();
@@ -73,7 +73,7 @@ impl Invariant for NoWaitInVain {
 
     fn watch(&mut self, world: &World) -> Result<(), String> {
         let now = world.now();
-        let Some(job) = world.truth() else { return Ok(()) };
+        let Some(job) = world.state() else { return Ok(()) };
         self.hopeful.resize(world.nodes(), now);
         for (node, hopeful) in self.hopeful.iter_mut().enumerate() {
             let is_behind = world.agent(node).is_some_and(|agent| agent.job().era < job.era);

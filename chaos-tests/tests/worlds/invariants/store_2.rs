@@ -125,7 +125,7 @@ impl WritersSave {
                 continue;
             }
             let name = world.name(node);
-            let plan = world.truth().and_then(|job| job.plan.as_ref());
+            let plan = world.state().and_then(|job| job.plan.as_ref());
             if plan.is_some_and(|plan| plan.members.iter().any(|rank| rank.worker.node == *name)) {
                 return Err(format!("node {name} cannot write, and still has a rank"));
             }
@@ -142,7 +142,7 @@ impl WritersSave {
 /// Whether a node is a member of the newest era.
 fn is_member(world: &World, node: usize) -> bool {
     let era = world.agent(node).map(|agent| agent.job().era);
-    world.is_member(node) && era == world.truth().map(|job| job.era)
+    world.is_member(node) && era == world.state().map(|job| job.era)
 }
 
 impl Invariant for WritersSave {
@@ -175,7 +175,7 @@ impl Invariant for WritersSave {
             }
             Seen::Announced { event: "node_excluded", message } => self.alerts += message,
             Seen::EraBegun { .. } if self.is_late_claim(world) => self.has_late_claim = true,
-            Seen::Applied { at, .. } if Some(at.era) == world.truth().map(|job| job.era) => {
+            Seen::Applied { at, .. } if Some(at.era) == world.state().map(|job| job.era) => {
                 self.has_late_claim = false;
             }
             Seen::WorkerExited { .. } if self.has_late_claim => {}
@@ -234,7 +234,7 @@ impl Invariant for WritersSave {
         if !self.is_able(world) {
             self.unable = now;
         }
-        let saved = world.truth().and_then(|job| job.checkpoints.keys().next_back());
+        let saved = world.state().and_then(|job| job.checkpoints.keys().next_back());
         let next = (saved.map_or(0, |step| step.0) / self.save_every + 1) * self.save_every;
         self.due = (self.newest.committed > next).then(|| self.due.unwrap_or(now));
         // It cannot learn of the era that has replaced its own.

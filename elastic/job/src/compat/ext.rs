@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub use super::envelope::Envelope;
-pub use crate::state_ext::StateExt;
+pub use super::state_ext::StateExt;
 
 /// Any message from a worker to its agent.
 pub type AnyFromWorker = Envelope<FromWorker, FromWorkerExt>;

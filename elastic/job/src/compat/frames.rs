@@ -165,9 +165,9 @@ impl LiveToWorker {
 mod tests {
     use super::*;
     use crate::{
+        era::empty_plan,
         failure::FailureKind,
         plan::{Restore, Seal, Timestamp},
-        reforming::empty_plan,
         unstable::FromWorker as Live,
     };
 

@@ -68,6 +68,7 @@ impl Leader {
         report: NodeReport,
         at: Moment,
     ) -> Hearing {
+        let state = &state.to_live();
         let heartbeat = Heartbeat::new(beat.sent_micros, report);
         if beat.from.is_some()
             && let Some((cause, refused)) = fenced(state, &heartbeat)
@@ -108,7 +109,7 @@ impl Leader {
     /// Why a checkpoint must not be used even if its files are intact (SDC-1).
     #[must_use]
     pub fn taint(&self, state: &JobState, step: Step) -> Option<String> {
-        self.live.taint(state, step)
+        self.live.taint(&state.to_live(), step)
     }
 
     /// Begins a quorum round for the beats that wait; one round serves them all,
@@ -162,7 +163,7 @@ impl Leader {
         state: &JobState,
         members: Members<'_>,
     ) -> Option<(voters::Change, voters::Reason)> {
-        self.live_mut().change(state, members)
+        self.live_mut().change(&state.to_live(), members)
     }
 
     /// A membership change ended, one way or the other.
@@ -220,7 +221,7 @@ impl Leader {
     ) -> Option<(Vec<C>, Vec<Effect>, Option<String>)> {
         let leader = self.live_mut();
         leader.view.settings = JobSettings::parse(&state.spec.config);
-        let decision = leader.decide(state, limits, at, entropy)?;
+        let decision = leader.decide(&state.to_live(), limits, at, entropy)?;
         let commands = released(decision.commands);
         if commands.is_empty() {
             self.proposal_ended();

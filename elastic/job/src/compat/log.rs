@@ -18,8 +18,7 @@ use crate::{
     plan::{Plan, Seal, Timestamp},
     reforming::Reforming,
     report::{Digests, FinalReport, ResumeTiming},
-    state::JobState,
-    unstable::{Command, Event, NewPlan, PlanCause},
+    unstable::{Command, Event, JobState, NewPlan, PlanCause},
 };
 
 /// The encoding of a [`Command`], by variant index: append variants, and change none.

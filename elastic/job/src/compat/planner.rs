@@ -84,7 +84,7 @@ impl View {
         }
     }
 
-    pub(crate) fn to_live(&self, state: &JobState) -> live::View {
+    pub(crate) fn to_live(&self, state: &live::JobState) -> live::View {
         let heard = self.heard.iter().map(|(name, heard)| {
             (name.clone(), view::Heard::new(Heartbeat::new(0, heard.report.clone()), heard.at))
         });
@@ -147,6 +147,7 @@ impl<C: Into<AnyCommand>> From<Vec<C>> for DecisionExt {
 /// It sees neither health nor failure kinds, unlike [`Leader::decide_any`].
 #[must_use]
 pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
+    let state = &state.to_live();
     let live::Decision { commands, effects, waiting } =
         planner::next_decision(state, &view.to_live(state), limits, entropy);
     Decision { commands: released(commands), effects, waiting }

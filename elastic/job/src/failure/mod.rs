@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Incarnation, NodeId,
     divergence::Divergence,
-    state::{JobState, Phase},
-    unstable::Event,
+    state::Phase,
+    unstable::{Event, JobState},
 };
 
 /// What decisions and exit codes may depend on. It is stored both by index and by name, so
@@ -82,7 +82,7 @@ impl Event {
                 Some(state.removal_of(node, *incarnation, cause))
             }
             Self::JobFailed { why, .. } => {
-                Some(state.ext().failure.unwrap_or_else(|| legacy::fatal_error(why)))
+                Some(state.failure.unwrap_or_else(|| legacy::fatal_error(why)))
             }
             _ => None,
         }
@@ -94,7 +94,7 @@ impl JobState {
     #[must_use]
     pub fn failure(&self) -> Option<FailureKind> {
         let Phase::Failed { why, .. } = &self.phase else { return None };
-        Some(self.ext().failure.unwrap_or_else(|| legacy::fatal_error(why)))
+        Some(self.failure.unwrap_or_else(|| legacy::fatal_error(why)))
     }
 
     /// Why the newest incarnation of a node was evicted or refused, if it was.
@@ -108,20 +108,9 @@ impl JobState {
         self.removal(name) == Some(FailureKind::Quarantined)
     }
 
-    pub(crate) fn record_removal(
-        &mut self,
-        name: &NodeId,
-        incarnation: Incarnation,
-        kind: Option<FailureKind>,
-    ) {
-        if let Some(kind) = kind {
-            self.ext_mut().removals.insert(name.clone(), (incarnation, kind));
-        }
-    }
-
     fn removal_of(&self, name: &NodeId, incarnation: Incarnation, cause: &str) -> FailureKind {
-        match self.ext().removals.get(name) {
-            Some((removed, kind)) if *removed == incarnation => *kind,
+        match self.nodes.get(name).and_then(|node| node.removal) {
+            Some((removed, kind)) if removed == incarnation => kind,
             _ => legacy::removal(cause),
         }
     }

@@ -9,6 +9,7 @@ use crate::{
     replicated::StateMachine,
     report::SCRIPT_FAILED,
     spec::JobSpec,
+    state::JobState,
 };
 
 const AT: Timestamp = Timestamp(7);
@@ -78,7 +79,11 @@ fn a_removal_has_its_kind_whatever_the_text() {
             let (mut state, event) = after(refuse(cause).with_kind(kind));
             let mut next = JobState::found(JobSpec::plain(), Era(1), AT);
             inherit_history(&mut next, &state);
-            assert_eq!(next.is_quarantined(&name()), kind == FailureKind::Quarantined, "SDC-1");
+            assert_eq!(
+                next.to_live().is_quarantined(&name()),
+                kind == FailureKind::Quarantined,
+                "SDC-1"
+            );
 
             // An agent may see the event only after the node has returned.
             state.apply(admit(2));
@@ -100,7 +105,7 @@ fn logs_and_snapshots_without_kinds_keep_their_meaning() {
     }
     let mut next = JobState::found(JobSpec::plain(), Era(1), AT);
     inherit_history(&mut next, &after(refuse(CAUSES[0].0)).0);
-    assert!(next.is_quarantined(&name()));
+    assert!(next.to_live().is_quarantined(&name()));
 }
 
 #[test]
@@ -110,7 +115,7 @@ fn stored_kinds_are_read_by_name() {
     bytes.extend(ext.bytes());
     let state = JobState::restore(&bytes).unwrap();
     assert_eq!(state.failure(), Some(FailureKind::Diverged(DIVERGENCE)));
-    assert_eq!(state.ext().removals[&name()], (Incarnation(1), FailureKind::Left));
+    assert_eq!(state.to_live().nodes[&name()].removal, Some((Incarnation(1), FailureKind::Left)));
     bytes.pop();
     assert!(JobState::restore(&bytes).is_err());
 }
@@ -124,17 +129,17 @@ fn stored_worker_errors_are_read_from_a_snapshot_and_from_the_history() {
     let mut bytes = codec::encode(&found());
     bytes.extend(format!(r#"{{"sealed_to_save":true,"worker_errors":{stored}}}"#).bytes());
     let restored = JobState::restore(&bytes).unwrap();
-    assert!(restored.ext().sealed_to_save);
+    assert!(restored.to_live().sealed_to_save);
 
     let mut history = serde_json::to_value(found().history()).unwrap();
     history["worker_errors"] = serde_json::from_str(stored).unwrap();
     let mut continued = found();
     continued.continue_history(serde_json::from_value(history).unwrap(), "", AT);
 
-    for state in [restored, continued] {
+    for state in [restored.to_live(), continued.to_live()] {
         assert_eq!(state.most_failing_node(), Some((&name(), 3)));
-        assert_eq!(state.ext().worker_errors.with_fatal_errors(), [&name()]);
-        assert_eq!(state.ext().worker_errors.excess(&name()), 2);
+        assert_eq!(state.worker_errors.with_fatal_errors(), [&name()]);
+        assert_eq!(state.worker_errors.excess(&name()), 2);
     }
 }
 
@@ -142,7 +147,7 @@ fn stored_worker_errors_are_read_from_a_snapshot_and_from_the_history() {
 fn stored_non_writers_are_read_from_a_snapshot() {
     let mut bytes = codec::encode(&JobState::found(JobSpec::plain(), Era(1), AT));
     bytes.extend(br#"{"non_writers":{"nodes":{"n1":"read-only"},"handed_over":true}}"#);
-    let restored = JobState::restore(&bytes).unwrap();
+    let restored = JobState::restore(&bytes).unwrap().to_live();
     assert_eq!(restored.non_writers()[&name()], "read-only");
     assert!(restored.non_writers_handed_over());
 }

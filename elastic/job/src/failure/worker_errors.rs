@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, Incarnation, NodeId, Step, state::JobState};
+use crate::{Generation, Incarnation, NodeId, Step, unstable::JobState};
 
 /// Bounds the record of a fleet whose nodes keep coming with new names.
 const MAX_NODES: usize = 1024;
@@ -100,7 +100,7 @@ impl WorkerErrors {
 impl JobState {
     /// The node with the most failures at a step that the job has yet to get past, and their number.
     pub(crate) fn most_failing_node(&self) -> Option<(&NodeId, u32)> {
-        let WorkerErrors { step, nodes } = &self.ext().worker_errors;
+        let WorkerErrors { step, nodes } = &self.worker_errors;
         if self.committed > *step {
             return None;
         }
@@ -110,11 +110,11 @@ impl JobState {
     /// Forgets the failures that a node was refused for, so that they count against neither its next
     /// machine nor the job. Fewer may be the job's own, whatever machine the node runs on.
     pub(crate) fn forget_worker_failures(&mut self, node: &NodeId) {
-        let excess = self.ext().worker_errors.excess(node);
+        let excess = self.worker_errors.excess(node);
         if excess <= self.spec.max_failures {
             return;
         }
-        self.ext_mut().worker_errors.nodes.remove(node);
+        self.worker_errors.nodes.remove(node);
         self.failures_in_a_row = self.failures_in_a_row.saturating_sub(excess);
         self.trim_excused();
     }
@@ -124,6 +124,6 @@ impl JobState {
         let node = self.nodes.get(&failure.node);
         node.is_some_and(|node| node.is_live() && node.incarnation == failure.incarnation)
             && failure.generation == self.generation()
-            && self.ext_mut().worker_errors.add(failure)
+            && self.worker_errors.add(failure)
     }
 }

@@ -2,19 +2,15 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
-use super::{Accounting, Doing, Incident, Incidents, pause::Pause};
+use super::{Accounting, Doing, Incident, Incidents, pause::Pause, timeline::Timeline};
 use crate::{
     Era, Generation, Incarnation, JobId, Step,
-    ext::StateExt,
     failure::worker_errors::WorkerErrors,
-    overview::Overview,
     plan::Timestamp,
-    preemption::StopCause,
-    state::{JobState, Phase},
-    storage::StorageError,
-    unstable::{Standby, hosts::Hosts},
+    state::{Phase, preemption::StopCause},
+    unstable::JobState,
 };
 
 /// Characters of a job's error that become an incident's cause.
@@ -68,7 +64,7 @@ impl History {
     }
 }
 
-/// The fields that [`Incidents`] has gained.
+/// The fields of a [`Timeline`] that are stored as JSON only.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Totals {
@@ -108,7 +104,7 @@ impl JobState {
         History {
             job: self.spec.job,
             founded: self.founded,
-            incidents: self.incidents.clone(),
+            incidents: Incidents::of(self),
             era: self.era,
             generation: self.generation(),
             committed: self.committed,
@@ -118,23 +114,23 @@ impl JobState {
                 }
                 _ => None,
             },
-            worker_errors: self.ext().worker_errors.clone(),
+            worker_errors: self.worker_errors.clone(),
         }
     }
 
     /// Makes the first state of an era continue `past`. If the job had ended, it starts again at
     /// `at`. If it was training, that is an incident with this `cause`, from its last step on.
     pub fn continue_history(&mut self, past: History, cause: &str, at: Timestamp) {
-        let History { founded, mut incidents, era, generation, committed, failure, .. } = past;
-        let StateExt { totals, saved, recovery, hosts, .. } = std::mem::take(&mut incidents.ext);
-        incidents.ext =
-            StateExt { totals, saved, recovery, hosts, ..std::mem::take(&mut self.incidents.ext) };
-        incidents.ext.worker_errors = past.worker_errors;
-        incidents.ext.worker_errors.on_new_era();
+        let History { era, generation, committed, failure, .. } = past;
+        self.founded = past.founded;
+        past.incidents.pass_on(self);
+        self.worker_errors = past.worker_errors;
+        self.worker_errors.on_new_era();
+        let saved = self.saved_step();
+        let incidents = &mut self.incidents;
         let last = incidents.last_step();
         incidents.observe(last);
         let reached = last.map_or(committed, |last| last.step.max(committed));
-        let saved = self.checkpoints.keys().next_back().copied().unwrap_or_default();
         let cause = match incidents.doing {
             Doing::Training => Some(cause),
             Doing::Stopping | Doing::Waiting | Doing::Restoring => {
@@ -152,7 +148,6 @@ impl JobState {
             _ => incidents.doing = Doing::Waiting,
         }
         incidents.end_era(era);
-        (self.founded, self.incidents) = (founded, incidents);
     }
 
     /// The eras in which the incident at `index` of [`Self::incidents`] began and ended.
@@ -160,19 +155,19 @@ impl JobState {
     pub fn eras_of_incident(&self, index: usize) -> (Era, Era) {
         let number = self.incidents.forgotten + index as u64;
         let first = |count: fn(&PastEra) -> u64| {
-            let past = self.ext().totals.eras.iter().find(|past| number < count(past));
+            let past = self.incidents.totals.eras.iter().find(|past| number < count(past));
             past.map_or(self.era, |past| past.era)
         };
         (first(|past| past.begun), first(|past| past.ended))
     }
 }
 
-impl Incidents {
+impl Timeline {
     /// The failures and the other incidents of the whole job, forgotten ones included.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         let kept = self.list.iter().filter(|incident| incident.failure).count() as u64;
-        let failures = self.ext.totals.forgotten_failures + kept;
+        let failures = self.totals.forgotten_failures + kept;
         (failures, (self.forgotten + self.list.len() as u64).saturating_sub(failures))
     }
 
@@ -183,7 +178,6 @@ impl Incidents {
     }
 
     /// The node of each rank of the newest plan.
-    #[doc(hidden)]
     #[must_use]
     pub fn ranks(&self) -> &[crate::NodeId] {
         &self.mesh
@@ -192,19 +186,19 @@ impl Incidents {
     /// The step at which the accounting begins.
     #[must_use]
     pub fn first_step(&self) -> Step {
-        self.ext.totals.first_step
+        self.totals.first_step
     }
 
     /// The latest step that was passed to [`Self::observe`].
     #[must_use]
     pub fn last_step(&self) -> Option<LastStep> {
-        self.ext.totals.last_step
+        self.totals.last_step
     }
 
     /// Brings a copy of the replicated state up to a step.
     pub fn observe(&mut self, last: Option<LastStep>) {
         let Some(last) = last.max(self.last_step()) else { return };
-        self.ext.totals.last_step = Some(last);
+        self.totals.last_step = Some(last);
         if self.doing == Doing::Training {
             self.accounting.productive += self.advance(last.at);
         }
@@ -227,7 +221,7 @@ impl Incidents {
                 open.committed = open.committed.max(reached);
             }
             None => {
-                self.ext.totals.before_incident = Some(self.accounting);
+                self.totals.before_incident = Some(self.accounting);
                 let before = self.mesh.clone();
                 self.push(Incident::new(cause, from, before, reached, self.until()));
             }
@@ -238,106 +232,10 @@ impl Incidents {
         let (forgotten, begun) = (self.forgotten, self.forgotten + self.list.len() as u64);
         let open = self.open_incident().map(|open| open.to = Generation(0));
         let ended = begun - u64::from(open.is_some());
-        let eras = &mut self.ext.totals.eras;
+        let eras = &mut self.totals.eras;
         if eras.last().is_none_or(|last| (last.begun, last.ended) != (begun, ended)) {
             eras.push(PastEra { era, begun, ended });
         }
         eras.retain(|past| past.begun > forgotten);
-    }
-}
-
-/// JSON has what reports need of the extension among the other fields. bincode's layout is frozen, so a snapshot has them
-/// in its extension.
-impl Serialize for Incidents {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Json<'a> {
-            #[serde(flatten, serialize_with = "Incidents::serialize")]
-            frozen: &'a Incidents,
-            totals: &'a Totals,
-            saved: Option<(Step, Timestamp)>,
-            #[serde(skip_serializing_if = "<[_]>::is_empty")]
-            recovery: &'a [String],
-            #[serde(skip_serializing_if = "Option::is_none")]
-            storage_error: Option<&'a StorageError>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            rise: Option<crate::explosion::Rise>,
-            #[serde(skip_serializing_if = "Hosts::is_empty")]
-            hosts: &'a Hosts,
-            #[serde(skip_serializing_if = "<[_]>::is_empty")]
-            standbys: &'a [Standby],
-            #[serde(skip_serializing_if = "Option::is_none")]
-            overview: Option<&'a Overview>,
-        }
-        match serializer.is_human_readable() {
-            true => {
-                let StateExt { totals, saved, recovery, storage_error, hosts, .. } = &self.ext;
-                let (saved, storage_error) = (*saved, storage_error.as_ref());
-                let rise = self.ext.rise;
-                let standbys = &self.ext.standbys;
-                let overview = self.ext.overview.as_deref();
-                Json {
-                    frozen: self,
-                    totals,
-                    saved,
-                    recovery,
-                    storage_error,
-                    rise,
-                    hosts,
-                    standbys,
-                    overview,
-                }
-                .serialize(serializer)
-            }
-            false => Self::serialize(self, serializer),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Incidents {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        struct Json {
-            #[serde(flatten, deserialize_with = "Incidents::deserialize")]
-            frozen: Incidents,
-            #[serde(default)]
-            totals: Totals,
-            saved: Option<(Step, Timestamp)>,
-            #[serde(default)]
-            recovery: Vec<String>,
-            storage_error: Option<StorageError>,
-            rise: Option<crate::explosion::Rise>,
-            #[serde(default)]
-            hosts: Hosts,
-            #[serde(default)]
-            standbys: Vec<Standby>,
-            overview: Option<Box<Overview>>,
-        }
-        if !deserializer.is_human_readable() {
-            return Self::deserialize(deserializer);
-        }
-        let Json {
-            mut frozen,
-            totals,
-            saved,
-            recovery,
-            storage_error,
-            rise,
-            hosts,
-            standbys,
-            overview,
-        } = Json::deserialize(deserializer)?;
-        frozen.ext = StateExt {
-            totals,
-            saved,
-            recovery,
-            storage_error,
-            rise,
-            hosts,
-            standbys,
-            overview,
-            ..StateExt::default()
-        };
-        Ok(frozen)
     }
 }

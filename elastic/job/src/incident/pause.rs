@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Accounting, Incident, Incidents};
-use crate::{plan::Timestamp, preemption::StopCause};
+use super::{Accounting, Incident, timeline::Timeline};
+use crate::{plan::Timestamp, state::preemption::StopCause};
 
 /// The time between the last step before an incident and the start of the first step after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,14 +46,13 @@ impl Pause {
     }
 }
 
-impl Incidents {
+impl Timeline {
     /// The kept incidents with their pauses, oldest first. An open one counts up to
     /// [`Self::until`].
-    #[doc(hidden)]
     pub fn with_pauses(&self) -> impl Iterator<Item = (&Arc<Incident>, Pause)> {
         let is_open = self.list.last().is_some_and(|last| last.resumed.is_none());
         let closed = self.list.len() - usize::from(is_open);
-        let pauses = &self.ext.totals.pauses;
+        let pauses = &self.totals.pauses;
         self.list.iter().enumerate().map(move |(index, incident)| {
             let known = match closed - index {
                 0 => self.open_pause(),
@@ -65,21 +64,21 @@ impl Incidents {
 
     /// The pause of the incident that has ended last.
     pub(crate) fn last_pause(&self) -> Option<Pause> {
-        self.ext.totals.pauses.last().copied()
+        self.totals.pauses.last().copied()
     }
 
     /// Ends the open incident's pause. `first_step` is the part of `startup` that was a step.
     pub(super) fn close_pause(&mut self, first_step: u64) {
         let Some(mut pause) = self.open_pause() else { return };
         pause.phases.startup = pause.phases.startup.saturating_sub(first_step);
-        self.ext.totals.before_incident = None;
-        let pauses = Arc::make_mut(&mut self.ext.totals.pauses);
+        self.totals.before_incident = None;
+        let pauses = Arc::make_mut(&mut self.totals.pauses);
         pauses.push(pause);
         pauses.drain(..pauses.len().saturating_sub(self.list.len()));
     }
 
     fn open_pause(&self) -> Option<Pause> {
-        let before = self.ext.totals.before_incident?;
+        let before = self.totals.before_incident?;
         let since =
             |kind: fn(&Accounting) -> u64| kind(&self.accounting).saturating_sub(kind(&before));
         let phases = Accounting {
@@ -93,7 +92,7 @@ impl Incidents {
             stopped: since(|time| time.stopped),
             ..Accounting::default()
         };
-        Some(Pause { phases, stop: self.ext.totals.stop })
+        Some(Pause { phases, stop: self.totals.stop })
     }
 }
 

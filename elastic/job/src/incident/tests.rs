@@ -2,11 +2,15 @@
 
 use proptest::prelude::*;
 
-use super::*;
+use super::{
+    timeline::{LIMIT, Timeline},
+    *,
+};
 use crate::{
     Era, Incarnation, WorkerId,
     command::Command,
-    plan::{Member, Purpose, Restore, Stop, WorkerRef},
+    plan::{Member, Plan, Purpose, Restore, Seal, Stop, WorkerRef},
+    replicated::StateMachine,
     shares::Shares,
     spec::JobSpec,
     state::{JobState, Phase},
@@ -81,7 +85,7 @@ fn check(state: &JobState, expected: &[(&str, u64)]) {
 }
 
 fn pauses(state: &JobState) -> Vec<u64> {
-    state.incidents.with_pauses().map(|(_, pause)| pause.micros()).collect()
+    Timeline::of(&state.incidents).with_pauses().map(|(_, pause)| pause.micros()).collect()
 }
 
 #[test]
@@ -182,7 +186,7 @@ fn restarted(old: &JobState) -> JobState {
     let json = serde_json::to_string(&old.history()).expect("JSON");
     let mut new = JobState { founded: Timestamp(8_000), ..job() };
     new.continue_history(serde_json::from_str(&json).expect("JSON"), "lost all", Timestamp(8_000));
-    let mut new = JobState::from_snapshot(&new.to_snapshot()).expect("a snapshot");
+    let mut new = JobState::restore(&new.snapshot()).expect("a snapshot");
     new.apply(plan(&new, false, false, 0, [9_000; 3]));
     new.apply(seal(&new, 30, 9_000));
     new.apply(resume(&new, 31, 9_100, [0, 0, 0, 100]));

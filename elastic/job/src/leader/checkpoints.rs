@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{heartbeats::index_key, live::Leader};
-use crate::{Generation, Step, planner::Effect, report::ShardSaved, state::JobState};
+use crate::{Generation, Step, planner::Effect, report::ShardSaved, unstable::JobState};
 
 impl Leader {
     /// Drops the effects that the host has already been given.

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use super::live::Leader;
 use crate::{
     NodeId,
-    state::{JobState, Node, Standing},
+    state::Standing,
+    unstable::{JobState, Node},
     voters,
 };
 

@@ -6,8 +6,7 @@ use super::{Moment, live::Leader};
 use crate::{
     Generation, NodeId, WorkerId, explosion,
     planner::{self, Limits, absence, layout},
-    state::JobState,
-    unstable::{Decision, Standby},
+    unstable::{Decision, JobState, Standby},
 };
 
 impl Leader {

@@ -12,8 +12,7 @@ use crate::{
         view::{Heard, Indexes},
     },
     report::{NodeReport, ShardSaved, WorkerState},
-    state::JobState,
-    unstable::Heartbeat,
+    unstable::{Heartbeat, JobState},
 };
 
 /// The circumstances in which a heartbeat arrives.

@@ -1,17 +1,13 @@
 use super::*;
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
-    command::Command,
     failure::FailureKind,
-    planner::Limits,
-    planner::view::Heard,
-    report::NodeReport,
-    report::{ShardSaved, WorkerState},
+    planner::{Limits, view::Heard},
+    report::{NodeReport, ShardSaved, WorkerState},
     spec::JobSpec,
-    state::JobState,
     supervised::Supervised,
     timeouts::Timeouts,
-    unstable::{Arrival, Event, Heartbeat, JobSettings, Receipt},
+    unstable::{Arrival, Command, Event, Heartbeat, JobSettings, JobState, Receipt},
 };
 
 fn node(name: &str) -> NodeId {
@@ -42,7 +38,7 @@ fn report(name: &str) -> NodeReport {
 
 #[test]
 fn the_leaders_own_beat_shares_a_round_with_others() {
-    let state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
+    let state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0)).to_released();
     let mut leader = Leader::new(node("n1"), at(0));
     let beat = |from, sent_micros| Beat { from, sent_micros };
     let (own, other) = (None, Some(StoreId(uuid::Uuid::nil())));
@@ -87,24 +83,24 @@ fn departed_nodes_are_forgotten_but_stay_fenced() {
         let NodeReport { node, store, boot, address, slots, pid, .. } =
             report(&format!("n{number}"));
         let (incarnation, cause, at) = (Incarnation(number), String::new(), Timestamp(0));
-        state.apply(Command::Admit { node: node.clone(), store, boot, address, slots, pid, at });
+        state.execute(Command::Admit { node: node.clone(), store, boot, address, slots, pid, at });
         match number {
             1 => {}
-            2 => _ = state.apply(Command::Refuse { node, incarnation, cause, at }),
+            2 => _ = state.execute(Command::Refuse { node, incarnation, cause, at, kind: None }),
             _ => {
-                let evict = Command::Evict { node, incarnation, cause, at };
-                state.apply_any(evict.with_kind(FailureKind::Other));
+                let evict = Command::Evict { node, incarnation, cause, at, kind: None };
+                state.execute(evict.with_kind(FailureKind::Other));
             }
         }
     }
     assert_eq!(state.nodes.len(), 1024 + 3);
-    assert_eq!(state.ext().removals.len(), 1024 + 1);
+    assert_eq!(state.nodes.values().filter(|node| node.removal.is_some()).count(), 1024 + 1);
     let known = ["n1", "n2", "n3", "n4095"].map(|name| state.nodes.contains_key(&node(name)));
     assert_eq!(known, [true, true, false, true]);
     let is_fenced = [Some(3), None, Some(4097)].map(|own| {
         let report = NodeReport { incarnation: own.map(Incarnation), ..report("n3") };
         let beat = Beat { from: Some(report.store), sent_micros: 0 };
-        let heard = Leader::new(node("n1"), at(0)).hear(&state, beat, report, at(0));
+        let heard = Leader::new(node("n1"), at(0)).hear(&state.to_released(), beat, report, at(0));
         matches!(heard, Hearing::Fenced { .. })
     });
     assert_eq!(is_fenced, [true, false, false]);
@@ -237,7 +233,7 @@ fn a_node_without_a_lease_is_left_out_only_if_the_leader_has_one() {
 
 #[test]
 fn the_released_view_follows_each_change() {
-    let state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
+    let state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0)).to_released();
     let mut leader = Leader::new(node("n1"), at(0));
     assert!(leader.view().heard.is_empty());
     leader.hear(&state, Beat { from: None, sent_micros: 0 }, report("n1"), at(100));

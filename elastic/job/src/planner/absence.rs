@@ -13,7 +13,7 @@ use std::{
 
 use crate::{
     Generation, NodeId, WorkerId,
-    era::EVICT_ADVICE,
+    era::{EVICT_ADVICE, former},
     failure::FailureKind,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
@@ -22,11 +22,10 @@ use crate::{
         sealing,
         view::View,
     },
-    reforming::former,
     report::{Progress, WorkerState},
-    state::{JobState, Phase},
-    suspicion::among,
+    state::{Phase, suspicion::among},
     trust::Trust,
+    unstable::JobState,
 };
 use patience::{Missing, Waited};
 
@@ -62,7 +61,7 @@ pub(crate) fn advance(
     for worker in absent(state, view) {
         let so_far = view.absences.durations.get(worker);
         // LIVE-4: the wait for a quorum counts too.
-        let origin = state.ext().origin.as_ref().filter(|origin| {
+        let origin = state.origin.as_ref().filter(|origin| {
             !origin.members.contains(&worker.node) && !state.nodes.contains_key(&worker.node)
         });
         let before = origin.map_or(Duration::ZERO, |origin| origin.waited);
@@ -74,7 +73,7 @@ pub(crate) fn advance(
 /// Whether the last sealed generation was formed to save, and its step has a checkpoint. An earlier
 /// generation may have written that.
 fn is_saved(state: &JobState) -> bool {
-    state.ext().sealed_to_save
+    state.sealed_to_save
         && state.chain.last().is_some_and(|link| state.checkpoints.contains_key(&link.restore))
 }
 
@@ -117,7 +116,7 @@ fn absent<'a>(state: &'a JobState, view: &View) -> Vec<&'a WorkerRef> {
 fn wait_limit(state: &JobState, view: &View, limits: &Limits) -> Duration {
     let workers = view.heard.values().flat_map(|heard| heard.workers());
     let latest = workers.filter_map(|worker| worker.progress).max_by_key(|progress| progress.step);
-    let inherited = state.ext().origin.as_ref().map(|origin| origin.unsaved);
+    let inherited = state.origin.as_ref().map(|origin| origin.unsaved);
     let redo = latest.map(|at| time_to_redo(state, at)).or(inherited).unwrap_or_default();
     redo.clamp(limits.step, limits.step.saturating_mul(MAX_WAIT))
 }

@@ -13,8 +13,8 @@ use crate::{
     plan::Member,
     planner::{Limits, health, view::View},
     report::{Digests, SCRIPT_FAILED, WorkerReport, WorkerState},
-    state::{JobState, hex},
-    unstable::Command,
+    state::hex,
+    unstable::{Command, JobState},
 };
 
 /// Nodes that do not fit.

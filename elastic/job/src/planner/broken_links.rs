@@ -6,9 +6,8 @@ use crate::{
     NodeId, links,
     plan::{Plan, WorkerRef},
     planner::view::View,
-    state::JobState,
     trust::Trust,
-    unstable::links::Diagnosis,
+    unstable::{JobState, links::Diagnosis},
 };
 
 /// One worker of each node to evict, and the reason for that.

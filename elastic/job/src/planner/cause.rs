@@ -17,11 +17,9 @@ use crate::{
         view::View,
         writers,
     },
-    preemption::StopCause,
     report::{WorkerReport, WorkerState},
-    state::{JobState, Phase, Standing},
-    suspicion::among,
-    unstable::{PlanCause, links::UNEXPLAINED},
+    state::{Phase, Standing, preemption::StopCause, suspicion::among},
+    unstable::{JobState, PlanCause, links::UNEXPLAINED},
 };
 
 pub(super) enum Cause {

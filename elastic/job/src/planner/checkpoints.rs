@@ -6,8 +6,7 @@ use crate::{
     Era, Generation, Step,
     planner::{Effect, view::View},
     report::{SaveFailed, ShardSaved},
-    state::JobState,
-    unstable::{Command, Decision},
+    unstable::{Command, Decision, JobState},
 };
 
 /// A save: which step, begun by which generation.

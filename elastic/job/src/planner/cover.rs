@@ -6,10 +6,10 @@ use std::{
 };
 
 use crate::{
+    era::former,
     plan::{Member, Shard, WorkerRef},
     planner::view::View,
-    reforming::former,
-    state::JobState,
+    unstable::JobState,
 };
 
 /// Moves a small set of groups that hold the whole state to the front.

@@ -10,9 +10,8 @@ use crate::{
         view::View,
         worker_errors,
     },
-    state::{JobState, Phase},
-    suspicion::Excused,
-    unstable::Command,
+    state::{Phase, suspicion::Excused},
+    unstable::{Command, JobState},
 };
 
 pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
@@ -20,7 +19,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     // GRAY-1: suspicions count only once they have kept the job from training for a long time.
     let patience = limits.step.saturating_mul(absence::MAX_WAIT).as_micros();
     let is_recent = |of: &Excused| u128::from(at.0.saturating_sub(of.since.0)) < patience;
-    let excused = state.ext().excused.filter(is_recent).map_or(0, |of| of.count);
+    let excused = state.excused.filter(is_recent).map_or(0, |of| of.count);
     let excused = excused.saturating_add(worker_errors::of_one_node(state, view));
     // Another node's failure lowers that number. The plan that follows it has the cause to print.
     let has_cause =

@@ -19,9 +19,9 @@ use crate::{
     planner::{
         handover, health::is_suspect, layout, mesh, step_time::step_time, view::View, writers,
     },
-    state::{JobState, Node},
-    suspicion::among,
+    state::suspicion::among,
     trust::Trust,
+    unstable::{JobState, Node},
 };
 
 /// Standbys count towards `min_nodes`, but the state must survive the loss of a node that trains.

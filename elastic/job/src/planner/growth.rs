@@ -12,8 +12,8 @@ use crate::{
         view::View,
     },
     report::WorkerState,
-    state::{JobState, Standing},
-    suspicion::among,
+    state::{Standing, suspicion::among},
+    unstable::JobState,
 };
 
 /// Incidents that say what is to be expected.

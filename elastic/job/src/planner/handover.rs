@@ -16,7 +16,8 @@ use crate::{
         view::View,
     },
     report::{WorkerReport, WorkerState},
-    state::{JobState, Phase, Standing},
+    state::{Phase, Standing},
+    unstable::JobState,
 };
 
 /// The checkpoint that a generation was planned for.

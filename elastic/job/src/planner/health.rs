@@ -9,8 +9,7 @@ use crate::{
     plan::Restore,
     planner::{first_of, mesh, view::View},
     report::{SCRIPT_FAILED, WorkerState},
-    state::JobState,
-    unstable::Command,
+    unstable::{Arithmetic, Command, JobState},
 };
 
 /// For a script whose ranks differ although no node stands out. Only without exact arithmetic may
@@ -26,10 +25,9 @@ const CALLBACKS: &str = "Callbacks that only rank 0 runs, such as on_step, must 
     model, the optimizer or anything that the loss reads. Use after_update, in the same way on \
     every rank";
 
-/// Whether a failed check has named the node, without enough evidence to remove it. Checks need
-/// exact arithmetic, and only without that is a node tolerated for its canary digest.
+/// Whether a failed check has named the node, without enough evidence to remove it.
 pub(super) fn is_suspect(state: &JobState, node: &NodeId) -> bool {
-    state.spec.exact && state.nodes.get(node).is_some_and(|node| node.differs)
+    state.nodes.get(node).is_some_and(|node| node.arithmetic == Arithmetic::Suspect)
 }
 
 /// Responds to a failed check, beyond the rollback.

@@ -5,9 +5,9 @@ use crate::{
     failure::FailureKind,
     planner::{mesh::workers_of_plan, view::View},
     report::{WorkerReport, WorkerState},
-    state::{JobState, Standing},
+    state::Standing,
     unstable::{
-        Command, Decision,
+        Command, Decision, JobState,
         hosts::{Cause, Exclusion, HostChange},
     },
 };

@@ -5,7 +5,7 @@ use crate::{
     mesh::Mesh,
     planner::{Limits, layout, mesh, sealing, view::View},
     report::WorkerState,
-    state::JobState,
+    unstable::JobState,
 };
 
 /// Seal timeouts after which a waiting job saves. A crashed worker is often back sooner.
@@ -14,7 +14,7 @@ const SAVE_AFTER: u32 = 4;
 /// Whether the survivors that started this era are still entering it. A plan without them would
 /// cost a second mesh change.
 pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bool {
-    let Some(origin) = &state.ext().origin else { return false };
+    let Some(origin) = &state.origin else { return false };
     let has_entered = |name| {
         let rejoins = |worker: &crate::report::WorkerReport| worker.state == WorkerState::Starting;
         state.nodes.contains_key(name)
@@ -30,7 +30,7 @@ pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool 
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.members.is_empty()) else {
         return false;
     };
-    let before = state.ext().origin.as_ref().map(|origin| origin.waited).unwrap_or_default();
+    let before = state.origin.as_ref().map(|origin| origin.waited).unwrap_or_default();
     let waited = before + view.now.saturating_sub(view.planned_since);
     // Any other empty plan follows a save, which is repeated if it has failed.
     let delay = if plan.failure { limits.seal * SAVE_AFTER } else { limits.step };

@@ -6,16 +6,17 @@ use crate::{
     NodeId,
     mesh::Mesh,
     plan::{Member, Plan, Timestamp},
-    plan_cause::LAYOUT_CHANGES,
     planner::{
         cover, growth, handover,
         health::is_suspect,
         mesh::{is_leaving, is_training, mesh, ready, wanted, workers_of_plan},
         view::View,
     },
-    state::JobState,
-    suspicion::among,
-    unstable::cost::{Candidate, order, saves},
+    state::{plan_cause::LAYOUT_CHANGES, suspicion::among},
+    unstable::{
+        JobState,
+        cost::{Candidate, order, saves},
+    },
 };
 
 /// The share of a step that a plan must save, if it changes nothing but the layout.
@@ -134,7 +135,7 @@ pub(super) fn improves(state: &JobState, view: &View, plan: &Plan, wanted: &[Mem
     let [before, after] = [before, after].map(|time| time + (step - before).max(0.0));
     let is_recent = |at: &&Timestamp| view.clock.0.saturating_sub(at.0) < MAX_CHANGES.1;
     saves(before, after, MIN_SAVING)
-        && state.ext().layout_changes.iter().filter(is_recent).count() < MAX_CHANGES.0
+        && state.layout_changes.iter().filter(is_recent).count() < MAX_CHANGES.0
         && growth::pays(state, view, before, after)
         && handover::hold_every_shard(state, view, plan, wanted)
 }

@@ -15,8 +15,8 @@ use crate::{
         view::{Heard, View},
     },
     report::NodeReport,
-    state::{JobState, Node, Phase, Standing},
-    unstable::Command,
+    state::{Phase, Standing},
+    unstable::{Command, JobState, Node},
 };
 
 /// Why the agents of a job that has stopped are gone.

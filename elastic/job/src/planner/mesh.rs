@@ -13,8 +13,8 @@ use crate::{
         absence, cover, exclusion, health::is_suspect, layout, view::View, worker_errors, writers,
     },
     report::{WorkerReport, WorkerState},
-    state::{JobState, Standing},
-    suspicion::among,
+    state::{Standing, suspicion::among},
+    unstable::JobState,
 };
 
 /// The best mesh of at most `ranks` ranks, if they can form one.

@@ -19,9 +19,8 @@ use std::time::Duration;
 use crate::{
     Era, Generation, Step,
     report::ShardSaved,
-    state::JobState,
     timeouts::Timeouts,
-    unstable::{self as live, Command},
+    unstable::{self as live, Command, JobState},
 };
 
 pub(crate) mod absence;

@@ -21,8 +21,8 @@ use crate::{
         writers,
     },
     shares::Shares,
-    state::{JobState, Phase},
-    unstable::{Command, Decision, NewPlan},
+    state::Phase,
+    unstable::{Command, Decision, JobState, NewPlan},
 };
 
 /// What a new generation would be, if one began now.
@@ -150,7 +150,7 @@ fn new_plan(
         at: view.clock,
     };
     let is_excused = because.suspected && state.counts_as_failure(&plan);
-    let is_auto = view.pricing.auto().is_some() || state.ext().sealed_mesh.is_some();
+    let is_auto = view.pricing.auto().is_some() || state.sealed_mesh.is_some();
     let shards = if is_auto { mesh.map(|mesh| mesh.shards) } else { None };
     NewPlan { plan, shards, cause: because.kind, is_excused }
 }

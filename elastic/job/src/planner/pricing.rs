@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     Generation, NodeId,
     plan::Timestamp,
-    state::JobState,
-    unstable::cost::{Conditions, Costs, Machine, Measurements, Model, Node, ScriptMemory},
-    unstable::median,
+    unstable::{
+        JobState,
+        cost::{Conditions, Costs, Machine, Measurements, Model, Node, ScriptMemory},
+        median,
+    },
 };
 
 /// Changes of the mesh from which the time to the next one is estimated.

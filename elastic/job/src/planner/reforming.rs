@@ -3,8 +3,10 @@
 //! is where two halves that both try find out about each other.
 
 use crate::{
-    planner::view::View, reforming::Reforming, spec::SELF_MANAGED, state::JobState,
-    unstable::Command,
+    planner::view::View,
+    reforming::Reforming,
+    spec::SELF_MANAGED,
+    unstable::{Command, JobState},
 };
 
 pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {

@@ -9,9 +9,8 @@ use crate::{
     planner::{Effect, Limits, absence, view::View},
     report::{Position, ResumeTiming, Sealed, WorkerReport, WorkerState},
     spec::SELF_MANAGED,
-    state::JobState,
-    suspicion::among,
-    unstable::{Command, Decision},
+    state::suspicion::among,
+    unstable::{Command, Decision, JobState},
 };
 
 pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision {

@@ -9,8 +9,8 @@ use crate::{
         growth, mesh,
         view::View,
     },
-    state::{JobState, Standing},
-    unstable::Standby,
+    state::Standing,
+    unstable::{JobState, Standby},
 };
 
 /// Empty while the job has no mesh: it then says what it waits for instead.

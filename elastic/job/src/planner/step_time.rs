@@ -5,9 +5,11 @@ use crate::{
     mesh::Mesh,
     plan::Member,
     planner::{layout, mesh::distinct_nodes, view::View},
-    state::JobState,
     stragglers::{NORMAL, Workload},
-    unstable::cost::{PER_GBIT, Speeds, saves},
+    unstable::{
+        JobState,
+        cost::{PER_GBIT, Speeds, saves},
+    },
 };
 
 /// Until a probe has measured the network, a layout must also do well on an ordinary one.

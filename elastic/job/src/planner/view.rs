@@ -16,9 +16,8 @@ use crate::{
     leader::Moment,
     plan::{Shard, Timestamp, WorkerRef},
     report::{NodeReport, WorkerReport, WorkerState},
-    state::{JobState, Node},
     trust::Trust,
-    unstable::{Heartbeat, JobSettings, links::Diagnosis},
+    unstable::{Heartbeat, JobSettings, JobState, Node, links::Diagnosis},
 };
 
 /// The planner's input beside the replicated state.

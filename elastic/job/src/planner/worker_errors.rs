@@ -22,8 +22,8 @@ use crate::{
         view::{Heard, View},
     },
     report::{WorkerReport, WorkerState},
-    state::{JobState, Node, Phase, Standing},
-    unstable::{Command, Decision},
+    state::{Phase, Standing},
+    unstable::{Command, Decision, JobState, Node},
 };
 
 /// Failures of one node at one step after which it gets other ranks.
@@ -90,7 +90,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
         return wait(first);
     }
     if errors.is_empty() {
-        let refusal = refuse_if_bad(state, view, first, &state.ext().worker_errors);
+        let refusal = refuse_if_bad(state, view, first, &state.worker_errors);
         return Vec::from_iter(refusal).into();
     }
     let has_working_node = view.live(state).any(|(_, _, heard)| heard.is_some_and(has_started));
@@ -102,7 +102,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
         Vec::from_iter(unfit.into_iter().map(|error| remove_unfit(state, view, error)));
     let Some(first) = unexplained.first() else { return commands.into() };
 
-    let mut record = state.ext().worker_errors.clone();
+    let mut record = state.worker_errors.clone();
     for error in &unexplained {
         record.add(&error.failure(state, first.step));
     }
@@ -129,7 +129,7 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &View, limits: &Limits)
     }
     let mut errors = reported(state, view);
     errors.extend(crashes(state, view));
-    let record = &state.ext().worker_errors;
+    let record = &state.worker_errors;
     let is_in_doubt = |error: &NodeError| match error.kind {
         FailureKind::Crashed => record.excess(&error.worker.node) > MOVE_AFTER,
         _ => {
@@ -151,7 +151,7 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &View, limits: &Limits)
 /// The failures that do not count against `elastic.max_failures`, because one node caused them.
 pub(super) fn of_one_node(state: &JobState, view: &View) -> u32 {
     match state.most_failing_node() {
-        Some((node, _)) if can_blame(state, view, node) => state.ext().worker_errors.excess(node),
+        Some((node, _)) if can_blame(state, view, node) => state.worker_errors.excess(node),
         _ => 0,
     }
 }

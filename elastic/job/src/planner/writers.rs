@@ -19,8 +19,8 @@ use crate::{
         sealing,
         view::View,
     },
-    state::{JobState, Phase},
-    unstable::Command,
+    state::Phase,
+    unstable::{Command, JobState},
 };
 
 /// Updates the list of non-writers.

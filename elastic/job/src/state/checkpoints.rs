@@ -2,8 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{CheckpointRecord, JobState};
-use crate::{Step, plan::Timestamp, unstable::Event};
+use super::CheckpointRecord;
+use crate::{
+    Step,
+    plan::Timestamp,
+    unstable::{Event, JobState},
+};
 
 impl JobState {
     /// The step of the newest checkpoint, or 0.
@@ -40,11 +44,11 @@ impl JobState {
             return None;
         }
         self.committed = self.committed.max(step);
-        self.ext_mut().worker_errors.on_step(step);
+        self.worker_errors.on_step(step);
         self.incidents.stall(at, stall_micros);
         let stage = record.stage.clone();
         self.checkpoints.insert(step, record);
-        self.ext_mut().saved = Some((step, at));
+        self.saved = Some((step, at));
         if is_recovery {
             self.mark_for_recovery(&stage);
         }

@@ -6,7 +6,7 @@
 use crate::{
     Step,
     plan::{Plan, Restore},
-    state::JobState,
+    unstable::JobState,
 };
 
 impl JobState {

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    Incarnation,
-    state::{JobState, Standing},
-};
+use crate::{Incarnation, state::Standing, unstable::JobState};
 
 /// Records of departed nodes that are kept, beside those of the latest meshes and of refused nodes.
 const KEPT: usize = 1024;
@@ -23,12 +20,6 @@ impl JobState {
         self.latest_workers().for_each(|worker| _ = gone.remove(&worker.incarnation));
         let surplus: BTreeSet<_> = gone.into_iter().rev().skip(KEPT).collect();
         self.nodes.retain(|_, node| !surplus.contains(&node.incarnation));
-        let mut removals = std::mem::take(&mut self.ext_mut().removals);
-        removals.retain(|name, _| self.nodes.contains_key(name));
-        self.ext_mut().removals = removals;
-        let mut preempted = std::mem::take(&mut self.ext_mut().preempted);
-        preempted.retain(|name, _| self.nodes.contains_key(name));
-        self.ext_mut().preempted = preempted;
     }
 
     /// Whether an incarnation without a record has lost it, rather than not got it yet.

@@ -1,15 +1,14 @@
 //! Passes each command to its handler.
 
-use super::{CheckpointRecord, JobState, Node, Standing};
+use super::{CheckpointRecord, Standing};
 use crate::{
     Incarnation,
-    unstable::{Command, Event},
+    unstable::{Arithmetic, Command, Event, JobState, Node},
 };
 
 impl JobState {
     /// Applies a command. Returns its events, which may be none, or `None` if the command does not
     /// fit the state and changed nothing. Handlers return the same.
-    #[doc(hidden)]
     pub fn execute(&mut self, command: Command) -> Option<Vec<Event>> {
         match command {
             Command::Admit { node, store, boot, address, slots, pid, at } => {
@@ -21,8 +20,10 @@ impl JobState {
                     slots,
                     pid,
                     standing: Standing::Active,
-                    differs: false,
+                    arithmetic: Arithmetic::Matches,
                     held_back: false,
+                    removal: None,
+                    preempted: None,
                 };
                 self.admit(node, record, at)
             }

@@ -1,12 +1,12 @@
 //! The commands of a generation: its plan, its seal and its first step.
 
-use super::{ChainLink, JobState, Phase, Standing};
+use super::{ChainLink, Phase, Standing};
 use crate::{
     Generation, Step,
     plan::{Plan, Purpose, Restore, Seal, Timestamp},
     report::ResumeTiming,
     shares::Shares,
-    unstable::{Event, NewPlan},
+    unstable::{Event, JobState, NewPlan},
 };
 
 /// How many links of the official history are kept: as many as any message or
@@ -72,10 +72,10 @@ impl JobState {
         if leavers.len() == plan.members.len() && !non_writers.is_empty() {
             leavers = non_writers;
         }
-        self.ext_mut().leavers = leavers;
-        self.ext_mut().non_writers.on_plan(plan);
-        self.ext_mut().shards = None;
-        self.ext_mut().plan_cause = None;
+        self.leavers = leavers;
+        self.non_writers.on_plan(plan);
+        self.shards = None;
+        self.plan_cause = None;
     }
 
     /// Sets the shard degree of the newest plan, if it divides the plan's data-parallel degree.
@@ -83,7 +83,7 @@ impl JobState {
         if !self.mesh().degree().is_multiple_of(shards) {
             return None;
         }
-        self.ext_mut().shards = Some(shards);
+        self.shards = Some(shards);
         Some(Event::LayoutChosen { generation: self.generation(), layout: self.mesh() })
     }
 
@@ -107,7 +107,7 @@ impl JobState {
             return None;
         }
         let members: Vec<_> = plan.members.iter().map(|member| member.worker.clone()).collect();
-        self.ext_mut().sealed_to_save = plan.purpose == Purpose::SaveAndStop;
+        self.sealed_to_save = plan.purpose == Purpose::SaveAndStop;
         let restore = seal.restore.step();
         self.incidents.seal(&seal, self.committed);
         self.committed = restore;
@@ -117,8 +117,8 @@ impl JobState {
         }
         self.leave_out(&members, &seal.restore);
         self.sealed_members = members;
-        self.ext_mut().origin = None;
-        self.ext_mut().sealed_mesh = self.chosen_shards().map(|_| self.mesh());
+        self.origin = None;
+        self.sealed_mesh = self.chosen_shards().map(|_| self.mesh());
         let event = Event::Sealed {
             era: self.era,
             generation: seal.generation,
@@ -146,12 +146,12 @@ impl JobState {
         }
         // A first step may be reported after a stop has begun.
         if self.phase == Phase::Running {
-            self.ext_mut().totals.stop = None;
+            self.incidents.totals.stop = None;
         }
         self.count_recovery(step);
         self.forget_broken_links();
-        self.ext_mut().left_out.clear();
-        self.ext_mut().worker_errors.on_step(step);
+        self.left_out.clear();
+        self.worker_errors.on_step(step);
         self.preemptions_in_a_row = 0;
         self.committed = self.committed.max(step);
         let incident = self.incidents().last().filter(|last| last.resumed == Some(at)).cloned();

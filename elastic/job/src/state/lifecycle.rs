@@ -1,8 +1,12 @@
 //! The commands that stop, start and end the job.
 
-use super::{JobState, Phase};
+use super::Phase;
 use crate::{
-    failure::FailureKind, incident::LastStep, plan::Timestamp, report::FinalReport, unstable::Event,
+    failure::FailureKind,
+    incident::LastStep,
+    plan::Timestamp,
+    report::FinalReport,
+    unstable::{Event, JobState},
 };
 
 impl JobState {
@@ -39,7 +43,7 @@ impl JobState {
         if !self.is_going() {
             return None;
         }
-        self.ext_mut().checksums = Some(checksums);
+        self.checksums = Some(checksums);
         Some(Vec::new())
     }
 
@@ -47,7 +51,7 @@ impl JobState {
         if !self.is_going() {
             return None;
         }
-        self.ext_mut().totals.last_step = Some(last);
+        self.incidents.totals.last_step = Some(last);
         Some(Vec::new())
     }
 
@@ -74,9 +78,9 @@ impl JobState {
         }
         self.incidents.end(at);
         self.phase = Phase::Failed { why: why.clone(), final_ };
-        self.ext_mut().failure = kind;
+        self.failure = kind;
         // A restart gets as many attempts as the first start.
-        self.ext_mut().worker_errors = Default::default();
+        self.worker_errors = Default::default();
         Some(vec![Event::JobFailed { why, final_, at }])
     }
 }

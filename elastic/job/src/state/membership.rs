@@ -1,6 +1,6 @@
 //! Commands about who belongs to the job: nodes, the digests that they must have, and join tokens.
 
-use super::{JobState, Node, Phase, Standing, hex};
+use super::{Phase, Standing, hex};
 use crate::{
     Incarnation, NodeId,
     admission::{MOST_TOKENS, TokenChange},
@@ -8,16 +8,23 @@ use crate::{
     plan::Timestamp,
     reforming::Reforming,
     report::Digests,
-    unstable::Event,
+    unstable::{Arithmetic, Event, JobState, Node},
 };
 
 impl JobState {
-    pub(super) fn admit(&mut self, node: NodeId, new: Node, at: Timestamp) -> Option<Vec<Event>> {
+    pub(super) fn admit(
+        &mut self,
+        node: NodeId,
+        mut new: Node,
+        at: Timestamp,
+    ) -> Option<Vec<Event>> {
         let mut events = Vec::new();
         if let Some(known) = self.nodes.get(&node) {
             if known.boot == new.boot {
                 return self.reinstate(node, at).map(|event| vec![event]);
             }
+            new.removal = known.removal;
+            new.preempted = known.preempted;
             if known.is_live() && self.phase != Phase::Stopped {
                 events.push(Event::NodeEvicted {
                     node: node.clone(),
@@ -30,7 +37,7 @@ impl JobState {
         let Node { incarnation, address, .. } = new;
         self.incarnations = incarnation.0;
         self.nodes.insert(node.clone(), new);
-        self.ext_mut().non_writers.remove(&node);
+        self.non_writers.remove(&node);
         self.record_arrival(incarnation);
         self.forget_departed();
         events.push(Event::NodeAdmitted { node, incarnation, address, at });
@@ -47,13 +54,12 @@ impl JobState {
     ) -> Option<Vec<Event>> {
         let record = self.live_incarnation(&node, incarnation)?;
         let was_leaving = record.standing == Standing::Leaving;
-        record.standing = Standing::Gone(cause.clone());
-        self.record_removal(&node, incarnation, kind);
+        record.fence(Standing::Gone(cause.clone()), kind);
         if was_leaving && self.may_return(&node) {
             self.remember_leaver(incarnation);
         }
-        let event = match kind.unwrap_or_else(|| crate::failure::legacy::removal(&cause)) {
-            FailureKind::JobStopped => Event::NodeLeaving { node, incarnation, at },
+        let event = match self.removal(&node) {
+            Some(FailureKind::JobStopped) => Event::NodeLeaving { node, incarnation, at },
             _ => Event::NodeEvicted { node, incarnation, cause, at },
         };
         Some(vec![event])
@@ -67,8 +73,7 @@ impl JobState {
         cause: String,
         at: Timestamp,
     ) -> Option<Vec<Event>> {
-        self.live_incarnation(&node, incarnation)?.standing = Standing::Refused(cause.clone());
-        self.record_removal(&node, incarnation, kind);
+        self.live_incarnation(&node, incarnation)?.fence(Standing::Refused(cause.clone()), kind);
         Some(vec![Event::NodeRefused { node, incarnation, cause, at }])
     }
 
@@ -79,11 +84,12 @@ impl JobState {
         cause: String,
         at: Timestamp,
     ) -> Option<Vec<Event>> {
+        let differing = Arithmetic::differing(&self.spec);
         let record = self.live_incarnation(&node, incarnation)?;
-        if record.differs {
+        if record.arithmetic != Arithmetic::Matches {
             return None;
         }
-        record.differs = true;
+        record.arithmetic = differing;
         Some(vec![Event::NodeTolerated { node, incarnation, cause, at }])
     }
 

@@ -2,26 +2,11 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
+use super::Standing;
+use crate::{Incarnation, StoreId, failure::FailureKind, spec::JobSpec};
 
-use crate::{Incarnation, StoreId};
-
-/// Where a node stands.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Standing {
-    /// Its workers take part in plans.
-    Active,
-    /// It leaves: no further plan includes it.
-    Leaving,
-    /// It is fenced; the text says why.
-    Gone(String),
-    /// It does not fit the job and is fenced; the text says why.
-    Refused(String),
-}
-
-/// A node of the group.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// What the job knows of the node with one name.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
     /// Its data directory.
     pub store: StoreId,
@@ -37,26 +22,57 @@ pub struct Node {
     pub pid: u32,
     /// Where it stands.
     pub standing: Standing,
-    /// It computes other bits than the others, which this job allows.
-    pub differs: bool,
+    /// Whether it computes the same bits as the others.
+    pub arithmetic: Arithmetic,
     /// It comes and goes, and is held back until a plan takes it in again.
     pub held_back: bool,
+    /// The latest eviction or refusal that named its kind. It outlasts the incarnation.
+    pub(crate) removal: Option<(Incarnation, FailureKind)>,
+    /// The latest incarnation that had a preemption notice.
+    pub(crate) preempted: Option<Incarnation>,
 }
 
 impl Node {
     /// Whether it is a member that is not fenced.
     #[must_use]
     pub fn is_live(&self) -> bool {
-        matches!(self.standing, Standing::Active | Standing::Leaving)
+        self.fenced().is_none()
     }
 
     /// Why it is fenced, and whether for good; none while it is live.
     #[must_use]
     pub fn fenced(&self) -> Option<(&str, bool)> {
-        match &self.standing {
-            Standing::Active | Standing::Leaving => None,
-            Standing::Gone(cause) => Some((cause, false)),
-            Standing::Refused(cause) => Some((cause, true)),
+        self.standing.fenced()
+    }
+
+    /// Evicts or refuses its newest incarnation. The logs of older releases name no `kind`.
+    pub(super) fn fence(&mut self, standing: Standing, kind: Option<FailureKind>) {
+        self.standing = standing;
+        if let Some(kind) = kind {
+            self.removal = Some((self.incarnation, kind));
         }
+    }
+
+    /// Whether its latest removal, of any incarnation, was of this kind.
+    pub(crate) fn was_removed_for(&self, kind: FailureKind) -> bool {
+        self.removal.is_some_and(|(_, removed)| removed == kind)
+    }
+}
+
+/// How a node's results compare with those of the others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Arithmetic {
+    /// No difference is known.
+    Matches,
+    /// Its canary digest differs, which a job without exact arithmetic allows.
+    Tolerated,
+    /// A failed integrity check has named it, without enough evidence to remove it (SDC-1).
+    Suspect,
+}
+
+impl Arithmetic {
+    /// Of a member whose results differ. Only a job with exact arithmetic has integrity checks.
+    pub(crate) fn differing(spec: &JobSpec) -> Self {
+        if spec.exact { Self::Suspect } else { Self::Tolerated }
     }
 }

@@ -2,17 +2,17 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use crate::hosts::HostChange;
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId,
     admission::TokenChange,
     explosion::Rise,
     failure::FailureKind,
+    hosts::HostChange,
     incident::LastStep,
     plan::{Plan, Seal, Timestamp},
-    plan_cause::PlanCause,
     reforming::Reforming,
     report::{Digests, FinalReport, ResumeTiming},
+    state::plan_cause::PlanCause,
 };
 
 /// A change of the replicated state, applied by `JobState::execute`.

@@ -17,7 +17,7 @@ pub use event::Event;
 pub use heartbeat::{FinalChecksums, Heartbeat};
 pub use message::{AgentMessage, Assignment, Frame, FromWorker, ToWorker};
 
-use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobState};
+use crate::{entry::Entry, planner::Effect, replicated::StateMachine, unstable::JobState};
 
 /// What the leader is to do now.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -29,7 +29,24 @@ pub struct Decision {
     pub waiting: Option<String>,
 }
 
-/// The state machine that the control group replicates.
+impl StateMachine for JobState {
+    type Command = Entry;
+    type Event = Event;
+
+    fn apply(&mut self, entry: Entry) -> Vec<Event> {
+        entry.apply(self)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.to_snapshot()
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, String> {
+        Self::from_snapshot(bytes)
+    }
+}
+
+/// The state machine that the control group replicates. Its clones share the state.
 #[derive(Clone, Debug)]
 pub struct ReplicatedJob(pub Arc<JobState>);
 

@@ -14,7 +14,7 @@ use job::{
     NodeId,
     mesh::Mesh,
     unstable::{
-        Event,
+        Event, Timeline,
         record::{Condition, ResultDigests},
     },
 };
@@ -131,7 +131,7 @@ impl Journal {
             let end = (!view.is_going()).then_some(history.incidents.until().0);
             view.nodes.fill_from(history, end);
             if self.events.iter().next().is_none() {
-                view.ranks = history.incidents.ranks();
+                view.ranks = Timeline::of(&history.incidents).ranks();
             }
         }
         let going = overview.filter(|overview| !overview.condition.has_ended());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use job::{
     Incarnation, NodeId,
     incident::History,
-    unstable::{Event, record::without_layout},
+    unstable::{Event, Timeline, record::without_layout},
 };
 use serde::Serialize;
 
@@ -93,7 +93,9 @@ impl<'a> Nodes<'a> {
             return;
         }
         let incidents = history.incidents.list();
-        let first = incidents.first().map_or(history.incidents.ranks(), |first| &first.mesh_before);
+        let first = incidents
+            .first()
+            .map_or(Timeline::of(&history.incidents).ranks(), |first| &first.mesh_before);
         first.iter().for_each(|node| self.set(node, history.founded.0, State::Training, ""));
         for incident in incidents {
             let after = BTreeSet::from_iter(&incident.mesh_after);

@@ -8,8 +8,8 @@ use job::{
     incident::{self, History},
     reforming::LOST_QUORUM,
     unstable::{
-        Event,
-        record::{Pause, without_layout},
+        Event, Timeline,
+        record::{Overview, Pause, without_layout},
     },
 };
 use serde::Serialize;
@@ -243,10 +243,12 @@ impl<'a> WallTime<'a> {
     /// that began after the history was written.
     fn prefer_measured(&mut self) -> usize {
         // The history of an older release has no figures that the logs lack.
-        let history = self.history.filter(|history| history.overview().is_some() || self.end == 0);
+        let history = self
+            .history
+            .filter(|history| Overview::recorded_in(history).is_some() || self.end == 0);
         let mut measured = std::mem::take(&mut self.measured);
         if let Some(History { incidents: known, .. }) = history {
-            for (incident, pause) in known.with_pauses() {
+            for (incident, pause) in Timeline::of(known).with_pauses() {
                 let row = Incident::measured(incident, pause, known.until().0);
                 measured.entry(incident.noticed.0).or_insert(row);
             }

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use actors::observer::{self, COLLECTIVE_BROKE};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use job::{
-    incident::{Incident, Incidents},
+    incident::Incident,
     message::Broken,
-    unstable::{Event, record::Pause},
+    unstable::{Event, Timeline, record::Pause},
 };
 
 use super::{Agents, no_job, records, stacks};
@@ -67,7 +67,7 @@ pub(in crate::command) fn run(
             let local = if remote.names_job() { None } else { report::latest_history(job.dump) };
             let newest =
                 local.into_iter().chain(shared).max_by_key(job::incident::History::version);
-            newest.map(|history| history.incidents)
+            newest.map(|history| Timeline::of(&history.incidents).clone())
         }
     };
     let incidents = merge_incidents(&records, known.as_ref());
@@ -105,8 +105,8 @@ pub(in crate::command) fn run(
 }
 
 /// The job has only the latest incidents, and a log only those since its node joined.
-fn merge_incidents(records: &[String], known: Option<&Incidents>) -> Vec<(Arc<Incident>, Pause)> {
-    let known = known.into_iter().flat_map(Incidents::with_pauses);
+fn merge_incidents(records: &[String], known: Option<&Timeline>) -> Vec<(Arc<Incident>, Pause)> {
+    let known = known.into_iter().flat_map(Timeline::with_pauses);
     let known = known.map(|(incident, pause)| (Arc::clone(incident), pause));
     // A logged one has ended, while an old copy of the history may still have it open.
     let all = known.chain(records.iter().filter_map(|line| logged_incident(line)));

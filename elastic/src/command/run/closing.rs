@@ -3,16 +3,19 @@
 use std::path::{Path, PathBuf};
 
 use actors::{
-    agent::{Ended, Outcome},
-    unstable::JobRecord,
+    agent::Outcome,
+    unstable::{Ended, JobRecord},
 };
 use common::print::quoted;
 use config::Config;
 use job::{
     NodeId, Step,
     failure::FailureKind,
-    state::{JobState, Phase},
-    unstable::record::{Condition, Overview},
+    state::Phase,
+    unstable::{
+        JobState,
+        record::{Condition, Overview},
+    },
 };
 
 use super::recovery;

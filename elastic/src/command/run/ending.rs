@@ -1,12 +1,15 @@
 //! What a node says and returns once its agent has ended.
 
-use actors::agent::{Ended, Outcome};
+use actors::{agent::Outcome, unstable::Ended};
 use config::Config;
 use job::{
     NodeId,
     failure::FailureKind,
-    state::{JobState, Phase, Standing},
-    unstable::record::{Overview, StopCause},
+    state::{Phase, Standing},
+    unstable::{
+        JobState,
+        record::{Overview, StopCause},
+    },
 };
 
 use super::{closing, explosion, leave_result, leave_weights, signals::Received};
@@ -154,7 +157,7 @@ fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Sta
 
 #[cfg(test)]
 mod tests {
-    use job::{Era, Incarnation, StoreId, command::Command, plan::Timestamp};
+    use job::{Era, Incarnation, StoreId, plan::Timestamp, unstable::Command};
 
     use super::*;
 
@@ -199,7 +202,7 @@ mod tests {
             let case = format!("{commands:?}, {kind:?}");
             let mut job = JobState::found(spec(), Era(0), AT);
             for command in [admit(&node, 1)].into_iter().chain(commands) {
-                job.apply(command);
+                job.execute(command);
             }
             let outcome = Outcome::Failed("the save failed".into(), false);
             let ended = Ended { outcome, state: Some(job.into()), speaks: true };
@@ -213,12 +216,12 @@ mod tests {
         let at = AT;
         for a_leaves in [false, true] {
             let mut job = JobState::found(spec(), Era(0), at);
-            job.apply(admit(&a, 1));
+            job.execute(admit(&a, 1));
             if a_leaves {
-                job.apply(Command::Leave { node: a.clone(), incarnation: Incarnation(1), at });
+                job.execute(Command::Leave { node: a.clone(), incarnation: Incarnation(1), at });
             }
-            job.apply(Command::StopJob { at });
-            job.apply(admit(&b, 1));
+            job.execute(Command::StopJob { at });
+            job.execute(admit(&b, 1));
             let found = [(&a, false), (&a, true), (&b, false)];
             let found = found.map(|(node, had_notice)| is_preempted(&job, node, had_notice));
             assert_eq!(found, [false, a_leaves, a_leaves]);

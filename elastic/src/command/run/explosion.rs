@@ -1,6 +1,6 @@
 //! A job that ends with an exploded loss is no success, but its weights are exported (DIV-2).
 
-use actors::agent::{Ended, Outcome};
+use actors::{agent::Outcome, unstable::Ended};
 use config::Config;
 use dcp::{Dir, Folder, folder::Record};
 use job::explosion::Rise;

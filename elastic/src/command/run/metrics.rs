@@ -4,7 +4,10 @@
 
 use std::{path::PathBuf, sync::atomic::AtomicU64, time::Duration};
 
-use actors::agent::{Request as Ask, Response as Answer, Status};
+use actors::{
+    agent::{Request as Ask, Response as Answer},
+    unstable::admin::Status,
+};
 use config::Config;
 use hyper::{Request, StatusCode, body::Incoming};
 use job::state::Standing;
@@ -35,7 +38,7 @@ async fn respond(folder: PathBuf, request: Request<Incoming>) -> http::Response 
         return http::error(StatusCode::NOT_FOUND, "metrics are served at /metrics");
     }
     match actors::agent::request(&folder, &Ask::Status).await {
-        Ok(Answer::Status(status)) => http::ok(FORMAT, text(&status)),
+        Ok(Answer::Status(status)) => http::ok(FORMAT, text(&(*status).into())),
         _ => http::error(StatusCode::SERVICE_UNAVAILABLE, "the agent does not answer"),
     }
 }
@@ -109,7 +112,7 @@ fn job(registry: &mut Registry, status: &Status) {
 
     let nodes = Family::<Labels, Gauge>::default();
     for state in ["active", "leaving", "refused", "gone"] {
-        let of = |node: &&job::state::Node| standing(&node.standing) == state;
+        let of = |node: &&job::unstable::Node| standing(&node.standing) == state;
         let count = job.nodes.values().filter(of).count();
         nodes.get_or_create(&label("state", state)).set(i64::try_from(count).unwrap_or(i64::MAX));
     }

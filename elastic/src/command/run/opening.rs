@@ -2,7 +2,7 @@
 
 use common::{console, print::quoted};
 use config::Config;
-use job::{mesh::Mesh, model::PRETRAINED, state::JobState};
+use job::{mesh::Mesh, model::PRETRAINED, unstable::JobState};
 
 use super::restart::Restart;
 use crate::{

@@ -6,7 +6,7 @@ use std::{
 };
 
 use config::Config;
-use job::{Generation, mesh::Mesh, report::Progress, state::JobState};
+use job::{Generation, mesh::Mesh, report::Progress, unstable::JobState};
 
 use super::progress::clock;
 

@@ -12,7 +12,12 @@ pub(super) use actors::unstable::format_duration as clock;
 use actors::{agent::Options, unstable::Notice};
 use common::print::bytes;
 use config::{Config, schema::ComputePrecision};
-use job::{NodeId, failure::FailureKind, report::Progress, state::JobState, unstable::Event};
+use job::{
+    NodeId,
+    failure::FailureKind,
+    report::Progress,
+    unstable::{Event, JobState},
+};
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{

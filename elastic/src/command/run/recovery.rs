@@ -11,9 +11,8 @@ use actors::observer::stacks::printable;
 use job::{
     incident::Incident,
     plan::Purpose,
-    state::JobState,
     unstable::{
-        Event,
+        Event, JobState,
         record::{Pause, StopCause, without_layout},
     },
 };

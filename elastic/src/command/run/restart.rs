@@ -2,14 +2,12 @@
 
 use std::path::Path;
 
-use actors::agent::restart::{Policy, Previous, Revision};
-use actors::unstable::EntryPolicy;
-use config::{Config, RECONFIGURE, Resolved};
-use job::{
-    Step,
-    failure::FailureKind,
-    state::{JobState, Phase},
+use actors::{
+    agent::restart::{Policy, Previous, Revision},
+    unstable::EntryPolicy,
 };
+use config::{Config, RECONFIGURE, Resolved};
+use job::{Step, failure::FailureKind, state::Phase, unstable::JobState};
 
 use super::{
     batch::{self, kept_micro_batches},
@@ -234,7 +232,7 @@ impl Policy for Restart {
         Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
     }
 
-    fn retries(&self, job: &JobState) -> bool {
+    fn retries(&self, job: &job::state::JobState) -> bool {
         matches!(job.failure(), Some(FailureKind::Diverged(_)))
             && serde_json::from_str(&job.spec.config).is_ok_and(|job: Config| job.may_roll_back())
     }

@@ -6,8 +6,9 @@ use std::{
 };
 
 use actors::{
-    agent::{Ended, Error as AgentError, Options, Outcome},
+    agent::{Error as AgentError, Options, Outcome},
     control_group::{self, StoreError},
+    unstable::Ended,
 };
 use job::{failure::FailureKind, state::Phase};
 

@@ -10,13 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::agent::{Ended, Outcome};
+use actors::{agent::Outcome, unstable::Ended};
 use config::Config;
 use job::{
     NodeId, Step,
     incident::LastStep,
-    state::{JobState, Phase},
-    unstable::record::Pause,
+    state::Phase,
+    unstable::{JobState, record::Pause},
 };
 use serde::Serialize;
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use appender::{Appender, LogFile};
 use config::Config;
-use job::{Era, Generation, plan::Timestamp, report::Progress, state::JobState};
+use job::{Era, Generation, plan::Timestamp, report::Progress, unstable::JobState};
 
 use super::pace::Measured;
 

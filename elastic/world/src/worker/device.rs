@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     worker_errors::WorkerError,
-    world::{Event, Seen},
+    world::{Event, Hosting, Seen},
 };
 
 /// Compute polls the abort flag between blocks, in the forward and the backward pass.
@@ -399,7 +399,7 @@ impl World {
         let state = match from {
             Restore::Initial => Some(History::default()),
             Restore::Checkpoint { step } => {
-                let saved = self.truth().and_then(|job| job.checkpoints.get(step));
+                let saved = self.state().and_then(|job| job.checkpoints.get(step));
                 let stage = saved.filter(|_| self.memory.is_bucket()).map_or("", |of| &of.stage);
                 let storage = &self.nodes[worker.node].storage;
                 Some(storage.load(step.0, stage).map_err(Failure::Damaged)?)

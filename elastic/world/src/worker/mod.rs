@@ -23,8 +23,7 @@ use job::{
     failure::FailureKind,
     plan::{Shard, WorkerRef},
     report::Digests,
-    state::JobState,
-    unstable::{FromWorker, ToWorker},
+    unstable::{FromWorker, JobState, ToWorker},
 };
 
 use crate::{

@@ -5,11 +5,11 @@
 
 use job::{
     Era, Generation,
-    reforming::empty_plan,
     report::{WorkerReport, WorkerState},
-    state::JobState,
     supervised::{Lost, Supervised},
-    unstable::{Assignment, FromWorker, ToWorker},
+    unstable::{
+        Assignment, FromWorker, JobState, ToWorker, era::empty_plan, supervised::record_message,
+    },
 };
 
 use super::{Context, Worker, Workers};
@@ -71,7 +71,7 @@ impl Worker {
             FromWorker::SaveFailed(failed) => failed.era == era,
             FromWorker::Sealed(sealed) if sealed.generation == Generation(0) => {
                 if let Some(ready) = self.rejoining.take() {
-                    self.known.on_message(ready);
+                    record_message(&mut self.known, ready);
                 }
                 true
             }

@@ -6,7 +6,7 @@ use job::{
     Generation, Step, WorkerId,
     report::{Progress, SaveFailed, ShardSaved},
     supervised::Urgency,
-    unstable::FromWorker,
+    unstable::{FromWorker, supervised::record_message},
 };
 
 use super::{Context, Workers};
@@ -45,7 +45,7 @@ impl Workers {
         self.act_on(cx, id, &mut message);
         self.running
             .get_mut(&id)
-            .map_or(Urgency::Routine, |worker| worker.known.on_message(message))
+            .map_or(Urgency::Routine, |worker| record_message(&mut worker.known, message))
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]

@@ -8,7 +8,7 @@ use dcp::{
     Folder,
     folder::{Commit, Record, live},
 };
-use job::{state::JobState, unstable::recovery};
+use job::unstable::JobState;
 use serde::{Deserialize, Serialize};
 
 use super::append_unless;
@@ -22,7 +22,7 @@ pub(crate) struct Marks {
 
 impl Marks {
     pub(crate) fn of(job: &JobState) -> Self {
-        Self { recovery: recovery::marks(job).to_vec() }
+        Self { recovery: job.recovery_marks().to_vec() }
     }
 
     /// The marks of the latest commit among `records`, if it has any.
@@ -38,7 +38,7 @@ impl Marks {
 pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
     let records = dcp::unstable::known_history(folder).map_err(|error| error.to_string());
     match records.and_then(|records| Marks::read(folder, &records)) {
-        Ok(Some(marks)) => recovery::set_marks(job, marks.recovery),
+        Ok(Some(marks)) => job.set_recovery_marks(marks.recovery),
         Ok(None) => {}
         Err(why) => tracing::warn!(why, "cannot read which checkpoints are recovery checkpoints"),
     }
@@ -71,8 +71,8 @@ mod tests {
 
     use dcp::{FileDigest, digest::Digest, folder::stage_name};
     use job::{
-        Era, Step, command::Command, divergence::Divergence, plan::Timestamp, report::FinalReport,
-        state::Phase,
+        Era, Step, divergence::Divergence, plan::Timestamp, report::FinalReport, state::Phase,
+        unstable::Command,
     };
 
     use super::*;
@@ -96,7 +96,7 @@ mod tests {
         });
         let mut job =
             JobState::found(spec(), Era(era), Timestamp(0)).going_on(recorded(commits.into()));
-        recovery::set_marks(&mut job, vec![stage_name(era, 1, 5)]);
+        job.set_recovery_marks(vec![stage_name(era, 1, 5)]);
         folder.append(0, &Record::Genesis(genesis())).unwrap();
         assert!(storage::publish(folder, &job).is_ok());
         job
@@ -121,7 +121,7 @@ mod tests {
         let resumes_from = || restart::find(&folder, None).unwrap().unwrap().job.checkpoint;
         assert_eq!(resumes_from(), Some(Step(5)));
         let why = Divergence { first: Step(8), last: Step(9) }.to_string();
-        job.apply(Command::Fail { why, final_: true, at: Timestamp(1) });
+        job.execute(Command::Fail { why, final_: true, at: Timestamp(1), kind: None });
         restart::record_end(&folder, &job, 1);
         assert_eq!(resumes_from(), Some(Step(2)));
     }
@@ -143,7 +143,7 @@ mod tests {
             let folder = Folder::open(dir.path()).unwrap();
             let mut job = saved_job(&folder, 0);
             job.phase = Phase::Stopping;
-            job.apply(end);
+            job.execute(end);
             assert!(!job.is_recovery_checkpoint(Step(5)));
             let records = [(); 2].map(|()| {
                 assert!(storage::publish(&folder, &job).is_ok());

@@ -4,7 +4,7 @@ use dcp::{
     Folder,
     folder::{Error, Genesis, Record, newest_era, next_seq},
 };
-use job::state::{JobState, hex};
+use job::{state::hex, unstable::JobState};
 use transport::control::Authority;
 
 use super::{genesis, started_over};

@@ -8,7 +8,7 @@ use std::{
 };
 
 use dcp::Folder;
-use job::{Incarnation, state::JobState};
+use job::{Incarnation, unstable::JobState};
 
 use crate::clock;
 

@@ -11,7 +11,7 @@ use crate::{
     planner::{Limits, first_of, growth, layout, mesh, view::View, worker_errors},
     report::{WorkerReport, WorkerState},
     spec::SELF_MANAGED,
-    state::JobState,
+    unstable::JobState,
 };
 
 /// The share of the cost for a silent node. On spot machines, it is usually dead.

@@ -143,7 +143,10 @@ fn permanent_checkpoints_are_neither_retired_nor_counted() {
     world.step(12);
     world.view.verified.insert(Step(11), Ok(()));
     check(&mut world, &["retire 2", "retire 6"]);
-    assert_eq!(Vec::from_iter(world.state.permanent_checkpoints()), [Step(4), Step(9)]);
+    assert_eq!(
+        Vec::from_iter(world.state.to_released().permanent_checkpoints()),
+        [Step(4), Step(9)]
+    );
 }
 
 #[test]
@@ -280,7 +283,7 @@ fn div_1_a_host_without_failure_kinds_still_fails_a_diverged_job() {
     let mut world = World::training(2, |_| {});
     let why = crate::divergence::Divergence { first: Step(3), last: Step(9) }.to_string();
     world.worker(2).state = WorkerState::Fatal(why.clone());
-    let decision = decide(&world.state, &world.view, &LIMITS, [7; 32]);
+    let decision = decide(&world.state.to_released(), &world.view, &LIMITS, [7; 32]);
     assert_eq!(
         decision.commands,
         [crate::command::Command::Fail { why, final_: true, at: world.view.clock }]

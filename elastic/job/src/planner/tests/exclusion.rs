@@ -77,7 +77,7 @@ impl Fleet {
         let mesh = state.mesh();
         let members = &state.plan.as_ref().unwrap().members;
         let lineage = state.chain.last().map(|link| (link.era, link.generation));
-        let sealed_mesh = state.ext().sealed_mesh.or_else(|| {
+        let sealed_mesh = state.sealed_mesh.or_else(|| {
             state.spec.parallel.fit(Sharding::Zero3, state.sealed_members.len() as u32, None)
         });
         for member in members {

@@ -1,8 +1,7 @@
 //! A graceful departure from a sharded job with peer copies (STOP-1).
 
 use super::*;
-use crate::peers::Tolerance;
-use crate::preemption::StopCause;
+use crate::{peers::Tolerance, state::preemption::StopCause};
 
 /// Three ranks, each of which holds its shard and a copy of the previous rank's.
 fn ring() -> World {

@@ -1,10 +1,7 @@
 //! Which nodes are excluded, and above all which are not.
 
 use super::*;
-use crate::{
-    reforming::inherit_history,
-    unstable::hosts::{Cause, Exclusion, HostChange},
-};
+use crate::unstable::hosts::{Cause, Exclusion, HostChange};
 
 impl World {
     pub(super) fn fail(&mut self, number: u64, kind: FailureKind) {
@@ -62,12 +59,12 @@ fn a_node_is_out_after_five_crashes_unless_it_is_needed_or_readmitted() {
     assert_eq!((world.members(), world.excluded()), (vec![1, 2], vec![("n3", Cause::Failures)]));
 
     let mut next = JobState::found(world.state.spec.clone(), Era(2), world.view.clock);
-    inherit_history(&mut next, &world.state);
+    next.inherit_history(&world.state);
     let stored = serde_json::to_string(&next.history()).unwrap();
     let mut next = JobState::found(next.spec, Era(3), world.view.clock);
     next.continue_history(serde_json::from_str(&stored).unwrap(), "", world.view.clock);
     let next = JobState::from_snapshot(&next.to_snapshot()).unwrap();
-    assert_eq!(next.ext().hosts, world.state.ext().hosts, "a new era, and then a restart");
+    assert_eq!(next.hosts, world.state.hosts, "a new era, and then a restart");
 
     let mut short = world.clone();
     short.report(2).leaving = true;
@@ -177,7 +174,8 @@ fn sdc_1_a_quarantined_node_joins_once_it_is_readmitted() {
 fn a_node_whose_links_were_broken_can_replace_a_bad_host_once_it_has_trained_again() {
     let mut world = World::training(2, |_| {});
     let incarnation = world.state.nodes[&id(2)].incarnation;
-    world.state.record_removal(&id(2), incarnation, Some(FailureKind::BrokenLinks));
+    world.state.nodes.get_mut(&id(2)).unwrap().removal =
+        Some((incarnation, FailureKind::BrokenLinks));
     world.crash(&[2]);
     world.fail(2, FailureKind::Crashed);
     world.settle();

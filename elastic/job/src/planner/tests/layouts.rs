@@ -85,7 +85,7 @@ fn a_measured_job_moves_to_replicas_within_zones_and_then_stays() {
     resume(&mut world);
     let (mesh, members) = (world.state.mesh(), world.members());
     assert!(world.state.plan.as_ref().unwrap().reason.starts_with("another layout is faster; "));
-    assert_eq!(world.state.ext().layout_changes.len(), 1);
+    assert_eq!(world.state.layout_changes.len(), 1);
     assert_eq!((mesh.replicas, mesh.shards), (4, 2));
     assert!(members.chunks(2).all(|pair| pair[0] % 2 == pair[1] % 2), "{members:?}");
     assert_eq!(JobState::from_snapshot(&world.state.to_snapshot()).unwrap().mesh(), mesh);

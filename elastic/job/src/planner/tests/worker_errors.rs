@@ -201,7 +201,7 @@ fn blame_1_errors_are_forgotten_once_the_job_has_got_past_their_step() {
     let mut world = World::training(2, |_| ());
     world.worker(2).state = WorkerState::Fatal("no memory".into());
     world.follow();
-    assert!(!world.state.ext().worker_errors.is_empty());
+    assert!(!world.state.worker_errors.is_empty());
     world.settle();
-    assert!(world.state.ext().worker_errors.is_empty());
+    assert!(world.state.worker_errors.is_empty());
 }

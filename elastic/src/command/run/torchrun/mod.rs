@@ -20,12 +20,14 @@ use std::{
     time::Duration,
 };
 
-use actors::agent::{
-    Outcome, Proposal, Wish,
-    restart::{Policy, Previous, Revision},
+use actors::{
+    agent::{
+        Outcome, Proposal, Wish,
+        restart::{Policy, Previous, Revision},
+    },
+    unstable::{EntryPolicy, Notice, UNKNOWN_DEADLINE},
 };
-use actors::unstable::{EntryPolicy, Notice, UNKNOWN_DEADLINE};
-use job::{state::JobState, unstable::Event};
+use job::unstable::Event;
 use nix::sys::signal::Signal;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -233,7 +235,7 @@ impl Policy for RunAgain {
         Ok(Revision { proposal: self.0.clone(), changes: Vec::new() })
     }
 
-    fn retries(&self, _: &JobState) -> bool {
+    fn retries(&self, _: &job::state::JobState) -> bool {
         false
     }
 }

@@ -20,9 +20,9 @@ use std::{
 };
 
 use actors::{
-    agent::{Ended, Options, Outcome},
+    agent::{Options, Outcome},
     unstable::{
-        Vitals,
+        Ended, Vitals,
         command::{Client, MAX_WAITING},
         stall,
     },
@@ -31,8 +31,8 @@ use config::Config;
 use job::{
     NodeId,
     plan::Timestamp,
-    state::{JobState, Phase},
-    unstable::Event,
+    state::Phase,
+    unstable::{Event, JobState},
 };
 
 use self::{

@@ -7,12 +7,9 @@ use actors::unstable::{
     Vitals,
     stall::{self, Change},
 };
-use job::{
-    state::JobState,
-    unstable::{
-        Event,
-        record::{Condition, Overview, StopCause},
-    },
+use job::unstable::{
+    Event, JobState,
+    record::{Condition, Overview, StopCause},
 };
 use reqwest::Url;
 use serde_json::json;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     NodeId,
-    state::{JobState, Node},
+    unstable::{JobState, Node},
 };
 
 /// A node without a rank, as `elastic status` shows it.
@@ -35,15 +35,13 @@ impl JobState {
     }
 
     /// In the leader's status: the nodes that do not train.
-    #[doc(hidden)]
     #[must_use]
     pub fn standbys(&self) -> &[Standby] {
-        &self.ext().standbys
+        &self.standbys
     }
 
     /// For the copy in an agent's status. The reasons follow from heartbeats, and are not replicated.
-    #[doc(hidden)]
     pub fn report_standbys(&mut self, standbys: Vec<Standby>) {
-        self.ext_mut().standbys = standbys;
+        self.standbys = standbys;
     }
 }

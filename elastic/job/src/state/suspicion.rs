@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Generation, Incarnation, NodeId,
+    era::former,
     failure::FailureKind,
     plan::{Restore, Timestamp, WorkerRef},
-    reforming::former,
-    state::{JobState, Node, Standing},
-    unstable::Event,
+    state::Standing,
+    unstable::{Event, JobState, Node},
 };
 
 const MAX_EVICTED_LEAVERS: usize = 256;
@@ -44,7 +44,6 @@ pub(crate) fn among<'a>(
 impl JobState {
     /// Whether a node was evicted on a suspicion. It keeps its workers, and is admitted again
     /// under the same incarnation.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_return(&self, name: &NodeId) -> bool {
         self.is_going()
@@ -55,7 +54,7 @@ impl JobState {
     pub(crate) fn reinstate(&mut self, name: NodeId, at: Timestamp) -> Option<Event> {
         let Node { incarnation, address, .. } =
             *self.nodes.get(&name).filter(|_| self.may_return(&name))?;
-        let leaves = self.ext_mut().evicted_leavers.remove(&incarnation);
+        let leaves = self.evicted_leavers.remove(&incarnation);
         self.nodes.get_mut(&name)?.standing =
             if leaves { Standing::Leaving } else { Standing::Active };
         Some(Event::NodeAdmitted { node: name, incarnation, address, at })
@@ -63,7 +62,7 @@ impl JobState {
 
     /// A drain still holds when the node returns. Most never do.
     pub(crate) fn remember_leaver(&mut self, incarnation: Incarnation) {
-        let leavers = &mut self.ext_mut().evicted_leavers;
+        let leavers = &mut self.evicted_leavers;
         leavers.insert(incarnation);
         if leavers.len() > MAX_EVICTED_LEAVERS {
             leavers.pop_first();
@@ -87,12 +86,11 @@ impl JobState {
     /// The workers that may hold the newest state: the ranks of the last sealed generation and,
     /// until its first step, those that it left out.
     pub(crate) fn holders(&self) -> impl Iterator<Item = &WorkerRef> {
-        self.sealed_members.iter().chain(&self.ext().left_out)
+        self.sealed_members.iter().chain(&self.left_out)
     }
 
     /// Whether a rank of the last sealed generation is out on a suspicion, or has not followed into
     /// this era. Until the next seal, the same goes for those that it left out.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_silent_ranks(&self) -> bool {
         let is_silent = |worker: &WorkerRef| {
@@ -108,13 +106,13 @@ impl JobState {
     pub(crate) fn leave_out(&mut self, members: &[WorkerRef], restore: &Restore) {
         let (stays, is_live) = (among(members), matches!(restore, Restore::Live { .. }));
         let out = self.holders().filter(|of| is_live && !stays(of) && self.may_be_alive(of));
-        self.ext_mut().left_out = out.cloned().collect();
+        self.left_out = out.cloned().collect();
     }
 
     /// Counts the failure of the newest plan as a suspicion, once.
     pub(crate) fn excuse(&mut self, at: Timestamp) {
         let generation = self.generation();
-        self.ext_mut().excused = Some(match self.ext().excused {
+        self.excused = Some(match self.excused {
             Some(known) if known.generation == generation => known,
             Some(known) => Excused { count: known.count + 1, generation, ..known },
             None => Excused { count: 1, since: at, generation },
@@ -123,7 +121,7 @@ impl JobState {
 
     /// Call it whenever `failures_in_a_row` may have fallen.
     pub(crate) fn trim_excused(&mut self) {
-        let (failures, excused) = (self.failures_in_a_row, &mut self.ext_mut().excused);
+        let (failures, excused) = (self.failures_in_a_row, &mut self.excused);
         excused.iter_mut().for_each(|excused| excused.count = excused.count.min(failures));
         excused.take_if(|excused| excused.count == 0);
     }

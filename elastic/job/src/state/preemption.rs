@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Incarnation, NodeId,
     plan::Timestamp,
-    state::{JobState, Phase},
-    unstable::Event,
+    state::Phase,
+    unstable::{Event, JobState},
 };
 
 /// Why a job saved and stopped before its last step.
@@ -34,33 +34,28 @@ impl StopCause {
 
 impl JobState {
     /// Whether the newest process start of this node has had a preemption notice.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_preempted(&self, name: &NodeId) -> bool {
-        let incarnation = self.nodes.get(name).map(|node| &node.incarnation);
-        incarnation.is_some() && self.ext().preempted.get(name) == incarnation
+        self.nodes.get(name).is_some_and(|node| node.preempted == Some(node.incarnation))
     }
 
     /// The cause of the latest stop, until the job has taken another step.
-    #[doc(hidden)]
     #[must_use]
     pub fn stop_cause(&self) -> Option<StopCause> {
-        self.ext().totals.stop
+        self.incidents.totals.stop
     }
 
     /// The same, until a node has started the job again.
-    #[doc(hidden)]
     #[must_use]
     pub fn stop_in_force(&self) -> Option<StopCause> {
-        let totals = &self.ext().totals;
+        let totals = &self.incidents.totals;
         if totals.restarted_by.is_some() { None } else { totals.stop }
     }
 
     /// Whether the admission of this incarnation has started a stopped job again.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_restarted_by(&self, incarnation: Incarnation) -> bool {
-        self.ext().totals.restarted_by == Some((self.era, incarnation))
+        self.incidents.totals.restarted_by == Some((self.era, incarnation))
     }
 
     pub(crate) fn record_preemption(
@@ -69,11 +64,11 @@ impl JobState {
         incarnation: Incarnation,
         at: Timestamp,
     ) -> Option<Vec<Event>> {
-        self.live_incarnation(&node, incarnation)?;
-        if self.is_preempted(&node) {
+        let record = self.live_incarnation(&node, incarnation)?;
+        if record.preempted == Some(incarnation) {
             return None;
         }
-        self.ext_mut().preempted.insert(node.clone(), incarnation);
+        record.preempted = Some(incarnation);
         Some(vec![Event::NodePreempted { node, incarnation, at }])
     }
 
@@ -91,10 +86,9 @@ impl JobState {
             // Notices arrive a moment apart, so the first one may have begun an incident.
             self.incidents.add_cause(cause.reason());
         }
-        let ext = self.ext_mut();
-        ext.all_left = all_left;
-        ext.totals.stop = Some(cause);
-        ext.totals.restarted_by = None;
+        self.all_left = all_left;
+        self.incidents.totals.stop = Some(cause);
+        self.incidents.totals.restarted_by = None;
     }
 
     /// Call it for each new incarnation.
@@ -106,7 +100,7 @@ impl JobState {
             _ => self.can_start(),
         };
         let era = self.era;
-        let totals = &mut self.ext_mut().totals;
+        let totals = &mut self.incidents.totals;
         if restarts && totals.stop.is_some() {
             totals.restarted_by.get_or_insert((era, incarnation));
         }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, plan::Timestamp, state::JobState};
+use crate::{Generation, plan::Timestamp, unstable::JobState};
 
 /// How many of the latest [`PlanCause::FasterLayout`] plans the job remembers.
 pub(crate) const LAYOUT_CHANGES: usize = 3;
@@ -19,19 +19,17 @@ pub enum PlanCause {
 
 impl JobState {
     /// The cause of `generation`, if that is the newest one and has a cause.
-    #[doc(hidden)]
     #[must_use]
     pub fn plan_cause(&self, generation: Generation) -> Option<PlanCause> {
-        self.ext().plan_cause.filter(|_| generation == self.generation())
+        self.plan_cause.filter(|_| generation == self.generation())
     }
 
     /// Sets the cause of the newest plan, which was made at `at`.
     pub(crate) fn record_cause(&mut self, cause: PlanCause, at: Timestamp) {
-        let ext = self.ext_mut();
-        ext.plan_cause = Some(cause);
+        self.plan_cause = Some(cause);
         if cause == PlanCause::FasterLayout {
-            ext.layout_changes.insert(0, at);
-            ext.layout_changes.truncate(LAYOUT_CHANGES);
+            self.layout_changes.insert(0, at);
+            self.layout_changes.truncate(LAYOUT_CHANGES);
         }
     }
 }

@@ -1,0 +1,289 @@
+//! The fold that turns plans, seals and steps into incidents and wall time.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Accounting, Incident, Totals};
+use crate::{
+    Generation, NodeId, Step,
+    plan::{Plan, Seal, Timestamp},
+    report::ResumeTiming,
+};
+
+/// How many incidents are kept.
+pub(super) const LIMIT: usize = 1000;
+
+/// And how many names in their meshes: the state of a job with thousands of nodes
+/// must fit into a message.
+const MOST_NAMES: usize = 1 << 17;
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub(crate) enum Doing {
+    #[default]
+    Startup,
+    Training,
+    Stopping,
+    Waiting,
+    Restoring,
+    Ended,
+}
+
+/// The incidents of a job and its accounting.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[serde(rename = "Incidents")]
+pub struct Timeline {
+    /// Shared by the clones of a state.
+    pub(super) list: Vec<Arc<Incident>>,
+    pub(super) forgotten: u64,
+    pub(super) accounting: Accounting,
+    pub(super) doing: Doing,
+    pub(super) mark: Option<Timestamp>,
+    pub(super) mesh: Vec<NodeId>,
+    /// The encoding has these in `StateExt`.
+    #[serde(skip)]
+    pub(crate) totals: Totals,
+}
+
+impl Timeline {
+    /// Oldest first.
+    #[must_use]
+    pub fn list(&self) -> &[Arc<Incident>] {
+        &self.list
+    }
+
+    /// Incidents beyond the kept ones.
+    #[must_use]
+    pub fn forgotten(&self) -> u64 {
+        self.forgotten
+    }
+
+    /// The accounting up to the last known moment.
+    #[must_use]
+    pub fn accounting(&self) -> Accounting {
+        self.accounting
+    }
+
+    /// The accounting with what goes on at `at` counted until then.
+    #[must_use]
+    pub fn accounting_at(&self, at: Timestamp) -> Accounting {
+        let mut until = self.clone();
+        if until.doing != Doing::Ended {
+            until.end(at);
+        }
+        until.accounting
+    }
+
+    /// Starts the clock, at founding or after a stop.
+    pub fn begin(&mut self, at: Timestamp) {
+        if let Some(mark) = self.mark {
+            self.accounting.stopped += at.0.saturating_sub(mark.0);
+        }
+        self.mark = Some(self.mark.map_or(at, |mark| mark.max(at)));
+        self.doing = Doing::Startup;
+    }
+
+    /// Whether no step was committed since the job was created or started again.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.doing == Doing::Startup
+    }
+
+    pub(crate) fn doing(&self) -> Doing {
+        self.doing
+    }
+
+    /// Adds a further cause to the open incident, if there is one.
+    pub(crate) fn add_cause(&mut self, cause: &str) {
+        if let Some(open) = self.open_incident()
+            && !open.cause.ends_with(cause)
+        {
+            open.cause = format!("{}, then {cause}", open.cause);
+        }
+    }
+
+    /// Stops the clock.
+    pub fn end(&mut self, at: Timestamp) {
+        let spent = self.advance(at);
+        match self.doing {
+            Doing::Startup => self.accounting.startup += spent,
+            Doing::Waiting => self.accounting.wait_for_nodes += spent,
+            Doing::Stopping => self.accounting.abort += spent,
+            Doing::Restoring => self.accounting.restore += spent,
+            Doing::Training | Doing::Ended => self.accounting.productive += spent,
+        }
+        self.doing = Doing::Ended;
+    }
+
+    pub(crate) fn plan(&mut self, plan: &Plan, committed: Step) {
+        let mesh: Vec<NodeId> = plan.members.iter().map(|m| m.worker.node.clone()).collect();
+        // A leader backdates `noticed` to the last step if all nodes were down since.
+        let was_down = plan.failure && plan.noticed <= plan.last_step && plan.noticed < plan.at;
+        if self.doing == Doing::Training {
+            self.totals.before_incident = Some(self.accounting);
+        }
+        match self.doing {
+            Doing::Training if was_down => {
+                self.accounting.productive += self.advance(plan.last_step);
+                self.accounting.wait_for_nodes += self.advance(plan.at);
+                self.open(plan, &mesh, committed);
+            }
+            Doing::Stopping | Doing::Restoring if was_down => {
+                self.accounting.wait_for_nodes += self.advance(plan.at);
+            }
+            Doing::Training => {
+                let productive = self.advance(plan.last_step);
+                self.accounting.productive += productive;
+                let silent = self.advance(plan.noticed);
+                if plan.failure {
+                    self.accounting.detect += silent;
+                } else {
+                    self.accounting.productive += silent;
+                }
+                self.accounting.agree += self.advance(plan.at);
+                self.open(plan, &mesh, committed);
+            }
+            Doing::Startup => self.accounting.startup += self.advance(plan.at),
+            Doing::Waiting => self.accounting.wait_for_nodes += self.advance(plan.at),
+            Doing::Stopping => self.accounting.abort += self.advance(plan.at),
+            Doing::Restoring => self.accounting.restore += self.advance(plan.at),
+            Doing::Ended => {}
+        }
+        if self.doing != Doing::Startup || !plan.members.is_empty() {
+            let at = self.until();
+            if let Some(open) = self.open_incident() {
+                open.to = plan.generation;
+                open.planned = at;
+                open.mesh_after.clone_from(&mesh);
+                if plan.failure {
+                    open.fail(&plan.reason);
+                }
+            }
+            if self.doing != Doing::Startup {
+                self.doing = if mesh.is_empty() { Doing::Waiting } else { Doing::Stopping };
+            }
+        }
+        self.mesh = mesh;
+    }
+
+    pub(crate) fn seal(&mut self, seal: &Seal, committed: Step) {
+        let spent = self.advance(seal.at);
+        match self.doing {
+            Doing::Startup => {
+                self.accounting.startup += spent;
+                if self.accounting.productive == 0 {
+                    self.totals.first_step = seal.restore.step();
+                }
+            }
+            _ => {
+                // A join or a leave waits for the step in progress, which counts.
+                match self.open_incident().is_some_and(|open| {
+                    !open.failure && open.sealed.is_none() && seal.restore.step() > open.committed
+                }) {
+                    true => self.accounting.productive += spent,
+                    false => self.accounting.abort += spent,
+                }
+                self.doing = Doing::Restoring;
+            }
+        }
+        if let Some(open) = self.open_incident() {
+            open.sealed = Some(seal.at);
+            open.tier = seal.restore.tier().into();
+            let restore = seal.restore.step();
+            open.restore = Some(restore);
+            // An earlier seal of this incident, or a new era, has set `committed` back.
+            open.steps_redone = committed.max(open.committed).0.saturating_sub(restore.0);
+        }
+    }
+
+    /// Returns false when the generation was known to be training already.
+    pub(crate) fn resume(
+        &mut self,
+        generation: Generation,
+        at: Timestamp,
+        timing: ResumeTiming,
+    ) -> bool {
+        if matches!(self.doing, Doing::Training | Doing::Ended) {
+            return false;
+        }
+        let mut spent = self.advance(at);
+        if self.doing == Doing::Startup {
+            self.accounting.startup += spent;
+            self.close_pause(timing.step_micros.min(spent));
+        } else {
+            let mut take = |micros: u64| {
+                let taken = micros.min(spent);
+                spent -= taken;
+                taken
+            };
+            let step = take(timing.step_micros);
+            self.accounting.rebuild += take(timing.rebuild_micros);
+            self.accounting.restore += take(timing.restore_micros);
+            self.accounting.agree += spent;
+            self.accounting.productive += step;
+            self.close_pause(0);
+        }
+        self.doing = Doing::Training;
+        if let Some(open) = self.open_incident() {
+            open.to = generation;
+            open.resumed = Some(at);
+            open.timing = timing;
+            let redo = open.steps_redone.saturating_mul(timing.step_micros);
+            let redo = redo.min(self.accounting.productive);
+            self.accounting.productive -= redo;
+            self.accounting.redo += redo;
+        }
+        true
+    }
+
+    /// A checkpoint held training up for so long, out of productive time.
+    pub(crate) fn stall(&mut self, at: Timestamp, micros: u64) {
+        if self.doing == Doing::Training {
+            self.accounting.productive += self.advance(at);
+        }
+        let stall = micros.min(self.accounting.productive);
+        self.accounting.productive -= stall;
+        self.accounting.checkpoint_stall += stall;
+    }
+
+    fn open(&mut self, plan: &Plan, mesh: &[NodeId], committed: Step) {
+        let from = Generation(plan.generation.0.saturating_sub(1));
+        let previous = self.list.last().and_then(|previous| previous.resumed);
+        let noticed = plan.noticed.max(previous.unwrap_or(plan.noticed));
+        self.push(Incident {
+            failure: plan.failure,
+            to: plan.generation,
+            mesh_after: mesh.to_vec(),
+            ..Incident::new(&plan.reason, from, self.mesh.clone(), committed, noticed)
+        });
+    }
+
+    pub(super) fn push(&mut self, incident: Incident) {
+        let incident = Arc::new(incident);
+        let names =
+            |incident: &Arc<Incident>| incident.mesh_before.len() + incident.mesh_after.len();
+        let most = MOST_NAMES.saturating_sub(names(&incident));
+        let mut kept: usize = self.list.iter().map(names).sum();
+        let mut gone = 0;
+        while self.list.len() - gone >= LIMIT || (kept > most && gone < self.list.len()) {
+            kept -= names(&self.list[gone]);
+            gone += 1;
+        }
+        let failures = self.list.drain(..gone).filter(|incident| incident.failure).count();
+        self.totals.forgotten_failures += failures as u64;
+        self.forgotten += gone as u64;
+        self.list.push(incident);
+    }
+
+    pub(super) fn open_incident(&mut self) -> Option<&mut Incident> {
+        self.list.last_mut().filter(|incident| incident.resumed.is_none()).map(Arc::make_mut)
+    }
+
+    /// Time since the mark, which moves on. Leaders' clocks differ: time that
+    /// seems to run backwards counts as none.
+    pub(super) fn advance(&mut self, to: Timestamp) -> u64 {
+        let mark = *self.mark.get_or_insert(to);
+        let spent = to.0.saturating_sub(mark.0);
+        self.mark = Some(mark.max(to));
+        spent
+    }
+}

@@ -1,0 +1,166 @@
+//! Keeps an agent's records of its workers up to date with the job's state and their messages.
+
+use super::{Lost, Supervised, Urgency};
+use crate::{
+    Generation, WorkerId,
+    plan::{Plan, Stop, WorkerRef},
+    report::{ShardSaved, WorkerReport, WorkerState},
+    unstable::{Assignment, FromWorker, JobState, PlanCause, ToWorker},
+};
+
+/// Durable shards that are reported at most: older saves were overtaken.
+const MOST_SAVED: usize = 4;
+
+/// Plans of which a worker's rank is remembered: what it says of a step may come after
+/// plans that followed.
+const MOST_RANKS: usize = 4;
+
+/// Gone workers that are remembered at most.
+const MOST_LOST: usize = 16;
+
+/// The plan and the seal that the worker, called `name` in `state`, has not been told.
+pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> Vec<ToWorker> {
+    let mut orders = Vec::new();
+    let Some(plan) = state.plan.as_ref().filter(|_| worker.report.state == WorkerState::Ready)
+    else {
+        return orders;
+    };
+    let rank = plan.members.iter().position(|member| member.worker == *name);
+    let rank = rank.map(|rank| rank as u32);
+    // A plan that never had and does not have this worker is not its business.
+    let concerns = rank.is_some() || worker.told_plan > Generation(0);
+    if concerns && worker.told_plan < plan.generation {
+        // A rank that has missed a failure would wait for a step boundary that never comes.
+        let is_replaced = state
+            .chain
+            .last()
+            .is_some_and(|link| link.era == state.era && link.generation > worker.told_plan);
+        let aborts = worker.rank_in(worker.told_plan).is_some()
+            && worker.told_plan.next() < plan.generation
+            && (is_replaced || state.is_recovering());
+        // It gets a stand-in for the missed plan: all ranks must have the same newest one.
+        if aborts {
+            let (generation, members) = (worker.told_plan.next(), Vec::new());
+            let missed =
+                Plan { generation, members, shares: None, stop: Stop::Now, ..plan.clone() };
+            orders.push(ToWorker::Plan(Assignment::new(missed, None)));
+        }
+        worker.told_plan = plan.generation;
+        worker.ranks.extend(rank.map(|rank| (plan.generation, rank)));
+        let surplus = worker.ranks.len().saturating_sub(MOST_RANKS);
+        worker.ranks.drain(..surplus);
+        worker.report.accuses = None;
+        worker.report.unloadable = None;
+        let cause = state.plan_cause(plan.generation);
+        orders.push(ToWorker::Plan(Assignment {
+            shards: state.chosen_shards(),
+            probes_links: cause == Some(PlanCause::BrokenCollective),
+            ..Assignment::new(plan.clone(), rank)
+        }));
+    }
+    if let Some(seal) = &state.seal
+        && rank.is_some()
+        && worker.told_seal < seal.generation
+        && worker.told_plan == seal.generation
+    {
+        worker.told_seal = seal.generation;
+        let leavers = Some(state.leavers().to_vec());
+        orders.push(ToWorker::Seal { seal: Box::new(seal.clone()), leavers });
+    }
+    forget_saved(&mut worker.report, state);
+    orders
+}
+
+/// Takes a message into the report.
+pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
+    let report = &mut worker.report;
+    match message {
+        FromWorker::Ready { address, digests } => {
+            report.digests = Some(digests);
+            report.address = Some(address);
+            // A word of a worker that is dying by now comes late.
+            if report.state == WorkerState::Starting {
+                report.state = WorkerState::Ready;
+            }
+        }
+        FromWorker::Sealed(sealed) => report.sealed = Some(sealed),
+        FromWorker::Accuses { generation, rank, .. } => {
+            report.accuses = Some((generation, rank));
+        }
+        FromWorker::Step(progress) => {
+            let known = report.progress.map(|known| known.generation);
+            report.progress = Some(progress);
+            if known == Some(progress.generation) {
+                return Urgency::Routine;
+            }
+        }
+        FromWorker::Restored(timing) | FromWorker::Resumed(timing) => {
+            report.resumed = Some(timing);
+            return Urgency::Routine;
+        }
+        FromWorker::Saved(shard) => {
+            let save = |shard: &ShardSaved| (shard.step, shard.era, shard.generation);
+            report.saved.retain(|known| save(known) != save(&shard));
+            report.saved.push(shard);
+            let surplus = report.saved.len().saturating_sub(MOST_SAVED);
+            report.saved.drain(..surplus);
+        }
+        FromWorker::SaveFailed(failed) => report.save_failed = Some(failed),
+        FromWorker::Unloadable { generation, why } => {
+            report.unloadable = Some((generation, why));
+        }
+        FromWorker::Finished(finished) => report.finished = Some(finished),
+        FromWorker::Failed(_, why) => report.state = WorkerState::Fatal(why),
+        FromWorker::Beat
+        | FromWorker::TurnedAway { .. }
+        | FromWorker::Broke(_)
+        | FromWorker::Activity(_)
+        | FromWorker::Crashed(_)
+        | FromWorker::Health(_)
+        | FromWorker::OutOfData(_)
+        | FromWorker::Validated { .. }
+        | FromWorker::SaveInterrupted(..)
+        | FromWorker::TokensSeen(..)
+        | FromWorker::RecoverySave(..)
+        | FromWorker::AskOutlook
+        | FromWorker::HandsOver
+        | FromWorker::ProbesLinks
+        | FromWorker::ConnectedInBackground(_)
+        | FromWorker::LossRise(_)
+        | FromWorker::SpikeSkipped(_)
+        | FromWorker::FinalChecksums(_)
+        | FromWorker::StopsAfterSave(..)
+        | FromWorker::Probed(_)
+        | FromWorker::Diagnosed(_)
+        | FromWorker::Profile(_)
+        | FromWorker::FirstProfile(_)
+        | FromWorker::LinkRate(_)
+        | FromWorker::ScriptMemory(_)
+        | FromWorker::SlowLink(_)
+        | FromWorker::TaskProgress { .. } => return Urgency::Routine,
+    }
+    Urgency::Now
+}
+
+/// Forgets what the committed state has taken up.
+pub fn prune_lost(lost: &mut Lost, state: &JobState, name: impl Fn(WorkerId) -> Option<WorkerRef>) {
+    let in_plan = |report: &WorkerReport| {
+        state.plan.as_ref().is_some_and(|plan| {
+            let name = name(report.worker);
+            plan.members.iter().any(|member| Some(&member.worker) == name.as_ref())
+        })
+    };
+    let fatal = |report: &WorkerReport| matches!(report.state, WorkerState::Fatal(_));
+    lost.0.iter_mut().for_each(|report| forget_saved(report, state));
+    // A worker that an unfinished save needs stays reported: its shard is durable.
+    lost.0.retain(|report| in_plan(report) || !report.saved.is_empty() || fatal(report));
+    let surplus = lost.0.len().saturating_sub(MOST_LOST);
+    lost.0.drain(..surplus);
+}
+
+/// Shards of saves that are committed or overtaken.
+fn forget_saved(report: &mut WorkerReport, state: &JobState) {
+    if let Some(newest) = state.checkpoints.keys().next_back() {
+        report.saved.retain(|shard| shard.step > *newest);
+    }
+}
