@@ -52,7 +52,7 @@ pub mod admin {
 pub mod agent {
     pub use crate::agent::core::{
         agent::AgentCore,
-        io::{Effect, Input, Record, Request, Setup, WorkerEvent},
+        io::{Death, Effect, Input, Record, Request, Setup, WorkerEvent},
     };
     pub use crate::agent::{
         driver::storage_queue::run_storage_task,

@@ -32,7 +32,7 @@ use crate::{
     control_group::Status,
     observer::Recorder,
     unstable::agent::{
-        AgentCore, Effect as LiveEffect, Input as LiveInput, NewEra as LiveNewEra,
+        AgentCore, Death, Effect as LiveEffect, Input as LiveInput, NewEra as LiveNewEra,
         Record as LiveRecord, Request as LiveRequest, Setup as LiveSetup,
         WorkerEvent as LiveWorkerEvent,
     },
@@ -333,7 +333,9 @@ fn live(input: AnyInput) -> LiveInput {
             Input::Peer(from, message) => LiveInput::Peer(from, message.into()),
             Input::Worker(worker, event) => LiveInput::Worker(worker, map_variants!(
                 event, WorkerEvent => LiveWorkerEvent,
-                [Spawned { pid, log }, NotSpawned(why), Dying(why), Exited(why), NotLoaded(why)]
+                [Spawned { pid, log }, NotSpawned(why), NotLoaded(why)]
+                WorkerEvent::Dying(status) => LiveWorkerEvent::Dying(death(status)),
+                WorkerEvent::Exited(status) => LiveWorkerEvent::Exited(death(status)),
                 WorkerEvent::Message(message) => LiveWorkerEvent::Message(message.into()),
             )),
         ),
@@ -344,6 +346,14 @@ fn live(input: AnyInput) -> LiveInput {
                 LiveInput::Worker(worker, LiveWorkerEvent::Message(message.into())),
         ),
     }
+}
+
+/// A released driver passes only a text. The literals are what released agents wrote.
+fn death(status: String) -> Death {
+    const BLAMELESS: [&str; 4] =
+        ["out of host memory", "exited because its lease", "its supervising actor", "exit code 0"];
+    let is_crash = !BLAMELESS.iter().any(|start| status.starts_with(start));
+    Death { status, is_crash }
 }
 
 fn released(effect: LiveEffect) -> Option<AnyEffect> {

@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use job::{
     Era, Generation,
     ext::{Envelope, FromWorkerExt, ToWorkerExt},
-    failure::FailureKind,
+    failure::{FailureKind, legacy},
     map_variants,
     message::{FromWorker, ToWorker},
     plan::Plan,
@@ -95,7 +95,10 @@ impl Protocol {
 fn live(input: AnyInput) -> Option<LiveInput> {
     Some(match input {
         Envelope::Base(input) => map_variants!(input, Input => LiveInput,
-            [Built(settings, address), Done(result), Sample(sample)]
+            [Built(settings, address), Sample(sample)]
+            Input::Done(Err(Failure::Fatal(why))) =>
+                LiveInput::Failed(legacy::fatal_error(&why), why),
+            Input::Done(result) => LiveInput::Done(result),
             Input::Agent(message) => LiveInput::Agent(message.into()),
             Input::Written(report) => LiveInput::Written(report.into()),
         ),

@@ -100,10 +100,31 @@ pub enum WorkerEvent {
     NotSpawned(String),
     Message(FromWorker),
     /// The process cannot go on, but has not been reaped yet (LS-4).
-    Dying(String),
-    Exited(String),
+    Dying(Death),
+    Exited(Death),
     /// The dynamic loader rejected the program, and will do so again.
     NotLoaded(String),
+}
+
+/// How a worker's process ends.
+#[derive(Clone, Debug)]
+pub struct Death {
+    /// For the user.
+    pub status: String,
+    /// Its machine may be at fault.
+    pub is_crash: bool,
+}
+
+impl Death {
+    #[must_use]
+    pub fn crash(status: impl Into<String>) -> Self {
+        Self { status: status.into(), is_crash: true }
+    }
+
+    #[must_use]
+    pub fn blameless(status: impl Into<String>) -> Self {
+        Self { status: status.into(), is_crash: false }
+    }
 }
 
 pub enum Effect {

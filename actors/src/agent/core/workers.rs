@@ -361,14 +361,14 @@ impl Workers {
                 self.slots[slot].worker = None;
                 self.slots[slot].restart_at = cx.now() + cx.timeouts.budget;
             }
-            WorkerEvent::Dying(status) => {
+            WorkerEvent::Dying(death) => {
                 if let Some(worker) = self.running.get_mut(&id) {
-                    let why = worker.explain(status);
+                    let why = worker.explain(death.status);
                     tracing::info!(pid = worker.known.report.pid, why, "worker is dying");
                     worker.known.dying(why);
                 }
             }
-            WorkerEvent::Exited(status) => self.on_exit(cx, slot, status, false),
+            WorkerEvent::Exited(death) => self.on_exit(cx, slot, death.status, false),
             WorkerEvent::NotLoaded(why) => self.on_exit(cx, slot, why, true),
         }
         Urgency::Now

@@ -17,7 +17,10 @@ use job::{
 use ractor::ActorId;
 
 use crate::agent::{
-    core::{AgentCore, io::WorkerEvent},
+    core::{
+        AgentCore,
+        io::{Death, WorkerEvent},
+    },
     options::Options,
 };
 use health::Problem;
@@ -49,9 +52,9 @@ impl Processes {
         let (Some((worker, handle)), Some(failure)) = (ended, failure) else { return };
         let (agent, why) = (agent.clone(), format!("its supervising actor failed: {failure}"));
         tokio::spawn(async move {
-            agent.send(Report::Worker(worker, WorkerEvent::Dying(why.clone())));
+            agent.send(Report::Worker(worker, WorkerEvent::Dying(Death::blameless(&why))));
             handle.reaped().await;
-            agent.send(Report::Worker(worker, WorkerEvent::Exited(why)));
+            agent.send(Report::Worker(worker, WorkerEvent::Exited(Death::blameless(why))));
         });
     }
 }
@@ -194,7 +197,9 @@ mod tests {
         };
         let WorkerEvent::Spawned { pid, .. } = next().await else { panic!("not spawned") };
         assert!(matches!(next().await, WorkerEvent::Dying(_)));
-        assert!(matches!(next().await, WorkerEvent::Exited(why) if why.contains("injected")));
+        assert!(
+            matches!(next().await, WorkerEvent::Exited(death) if death.status.contains("injected"))
+        );
         assert!(!Path::new(&format!("/proc/{pid}")).exists());
     }
 }

@@ -25,7 +25,7 @@ use super::{
     supervisor::{Report, Supervisor},
 };
 use crate::{
-    agent::core::io::WorkerEvent,
+    agent::core::io::{Death, WorkerEvent},
     clock,
     lifeline::Lifeline,
     observer::stacks::{Cause, printable},
@@ -293,7 +293,9 @@ impl Actor for WorkerProcess {
                     Ok(status) => {
                         WorkerEvent::Exited(state.with_reason(describe(status, &state.oom)))
                     }
-                    Err(error) => WorkerEvent::Exited(format!("cannot be waited for: {error}")),
+                    Err(error) => {
+                        WorkerEvent::Exited(Death::crash(format!("cannot be waited for: {error}")))
+                    }
                 });
                 myself.stop(None);
             }
@@ -317,11 +319,11 @@ impl State {
     }
 
     /// Adds the worker's own reason for its exit, such as a Python exception.
-    fn with_reason(&self, status: String) -> String {
-        match self.lifeline.exit_reason() {
-            Some(reason) => format!("{status}: {}", printable(&reason)),
-            None => status,
+    fn with_reason(&self, mut death: Death) -> Death {
+        if let Some(reason) = self.lifeline.exit_reason() {
+            death.status = format!("{}: {}", death.status, printable(&reason));
         }
+        death
     }
 
     fn collect(&self, order: Order) {
@@ -355,24 +357,26 @@ fn loader_error(log: &Path) -> String {
 
 /// Why a process is dying that cannot be waited for yet: the last field of its
 /// `stat`, as `wait(2)` will give it.
-fn cause(pid: u32, oom: &OomMonitor) -> String {
+fn cause(pid: u32, oom: &OomMonitor) -> Death {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     match stat.split_whitespace().next_back().and_then(|status| status.parse().ok()) {
-        None | Some(0) => "died".to_owned(),
+        None | Some(0) => Death::crash("died"),
         Some(status) => describe(ExitStatus::from_raw(status), oom),
     }
 }
 
-fn describe(status: ExitStatus, oom: &OomMonitor) -> String {
+fn describe(status: ExitStatus, oom: &OomMonitor) -> Death {
     if let Some(why) = oom.explain(status) {
-        return why;
+        return Death::blameless(why);
     }
     match (status.signal(), status.code()) {
-        (Some(signal), _) => nix::sys::signal::Signal::try_from(signal)
-            .map_or_else(|_| format!("signal {signal}"), |signal| signal.as_str().to_owned()),
-        (None, Some(crate::worker::FENCED)) => "exited because its lease expired".to_owned(),
-        (None, Some(crate::worker::STUCK)) => "exited because its GPU hangs".to_owned(),
-        (None, Some(code)) => format!("exit code {code}"),
-        (None, None) => "ended".to_owned(),
+        (Some(signal), _) => match nix::sys::signal::Signal::try_from(signal) {
+            Ok(signal) => Death::crash(signal.as_str()),
+            Err(_) => Death::crash(format!("signal {signal}")),
+        },
+        (None, Some(crate::worker::FENCED)) => Death::blameless("exited because its lease expired"),
+        (None, Some(crate::worker::STUCK)) => Death::crash("exited because its GPU hangs"),
+        (None, Some(code)) => Death { status: format!("exit code {code}"), is_crash: code != 0 },
+        (None, None) => Death::crash("ended"),
     }
 }

@@ -16,7 +16,7 @@ use std::{sync::Arc, time::Duration};
 use job::{
     Era, Generation, Step,
     activity::{Activity, Phase},
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     message::Broken,
     plan::{Plan, Restore, Shard, Stop},
     report::{Position, ResumeTiming, Sealed},
@@ -190,9 +190,11 @@ impl Protocol {
             }
             Input::Agent(message) => self.on_message(message),
             Input::Done(Ok(output)) => self.on_output(output),
-            Input::Done(Err(failure)) => self.on_failure(failure, None),
-            Input::Failed(FailureKind::Data, why) => self.on_failure(Failure::Data(why), None),
-            Input::Failed(kind, why) => self.on_failure(Failure::Fatal(why), Some(kind)),
+            Input::Done(Err(failure)) => self.on_failure(failure, FailureKind::Other),
+            Input::Failed(kind @ FailureKind::Data, why) => {
+                self.on_failure(Failure::Data(why), kind)
+            }
+            Input::Failed(kind, why) => self.on_failure(Failure::Fatal(why), kind),
             Input::WantsSave => {
                 self.member.iter_mut().for_each(|member| member.wanted = Some(self.held.step));
             }
@@ -331,8 +333,8 @@ impl Protocol {
         }
     }
 
-    /// `kind` is that of a [`Failure::Fatal`], if the driver names it.
-    fn on_failure(&mut self, failure: Failure, kind: Option<FailureKind>) {
+    /// `kind` is that of a [`Failure::Fatal`].
+    fn on_failure(&mut self, failure: Failure, kind: FailureKind) {
         match self.state {
             State::Halted => return,
             State::Running(Operation::Snapshot { .. }) => self.writing = false,
@@ -347,9 +349,7 @@ impl Protocol {
                 return self.report(FromWorker::OutOfData(why));
             }
             Failure::Data(why) => return self.halt_as(FailureKind::Data, why),
-            Failure::Fatal(why) => {
-                return self.halt_as(kind.unwrap_or_else(|| legacy::fatal_error(&why)), why);
-            }
+            Failure::Fatal(why) => return self.halt_as(kind, why),
             Failure::Damaged(why) => self.report(FromWorker::Unloadable { generation, why }),
             Failure::Aborted => self.accuse(None, "the step was aborted"),
             Failure::Collective { peer, reason, operations, stuck } => {

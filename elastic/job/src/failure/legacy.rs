@@ -35,12 +35,3 @@ pub(crate) fn removal(cause: &str) -> FailureKind {
 pub(crate) fn is_gpu_fault(reason: &str) -> bool {
     [" had XID ", " has new uncorrected ECC errors: "].iter().any(|text| reason.contains(text))
 }
-
-/// Whether the way in which a worker's process ended may be the fault of its machine.
-#[doc(hidden)]
-#[must_use]
-pub fn is_crash(status: &str) -> bool {
-    const BLAMELESS: [&str; 4] =
-        ["out of host memory", "exited because its lease", "its supervising actor", "exit code 0"];
-    !BLAMELESS.iter().any(|start| status.starts_with(start))
-}

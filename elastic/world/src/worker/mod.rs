@@ -9,7 +9,7 @@ mod shards;
 
 use actors::{
     unstable::{
-        agent::{Input as AgentInput, WorkerEvent},
+        agent::{Death, Input as AgentInput, WorkerEvent},
         worker::{Effect, Input},
     },
     worker::{
@@ -281,7 +281,7 @@ impl World {
         self.cancel_background(w);
         // The kernel frees its memory before it says that it is gone.
         let gone = self.random.range(100, 60_000);
-        self.tell_agent(w, WorkerEvent::Dying("died".into()), PIPE);
-        self.tell_agent(w, WorkerEvent::Exited("died".into()), PIPE + gone);
+        self.tell_agent(w, WorkerEvent::Dying(Death::crash("died")), PIPE);
+        self.tell_agent(w, WorkerEvent::Exited(Death::crash("died")), PIPE + gone);
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use job::{
     WorkerId,
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     report::{WorkerReport, WorkerState},
     supervised::Supervised,
     unstable::{FromWorker, backoff, hosts::Cause},
@@ -38,8 +38,8 @@ impl Faults {
     ) {
         match (worker, event) {
             // A worker that its agent kills is no longer ready when it dies.
-            (Some(WorkerState::Ready), WorkerEvent::Dying(how) | WorkerEvent::Exited(how))
-                if legacy::is_crash(how) =>
+            (Some(WorkerState::Ready), WorkerEvent::Dying(death) | WorkerEvent::Exited(death))
+                if death.is_crash =>
             {
                 self.on_crash(id)
             }
