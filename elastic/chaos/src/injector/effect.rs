@@ -179,31 +179,13 @@ impl Effect {
                 }
             }
             (Kind::Pause | Kind::Slow, Some(node)) => {
-                let (name, factor) = (job.name(node), fault.factor.unwrap_or(DEFAULT_FACTOR));
-                let (processes, share, what) = match kind {
-                    Kind::Pause => (job.cluster.node(&name), 0.0, "stopped".into()),
-                    _ => {
-                        (job.cluster.workers(&name), 1.0 / factor, format!("{factor} times slower"))
-                    }
-                };
-                let processes: Vec<_> = processes.iter().filter_map(Process::pidfd).collect();
-                if signal(&processes, Signal::STOP) > 0 {
-                    result.set(true, format!("{what} for {lasts:?}"));
-                }
-                timed(lasts, State::Throttled { processes, share, credit: 0.0, updated: now })
+                timed(lasts, throttle(job, fault, node, lasts, now, result))
             }
             (
                 Kind::Partition | Kind::PartitionIn | Kind::PartitionOut | Kind::Delay,
                 Some(node),
             ) => {
-                let delay = or(fault.latency, DEFAULT_LATENCY);
-                let (way, condition) = match kind {
-                    Kind::PartitionIn => (Way::Inward, Condition::CUT),
-                    Kind::PartitionOut => (Way::Outward, Condition::CUT),
-                    Kind::Partition => (Way::Each, Condition::CUT),
-                    _ => (Way::Each, Condition { delay, ..Condition::FINE }),
-                };
-                let effect = timed(lasts, impaired(job, node..node + 1, way, condition));
+                let effect = timed(lasts, cut_or_delay(job, fault, node));
                 effect.impair(job);
                 effect
             }
@@ -384,6 +366,40 @@ pub(super) fn latest_shard(job: &LocalJob) -> Option<(u64, PathBuf)> {
     })?;
     let path = job.checkpoints().join(format!("step-{step}/__0_0.distcp"));
     path.exists().then_some((step, path))
+}
+
+/// Stops a node, or lets its workers run only part of the time.
+fn throttle(
+    job: &LocalJob,
+    fault: &Fault,
+    node: usize,
+    lasts: Duration,
+    now: Instant,
+    result: &mut Injected,
+) -> State {
+    let name = job.name(node);
+    let factor = fault.factor.unwrap_or(DEFAULT_FACTOR);
+    let (processes, share, what) = match fault.kind {
+        Kind::Pause => (job.cluster.node(&name), 0.0, "stopped".into()),
+        _ => (job.cluster.workers(&name), 1.0 / factor, format!("{factor} times slower")),
+    };
+    let processes: Vec<_> = processes.iter().filter_map(Process::pidfd).collect();
+    if signal(&processes, Signal::STOP) > 0 {
+        result.set(true, format!("{what} for {lasts:?}"));
+    }
+    State::Throttled { processes, share, credit: 0.0, updated: now }
+}
+
+/// Cuts or delays the links of a node.
+fn cut_or_delay(job: &LocalJob, fault: &Fault, node: usize) -> State {
+    let delay = fault.latency.map_or(DEFAULT_LATENCY, |time| time.0);
+    let (way, condition) = match fault.kind {
+        Kind::PartitionIn => (Way::Inward, Condition::CUT),
+        Kind::PartitionOut => (Way::Outward, Condition::CUT),
+        Kind::Partition => (Way::Each, Condition::CUT),
+        _ => (Way::Each, Condition { delay, ..Condition::FINE }),
+    };
+    impaired(job, node..node + 1, way, condition)
 }
 
 /// Begins a gray fault of one node, or of all.
