@@ -148,6 +148,7 @@ pub fn succeed(
 pub(super) fn released(notice: LiveNotice) -> Option<Notice> {
     Some(job::map_variants!(notice, LiveNotice => Notice,
         [Validated { step, loss }, Waiting(line), Warning(line)]
+        LiveNotice::Unsaved(line) => Notice::Warning(line),
         LiveNotice::Founded { address, token, state } =>
             Notice::Founded { address, token, state: released_state(&state) },
         LiveNotice::Joined { state } => Notice::Joined { state: released_state(&state) },

@@ -114,6 +114,10 @@ impl Context {
         self.emit(Effect::Notice(Notice::Warning(line.into())));
     }
 
+    pub(super) fn warn_unsaved(&mut self, line: String) {
+        self.emit(Effect::Notice(Notice::Unsaved(line)));
+    }
+
     /// For what is retried: the same line comes at most once a minute.
     pub(super) fn warn_rarely(&mut self, line: String) {
         let now = self.now();

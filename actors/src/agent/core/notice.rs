@@ -58,6 +58,8 @@ pub enum Notice {
     WaitEnded,
     /// Something went wrong on this node without ending anything.
     Warning(String),
+    /// A warning that steps are lost, or start over, because no checkpoint holds them.
+    Unsaved(String),
     /// How many bytes of a long task a worker on this node has done.
     TaskProgress {
         task: String,

@@ -242,12 +242,12 @@ fn report_loss(cx: &mut Context, workers: &Workers, outcome: &mut Outcome) {
         Outcome::Left if handed_over => {
             let restore = job.seal.as_ref().map(|seal| seal.restore.step());
             if restore.is_some_and(|restore| restore.0 == saved) && !trains(cx) {
-                cx.warn(lost);
+                cx.warn_unsaved(lost);
             }
         }
-        Outcome::Interrupted if is_last => cx.warn(lost),
+        Outcome::Interrupted if is_last => cx.warn_unsaved(lost),
         Outcome::Interrupted | Outcome::Left => {
-            cx.warn(format!("{lost}, unless the other nodes hold the whole state"))
+            cx.warn_unsaved(format!("{lost}, unless the other nodes hold the whole state"))
         }
         _ => {}
     }

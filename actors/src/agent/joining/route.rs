@@ -346,10 +346,13 @@ impl Arrival<'_> {
             return Ok(None);
         };
         let which = if found.job.divergence.is_some() { "last healthy" } else { "latest" };
-        self.tell(match found.job.checkpoint {
-            Some(step) => format!("resuming from step {step}, the {which} checkpoint"),
-            None => "starting from the beginning: the job has no checkpoint to resume from".into(),
-        });
+        match found.job.checkpoint {
+            Some(step) => self.tell(format!("resuming from step {step}, the {which} checkpoint")),
+            None => self.tell_as(
+                Notice::Unsaved,
+                "starting from the beginning: the job has no checkpoint to resume from".into(),
+            ),
+        }
         revision.changes.into_iter().for_each(|change| self.tell(change));
         // The other nodes of a fleet find this one in the bucket, with the token that they have.
         let Proposal { min_nodes, max_nodes, .. } = revision.proposal;
@@ -395,8 +398,12 @@ impl Arrival<'_> {
     }
 
     fn tell(&self, line: String) {
+        self.tell_as(Notice::Warning, line);
+    }
+
+    fn tell_as(&self, kind: fn(String) -> Notice, line: String) {
         tracing::info!("{line}");
-        let _ = self.notices.try_send(Notice::Warning(line));
+        let _ = self.notices.try_send(kind(line));
     }
 }
 

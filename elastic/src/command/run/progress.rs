@@ -173,7 +173,9 @@ impl Printer {
                 self.wait = Some(Wait { what, due });
             }
             Notice::WaitEnded => self.wait = None,
-            Notice::Warning(what) => console::err(&format!("elastic: {what}")),
+            Notice::Warning(what) | Notice::Unsaved(what) => {
+                console::err(&format!("elastic: {what}"))
+            }
             Notice::TaskProgress { task, done, total } => {
                 say(&format!("{task}: {} of {}", bytes(done), bytes(total)))
             }

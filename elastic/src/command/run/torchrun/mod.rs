@@ -204,9 +204,9 @@ fn describe(notice: Notice, last_call: Duration, min_growth: u32) -> Option<Stri
         Notice::Event { event: Event::ReformingSet(reforming), .. } if !reforming.automatic => {
             Some("the nodes do not share --dump-folder, so a majority of them must survive".into())
         }
+        Notice::Warning(what) => Some(what),
         // The agent's steps and checkpoints are not the script's.
-        Notice::Warning(what) => Some(what)
-            .filter(|what| !what.contains("steps after") && !what.contains("no checkpoint")),
+        Notice::Unsaved(_) => None,
         _ => None,
     }
 }
