@@ -39,6 +39,7 @@ pub(super) enum Case {
 struct Row {
     kind: String,
     median_ms: u64,
+    min_ms: u64,
     max_ms: u64,
     samples_ms: Vec<u64>,
 }
@@ -70,9 +71,9 @@ impl SilentArgs {
 pub(super) fn measure(args: &RecoveryArgs, cases: &[Case]) -> Result<(), Failure> {
     let rows = cases.iter().map(|case| row(args, *case)).collect::<Result<Vec<_>, _>>()?;
     print(&format!("From a silent death to the next step, on {} nodes, in ms\n", args.nodes));
-    print(&format!("{:<12}{:>8}{:>8}\n", "vanished", "median", "max"));
-    for Row { kind, median_ms, max_ms, .. } in &rows {
-        print(&format!("{kind:<12}{median_ms:>8}{max_ms:>8}\n"));
+    print(&format!("{:<12}{:>8}{:>8}{:>8}\n", "vanished", "median", "min", "max"));
+    for Row { kind, median_ms, min_ms, max_ms, .. } in &rows {
+        print(&format!("{kind:<12}{median_ms:>8}{min_ms:>8}{max_ms:>8}\n"));
     }
     let Some(path) = &args.json else { return Ok(()) };
     std::fs::write(path, format!("{:#}\n", serde_json::json!(rows)))
@@ -93,7 +94,7 @@ fn row(args: &RecoveryArgs, case: Case) -> Result<Row, Failure> {
     }
     samples_ms.sort_unstable();
     let [median_ms, max_ms] = [samples_ms.len() / 2, samples_ms.len() - 1].map(|at| samples_ms[at]);
-    Ok(Row { kind, median_ms, max_ms, samples_ms })
+    Ok(Row { kind, median_ms, min_ms: samples_ms[0], max_ms, samples_ms })
 }
 
 fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros, String> {
