@@ -74,9 +74,7 @@ impl Exclusion {
     /// Whether it ends by itself when the health check passes.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
-        self.cause.is_temporary()
-            && !(self.cause == Cause::Unhealthy
-                && crate::failure::legacy::is_gpu_fault(&self.reason))
+        self.cause.is_temporary() && !self.is_legacy_gpu_fault()
     }
 }
 

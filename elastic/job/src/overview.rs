@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Era, Generation, NodeId, Step,
+    compat::reasons::without_layout,
     curve::Curve,
     failure::FailureKind,
-    incident::{Doing, LastStep, pause::without_layout},
+    incident::{Doing, LastStep},
     mesh::Mesh,
     plan::Timestamp,
     settings::DEFAULT_MAX_NODES,

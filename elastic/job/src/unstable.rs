@@ -29,8 +29,9 @@ pub use crate::{
 /// What every report on a job is made of.
 pub mod record {
     pub use crate::{
+        compat::reasons::without_layout,
         curve::{Curve, Point},
-        incident::pause::{Pause, without_layout},
+        incident::pause::Pause,
         overview::{Capacity, Condition, Observation, Overview, ResultDigests},
         state::preemption::StopCause,
     };

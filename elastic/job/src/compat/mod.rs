@@ -11,10 +11,12 @@ pub mod ext;
 mod frames;
 pub(crate) mod incidents;
 pub(crate) mod leader;
+pub mod legacy;
 pub(crate) mod log;
 pub mod message;
 pub(crate) mod planner;
 mod readmission;
+pub(crate) mod reasons;
 pub(crate) mod state;
 mod state_ext;
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! A [`FailureKind`] travels beside each message, from where the failure arises to where it is
 //! decided on. The message is for the user only. [`legacy`] is the one place that parses it.
 
-pub mod legacy;
 #[cfg(test)]
 mod tests;
 pub(crate) mod worker_errors;
@@ -11,11 +10,13 @@ pub(crate) mod worker_errors;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Incarnation, NodeId,
+    NodeId,
     divergence::Divergence,
     state::Phase,
     unstable::{Event, JobState},
 };
+
+pub use crate::compat::legacy;
 
 /// What decisions and exit codes may depend on. It is stored both by index and by name, so
 /// variants are only appended.
@@ -81,9 +82,7 @@ impl Event {
             | Self::NodeRefused { node, incarnation, cause, .. } => {
                 Some(state.removal_of(node, *incarnation, cause))
             }
-            Self::JobFailed { why, .. } => {
-                Some(state.failure.unwrap_or_else(|| legacy::fatal_error(why)))
-            }
+            Self::JobFailed { why, .. } => Some(state.failure_of(why)),
             _ => None,
         }
     }
@@ -94,7 +93,7 @@ impl JobState {
     #[must_use]
     pub fn failure(&self) -> Option<FailureKind> {
         let Phase::Failed { why, .. } = &self.phase else { return None };
-        Some(self.failure.unwrap_or_else(|| legacy::fatal_error(why)))
+        Some(self.failure_of(why))
     }
 
     /// Why the newest incarnation of a node was evicted or refused, if it was.
@@ -106,12 +105,5 @@ impl JobState {
 
     pub(crate) fn is_quarantined(&self, name: &NodeId) -> bool {
         self.removal(name) == Some(FailureKind::Quarantined)
-    }
-
-    fn removal_of(&self, name: &NodeId, incarnation: Incarnation, cause: &str) -> FailureKind {
-        match self.nodes.get(name).and_then(|node| node.removal) {
-            Some((removed, kind)) if removed == incarnation => kind,
-            _ => legacy::removal(cause),
-        }
     }
 }

@@ -1,6 +1,6 @@
 use super::*;
 use crate::{
-    Era, Step, StoreId, codec,
+    Era, Incarnation, Step, StoreId, codec,
     command::{Command, Event, LEFT},
     entry::Entry,
     ext::AnyCommand,

@@ -3,8 +3,13 @@
 //!
 //! The literals are what those releases wrote. They do not follow later rewordings.
 
-use super::FailureKind;
-use crate::divergence::Divergence;
+use crate::{
+    Incarnation, NodeId,
+    divergence::Divergence,
+    failure::FailureKind,
+    hosts::{Cause, Exclusion},
+    unstable::JobState,
+};
 
 /// Of a worker's fatal error, or of the job failure that it caused.
 #[must_use]
@@ -31,7 +36,31 @@ pub(crate) fn removal(cause: &str) -> FailureKind {
     }
 }
 
-/// Whether the reason of an exclusion for bad health is an error that no later check finds.
-pub(crate) fn is_gpu_fault(reason: &str) -> bool {
-    [" had XID ", " has new uncorrected ECC errors: "].iter().any(|text| reason.contains(text))
+/// The logs and snapshots of older releases have no kinds.
+impl JobState {
+    /// The kind of the job's latest failure, whose message is `why`.
+    pub(crate) fn failure_of(&self, why: &str) -> FailureKind {
+        self.failure.unwrap_or_else(|| fatal_error(why))
+    }
+
+    /// The kind of an incarnation's eviction or refusal, whose message is `cause`.
+    pub(crate) fn removal_of(
+        &self,
+        name: &NodeId,
+        incarnation: Incarnation,
+        cause: &str,
+    ) -> FailureKind {
+        match self.nodes.get(name).and_then(|node| node.removal) {
+            Some((removed, kind)) if removed == incarnation => kind,
+            _ => removal(cause),
+        }
+    }
+}
+
+impl Exclusion {
+    /// Older releases stored a [`Cause::GpuFault`] as a failed health check.
+    pub(crate) fn is_legacy_gpu_fault(&self) -> bool {
+        const FAULTS: [&str; 2] = [" had XID ", " has new uncorrected ECC errors: "];
+        self.cause == Cause::Unhealthy && FAULTS.iter().any(|text| self.reason.contains(text))
+    }
 }
