@@ -51,7 +51,7 @@ pub mod log {
 
 /// The rule for starting an era.
 pub mod era {
-    pub use crate::era::*;
+    pub use crate::{era::*, witness::eras::EraChanges};
 }
 
 /// The failures and exclusions of nodes.

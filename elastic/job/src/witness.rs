@@ -2,6 +2,8 @@
 //! either, and what follows from it (LG-3). Soft state: the host looks into the
 //! folder, writes pulses, begins eras and enters them when this says so.
 
+pub(crate) mod eras;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
@@ -160,23 +162,6 @@ impl Witness {
         begun.filter(|_| !overtaken)
     }
 
-    /// Makes the next look read the whole ledger.
-    #[doc(hidden)]
-    pub fn rewind(&mut self) {
-        self.next_record = 0;
-    }
-
-    /// A peer says that the ledger has this era. Returns whether this node, of the era `own`, has to
-    /// leave its own for it, once.
-    #[doc(hidden)]
-    pub fn hear_of(&mut self, own: Era, begun: Begun, now: Duration) -> bool {
-        let was_overtaken = self.is_overtaken();
-        if begun.era > own {
-            self.overtaken(begun, now);
-        }
-        self.is_overtaken() && !was_overtaken
-    }
-
     /// The leader names the pulse that it wrote last.
     pub fn told(&mut self, pulse: Pulse) {
         if self.told.back() != Some(&pulse) {
@@ -269,14 +254,6 @@ impl Witness {
         self.moving |= muster.is_some();
         let era = Era(self.newest(state.era).0 + 1);
         Some(Alone { reaches, begins: muster.map(|muster| (era, muster.members)) })
-    }
-
-    /// The era to begin, unless an attempt is under way. [`Witness::moved`] is to follow.
-    #[doc(hidden)]
-    pub fn begin(&mut self, own: Era) -> Option<Era> {
-        let may = !self.moving && !self.finished;
-        self.moving |= may;
-        may.then(|| Era(self.newest(own).0 + 1))
     }
 
     /// Whether to ask now to be let into a newer era: by whom. [`Witness::moved`]

@@ -9,7 +9,7 @@ use job::{
     Era,
     leader::Beat,
     reforming::{Begun, Pulse},
-    unstable::{AgentMessage, ToWorker, storage_patience},
+    unstable::{AgentMessage, ToWorker, era::EraChanges, storage_patience},
     witness::{Sight, Witness},
 };
 
