@@ -1,110 +1,17 @@
 //! The shape of the workspace: who may know whom, what links to libtorch, and
 //! which words have no place.
 
+mod layers;
+mod modules;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
 use chaos_tests::harness::program;
-use serde_json::Value;
-
-/// Crate and what it may use of the workspace. No crate here uses the CLI or the test crates.
-const ARROWS: &[(&str, &[&str])] = &[
-    ("job-types", &[]),
-    ("layouts", &["job-types"]),
-    ("job", &["job-types", "layouts"]),
-    ("dcp", &[]),
-    ("appender", &[]),
-    // These know nothing of the control plane, so a change to the planner does not rebuild them.
-    ("transport", &["job-types"]),
-    ("nccl-double", &["job-types", "transport"]),
-    ("datasets", &["job-types", "dcp"]),
-    ("trajectory", &["job-types", "layouts", "appender"]),
-    ("shards", &["job-types", "layouts", "transport", "dcp", "trajectory"]),
-    ("engine", &["datasets", "job-types", "layouts", "transport", "dcp", "trajectory", "shards"]),
-    ("actors", &["job", "transport", "dcp", "appender"]),
-    ("world", &["job", "dcp", "actors"]),
-    ("report", &["job", "actors"]),
-    ("chaos", &["job", "dcp", "actors", "report"]),
-    ("common", &["job", "transport", "dcp", "actors"]),
-    ("hub", &["job", "dcp", "datasets", "common"]),
-    ("config", &["job", "dcp", "datasets", "actors", "common", "hub"]),
-    ("prepare", &["job", "dcp", "datasets", "common", "hub", "config"]),
-    (
-        "bench",
-        &[
-            "job",
-            "transport",
-            "dcp",
-            "datasets",
-            "actors",
-            "world",
-            "report",
-            "chaos",
-            "common",
-            "hub",
-            "config",
-            "prepare",
-        ],
-    ),
-    (
-        "elastic",
-        &[
-            "job",
-            "trajectory",
-            "transport",
-            "dcp",
-            "datasets",
-            "actors",
-            "world",
-            "report",
-            "chaos",
-            "common",
-            "hub",
-            "config",
-            "prepare",
-            "bench",
-            "appender",
-        ],
-    ),
-    (
-        "worker",
-        &[
-            "job",
-            "transport",
-            "dcp",
-            "datasets",
-            "trajectory",
-            "engine",
-            "actors",
-            "common",
-            "hub",
-            "config",
-        ],
-    ),
-    ("own-model", &["worker", "engine"]),
-    (
-        "python",
-        &[
-            "job",
-            "transport",
-            "dcp",
-            "datasets",
-            "trajectory",
-            "shards",
-            "actors",
-            "common",
-            "config",
-        ],
-    ),
-    ("examples", &["worker", "engine", "transport", "dcp", "job"]),
-];
-
-/// Test crates, which may use everything.
-const UNRESTRICTED: [&str; 4] = ["chaos-tests", "gpu-tests", "released-api", "workspace-features"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the workspace")
@@ -144,36 +51,6 @@ fn workers_build_neither_the_cli_nor_the_simulator_nor_arrow() {
             .map(|name| tree.lines().any(|line| line.starts_with(&format!("{name} "))))
     };
     assert_eq!(["elastic", "worker", "python"].map(uses), [[true; 3], [false; 3], [false; 3]]);
-}
-
-#[test]
-fn arrows_between_crates() {
-    let metadata = cargo("metadata --no-deps --format-version=1");
-    let metadata: Value = serde_json::from_str(&metadata).expect("cargo metadata is JSON");
-    let allowed: BTreeMap<&str, BTreeSet<&str>> =
-        ARROWS.iter().map(|(name, uses)| (*name, uses.iter().copied().collect())).collect();
-    let packages = metadata["packages"].as_array().expect("packages");
-    let names: BTreeSet<&str> = packages.iter().filter_map(|p| p["name"].as_str()).collect();
-    let mut arrows = 0;
-    for package in packages {
-        let name = package["name"].as_str().unwrap_or_default();
-        let Some(allowed) = allowed.get(name) else {
-            assert!(UNRESTRICTED.contains(&name), "{name} has no place in the table");
-            continue;
-        };
-        for dependency in package["dependencies"].as_array().into_iter().flatten() {
-            let used = dependency["name"].as_str().unwrap_or_default();
-            arrows += usize::from(names.contains(used));
-            let fits = !names.contains(used) || allowed.contains(used) || used == name;
-            assert!(fits, "{name} may not use {used}");
-            let torch = ["tch", "torch-sys"].contains(&used);
-            assert!(
-                !torch || ["engine", "worker", "own-model"].contains(&name),
-                "{name} may not use {used}"
-            );
-        }
-    }
-    eprintln!("tidy: {} crates, {arrows} arrows", packages.len());
 }
 
 /// Libraries that the dynamic linker loads for a program.

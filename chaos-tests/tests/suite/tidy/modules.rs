@@ -1,0 +1,130 @@
+//! Which modules may name which. These checks read the source as text.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+};
+
+use super::{collect, root};
+
+const AGENT: &str = "actors/src/agent";
+
+#[test]
+fn the_agent_has_at_most_ten_entries() {
+    let entries = fs::read_dir(root().join(AGENT)).unwrap();
+    let names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();
+    assert!(names.len() <= 10, "{names:?}");
+}
+
+#[test]
+fn the_entries_of_the_agent_form_no_cycle() {
+    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (path, code) in sources(AGENT) {
+        let path = path.strip_prefix(AGENT).unwrap().with_extension("");
+        let mut module: Vec<&str> = path.iter().flat_map(|part| part.to_str()).collect();
+        module.retain(|part| *part != "mod");
+        let Some(&entry) = module.first() else { continue };
+        let (product, tests) = code.split_once("mod tests {").unwrap_or((&code, ""));
+        let mut used = entries_named(product, module.len());
+        used.extend(entries_named(tests, module.len() + 1));
+        used.remove(entry);
+        imports.entry(entry.to_owned()).or_default().extend(used);
+    }
+    assert!(imports["driver"].contains("core"), "{imports:#?}");
+    // A re-export would hide a cycle.
+    for (entry, used) in &imports {
+        let others: Vec<_> = used.iter().filter(|name| !imports.contains_key(*name)).collect();
+        assert!(others.is_empty(), "{entry} must import {others:?} from where they are defined");
+    }
+    while let Some(lowest) = imports.keys().find(|entry| imports[*entry].is_empty()).cloned() {
+        imports.remove(&lowest);
+        imports.values_mut().for_each(|used| _ = used.remove(&lowest));
+    }
+    assert!(imports.is_empty(), "there is a cycle among these: {imports:#?}");
+}
+
+/// An `Ext` type extends a released type that cannot grow. The product runs on types that can.
+#[test]
+fn only_compatibility_files_define_or_use_ext_types() {
+    let files: Vec<_> =
+        ["actors", "elastic", "engine", "transport"].into_iter().flat_map(sources).collect();
+    let mut ours = BTreeSet::new();
+    for (_, code) in &files {
+        for pair in words(code).windows(2) {
+            if matches!(pair[0], "struct" | "enum" | "trait" | "type") && pair[1].ends_with("Ext") {
+                ours.insert(pair[1]);
+            }
+        }
+    }
+    let mut found = BTreeSet::new();
+    for (path, code) in &files {
+        if path.with_extension("").iter().any(|part| part == "compat") {
+            continue;
+        }
+        // Released paths are re-exports, and a foreign trait of the same name is only imported.
+        for statement in code.split(';') {
+            let names = words(statement).into_iter().take_while(|word| *word != "use");
+            for name in names.filter(|name| ours.contains(name)) {
+                found.insert(format!("{}: {name}", path.display()));
+            }
+        }
+    }
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+/// The Rust files in a folder, by their paths in the workspace, without their comment lines.
+fn sources(folder: &str) -> Vec<(PathBuf, String)> {
+    let mut files = Vec::new();
+    collect(&root().join(folder), &mut files);
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    let read = |path: &Path| {
+        let text = fs::read_to_string(path).unwrap();
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+        lines.collect::<Vec<_>>().join("\n")
+    };
+    files.iter().map(|path| (path.strip_prefix(root()).unwrap().to_owned(), read(path))).collect()
+}
+
+fn is_in_word(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
+}
+
+fn words(code: &str) -> Vec<&str> {
+    code.split(|character| !is_in_word(character)).filter(|word| !word.is_empty()).collect()
+}
+
+/// The members of `crate::agent` that `code` names, in a module that is `depth` levels below it.
+fn entries_named(code: &str, depth: usize) -> BTreeSet<String> {
+    let relative = "super::".repeat(depth);
+    let mut entries = BTreeSet::new();
+    for (start, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+        for path in expand(&mut &code[start..]) {
+            let rest = path.strip_prefix("crate::agent::").or(path.strip_prefix(&relative));
+            entries.extend(rest.and_then(|rest| rest.split("::").next()).map(str::to_owned));
+        }
+    }
+    entries
+}
+
+/// Consumes the path or tree of paths at the start of `code`: `a::{b, c}` gives `a::b` and `a::c`.
+fn expand(code: &mut &str) -> Vec<String> {
+    let is_in_path = |character| is_in_word(character) || matches!(character, ':' | '*');
+    let end = code.find(|character| !is_in_path(character)).unwrap_or(code.len());
+    let (prefix, rest) = code.split_at(end);
+    *code = rest;
+    if !(prefix.ends_with("::") && rest.starts_with('{')) {
+        return vec![prefix.to_owned()];
+    }
+    let mut paths = Vec::new();
+    // Each branch follows a brace or a comma, and may end with `as name`.
+    while !code.starts_with('}') {
+        *code = code[1..].trim_start();
+        if !code.starts_with('}') {
+            paths.extend(expand(code).iter().map(|path| format!("{prefix}{path}")));
+            *code = &code[code.find([',', '}']).expect("a closing brace")..];
+        }
+    }
+    *code = &code[1..];
+    paths
+}
