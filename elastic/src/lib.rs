@@ -17,7 +17,9 @@ pub mod version;
 use common::console;
 #[doc(hidden)]
 pub use common::scratch;
-pub use common::{exit, log, machine};
+pub use common::{exit, log};
+
+pub use ::config::machine;
 
 /// Reading, writing and comparing the `config.json` of a Hugging Face model.
 pub mod hugging_face {

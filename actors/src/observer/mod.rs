@@ -25,7 +25,8 @@ use serde::Serialize;
 
 use crate::clock;
 
-pub use background::{BackgroundWriter, worker_log};
+pub use appender::BackgroundWriter;
+pub use background::worker_log;
 pub use history::{HISTORY_FILE, read_history};
 pub(crate) use history::{MAX_HISTORY_BYTES, write_history};
 pub use place::Place;

@@ -6,7 +6,7 @@ use std::{
     sync::OnceLock,
 };
 
-use actors::observer::BackgroundWriter;
+use appender::BackgroundWriter;
 
 static OUT: OnceLock<BackgroundWriter> = OnceLock::new();
 static ERR: OnceLock<BackgroundWriter> = OnceLock::new();
@@ -65,7 +65,7 @@ pub fn err(line: &str) {
 /// Flushing keeps the two streams in order. It waits once when a reader blocks, so the agent's
 /// runtime must not print while it is in a job.
 fn write(mut to: impl Write, line: &str) {
-    let line = dcp::unstable::hide_passwords(line);
+    let line = appender::hide_passwords(line);
     let _ = to.write_all(format!("{line}\n").as_bytes()).and_then(|()| to.flush());
 }
 

@@ -43,7 +43,6 @@ Exit codes:
   130  the job was stopped (SIGINT, SIGTERM, elastic stop); restart it to resume";
 
 /// What the functions that return an [`Exit`] report where the command exits with 77.
-#[doc(hidden)]
 #[deprecated(note = "it no longer changes the exit code of the process: use `Exit::DoNotRequeue`")]
 #[must_use]
 pub fn node_unfit() -> Exit {

@@ -1,13 +1,11 @@
 //! Process-level utilities that the CLI, the workers and the tools share: exit codes, console
-//! output, logging, and what the machine has.
+//! output and logging.
 //!
 //! This crate is internal. The `elastic` crate re-exports its stable items.
 
 pub mod console;
-pub mod driver;
 pub mod exit;
 pub mod log;
-pub mod machine;
 pub mod print;
 pub mod process;
 pub mod scratch;

@@ -120,7 +120,7 @@ struct Fields(Map<String, Value>);
 impl Fields {
     fn put(&mut self, field: &field::Field, value: impl Into<Value>) {
         let value = match value.into() {
-            Value::String(text) => dcp::unstable::hide_passwords(&text).into(),
+            Value::String(text) => appender::hide_passwords(&text).into(),
             other => other,
         };
         self.0.insert(field.name().to_owned(), value);

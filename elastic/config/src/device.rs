@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use common::machine;
 use common::print::grouped;
 use common::process;
 use job::{
@@ -15,6 +14,7 @@ use super::{
     model::query,
     schema::{ComputePrecision, Device},
 };
+use crate::machine;
 
 impl Config {
     /// Replaces `elastic.device = "auto"` by `cpu` or `cuda`. Only the worker program knows

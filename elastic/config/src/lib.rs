@@ -16,6 +16,7 @@ mod checkpoint_keys;
 mod costs;
 pub mod dataset;
 mod device;
+pub mod driver;
 mod error;
 mod experts;
 mod extensions;
@@ -24,6 +25,7 @@ mod identity;
 pub mod import;
 mod key;
 mod load;
+pub mod machine;
 mod machines;
 #[cfg(test)]
 mod manual;

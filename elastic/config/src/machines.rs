@@ -1,6 +1,5 @@
 //! Describes machines to the cost model, and takes a worker's settings from its evaluation.
 
-use common::machine;
 use job::{
     NodeId,
     estimate::{Rates, Run},
@@ -13,6 +12,7 @@ use super::{
     Config,
     schema::{Algorithm, ComputePrecision, PeerCopies, Stragglers},
 };
+use crate::machine;
 
 /// What the CUDA context and NCCL leave of a GPU.
 const USABLE_GPU: f64 = 0.94;

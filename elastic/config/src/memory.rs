@@ -1,15 +1,13 @@
 //! Refuses a job that cannot fit into host or GPU memory, and finds the keys that make it fit.
 
-use common::{
-    machine,
-    print::{bytes, counted},
-};
+use common::print::{bytes, counted};
 use job::{estimate::Memory, mesh::Mesh, model::BaseFormat};
 
 use super::{
     Config,
     schema::{ComputePrecision, PeerCopies, RecomputeMode, ReducePrecision, ShardingMode},
 };
+use crate::machine;
 
 /// Available bytes; infinite where unknown.
 #[derive(Clone, Copy)]

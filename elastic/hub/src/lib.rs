@@ -21,18 +21,16 @@ pub mod yaml;
 use std::path::{Path, PathBuf};
 
 use common::text::decode;
-use job::{
-    model::{
-        Family, Features, Shape,
-        hugging_face::{self as format, Pretrained},
-    },
-    tokens::TOKENIZER_FILE,
+use job_types::tokens::TOKENIZER_FILE;
+use layouts::model::{
+    Family, Features, Shape,
+    hugging_face::{self as format, Pretrained},
 };
 use serde_json::{Value, json};
 
 use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
 pub use download::{Files, is_commit, was_unavailable};
-pub use job::unstable::is_tied;
+pub use layouts::unstable::is_tied;
 
 /// The file that describes a model.
 pub const CONFIG_FILE: &str = "config.json";
@@ -147,7 +145,7 @@ pub fn new_config(
     if shape.max_seq_len.is_none() {
         config["max_position_embeddings"] = json!(context);
     }
-    let family = Family::named(&shape.name).unwrap_or(job::model::FAMILIES[0]);
+    let family = Family::named(&shape.name).unwrap_or(layouts::model::FAMILIES[0]);
     pretty(&family.hugging_face.describe(model, config))
 }
 

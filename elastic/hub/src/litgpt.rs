@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use common::text::decode;
-use job::model::hugging_face::{self as format, Pretrained};
+use layouts::model::hugging_face::{self as format, Pretrained};
 use serde_json::{Value, json};
 use yaml_rust2::Yaml;
 

@@ -92,7 +92,7 @@ impl Spent {
         match retry {
             Retry::Never => None,
             Retry::Backoff => {
-                let pause = job::unstable::backoff(Duration::from_secs(1), MAX_WAIT, self.failures);
+                let pause = job_types::backoff(Duration::from_secs(1), MAX_WAIT, self.failures);
                 self.failures += 1;
                 (self.failures < ATTEMPTS).then_some(pause)
             }

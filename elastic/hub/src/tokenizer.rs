@@ -16,7 +16,7 @@ use std::{
 };
 
 use datasets::{Folder, mixture};
-use job::tokens::{self, DATASET_FILE, Dataset, TOKENIZER_FILE};
+use job_types::tokens::{self, DATASET_FILE, Dataset, TOKENIZER_FILE};
 use sha2::{Digest, Sha256};
 use tokenizers::ModelWrapper;
 

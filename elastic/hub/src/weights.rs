@@ -10,7 +10,7 @@ use dcp::{
         litgpt::from_litgpt,
     },
 };
-use job::model::{Block, Family, Moe};
+use layouts::model::{Block, Family, Moe};
 use sha2::{Digest, Sha256};
 
 use super::{CONFIG_FILE, Files, download, left_out, litgpt, peft, read_json};

@@ -197,7 +197,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             ledger: None,
             staging: None,
             next_talk: Arc::default(),
-            host_memory: common::machine::memory().unwrap_or(0),
+            host_memory: config::machine::memory().unwrap_or(0),
             mesh: Mesh::SOLO,
             folder: None,
         })

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use common::machine;
+use config::machine;
 use config::schema;
 use engine::Device;
 use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, unstable::nccl_defaults};
@@ -64,7 +64,7 @@ fn usable_gpus() -> Result<usize, String> {
     match engine::gpus() {
         0 => Err(format!(
             "the NVIDIA driver sees a GPU, but libtorch does not; {}",
-            common::driver::version_advice()
+            config::driver::version_advice()
         )),
         gpus => Ok(gpus),
     }

@@ -11,7 +11,7 @@ use std::{
 use actors::worker::{
     Applied, Connector, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
-use common::machine;
+use config::machine;
 use config::{Config, RankPlan, RemoteWeights};
 use dcp::staging::Buffers;
 use engine::{

@@ -5,8 +5,10 @@
 //! counted. Each such outage is reported once when it starts and once when it ends.
 
 mod file;
+mod passwords;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 use std::{
     collections::VecDeque,
@@ -19,6 +21,8 @@ use std::{
 };
 
 pub use file::LogFile;
+pub use passwords::hide_passwords;
+pub use writer::BackgroundWriter;
 
 /// Bytes that may be queued.
 const CAPACITY: usize = 4 << 20;

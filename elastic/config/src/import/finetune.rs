@@ -2,13 +2,12 @@
 
 use std::path::Path;
 
-use common::machine;
-
 use super::{
     Import, datasets,
     flags::{Flags, argument},
     litgpt,
 };
+use crate::machine;
 use crate::value::Value;
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use ::datasets::{Split, TokenFile, mixture};
-use common::machine;
 
 use super::{
     datasets,
@@ -11,6 +10,7 @@ use super::{
     litgpt,
     litgpt_models::{self, hub_name},
 };
+use crate::machine;
 use crate::{pretrained::trainer_advice, value::Value};
 
 const DATA: &str = "data.init_args.train_data_path";

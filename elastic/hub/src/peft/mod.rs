@@ -82,7 +82,7 @@ impl Adapter {
         let mut assets = assets::read(&base)?;
         let config = assets.get(super::CONFIG_FILE);
         let config = config.ok_or_else(|| settings.refusal(BASE, "it has no config.json"))?;
-        let mut model = job::model::hugging_face::imported(&super::parse(config)?);
+        let mut model = layouts::model::hugging_face::imported(&super::parse(config)?);
 
         let file = WeightFiles::open(&[folder.join(weights_file(folder))]);
         let file = Rc::new(file.map_err(|error| error.to_string())?);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use dcp::Dtype;
-use job::model::Family;
+use layouts::model::Family;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use common::driver;
+use config::driver;
 use config::{Config, python, query, schema::Device};
 use transport::collective::{Gpu, Libraries};
 

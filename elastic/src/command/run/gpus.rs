@@ -9,8 +9,8 @@ use std::{
 };
 
 use actors::unstable::{Leader, Vitals};
-use common::driver;
 use config::Config;
+use config::driver;
 use job::{NodeId, unstable::hosts::Cause};
 
 use super::unfit::cannot_train;

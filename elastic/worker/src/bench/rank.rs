@@ -10,8 +10,8 @@ use std::{
 };
 
 use clap::Args;
-use common::machine;
 use config::Config;
+use config::machine;
 use engine::{Device, Engine, unstable::bench};
 use job::{
     Era, Generation, JobId, NodeId, Token,

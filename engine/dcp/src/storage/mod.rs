@@ -29,7 +29,6 @@
 mod beneath;
 mod local;
 mod metered;
-pub(crate) mod passwords;
 mod remote;
 
 use std::fmt;
@@ -40,10 +39,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::Error;
 
+use appender::hide_passwords;
 pub use local::Local;
 #[doc(hidden)]
 pub use metered::{Metered, Traffic};
-use passwords::hide_passwords;
 pub use remote::{Remote, outlast_outages, take_outage};
 
 static TRANSFERRED: AtomicU64 = AtomicU64::new(0);

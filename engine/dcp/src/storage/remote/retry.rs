@@ -170,7 +170,7 @@ fn describe(error: &Error) -> String {
         return element("<Message>").map_or(code.into(), |message| format!("{message} ({code})"));
     }
     // The request's URL has the endpoint's password, and a SAS token.
-    crate::storage::hide_passwords(&match causes(error).last().map(ToString::to_string) {
+    appender::hide_passwords(&match causes(error).last().map(ToString::to_string) {
         Some(root) if !error.to_string().contains(&root) => format!("{text}: {root}"),
         _ => text,
     })

@@ -52,9 +52,7 @@ pub fn gpu_memory(count: u32) -> Option<u64> {
 }
 
 /// The name and the bytes of memory of the first visible GPU.
-#[doc(hidden)]
-#[must_use]
-pub fn first_gpu() -> Option<(String, u64)> {
+pub(crate) fn first_gpu() -> Option<(String, u64)> {
     Gpu::list(&Libraries::default()).ok()?.into_iter().next().map(|gpu| (gpu.name, gpu.memory))
 }
 
