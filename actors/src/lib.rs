@@ -11,7 +11,6 @@ mod compat;
 pub mod control_group;
 mod lifeline;
 pub mod observer;
-#[doc(hidden)]
 pub mod open_files;
 mod pipe;
 #[doc(hidden)]

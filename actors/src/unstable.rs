@@ -22,6 +22,11 @@ pub mod command {
     pub use crate::agent::folder::command_position::{Checkpoint, Position, Scan, Scanned};
 }
 
+/// The stacks of a worker that hangs or crashes.
+pub mod stacks {
+    pub use crate::observer::stacks::*;
+}
+
 /// Alerts about a job that takes no steps.
 pub mod stall {
     pub use crate::agent::core::stall::{Alert, Change, MAX_TICK, patience};
@@ -35,7 +40,7 @@ pub fn previous_job(folder: &dcp::Folder) -> Option<crate::agent::folder::restar
 
 /// What the command line asks an agent.
 pub mod admin {
-    pub use crate::agent::admin::{Request, request};
+    pub use crate::agent::admin::{Request, request, request_blocking};
     use crate::agent::{Response, remote::Client};
     pub use crate::compat::status::Status;
 
@@ -57,7 +62,7 @@ pub mod agent {
     pub use crate::agent::{
         driver::storage_queue::run_storage_task,
         folder::fate::{Fate, look_up as look_up_fate},
-        folder::new_era::NewEra,
+        folder::new_era::{NewEra, restart_as},
         folder::probe::{ProbeError, probe},
     };
 

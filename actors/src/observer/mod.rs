@@ -4,10 +4,8 @@
 
 mod background;
 mod history;
-mod place;
 mod rotation;
-#[doc(hidden)]
-pub mod stacks;
+pub(crate) mod stacks;
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +27,7 @@ pub use appender::BackgroundWriter;
 pub use background::worker_log;
 pub use history::{HISTORY_FILE, read_history};
 pub(crate) use history::{MAX_HISTORY_BYTES, write_history};
-pub use place::Place;
+pub use job_types::place::Place;
 pub use rotation::LogReader;
 
 /// The node's record files.

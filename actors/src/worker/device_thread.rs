@@ -16,6 +16,7 @@ use job::{
     plan::{Plan, Purpose, Restore},
     unstable::{FinalChecksums, FromWorker},
 };
+use job_types::place;
 use ractor::ActorRef;
 use transport::collective::{
     AbortHandle, Communicator, Error as Collective, HostMesh, Listener, Record, State, Topology,
@@ -34,7 +35,7 @@ use super::{
     rank,
     stage::Schedule,
 };
-use crate::observer::{Place, stacks};
+use crate::observer::stacks;
 
 /// Flight recorder entries that are reported when a collective fails.
 const LAST_OPERATIONS: usize = 6;
@@ -304,7 +305,7 @@ impl Device {
                 trainer.sync(connected(self.mesh.as_deref_mut())?, sources, receivers, deadline)?
             }
         }
-        Place::change(|place| place.step = trainer.position());
+        place::change(|place| place.step = trainer.position());
         tracing::info!(tier = from.tier(), "goes on");
         if let Some((step, tokens)) = trainer.position().zip(trainer.tokens_seen()) {
             self.thread.driver.report(FromWorker::TokensSeen(step, tokens));

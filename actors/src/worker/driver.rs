@@ -9,6 +9,7 @@ use std::{
 };
 
 use job::{plan::Plan, unstable::FromWorker};
+use job_types::place;
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 use transport::collective::{AbortHandle, Recorder, State, unstable::PeerWatch};
@@ -22,7 +23,7 @@ use super::{
     },
     rank,
 };
-use crate::{clock, observer::Place};
+use crate::clock;
 
 /// Reports that may wait for the agent. Half of the queue is reserved for those that can be
 /// neither dropped nor delayed.
@@ -148,7 +149,7 @@ impl Driver {
 
     pub(super) fn report(&self, report: FromWorker) {
         match &report {
-            FromWorker::Step(progress) => Place::change(|place| place.step = Some(progress.step)),
+            FromWorker::Step(progress) => place::change(|place| place.step = Some(progress.step)),
             FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. }
                 if self.is_congested() =>
             {

@@ -16,6 +16,7 @@ use job::{
     failure::FailureKind,
     unstable::{Assignment, FromWorker, ToWorker},
 };
+use job_types::place;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::sync::mpsc;
 use transport::collective::{Listener, ListenerStats, ListenerWatch};
@@ -29,10 +30,7 @@ use super::{
     stage::{self, Schedule, Stage},
     start_of,
 };
-use crate::{
-    observer::Place,
-    pipe::{self, OTHER_BUILD},
-};
+use crate::pipe::{self, OTHER_BUILD};
 
 /// The exit code of a Rust program that panicked.
 const PANICKED: i32 = 101;
@@ -103,7 +101,7 @@ async fn run(
     let first = from_agent.receive().await.map_err(|error| format!("{OTHER_BUILD}: {error}"))?;
     let (start, tensors, beat) =
         first.and_then(start_of).ok_or("the agent's first message is not a start")?;
-    Place::change(|place| place.node = Some(start.node.clone()));
+    place::change(|place| place.node = Some(start.node.clone()));
     let listener = match Listener::bind(tensors.bind) {
         Ok(listener) => listener,
         Err(error) => {
@@ -201,7 +199,7 @@ impl Actor for Rank {
         match message {
             Message::Agent(message) => {
                 if let ToWorker::Plan(Assignment { plan, rank, .. }) = &message {
-                    Place::change(|place| {
+                    place::change(|place| {
                         (place.generation, place.rank) = (Some(plan.generation), *rank)
                     });
                 }

@@ -1,7 +1,10 @@
 //! Machines that vanish without a reset, with default timeouts. The simulated worlds of the same name
 //! cover the decisions, and this test their wiring.
 
-use actors::agent::{Request, Response, Status};
+use actors::{
+    agent::{Response, Status},
+    unstable::admin::{Request, request_blocking},
+};
 use chaos::Cluster;
 use nix::sys::signal::Signal;
 
@@ -9,7 +12,7 @@ use crate::membership::{Nodes, addresses};
 
 /// `elastic status` would also wait for the stopped agents on this machine.
 fn status_of_n1(nodes: &Nodes) -> Option<Box<Status>> {
-    match common::process::ask(&nodes.folder.join("nodes/n1"), &Request::Status) {
+    match request_blocking(&nodes.folder.join("nodes/n1"), &Request::Status) {
         Ok(Response::Status(status)) => Some(status),
         _ => None,
     }

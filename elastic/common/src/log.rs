@@ -1,5 +1,5 @@
 //! The log of an agent or a worker: a line an event, and on every line where the
-//! process stands ([`Place`]): node, rank, generation and step, as far as it has
+//! process stands (`Place`): node, rank, generation and step, as far as it has
 //! them. What an event says itself about these goes before.
 //!
 //! `ELASTIC_LOG` chooses what is logged (`info`, `debug`, `actors=trace`),
@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use actors::observer::Place;
+use job_types::place::Place;
 use serde_json::{Map, Value};
 use tracing::{Event, Subscriber, field};
 use tracing_subscriber::{
@@ -155,7 +155,7 @@ impl field::Visit for Fields {
 
 #[cfg(test)]
 mod tests {
-    use job::{Generation, NodeId, Step};
+    use job_types::{Generation, NodeId, Step};
     use serde_json::json;
 
     use super::*;

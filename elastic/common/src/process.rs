@@ -1,15 +1,7 @@
-//! Finding, starting and querying the other processes of a job.
+//! Finding and starting the other processes of a job.
 
-use std::{
-    os::unix::process::CommandExt,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{os::unix::process::CommandExt, path::PathBuf, process::Command};
 
-use actors::{
-    agent::{AdminError, Request, Response},
-    unstable::admin,
-};
 use nix::sys::signal::Signal;
 
 /// This program, even if its file is replaced while the job runs.
@@ -42,20 +34,4 @@ pub fn die_with_launcher(command: &mut Command) {
             Ok(())
         });
     }
-}
-
-/// Asks the agent of one node's folder.
-///
-/// # Errors
-/// When none answers.
-pub fn ask(folder: &Path, what: &Request) -> Result<Response, AdminError> {
-    send(folder, &what.clone().into())
-}
-
-#[doc(hidden)]
-pub fn send(folder: &Path, what: &admin::Request) -> Result<Response, AdminError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let unreachable =
-        |error| AdminError::Unreachable { folder: folder.display().to_string(), error };
-    runtime.map_err(unreachable)?.block_on(admin::request(folder, what))
 }

@@ -30,7 +30,7 @@ use std::{
 };
 
 use actors::{
-    observer::stacks,
+    unstable::stacks,
     worker::{Factory, Settings, Start, Trainer},
 };
 use config::Config;

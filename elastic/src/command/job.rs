@@ -7,12 +7,12 @@ mod stacks;
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
+use actors::unstable::admin::request_blocking;
 use actors::{
     agent::{AdminError, Response},
     observer::LogReader,
     unstable::admin::{Request, Status},
 };
-use common::process::send as ask;
 use report::node_folders;
 
 pub(super) use self::recorded::{Recorded, Unanswered};
@@ -36,7 +36,7 @@ pub(super) fn ask_any(dump: &Path, what: &Request) -> Result<Response, String> {
 fn ask_here(dump: &Path, what: &Request) -> Result<Response, Option<String>> {
     let mut last = None;
     for folder in node_folders(dump) {
-        match ask(&folder, what) {
+        match request_blocking(&folder, what) {
             Ok(response) => return Ok(response),
             Err(AdminError::Unreachable { error, .. })
                 if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound) => {}
@@ -144,7 +144,7 @@ fn local_others(dump: &Path, first: &Status) -> Vec<Status> {
         if folder.file_name().is_some_and(|name| name == first.node.as_str()) {
             continue;
         }
-        if let Ok(Response::Status(status)) = ask(&folder, &Request::Status) {
+        if let Ok(Response::Status(status)) = request_blocking(&folder, &Request::Status) {
             all.push((*status).into());
         }
     }

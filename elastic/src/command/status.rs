@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use actors::{
-    observer::stacks::printable,
+    unstable::stacks::printable,
     unstable::{JobRecord, admin::Status},
 };
 use job::{

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, fmt::Write as _, sync::Arc, time::Duration};
 
-use actors::{observer::stacks::printable, unstable::format_duration};
+use actors::unstable::{format_duration, stacks::printable};
 use job::{
     incident::{Accounting, Incident},
     unstable::record::{Pause, without_layout},

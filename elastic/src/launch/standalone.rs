@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actors::unstable::admin;
 use common::process::die_with_launcher;
 use config::Config;
 use rustix::{
@@ -262,7 +263,7 @@ impl Group<'_> {
         );
         for node in self.nodes.iter().filter(|node| node.child.is_some()) {
             let folder = self.folder.join("nodes").join(&node.name);
-            if common::process::ask(&folder, &actors::agent::Request::Stop).is_ok() {
+            if admin::request_blocking(&folder, &admin::Request::Stop).is_ok() {
                 return;
             }
         }

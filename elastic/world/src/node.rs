@@ -340,7 +340,8 @@ impl World {
         }
         let folder = self.memory.open();
         let era = Era(folder.next_era().ok()?);
-        let contest = ledger::restart_as(&folder, era, &founder(node), &self.spec()).ok()?;
+        let contest =
+            actors::unstable::agent::restart_as(&folder, era, &founder(node), &self.spec()).ok()?;
         let ledger::Contest::Won { checkpoints } = contest else { return None };
         let at = Timestamp(self.nodes[node].clock.wall(self.now));
         let recorded = checkpoints::recorded(checkpoints);

@@ -11,6 +11,7 @@ pub mod health;
 pub mod ids;
 pub mod integrity;
 pub mod optimizer;
+pub mod place;
 pub mod shard;
 pub mod shares;
 pub mod tokens;

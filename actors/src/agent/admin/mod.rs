@@ -223,3 +223,14 @@ pub async fn request(folder: &Path, request: &Request) -> Result<Response, Admin
     };
     serde_json::from_slice(&answer).map_err(|_| AdminError::Malformed(folder.display().to_string()))
 }
+
+/// [`request`], for a thread without a runtime.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn request_blocking(folder: &Path, what: &Request) -> Result<Response, AdminError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let unreachable =
+        |error| AdminError::Unreachable { folder: folder.display().to_string(), error };
+    runtime.map_err(unreachable)?.block_on(request(folder, what))
+}

@@ -9,6 +9,7 @@ use job::{
     failure::FailureKind,
     unstable::{Event, FromWorker, JobSettings, JobState, PlanCause, ReplicatedJob, links::PROBED},
 };
+use job_types::place;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use serde_json::json;
 use tokio::{
@@ -41,7 +42,7 @@ use crate::{
     },
     clock,
     control_group::{Applied, Handle as Group, Snapshot},
-    observer::{Place, Recorder},
+    observer::Recorder,
 };
 
 pub(super) struct NodeAgent;
@@ -282,7 +283,7 @@ impl EraState {
         if self.committed.has_changed().unwrap_or(false) {
             let job = Arc::clone(&self.committed.borrow_and_update().state.0);
             let generation = job.plan.as_ref().map(|plan| plan.generation);
-            Place::change(|place| place.generation = generation);
+            place::change(|place| place.generation = generation);
             // Before the core answers a request for a token.
             self.gate.keep(&self.control, &job, clock::timestamp());
             self.feed(myself, processes, Input::State(job));

@@ -2,6 +2,7 @@
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
+use job_types::place;
 use tokio::sync::mpsc;
 
 use super::{command_queue::Client, host::Host};
@@ -15,7 +16,6 @@ use crate::{
     },
     breakpoint::Point,
     clock,
-    observer::Place,
 };
 
 /// Runs an agent to its end. A receiver of `notices` that does not keep up misses some.
@@ -43,7 +43,7 @@ async fn serve_eras(
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
 ) -> Result<Ending, Error> {
-    Place::change(|place| place.node = Some(options.node.clone()));
+    place::change(|place| place.node = Some(options.node.clone()));
     crate::open_files::raise_limit();
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
     let mut occasion = Occasion::Start;

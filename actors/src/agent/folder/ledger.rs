@@ -165,21 +165,6 @@ pub fn reform(folder: &Folder, era: Era, founder: &Founder) -> Result<Contest, S
     reform_with(folder, era, founder, None)
 }
 
-/// [`reform`] for the simulator, which restarts a job with the configuration of `spec`.
-///
-/// # Errors
-/// As [`reform`].
-#[doc(hidden)]
-pub fn restart_as(
-    folder: &Folder,
-    era: Era,
-    founder: &Founder,
-    spec: &job::spec::JobSpec,
-) -> Result<Contest, String> {
-    let state = JobState::found(spec.clone(), era, Timestamp(0));
-    reform_with(folder, era, founder, Some(&Settings::of(&state)))
-}
-
 /// [`reform`], recording the settings of the new era. Without any, the previous ones stay.
 pub(crate) fn reform_with(
     folder: &Folder,

@@ -57,3 +57,17 @@ impl NewEra {
         }
     }
 }
+
+/// [`ledger::reform`] for the simulator, which restarts a job with the configuration of `spec`.
+///
+/// # Errors
+/// As [`ledger::reform`].
+pub fn restart_as(
+    folder: &dcp::Folder,
+    era: Era,
+    founder: &Founder,
+    spec: &job::spec::JobSpec,
+) -> Result<Contest, String> {
+    let state = JobState::found(spec.clone(), era, Timestamp(0));
+    ledger::reform_with(folder, era, founder, Some(&super::settings::Settings::of(&state)))
+}

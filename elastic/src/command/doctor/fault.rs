@@ -7,8 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::agent::{Request, Response};
-use common::process::ask;
+use actors::{
+    agent::Response,
+    unstable::admin::{Request, request_blocking},
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -30,7 +32,9 @@ pub(super) enum Fault {
 
 /// Kills rank 0, if it is on the node with this folder. Returns the worker, as events name it.
 pub(super) fn kill_rank_0(node: &Path) -> Option<String> {
-    let Ok(Response::Status(status)) = ask(node, &Request::Status) else { return None };
+    let Ok(Response::Status(status)) = request_blocking(node, &Request::Status) else {
+        return None;
+    };
     let pid = status.workers.iter().find(|worker| worker.rank == Some(0))?.pid;
     kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok()?;
     Some(format!("worker {pid} of node {} ", status.node))
@@ -45,7 +49,9 @@ pub(super) struct Frozen {
 impl Frozen {
     /// Stops the workers of the node with this folder, in a transfer if one shows within `step`.
     pub(super) fn new(node: &Path, step: Duration) -> Option<Self> {
-        let Ok(Response::Status(status)) = ask(node, &Request::Status) else { return None };
+        let Ok(Response::Status(status)) = request_blocking(node, &Request::Status) else {
+            return None;
+        };
         // Signals to the id 0 would go to this process's group.
         let pids = status.workers.iter().map(|worker| worker.pid).filter(|pid| *pid > 0);
         let mut workers: Vec<_> = pids.map(|pid| Pid::from_raw(pid.cast_signed())).collect();

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use actors::observer::{self, COLLECTIVE_BROKE};
+use actors::observer::COLLECTIVE_BROKE;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use job::{
     incident::Incident,
@@ -98,7 +98,7 @@ pub(in crate::command) fn run(
             operations.iter().for_each(|line| print_line(&format!("    {line}")));
         }
     }
-    let stacks = of_kind(&records, observer::stacks::KIND);
+    let stacks = of_kind(&records, actors::unstable::stacks::KIND);
     let incidents = Vec::from_iter(incidents.into_iter().map(|(incident, _)| incident));
     stacks::lines(&stacks, &incidents).iter().for_each(|line| print_line(line));
     Exit::Finished

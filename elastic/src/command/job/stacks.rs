@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use actors::observer::stacks::{Cause, Stacks, Thread, printable};
+use actors::unstable::stacks::{Cause, Stacks, Thread, printable};
 use job::{incident::Incident, unstable::record::without_layout};
 
 /// Frames that are shown of a thread, and workers that are named of a group.

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::observer::stacks::printable;
+use actors::unstable::stacks::printable;
 use job::{
     incident::Incident,
     plan::Purpose,

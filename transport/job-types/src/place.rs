@@ -4,8 +4,9 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use job::{Generation, NodeId, Step};
 use serde::Serialize;
+
+use crate::{Generation, NodeId, Step};
 
 static PLACE: Mutex<Place> =
     Mutex::new(Place { node: None, rank: None, generation: None, step: None });
@@ -34,9 +35,9 @@ impl Place {
     pub fn now() -> Self {
         PLACE.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
+}
 
-    /// Changes this process's place.
-    pub(crate) fn change(change: impl FnOnce(&mut Self)) {
-        change(&mut PLACE.lock().unwrap_or_else(PoisonError::into_inner));
-    }
+/// Changes this process's place.
+pub fn change(change: impl FnOnce(&mut Place)) {
+    change(&mut PLACE.lock().unwrap_or_else(PoisonError::into_inner));
 }
