@@ -133,7 +133,6 @@ impl Config {
     }
 
     /// What NCCL leaves of a GPU's `free` bytes, in any mesh.
-    #[doc(hidden)]
     pub fn beside_nccl(&self, free: u64) -> u64 {
         let parallel = self.parallel();
         let one = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
@@ -190,7 +189,6 @@ impl Config {
     }
 
     /// About what NCCL allocates on an H100 with NVLink, as counted for NCCL 2.28 with 32 channels.
-    #[doc(hidden)]
     pub fn nccl_bytes(&self, mesh: Mesh) -> f64 {
         // MiB for a communicator, for its ring, and for each peer on the node that it sends to.
         let (base, ring, peer) = (196_u64, 288, 384_u64);
