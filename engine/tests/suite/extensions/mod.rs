@@ -85,7 +85,7 @@ fn check_meshes(
         ranks.extend(engines(&config, options, receivers.len()));
         let mut ranks = generation(&config, after, ranks, |engine, comm| {
             engine.sync(comm, &sources, &receivers, deadline()).unwrap();
-            assert_eq!(engine::unstable::last_loss(&engine), Some(loss));
+            assert_eq!(engine::unstable::last_loss(engine), Some(loss));
             train(engine, comm, Step(3));
         });
         let saved = folder.path().join("saved");
