@@ -51,7 +51,7 @@ impl Layout {
         self.lanes
     }
 
-    /// Number of tensor-parallel groups; see [`expert_parallel_layout`](crate::unstable::expert_parallel_layout).
+    /// Number of tensor-parallel groups; see [`crate::unstable::expert_parallel_layout`].
     #[doc(hidden)]
     #[must_use]
     pub fn batches(&self) -> usize {
