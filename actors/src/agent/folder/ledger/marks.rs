@@ -48,7 +48,7 @@ pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
 pub(crate) fn record_promotion(folder: &Folder, job: &JobState) -> Result<(), String> {
     let newest = job.checkpoints.last_key_value();
     let Some((&step, saved)) = newest.filter(|_| !job.is_going()) else { return Ok(()) };
-    let record = Record::Commit(crate::agent::checkpoints::commit_of(step, saved)?);
+    let record = Record::Commit(crate::agent::folder::checkpoints::commit_of(step, saved)?);
     append_unless(folder, job.era, &record, Some(&Marks::of(job)), |records| {
         let is_stale = latest_commit(records).is_none_or(|(_, last)| last.stage != saved.stage)
             || !live(records).contains_key(&step.0);
