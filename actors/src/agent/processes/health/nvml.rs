@@ -226,7 +226,8 @@ mod tests {
     fn only_hardware_faults_of_this_nodes_gpus_are_findings() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("double.so");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/agent/health/nvml_double.c");
+        let source =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/src/agent/processes/health/nvml_double.c");
         let built = Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&path).status();
         assert!(built.unwrap().success());
         assert!(Gpus::open(&path, &folder.path().join("absent.so"), 2).is_none());
