@@ -166,7 +166,9 @@ fn gray_1_an_evicted_node_returns_with_its_incarnation_unless_it_is_dead() {
     assert_eq!(dead.members(), [1, 3]);
     world.view.heard.insert(id(2), Heard { at: world.view.now, ..heard });
     check(&mut world, &["admit n2"]);
-    assert_eq!((&world.state.nodes[&id(2)], world.state.generation()), (&before, Generation(1)));
+    let removal = Some((before.incarnation, FailureKind::Silent));
+    let expected = crate::unstable::Node { removal, ..before };
+    assert_eq!((&world.state.nodes[&id(2)], world.state.generation()), (&expected, Generation(1)));
 }
 
 #[test]
