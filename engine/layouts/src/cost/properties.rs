@@ -82,6 +82,8 @@ fn fixed(costs: &Costs, sharding: Sharding, shards: u32) -> Costs {
     Costs::new(model, costs.machine, Parallel { shards, ..costs.parallel }, costs.micro_batches)
 }
 
+/// The search gives up 5 % of a step for a layout that survives more losses, and takes the larger
+/// of two layouts within 2 %.
 #[test]
 fn more_nodes_are_never_slower() {
     let (mut compared, mut slower) = (0, Vec::new());
@@ -89,12 +91,12 @@ fn more_nodes_are_never_slower() {
         let (auto, given) = job(&mut random);
         let (seed, node, mut fastest) = (random.seed, auto.machine.ranks, None);
         let costs = if random.below(3) == 0 { fixed(&auto, Sharding::Zero3, 0) } else { auto };
-        for nodes in 3..=18 {
-            let mesh = costs.choose(3 * node..=nodes * node, &given).unwrap();
+        for nodes in 4..=40 {
+            let mesh = costs.choose(4 * node..=nodes * node, &given).unwrap();
             let seconds =
                 if costs.fits(mesh, &given) { time(&costs, mesh, &given) } else { f64::INFINITY };
             match fastest {
-                Some((best, before)) if seconds > 1.1 * best + MIN_GAIN => {
+                Some((best, before)) if seconds > 1.07 * best => {
                     let ratio = seconds / best;
                     slower
                         .push(format!("seed={seed}: {nodes} nodes, {mesh}: {ratio:.2} × {before}"));
