@@ -19,8 +19,9 @@ TRAIN = Path(__file__).absolute().with_name("workload.py")
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 # With the shared store, restarted workers hang in init_process_group.
 RESTARTING_TORCHRUN = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", *TORCHRUN]
-# The shortest timeouts: they are whole seconds, and with one attempt a live node would expire.
-TUNED = "--rdzv-conf=last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=2,is_host=0"
+# The shortest timeouts, which are whole seconds. The first heartbeat after a rendezvous can take
+# just over two intervals, so with fewer attempts live nodes expire, and no other node can join.
+TUNED = "--rdzv-conf=last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=3,is_host=0"
 # A rendezvous store outside the job, with which torchrun survives the loss of any node.
 STORE = """
 import signal, sys, torch
