@@ -118,6 +118,22 @@ fn the_planner_depends_on_no_crate_with_io() {
 }
 
 #[test]
+fn logs_and_checkpoints_know_nothing_of_jobs() {
+    let workspace = Workspace::load();
+    workspace.assert_uses_only("appender", &[]);
+    workspace.assert_uses_only("dcp", &["appender"]);
+}
+
+#[test]
+fn the_control_plane_and_its_simulator_depend_on_no_training_code() {
+    let workspace = Workspace::load();
+    let mut allowed = vec!["appender", "dcp", "job", "job-types", "layouts", "transport"];
+    workspace.assert_uses_only("actors", &allowed);
+    allowed.push("actors");
+    workspace.assert_uses_only("world", &allowed);
+}
+
+#[test]
 fn common_is_a_leaf() {
     Workspace::load().assert_uses_only("common", &["appender", "job-types"]);
 }
