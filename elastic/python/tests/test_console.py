@@ -126,7 +126,8 @@ def test_the_join_line_repeats_the_command_and_each_node_says_why_it_ends() -> N
 
 
 def test_no_message_needs_a_clone() -> None:
-    patterns = ["elastic/**/src/**/*.rs", "elastic/python/package/**/*.py", "actors/src/**/*.rs"]
+    patterns = [f"{layer}/**/src/**/*.rs" for layer in ("actors", "elastic", "engine", "transport")]
+    patterns.append("elastic/python/package/**/*.py")
     for path in (it for pattern in patterns for it in ROOT.glob(pattern)):
         if "test" not in str(path.relative_to(ROOT)) and path.name != "manual.rs":
             code = re.sub(r"(?m)^\s*(//|# ).*", "", path.read_text().partition("#[cfg(test)]")[0])
