@@ -43,8 +43,9 @@ pub fn norm_nodes(engine: &Engine, mesh: Mesh, rank: u32) -> Vec<TreeNode> {
 /// The key, the tensor's shape and the box of what `rank` of `mesh` saves.
 #[must_use]
 pub fn saved_boxes(engine: &Engine, mesh: Mesh, rank: u32) -> Vec<(String, Vec<u64>, Region)> {
-    let (held, mut boxes) = (engine.placement.portion(mesh.shard(rank)), Vec::new());
+    let held = engine.placement.portion(mesh.shard(rank));
     let own = engine.placement.cut(&held, mesh.copy(rank), mesh.copies());
+    let mut boxes = Vec::new();
     for (param, slice) in own.slices(&engine.layout).filter(|(param, _)| !param.is_copy()) {
         for (_, region) in regions(param, slice.rows) {
             let slots = engine.state.store.slots().iter();

@@ -162,20 +162,24 @@ fn divide(declaration: &Declaration, is_stack: bool, lane: usize, lanes: usize) 
         }
         _ => (None, shape),
     };
-    let (mut part, mut origin) = (shape.clone(), vec![0; shape.len()]);
+    let mut part = shape.clone();
+    let mut origin = vec![0; shape.len()];
     let dimension = match split {
         Split::Copied => None,
         Split::Rows => Some(0),
         Split::Columns => Some(1),
     };
-    if let Some(dimension) = dimension.filter(|_| lanes > 1) {
+    if let Some(dimension) = dimension
+        && lanes > 1
+    {
         let size = *part.get(dimension)?;
         let may_be_uneven = split == Split::Rows && !Moe::is_expert(&name) && size > lanes;
         if !(may_be_uneven || size.is_multiple_of(lanes)) {
             return None;
         }
         let own = part_of(size, lane % lanes, lanes);
-        (origin[dimension], part[dimension]) = (own.start, own.len());
+        origin[dimension] = own.start;
+        part[dimension] = own.len();
     }
     Some(Param {
         name,
