@@ -138,7 +138,6 @@ pub mod admission;
 pub mod clock;
 mod compat;
 mod curve;
-pub mod entry;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod era;
 pub mod explosion;
@@ -182,5 +181,5 @@ pub mod shares {
     pub use job_types::shares::{Shares, TreeNode, cover};
 }
 
-pub use compat::{command, ext, message};
+pub use compat::{command, entry, ext, message};
 pub use ids::{Era, Generation, Incarnation, JobId, NodeId, Rank, Step, StoreId, Token, WorkerId};

@@ -6,6 +6,7 @@
 
 pub mod command;
 mod convert;
+pub mod entry;
 mod envelope;
 pub mod ext;
 mod frames;
