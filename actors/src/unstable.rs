@@ -60,10 +60,10 @@ pub mod agent {
         io::{Death, Effect, Input, Record, Request, Setup, WorkerEvent},
     };
     pub use crate::agent::{
-        driver::storage_queue::run_storage_task,
         folder::fate::{Fate, look_up as look_up_fate},
         folder::new_era::{NewEra, restart_as},
         folder::probe::{ProbeError, probe},
+        folder::storage::Task as StorageTask,
     };
 
     /// Records that a job has stopped, finished or failed. `boot` is the recording agent's.

@@ -24,8 +24,15 @@ pub(crate) mod processes;
 pub use crate::compat::agent::{Ended, Ending, Notice, Request, request, run, run_with, serve};
 pub use admin::{AdminError, Response, Status, TokenLine, TokenRequest, WorkerStatus, remote};
 pub use ending::{Error, Outcome, Wish};
-pub use folder::{checkpoints, ledger, storage};
+pub use folder::{checkpoints, ledger};
 pub use options::{Options, Proposal, discovery::Script};
+
+/// The released tasks on the checkpoint folder. This module is public for simulators only.
+#[doc(hidden)]
+pub mod storage {
+    pub use super::folder::storage::{SharedFolder, WriteError, WriteKind};
+    pub use crate::compat::storage::{LeaderResult, Task, TaskResult, Write};
+}
 
 /// Restarts a job that is not running from its checkpoint folder (RES-1, RES-2).
 ///

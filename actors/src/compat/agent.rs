@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     agent::{
-        AdminError, Error, Options, Outcome, Response, TokenRequest, Wish,
+        AdminError, Error, Options, Outcome, Response, TokenRequest, Wish, WorkerStatus,
         ledger::next_era,
         remote::Client,
         restart::{Policy, Previous, Revision},
@@ -54,6 +54,30 @@ impl From<Request> for LiveRequest {
 /// [`AdminError`].
 pub async fn request(folder: &Path, request: &Request) -> Result<Response, AdminError> {
     unstable::admin::request(folder, &request.clone().into()).await
+}
+
+/// The job as one node sees it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// The answering node.
+    pub node: NodeId,
+    /// Its process.
+    pub pid: u32,
+    /// The node that leads, if one is known.
+    pub leader: Option<NodeId>,
+    /// Voters of the control group by node, as far as known.
+    pub voters: Vec<String>,
+    /// Microseconds until this node's lease ends; negative when it has.
+    pub lease_micros: i64,
+    /// What the leading node waits for.
+    pub waiting: Option<String>,
+    /// The newest step of each worker of this node: slot, process, rank, step.
+    pub workers: Vec<WorkerStatus>,
+    /// The replicated state, without its secrets.
+    pub job: JobState,
+    /// What this node's workers know about redundancy and slow ranks.
+    #[serde(default)]
+    pub health: job::health::NodeHealth,
 }
 
 /// Something worth a line for the person who watches.
@@ -127,6 +151,10 @@ impl From<unstable::Ended> for Ended {
     fn from(unstable::Ended { outcome, state, speaks }: unstable::Ended) -> Self {
         Self { outcome, state: state.as_deref().map(released_state), speaks }
     }
+}
+
+pub(super) fn live_state(state: &JobState) -> Arc<LiveState> {
+    Arc::new(state.into())
 }
 
 pub(super) fn released_state(state: &LiveState) -> Arc<JobState> {

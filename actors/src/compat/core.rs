@@ -22,12 +22,15 @@ use job::{
     timeouts::Timeouts,
 };
 
+use super::{
+    agent::{live_state, released_state},
+    storage::{Task, TaskResult, failed_assembly, live_result, released_task},
+};
 use crate::{
     agent::{
         Ended, Notice, Wish,
-        checkpoints::{AssemblyError, AssemblyErrorKind},
         core::{Identity, RaftCall, RaftResult},
-        storage::{LeaderResult, SharedFolder, Task, TaskResult},
+        folder::{assembly::AssemblyErrorKind, storage::SharedFolder},
     },
     control_group::Status,
     observer::Recorder,
@@ -142,7 +145,7 @@ impl NewEra {
             era: self.era,
             members: self.members.clone(),
             last_pulse: self.last_pulse,
-            previous: Arc::new((&*self.previous).into()),
+            previous: live_state(&self.previous),
         };
         live.claim(shared, address, trust, at).map(|state| state.to_released())
     }
@@ -167,8 +170,7 @@ pub struct Agent {
 impl Agent {
     #[must_use]
     pub fn new(Setup { me, timeouts, job, raft, recorded, entropy }: Setup, at: Moment) -> Self {
-        let setup =
-            LiveSetup { me, timeouts, job: Arc::new((&*job).into()), raft, recorded, entropy };
+        let setup = LiveSetup { me, timeouts, job: live_state(&job), raft, recorded, entropy };
         Self { core: AgentCore::new(setup, at), job }
     }
 
@@ -284,28 +286,9 @@ impl Agent {
         });
         // The released events do not include explosions.
         let now = self.core.job().loss_explosion();
-        let change = now.or(before).filter(|_| now != before);
+        let change = if now == before { None } else { now.or(before) };
         let explosion = change.map(|rise| Envelope::Ext(EffectExt::Explosion(rise, now.is_some())));
         explosion.into_iter().chain(effects).collect()
-    }
-}
-
-impl Task {
-    /// Runs the task, and returns the core's input. Unlike [`Self::run`], it keeps the shards of a
-    /// save whose index may be written later.
-    pub fn perform(self, shared: &impl SharedFolder) -> AnyInput {
-        match self.attempt(shared) {
-            Ok(result) => Input::Storage(result).into(),
-            Err((
-                step,
-                generation,
-                AssemblyError { kind: AssemblyErrorKind::Interrupted, why },
-            )) => InputExt::AssemblyInterrupted(step, generation, why).into(),
-            Err((step, generation, error)) => {
-                let result = LeaderResult::Assembled(step, generation, Err(error.why));
-                Input::Storage(TaskResult::Leader(result)).into()
-            }
-        }
     }
 }
 
@@ -320,14 +303,13 @@ fn live(input: AnyInput) -> LiveInput {
     match input {
         Envelope::Base(input) => map_variants!(input, Input => LiveInput,
             [
-                Tick, Flushed, RaftStatus(status), Raft(result), Storage(result),
+                Tick, Flushed, RaftStatus(status), Raft(result),
                 LinkUp(store, node), LinkDown(store), PeerDied(store, boot), Wish(wish),
                 EraChanged(result),
             ]
-            Input::Request(id, request) => LiveInput::Request(id, map_variants!(
-                request, Request => LiveRequest, [Drain(node, incarnation), Tokens(change)]
-            )),
-            Input::State(job) => LiveInput::State(Arc::new((&*job).into())),
+            Input::Storage(result) => LiveInput::Storage(live_result(result)),
+            Input::Request(id, request) => LiveInput::Request(id, live_request(request)),
+            Input::State(job) => LiveInput::State(live_state(&job)),
             Input::Applied(index, events) =>
                 LiveInput::Applied(index, events.into_iter().map(Into::into).collect()),
             Input::Peer(from, message) => LiveInput::Peer(from, message.into()),
@@ -340,11 +322,23 @@ fn live(input: AnyInput) -> LiveInput {
             )),
         ),
         Envelope::Ext(input) => map_variants!(input, InputExt => LiveInput,
-            [Store(error), Outage(why), AssemblyInterrupted(step, generation, why)]
+            [Store(error), Outage(why)]
+            InputExt::AssemblyInterrupted(step, generation, why) => LiveInput::Storage(
+                failed_assembly(step, generation, AssemblyErrorKind::Interrupted, why),
+            ),
             InputExt::Peer(from, message) => LiveInput::Peer(from, message.into()),
             InputExt::Worker(worker, message) =>
                 LiveInput::Worker(worker, LiveWorkerEvent::Message(message.into())),
         ),
+    }
+}
+
+/// A released driver asks for a readmission as the released messages do.
+fn live_request(request: Request) -> LiveRequest {
+    match request {
+        Request::Drain(node, Incarnation(u64::MAX)) => LiveRequest::Readmit(node),
+        Request::Drain(node, incarnation) => LiveRequest::Drain(node, incarnation),
+        Request::Tokens(change) => LiveRequest::Tokens(change),
     }
 }
 
@@ -358,12 +352,10 @@ fn death(status: String) -> Death {
 
 fn released(effect: LiveEffect) -> Option<AnyEffect> {
     Some(Envelope::Base(map_variants!(effect, LiveEffect => Effect,
-        [
-            Flush, Raft(call), Storage(task), Spawn { worker, slot }, Kill(worker), EnterEra(begun),
-            Reply(id, result),
-        ]
+        [Flush, Raft(call), Spawn { worker, slot }, Kill(worker), EnterEra(begun), Reply(id, result)]
+        LiveEffect::Storage(task) => Effect::Storage(released_task(task)),
         LiveEffect::BeginEra(LiveNewEra { era, members, last_pulse, previous }) => {
-            let previous = super::agent::released_state(&previous);
+            let previous = released_state(&previous);
             Effect::BeginEra(NewEra { era, members, last_pulse, previous })
         }
         LiveEffect::Exit(ended) => Effect::Exit(ended.map(Into::into)),

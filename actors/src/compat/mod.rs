@@ -7,3 +7,4 @@ pub(crate) mod agent;
 pub(crate) mod core;
 pub(crate) mod protocol;
 pub(crate) mod status;
+pub(crate) mod storage;

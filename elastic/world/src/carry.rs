@@ -7,14 +7,11 @@ use std::{
 };
 
 use actors::{
-    agent::{
-        core::Identity,
-        storage::{self, SharedFolder},
-    },
+    agent::{core::Identity, storage::SharedFolder},
     control_group::Outbound,
     unstable::{
         Notice,
-        agent::{self, Effect, Input, run_storage_task},
+        agent::{self, Effect, Input, StorageTask},
     },
 };
 use job::{
@@ -65,11 +62,10 @@ impl World {
                 self.input_later(after, (node, boot), Input::Flushed);
             }
             Effect::Storage(task) => {
-                let reads =
-                    matches!(task, storage::Task::CheckFiles(..) | storage::Task::Examine(..));
+                let reads = matches!(task, StorageTask::CheckFiles(..) | StorageTask::Examine(..));
                 let reading = if reads { self.length(Phase::Loading) } else { 0 };
                 self.offload((node, boot), reading, move || {
-                    Done::Task(Box::new(run_storage_task(task, &*mount)))
+                    Done::Task(Box::new(Input::Storage(task.run(&*mount))))
                 });
             }
             Effect::BeginEra(era) => {

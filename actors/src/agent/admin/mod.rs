@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use job::{NodeId, plan::Timestamp, state::JobState};
+use job::{NodeId, plan::Timestamp};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -20,6 +20,8 @@ use tokio::{
     sync::oneshot,
     time::timeout,
 };
+
+pub use crate::compat::agent::Status;
 
 /// What a person asks. Its JSON is that of the released [`crate::agent::Request`], with more variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,30 +79,6 @@ pub enum Response {
     Accepted(String),
     /// It will not be done.
     Refused(String),
-}
-
-/// The job as one node sees it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Status {
-    /// The answering node.
-    pub node: NodeId,
-    /// Its process.
-    pub pid: u32,
-    /// The node that leads, if one is known.
-    pub leader: Option<NodeId>,
-    /// Voters of the control group by node, as far as known.
-    pub voters: Vec<String>,
-    /// Microseconds until this node's lease ends; negative when it has.
-    pub lease_micros: i64,
-    /// What the leading node waits for.
-    pub waiting: Option<String>,
-    /// The newest step of each worker of this node: slot, process, rank, step.
-    pub workers: Vec<WorkerStatus>,
-    /// The replicated state, without its secrets.
-    pub job: JobState,
-    /// What this node's workers know about redundancy and slow ranks.
-    #[serde(default)]
-    pub health: job::health::NodeHealth,
 }
 
 /// A worker of the answering node.

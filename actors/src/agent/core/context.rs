@@ -171,7 +171,7 @@ impl Context {
 
     /// Records in the ledger whatever the job has committed.
     pub(super) fn publish(&mut self) {
-        self.write(Write::Publish(Arc::new(self.job.to_released())));
+        self.write(Write::Publish(Arc::clone(&self.job)));
     }
 
     pub(super) fn on_written(&mut self, kind: WriteKind, result: Result<(), WriteError>) {

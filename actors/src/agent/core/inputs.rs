@@ -114,16 +114,6 @@ impl AgentCore {
                 self.on_stalled_request(why, self.cx.timeouts.join);
             }
             Input::Store(error) => self.on_store(error),
-            Input::AssemblyInterrupted(step, generation, why) => {
-                if let Some(leadership) = &mut self.leadership {
-                    leadership.on_interrupted_assembly(&mut self.cx, step, generation, why);
-                }
-            }
-            Input::ShardMissing(step, generation, why) => {
-                if let Some(leadership) = &mut self.leadership {
-                    leadership.on_missing_shard(&mut self.cx, step, generation, why);
-                }
-            }
         }
     }
 
@@ -438,6 +428,7 @@ impl AgentCore {
             machine: self.machine,
             health: self.workers.health(),
             failures: self.workers.failures(&report.workers),
+            guessed_failures: Vec::new(),
             storage_error: self.cx.errors.own().cloned(),
             recovery_saves: self.workers.recovery_saves(),
             trains_on: self.shutdown.trains_on(&self.cx, &self.workers),

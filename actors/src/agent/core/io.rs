@@ -3,7 +3,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use job::{
-    Era, Generation, NodeId, Step, StoreId, WorkerId,
+    Era, NodeId, Step, StoreId, WorkerId,
     entry::Entry,
     leader::Beat,
     message::Broken,
@@ -85,10 +85,6 @@ pub enum Input {
     Store(Option<String>),
     /// A request to the bucket is still being retried.
     Outage(String),
-    /// The index of this save could not be written, and its shards are intact.
-    AssemblyInterrupted(Step, Generation, String),
-    /// The folder lacks a shard of this save, which was therefore discarded.
-    ShardMissing(Step, Generation, String),
 }
 
 #[derive(Debug)]

@@ -26,7 +26,10 @@ use super::{
     notice::Notice,
     verification::Verifications,
 };
-use crate::agent::folder::storage::{LeaderResult, Task, Write};
+use crate::agent::folder::{
+    assembly::{AssemblyError, AssemblyErrorKind},
+    storage::{LeaderResult, Task, Write},
+};
 
 /// The longest pause between two attempts at an index.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
@@ -146,7 +149,8 @@ impl Leadership {
         }
         self.announcements.tick(cx);
         let errors = self.planner.view().heartbeats().filter_map(|(name, beat)| {
-            beat.storage_error.as_ref().filter(|_| !stands_by_as_non_writer(cx, name))
+            let error = beat.storage_error.as_ref()?;
+            if stands_by_as_non_writer(cx, name) { None } else { Some(error) }
         });
         self.storage_error = errors.min_by_key(|error| error.since).cloned();
         // The oldest error may be this node's, which only misses the other's shards.
@@ -329,15 +333,25 @@ impl Leadership {
 
     pub(super) fn on_storage(&mut self, cx: &mut Context, result: LeaderResult) {
         match result {
-            LeaderResult::Assembled(step, generation, result) => {
+            LeaderResult::Assembled(step, generation, Ok(mut command)) => {
                 let view = self.planner.view();
-                let is_recovery = view
+                if view
                     .heartbeats()
-                    .any(|(_, beat)| beat.recovery_saves.contains(&(generation, step)));
-                let command = match result {
-                    Ok(Some(command)) if is_recovery => Some(Command::from(command).for_recovery()),
-                    Ok(command) => command.map(Command::from),
-                    Err(why) => self.on_failed_assembly(cx, step, why),
+                    .any(|(_, beat)| beat.recovery_saves.contains(&(generation, step)))
+                {
+                    command = command.map(Command::for_recovery);
+                }
+                self.commits.on_assembled(cx, (step, generation), command);
+            }
+            LeaderResult::Assembled(step, generation, Err(AssemblyError { kind, why })) => {
+                let command = match kind {
+                    AssemblyErrorKind::Interrupted => {
+                        self.on_interrupted_assembly(cx, step, generation, why)
+                    }
+                    AssemblyErrorKind::MissingShard => {
+                        self.on_missing_shard(cx, step, generation, why)
+                    }
+                    AssemblyErrorKind::Invalid => self.on_failed_assembly(cx, step, why),
                 };
                 self.commits.on_assembled(cx, (step, generation), command);
             }
@@ -361,19 +375,19 @@ impl Leadership {
     }
 
     /// STORE-1: the shards stay, and the index is written again until the storage timeout.
-    pub(super) fn on_interrupted_assembly(
+    fn on_interrupted_assembly(
         &mut self,
         cx: &mut Context,
         step: Step,
         generation: Generation,
         why: String,
-    ) {
+    ) -> Option<Command> {
         let save = (step, generation);
         let previous = self.reassembly.filter(|(known, ..)| *known == save);
         let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), MAX_RETRY_PAUSE);
         if cx.since(retry.since) >= cx.settings.storage_timeout {
             cx.write(Write::Discard { era: cx.job.era, generation, step });
-            return self.on_storage(cx, LeaderResult::Assembled(step, generation, Err(why)));
+            return self.on_failed_assembly(cx, step, why);
         }
         self.reassembly =
             self.reassembly.filter(|(known, ..)| *known > save).or(Some((save, retry, true)));
@@ -381,28 +395,28 @@ impl Leadership {
             step,
             format!("checkpoint of step {step} is not complete yet: {why}; retrying"),
         );
-        self.commits.on_assembled(cx, save, None);
+        None
     }
 
     /// STORE-2: a rank or this node has used another folder. If the job waits for that save, a new
     /// generation repeats it, until the storage timeout.
-    pub(super) fn on_missing_shard(
+    fn on_missing_shard(
         &mut self,
         cx: &mut Context,
         step: Step,
         generation: Generation,
         why: String,
-    ) {
+    ) -> Option<Command> {
         let previous = self.incomplete.filter(|((known, _), ..)| *known == step);
         let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), MAX_RETRY_PAUSE);
         if cx.since(retry.since) >= cx.settings.storage_timeout {
-            return self.on_storage(cx, LeaderResult::Assembled(step, generation, Err(why)));
+            return self.on_failed_assembly(cx, step, why);
         }
         if self.incomplete.is_none_or(|(known, ..)| known <= (step, generation)) {
             self.incomplete = Some(((step, generation), retry, true));
         }
         cx.on_save_error(step, format!("checkpoint of step {step} was not completed: {why}"));
-        self.commits.on_assembled(cx, (step, generation), None);
+        None
     }
 
     /// STORE-1: nodes exit when the job ends, so it ends only once the ledger has its checkpoints.

@@ -69,7 +69,7 @@ impl Verifications {
         folder_exists: bool,
     ) {
         let Some(record) = cx.job.checkpoints.get(&step).cloned() else { return };
-        let job = Arc::new(cx.job.to_released());
+        let job = Arc::clone(&cx.job);
         let (task, state) = match taint {
             Some(why) => (Task::Quarantine(job, step, record.clone(), why), State::Examining),
             None => (Task::EnsurePublished(job, step, record.clone()), State::Publishing),

@@ -16,7 +16,6 @@ use crate::{
     agent::{
         core::{AgentCore, io::Input},
         folder::{
-            checkpoints::{AssemblyError, AssemblyErrorKind},
             meeting,
             pulse::BUCKET_INTERVAL,
             storage::{SharedFolder, Task, TaskResult},
@@ -81,7 +80,7 @@ impl StorageQueue {
             }
             _ => {}
         }
-        Some(Box::new(move || run_storage_task(task, &*folder)))
+        Some(Box::new(move || Input::Storage(task.run(&*folder))))
     }
 
     fn is_due(&self, task: &Task, agent: &AgentCore, now: Duration) -> bool {
@@ -106,7 +105,7 @@ impl StorageQueue {
         }
         let (folder, address) = (Arc::clone(&self.folder), agent.me().address);
         Box::new(move || {
-            let result = run_storage_task(task, &*folder);
+            let result = Input::Storage(task.run(&*folder));
             if announces && let Err(error) = meeting::announce_leader(&folder, address) {
                 tracing::warn!(%error, "cannot record the leader's address");
             }
@@ -147,16 +146,5 @@ impl StorageQueue {
         if thread::Builder::new().name("list peers".into()).spawn(list).is_ok() {
             listing.1 = Duration::MAX;
         }
-    }
-}
-
-/// Runs a task on the checkpoint folder, and returns the core's input.
-pub fn run_storage_task(task: Task, shared: &impl SharedFolder) -> Input {
-    match task.attempt(shared) {
-        Ok(result) => Input::Storage(result),
-        Err((step, generation, AssemblyError { kind: AssemblyErrorKind::MissingShard, why })) => {
-            Input::ShardMissing(step, generation, why)
-        }
-        Err((step, generation, error)) => Input::AssemblyInterrupted(step, generation, error.why),
     }
 }

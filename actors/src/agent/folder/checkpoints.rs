@@ -7,84 +7,13 @@ use std::{
 };
 
 use dcp::{
-    Folder, ShardIndex,
+    Folder,
     folder::{Commit, Error as FolderError, Record, stage_name},
 };
-use job::{
-    Era, Generation, Step, codec, command::Command, plan::Timestamp, report::ShardSaved,
-    state::CheckpointRecord, unstable::JobState,
-};
+use job::{Era, Generation, Step, codec, state::CheckpointRecord, unstable::JobState};
 
-use super::ledger::{Marks, append_once, append_unless, newer_era, overtaken};
-
-/// Merges the shards' indexes into the checkpoint's own, durably, and says what
-/// to propose: the checkpoint exists once that is committed. Nothing, when a newer
-/// era was begun: this one's nodes find it in the ledger and enter it (LG-3).
-///
-/// # Errors
-/// When the shards do not make a checkpoint, or the folder cannot be written.
-pub fn assemble(
-    folder: &Folder,
-    era: Era,
-    generation: Generation,
-    step: Step,
-    shards: &[ShardSaved],
-    at: Timestamp,
-) -> Result<Option<Command>, String> {
-    try_assemble(folder, era, generation, step, shards, at).map_err(|error| error.why)
-}
-
-/// Why a save was not completed.
-pub(crate) struct AssemblyError {
-    pub(crate) kind: AssemblyErrorKind,
-    pub(crate) why: String,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AssemblyErrorKind {
-    /// Another attempt with the same shards may succeed.
-    Interrupted,
-    /// This folder lacks a shard, which its rank may have written into another one.
-    MissingShard,
-    /// The shards do not make a checkpoint.
-    Invalid,
-}
-
-/// [`assemble`], with the kind of its error.
-pub(super) fn try_assemble(
-    folder: &Folder,
-    era: Era,
-    generation: Generation,
-    step: Step,
-    shards: &[ShardSaved],
-    at: Timestamp,
-) -> Result<Option<Command>, AssemblyError> {
-    use AssemblyErrorKind::{Interrupted, Invalid, MissingShard};
-    if newer_era(folder, era).map_err(|why| AssemblyError { kind: Interrupted, why })?.is_some() {
-        return Ok(None);
-    }
-    let stage = stage_name(era.0, generation.0, step.0);
-    let indexes: Vec<ShardIndex> = shards
-        .iter()
-        .map(|shard| codec::decode(&shard.index))
-        .collect::<Result<_, _>>()
-        .map_err(|error| AssemblyError { kind: Invalid, why: error.to_string() })?;
-    let index = dcp::write_index(&folder.stage_dir(&stage), &indexes).map_err(|error| {
-        let kind = match &error {
-            dcp::Error::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
-                Interrupted
-            }
-            dcp::Error::Io { .. } | dcp::Error::FileSize { .. } => MissingShard,
-            _ => Invalid,
-        };
-        AssemblyError { kind, why: error.to_string() }
-    })?;
-    let mut files: Vec<_> = indexes.into_iter().map(|shard| shard.file).collect();
-    files.push(index);
-    let stall_micros = shards.iter().map(|shard| shard.stall_micros).max().unwrap_or(0);
-    let files = codec::encode(&files);
-    Ok(Some(Command::CommitCheckpoint { era, generation, step, stage, files, stall_micros, at }))
-}
+use super::ledger::{Marks, append_once, append_unless, overtaken};
+pub use crate::compat::storage::assemble;
 
 /// A committed checkpoint as the ledger has it.
 pub(super) fn commit_of(step: Step, record: &CheckpointRecord) -> Result<Commit, String> {

@@ -1,6 +1,7 @@
 //! What agents keep in the checkpoint folder: checkpoints, the ledger, and the small files beside
 //! it. Nearly everything here blocks.
 
+pub(crate) mod assembly;
 pub mod checkpoints;
 pub(crate) mod command_position;
 pub(crate) mod fate;
@@ -15,6 +16,5 @@ pub(crate) mod record;
 pub(crate) mod restart;
 pub(crate) mod settings;
 pub(crate) mod sidecar;
-#[doc(hidden)]
-pub mod storage;
+pub(crate) mod storage;
 pub(crate) mod survivors;

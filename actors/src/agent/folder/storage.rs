@@ -1,22 +1,23 @@
-//! Runs the agent core's tasks on the checkpoint folder. Everything here blocks. This module is
-//! public for the simulator only.
+//! Runs the agent core's tasks on the checkpoint folder. Everything here blocks.
+
+#![allow(missing_docs, reason = "only reachable through hidden modules")]
 
 use std::{io, net::SocketAddr, sync::Arc};
 
 use dcp::Folder;
 use job::{
     Era, Generation, NodeId, Step,
-    command::Command,
     plan::Timestamp,
     reforming::Pulse,
     report::ShardSaved,
-    state::{CheckpointRecord, JobState as ReleasedState, Phase},
-    unstable::JobState,
+    state::{CheckpointRecord, Phase},
+    unstable::{Command, JobState},
     witness::Sight,
 };
 
 use super::{
-    checkpoints::{self, AssemblyError, AssemblyErrorKind, Doubt},
+    assembly::{AssemblyError, AssemblyErrorKind, assemble},
+    checkpoints::{self, Doubt},
     ledger::{self, Marks},
     meeting, pulse,
 };
@@ -72,19 +73,19 @@ pub enum Task {
         shards: Vec<ShardSaved>,
         at: Timestamp,
     },
-    EnsurePublished(Arc<ReleasedState>, Step, CheckpointRecord),
+    EnsurePublished(Arc<JobState>, Step, CheckpointRecord),
     /// Reads the record's files and compares their digests.
     CheckFiles(Step, CheckpointRecord),
     /// Reads a whole checkpoint, and quarantines it if it is damaged.
     Examine(Step, CheckpointRecord),
     /// Quarantines a checkpoint for this reason.
-    Quarantine(Arc<ReleasedState>, Step, CheckpointRecord, String),
+    Quarantine(Arc<JobState>, Step, CheckpointRecord, String),
 }
 
 /// A change that an agent completes before it exits.
 pub enum Write {
     /// Records whatever this state has committed and the ledger lacks.
-    Publish(Arc<ReleasedState>),
+    Publish(Arc<JobState>),
     Retire {
         era: Era,
         through: Step,
@@ -121,36 +122,13 @@ pub enum TaskResult {
 
 /// A result that only a leader needs.
 pub enum LeaderResult {
-    Assembled(Step, Generation, Result<Option<Command>, String>),
+    Assembled(Step, Generation, Result<Option<Command>, AssemblyError>),
     Published(Step, bool),
     /// Also the checkpoint before it in the folder.
     Examined(Step, Result<(), Doubt>, Option<(Step, CheckpointRecord)>),
 }
 
 impl Task {
-    /// Unlike [`Self::run`], it returns a save that may still succeed as an error, and keeps its
-    /// shards if only the index is missing.
-    pub(crate) fn attempt(
-        self,
-        shared: &impl SharedFolder,
-    ) -> Result<TaskResult, (Step, Generation, AssemblyError)> {
-        let Self::Assemble { era, generation, step, shards, at } = self else {
-            return Ok(self.run(shared));
-        };
-        let folder = shared.folder();
-        let result = checkpoints::try_assemble(folder, era, generation, step, &shards, at);
-        if result.as_ref().is_err_and(|error| error.kind != AssemblyErrorKind::Interrupted) {
-            let _ = checkpoints::discard(folder, era, generation, step);
-        }
-        let result = match result {
-            Err(error) if error.kind != AssemblyErrorKind::Invalid => {
-                return Err((step, generation, error));
-            }
-            result => result.map_err(|error| error.why),
-        };
-        Ok(TaskResult::Leader(LeaderResult::Assembled(step, generation, result)))
-    }
-
     pub fn run(self, shared: &impl SharedFolder) -> TaskResult {
         let folder = shared.folder();
         match self {
@@ -167,14 +145,15 @@ impl Task {
                 }))
             }
             Self::Assemble { era, generation, step, shards, at } => {
-                let result = checkpoints::assemble(folder, era, generation, step, &shards, at);
-                if result.is_err() {
+                let result = assemble(folder, era, generation, step, &shards, at);
+                // After an interruption the shards stay, and the index is written again.
+                if result.as_ref().is_err_and(|error| error.kind != AssemblyErrorKind::Interrupted)
+                {
                     let _ = checkpoints::discard(folder, era, generation, step);
                 }
                 TaskResult::Leader(LeaderResult::Assembled(step, generation, result))
             }
             Self::EnsurePublished(job, step, record) => {
-                let job = JobState::from(&*job);
                 // Older checkpoints go first. `Write::Publish` reports their errors.
                 let marks = Some(&Marks::of(&job));
                 let _ = checkpoints::record_pending(folder, &job.checkpoints, marks);
@@ -196,7 +175,6 @@ impl Task {
                 TaskResult::FilesChecked { intact: checked.is_ok() }
             }
             Self::Quarantine(job, step, record, why) => {
-                let job = JobState::from(&*job);
                 let _ =
                     checkpoints::record_pending(folder, &job.checkpoints, Some(&Marks::of(&job)));
                 TaskResult::Leader(LeaderResult::Examined(
@@ -226,7 +204,6 @@ impl Write {
     fn run(self, folder: &Folder) -> Result<(), WriteError> {
         match self {
             Self::Publish(job) => {
-                let job = JobState::from(&*job);
                 publish(folder, &job)?;
                 checkpoints::rotate(folder, &job).map_err(WriteError::Other)
             }

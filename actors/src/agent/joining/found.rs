@@ -157,7 +157,8 @@ impl Founder<'_> {
         }
         commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
         state.checkpoints = checkpoints::recorded(commits.clone());
-        let (home, at) = (options.node_folder(), state.founded);
+        let home = options.node_folder();
+        let at = state.founded;
         let shared = history::Shared::read(folder);
         history::inherit(&mut state, stored, (shared, &home), history::LOST_ALL_NODES, at);
         self.admit(state, commits, &authority).map(Some)

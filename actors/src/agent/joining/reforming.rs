@@ -36,7 +36,8 @@ pub(crate) fn begin(
     let ca_pin = authority.fingerprint().to_string();
     let trust = (authority.to_pem(), ca_pin.clone());
     // STORE-1: an era whose founder cannot write its store would cost the state in memory.
-    let (node, home) = (options.node.clone(), home::of_era(&options.node_folder(), new.era));
+    let node = options.node.clone();
+    let home = home::of_era(&options.node_folder(), new.era);
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let mut store = Store::open(&home).map_err(|error| text(&error))?;
     // This node's view may be behind what the last leader wrote.

@@ -197,7 +197,8 @@ impl Arrival<'_> {
 
     /// Sleeps until no other node has been downloading or preparing data for `patience`.
     async fn sleep_while_none_prepares(&self, patience: Duration) {
-        let (mut other, mut told) = (Preparations::new(self.folder), None);
+        let mut other = Preparations::new(self.folder);
+        let mut told = None;
         let mut left = patience;
         while !left.is_zero() {
             let pause = left.min(self.options.timeouts.join);

@@ -122,7 +122,8 @@ impl WorkerProcess {
     pub(crate) async fn start(
         Arguments { worker, program, start, agent }: Arguments,
     ) -> Result<(), String> {
-        let (log, supervisor) = (program.log.clone(), agent.cell());
+        let log = program.log.clone();
+        let supervisor = agent.cell();
         let spawn = move || {
             let oom = OomMonitor::new(&program.log);
             spawner::spawn(program).map(|started| (started, oom))

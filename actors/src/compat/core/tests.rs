@@ -99,3 +99,11 @@ fn a_released_driver_learns_of_an_explosion_from_the_state() {
         matches!(effects[..], [Envelope::Ext(EffectExt::Explosion(told, true))] if told == rise)
     );
 }
+
+#[test]
+fn a_released_driver_readmits_with_a_drain_of_an_impossible_incarnation() {
+    let node = NodeId::new("n3").unwrap();
+    let request = Request::Drain(node.clone(), Incarnation(u64::MAX));
+    let input = live(Input::Request(1, request).into());
+    assert!(matches!(input, LiveInput::Request(1, LiveRequest::Readmit(name)) if name == node));
+}

@@ -170,9 +170,9 @@ mirror! {
         AgentMessage::Drain(node, incarnation) => from_drain(node, incarnation),
         AgentMessage::Orphan { reaches } =>
             Self::Survivor(Box::new(crate::era::Survivor { reaches, ..Default::default() })),
-        AgentMessage::Beat { sent_micros, report } => live::Heartbeat::new(sent_micros, report).into(),
+        AgentMessage::Beat { sent_micros, report } => legacy::heartbeat(sent_micros, report).into(),
         AgentMessage::HealthBeat { sent_micros, report, health } =>
-            live::Heartbeat { health, ..live::Heartbeat::new(sent_micros, report) }.into(),
+            live::Heartbeat { health, ..legacy::heartbeat(sent_micros, report) }.into(),
         AgentMessage::Fenced { boot, cause, refused } =>
             Self::Fenced { boot, kind: legacy::removal(&cause), cause, refused },
     }
@@ -192,14 +192,14 @@ mirror! {
 }
 
 macro_rules! copy_heartbeat {
-    ($from:expr => $to:ty) => {
+    ($from:expr => $new:path) => {
         copy_heartbeat!(
-            $from => $to, clock health failures storage_error recovery_saves trains_on rises
+            $from => $new, clock health failures storage_error recovery_saves trains_on rises
         )
     };
-    ($from:expr => $to:ty, $($field:ident)+) => {{
+    ($from:expr => $new:path, $($field:ident)+) => {{
         let from = *$from;
-        let mut to = <$to>::new(from.sent_micros, from.report);
+        let mut to = $new(from.sent_micros, from.report);
         $(to.$field = from.$field;)+
         Box::new(to)
     }};
@@ -211,10 +211,10 @@ mirror! {
         Survivor(survivor),
     ]
     to_live {
-        AgentMessageExt::Heartbeat(beat) => Self::Heartbeat(copy_heartbeat!(beat => live::Heartbeat)),
+        AgentMessageExt::Heartbeat(beat) => Self::Heartbeat(copy_heartbeat!(beat => legacy::heartbeat)),
     }
     back {
-        LiveAgentMessage::Heartbeat(beat) => Self::Heartbeat(copy_heartbeat!(beat => Heartbeat)),
+        LiveAgentMessage::Heartbeat(beat) => Self::Heartbeat(copy_heartbeat!(beat => Heartbeat::new)),
     }
 }
 

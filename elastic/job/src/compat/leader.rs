@@ -16,7 +16,7 @@ use crate::{
     health::NodeHealth,
     leader::{Beat, Members, Moment, heartbeats::fenced},
     planner::{Effect, Limits, view::Heard},
-    report::{NodeReport, WorkerReport, WorkerState},
+    report::NodeReport,
     state::JobState,
     unstable::{self as live, Heartbeat, JobSettings},
     voters,
@@ -69,7 +69,7 @@ impl Leader {
         at: Moment,
     ) -> Hearing {
         let state = &state.to_live();
-        let heartbeat = Heartbeat::new(beat.sent_micros, report);
+        let heartbeat = legacy::heartbeat(beat.sent_micros, report);
         if beat.from.is_some()
             && let Some((cause, refused)) = fenced(state, &heartbeat)
         {
@@ -240,15 +240,4 @@ impl Leader {
             change(&mut heard.heartbeat);
         }
     }
-}
-
-/// The kinds of the fatal errors for which a heartbeat names none. Only the released heartbeats
-/// lack them.
-pub(crate) fn unnamed_failures(heartbeat: &Heartbeat) -> Vec<(WorkerId, FailureKind)> {
-    let classify = |worker: &WorkerReport| {
-        let WorkerState::Fatal(why) = &worker.state else { return None };
-        let is_named = heartbeat.failures.iter().any(|(id, _)| *id == worker.worker);
-        (!is_named).then(|| (worker.worker, legacy::fatal_error(why)))
-    };
-    heartbeat.report.workers.iter().filter_map(classify).collect()
 }

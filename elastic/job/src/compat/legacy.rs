@@ -8,7 +8,8 @@ use crate::{
     divergence::Divergence,
     failure::FailureKind,
     hosts::{Cause, Exclusion},
-    unstable::JobState,
+    report::{NodeReport, WorkerState},
+    unstable::{Heartbeat, JobState},
 };
 
 /// Of a worker's fatal error, or of the job failure that it caused.
@@ -34,6 +35,16 @@ pub(crate) fn removal(cause: &str) -> FailureKind {
         _ if cause.starts_with("its tensor connections broke") => FailureKind::BrokenLinks,
         _ => FailureKind::Other,
     }
+}
+
+/// The heartbeat of a released report, whose fatal errors are only texts.
+pub(super) fn heartbeat(sent_micros: u64, report: NodeReport) -> Heartbeat {
+    let guessed = report.workers.iter().filter_map(|worker| match &worker.state {
+        WorkerState::Fatal(why) => Some((worker.worker, fatal_error(why))),
+        _ => None,
+    });
+    let guessed_failures = guessed.collect();
+    Heartbeat { guessed_failures, ..Heartbeat::new(sent_micros, report) }
 }
 
 /// The logs and snapshots of older releases have no kinds.

@@ -7,7 +7,7 @@ use std::{
 
 #[cfg(doc)]
 use super::leader::Leader;
-use super::{command::Command, ext::AnyCommand, released};
+use super::{command::Command, ext::AnyCommand, legacy, released};
 use crate::{
     NodeId, Step,
     leader::Moment,
@@ -16,7 +16,7 @@ use crate::{
     report::NodeReport,
     state::JobState,
     trust::Trust,
-    unstable::{self as live, Heartbeat, JobSettings},
+    unstable::{self as live, JobSettings},
 };
 
 /// What the leader has heard. Soft state: it is rebuilt from beats.
@@ -86,7 +86,7 @@ impl View {
 
     pub(crate) fn to_live(&self, state: &live::JobState) -> live::View {
         let heard = self.heard.iter().map(|(name, heard)| {
-            (name.clone(), view::Heard::new(Heartbeat::new(0, heard.report.clone()), heard.at))
+            (name.clone(), view::Heard::new(legacy::heartbeat(0, heard.report.clone()), heard.at))
         });
         let settings = JobSettings::parse(&state.spec.config);
         let at = Moment { now: self.now, clock: self.clock };

@@ -2,6 +2,7 @@ use super::*;
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
     failure::FailureKind,
+    plan::{Plan, Purpose, Stop},
     planner::{Limits, view::Heard},
     report::{NodeReport, ShardSaved, WorkerState},
     spec::JobSpec,
@@ -240,4 +241,42 @@ fn the_released_view_follows_each_change() {
     assert_eq!(leader.view().heard[&node("n1")].at, at(100).now);
     leader.verified(Step(5), Ok(()));
     assert_eq!(leader.view().verified[&Step(5)], Ok(()));
+}
+
+#[test]
+fn gen_1_a_node_in_a_replaced_generation_gets_no_lease() {
+    for (known, gets_lease) in [(0, true), (1, false), (2, false), (3, true)] {
+        let mut pair = Pair::new();
+        pair.state.plan = Some(Plan {
+            era: Era(0),
+            generation: Generation(3),
+            members: Vec::new(),
+            shares: None,
+            key: [0; 32],
+            stop: Stop::Now,
+            purpose: Purpose::Train,
+            reason: String::new(),
+            failure: false,
+            reached: Step(0),
+            last_step: Timestamp(0),
+            noticed: Timestamp(0),
+            at: Timestamp(0),
+        });
+        pair.hear(100, |beat| beat.generation = Generation(known));
+        let round = pair.leader.begin_round(at(100).now);
+        assert_eq!(round.is_some(), gets_lease, "generation {known}");
+    }
+}
+
+#[test]
+fn only_a_released_heartbeat_gets_its_failure_kind_from_the_text() {
+    let mut worker = Supervised::new(WorkerId(1), 0, 1).report;
+    worker.state = WorkerState::Fatal("the script failed: why".into());
+    let report = NodeReport { workers: vec![worker], ..report("n2") };
+    assert_eq!(Heartbeat::new(0, report.clone()).guessed_failures, []);
+    let released = crate::message::AgentMessage::Beat { sent_micros: 0, report };
+    let crate::unstable::AgentMessage::Heartbeat(heartbeat) = released.into() else {
+        panic!("no heartbeat");
+    };
+    assert_eq!(heartbeat.guessed_failures, [(WorkerId(1), FailureKind::Script)]);
 }

@@ -7,9 +7,8 @@ use std::{
 
 use super::{absence::Absences, pricing::Pricing};
 use crate::{
-    Generation, NodeId, Step, Token, WorkerId,
+    Generation, NodeId, Step, Token,
     access::Probes,
-    compat,
     failure::FailureKind,
     health::Health,
     integrity::Corruption,
@@ -81,8 +80,6 @@ pub(crate) struct Heard {
     pub(crate) arrived: Duration,
     /// The start of the node's silence: that arrival, or a later pause of the leader (LS-2).
     pub(crate) at: Duration,
-    /// The kinds of the fatal errors that a sender of an older release gives only as texts.
-    legacy_failures: Vec<(WorkerId, FailureKind)>,
     /// Of the shards in the report. A node sends each of them once.
     pub(crate) indexes: Indexes,
     /// Without a lease by then, the node's workers are left out.
@@ -212,7 +209,6 @@ impl Heard {
     /// A record of nothing but this heartbeat.
     pub(crate) fn new(heartbeat: Heartbeat, now: Duration) -> Self {
         Self {
-            legacy_failures: compat::leader::unnamed_failures(&heartbeat),
             heartbeat,
             arrived: now,
             at: now,
@@ -240,7 +236,7 @@ impl Heard {
     pub(super) fn fatal_errors(&self) -> impl Iterator<Item = (&WorkerReport, FailureKind, &str)> {
         self.workers().iter().filter_map(|worker| {
             let WorkerState::Fatal(why) = &worker.state else { return None };
-            let mut kinds = self.heartbeat.failures.iter().chain(&self.legacy_failures);
+            let mut kinds = self.heartbeat.failures.iter().chain(&self.heartbeat.guessed_failures);
             let kind = kinds.find(|(id, _)| *id == worker.worker).map(|(_, kind)| *kind);
             Some((worker, kind.unwrap_or_default(), why.as_str()))
         })

@@ -21,7 +21,7 @@ impl JobState {
     /// The cause of `generation`, if that is the newest one and has a cause.
     #[must_use]
     pub fn plan_cause(&self, generation: Generation) -> Option<PlanCause> {
-        self.plan_cause.filter(|_| generation == self.generation())
+        if generation == self.generation() { self.plan_cause } else { None }
     }
 
     /// Sets the cause of the newest plan, which was made at `at`.

@@ -121,8 +121,9 @@ impl JobState {
 
     /// Call it whenever `failures_in_a_row` may have fallen.
     pub(crate) fn trim_excused(&mut self) {
-        let (failures, excused) = (self.failures_in_a_row, &mut self.excused);
-        excused.iter_mut().for_each(|excused| excused.count = excused.count.min(failures));
-        excused.take_if(|excused| excused.count == 0);
+        if let Some(excused) = &mut self.excused {
+            excused.count = excused.count.min(self.failures_in_a_row);
+        }
+        self.excused.take_if(|excused| excused.count == 0);
     }
 }

@@ -21,10 +21,10 @@ const MOST_LOST: usize = 16;
 /// The plan and the seal that the worker, called `name` in `state`, has not been told.
 pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> Vec<ToWorker> {
     let mut orders = Vec::new();
-    let Some(plan) = state.plan.as_ref().filter(|_| worker.report.state == WorkerState::Ready)
-    else {
+    if worker.report.state != WorkerState::Ready {
         return orders;
-    };
+    }
+    let Some(plan) = &state.plan else { return orders };
     let rank = plan.members.iter().position(|member| member.worker == *name);
     let rank = rank.map(|rank| rank as u32);
     // A plan that never had and does not have this worker is not its business.
@@ -40,9 +40,14 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
             && (is_replaced || state.is_recovering());
         // It gets a stand-in for the missed plan: all ranks must have the same newest one.
         if aborts {
-            let (generation, members) = (worker.told_plan.next(), Vec::new());
-            let missed =
-                Plan { generation, members, shares: None, stop: Stop::Now, ..plan.clone() };
+            let generation = worker.told_plan.next();
+            let missed = Plan {
+                generation,
+                members: Vec::new(),
+                shares: None,
+                stop: Stop::Now,
+                ..plan.clone()
+            };
             orders.push(ToWorker::Plan(Assignment::new(missed, None)));
         }
         worker.told_plan = plan.generation;

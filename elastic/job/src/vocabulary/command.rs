@@ -50,7 +50,7 @@ pub enum Command {
         at: Timestamp,
         kind: Option<FailureKind>,
     },
-    /// Accepts a node that is not bit-identical to the others.
+    /// Keeps a node whose results differ from the others', and sets its `arithmetic`.
     Tolerate { node: NodeId, incarnation: Incarnation, cause: String, at: Timestamp },
     /// Keeps a flapping node on standby, after `stays` short stays in a row (LS-2).
     HoldBack {

@@ -23,6 +23,9 @@ pub struct Heartbeat {
     pub health: NodeHealth,
     /// The kind of each fatal error in the report.
     pub failures: Vec<(WorkerId, FailureKind)>,
+    /// The kinds that `compat` has guessed for a released heartbeat that names none.
+    #[serde(skip)]
+    pub guessed_failures: Vec<(WorkerId, FailureKind)>,
     /// A write that keeps failing on the node.
     pub storage_error: Option<StorageError>,
     /// Those of its uncommitted saves that are recovery checkpoints.
@@ -78,6 +81,7 @@ impl Heartbeat {
             validation: None,
             health: Vec::new(),
             failures: Vec::new(),
+            guessed_failures: Vec::new(),
             storage_error: None,
             recovery_saves: Vec::new(),
             trains_on: false,
