@@ -8,7 +8,7 @@
 use std::{cmp::Reverse, collections::BinaryHeap};
 
 use super::Estimator;
-use crate::mesh::Mesh;
+use crate::{mesh::Mesh, model::Dimension};
 
 /// Tokens on a side of the kernel's tiles.
 pub const TILE: i64 = 128;
@@ -20,8 +20,7 @@ impl Estimator {
     /// each sequence is one document.
     pub(super) fn attention_workspace(&self, mesh: Mesh, sms: i64) -> f64 {
         let facts = &self.model.facts;
-        let all = facts.divides.iter().find(|(what, _)| what == "query heads");
-        let all = all.map_or(facts.queries / 128, |(_, heads)| *heads);
+        let all = facts.divided(Dimension::QueryHeads).unwrap_or(facts.queries / 128);
         let heads = (all as i64 / i64::from(mesh.tensor)).max(1);
         // Longer sequences choose the same heads.
         let tiles = ceil((self.seq_len / mesh.context).into(), TILE).min(1 << 12);

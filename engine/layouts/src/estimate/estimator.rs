@@ -6,7 +6,7 @@ use super::{F32, Memory};
 use crate::{
     Sharding,
     mesh::{Deal, Mesh},
-    model::{Elements, Footprint, Moe},
+    model::{Dimension, Elements, Footprint},
     pipeline::Schedule,
     recompute::{Keeps, Recompute},
 };
@@ -127,7 +127,8 @@ impl Estimator {
 
     /// Whether the mesh's tensor dimension is that of expert parallelism.
     fn divides_only_experts(&self) -> bool {
-        matches!(&self.model.facts.divides[..], [(what, _)] if what == Moe::DIVIDED)
+        let facts = &self.model.facts;
+        facts.divides.len() == 1 && facts.divided(Dimension::Experts).is_some()
     }
 
     /// Whether the state of the parameters outside the experts is sharded over that dimension too.

@@ -4,8 +4,8 @@
 use serde_json::{Value, json};
 
 use super::{
-    Block, Declaration, Elements, Facts, Family, Features, Initial, Outline, RopeScaling, Shape,
-    Split, Variant,
+    Block, Declaration, Dimension, Elements, Facts, Family, Features, Initial, Outline,
+    RopeScaling, Shape, Split, Variant,
     hugging_face::{Format, Keys, Pretrained, merged, rope_scaling},
 };
 
@@ -150,7 +150,7 @@ pub(super) fn outline(shape: &Shape) -> Outline {
 /// What tensor parallelism divides evenly of a decoder. The vocabulary may have any size.
 pub(super) fn divides(shape: &Shape) -> Vec<(String, usize)> {
     let widths = [
-        ("query heads", shape.n_heads),
+        (Dimension::QueryHeads.label(), shape.n_heads),
         ("key and value heads", shape.n_kv_heads),
         ("feed-forward columns", shape.hidden_dim()),
     ];

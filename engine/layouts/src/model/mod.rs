@@ -4,6 +4,7 @@
 //! an architecture declares its parameters, unit by unit: an [`Outline`]. A [`Footprint`] is
 //! what a mesh has to know of a model, whoever wrote it. A [`Family`] describes a built-in one.
 
+mod compat;
 mod deepseek_v3;
 pub(crate) mod extensions;
 mod family;
@@ -33,6 +34,7 @@ pub(crate) mod variant;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
+    compat::Dimension,
     extensions::{LongRope, Scales},
     variant::Variant,
 };

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::attention::{SHALLOW, deep};
-use crate::model::{Declaration, Elements, Error, Initial, Outline, Shape, Split, check};
+use crate::model::{
+    Declaration, Dimension, Elements, Error, Initial, Outline, Shape, Split, check,
+};
 
 /// Grouped matmuls need rows of whole 16-byte vectors.
 const ALIGNMENT: usize = 8;
@@ -76,9 +78,6 @@ pub struct ClampedSwiglu {
 }
 
 impl Moe {
-    /// The experts' entry in [`Facts::divides`](crate::model::Facts::divides).
-    pub(crate) const DIVIDED: &str = "experts";
-
     /// Whether a parameter has one slice for each expert, along its first dimension.
     #[must_use]
     pub fn is_expert(name: &str) -> bool {
@@ -122,7 +121,7 @@ impl Moe {
                 .filter(|param| tensor == 1 && !Self::is_expert(&param.name))
                 .for_each(|param| param.split = Split::Copied);
         }
-        facts.divides.push((Self::DIVIDED.into(), self.num_experts));
+        facts.divides.push((Dimension::Experts.label().into(), self.num_experts));
         Ok(())
     }
 
