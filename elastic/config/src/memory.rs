@@ -16,6 +16,23 @@ struct Capacity {
     gpu: f64,
 }
 
+/// What the advice is for.
+#[derive(Clone, Copy)]
+enum Purpose {
+    Run,
+    /// `elastic plan`, which also takes the number of nodes from a flag.
+    Plan,
+}
+
+impl Purpose {
+    fn nodes_setting(self, nodes: u32) -> String {
+        match self {
+            Self::Run => format!("elastic.min_nodes = {nodes}"),
+            Self::Plan => format!("--nodes and elastic.min_nodes = {nodes}"),
+        }
+    }
+}
+
 /// A setting that saves memory, and the function that applies it.
 type Remedy = (&'static str, fn(&mut Config));
 
@@ -57,6 +74,15 @@ impl Config {
     /// # Errors
     /// One line with the sizes and the keys that help.
     pub fn check_usable_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<(), String> {
+        self.fits_gpu(mesh, usable, Purpose::Run)
+    }
+
+    /// [`Self::check_usable_gpu_memory`], with the advice for `elastic plan`.
+    pub fn check_planned_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<(), String> {
+        self.fits_gpu(mesh, usable, Purpose::Plan)
+    }
+
+    fn fits_gpu(&self, mesh: Mesh, usable: u64, purpose: Purpose) -> Result<(), String> {
         let nodes = mesh.ranks().div_ceil(self.elastic.nproc_per_node);
         let capacity = Capacity { host: f64::INFINITY, gpu: usable as f64 };
         let least = self.cost_model(mesh)?.least_gpu_memory(mesh);
@@ -67,15 +93,13 @@ impl Config {
             "not enough GPU memory: the CUDA context, NCCL's buffers and other processes leave {}, \
              but a rank needs {needs}: {}",
             bytes(usable),
-            self.remedy(capacity, nodes, 1)?
+            self.remedy(capacity, nodes, 1, purpose)?
         ))
     }
 
     fn fits(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<(), String> {
-        match self.shortage(capacity, nodes, here)? {
-            Some(shortage) => Err(format!("{shortage}: {}", self.remedy(capacity, nodes, here)?)),
-            None => Ok(()),
-        }
+        let Some(shortage) = self.shortage(capacity, nodes, here)? else { return Ok(()) };
+        Err(format!("{shortage}: {}", self.remedy(capacity, nodes, here, Purpose::Run)?))
     }
 
     /// Describes the memory that is too small, if any.
@@ -118,8 +142,14 @@ impl Config {
     }
 
     /// The cheapest change with which the job fits, and bfloat16 sums if they alone would do.
-    fn remedy(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<String, String> {
-        let cheapest = self.cheapest_remedy(capacity, nodes, here)?;
+    fn remedy(
+        &self,
+        capacity: Capacity,
+        nodes: u32,
+        here: u32,
+        purpose: Purpose,
+    ) -> Result<String, String> {
+        let cheapest = self.cheapest_remedy(capacity, nodes, here, purpose)?;
         let mut halved = self.clone();
         halved.training.mixed_precision_reduce = ReducePrecision::Bfloat16;
         if halved.shortage(capacity, nodes, here)?.is_some() {
@@ -131,7 +161,13 @@ impl Config {
         ))
     }
 
-    fn cheapest_remedy(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<String, String> {
+    fn cheapest_remedy(
+        &self,
+        capacity: Capacity,
+        nodes: u32,
+        here: u32,
+        purpose: Purpose,
+    ) -> Result<String, String> {
         // More nodes on the same machine bring no more memory.
         let most = if here < nodes || here == 1 { self.elastic.max_nodes } else { nodes };
         let doubled = (0..u32::BITS).map(|power| nodes.saturating_mul(1 << power));
@@ -140,7 +176,7 @@ impl Config {
             for set in 0..1_u32 << REMEDIES.len() {
                 let (mut changed, mut settings) = (self.clone(), Vec::new());
                 if count > nodes {
-                    settings.push(format!("elastic.min_nodes = {count}"));
+                    settings.push(purpose.nodes_setting(count));
                 }
                 for (_, (text, apply)) in (0..).zip(REMEDIES).filter(|(bit, _)| set >> bit & 1 == 1)
                 {
@@ -210,6 +246,16 @@ mod tests {
     }
 
     const HOST: &str = "not enough host memory: this machine has ";
+
+    #[test]
+    fn the_advice_for_a_plan_also_names_its_flag() {
+        let keys = ["--model.flavor=8B", "--training.local_batch_size=1"].map(String::from);
+        let config = Config::load(None, &keys).unwrap();
+        let capacity = Capacity { host: 50e9, gpu: 0.0 };
+        let advice = |purpose| config.remedy(capacity, 1, 1, purpose).unwrap();
+        check(&advice(Purpose::Run), "set elastic.min_nodes = ", "");
+        check(&advice(Purpose::Plan), "set --nodes and elastic.min_nodes = ", "");
+    }
 
     #[test]
     fn a_cpu_job_that_does_not_fit_is_refused_with_what_would() {

@@ -33,8 +33,7 @@ impl Verdict {
         let nccl = if gpu.has_nvlink() { config.nccl_bytes(layout.mesh) } else { 0.0 };
         let usable = (gpu.memory * 1e9 - CONTEXT_BYTES - nccl) as u64;
         let mut verdict = Self::of_bytes(planned, [needs, layout.peak.total()], "");
-        if let Err(why) = config.check_usable_gpu_memory(layout.mesh, usable) {
-            let why = why.replace("elastic.min_nodes = ", "--nodes and elastic.min_nodes = ");
+        if let Err(why) = config.check_planned_gpu_memory(layout.mesh, usable) {
             eprintln!("elastic: warning: on {}s, {why}", gpu.name);
             verdict.fits = Some(false);
         }
