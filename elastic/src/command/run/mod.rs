@@ -7,6 +7,7 @@
 mod addresses;
 mod batch;
 mod closing;
+mod compat;
 pub(super) mod dataset;
 mod ending;
 mod epochs;

@@ -17,6 +17,7 @@ use job::{
     },
 };
 
+use super::compat::has_cause;
 use crate::command::{counted, overview, timeline};
 
 /// A recovery that takes longer is reported twice: first its cause, and later its outcome.
@@ -236,9 +237,8 @@ fn unprinted_cause(incident: &Incident, held: Option<Cause>, has_printed: bool) 
     let cause = match held {
         None if has_printed => return "-".into(),
         Some(last) if has_printed || !incident.failure => last.headline(),
-        // Another leader has planned for the first failure, and may not have reported it. The job
-        // stores an incident's causes as one text, which may include the last one already.
-        Some(last) if last.failure && !first.contains(&last.reason) => {
+        // Another leader has planned for the first failure, and may not have reported it.
+        Some(last) if last.failure && !has_cause(incident, &last.reason) => {
             format!("{first}, then {}", last.reason)
         }
         _ => first,
@@ -298,6 +298,14 @@ mod tests {
             let held = held.map(|(failure, reason)| Cause::new(failure, reason));
             assert_eq!(unprinted_cause(&incident, held, has_printed), expected);
         }
+    }
+
+    #[test]
+    fn a_later_cause_that_the_incident_has_is_not_repeated() {
+        let cause = "b joins; pp 1 × dp_shard 2, then lost node x".into();
+        let incident = Incident { cause, ..rollback() };
+        let held = Some(Cause::new(true, "lost node x; pp 1 × dp_shard 1"));
+        assert_eq!(unprinted_cause(&incident, held, false), "! b joins, then lost node x.");
     }
 
     #[test]
