@@ -135,13 +135,6 @@ impl Config {
         self.lora.r > 0
     }
 
-    /// Whether a new job takes its weights from a checkpoint or a pretrained model.
-    #[must_use]
-    pub fn loads_weights(&self) -> bool {
-        let keys = &self.checkpoint;
-        keys.initial_load_path.is_some() || keys.initial_load_in_hf || keys.load_step >= 0
-    }
-
     /// Where a LoRA job with this checkpoint folder has its frozen weights, unless they are random.
     #[must_use]
     pub fn base_weights(&self, checkpoint_folder: &Path) -> Option<PathBuf> {

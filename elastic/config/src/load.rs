@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use dcp::{Dir, Folder};
 
 use super::{
-    Config, ConfigError, Key, Origin, Problem, Resolved, Start, pretrained, resolve,
+    Config, ConfigError, Key, Origin, Problem, Resolved, pretrained, resolve,
     source::{self, Assignment},
     torchtitan_file,
     value::Value,
@@ -32,12 +32,6 @@ impl Config {
 }
 
 impl Resolved {
-    /// What the job starts from, by the folders as this command first found them.
-    #[must_use]
-    pub fn start(&self) -> Start {
-        Start::decide(&self.config, self.is_fresh, &self.folders)
-    }
-
     /// [`Self::load`] for a command.
     pub fn load_for(
         file: Option<&Path>,

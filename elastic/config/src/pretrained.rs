@@ -229,10 +229,11 @@ fn named(resolved: &mut Resolved, name: &str) -> Result<(), String> {
     }
 
     let is_chosen = resolved.origins.contains_key("checkpoint.initial_load_in_hf");
-    let Config { model: keys, checkpoint, .. } = &mut resolved.config;
-    keys.revision = pinned.or_else(|| Some(weights::revision(&folder)));
-    if !is_chosen && checkpoint.initial_load_path.is_none() && checkpoint.load_step < 0 {
-        checkpoint.initial_load_in_hf = job.is_none_or(|job| job.checkpoint.initial_load_in_hf);
+    let config = &mut resolved.config;
+    config.model.revision = pinned.or_else(|| Some(weights::revision(&folder)));
+    if !is_chosen && !config.names_checkpoint() {
+        config.checkpoint.initial_load_in_hf =
+            job.is_none_or(|job| job.checkpoint.initial_load_in_hf);
     }
     Ok(())
 }

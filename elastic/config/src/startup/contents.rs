@@ -140,6 +140,13 @@ fn micro_batch_size(folder: &Folder, records: &[(u64, Record)], era: u32) -> Opt
     None
 }
 
+/// [`Contents::is_used`] of a folder on a file system, even if the rest cannot be read.
+pub(super) fn is_used(folder: &Folder) -> bool {
+    let mut entries = fs::read_dir(folder.root()).into_iter().flatten().flatten();
+    !folder.history().is_ok_and(|records| records.is_empty())
+        || entries.any(|entry| entry.file_name().to_str().and_then(step_of).is_some())
+}
+
 /// Where `--fresh` moves `path`.
 #[must_use]
 pub fn aside(path: &Path, number: u32) -> PathBuf {

@@ -4,23 +4,26 @@
 //! job keeps from an earlier one, such as its batch or the commits of its datasets, is read from
 //! the resulting [`Start`].
 
+mod batch;
 mod contents;
 mod note;
 mod position;
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::OnceLock,
 };
 
 use contents::{Batch, Contents};
 pub use contents::{aside, latest_aside};
-use dcp::Folder;
+use dcp::{Dir, Folder};
+use hub::Files;
 pub use note::Note;
-use note::Skipped;
+use note::{Origin, Skipped};
 pub use position::Position;
 
-use super::Config;
+use super::{Config, Resolved};
 
 /// What a job starts from.
 #[derive(Clone, Debug)]
@@ -52,21 +55,6 @@ pub struct Earlier {
     position: OnceLock<Option<Position>>,
 }
 
-impl Earlier {
-    /// The sequences of the checkpoint's step, if the ledger tells them.
-    fn recorded_batch(&self, config: &Config) -> Option<u64> {
-        let Batch { micro_batches, size } = self.recorded?;
-        // Commits that were salvaged without their job are taken to have this one's size.
-        let size =
-            if self.job.is_some() { size? } else { size.unwrap_or(config.micro_batch_size()) };
-        Some(u64::from(micro_batches) * u64::from(size))
-    }
-
-    fn micro_batches(&self) -> Option<u32> {
-        self.recorded.map(|batch| batch.micro_batches)
-    }
-}
-
 /// The folders that a start depends on. Each is read at most once, and only if it matters, because
 /// it may be in a bucket.
 #[derive(Clone, Debug, Default)]
@@ -90,7 +78,7 @@ impl Start {
         Ok(Self::initial(config, &Folders { own, ..Folders::default() }))
     }
 
-    pub(super) fn decide(config: &Config, is_fresh: bool, folders: &Folders) -> Self {
+    fn decide(config: &Config, is_fresh: bool, folders: &Folders) -> Self {
         if is_fresh {
             return Self::after_fresh(config, folders);
         }
@@ -182,6 +170,69 @@ impl Start {
         }
     }
 
+    /// The folder of the job that `--fresh` replaces. An interrupted one may have moved it already.
+    pub fn replaced_folder(config: &Config) -> Result<Option<Folder>, String> {
+        let own = look_at(&config.checkpoint_folder())?;
+        if own.is_bucket() || contents::is_used(&own) {
+            return Ok(Some(own));
+        }
+        latest_aside(own.root()).map(|number| look_at(&aside(own.root(), number))).transpose()
+    }
+
+    /// Whether `config` names a step to roll back to, and changes what the folder's job has already
+    /// trained. A restart is refused then, with the advice to roll back.
+    #[must_use]
+    pub fn needs_rollback(config: &Config, folder: &Folder) -> bool {
+        let Some(previous) = actors::unstable::previous_job(folder) else { return false };
+        let Ok(job) = serde_json::from_str(&previous.config) else { return false };
+        let wanted = config.over(&job, |_| true);
+        let continues_from = |step| wanted.check_changes(&job, step).is_ok();
+        config.checkpoint.load_step >= 0
+            && continues_from(0)
+            && previous.checkpoint.is_some_and(|step| !continues_from(step.0))
+    }
+
+    /// Refuses to adopt step `latest` if `checkpoint.load_step` asks for another: a rollback needs
+    /// `--fresh`. The key may be left over from one whose checkpoint is retired by now.
+    pub fn check_adoption(config: &Config, latest: u64, folder: &Folder) -> Result<(), String> {
+        let keys = &config.checkpoint;
+        if let (None, Ok(step)) = (&keys.initial_load_path, u64::try_from(keys.load_step))
+            && (step > latest || step < latest && has_step(folder, step)?)
+        {
+            return Err(format!("checkpoint.load_step asks for step {step}"));
+        }
+        Ok(())
+    }
+
+    /// The configuration and the source of the first start of `job`, before any rollback.
+    ///
+    /// # Errors
+    /// When they do not tell which weights the job started from.
+    pub fn first_of(job: &Config, folder: &Folder) -> Result<(Config, PathBuf), String> {
+        let mut job = job.clone();
+        let keys = &mut job.checkpoint;
+        if let Some(note) = Note::read(folder)
+            && let Some(load_step) = note.first_load_step(keys.initial_load_path.as_deref())
+        {
+            keys.load_step = load_step;
+            keys.initial_load_in_hf |= keys.initial_load_path.is_none();
+        }
+        let path = job.initial_source()?.ok_or("the job does not name their source")?;
+        let named = job.checkpoint.initial_load_path.as_deref().map(Path::new);
+        if job.checkpoint.load_step < 0 && named.is_some_and(|named| named != path) {
+            return Err(format!("{} may be newer than what the job started from", path.display()));
+        }
+        Ok((job, path))
+    }
+
+    /// What a new job copies its first checkpoint from; none for random weights.
+    pub fn source(&self, config: &Config) -> Result<Option<PathBuf>, String> {
+        match self {
+            Self::Rollback(_) => Ok(self.checkpoint().map(Path::to_owned)),
+            _ => config.initial_source(),
+        }
+    }
+
     fn earlier(&self) -> Option<&Earlier> {
         match self {
             Self::New => None,
@@ -236,59 +287,25 @@ impl Start {
         let job = self.earlier().and_then(|earlier| earlier.job.as_ref());
         job.map_or(&[], |job| &job.training.dataset_commits.0)
     }
+}
 
-    /// The sequences of a step so far, if they are known.
+impl Resolved {
+    /// What the job starts from, by the folders as this command first found them.
     #[must_use]
-    pub fn batch(&self, config: &Config) -> Option<u64> {
-        let earlier = self.earlier()?;
-        let job = earlier.job.as_ref();
-        let configured = job.and_then(|job| u64::try_from(job.training.global_batch_size).ok());
-        let size = u64::from(job.unwrap_or(config).micro_batch_size());
-        let latest = earlier.micro_batches().map(|count| u64::from(count) * size);
-        let mean = || self.mean_batch(config);
-        match self {
-            // A restart may have changed the batch since the checkpoint.
-            Self::Resume(_) => configured.or(latest).or_else(mean),
-            _ => earlier.recorded_batch(config).or_else(mean).or(configured).or(latest),
-        }
+    pub fn start(&self) -> Start {
+        Start::decide(&self.config, self.is_fresh, &self.folders)
     }
 
-    fn mean_batch(&self, config: &Config) -> Option<u64> {
-        let position = self.position()?;
-        position.batch(config, self.skipped_before(position.step))
-    }
-
-    /// Says if a new job's [`Self::batch`] may not be that of its checkpoint's step.
+    /// In a bucket, `--fresh` takes effect once. This is the start if it has, with the note that
+    /// tells whether it was the same command.
     #[must_use]
-    pub fn batch_warning(&self, config: &Config) -> Option<String> {
-        if matches!(self, Self::Resume(_)) || self.earlier()?.recorded_batch(config).is_some() {
+    pub fn start_if_applied(&self) -> Option<(Start, Note)> {
+        let path = self.config.checkpoint_folder();
+        if !self.is_fresh || !dcp::storage::is_url(&path) {
             return None;
         }
-        let batch = self.batch(config)?;
-        let source = match self.mean_batch(config) {
-            Some(_) => "the mean of the steps so far",
-            None => "by the earlier job's latest settings",
-        };
-        Some(format!(
-            "continuing with {batch} sequences a step, {source}. If the checkpoint's step had \
-             another batch, set training.global_batch_size"
-        ))
-    }
-
-    /// The micro-batches that the job keeps while `training.global_batch_size` is unset.
-    #[must_use]
-    pub fn micro_batches(&self, config: &Config) -> Option<u32> {
-        let earlier = self.earlier()?;
-        if earlier.recorded.is_some() && matches!(self, Self::Resume(_) | Self::Adopt(_)) {
-            return earlier.micro_batches();
-        }
-        // Initial weights fix no batch.
-        if earlier.recorded.is_none() && self.position()?.step == 0 {
-            return None;
-        }
-        let batch = u32::try_from(self.batch(config)?).ok()?;
-        let size = config.micro_batch_size();
-        batch.is_multiple_of(size).then_some(batch / size)
+        let note = Note::read(&look_at(&path).ok()?)?;
+        Some((Start::read(&self.config, false), note))
     }
 }
 
@@ -306,6 +323,42 @@ impl Folders {
     }
 }
 
+/// The step and the name of the checkpoint among `steps` that `--fresh` rolls back to, if it does.
+/// `origin` is where the replaced job first started from.
+fn rollback_target(
+    asked: &Origin,
+    origin: Option<&Origin>,
+    steps: &BTreeMap<u64, String>,
+) -> Result<Option<(u64, String)>, String> {
+    let Ok(step) = u64::try_from(asked.load_step) else { return Ok(None) };
+    let mut hint = String::new();
+    if let Some(path) = &asked.path {
+        hint = format!(
+            ". To start from {path}, set checkpoint.initial_load_path to {path}/step-{step} and \
+             leave checkpoint.load_step out"
+        );
+        match origin {
+            None if steps.contains_key(&step) => {
+                return Err(format!(
+                    "checkpoint.load_step = {step} may mean this job or \
+                     checkpoint.initial_load_path: to roll back, leave that path out{hint}"
+                ));
+            }
+            Some(origin) if origin.path == asked.path && origin != asked => {}
+            // Another source, or the command that created the job.
+            _ => return Ok(None),
+        }
+    }
+    let latest: Vec<String> = steps.keys().rev().take(10).rev().map(u64::to_string).collect();
+    let held = if latest.is_empty() { "none".into() } else { latest.join(", ") };
+    steps.get(&step).map(|name| Some((step, name.clone()))).ok_or_else(|| {
+        format!(
+            "checkpoint.load_step: this job has no step-{step} to roll back to (its latest \
+             checkpoints: {held}){hint}"
+        )
+    })
+}
+
 /// The training that the checkpoint in `source` belongs to.
 fn branch(config: &Config, source: &Path) -> Earlier {
     let Ok(checkpoint) = config.checkpoint_in(source) else { return Earlier::default() };
@@ -320,9 +373,54 @@ fn branch(config: &Config, source: &Path) -> Earlier {
     }
 }
 
+fn has_step(folder: &Folder, step: u64) -> Result<bool, String> {
+    match folder.is_bucket() {
+        true => Ok(folder.commits().map_err(|error| error.to_string())?.contains_key(&step)),
+        false => Ok(folder.step(step).exists()),
+    }
+}
+
+fn look_at(path: &Path) -> Result<Folder, String> {
+    Dir::at(path).map(Folder::look).map_err(|error| error.to_string())
+}
+
 impl Config {
+    /// Whether a new job takes its weights from a checkpoint or a pretrained model.
+    #[must_use]
+    pub fn loads_weights(&self) -> bool {
+        self.names_checkpoint() || self.checkpoint.initial_load_in_hf
+    }
+
+    /// Whether the keys name a path or a step to start from.
+    pub(crate) fn names_checkpoint(&self) -> bool {
+        self.checkpoint.initial_load_path.is_some() || self.checkpoint.load_step >= 0
+    }
+
+    /// The model or the other job's checkpoint that the keys name; none for random weights. It
+    /// downloads the weights of `model.pretrained`.
+    pub fn initial_source(&self) -> Result<Option<PathBuf>, String> {
+        let keys = &self.checkpoint;
+        if let (Some(name), None, true) =
+            (&self.model.pretrained, &keys.initial_load_path, keys.initial_load_in_hf)
+        {
+            let folder = hub::locate(name, self.model.revision.as_deref(), Files::All);
+            return folder.map(Some).map_err(|why| format!("model.pretrained = {name:?}: {why}"));
+        }
+        match (&keys.initial_load_path, &self.model.hf_assets_path) {
+            (Some(path), _) => self.checkpoint_in(Path::new(path)).map(Some),
+            (None, Some(assets)) if keys.initial_load_in_hf => Ok(Some(assets.into())),
+            _ if keys.load_step >= 0 => Err(format!(
+                "checkpoint.load_step: there are no checkpoints of an earlier job with step-{} next \
+                 to {}",
+                keys.load_step,
+                self.checkpoint_folder().display()
+            )),
+            _ => Ok(None),
+        }
+    }
+
     /// The checkpoint that `checkpoint.load_step` selects in `source`, or else the newest.
-    pub fn checkpoint_in(&self, source: &Path) -> Result<PathBuf, String> {
+    fn checkpoint_in(&self, source: &Path) -> Result<PathBuf, String> {
         match u64::try_from(self.checkpoint.load_step) {
             Ok(step) => Ok(hub::saved::checkpoint_folder(source).join(format!("step-{step}"))),
             Err(_) => hub::saved::newest(source).map_err(|error| error.to_string()),
@@ -356,44 +454,68 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
-    fn config(local_batch_size: u32) -> Config {
+    #[test]
+    fn res_2_load_step_means_this_job_unless_the_source_is_new_or_the_command_is_the_first() {
+        let origin = |path: &str, load_step| Origin {
+            path: Some(path.to_owned()).filter(|path| !path.is_empty()),
+            load_step,
+        };
+        let steps = BTreeMap::from([(4, "own".to_owned())]);
+        let rolls_back = |asked, first: Option<Origin>| {
+            rollback_target(&asked, first.as_ref(), &steps).map(|name| name.is_some()).ok()
+        };
+        assert_eq!(rolls_back(origin("", 4), None), Some(true));
+        assert_eq!(rolls_back(origin("", 4), Some(origin("base", -1))), Some(true));
+        assert_eq!(rolls_back(origin("base", 4), Some(origin("base", -1))), Some(true));
+        assert_eq!(rolls_back(origin("base", 4), Some(origin("base", 9))), Some(true));
+        assert_eq!(rolls_back(origin("base", 4), Some(origin("base", 4))), Some(false));
+        assert_eq!(rolls_back(origin("other", 4), Some(origin("base", -1))), Some(false));
+        assert_eq!(rolls_back(origin("base", -1), Some(origin("base", -1))), Some(false));
+        assert_eq!(rolls_back(origin("base", 2), Some(origin("base", -1))), None);
+        assert_eq!(rolls_back(origin("base", 4), None), None);
+    }
+
+    /// A job whose checkpoint folder holds these steps, and no ledger.
+    fn job_with_steps(dump: &Path, steps: &[u64]) -> Config {
         let mut config = Config::default();
-        config.training.local_batch_size = local_batch_size;
-        // Its tokens are not checked against its samples.
-        config.sft.enable = true;
+        config.job.dump_folder = dump.display().to_string();
+        for step in steps {
+            fs::create_dir_all(config.checkpoint_folder().join(format!("step-{step}"))).unwrap();
+        }
         config
     }
 
     #[test]
-    fn data_2_a_new_job_keeps_the_sequences_of_its_checkpoint_or_warns() {
-        // The earlier job's micro-batch size at the checkpoint and at its end, the samples of its
-        // 100 steps, and the new job's size. Then its micro-batches, and whether it warns.
-        for (sizes, samples, size, expected, warns) in [
-            (Some((4, 4)), 1600, 4, Some(4), false),
-            (Some((4, 4)), 1600, 2, Some(8), false),
-            (Some((4, 4)), 1200, 4, Some(4), false),
-            (Some((4, 4)), 1600, 3, None, false),
-            (Some((4, 2)), 1200, 2, Some(8), false),
-            (None, 1200, 4, Some(3), true),
-            (None, 1201, 4, None, false),
-        ] {
-            let mut position = Position::default();
-            position.step = 100;
-            position.samples = Some(samples);
-            let earlier = Earlier {
-                job: sizes.map(|(_, latest)| config(latest)),
-                recorded: sizes.map(|(size, _)| Batch { micro_batches: 4, size: Some(size) }),
-                position: OnceLock::from(Some(position)),
-                ..Earlier::default()
-            };
-            let mine = config(size);
-            for start in [Start::Rollback(earlier.clone()), Start::Branch(earlier)] {
-                let found = (start.micro_batches(&mine), start.batch_warning(&mine).is_some());
-                assert_eq!(found, (expected, warns), "{sizes:?}, {samples} samples, size {size}");
-            }
+    fn res_2_only_fresh_rolls_back_to_a_step_that_the_folder_holds() {
+        let dump = tempfile::tempdir().unwrap();
+        let mut config = job_with_steps(dump.path(), &[2, 4]);
+        let folder = look_at(&config.checkpoint_folder()).unwrap();
+        for (load_step, is_adopted) in [(-1, true), (1, true), (2, false), (4, true), (6, false)] {
+            config.checkpoint.load_step = load_step;
+            let checked = Start::check_adoption(&config, 4, &folder);
+            assert_eq!(checked.is_ok(), is_adopted, "{load_step}");
         }
+        config.checkpoint.load_step = 2;
+        assert_eq!(Start::read(&config, true).source(&config), Ok(Some(folder.step(2))));
+        assert!(Start::New.source(&config).is_err());
+    }
+
+    #[test]
+    fn res_2_fresh_finds_the_job_that_it_has_moved_aside() {
+        let dump = tempfile::tempdir().unwrap();
+        let config = job_with_steps(dump.path(), &[]);
+        let replaced = || Some(Start::replaced_folder(&config).unwrap()?.root().to_owned());
+        assert_eq!(replaced(), None);
+
+        let own = job_with_steps(dump.path(), &[2]).checkpoint_folder();
+        assert_eq!(replaced(), Some(own.clone()));
+
+        fs::rename(&own, aside(&own, 1)).unwrap();
+        assert_eq!(replaced(), Some(aside(&own, 1)));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Tells a rollback from a start at `checkpoint.initial_load_path` (RES-2).
+//! The record that tells a rollback from a start at `checkpoint.initial_load_path` (RES-2).
 //!
 //! `checkpoint.load_step` selects the step of both, and a job's file keeps naming the path that it
 //! started from. `--fresh` decides before it moves anything, and leaves a note for the founder.
@@ -9,7 +9,7 @@ use actors::agent::restart;
 use dcp::{Digest, Folder};
 use serde::{Deserialize, Serialize};
 
-use super::Contents;
+use super::{Contents, rollback_target};
 use crate::Config;
 
 const MAX_APPLIED: usize = 64;
@@ -52,9 +52,9 @@ impl Skipped {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Origin {
-    path: Option<String>,
-    load_step: i64,
+pub(super) struct Origin {
+    pub(super) path: Option<String>,
+    pub(super) load_step: i64,
 }
 
 impl Origin {
@@ -71,7 +71,7 @@ impl Note {
         serde_json::from_value(restart::fresh_note(folder)?).ok()
     }
 
-    /// Decides what the job of `config` starts from. `earlier` holds the job before it.
+    /// Records what the job of `config` starts from. `earlier` holds the job before it.
     pub fn new(config: &Config, earlier: Option<&Folder>) -> Result<Self, String> {
         let Some(earlier) = earlier else { return Ok(Self::default()) };
         Self::after(config, &Contents::read(earlier)?)
@@ -99,11 +99,12 @@ impl Note {
             Some(last) if last.rollback.is_some() => last.origin,
             _ => job.as_ref().map(Origin::of),
         };
-        let rollback = choose(&Origin::of(config), origin.as_ref(), &steps)?;
-        let mut note = Self { rollback, origin, applied, ..Self::default() };
-        if note.rollback.is_some() {
+        let target = rollback_target(&Origin::of(config), origin.as_ref(), &steps)?;
+        let mut note = Self { origin, applied, ..Self::default() };
+        if let Some((step, name)) = target {
+            note.rollback = Some(name);
             let skips = &job.as_ref().unwrap_or(config).training.skip_batches.0;
-            note.skipped = skipped.until(config.checkpoint.load_step.unsigned_abs(), skips);
+            note.skipped = skipped.until(step, skips);
         }
         if earlier.is_bucket {
             note.steps = steps;
@@ -138,8 +139,7 @@ impl Note {
     }
 
     /// If the job was rolled back, the `checkpoint.load_step` of its first start from `path`.
-    #[must_use]
-    pub fn first_load_step(&self, path: Option<&str>) -> Option<i64> {
+    pub(super) fn first_load_step(&self, path: Option<&str>) -> Option<i64> {
         let origin = self.rollback.as_ref().and(self.origin.as_ref())?;
         (origin.path.as_deref() == path).then_some(origin.load_step)
     }
@@ -154,65 +154,5 @@ impl Note {
 
     pub(super) fn replaced_job(&self) -> Option<Config> {
         serde_json::from_value(self.job.clone()?).ok()
-    }
-}
-
-fn choose(
-    asked: &Origin,
-    origin: Option<&Origin>,
-    steps: &BTreeMap<u64, String>,
-) -> Result<Option<String>, String> {
-    let Ok(step) = u64::try_from(asked.load_step) else { return Ok(None) };
-    let mut hint = String::new();
-    if let Some(path) = &asked.path {
-        hint = format!(
-            ". To start from {path}, set checkpoint.initial_load_path to {path}/step-{step} and \
-             leave checkpoint.load_step out"
-        );
-        match origin {
-            None if steps.contains_key(&step) => {
-                return Err(format!(
-                    "checkpoint.load_step = {step} may mean this job or \
-                     checkpoint.initial_load_path: to roll back, leave that path out{hint}"
-                ));
-            }
-            Some(origin) if origin.path == asked.path && origin != asked => {}
-            // Another source, or the command that created the job.
-            _ => return Ok(None),
-        }
-    }
-    let latest: Vec<String> = steps.keys().rev().take(10).rev().map(u64::to_string).collect();
-    let held = if latest.is_empty() { "none".into() } else { latest.join(", ") };
-    steps.get(&step).cloned().map(Some).ok_or_else(|| {
-        format!(
-            "checkpoint.load_step: this job has no step-{step} to roll back to (its latest \
-             checkpoints: {held}){hint}"
-        )
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn res_2_load_step_means_this_job_unless_the_source_is_new_or_the_command_is_the_first() {
-        let origin = |path: &str, load_step| Origin {
-            path: Some(path.to_owned()).filter(|path| !path.is_empty()),
-            load_step,
-        };
-        let steps = BTreeMap::from([(4, "own".to_owned())]);
-        let rolls_back = |asked, first: Option<Origin>| {
-            choose(&asked, first.as_ref(), &steps).map(|name| name.is_some()).ok()
-        };
-        assert_eq!(rolls_back(origin("", 4), None), Some(true));
-        assert_eq!(rolls_back(origin("", 4), Some(origin("base", -1))), Some(true));
-        assert_eq!(rolls_back(origin("base", 4), Some(origin("base", -1))), Some(true));
-        assert_eq!(rolls_back(origin("base", 4), Some(origin("base", 9))), Some(true));
-        assert_eq!(rolls_back(origin("base", 4), Some(origin("base", 4))), Some(false));
-        assert_eq!(rolls_back(origin("other", 4), Some(origin("base", -1))), Some(false));
-        assert_eq!(rolls_back(origin("base", -1), Some(origin("base", -1))), Some(false));
-        assert_eq!(rolls_back(origin("base", 2), Some(origin("base", -1))), None);
-        assert_eq!(rolls_back(origin("base", 4), None), None);
     }
 }

@@ -122,12 +122,12 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
             !repeats
                 && Note::read(&folder).is_some_and(|note| {
                     note.command == command
-                        && (note.has_applied(config) || !needs_rollback(config, &folder))
+                        && (note.has_applied(config) || !Start::needs_rollback(config, &folder))
                 })
         };
         if is_done() {
             // The restart would be refused with the advice to run this very command.
-            if needs_rollback(config, &folder) && !is_alive(config, &[])? {
+            if Start::needs_rollback(config, &folder) && !is_alive(config, &[])? {
                 return Err(OUTDATED.into());
             }
             console::err(&format!(
@@ -215,11 +215,10 @@ pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
     let config = &resolved.config;
     let may_differ = config.sft.examples_per_step.is_some()
         || config.training.dataset_path.contains(hub::datasets::PREFIX);
-    if !resolved.is_fresh || !may_differ || !dcp::storage::is_url(&config.checkpoint_folder()) {
+    if !may_differ {
         return None;
     }
-    let note = Note::read(&folder(config).ok()?)?;
-    let start = Start::read(config, false);
+    let (start, note) = resolved.start_if_applied()?;
     // Other settings mean another job, whose data is not worth preparing.
     let changes = config.changes(&batch::with_derived_keys(start.resumed_job()?, resolved));
     // The schedule's length may follow from the epochs.
@@ -230,33 +229,6 @@ pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
     let mut resumed = resolved.clone();
     dataset::prepare_for(&mut resumed, &start, None).ok()?;
     (command(&resumed.config) == note.command).then_some(resumed)
-}
-
-/// Whether `config` names a step to roll back to, and changes what the folder's job has already
-/// trained. A restart is refused then, with the advice to roll back.
-fn needs_rollback(config: &Config, folder: &Folder) -> bool {
-    let Some(previous) = actors::unstable::previous_job(folder) else { return false };
-    let Ok(job) = serde_json::from_str(&previous.config) else { return false };
-    let wanted = config.over(&job, |_| true);
-    let continues_from = |step| wanted.check_changes(&job, step).is_ok();
-    config.checkpoint.load_step >= 0
-        && continues_from(0)
-        && previous.checkpoint.is_some_and(|step| !continues_from(step.0))
-}
-
-/// The folder of the previous job. An interrupted `--fresh` may have moved it already.
-fn earlier(config: &Config) -> Result<Option<Folder>, String> {
-    let folder = folder(config)?;
-    if folder.is_bucket() || is_used(&folder) {
-        return Ok(Some(folder));
-    }
-    let moved = latest_aside(folder.root()).map(|number| aside(folder.root(), number));
-    moved.map(|path| Dir::at(&path).map(Folder::look)).transpose().map_err(text)
-}
-
-fn is_used(folder: &Folder) -> bool {
-    !folder.history().is_ok_and(|records| records.is_empty())
-        || initial::latest_step(folder.root()).is_some()
 }
 
 fn running(config: &Config) -> String {
@@ -300,7 +272,7 @@ fn anybody_listens(join: &[String], timeouts: &Timeouts) -> bool {
 
 fn move_aside(config: &Config) -> Result<(), String> {
     let (nodes, checkpoints) = (nodes(config), config.checkpoint_folder());
-    let earlier = earlier(config)?;
+    let earlier = Start::replaced_folder(config)?;
     let note = Note::new(config, earlier.as_ref())?;
     let target = earlier.as_ref().and_then(|earlier| note.target(earlier));
     initial::check_source(config, target.as_deref())?;

@@ -5,20 +5,16 @@
 //! and whatever becomes of the source. Only safetensors in a bucket stay where they are, as
 //! [`RemoteWeights`].
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fs, path::Path};
 
-use config::{Config, RemoteWeights, Resolved, Start, import::RECIPE_ADVICE, startup::Note};
+use config::{Config, RemoteWeights, Resolved, Start, import::RECIPE_ADVICE};
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
     convert::{Source, Tensor, cast, to_dcp_with},
     folder::{Commit, live, stage_name},
 };
 use hub::{
-    CONFIG_FILE, Files,
+    CONFIG_FILE,
     assets::{self, Assets},
     saved::step_of,
     torchtitan, weights,
@@ -49,13 +45,13 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
             return Ok(Some(with_batch(commit, &config, &start)));
         }
     }
-    let (keys, path) = match &start {
-        Start::Rollback(_) => (config.for_own_state(), start.checkpoint().map(Path::to_owned)),
+    let keys = match &start {
+        Start::Rollback(_) => config.for_own_state(),
         _ if frozen::is_stored(&config, folder)? => return Ok(None),
         _ if restarts_from_bucket(&config, folder)? => return Ok(None),
-        _ => (config.clone(), source(&config)?),
+        _ => config.clone(),
     };
-    let Some(path) = path else {
+    let Some(path) = start.source(&config)? else {
         return keep_assets(&keys, Assets::new(), folder).map(|()| None);
     };
     let commit = copy(&keys, &path, folder)
@@ -100,7 +96,7 @@ fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool, String
 pub(super) fn prefetch(config: &Config) -> Result<(), String> {
     let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
     if loads && matches!(Start::read(config, false), Start::New) {
-        source(config)?;
+        config.initial_source()?;
     }
     Ok(())
 }
@@ -144,20 +140,7 @@ pub(super) fn replace_purged(mine: &Config) -> Result<(), String> {
 }
 
 fn store_frozen_again(job: &Config, folder: &Folder) -> Result<(), String> {
-    let mut job = job.clone();
-    let keys = &mut job.checkpoint;
-    // A job that was rolled back has the frozen weights of its first start.
-    if let Some(note) = Note::read(folder)
-        && let Some(load_step) = note.first_load_step(keys.initial_load_path.as_deref())
-    {
-        keys.load_step = load_step;
-        keys.initial_load_in_hf |= keys.initial_load_path.is_none();
-    }
-    let path = source(&job)?.ok_or("the job does not name their source")?;
-    let named = job.checkpoint.initial_load_path.as_deref().map(Path::new);
-    if job.checkpoint.load_step < 0 && named.is_some_and(|named| named != path) {
-        return Err(format!("{} may be newer than what the job started from", path.display()));
-    }
+    let (job, path) = Start::first_of(job, folder)?;
     with_weights(&job, &path, Verify::All, |source| {
         frozen::store(&job, source, &path, folder).map(drop)
     })
@@ -178,7 +161,7 @@ fn inherits(config: &Config, folder: &Folder) -> Result<bool, String> {
         return Ok(false);
     }
     let path = folder.step(step).display().to_string();
-    let fits = check_steps(config, step).and_then(|()| check_load_step(config, step, folder));
+    let fits = check_steps(config, step).and_then(|()| Start::check_adoption(config, step, folder));
     let fits = fits.and_then(|()| check_adopted(config, checkpoint, folder));
     fits.map_err(|why| {
         format!("the job cannot resume from {path}: {why}; to start over, add --fresh")
@@ -205,14 +188,14 @@ fn assets_with(config: &Config, mut files: Assets) -> Result<Assets, String> {
 }
 
 /// The highest N of the `step-N` folders in a checkpoint folder.
-pub(super) fn latest_step(folder: &Path) -> Option<u64> {
+fn latest_step(folder: &Path) -> Option<u64> {
     let names = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name());
     names.filter_map(|name| step_of(name.to_str()?)).max()
 }
 
 /// Verifies a `step-N` folder that came without its ledger, to commit it where it is (RES-1).
 fn adopt(config: &Config, named: u64, folder: &Folder) -> Result<Commit, String> {
-    check_load_step(config, named, folder)?;
+    Start::check_adoption(config, named, folder)?;
     let checkpoint = Checkpoint::open(&folder.step(named)).map_err(text)?;
     checkpoint.verify().map_err(text)?;
     match step(&check_adopted(config, checkpoint, folder)?)? {
@@ -247,24 +230,6 @@ fn check_adopted(
     frozen::check_adopted(config, folder).map(|()| checkpoint)
 }
 
-/// A rollback needs `--fresh`. The key may be left over from one whose checkpoint is retired by now.
-fn check_load_step(config: &Config, latest: u64, folder: &Folder) -> Result<(), String> {
-    let keys = &config.checkpoint;
-    if let (None, Ok(step)) = (&keys.initial_load_path, u64::try_from(keys.load_step))
-        && (step > latest || step < latest && has_step(folder, step)?)
-    {
-        return Err(format!("checkpoint.load_step asks for step {step}"));
-    }
-    Ok(())
-}
-
-fn has_step(folder: &Folder, step: u64) -> Result<bool, String> {
-    match folder.is_bucket() {
-        true => Ok(folder.commits().map_err(text)?.contains_key(&step)),
-        false => Ok(folder.step(step).exists()),
-    }
-}
-
 fn check_steps(config: &Config, step: u64) -> Result<(), String> {
     if step > config.training.steps {
         let epochs = config.training.epochs.map(|epochs| format!(" (training.epochs = {epochs})"));
@@ -285,7 +250,7 @@ fn commit(config: &Config, era: u32, step: u64, files: Vec<FileDigest>) -> Resul
 
 /// Checks that what a new job starts from exists, before `--fresh` moves anything.
 pub(super) fn check_source(config: &Config, rollback: Option<&Path>) -> Result<(), String> {
-    let path = rollback.map_or_else(|| source(config), |path| Ok(Some(path.to_owned())));
+    let path = rollback.map_or_else(|| config.initial_source(), |path| Ok(Some(path.to_owned())));
     let Some(path) = path? else { return Ok(()) };
     let opened = match config.checkpoint.initial_load_in_hf && rollback.is_none() {
         true => weights::open(&path).map(drop),
@@ -305,9 +270,9 @@ pub(in crate::command) fn preview(resolved: &Resolved) -> Result<Option<String>,
     if config.is_script() || !matches!(resolved.start(), Start::New | Start::Branch(_)) {
         return Ok(None);
     }
-    // `source` would download the weights of `model.pretrained`.
+    // `initial_source` would download the weights of `model.pretrained`.
     let selects = keys.initial_load_path.is_some() && named.exists();
-    let path = if selects { source(config)? } else { None }.unwrap_or(named.into());
+    let path = if selects { config.initial_source()? } else { None }.unwrap_or(named.into());
     if !named.exists() || keys.initial_load_in_hf && !weights::are_local(&path) {
         let name = keys.initial_load_path.as_ref().or(config.model.pretrained.as_ref()).or(assets);
         return Ok(
@@ -323,27 +288,6 @@ pub(in crate::command) fn preview(resolved: &Resolved) -> Result<Option<String>,
         .and_then(|()| with_weights(config, &path, Verify::Index, check))
         .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
     Ok(None)
-}
-
-/// The model or the other job's checkpoint that the keys name; none for random weights.
-fn source(config: &Config) -> Result<Option<PathBuf>, String> {
-    let keys = &config.checkpoint;
-    if let (Some(name), None, true) =
-        (&config.model.pretrained, &keys.initial_load_path, keys.initial_load_in_hf)
-    {
-        let folder = hub::locate(name, config.model.revision.as_deref(), Files::All);
-        return folder.map(Some).map_err(|why| format!("model.pretrained = {name:?}: {why}"));
-    }
-    match (&keys.initial_load_path, &config.model.hf_assets_path) {
-        (Some(path), _) => config.checkpoint_in(Path::new(path)).map(Some),
-        (None, Some(assets)) if keys.initial_load_in_hf => Ok(Some(assets.into())),
-        _ if keys.load_step >= 0 => Err(format!(
-            "checkpoint.load_step: there are no checkpoints of an earlier job with step-{} next to {}",
-            keys.load_step,
-            config.checkpoint_folder().display()
-        )),
-        _ => Ok(None),
-    }
 }
 
 /// `None` if the model only becomes the frozen weights of new adapters, or the ranks read it.
