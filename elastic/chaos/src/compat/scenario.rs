@@ -113,7 +113,7 @@ pub enum Phase {
 }
 
 impl Scenario {
-    /// Reads a scenario. `nodes` replaces its number of nodes.
+    /// Reads a scenario, as [`ScenarioExt::read`] does. `nodes` replaces its number of nodes.
     ///
     /// # Errors
     /// Names the line and the cause, or a fault that needs [`ScenarioExt`].

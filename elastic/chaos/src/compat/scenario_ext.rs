@@ -107,13 +107,19 @@ pub enum PhaseExt {
 }
 
 impl ScenarioExt {
-    /// Reads a scenario. `nodes` replaces its number of nodes.
+    /// Reads a scenario. `nodes` replaces its number of nodes. A `stop`, which `elastic chaos` adds
+    /// to the faults of a script, becomes [`Kind::KillAll`]: that also restarts every node.
     ///
     /// # Errors
     /// Names the line and the cause, or a kind that [`KindExt`] lacks.
     pub fn read(path: &Path, nodes: Option<usize>) -> Result<Self, String> {
-        Self::from_live(&live::Scenario::read(path, nodes)?)
-            .map_err(|why| format!("{}: {why}", path.display()))
+        let mut scenario = live::Scenario::read(path, nodes)?;
+        for fault in &mut scenario.faults {
+            if fault.kind == live::Kind::Stop {
+                fault.kind = live::Kind::KillAll;
+            }
+        }
+        Self::from_live(&scenario).map_err(|why| format!("{}: {why}", path.display()))
     }
 
     /// A paced scenario with `count` faults, `every` apart. It goes through `kinds` in shuffled
@@ -210,7 +216,8 @@ impl FaultExt {
 impl From<&Fault> for FaultExt {
     fn from(fault: &Fault) -> Self {
         let Fault { kind, node, at, step, phase, lasts, notice, factor, latency } = *fault;
-        let (kind, phase) = (KindExt::Base(kind), phase.map(PhaseExt::Base));
+        let kind = KindExt::Base(kind);
+        let phase = phase.map(PhaseExt::Base);
         Self {
             kind,
             node,
@@ -343,6 +350,25 @@ mod tests {
             serde_json::to_string(&live).unwrap()
         );
         assert_eq!(ScenarioExt::from_live(&live), Ok(scenario));
+    }
+
+    #[test]
+    fn the_released_types_read_the_scenario_of_a_rehearsal() {
+        let kinds = ["stop:2s".parse().unwrap()];
+        let rehearsal = live::Scenario::random(2, 1, &kinds, Duration::from_secs(1), 1);
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("scenario.toml");
+        rehearsal.write(&path).unwrap();
+
+        let expected = Fault {
+            kind: Kind::KillAll,
+            at: Some(Time(Duration::from_secs(1))),
+            lasts: Some(Time(Duration::from_secs(2))),
+            ..Fault::default()
+        };
+        assert_eq!(ScenarioExt::read(&path, None).unwrap().faults, [FaultExt::from(&expected)]);
+        assert_eq!(Scenario::read(&path, None).unwrap().faults, [expected]);
+        assert_eq!(live::Scenario::read(&path, None), Ok(rehearsal));
     }
 
     #[test]
