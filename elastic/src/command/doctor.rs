@@ -71,11 +71,7 @@ impl Line {
 
     fn print(&self) {
         let mark = ["ok", "note", "FAIL"][self.mark as usize];
-        print(&format!(
-            "{mark:<5}{:<12}{}\n",
-            self.check,
-            dcp::unstable::hide_passwords(&self.text)
-        ));
+        print(&format!("{mark:<5}{:<12}{}\n", self.check, appender::hide_passwords(&self.text)));
     }
 }
 

@@ -34,7 +34,7 @@ impl Writer {
 
     /// Does nothing unless a write is due.
     pub(super) fn beat(&self, doing: Option<&str>) {
-        let _ = self.0.try_send(dcp::unstable::hide_passwords(doing.unwrap_or_default()));
+        let _ = self.0.try_send(appender::hide_passwords(doing.unwrap_or_default()));
     }
 }
 

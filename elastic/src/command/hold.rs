@@ -107,7 +107,7 @@ impl Hold {
     /// The command that lifts it.
     pub(super) fn resume_command(&self) -> String {
         let folder = self.folder.to_string_lossy();
-        let folder = dcp::unstable::hide_passwords(&folder);
+        let folder = appender::hide_passwords(&folder);
         format!("elastic resume --checkpoint-folder {}", quoted(&folder))
     }
 

@@ -329,7 +329,7 @@ fn print_config(args: &RunArgs) -> Exit {
     match checked {
         Ok((resolved, fitted)) => {
             let text = resolved.print_beside(Some(&fitted));
-            let shown = dcp::unstable::hide_passwords(&text);
+            let shown = appender::hide_passwords(&text);
             if shown != text {
                 eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");
             }

@@ -85,7 +85,7 @@ impl RemoteArgs {
         (!argument.starts_with('-') && argument.contains('/')).then(|| {
             format!(
                 "unexpected argument {}: name the job with --checkpoint-folder or --dump-folder",
-                dcp::unstable::hide_passwords(argument)
+                appender::hide_passwords(argument)
             )
         })
     }

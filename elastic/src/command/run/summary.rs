@@ -139,7 +139,7 @@ fn summarize<'a>(
         state.zip(wall).and_then(|(state, wall)| Some(tokens(state, config)? / wall));
     Summary {
         outcome,
-        reason: reason.map(dcp::unstable::hide_passwords),
+        reason: reason.map(appender::hide_passwords),
         node,
         job: state.map(|state| state.spec.job.to_string()),
         backend: config.backend(),
