@@ -217,7 +217,7 @@ impl<'a> View<'a> {
 pub fn set_liveness(view: &mut View, silent_for: Option<Duration>, doing: Option<String>) {
     if view.is_going() {
         view.silent_for = silent_for.map(|time| time.as_secs() * 1_000_000);
-        view.doing = doing.filter(|_| silent_for.is_none());
+        view.doing = if silent_for.is_none() { doing } else { None };
         view.time_left.take_if(|_| silent_for.is_some());
     }
 }

@@ -83,7 +83,8 @@ pub(super) fn assign(
     let assigned = launch::gpus::assign(nodes, workers, "--standalone")
         .map_err(|why| cannot_train(args, config, node, (Exit::DoNotRequeue, why)))?;
     if std::env::var_os(STANDALONE).is_none() {
-        let (gpus, used) = (crate::machine::gpu_count(), nodes * workers);
+        let gpus = crate::machine::gpu_count();
+        let used = nodes * workers;
         let unused = match nodes {
             1 => usage::unused_gpus("this machine", gpus, used as usize),
             _ => (gpus > used as usize).then(|| {
@@ -97,7 +98,8 @@ pub(super) fn assign(
         }
         let is_networked = args.standalone.is_none() && config.elastic.max_nodes > 1;
         let rdma = is_networked.then(transport::collective::Gpu::rdma_warning).flatten();
-        let shared = doctor::shared_memory(used).0.err().filter(|_| is_networked || used > 1);
+        let shared =
+            if is_networked || used > 1 { doctor::shared_memory(used).0.err() } else { None };
         rdma.iter()
             .chain(&shared)
             .for_each(|why| console::err(&format!("elastic: warning: {why}")));

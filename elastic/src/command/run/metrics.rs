@@ -149,8 +149,10 @@ fn standing(standing: &Standing) -> &'static str {
 /// Where this node is to be scraped. Nodes of one launcher share their configuration,
 /// and so the address: the one that founds has it.
 pub(super) fn listen(config: &Config) -> Result<Option<tokio::net::TcpListener>, String> {
-    let silent = std::env::var_os(STANDALONE).is_some() && std::env::var_os(FOUNDER).is_none();
-    let Some(listen) = config.metrics.prometheus_listen.as_deref().filter(|_| !silent) else {
+    if std::env::var_os(STANDALONE).is_some() && std::env::var_os(FOUNDER).is_none() {
+        return Ok(None);
+    }
+    let Some(listen) = config.metrics.prometheus_listen.as_deref() else {
         return Ok(None);
     };
     let address = address(listen, "metrics.prometheus_listen")?;

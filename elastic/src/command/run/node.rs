@@ -106,9 +106,9 @@ fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), 
 
 fn runtime() -> std::io::Result<Runtime> {
     // On a small machine a second thread costs time that steps need: they wake each other.
-    let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(if processors < 8 { 1 } else { 2 })
+        .worker_threads(if cpus < 8 { 1 } else { 2 })
         .thread_name("agent")
         .enable_all()
         .build()

@@ -78,9 +78,9 @@ pub(super) fn cannot_train(
     args: &RunArgs,
     config: &Config,
     node: &NodeId,
-    refusal: (Exit, String),
+    (exit, why): (Exit, String),
 ) -> Exit {
-    let (exit, why) = (fail(refusal.0, &refusal.1), refusal.1);
+    let exit = fail(exit, &why);
     let Some(path) = &args.summary else { return exit };
     match summary::write(path, node, &Err(why), config, std::time::Duration::ZERO) {
         Ok(()) => exit,
