@@ -9,6 +9,7 @@ pub use crate::agent::ending::{Ended, Ending};
 pub use crate::agent::folder::preparing::{Preparations, announced};
 pub use crate::agent::folder::record::JobRecord;
 pub use crate::agent::joining::policy::EntryPolicy;
+pub use crate::agent::options::node_folder;
 pub use crate::agent::processes::health::has_dead_gpu;
 pub use crate::agent::processes::oom::cgroup_memory_limit;
 

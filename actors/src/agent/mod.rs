@@ -18,7 +18,7 @@ pub(crate) mod driver;
 pub(crate) mod ending;
 pub(crate) mod folder;
 pub(crate) mod joining;
-mod options;
+pub(crate) mod options;
 pub(crate) mod processes;
 
 pub use crate::compat::agent::{Ended, Ending, Notice, Request, request, run, run_with, serve};

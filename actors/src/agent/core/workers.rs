@@ -429,12 +429,21 @@ impl Worker {
         health == Health::Working
     }
 
+    fn is_alive(&self) -> bool {
+        matches!(self.known.report.state, WorkerState::Starting | WorkerState::Ready)
+    }
+
+    /// Records the worker's stacks, and kills it.
+    fn kill_hung(&mut self, cx: &mut Context, cause: String) {
+        if self.is_alive() {
+            cx.emit(Effect::Record(Record::Stacks(self.known.report.worker, Cause::Hung)));
+        }
+        self.kill(cx, cause);
+    }
+
     /// The job does not wait for the exit: a process in a hung system call may outlive SIGKILL.
     fn kill(&mut self, cx: &mut Context, cause: String) {
-        if matches!(self.known.report.state, WorkerState::Starting | WorkerState::Ready) {
-            if cause != eras::OBSOLETE {
-                cx.emit(Effect::Record(Record::Stacks(self.known.report.worker, Cause::Hung)));
-            }
+        if self.is_alive() {
             self.cause = Some(cause);
             self.known.dying(self.explain("SIGKILL".into()));
         }

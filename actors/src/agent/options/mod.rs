@@ -58,10 +58,15 @@ pub struct Options {
 }
 
 impl Options {
-    /// Where this node keeps its own files.
     pub(crate) fn node_folder(&self) -> PathBuf {
-        self.dump_folder.join("nodes").join(self.node.as_str())
+        node_folder(&self.dump_folder, &self.node)
     }
+}
+
+/// Where a node keeps its own files.
+#[must_use]
+pub fn node_folder(dump_folder: &std::path::Path, node: &NodeId) -> PathBuf {
+    dump_folder.join("nodes").join(node.as_str())
 }
 
 /// The job as this node's configuration describes it: [`JobSpec`] without what

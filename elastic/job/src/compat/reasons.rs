@@ -1,4 +1,5 @@
-//! The released plans, incidents and events hold a plan's layout only within its reason.
+//! The released plans, incidents and events hold a plan's layout only within its reason, and an
+//! incident's causes as one text.
 
 /// The reasons of plans without the planner's `; pp 1 × …` and ` (auto: …)`, for people.
 #[must_use]
@@ -14,6 +15,14 @@ pub fn without_layout(reasons: &str) -> String {
         text.replace_range(start..end, "");
     }
     text
+}
+
+/// Appends a cause to those of an incident, unless it is their last one.
+pub(crate) fn append_cause(causes: &mut String, cause: &str) {
+    if !causes.ends_with(cause) {
+        causes.push_str(", then ");
+        causes.push_str(cause);
+    }
 }
 
 #[cfg(test)]

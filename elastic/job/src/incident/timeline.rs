@@ -94,10 +94,8 @@ impl Timeline {
 
     /// Adds a further cause to the open incident, if there is one.
     pub(crate) fn add_cause(&mut self, cause: &str) {
-        if let Some(open) = self.open_incident()
-            && !open.cause.ends_with(cause)
-        {
-            open.cause = format!("{}, then {cause}", open.cause);
+        if let Some(open) = self.open_incident() {
+            crate::compat::reasons::append_cause(&mut open.cause, cause);
         }
     }
 

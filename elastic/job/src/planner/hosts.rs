@@ -73,8 +73,9 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
     {
         let why: String = why.chars().take_while(|c| *c != '\n').take(MAX_ERROR).collect();
         let why = why.replace(char::is_control, " ");
+        let times = if count == 1 { "once".to_owned() } else { format!("{count} times") };
         let reason = format!(
-            "its workers failed {count} times within a day (elastic.max_node_failures), the last \
+            "its workers failed {times} within a day (elastic.max_node_failures), the last \
              time with {why}"
         );
         change(next, name, HostChange::Exclude(Exclusion { cause: Cause::Failures, reason, at }));

@@ -93,7 +93,7 @@ fn usage_error(error: impl std::fmt::Display) -> Exit {
 }
 
 pub(super) fn node_folder(config: &Config, node: &NodeId) -> PathBuf {
-    Path::new(&config.job.dump_folder).join("nodes").join(node.as_str())
+    actors::unstable::node_folder(Path::new(&config.job.dump_folder), node)
 }
 
 fn absolute(path: &Path) -> Result<PathBuf, String> {

@@ -83,7 +83,7 @@ impl Worker {
         }
         let why = format!("no heartbeat for {} ms", limit.as_millis());
         if !may_hold_state {
-            self.kill(cx, why);
+            self.kill_hung(cx, why);
         } else if suspicion.why.is_none() {
             tracing::warn!(pid = self.known.report.pid, why, "worker is silent");
             suspicion.why = Some(why);
@@ -93,7 +93,7 @@ impl Worker {
     pub(super) fn on_hang(&mut self, cx: &mut Context, activity: Activity, why: String) {
         if !self.may_hold_state() {
             cx.warn(format!("{why}: restarting its worker"));
-            self.kill(cx, why);
+            self.kill_hung(cx, why);
         } else if self.suspicion.hang.replace(activity).is_none() {
             cx.warn(format!("{why}: leaving it out"));
             self.suspicion.why = Some(why);
@@ -142,6 +142,6 @@ impl Workers {
             _ => return,
         };
         cx.warn(format!("{why}: restarting its worker"));
-        worker.kill(cx, why);
+        worker.kill_hung(cx, why);
     }
 }
