@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # run.sh COMMAND...: runs it with a test double of Python in ELASTIC_TEST_PYTHON. The double forks
-# from a server that has imported torch, which saves 5 to 12 CPU seconds per start.
+# from a server that has imported torch or moto, which saves 2 to 12 CPU seconds per start.
 #
 # Where ELASTIC_TEST_COLD=1 is set, the double starts the real interpreter. Set it in a test of the
 # process itself, because a fork differs in these ways:

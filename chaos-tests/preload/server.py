@@ -1,8 +1,8 @@
 """The fork server behind the test double of `python`: see run.sh.
 
-Servers form a tree. The root has imported nothing, and each child one more of `LEVELS`, with one
-set of values of the variables that those imports read. A connection is passed down to the level
-that its program needs. There a supervisor forks the interpreter, and waits for it.
+Servers form a tree. The root has imported nothing, and each child one more `Level`, with one set
+of values of the variables that those imports read. A connection is passed down to the level that
+its program needs. There a supervisor forks the interpreter, and waits for it.
 """
 
 import array
@@ -34,30 +34,31 @@ from typing import NamedTuple, NoReturn
 
 class Level(NamedTuple):
     name: str
-    # A program needs the level if it imports one of these.
-    packages: set[str]
     # Matches the start of the variables that are read during the imports.
     variables: str
     imports: str
 
 
+TORCH = Level(
+    "torch",
+    "G?OMP_|MKL_|OPENBLAS_|ATEN_|ONEDNN_|DNNL_|NPY_|PYTORCH_(?!.*ALLOC_CONF)"
+    "|TORCH(?!ELASTIC_|_NCCL_|INDUCTOR_CACHE_DIR)",
+    """numpy.random torch torch._dynamo torch.distributed.checkpoint.format_utils
+    torch.distributed.checkpoint.state_dict torch.distributed.fsdp torch.distributed.tensor
+    safetensors.torch""",
+)
+TRANSFORMERS = Level(
+    "transformers",
+    "HF_|HUGGING|TRANSFORMERS_|DATASETS_|TQDM_|XDG_CACHE_HOME|HOME$",
+    """transformers:Trainer transformers:AutoTokenizer transformers:LlamaForCausalLM peft
+    bitsandbytes datasets""",
+)
+MOTO = Level("moto", "MOTO_", "moto.server moto.s3.urls")
+# A program gets the levels of the first row that has one of its packages.
 LEVELS = [
-    Level(
-        "torch",
-        {"torch", "elastic", "accelerate"},
-        "G?OMP_|MKL_|OPENBLAS_|ATEN_|ONEDNN_|DNNL_|NPY_|PYTORCH_(?!.*ALLOC_CONF)"
-        "|TORCH(?!ELASTIC_|_NCCL_|INDUCTOR_CACHE_DIR)",
-        """numpy.random torch torch._dynamo torch.distributed.checkpoint.format_utils
-        torch.distributed.checkpoint.state_dict torch.distributed.fsdp torch.distributed.tensor
-        safetensors.torch""",
-    ),
-    Level(
-        "transformers",
-        {"transformers", "peft", "trl", "diffusers", "datasets"},
-        "HF_|HUGGING|TRANSFORMERS_|DATASETS_|TQDM_|XDG_CACHE_HOME|HOME$",
-        """transformers:Trainer transformers:AutoTokenizer transformers:LlamaForCausalLM peft
-        bitsandbytes datasets""",
-    ),
+    ({"transformers", "accelerate", "peft", "trl", "diffusers", "datasets"}, [TORCH, TRANSFORMERS]),
+    ({"torch", "elastic"}, [TORCH]),
+    ({"moto"}, [MOTO]),
 ]
 DEFAULTS = {
     "PYTHONHASHSEED": "0",
@@ -71,7 +72,7 @@ AT_START = "LD_|MALLOC_|GLIBC_|LC_ALL|TZ$|PYTHON(?!PATH|UNBUFFERED|DONTWRITEBYTE
 # Programs that load a script which is not among their arguments.
 LOADERS = r"_elastic\.(worker|describe)|from multiprocessing\.spawn |torch\.|accelerate\."
 # Per server. Each holds about 400 MB.
-MAX_CHILDREN = 4
+MAX_CHILDREN = 5
 MAX_FDS = 253
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 LIBC = ctypes.CDLL(None)
@@ -103,8 +104,8 @@ class Request:
             and confinement_of(self.pid) == confinement_of(os.getpid())
         )
 
-    def depth(self) -> int:
-        """How many levels it needs. A wrong guess only costs time."""
+    def levels(self) -> list[Level]:
+        """The levels that it needs. A wrong guess only costs time."""
         words, names = [self.program], set()
         if self.mode and re.match(LOADERS, self.program):
             words += self.arguments + words_of(int(self.status["PPid"]), "cmdline")
@@ -121,7 +122,7 @@ class Request:
                 found = imports_of(file.read_text()) - names
                 names |= found
                 files += [file.with_name(f"{name}.py") for name in found]
-        return max((i + 1 for i, level in enumerate(LEVELS) if level.packages & names), default=0)
+        return next((levels for packages, levels in LEVELS if packages & names), [])
 
     def path(self) -> list[str]:
         """The start of `sys.path`."""
@@ -155,11 +156,20 @@ def confinement_of(pid: int) -> list[str | None]:
 
 def imports_of(source: str) -> set[str]:
     lists = re.findall(r"(?:^|;) *(?:import|from) ((?:[\w.]+, )*\w+)", source, re.MULTILINE)
-    return {name.partition(".")[0] for names in lists for name in names.split(", ")}
+    found = {name.partition(".")[0] for names in lists for name in names.split(", ")}
+    return found | {"accelerate"} if "elastic.Accelerator(" in source else found
 
 
 def matching(pattern: str, env: dict[str, str]) -> frozenset[tuple[str, str]]:
     return frozenset(item for item in (DEFAULTS | env).items() if re.match(pattern, item[0]))
+
+
+def variables_of(level: Level, env: dict[str, str]) -> frozenset[tuple[str, str]]:
+    """The values that a server of this level must have been started with."""
+    if "HF_HOME" in env:
+        # It only chooses the default of HF_HOME, and many tests have their own.
+        env = {name: value for name, value in env.items() if name != "XDG_CACHE_HOME"}
+    return matching(level.variables, env)
 
 
 def record_cost(request: Request, name: str | None) -> None:
@@ -192,17 +202,17 @@ def serve(source: socket.socket, depth: int = 0) -> Request:
             os._exit(0)
         try:
             request = Request(connection)
-            needed = request.depth() if depth or request.can_fork() else 0
+            levels = request.levels() if depth or request.can_fork() else []
         except (OSError, IndexError, ValueError):
-            needed = 0
-        if 0 < needed == depth and fork([source, *children.values()]) == 0:
+            levels = []
+        if 0 < len(levels) == depth and fork([source, *children.values()]) == 0:
             return request
-        if needed > depth:
-            key = matching(LEVELS[depth].variables, request.env)
+        if len(levels) > depth:
+            key = levels[depth].name, variables_of(levels[depth], request.env)
             if key not in children and len(children) < MAX_CHILDREN:
                 children[key], theirs = socket.socketpair()
                 if fork([source, connection, *children.values()]) == 0:
-                    preload(LEVELS[depth], request)
+                    preload(levels[depth], request)
                     return serve(theirs, depth + 1)
                 theirs.close()
             with contextlib.suppress(KeyError, OSError):
@@ -214,7 +224,7 @@ def preload(level: Level, request: Request) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     for name, _ in matching(level.variables, dict(os.environ)):
         os.environ.pop(name, None)
-    os.environ.update(matching(level.variables, request.env))
+    os.environ.update(variables_of(level, request.env))
     gc.disable()
     for name in level.imports.split():
         pkgutil.resolve_name(name if ":" in name else f"{name}:")
@@ -315,6 +325,8 @@ def adopt_interpreter(request: Request) -> None:
     os.getppid = lambda: parents.get(os.getpid()) or getppid()
     vars(threading.main_thread())["_native_id"] = threading.get_native_id()
     tempfile.tempdir = None
+    if "torch" not in sys.modules:
+        return
     vars(sys.modules["multiprocessing.process"])["ORIGINAL_DIR"] = os.getcwd()
     # `random` reseeds itself in a fork.
     sys.modules["numpy.random"].seed()

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -107,6 +108,8 @@ class Elastic:
             "PYTHONPATH": str(site),
             "ELASTIC_PYTHON": python,
             "CUDA_VISIBLE_DEVICES": "",
+            # As in tests/suite/python.rs, so that both use one fork server.
+            "HF_HOME": os.path.join(tempfile.gettempdir(), "huggingface"),
         }
         return Elastic(self.programs, self.source, self.folder, environment)
 

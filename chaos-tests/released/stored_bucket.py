@@ -40,6 +40,8 @@ def serving(elastic: Elastic) -> Iterator[Callable[[], None]]:
             file.write_bytes(request("GET", f"bucket/{key.text}"))
 
     command = [elastic.environment["ELASTIC_TEST_PYTHON"], "-c", SERVER]
+    # The fork server declines a process with a library path of its own.
+    command = ["env", "-u", "LD_LIBRARY_PATH", *command]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
         assert server.stdout
         address = f"127.0.0.1:{int(server.stdout.readline())}"

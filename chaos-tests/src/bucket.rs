@@ -97,6 +97,8 @@ impl Bucket {
                 let python = std::env::var_os("ELASTIC_TEST_PYTHON");
                 let mut command = Command::new(python.expect("ELASTIC_TEST_PYTHON: use make test"));
                 command.args(["-c", MOTO, &server_port.to_string()]);
+                // The fork server declines a process with a library path of its own.
+                command.env_remove("LD_LIBRARY_PATH");
                 (command, "PUT /bucket")
             }
         };

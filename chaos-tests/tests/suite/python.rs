@@ -16,6 +16,8 @@ fn pytest(files: &[&str]) {
         .env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
         // transformers reads it when it is imported, which is before any fixture.
         .env("HF_HUB_OFFLINE", "1")
+        // Tests with their own XDG_CACHE_HOME then share one fork server.
+        .env("HF_HOME", std::env::temp_dir().join("huggingface"))
         .env_remove("LD_LIBRARY_PATH")
         .status();
     assert!(status.expect("Python starts").success());

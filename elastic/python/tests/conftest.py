@@ -1,5 +1,6 @@
 """`make test` runs these tests through chaos-tests/tests/suite/python.rs."""
 
+import compileall
 import os
 import shutil
 import sys
@@ -15,6 +16,8 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Puts the package together with the extension module and the program that cargo built."""
     site = tmp_path_factory.mktemp("site")
     shutil.copytree(ROOT / "elastic/python/package", site, dirs_exist_ok=True)
+    # Under PYTHONDONTWRITEBYTECODE, every process would compile it again.
+    compileall.compile_dir(site, quiet=1)
     (site / "_elastic/native.abi3.so").symlink_to(PROGRAMS / "libelastic_native.so")
     (site / "_elastic/bin").mkdir()
     (site / "_elastic/bin/elastic").symlink_to(PROGRAMS / "elastic")
