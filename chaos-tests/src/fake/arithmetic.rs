@@ -1,6 +1,8 @@
 //! State, gradient and update of the fake trainer: everything is a function of
 //! (seed, step, micro-batch, element), never of placement (TRAJ-1).
 
+use std::hash::{DefaultHasher, Hasher};
+
 use super::Point;
 use job::shares::TreeNode;
 use serde::{Deserialize, Serialize};
@@ -101,8 +103,11 @@ impl Sum {
         &mut self.0
     }
 
-    pub(super) fn digest(&self) -> Hash {
-        hash(&State::bytes(&self.0))
+    /// Each rank computes it in every step, so SHA-256 would be most of the trainer's work.
+    pub(super) fn digest(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&State::bytes(&self.0));
+        hasher.finish()
     }
 
     pub(super) fn loss(&self, micro_batches: u32) -> f32 {

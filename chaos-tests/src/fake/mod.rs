@@ -139,7 +139,7 @@ struct FakeTrainer {
 struct Ballot {
     step: u64,
     micro_batches: (u32, u32),
-    sum: Hash,
+    sum: u64,
 }
 
 /// What all ranks conclude from the ballots.
@@ -275,12 +275,13 @@ impl Trainer for FakeTrainer {
         Point::Prepared.pass();
         let (_, shares) = self.place()?;
         let sum = self.prepared.as_ref().ok_or_else(|| fatal("nothing is prepared"))?;
+        let digest = sum.digest();
         let step = self.state()?.step;
         let mut next = 0;
         for (rank, ballot) in ballots.iter().enumerate() {
             let ballot: Ballot = codec::decode(ballot).map_err(|error| fatal(error.to_string()))?;
             // DATA-2: every micro-batch once, in rank order.
-            if ballot.step != step || ballot.micro_batches.0 != next || ballot.sum != sum.digest() {
+            if ballot.step != step || ballot.micro_batches.0 != next || ballot.sum != digest {
                 return Err(fatal(format!(
                     "rank {rank} votes on step {} with micro-batches {:?} and another sum than \
                      this rank on step {step} from micro-batch {next} on",
