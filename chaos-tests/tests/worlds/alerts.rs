@@ -72,7 +72,13 @@ fn alert_1_one_node_reports_a_stall() {
 
 #[test]
 fn alert_1_storms_cause_no_false_alerts() {
-    check(|seed| with_alerts(storm(seed)), seeds(0..24));
+    check(|seed| with_alerts(storm(seed)), seeds(0..6));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_alert_1_more_storms_cause_no_false_alerts() {
+    check(|seed| with_alerts(storm(seed)), 6..24);
 }
 
 #[test]

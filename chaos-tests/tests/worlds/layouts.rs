@@ -76,7 +76,13 @@ fn scenario(seed: u64) -> Scenario {
 
 #[test]
 fn the_guarantees_hold_while_layouts_change() {
-    check(scenario, seeds(0..200).step_by(8));
+    check(scenario, seeds(0..48).step_by(8));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_the_guarantees_hold_while_more_layouts_change() {
+    check(scenario, (48..200).step_by(8));
 }
 
 #[test]

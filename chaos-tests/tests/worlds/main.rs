@@ -278,9 +278,19 @@ fn worlds_that_were_wrong_once() {
 
 #[test]
 fn worlds() {
-    check(long::scenario, seeds(0..200));
-    check(storm, seeds(0..200));
-    check(failing_storage::scenario, seeds(0..200).step_by(4));
+    check_worlds(seeds(0..40));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_more_worlds() {
+    check_worlds(40..200);
+}
+
+fn check_worlds(seeds: Range<u64>) {
+    check(long::scenario, seeds.clone());
+    check(storm, seeds.clone());
+    check(failing_storage::scenario, seeds.step_by(4));
 }
 
 #[test]

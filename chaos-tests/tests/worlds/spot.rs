@@ -190,7 +190,7 @@ impl Fleet {
 
 #[test]
 fn live_4_stop_2_worlds_like_a_spot_fleet() {
-    check(scenario, seeds(0..100));
+    check(scenario, seeds(0..20));
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn spot_fleets_that_were_wrong_once() {
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_live_4_stop_2_more_spot_fleets() {
-    check(scenario, 2_000..3_500);
+    check(scenario, (20..100).chain(2_000..3_500));
 }
 
 /// A job with default timeouts in which all nodes train.

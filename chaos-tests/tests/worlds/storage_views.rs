@@ -272,7 +272,13 @@ fn sole_rank(world: &World) -> Option<usize> {
 
 #[test]
 fn store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage() {
-    check(scenario, seeds(0..30));
+    check(scenario, seeds(0..8));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_store_2_store_3_res_3_more_views_of_the_storage() {
+    check(scenario, 8..30);
 }
 
 /// Worlds that have found rare faults.

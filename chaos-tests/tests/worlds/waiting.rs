@@ -128,7 +128,13 @@ fn one_loss(seed: u64, loss: Loss) -> Scenario {
 
 #[test]
 fn gray_3_a_short_pause_abandons_no_long_step() {
-    check(pauses, seeds(0..200).step_by(9));
+    check(pauses, seeds(0..54).step_by(9));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_gray_3_more_short_pauses() {
+    check(pauses, (54..200).step_by(9));
 }
 
 #[test]

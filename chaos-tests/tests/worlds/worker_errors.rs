@@ -117,7 +117,17 @@ const ALL_ONSETS: [Onset; 5] = [
 
 #[test]
 fn blame_1_one_bad_node_never_ends_the_job() {
-    for seed in seeds(0..30) {
+    check_one_bad_node(seeds(0..8));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_blame_1_more_bad_nodes() {
+    check_one_bad_node(8..30);
+}
+
+fn check_one_bad_node(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut case = Case::new(seed, &ALL_ONSETS);
         let bad = case.random.range(0, case.settings.nodes as u64 - 1) as usize;
         let is_transient = case.random.percent(30);
