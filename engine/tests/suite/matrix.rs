@@ -161,7 +161,7 @@ fn check_meshes(chosen: impl Iterator<Item = Cell>) {
 
 #[test]
 fn fixed_degrees_have_the_same_bits_on_every_mesh() {
-    check_fixed_degrees(107);
+    check_fixed_degrees(233);
 }
 
 #[test]

@@ -32,7 +32,17 @@ fn all(plain: &Config) -> [(&'static str, Config); 4] {
 }
 
 #[test]
-fn every_architecture_has_the_bits_of_one_process_on_every_mesh() {
+fn every_architecture_has_the_bits_of_one_process_on_sharded_stages() {
+    check_architectures(|sharding| sharding == Sharding::Zero2);
+}
+
+#[test]
+#[ignore = "campaign: six further meshes"]
+fn campaign_every_architecture_has_the_bits_of_one_process_on_every_mesh() {
+    check_architectures(|_| true);
+}
+
+fn check_architectures(is_chosen: fn(Sharding) -> bool) {
     // TRAJ-1; tied matrices lie on one rank, in two cuts, or on two stages.
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
@@ -51,7 +61,7 @@ fn every_architecture_has_the_bits_of_one_process_on_every_mesh() {
         let expected = quiet_for(&plain, 1, 2);
         let losses = quiet_for(&plain, 1, 8).2;
         assert!(losses[7] < losses[0] - 0.3, "{name} learns: {losses:?}");
-        for (sharding, mesh, ranks) in meshes {
+        for (sharding, mesh, ranks) in meshes.into_iter().filter(|mesh| is_chosen(mesh.0)) {
             let mut config = with(&plain, mesh);
             config.sharding = sharding;
             if mesh.chunks > 1 {

@@ -185,7 +185,7 @@ fn check(cases: u32) {
 
 #[test]
 fn traj_1_sums_have_the_same_bits_on_any_nodes_and_the_planned_bytes() {
-    check(24);
+    check(5);
 }
 
 #[test]

@@ -130,10 +130,7 @@ fn first_steps_of(config: &Config, options: &Options) -> Vec<f64> {
 
 #[test]
 fn traj_1_lora() {
-    for base in [BaseFormat::Plain, BaseFormat::Nf4] {
-        check_trajectory(&cases::lora(Extensions::default(), base));
-    }
-    check_trajectory(&cases::lora(cases::deepseek(true), BaseFormat::Nf4Double));
+    check_trajectory(&cases::lora(Extensions::default(), BaseFormat::Nf4));
     // Each CP rank has its own dropout masks, and draws the same ones when it recomputes.
     let mesh = ((Sharding::Zero3, [1, 2, 1, 0], 4), 2, Dtype::Float32, Recompute::Every(1));
     let plain = cases::lora(Extensions::default(), BaseFormat::Plain);
@@ -143,14 +140,25 @@ fn traj_1_lora() {
 #[test]
 fn traj_1_float8() {
     check_trajectory(&cases::float8(Float8Recipe::Tensorwise, true));
-    check_trajectory(&cases::float8(Float8Recipe::Rowwise, true));
 }
 
 #[test]
 fn traj_1_experts() {
-    [cases::deepseek(false), cases::deepseek(true), cases::gpt_oss(), cases::llama4()]
-        .iter()
-        .for_each(check_trajectory);
+    check_trajectory(&cases::deepseek(true));
+}
+
+#[test]
+#[ignore = "campaign: further variants"]
+fn campaign_traj_1_other_adapters_float8_recipes_and_experts() {
+    let variants = [
+        cases::lora(Extensions::default(), BaseFormat::Plain),
+        cases::lora(cases::deepseek(true), BaseFormat::Nf4Double),
+        cases::float8(Float8Recipe::Rowwise, true),
+        cases::deepseek(false),
+        cases::gpt_oss(),
+        cases::llama4(),
+    ];
+    variants.iter().for_each(check_trajectory);
 }
 
 /// Expert parallelism over TP groups of two ranks. The auxiliary loss is per rank, so it is off.
@@ -178,12 +186,19 @@ fn expert_parallel_pairs() -> [Options; 4] {
 
 #[test]
 fn traj_1_expert_parallelism_over_tensor_parallel_groups() {
-    let [plain, muon, lora, _] = expert_parallel_pairs();
+    let [_, _, lora, _] = expert_parallel_pairs();
+    let mesh = ((Sharding::Zero3, [1, 1, 4, 0], 8), 8, Dtype::Float32, Recompute::Every(1));
+    check_meshes(&lora, &[mesh], tie_odd_vocabulary);
+}
+
+#[test]
+#[ignore = "campaign: meshes of up to 16 ranks"]
+fn campaign_traj_1_expert_parallelism_over_more_tensor_parallel_groups() {
+    let [plain, muon, ..] = expert_parallel_pairs();
     for (options, mesh) in [
         (&plain, ((Sharding::Zero3, [1, 1, 4, 0], 12), 8, Dtype::Bfloat16, Recompute::Cheap)),
         (&plain, ((Sharding::Zero1, [2, 1, 4, 0], 8), 16, Dtype::Float32, Recompute::Never)),
         (&muon, ((Sharding::Zero3, [1, 2, 4, 0], 8), 16, Dtype::Float32, Recompute::Never)),
-        (&lora, ((Sharding::Zero3, [1, 1, 4, 0], 8), 8, Dtype::Float32, Recompute::Every(1))),
     ] {
         check_meshes(options, &[mesh], tie_odd_vocabulary);
     }
