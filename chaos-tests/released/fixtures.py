@@ -8,7 +8,7 @@ The keys and join tokens in the archives belong to those throwaway jobs.
   interface    check commands, flags, keys, JSON fields, metrics, routes and the Python API
   digests      check the digests of the named jobs, or of all, on pinned code paths
   programs     run the releases' Python examples and documented programs, all or the named groups
-  promises     check what the releases' documentation promised to scripts
+  promises     check what the releases' documentation promised to scripts, all or the named cases
   native       check the unpinned digests of 9c79ed2, on the kind of machine that recorded them
   add-machine  record this machine's own pinned digests; give it the programs of --release
   record       write the archives, digests, interface, defaults and programs of the newest release
@@ -138,7 +138,7 @@ def main() -> None:
         choices=["interface", "digests", "programs", "promises", "native", "add-machine", "record"],
     )
     parser.add_argument("programs", type=Path, help="folder with elastic and elastic-worker")
-    parser.add_argument("names", nargs="*", help=f"groups, or some of: {' '.join(jobs.NAMES)}")
+    parser.add_argument("names", nargs="*", help=f"groups, cases or jobs: {' '.join(jobs.NAMES)}")
     parser.add_argument("--layouts", action="store_true", help="the new jobs, not the stopped ones")
     parser.add_argument("--release", choices=[it.name for it in RELEASES], help="only its jobs")
     parser.add_argument("--source", type=Path, default=HERE / "../..", help="their checkout")
@@ -163,7 +163,7 @@ def main() -> None:
             case "programs":
                 python_programs.check(elastic.with_python(), arguments.names)
             case "promises":
-                promises.check(elastic.with_python())
+                promises.check(elastic.with_python(), arguments.names)
             case "native":
                 check_native(elastic)
             case "add-machine":

@@ -68,11 +68,11 @@ CASES: dict[str, Callable[[Elastic, str], object]] = {
 }
 
 
-def check(elastic: Elastic) -> None:
+def check(elastic: Elastic, cases: list[str]) -> None:
     problems = []
-    for case, promise in CASES.items():
+    for case in cases or CASES:
         try:
-            promise(elastic.within(case.replace(" ", "-")), case)
+            CASES[case](elastic.within(case.replace(" ", "-")), case)
         except AssertionError as error:
             problems.append(f"`{case}` is broken:\n{error}")
     sys.exit("\n".join(problems) or None)

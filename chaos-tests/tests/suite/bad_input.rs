@@ -251,7 +251,8 @@ fn member_of_the_next_release(identity: &Path, address: &str) -> String {
 }
 
 #[test]
-fn traj_1_a_refused_node_does_not_show() {
+#[ignore = "campaign: `membership` refuses nodes"]
+fn campaign_traj_1_a_refused_node_does_not_show() {
     let expected = quiet();
     let setup = fake("refused", 2, 5);
     let mut run = Run::start(setup.clone());

@@ -31,7 +31,8 @@ fn contents(dir: &Dir) -> String {
 }
 
 #[test]
-fn traj_1_all_nodes_are_replaced_one_by_one_and_then_at_once() {
+#[ignore = "campaign: twelve nodes, one after another"]
+fn campaign_traj_1_all_nodes_are_replaced_one_by_one_and_then_at_once() {
     let arguments = vec!["--checkpoint.keep_latest_k=2".into()];
     let setup = Setup { min_nodes: 3, arguments, ..fake("fleet", 4, 200) };
     let mut fleet = Fleet::new(setup);
@@ -93,7 +94,8 @@ fn an_outage_delays_saves_but_neither_training_nor_recovery() {
 }
 
 #[test]
-fn lg_3_a_survivor_and_a_new_node_recover_from_quorum_loss() {
+#[ignore = "campaign: `membership` loses the quorum with a folder"]
+fn campaign_lg_3_a_survivor_and_a_new_node_recover_from_quorum_loss() {
     let mut fleet = Fleet::new(Setup { min_nodes: 2, ..fake("quorum", 3, 50) });
     fleet.start(1..=3);
     fleet.wait_all_train();
@@ -205,7 +207,8 @@ fn what_cannot_work_in_a_bucket_is_refused() {
 }
 
 #[test]
-fn permanent_checkpoints_stay_in_a_bucket_for_a_command_and_an_average() {
+#[ignore = "campaign: `watching` and `averaging` do this with a folder"]
+fn campaign_permanent_checkpoints_stay_in_a_bucket_for_a_command_and_an_average() {
     let command = format!("--checkpoint.command={:?} ckpt show {{checkpoint}}", elastic());
     let keys = ["--checkpoint.keep_latest_k=1", "--checkpoint.permanent_interval=4", &command];
     let arguments = keys.map(str::to_owned).into();

@@ -111,7 +111,8 @@ fn effects(json: &Value) -> Vec<bool> {
 
 /// The proxy passes only `--tensor-port`, so this also pins that subgroups need no other port.
 #[test]
-fn every_default_fault_takes_effect_and_is_survived_in_the_engine() {
+#[ignore = "campaign: sixteen faults on four nodes of the engine"]
+fn campaign_every_default_fault_takes_effect_and_is_survived_in_the_engine() {
     let chaos = Chaos::new(None);
     let _pacer = chaos.pace();
     let real = chaos.folder.path().join("real-checkpoints");
@@ -262,7 +263,8 @@ fn live_4_a_silent_removal_is_noticed_by_its_missing_heartbeats() {
 }
 
 #[test]
-fn traj_1_auto_changes_its_layout_in_the_engine() {
+#[ignore = "campaign: the simulation changes layouts, and so does the engine's `sync`"]
+fn campaign_traj_1_auto_changes_its_layout_in_the_engine() {
     let chaos = Chaos::new(None);
     let _pacer = chaos.pace();
     // A fault waits until its node trains, so all four do before the first removal.

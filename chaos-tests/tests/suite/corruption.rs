@@ -50,7 +50,8 @@ fn sdc_1_a_node_that_flips_a_bit_is_removed_in_the_engine() {
 }
 
 #[test]
-fn sdc_1_an_unchecked_checkpoint_is_quarantined_in_the_engine() {
+#[ignore = "campaign: the planner tests unchecked checkpoints"]
+fn campaign_sdc_1_an_unchecked_checkpoint_is_quarantined_in_the_engine() {
     let (mut run, generation) = corrupted(&[
         "--elastic.sdc_check_interval=1000000",
         "--elastic.peer_copies=off",

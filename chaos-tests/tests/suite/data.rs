@@ -52,7 +52,8 @@ fn data_1_kills_skip_and_repeat_no_sample() {
 }
 
 #[test]
-fn data_1_the_death_of_everything_skips_and_repeats_no_sample() {
+#[ignore = "campaign: `recovery` kills everything with the fake trainer"]
+fn campaign_data_1_the_death_of_everything_skips_and_repeats_no_sample() {
     let expected = quiet_real();
     let arguments = vec![SHORT_STEP_TIMEOUT.into()];
     let mut run = Run::start_paced(Setup { min_nodes: 3, arguments, ..brief("real-all", 4) });

@@ -64,7 +64,8 @@ fn div_1_isolated_non_finite_steps_are_skipped_and_reported() {
 }
 
 #[test]
-fn div_1_rollbacks_skip_the_bad_batches_until_their_limit() {
+#[ignore = "campaign: `watching` rolls a divergence back"]
+fn campaign_div_1_rollbacks_skip_the_bad_batches_until_their_limit() {
     let (mut job, flags) = with_bad_samples();
     let flags = format!("{flags} --min-nodes 2 --training.max_non_finite_steps 1");
     job.run(AB, &format!("{flags} --training.max_rollbacks 1"), 3);

@@ -115,7 +115,8 @@ fn three_nodes_pass_and_write_one_report() {
 }
 
 #[test]
-fn every_node_names_a_broken_tensor_link() {
+#[ignore = "campaign: another cluster of three nodes"]
+fn campaign_every_node_names_a_broken_tensor_link() {
     let cluster = Cluster::new();
     cluster.cut(Plane::Tensors, 2, 3);
     for output in cluster.run(&[], 1) {

@@ -35,7 +35,16 @@ fn era(run: &Run) -> Option<u64> {
 
 #[test]
 fn lg_3_of_parts_without_a_quorum_exactly_one_goes_on() {
-    let rounds = std::env::var(ROUNDS).ok().and_then(|text| text.parse().ok()).unwrap_or(3_u64);
+    check_parts(std::env::var(ROUNDS).ok().and_then(|text| text.parse().ok()).unwrap_or(1));
+}
+
+#[test]
+#[ignore = "campaign: more rounds"]
+fn campaign_lg_3_one_part_goes_on_era_after_era() {
+    check_parts(3);
+}
+
+fn check_parts(rounds: u64) {
     // Enough for every round.
     let steps = STEPS.max(20 * rounds);
     let expected = quietly(Setup { steps, ..fake("parts-quiet", 1, 0) });

@@ -60,7 +60,8 @@ fn check(count: u32, workers: u32, open_files: &'static str) {
 
 /// An agent of nine workers could not run within the soft limit.
 #[test]
-fn traj_1_a_sparse_mesh_survives_a_kill_and_a_join() {
+#[ignore = "campaign: the transport tests sparse meshes"]
+fn campaign_traj_1_a_sparse_mesh_survives_a_kill_and_a_join() {
     check(3, 9, "24:1024");
 }
 

@@ -38,7 +38,8 @@ fn start(name: &'static str, millis: u64) -> (Run, Network) {
 
 /// Ten milliseconds each way, one datagram of twenty lost, two megabytes a second.
 #[test]
-fn ls_2_a_slow_and_lossy_network_accuses_nobody() {
+#[ignore = "campaign: the simulation has gray networks"]
+fn campaign_ls_2_a_slow_and_lossy_network_accuses_nobody() {
     let (mut run, network) = start("lossy", 10);
     let plans = run.history().of("planned").count();
     let control =

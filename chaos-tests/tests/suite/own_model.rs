@@ -27,7 +27,12 @@ fn traj_1_a_users_own_model_ends_with_the_bits_of_a_quiet_run() {
     run.inject(Fault::Worker, &mut Random::seeded());
     assert_eq!(run.finish(LIMIT), expected);
     assert!(run.history().generation() > before, "the kill made no new generation");
-    drop(run);
+}
+
+#[test]
+#[ignore = "campaign: two further jobs"]
+fn campaign_traj_1_a_users_own_model_keeps_its_bits_in_shards_and_stages() {
+    let expected = quietly(own("own-quiet", 1, &[]));
     let spread = ["--parallelism.sharding=FULL_SHARD", "--parallelism.pipeline_parallel_degree=2"];
     assert_eq!(quietly(own("own-spread", 4, &spread)), expected);
 }

@@ -123,17 +123,28 @@ fn obs_1_every_second_of_the_logs_has_one_kind() {
 
 #[test]
 #[ignore = "needs Chromium; `make test` probes for that"]
-fn a_million_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text() {
+fn many_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text() {
+    check_large_job(1002, "125,002 / 2,000,000", "Time left</dt><dd>21d16h");
+}
+
+#[test]
+#[ignore = "campaign: eight times the steps; needs Chromium"]
+fn campaign_a_million_steps_on_a_thousand_nodes_make_a_small_page() {
+    check_large_job(8002, "1,000,002 / 2,000,000", "Time left</dt><dd>11d13h");
+}
+
+/// The page of a job with 125 generations of `steps` steps.
+fn check_large_job(steps: u64, progress: &str, time_left: &str) {
     let dump = tempfile::tempdir().unwrap();
-    write_logs(dump.path(), 1000, 125, 8002);
+    write_logs(dump.path(), 1000, 125, steps);
     let (html, data) = report(dump.path());
     assert!(html.len() < 1 << 20, "{} bytes", html.len());
     assert!(data["series"]["max_loss"].as_array().unwrap().contains(&json!(9.5)), "the spike");
     let page = render(&format!("file://{}/report.html", dump.path().display()));
-    for text in ["1,000,002 / 2,000,000", "1,000 shown", "stage 1", "Show more of 124"] {
+    for text in [progress, "1,000 shown", "stage 1", "Show more of 124"] {
         assert!(page.contains(text), "{text}");
     }
-    for text in ["3.2500", "Time left</dt><dd>11d13h", "<td>3 s</td><td>&lt;b&gt;full"] {
+    for text in ["3.2500", time_left, "<td>3 s</td><td>&lt;b&gt;full"] {
         assert!(page.contains(text), "{text}");
     }
     assert!(page.matches("</").count() < 10_000);

@@ -190,8 +190,16 @@ const TENSORS: &[Plane] = &[Plane::Tensors];
 fn gen_2_three_go_on_without_one() {
     let cuts = [
         Cut("leader", Who::Leader, &BOTH, Way::Each),
-        Cut("control", Who::Follower, CONTROL, Way::Each),
         Cut("tensors", Who::Follower, TENSORS, Way::Each),
+    ];
+    check("alone", proxy, &cuts);
+}
+
+#[test]
+#[ignore = "campaign: cuts of one plane or direction"]
+fn campaign_gen_2_three_go_on_without_a_mute_or_deaf_one() {
+    let cuts = [
+        Cut("control", Who::Follower, CONTROL, Way::Each),
         Cut("mute leader", Who::Leader, CONTROL, Way::Outward),
         Cut("deaf follower", Who::Follower, CONTROL, Way::Inward),
         Cut("mute tensors", Who::Follower, TENSORS, Way::Outward),
@@ -200,7 +208,8 @@ fn gen_2_three_go_on_without_one() {
 }
 
 #[test]
-fn gen_2_of_two_and_two_the_majority_of_voters_goes_on() {
+#[ignore = "campaign: the test with unplugged nodes cuts halves too"]
+fn campaign_gen_2_of_two_and_two_the_majority_of_voters_goes_on() {
     let cuts = [
         Cut("halves", Who::Minority, &BOTH, Way::Each),
         Cut("halves of control", Who::Majority, CONTROL, Way::Each),

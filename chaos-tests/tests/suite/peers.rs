@@ -65,7 +65,8 @@ fn kill_together(run: &Run, nodes: [&str; 2]) {
 
 /// The groups are n1, n3, n5 and n2, n4, n6.
 #[test]
-fn peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_without_storage_in_the_engine() {
+#[ignore = "campaign: six nodes of the engine"]
+fn campaign_peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_without_storage_in_the_engine() {
     let mut run = Run::start_paced(Setup {
         checkpoint_interval: 1_000_000,
         ..setup("groups", 6, &[FULL_SHARD])
@@ -97,7 +98,8 @@ fn peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_without_storage_in_
 }
 
 #[test]
-fn peer_1_with_one_copy_the_loss_of_both_partners_needs_a_checkpoint_in_the_engine() {
+#[ignore = "campaign: the simulation has double losses"]
+fn campaign_peer_1_with_one_copy_the_loss_of_both_partners_needs_a_checkpoint_in_the_engine() {
     let keys = [
         FULL_SHARD,
         "--checkpoint.enable_first_step_checkpoint=true",

@@ -20,7 +20,8 @@ fn a_recipe_follows_a_plain_pytorch_loop() {
 }
 
 #[test]
-fn traj_1_a_whole_recipe_survives_kills_under_full_shard() {
+#[ignore = "campaign: the engine's `recipe` loses a rank"]
+fn campaign_traj_1_a_whole_recipe_survives_kills_under_full_shard() {
     // The schedules keep changing, whenever the kills come.
     let stages = |value: fn(u64) -> String| {
         Vec::from_iter((0..300).map(|at| format!("{}:{}", 3 * at, value(at)))).join(",")

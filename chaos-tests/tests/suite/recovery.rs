@@ -202,7 +202,8 @@ fn gray_1_a_stopped_worker_is_left_out_and_comes_back() {
 }
 
 #[test]
-fn gray_1_a_stopped_agent_is_evicted_and_comes_back() {
+#[ignore = "campaign: other tests stop a worker and the leader"]
+fn campaign_gray_1_a_stopped_agent_is_evicted_and_comes_back() {
     check_freeze("stop-agent", Frozen::agent);
 }
 

@@ -189,7 +189,8 @@ fn python_examples_of_each_release_run() {
 }
 
 #[test]
-fn documented_python_programs_of_each_release_run() {
+#[ignore = "campaign: the examples use the same functions"]
+fn campaign_documented_python_programs_of_each_release_run() {
     stdout(check("programs").arg("docs"));
 }
 
@@ -207,11 +208,23 @@ fn campaign_lightning_and_torchtitan_examples_of_each_release_run() {
 
 #[test]
 fn promises_to_python_scripts_hold() {
+    stdout(check("promises").args(["fit longer", "fit callback", "hf best-model"]));
+}
+
+#[test]
+#[ignore = "campaign: all eleven scripts"]
+fn campaign_all_promises_to_python_scripts_hold() {
     stdout(&mut check("promises"));
 }
 
 #[test]
 fn traj_1_float32_digests_equal_the_recorded_ones() {
+    stdout(check("digests").args(["gpt2-tp", "cp", "tied-pp", "qwen3-moe"]));
+}
+
+#[test]
+#[ignore = "campaign: all twelve layouts"]
+fn campaign_traj_1_float32_digests_of_every_layout_equal_the_recorded_ones() {
     stdout(check("digests").arg("--layouts"));
 }
 

@@ -189,7 +189,8 @@ fn check_seed_then_mesh(flags: &str) {
 }
 
 #[test]
-fn res_2_a_seed_checkpoint_fixes_neither_the_batch_nor_the_mesh() {
+#[ignore = "campaign: other tests start from a seed, and change the batch"]
+fn campaign_res_2_a_seed_checkpoint_fixes_neither_the_batch_nor_the_mesh() {
     check_seed_then_mesh("--parallelism.sharding zero3 --training.seq_len 32");
 }
 
@@ -239,7 +240,8 @@ fn res_2_more_steps_extend_a_finished_job() {
 }
 
 #[test]
-fn res_2_learning_rate_batch_and_data_change_without_repeating_a_sample() {
+#[ignore = "campaign: `data_sources` changes batches and datasets"]
+fn campaign_res_2_learning_rate_batch_and_data_change_without_repeating_a_sample() {
     let mut job = Job::real();
     job.run(&["a"], "", 0);
     let flags = "--training.global_batch_size 2 --optimizer.lr 0.008 --training.steps";

@@ -100,7 +100,8 @@ fn gen_1_a_sleeper_that_wakes_in_a_save_is_not_seen() {
 }
 
 #[test]
-fn gen_1_a_sleeper_that_wakes_in_a_step_is_not_seen() {
+#[ignore = "campaign: another sleeper wakes in a save"]
+fn campaign_gen_1_a_sleeper_that_wakes_in_a_step_is_not_seen() {
     check("wake-in-step", Wakes::InAStep);
 }
 

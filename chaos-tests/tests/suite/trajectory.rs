@@ -5,7 +5,8 @@ use chaos_tests::harness::{Digests, Fault, Random, Run, Setup};
 use crate::{LIMIT, STEPS, brief, fake, pytorch, quiet, quiet_real, quietly, real};
 
 #[test]
-fn traj_1_the_number_of_nodes_does_not_show() {
+#[ignore = "campaign: the tests with kills change the number of nodes"]
+fn campaign_traj_1_the_number_of_nodes_does_not_show() {
     for (name, nodes) in [("quiet-3", 3), ("quiet-4", 4)] {
         let setup = Setup { min_nodes: nodes, ..fake(name, nodes, 0) };
         assert_eq!(&quietly(setup), quiet(), "{nodes} nodes");
@@ -85,7 +86,8 @@ fn campaign_traj_1_neither_nodes_nor_sharding_show_in_the_engine() {
 }
 
 #[test]
-fn traj_1_a_lost_replica_of_a_shard_or_stage_is_made_good_live() {
+#[ignore = "campaign: the engine's `resilience` loses these ranks"]
+fn campaign_traj_1_a_lost_replica_of_a_shard_or_stage_is_made_good_live() {
     let expected = quiet_real();
     let cases: [(&str, &[&str]); 2] = [
         (
@@ -148,7 +150,8 @@ fn survives_losses(degrees: &[&str], nodes: u32, keys: &[&str]) -> Digests {
 }
 
 #[test]
-fn traj_1_bfloat16_sums_have_one_digest_through_kills_under_auto() {
+#[ignore = "campaign: the engine's `sums` compares these bits"]
+fn campaign_traj_1_bfloat16_sums_have_one_digest_through_kills_under_auto() {
     let with = |name, nodes, keys: &[&str]| {
         let mut setup = split(name, nodes, keys);
         let precision =
@@ -164,7 +167,8 @@ const TP: &str = "tensor_parallel_degree=2";
 const CP: &str = "context_parallel_degree=2";
 
 #[test]
-fn traj_1_lost_parts_of_matrices_do_not_show() {
+#[ignore = "campaign: the engine's `sync` moves parts of matrices"]
+fn campaign_traj_1_lost_parts_of_matrices_do_not_show() {
     let digests = survives_losses(&[TP], 5, &["sharding=FULL_SHARD"]);
     let unsplit = quietly(split("real-unsplit", 1, &[]));
     assert_ne!(digests, unsplit, "another order of additions");

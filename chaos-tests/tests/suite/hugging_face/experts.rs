@@ -19,7 +19,8 @@ pub(super) const FAMILIES: [(&str, &str); 5] = [
 ];
 
 #[test]
-fn traj_1_experts_are_resharded_after_a_kill_in_the_engine() {
+#[ignore = "campaign: the engine's `extensions` reshards experts"]
+fn campaign_traj_1_experts_are_resharded_after_a_kill_in_the_engine() {
     let flags = "--model.name=deepseek_v3 --model.dim=32 --model.n_layers=2 \
                  --model.aux_loss_coeff=0.01 --parallelism.expert_parallel_degree=2 \
                  --parallelism.sharding=FULL_SHARD";

@@ -14,12 +14,16 @@ fn compare(cases: &str) {
     assert_eq!(said.matches(" matches: ").count(), cases.split(' ').count());
 }
 
+/// The test of random configurations compares the dense families.
 #[test]
-fn each_family_matches_transformers_in_logits_and_gradients() {
-    compare(
-        "qwen3_moe deepseek_v3-fp8 deepseek_v3 llama4 gpt_oss-mxfp4 mistral gemma2 gemma3 phi3 \
-         mixtral smollm3 olmo3 granite phi3-lora",
-    );
+fn each_sparse_family_matches_transformers_in_logits_and_gradients() {
+    compare("qwen3_moe deepseek_v3-fp8 llama4 gpt_oss-mxfp4 mixtral");
+}
+
+#[test]
+#[ignore = "campaign: nine further models"]
+fn campaign_other_families_match_transformers_in_logits_and_gradients() {
+    compare("deepseek_v3 mistral gemma2 gemma3 phi3 smollm3 olmo3 granite phi3-lora");
 }
 
 #[test]

@@ -20,7 +20,8 @@ fn job(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup {
 }
 
 #[test]
-fn traj_1_weights_in_a_bucket_are_needed_only_until_the_first_checkpoint() {
+#[ignore = "campaign: `buckets` starts a job from a checkpoint in a bucket"]
+fn campaign_traj_1_weights_in_a_bucket_are_needed_only_until_the_first_checkpoint() {
     let (bucket, scratch) = (Bucket::start(), tempfile::tempdir().unwrap());
     let (local, url) = (scratch.path().join("model").display().to_string(), bucket.url("model"));
     let mut first = Run::start(job("exported", 1, &[]));
