@@ -122,6 +122,8 @@ export TMPDIR NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((4 * $(nproc)))}
 # Campaigns, and tests that need something of the machine, are ignored by plain `cargo test`.
 # Here every test runs unless a filter excludes it.
 filter="($filter)" skipped=() no_campaigns=' - test(/(^|::)campaign_/)'
+# These are slow only on the test doubles.
+[ -z "${ELASTIC_TEST_GPUS:-}" ] || no_campaigns=' - (test(/(^|::)campaign_/) - test(::campaign_gpus_))'
 needs() {
     local test=$1 what=$2 name wanted=$((${#names[@]} == 0))
     shift 2

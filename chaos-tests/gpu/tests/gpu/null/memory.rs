@@ -168,7 +168,8 @@ fn check_fits(gpu: &str, keys: &str) {
 }
 
 #[test]
-fn attention_with_grouped_heads_is_not_quadratic_on_a_t4() {
+#[ignore = "campaign: one emulated GPU of several"]
+fn campaign_attention_with_grouped_heads_is_not_quadratic_on_a_t4() {
     check_fits("T4", "training.mixed_precision_param=float16");
 }
 

@@ -78,7 +78,8 @@ fn async_tensor_parallelism_has_the_losses_of_a_cpu() {
 }
 
 #[test]
-fn context_parallelism_has_the_losses_of_a_cpu() {
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_context_parallelism_has_the_losses_of_a_cpu() {
     let mut ranks = Ranks::spawn(2);
     for config in [config(), with_documents()] {
         check(&mut ranks, config, DEFAULTS, &[Mesh::CP, Mesh::RING]);

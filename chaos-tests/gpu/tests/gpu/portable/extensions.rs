@@ -40,7 +40,8 @@ fn traj_1_lora_float8_and_experts() {
 }
 
 #[test]
-fn traj_1_lora_float8_and_experts_with_tensor_parallelism_on_four_gpus() {
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_traj_1_lora_float8_and_experts_with_tensor_parallelism_on_four_gpus() {
     let lora = cases::lora(Extensions::default(), BaseFormat::Plain);
     check(Mesh::TP, [lora, cases::float8(Float8Recipe::Rowwise, true), cases::deepseek(true)]);
 }

@@ -96,7 +96,8 @@ fn campaign_traj_1_kills_do_not_change_the_digest_of_bfloat16_sums() {
 }
 
 #[test]
-fn gn_6_a_departure_takes_communicators_from_the_background() {
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_gn_6_a_departure_takes_communicators_from_the_background() {
     let nodes = machine::gpus().min(3);
     check(nodes as u32, 50, &[], |run| {
         run.settle_mesh(nodes);

@@ -81,7 +81,8 @@ fn traj_1_each_tensor_and_context_degree_has_one_digest() {
 }
 
 #[test]
-fn traj_1_rounds_and_sums_within_nodes_keep_the_digest() {
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_traj_1_rounds_and_sums_within_nodes_keep_the_digest() {
     let (mut config, count) = (config(), machine::gpus().min(4));
     config.training.global_batch_size = 11;
     let mut ranks = Ranks::spawn(count);
@@ -116,7 +117,8 @@ fn traj_1_async_tensor_parallelism_has_one_digest() {
 }
 
 #[test]
-fn traj_1_async_tensor_parallelism_has_one_digest_on_four_gpus() {
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_traj_1_async_tensor_parallelism_has_one_digest_on_four_gpus() {
     check_async(&[
         (Mesh { data: 2, ..Mesh::TP }, Recompute::Cheap),
         (Mesh { pipeline: Some(ZeroBubble), ..Mesh::TP }, Recompute::Every(1)),
@@ -133,7 +135,8 @@ fn campaign_traj_1_holds_in_float32_and_float16() {
 }
 
 #[test]
-fn traj_1_cpu_offload_and_growing_keep_the_digest() {
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_traj_1_cpu_offload_and_growing_keep_the_digest() {
     let mut ranks = Ranks::spawn(2);
     let optimizers = [OptimizerName::AdamW, OptimizerName::Adam, OptimizerName::Sgd];
     for (name, sharding) in optimizers.into_iter().zip([Zero3, Zero1, Replicated]) {

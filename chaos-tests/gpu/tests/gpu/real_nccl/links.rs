@@ -41,7 +41,8 @@ fn survive(setup: Setup, inject: impl FnOnce()) -> (Run, u64) {
 }
 
 #[test]
-fn link_1_a_node_with_a_dead_link_is_left_out_and_the_others_continue() {
+#[ignore = "campaign: `make test` has one job on the real NCCL"]
+fn campaign_link_1_a_node_with_a_dead_link_is_left_out_and_the_others_continue() {
     let nccl = Nccl::default();
     // Of two ends, the first node is the last choice.
     let (run, _) = survive(setup(&nccl, 3, SOCKETS, IMPATIENT), || nccl.mute(Link::Gpu(0)));

@@ -56,7 +56,8 @@ fn peer_1_the_gradient_travels_during_the_backward_pass() {
 }
 
 #[test]
-fn peer_1_a_copy_gets_the_gradients_that_change_after_their_bucket() {
+#[ignore = "campaign: a variation of the test of travelling gradients"]
+fn campaign_peer_1_a_copy_gets_the_gradients_that_change_after_their_bucket() {
     let (mut ranks, mut base) = (Ranks::spawn(4), one_turn());
     (base.model.n_layers, base.model.enable_weight_tying) = (4, true);
     lose_half(&mut ranks, &base, Mesh { data: 2, ..Mesh::TP });

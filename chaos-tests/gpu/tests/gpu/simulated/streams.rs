@@ -65,8 +65,18 @@ fn async_tensor_parallelism_exposes_one_piece_of_each_collective() {
 /// Every other test asserts that there is no race. This one shows that it would notice.
 #[test]
 fn a_missing_stream_wait_is_reported_as_a_race() {
+    check_missing_waits(&[Mesh::fsdp(2)]);
+}
+
+#[test]
+#[ignore = "campaign: three further meshes"]
+fn campaign_a_missing_stream_wait_of_any_mesh_is_reported_as_a_race() {
+    check_missing_waits(&[Mesh::TP, Mesh::PP, Mesh::RING]);
+}
+
+fn check_missing_waits(meshes: &[Mesh]) {
     let mut ranks = Ranks::spawn(2);
-    for mesh in [Mesh::fsdp(2), Mesh::TP, Mesh::PP, Mesh::RING] {
+    for mesh in meshes {
         let mut config = config();
         config.training.global_batch_size = mesh.data as usize;
         ranks.begin(&mesh.apply(&config), DEFAULTS, 2);

@@ -31,7 +31,8 @@ fn a_node_that_vanishes_during_a_transfer_blocks_no_abort() {
 }
 
 #[test]
-fn a_worker_whose_query_finds_a_sticky_error_is_replaced() {
+#[ignore = "campaign: `make test` has a GPU error in the first step"]
+fn campaign_a_worker_whose_query_finds_a_sticky_error_is_replaced() {
     check(JOB, Kind::GpuError(SeenBy::Query), Phase::Transfer, 0);
 }
 
