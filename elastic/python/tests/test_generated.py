@@ -80,14 +80,13 @@ def check(seed: int) -> None:
     assert_same(outcome("stormy", through_kills, seed), quiet, tolerance=0)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_a_program_gives_the_result_of_ddp_or_is_refused(seed: int) -> None:
-    check(seed)
+def test_a_program_gives_the_result_of_ddp_or_is_refused() -> None:
+    check(0)
 
 
 def test_campaign_more_programs() -> None:
     failed = {}
-    for seed in seeds("3..24"):
+    for seed in seeds("1..24"):
         try:
             check(seed)
         except (AssertionError, ValueError) as error:

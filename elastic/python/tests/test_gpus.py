@@ -156,7 +156,7 @@ def test_campaign_a_nondeterministic_kernel_names_the_key_or_is_allowed_by_the_s
     assert "finished: step 4" in job("--fresh", *script, "warn_only").finish()
 
 
-def test_models_are_placed_and_determinism_is_explained() -> None:
+def test_campaign_models_are_placed_and_determinism_is_explained() -> None:
     process = on_gpus(PYTHON, SCRIPTS / "two_gpus.py", NULL_CUDA_MEMORY="2000000000")
     output = process.finish(1)
     assert "all checks have passed" in output, output

@@ -28,14 +28,14 @@ def ours(kind: Any, **options: Any) -> Any:
     return elastic.hf(kind, **options)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, 4])
 def test_weights_logs_events_and_files_are_the_stock_ones(seed: int) -> None:
     wrap = partial(ours, shard=False) if seed % 5 == 4 else ours
     assert_same(run_program(wrap, seed, f"ours-{seed}"), run_program(stock, seed, f"stock-{seed}"))
 
 
 def test_campaign_more_programs() -> None:
-    for seed in range(8, int(os.environ.get("ELASTIC_HF_PROGRAMS", 64))):
+    for seed in range(int(os.environ.get("ELASTIC_HF_PROGRAMS", 64))):
         test_weights_logs_events_and_files_are_the_stock_ones(seed)
 
 

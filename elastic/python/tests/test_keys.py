@@ -47,12 +47,11 @@ def check_printed(seed: int) -> None:
 
 
 def test_a_printed_configuration_trains_the_same_job() -> None:
-    for seed in range(2, 4):
-        check_printed(seed)
+    check_printed(2)
 
 
 def test_campaign_more_printed_configurations() -> None:
-    for seed in range(4, 20):
+    for seed in range(3, 20):
         check_printed(seed)
 
 
@@ -180,8 +179,9 @@ def check_effects(seed: int, count: int) -> None:
 
 
 def test_a_key_has_an_effect_or_a_note() -> None:
-    check_effects(0, 12)
+    check_effects(0, 4)
 
 
 def test_campaign_more_keys_have_an_effect_or_a_note() -> None:
+    check_effects(0, 12)
     check_effects(1, 150)

@@ -110,7 +110,7 @@ def test_a_driver_that_is_starting_is_retried_and_never_means_the_cpu() -> None:
 
 
 @pytest.mark.usefixtures("cold")
-def test_doctor_does_not_pass_on_the_cpus_of_a_machine_whose_driver_is_too_old() -> None:
+def test_campaign_doctor_does_not_pass_on_the_cpus_of_a_machine_whose_driver_is_too_old() -> None:
     env = old_driver() | {"CUDA_VISIBLE_DEVICES": "0", "ELASTIC_NO_ENGINE": "another torch"}
     output = Process(ELASTIC, "doctor", "--cluster", "--standalone=1", **env).finish(1)
     assert "FAIL CUDA" in output and "the driver supports CUDA 12.8" in output

@@ -44,7 +44,7 @@ def test_campaign_bfloat16_sums_keep_their_bits_through_faults(script: list[obje
     assert {check["result"] for check in result["checks"]} == {"pass"}
 
 
-def test_bfloat16_sums_within_nodes_have_the_bits_of_one_rank() -> None:
+def test_campaign_bfloat16_sums_within_nodes_have_the_bits_of_one_rank() -> None:
     def digest(nodes: int, ranks: int, dtype: str) -> str:
         flags = [f"--min-nodes={nodes}", f"--nproc-per-node={ranks}", "--fresh"]
         key = f"--training.mixed_precision_reduce={dtype}"
@@ -86,7 +86,6 @@ def test_a_loader_worker_keeps_no_copy_of_the_initial_weights() -> None:
     assert int(megabytes) < 40
 
 
-@pytest.mark.usefixtures("cold")
 def test_an_ordinary_script_means_what_it_does_under_plain_python() -> None:
     script = shutil.copy(SCRIPTS / "ordinary.py", ".")
     shutil.copy(SCRIPTS.with_name("counter.py"), ".")
@@ -98,6 +97,11 @@ def test_an_ordinary_script_means_what_it_does_under_plain_python() -> None:
     for name in ("results.txt", "unclosed.txt"):
         assert Path("killed", name).read_text() == Path("quiet", name).read_text() != ""
     assert Path("killed/log.txt").read_text().endswith("12\n")
+
+
+@pytest.mark.usefixtures("cold")
+def test_campaign_an_ordinary_script_starts_and_ends_in_real_interpreters() -> None:
+    test_an_ordinary_script_means_what_it_does_under_plain_python()
 
 
 def test_campaign_a_job_that_stopped_early_stays_finished_until_it_gets_more_steps() -> None:

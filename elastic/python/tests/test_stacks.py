@@ -31,7 +31,7 @@ def events_after(fault: str, nodes: int, records: int) -> tuple[str, str]:
     return job.output(), events.partition("stacks in generation")[2]
 
 
-def test_a_hung_rank_stands_out_from_those_that_wait_for_it() -> None:
+def test_campaign_a_hung_rank_stands_out_from_those_that_wait_for_it() -> None:
     console, stacks = events_after("sleep", nodes=3, records=3)
     assert re.search(r"rank \d hung in load_batch \(.*stuck.py:\d+\)", console)
     hung, waiting = re.split(r"\n  (?=rank)", stacks)[1:]
@@ -39,6 +39,11 @@ def test_a_hung_rank_stands_out_from_those_that_wait_for_it() -> None:
     assert "load_batch" in hung and "thread main [S" in hung and "nanosleep" in hung
     assert re.match(r"ranks \d \(n\d\), \d \(n\d\) waited\n", waiting), stacks
     assert "load_batch" not in waiting and "transport::collective" in waiting
+
+
+def test_a_crash_leaves_the_stacks_of_python_and_of_native_code() -> None:
+    _, stacks = events_after("segv", nodes=1, records=1)
+    assert all(part in stacks for part in ["failed: SIGSEGV", "load_batch", "ffi_call"]), stacks
 
 
 def test_campaign_ranks_that_all_hang_keep_their_numbers() -> None:
@@ -53,7 +58,6 @@ def test_campaign_ranks_that_all_hang_keep_their_numbers() -> None:
         ("loop", [") hung", "load_batch", "thread main [R"]),
         ("handler", [") hung", "load_batch"]),
         ("stop", [") hung", "thread main [T"]),
-        ("segv", ["failed: SIGSEGV", "load_batch", "ffi_call"]),
         ("faulthandler", ["failed: SIGABRT", "load_batch", "abort (libc"]),
         ("raise", [r"failed: OSError: bad \u{1b}[2J machine", "load_batch"]),
     ],
