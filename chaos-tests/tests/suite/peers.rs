@@ -66,7 +66,7 @@ fn kill_together(run: &Run, nodes: [&str; 2]) {
 /// The groups are n1, n3, n5 and n2, n4, n6.
 #[test]
 #[ignore = "campaign: six nodes of the engine"]
-fn campaign_peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_without_storage_in_the_engine() {
+fn campaign_peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_in_the_engine() {
     let mut run = Run::start_paced(Setup {
         checkpoint_interval: 1_000_000,
         ..setup("groups", 6, &[FULL_SHARD])
