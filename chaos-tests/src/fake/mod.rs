@@ -45,7 +45,7 @@ use sha2::{Digest, Sha256};
 use transport::collective::{Communicator, Topology, View, ViewMut};
 
 pub use arithmetic::State;
-use arithmetic::{Hash, Sum, hash};
+use arithmetic::{Sum, hash};
 pub use background::{CONNECT_FAILS, CONNECT_GATE};
 pub use loader::BUG;
 pub use traps::{HANG, PANIC, Point, TRAPS};
