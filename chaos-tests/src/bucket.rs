@@ -69,11 +69,12 @@ struct State {
 }
 
 /// `moto.server` would spend half of its time on finding each request's service, and on logging it.
+/// Flask's reloader would start a second interpreter, and poll the files of all modules.
 const MOTO: &str = "
 import logging, sys
 from moto.server import create_backend_app
 logging.disable(logging.INFO)
-create_backend_app('s3').run('127.0.0.1', int(sys.argv[1]))";
+create_backend_app('s3').run('127.0.0.1', int(sys.argv[1]), use_reloader=False)";
 
 impl Bucket {
     /// Starts a server and waits until it serves the bucket.
