@@ -123,25 +123,26 @@ fn obs_1_every_second_of_the_logs_has_one_kind() {
 
 #[test]
 #[ignore = "needs Chromium; `make test` probes for that"]
-fn many_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text() {
-    check_large_job(1002, "125,002 / 2,000,000", "Time left</dt><dd>21d16h");
+fn many_steps_on_a_hundred_nodes_make_a_small_page_and_markup_stays_text() {
+    check_large_job(100, 1002, ["100 shown", "125,002 / 2,000,000", "Time left</dt><dd>21d16h"]);
 }
 
 #[test]
-#[ignore = "campaign: eight times the steps; needs Chromium"]
+#[ignore = "campaign: reads the logs of a thousand nodes; needs Chromium"]
 fn campaign_a_million_steps_on_a_thousand_nodes_make_a_small_page() {
-    check_large_job(8002, "1,000,002 / 2,000,000", "Time left</dt><dd>11d13h");
+    let texts = ["1,000 shown", "1,000,002 / 2,000,000", "Time left</dt><dd>11d13h"];
+    check_large_job(1000, 8002, texts);
 }
 
 /// The page of a job with 125 generations of `steps` steps.
-fn check_large_job(steps: u64, progress: &str, time_left: &str) {
+fn check_large_job(nodes: usize, steps: u64, [shown, progress, time_left]: [&str; 3]) {
     let dump = tempfile::tempdir().unwrap();
-    write_logs(dump.path(), 1000, 125, steps);
+    write_logs(dump.path(), nodes, 125, steps);
     let (html, data) = report(dump.path());
     assert!(html.len() < 1 << 20, "{} bytes", html.len());
     assert!(data["series"]["max_loss"].as_array().unwrap().contains(&json!(9.5)), "the spike");
     let page = render(&format!("file://{}/report.html", dump.path().display()));
-    for text in [progress, "1,000 shown", "stage 1", "Show more of 124"] {
+    for text in [progress, shown, "stage 1", "Show more of 124"] {
         assert!(page.contains(text), "{text}");
     }
     for text in ["3.2500", time_left, "<td>3 s</td><td>&lt;b&gt;full"] {

@@ -31,7 +31,7 @@ def new_state() -> Iterator[None]:
     accelerate.state.GradientState._reset_state()
 
 
-def test_the_gpt2_loop_keeps_its_bits_and_its_files_through_two_kills() -> None:
+def test_campaign_the_gpt2_loop_keeps_its_bits_and_its_files_through_two_kills() -> None:
     example = EXAMPLES / "gpt2_accelerator.py"
     quiet = Process(PYTHON, example).finish()
     saved = [files(f"checkpoint-epoch-{epoch}") for epoch in range(3)]

@@ -72,7 +72,7 @@ def kubeflow(elastic: Path, nodes: int, *arguments: str) -> list[Process]:
 
 def test_one_of_many_nodes_joins_or_refuses() -> None:
     Process(ELASTIC, "init").finish()
-    job = ["job.toml", "--training.steps=2"]
+    job = ["job.toml", "--training.steps=2", "--model.n_layers=1"]
     assert "PET_NNODES = 2" in Process(ELASTIC, "run", *job, PET_NNODES="2").finish(2)
     output = "".join(node.finish() for node in kubeflow(ELASTIC, 2, *job, "--min-nodes=2"))
     assert set(re.findall(r"mesh dp(\d)", output)) == {"2"}

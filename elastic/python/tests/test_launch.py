@@ -116,7 +116,7 @@ def test_campaign_doctor_does_not_pass_on_the_cpus_of_a_machine_whose_driver_is_
     assert "FAIL CUDA" in output and "the driver supports CUDA 12.8" in output
 
 
-def test_doctor_trains_a_script_where_the_engine_cannot_load() -> None:
+def test_campaign_doctor_trains_a_script_where_the_engine_cannot_load() -> None:
     cluster = "--cluster", "--standalone=1"
     output = Process(ELASTIC, "doctor", *cluster, ELASTIC_NO_ENGINE="another torch").finish()
     assert "ok   recovery" in output and "ok   digests" in output
