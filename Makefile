@@ -62,6 +62,7 @@ help:
 	@echo "make chaos-campaign   inject over 1,000 faults into a tiny job"
 	@echo "make setup   fetch libtorch and a text into $(DEPS), once (LIBTORCH, TEXT: bring your own)"
 	@echo "make build   build elastic and elastic-worker"
+	@echo "make data    build them, and prepare the tokens of the demo in $(DATA)"
 	@echo "make wheel   build the manylinux wheel of elastic-train into dist (PYTHON: the interpreter)"
 	@echo "make test    run the tests (installs nextest and the PyTorch environment, 4.8 GB)"
 	@echo "make quick [BASE=commit]   the tests near what changed, 20 simulated worlds and one job"
