@@ -265,10 +265,13 @@ impl AgentCore {
             }
             TaskResult::FilesChecked { intact } => self.verifier.on_checked(&mut self.cx, intact),
             TaskResult::Leader(result) => {
+                let is_retried = result.is_retried();
                 if let Some(leadership) = &mut self.leadership {
                     leadership.on_storage(&mut self.cx, result);
                 }
-                self.decide();
+                if !is_retried {
+                    self.decide();
+                }
             }
         }
     }

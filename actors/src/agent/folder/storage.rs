@@ -128,6 +128,13 @@ pub enum LeaderResult {
     Examined(Step, Result<(), Doubt>, Option<(Step, CheckpointRecord)>),
 }
 
+impl LeaderResult {
+    /// Whether it is a failed save that a later tick tries again.
+    pub(crate) fn is_retried(&self) -> bool {
+        matches!(self, Self::Assembled(_, _, Err(error)) if error.kind != AssemblyErrorKind::Invalid)
+    }
+}
+
 impl Task {
     pub fn run(self, shared: &impl SharedFolder) -> TaskResult {
         let folder = shared.folder();
