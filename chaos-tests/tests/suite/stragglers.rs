@@ -11,8 +11,7 @@ use crate::{
 };
 
 #[test]
-#[ignore = "campaign: it needs the machine to itself"]
-fn campaign_slow_1_a_slow_node_is_swapped_for_a_standby_in_the_engine() {
+fn slow_1_a_slow_node_is_swapped_for_a_standby_in_the_engine() {
     let arguments = ["--parallelism.sharding=zero1", "--max-nodes=3", "--elastic.step_timeout_s=8"];
     let mut run =
         Run::start(Setup { min_nodes: 3, seq_len: 256, ..setup("straggler", 4, &arguments) });

@@ -81,12 +81,14 @@ def check(seed: int) -> None:
 
 
 def test_a_program_gives_the_result_of_ddp_or_is_refused() -> None:
+    assert [bool(generated.refusal(generated.choose(seed))) for seed in (0, 1)] == [False, True]
     check(0)
+    check(1)
 
 
 def test_campaign_more_programs() -> None:
     failed = {}
-    for seed in seeds("1..24"):
+    for seed in seeds("2..24"):
         try:
             check(seed)
         except (AssertionError, ValueError) as error:

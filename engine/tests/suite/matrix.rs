@@ -161,7 +161,8 @@ fn check_meshes(chosen: impl Iterator<Item = Cell>) {
 
 #[test]
 fn fixed_degrees_have_the_same_bits_on_every_mesh() {
-    check_fixed_degrees(233);
+    // With this stride, the second mesh of each degree has ZeRO-3 on two data-parallel ranks.
+    check_fixed_degrees(247);
 }
 
 #[test]
