@@ -37,6 +37,7 @@ NAMESPACES = (
     "unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'",
 )
 RELEASES = "the released packages, built from git", "python3 chaos-tests/released/package.py"
+CHROMIUM = "Chromium, on PATH or in CHROMIUM", '"${CHROMIUM:-chromium}" --version'
 NEEDS = {
     "real_trackers": TOOLS,
     "campaign_litgpt": TOOLS,
@@ -46,6 +47,7 @@ NEEDS = {
     "campaign_vanished_nodes": NAMESPACES,
     "campaign_spot_job": NAMESPACES,
     "what_a_release": RELEASES,
+    "campaign_a_million_steps": CHROMIUM,
 }
 # The variables that choose a campaign's seeds, by a part of its name.
 SEEDS = {"spot_job_keeps": "ELASTIC_SPOT_SEEDS", "test_generated.py": "ELASTIC_PROGRAMS"}
