@@ -135,9 +135,11 @@ def loader(path: str) -> str | None:
 def judge(case: Case, splits: Splits, ours: Outcome) -> str:
     theirs = splits.get(case.split or "train", set())
     readable = {path for path in theirs if loader(path)}
+    has_unreadable_part = any(path.endswith(".bz2") for path in theirs)
     if ours.trained is None:
-        is_partial = case.part is None and any(path.endswith(".bz2") for path in theirs)
-        assert not readable or is_partial, "it is refused"
+        # A pattern may leave out such a part, unless only held-out files would remain.
+        needs_every_part = case.part is None or all(map(HELD_OUT.search, readable))
+        assert not readable or has_unreadable_part and needs_every_part, "it is refused"
         return "refused"
     is_named = case.split is not None or HELD_OUT.search(case.part or "") is not None
     for path in ours.trained:
@@ -148,7 +150,9 @@ def judge(case: Case, splits: Splits, ours: Outcome) -> str:
         for path in ours.trained:
             name = path.rpartition("/")[2]
             assert not HELD_OUT.search(name) or "train" in name.lower(), f"it falls back to {path}"
-        assert not theirs, "it falls back although the split exists"
+        assert not readable and not has_unreadable_part, "it falls back although the split has data"
+        # The warning says that none of them is a data file.
+        theirs = set()
     if not splits:
         return "read, unlike load_dataset"
     held_out = {path for split in splits if HELD_OUT.search(split) for path in splits[split]}
