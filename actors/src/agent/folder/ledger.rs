@@ -374,7 +374,7 @@ pub(crate) fn secrets(state: &JobState) -> Vec<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::{path::PathBuf, sync::Barrier, thread};
 
     use dcp::folder::stage_name;
