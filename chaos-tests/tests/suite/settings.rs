@@ -472,3 +472,14 @@ fn every_accepted_configuration_trains_and_exports() {
 fn campaign_every_accepted_configuration_trains_and_exports() {
     what_is_accepted_finishes("many", Random::seeded(), 30);
 }
+
+/// The tokenizer has no BOS token, and drops the newline that would start a document.
+/// Without RoPE, nothing else refuses the empty prompt before the attention kernel.
+#[test]
+fn a_prompt_without_tokens_crashes_no_worker() {
+    let user = User::new("no-tokens");
+    assert_eq!(user.judge(1, "model.name=gpt_oss model.n_layers=1 model.nope_layers=0"), None);
+    let (code, said) = user.call("generate --ckpt job");
+    assert_eq!(code, Some(1), "{said}");
+    assert!(said.contains("--prompt \"\" has no tokens"), "{said}");
+}

@@ -111,6 +111,12 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
         true => ("", Prompter::new(&config, &tokenizer)?.prompt(prompt)?),
         false => (prompt.as_str(), tokenizer.prompt(prompt).map_err(|error| error.to_string())?),
     };
+    if prompt.is_empty() {
+        return Err(format!(
+            "--prompt {:?} has no tokens, and the tokenizer has no BOS token: give a text to continue",
+            arguments.prompt
+        ));
+    }
     let context = prompt.len().saturating_add(*tokens);
     let context = context.min(shape(&config)?.max_seq_len.unwrap_or(MAX_CONTEXT));
     if is_described {
