@@ -37,7 +37,7 @@ pub struct Row {
     pub name: &'static str,
     /// PyTorch's names for its state tensors. They have their parameter's shape and start at zero.
     pub state: &'static [&'static str],
-    /// Creates it, unless it needs whole [matrices](crate::matrices).
+    /// Creates it, unless it needs whole matrices.
     pub build: Option<fn(&Hyperparameters) -> ElementWise>,
 }
 
