@@ -105,16 +105,16 @@ pub enum Seen {
         node: usize,
         outcome: Outcome,
     },
-    /// What a node's `checkpoint.command` does, after [`World::enable_commands`].
+    /// What a node's `checkpoint.command` does, after `World::enable_commands`.
     Command(usize, crate::commands::CommandEvent),
-    /// A node sends an alert, after [`World::enable_alerts`].
+    /// A node sends an alert, after `World::enable_alerts`.
     Alert(usize, actors::unstable::stall::Alert),
     /// The leader sends an alert of this kind, which is not about a stall.
     Announced {
         event: &'static str,
         message: String,
     },
-    /// An input or an effect of a process, after [`World::enable_trace`].
+    /// An input or an effect of a process, after `World::enable_trace`.
     Trace(String),
     /// Something that must be impossible, whatever was decided.
     Broken(String),
