@@ -482,4 +482,6 @@ fn a_prompt_without_tokens_crashes_no_worker() {
     let (code, said) = user.call("generate --ckpt job");
     assert_eq!(code, Some(1), "{said}");
     assert!(said.contains("--prompt \"\" has no tokens"), "{said}");
+    let (code, said) = user.call("generate --ckpt job --tokens 0");
+    assert_eq!(code, Some(0), "{said}");
 }

@@ -111,7 +111,8 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
         true => ("", Prompter::new(&config, &tokenizer)?.prompt(prompt)?),
         false => (prompt.as_str(), tokenizer.prompt(prompt).map_err(|error| error.to_string())?),
     };
-    if prompt.is_empty() {
+    let needs_logits = *tokens > 0 || arguments.logits.is_some();
+    if prompt.is_empty() && needs_logits {
         return Err(format!(
             "--prompt {:?} has no tokens, and the tokenizer has no BOS token: give a text to continue",
             arguments.prompt
