@@ -260,12 +260,9 @@ impl Chain {
     /// Logits after each of `ids`, `[time, vocab_size]`, without a graph.
     ///
     /// # Errors
-    /// When the sequence is empty, exceeds the context or has an unknown token.
+    /// When the sequence exceeds the context, has an unknown token, or is empty in a model with
+    /// attention.
     pub fn logits(&self, ids: &[i64]) -> Result<Tensor, Error> {
-        if ids.is_empty() {
-            // The CPU's flash attention would divide by zero, which kills the process.
-            return Err(Error::Torch("attention needs at least one token".into()));
-        }
         let _no_graph = tch::no_grad_guard();
         let vocab_size = self.vocab_size;
         if let Some(&id) = ids.iter().find(|&&id| !(0..vocab_size as i64).contains(&id)) {

@@ -375,7 +375,10 @@ fn check_heads(
     let ((batch, time, heads, width), groups) = (query.size4()?, key.size4()?.2);
     let is_grouped = groups > 0 && heads % groups == 0;
     let fits = |x: &Tensor| x.size() == [batch, time, groups, width];
-    let rule = if !is_grouped {
+    let rule = if time == 0 {
+        // The CPU's flash attention would divide by zero, which kills the process.
+        "there must be at least one token"
+    } else if !is_grouped {
         "model.n_heads must be a multiple of model.n_kv_heads"
     } else if !fits(key) || (fused::suits(query) && !fits(value)) {
         "they may differ only in the number of heads"
@@ -411,5 +414,9 @@ mod tests {
         assert_eq!(check(2, 4), Ok(()));
         assert!(check(2, 5).unwrap_err().contains("even head dimension"));
         assert!(check(4, 4).unwrap_err().contains("model.n_kv_heads"));
+
+        let empty = Tensor::zeros([1, 0, 2, 4], tch::kind::FLOAT_CPU);
+        let error = check_heads(&empty, &empty, &empty, None).unwrap_err();
+        assert!(error.to_string().contains("at least one token"));
     }
 }
