@@ -161,8 +161,10 @@ fn check_meshes(chosen: impl Iterator<Item = Cell>) {
 
 #[test]
 fn fixed_degrees_have_the_same_bits_on_every_mesh() {
-    // With this stride, the second mesh of each degree has ZeRO-3 on two data-parallel ranks.
-    check_fixed_degrees(247);
+    let checked = check_fixed_degrees(264);
+    let sharded =
+        checked.iter().filter(|cell| cell.sharding == Sharding::Zero3 && cell.degree == 2);
+    assert_eq!(sharded.count(), 3, "choose a stride that meets ZeRO-3 on two ranks: {checked:?}");
 }
 
 #[test]
@@ -172,7 +174,9 @@ fn campaign_all_meshes_with_fixed_degrees() {
     check_fixed_degrees(9);
 }
 
-fn check_fixed_degrees(every: usize) {
+/// Returns the meshes that it has checked.
+fn check_fixed_degrees(every: usize) -> Vec<Cell> {
+    let mut checked = Vec::new();
     let folder = tempfile::tempdir().unwrap();
     let plain = four_layers(folder.path());
     let one = quiet(&plain, 1);
@@ -186,8 +190,10 @@ fn check_fixed_degrees(every: usize) {
         // Each degree meets other cells.
         for cell in all.into_iter().skip(1 + 7 * number).step_by(every) {
             assert_eq!(quiet(&cell.config(&plain), cell.ranks()), expected, "{cell:?}");
+            checked.push(cell);
         }
     }
+    checked
 }
 
 #[test]
