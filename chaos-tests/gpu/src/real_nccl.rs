@@ -12,8 +12,6 @@ use crate::null;
 pub const LAUNCH: &str = "cuLaunchKernelEx";
 /// The CUDA call that NCCL makes once for each new communicator.
 pub const CREATE: &str = "cudaMemPoolCreate";
-/// The CUDA call with which NCCL allocates a buffer.
-pub const ALLOCATE: &str = "cuMemCreate";
 /// The CUDA call with which NCCL maps a peer's buffer when it connects over NVLink.
 pub const IMPORT: &str = "cuMemImportFromShareableHandle";
 /// The CUDA call with which NCCL pins a buffer when it connects over sockets.
