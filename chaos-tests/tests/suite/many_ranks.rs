@@ -1,6 +1,12 @@
 //! Jobs of many worker processes on a sparse host mesh, under a low limit of open files.
 
-use std::time::Duration;
+use std::{
+    cell::RefCell,
+    collections::HashSet,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use chaos_tests::{
     fake,
@@ -12,9 +18,22 @@ use crate::membership::Nodes;
 /// With micro-batches of two seconds, the job outlasts every wait of the test.
 const STEPS: u64 = 30;
 
-fn tcp_sockets(process: &Process) -> Option<usize> {
-    let descriptors = process.resources()?.descriptors.into_iter();
-    Some(descriptors.filter(|(kind, _)| kind.starts_with("tcp")).map(|(_, count)| count).sum())
+/// The number of TCP sockets of each worker of the job in `folder`.
+///
+/// Reads the kernel's table once. On a busy machine a read can take a second, so one read for each
+/// worker could outlast the job.
+fn tcp_sockets(folder: &Path) -> Vec<usize> {
+    let table = fs::read_to_string("/proc/net/tcp").expect("the kernel lists its sockets");
+    let inodes = table.lines().filter_map(|line| line.split_whitespace().nth(9));
+    let sockets: HashSet<_> =
+        inodes.map(|inode| PathBuf::from(format!("socket:[{inode}]"))).collect();
+    let count = |worker: Process| {
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", worker.pid)).ok()?.flatten();
+        let links = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+        Some(links.filter(|link| sockets.contains(link)).count())
+    };
+    let workers = processes(folder).into_iter().filter(|process| process.role == Role::Worker);
+    workers.filter_map(count).collect()
 }
 
 /// Starts `count` nodes, kills one, lets a new one join, and compares with a single rank.
@@ -41,9 +60,12 @@ fn check(count: u32, workers: u32, open_files: &'static str) {
     nodes.wait_for_ranks(ranks);
     // The hypercube, an attached rank and the port. Old connections linger briefly.
     let most = ranks.ilog2() as usize + 2;
+    let printed = RefCell::new(Vec::new());
     nodes.wait("workers with few sockets", |nodes| {
-        let workers = processes(&nodes.folder).into_iter().filter(|it| it.role == Role::Worker);
-        let sockets: Vec<_> = workers.filter_map(|worker| tcp_sockets(&worker)).collect();
+        let sockets = tcp_sockets(&nodes.folder);
+        if printed.replace(sockets.clone()) != sockets {
+            println!("the workers' sockets: {sockets:?}");
+        }
         (sockets.len() == ranks as usize && sockets.iter().all(|own| (2..=most).contains(own)))
             .then_some(())
     });
