@@ -16,3 +16,4 @@ include!("9c79ed2.rs");
 include!("2e5bf5e.rs");
 include!("987d6b15.rs");
 include!("f358a09f.rs");
+include!("f820014b.rs");
