@@ -188,7 +188,8 @@ def running_job(elastic: Elastic) -> Iterator[str]:
                 yield from fields("status.status", agent)
             response, metrics = get(address, "/metrics")
             has_saved = "\nelastic_checkpoint_step " in metrics
-            is_complete = status["tolerates"] and status["excluded"] and has_saved
+            has_health = status["tolerates"] and status["excluded"] and status["standbys"]
+            is_complete = has_health and has_saved
             if is_complete or time.monotonic() > deadline:
                 break
             time.sleep(0.05)
@@ -288,8 +289,8 @@ def chaos(elastic: Elastic, steps: int, *faults: str) -> Any:
 
 def every_fault(elastic: Elastic) -> Iterator[str]:
     """How the stored scenarios with all kinds of faults are read. The job ends before they fire."""
-    files = ("27db1be/every-fault.toml", "987d6b15/more-faults.toml", "f358a09f/more-faults.toml")
-    (elastic.folder / "faults.toml").write_text("".join((HERE / it).read_text() for it in files))
+    files = [file for release in RELEASES for file in release.glob("*-fault*.toml")]
+    (elastic.folder / "faults.toml").write_text("".join(file.read_text() for file in files))
     result = chaos(elastic, 1, "--scenario=faults.toml")
     tables = (elastic.folder / result["scenario"]).read_text().split("[[fault]]")
     for index, table in enumerate(tables):

@@ -110,6 +110,9 @@ STOPPED = {
         ["run", "accelerator_job.py", "--training.mixed_precision_reduce=bfloat16"]
         + ["--checkpoint.interval=7", "--checkpoint.keep_latest_k=1", *standalone(1)],
     ),
+    "f820014b-sft": Stopped(
+        HERE / "f820014b/sft.tar.gz", ["run", "sft.toml", *standalone(2, spares=1)], uses_hub=True
+    ),
 }
 NAMES = [*LAYOUTS, *STOPPED]
 # An exclusion ends when the node runs on another machine.
@@ -154,11 +157,10 @@ def archive(elastic: Elastic, job: Stopped, *inputs: str) -> None:
 
 def record_stopped_jobs(elastic: Elastic) -> None:
     """Those of the newest release."""
-    for name in ("sft.toml", "accelerator_job.py"):
-        shutil.copy(RELEASES[-1] / name, elastic.folder)
+    shutil.copy(HERE / "f358a09f/sft.toml", elastic.folder)
     elastic.environment |= SAME_MACHINE
 
-    job = STOPPED["f358a09f-sft"]
+    job = STOPPED["f820014b-sft"]
     (elastic.folder / "sick-n3").touch()
     with (
         serving_hub(elastic, main=FIRST_COMMIT),
@@ -166,8 +168,3 @@ def record_stopped_jobs(elastic: Elastic) -> None:
     ):
         cause_incidents(elastic)
     archive(elastic, job, "sft.toml")
-
-    job = STOPPED["f358a09f-accelerator"]
-    with job.programs(elastic).running(*job.command, step_s=0.5):
-        pass
-    archive(elastic, job, "accelerator_job.py", "tracked.jsonl")

@@ -38,6 +38,14 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
 rows = [{"input_ids": row, "labels": row} for row in torch.load("tokens.pt")]
 loader, ema = torch.utils.data.DataLoader(rows), torch.nn.Linear(1, 1)
 """
+CHATS = """
+import atexit, elastic, json, pathlib, transformers
+tokenizer = transformers.AutoTokenizer.from_pretrained("openai-community/gpt2")
+tokenizer.chat_template = "{% for turn in messages %}{{ turn.content }} <eos> {% endfor %}"
+turns = [{"role": "user", "content": "1 + 2 ="}, {"role": "assistant", "content": "3"}]
+pathlib.Path("chats.jsonl").write_text(json.dumps({"messages": turns}))
+atexit.register(lambda: print(data[0]))
+"""
 ELIDED = "model, optimizer, data, loss, steps=9, global_batch_size=1, local_batch_size=1"
 # Without their dependencies, which would bring a second PyTorch.
 FROM_PYPI = {
@@ -92,6 +100,9 @@ GROUPS = {
         ),
         "transformers_and_trl": Program(RUN, writes="out/model.safetensors", preamble=TRAINER),
         "accelerate": Program(RUN, 3, writes="epoch-2/model.safetensors", preamble=LOOP),
+        "reading_data": Program(
+            None, None, prints="'labels': [-100, -100, -100, -100, -100, 6, 0]", preamble=CHATS
+        ),
         "inspect_and_convert": Program(None, None, prints="torch.Size([256, 16])"),
     },
     "compile": {"compiled": Program()},
@@ -128,8 +139,9 @@ def record(source: Path, release: Path) -> None:
         name, parts = page.stem, r"^#+ ([^\n]*)|^```(\w*)\n(.*?)^```"
         for heading, language, code in re.findall(parts, page.read_text(), re.M | re.S):
             name = re.sub(r"\W+", "_", heading.lower()) or name
-            # Some only load an export with another library.
-            if language == "python" and "from transformers import pipeline" not in code:
+            # Some only load an export with another library, or leave out whole lines.
+            is_partial = "from transformers import pipeline" in code or "\n...\n" in code
+            if language == "python" and not is_partial:
                 found.append((name, code))
     known = {file.read_text() for file in HERE.glob("*/programs/*")}
     (release / "programs").mkdir(exist_ok=True)

@@ -1,6 +1,5 @@
-//! Compatibility with the released commits 9c79ed2, 27db1be, 2e5bf5e, 987d6b15 and f358a09f, whose
-//! programs wrote the fixtures in `released/`. `released/fixtures.py` runs the jobs, so that it can
-//! use any build.
+//! Compatibility with the releases of docs/compatibility.md, whose programs wrote the fixtures in
+//! `released/`. `released/fixtures.py` runs the jobs, so that it can use any build.
 
 use std::{
     collections::BTreeSet,
@@ -153,12 +152,12 @@ fn a_stopped_job_in_a_bucket_repeats_neither_of_its_two_rollbacks() {
     assert_eq!(resume("987d6b15-rollback", 2, 19, 24).1, Some(4));
 }
 
-/// It sums example batches in bfloat16. Its caches are gone, and the dataset has a newer commit.
-/// Its Raft log has the incidents of `released/incidents.py`, which end with an exclusion of n3.
-#[test]
-fn a_stopped_sft_job_keeps_its_hub_commit_and_its_exclusion() {
-    let stopped_at = 29;
-    let (folder, era) = resume("f358a09f-sft", 3, stopped_at, 70);
+/// The job sums example batches in bfloat16. Its caches are gone, and the dataset has a newer
+/// commit. Its Raft log has the incidents of `released/incidents.py`, which end with an exclusion
+/// of n3.
+#[track_caller]
+fn resume_sft(name: &str, stopped_at: u64) {
+    let (folder, era) = resume(name, 3, stopped_at, 70);
     assert_eq!(era, Some(0));
     let history = History::read(&folder.path().join("outputs"));
     // n3 may stand in for a node that starts late, but it must not join the two others.
@@ -166,6 +165,17 @@ fn a_stopped_sft_job_keeps_its_hub_commit_and_its_exclusion() {
     assert_eq!(last_plan["mesh"].as_array().map(Vec::len), Some(2), "{last_plan}");
     // One followed the health check, and one `elastic readmit`. Both came before the stop.
     assert_eq!(history.of("node_readmitted").count(), 2);
+}
+
+#[test]
+fn a_stopped_sft_job_keeps_its_hub_commit_and_its_exclusion() {
+    resume_sft("f358a09f-sft", 29);
+}
+
+/// The same job, whose checkpoint folder now holds its record too.
+#[test]
+fn a_stopped_sft_job_with_a_record_keeps_its_hub_commit_and_its_exclusion() {
+    resume_sft("f820014b-sft", 46);
 }
 
 /// It was stopped in its second epoch, and its script does not call `init_trackers` again.
@@ -257,7 +267,7 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    for release in [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f"] {
+    for release in [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b"] {
         let file = fixture(release).join("defaults.toml");
         assert_eq!(values(&[&file.to_string_lossy()]), defaults, "{release}");
     }
