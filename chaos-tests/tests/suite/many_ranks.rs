@@ -20,11 +20,12 @@ const STEPS: u64 = 30;
 
 /// The number of TCP sockets of each worker of the job in `folder`.
 ///
-/// Reads the kernel's table once. On a busy machine a read can take a second, so one read for each
+/// Reads the kernel's tables once. On a busy machine a read can take a second, so one read for each
 /// worker could outlast the job.
 fn tcp_sockets(folder: &Path) -> Vec<usize> {
-    let table = fs::read_to_string("/proc/net/tcp").expect("the kernel lists its sockets");
-    let inodes = table.lines().filter_map(|line| line.split_whitespace().nth(9));
+    let ipv4 = fs::read_to_string("/proc/net/tcp").expect("the kernel lists its sockets");
+    let ipv6 = fs::read_to_string("/proc/net/tcp6").unwrap_or_default();
+    let inodes = ipv4.lines().chain(ipv6.lines()).filter_map(|line| line.split_whitespace().nth(9));
     let sockets: HashSet<_> =
         inodes.map(|inode| PathBuf::from(format!("socket:[{inode}]"))).collect();
     let count = |worker: Process| {
