@@ -23,20 +23,55 @@ API int cuCtxGetCurrent(Handle *context) { return *context = current_gpu + 1, pr
 // The copies of the runtime inside NVIDIA's other libraries stop here.
 API int cuGetExportTable(void **table) { return *table = nullptr, NOT_FOUND; }
 
-// A module is its PTX, or empty for machine code. A function is its name.
+struct Function {
+  std::string name;
+  // How many 64-bit parameters it starts with. That is all of them in our own kernels.
+  size_t words = 0;
+};
+
+// A module is its PTX, or empty for machine code.
 API int cuModuleLoadData(std::string **module, const char *image) {
   return *module = new std::string(strncmp(image, "\177ELF", 4) ? image : ""), context_error();
 }
-API int cuModuleGetFunction(char **function, const std::string *module, const char *name) {
-  if (!module->empty() && module->find(".entry " + std::string(name) + "(") == module->npos) return NOT_FOUND;
-  return *function = strdup(name), context_error();
+API int cuModuleGetFunction(Function **function, const std::string *module, const char *name) {
+  size_t at = module->find(".entry " + std::string(name) + "(");
+  if (!module->empty() && at == module->npos) return NOT_FOUND;
+  *function = new Function{name};
+  size_t end = module->find(')', at);
+  while ((at = module->find(".param ", at)) < end && module->compare(at, 11, ".param .u64") == 0) {
+    (*function)->words++;
+    at++;
+  }
+  return context_error();
 }
-API int cuLaunchKernel(const char *function, unsigned x, unsigned y, unsigned z, unsigned block_x,
-                       unsigned block_y, unsigned block_z, unsigned, Handle stream) {
-  return launch(function, {x, y, z}, {block_x, block_y, block_z}, stream);
+API int cuLaunchKernel(const Function *function, unsigned x, unsigned y, unsigned z, unsigned block_x,
+                       unsigned block_y, unsigned block_z, unsigned, Handle stream,
+                       const uint64_t *const *arguments) {
+  if (null_cuda_on_arguments && arguments) null_cuda_on_arguments(arguments, function->words);
+  return launch(function->name.c_str(), {x, y, z}, {block_x, block_y, block_z}, stream);
 }
 USES_CONTEXT(cuFuncSetAttribute)
 SUCCEEDS(cuTensorMapEncodeTiled)
+
+// What Triton needs besides.
+struct LaunchConfiguration {
+  Dim grid, block;
+  unsigned shared;
+  Handle stream;
+};
+API int cuLaunchKernelEx(const LaunchConfiguration *configuration, const Function *function) {
+  return launch(function->name.c_str(), configuration->grid, configuration->block, configuration->stream);
+}
+// Attribute 0 is the most threads in a block.
+API int cuFuncGetAttribute(int *value, int which) { return *value = which == 0 ? 1024 : 0, context_error(); }
+// Triton asks only for the address by which the GPU knows a tensor.
+API int cuPointerGetAttribute(const void **value, int, const void *address) {
+  return *value = address, kind_of(address) == Memory::Pageable ? INVALID_VALUE : context_error();
+}
+API int cuCtxGetLimit(size_t *value) { return *value = 0, context_error(); }
+API int cuOccupancyMaxActiveClusters(int *clusters) { return *clusters = 1, context_error(); }
+USES_CONTEXT(cuCtxSetLimit)
+USES_CONTEXT(cuFuncSetCacheConfig)
 
 API int cuMemGetInfo_v2(size_t *free, size_t *total) {
   NEEDS_CONTEXT();
