@@ -34,6 +34,11 @@ fn run() {
 }
 
 #[test]
+fn kernels() {
+    pytest(&["test_kernels.py"]);
+}
+
+#[test]
 fn shard() {
     pytest(&["test_shard.py"]);
 }

@@ -5,8 +5,10 @@ That shows whether a script runs, where it allocates, and what it is told when i
 
 import contextlib
 import itertools
+import math
 import os
 import re
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -163,3 +165,53 @@ def test_campaign_models_are_placed_and_determinism_is_explained() -> None:
     assert output.count("a GPU that this worker does not own") == 1
     assert re.search("the worker of cuda:1 holds .* on cuda:0, which is another worker's", output)
     assert "--elastic.reduction=fast" in output.splitlines()[-1], output
+
+
+def launches(kernel: str) -> list[int]:
+    """The thread blocks of each logged launch of a kernel with this in its name."""
+    logs = "".join(path.read_text() for path in Path("logs").iterdir())
+    grids = re.findall(rf"(?m)^launch \S+ (\S+) \S*{kernel}", logs)
+    return [math.prod(map(int, grid.split(","))) for grid in grids]
+
+
+FLASH_BACKWARD = "flash_bwd_dq_dk_dv"
+MASKED_BACKWARD = "fmha_cutlassB"
+
+
+def test_masked_attention_fills_the_gpu_and_new_memory_is_not_filled() -> None:
+    output = on_gpus(PYTHON, SCRIPTS / "masked_on_gpu.py").finish()
+    assert "warning" not in output and "is from elastic._kernels.autotuner" in output, output
+    # The self-check comes first. Then there are five trial passes and two steps.
+    assert launches(FLASH_BACKWARD)[-7:] == [136] * 7 and not launches(MASKED_BACKWARD)
+    assert len(launches("FillFunctor")) < 1000
+
+
+def test_campaign_a_script_keeps_its_own_mode_and_old_gpus_their_kernel() -> None:
+    script = SCRIPTS / "masked_on_gpu.py"
+    on_gpus(PYTHON, script, "own_mode").finish()
+    assert len(launches("FillFunctor")) > 1000 and not launches(MASKED_BACKWARD)
+    shutil.rmtree("logs")
+    assert "warning" not in on_gpus(PYTHON, script, NULL_CUDA_GPU="T4").finish()
+    assert not launches(FLASH_BACKWARD)
+
+
+@pytest.mark.parametrize("gpu", ["H100", "A100", "A10G"])
+def test_campaign_flash_attention_takes_padded_packed_and_windowed_layouts(gpu: str) -> None:
+    on_gpus(PYTHON, SCRIPTS / "varlen_on_gpu.py", NULL_CUDA_GPU=gpu).finish()
+    blocks = launches(FLASH_BACKWARD)
+    assert len(blocks) == 8 and min(blocks) >= {"H100": 132, "A100": 108, "A10G": 80}[gpu]
+
+
+@pytest.mark.parametrize("has_choices", [True, False])
+def test_campaign_a_job_continues_with_the_kernels_that_it_began_with(has_choices: bool) -> None:
+    """Without the choices, a job has the facts that releases up to 0.3.0 stored."""
+    command = [ELASTIC, "run", "--standalone=1", "--nproc-per-node=1", SCRIPTS / "masked_on_gpu.py"]
+    variables = ["ELASTIC_PIN_AUTOTUNER", "ELASTIC_VARLEN_ATTENTION"]
+    on_gpus(*command, **dict.fromkeys(variables, str(int(has_choices)))).finish()
+    shutil.rmtree("logs")
+    output = on_gpus(*command, "--training.steps=4").finish()
+    assert "finished: step 4" in output and "canary" not in output, output
+    assert "elastic: warning" not in output, output
+    assert ("is from elastic._kernels.autotuner" in output) == has_choices
+    assert set(launches(MASKED_BACKWARD)) == (set() if has_choices else {8})
+    assert bool(launches(FLASH_BACKWARD)) == has_choices

@@ -14,6 +14,7 @@ from ._fit import fit
 from ._gpus import confine_libraries
 from ._hf import hf
 from ._hf.arguments import intercept_arguments
+from ._kernels.autotuner import pin_autotuner
 from ._process import device, prepare_process
 from ._steps import Step, steps
 
@@ -40,5 +41,6 @@ def __getattr__(name: str) -> Any:
 
 
 prepare_process()
+pin_autotuner()
 confine_libraries()
 intercept_arguments()

@@ -5,11 +5,14 @@ import traceback
 from types import TracebackType
 
 import torch
+import torch.utils.deterministic
 from torch import nn
 
 from _elastic import launch
 
 from .._base import flash_attention
+from .._kernels import choices
+from .._kernels.attention import has_flash_attention, use_varlen_attention
 from .._process import setting, warn
 
 KEY = "`elastic run --elastic.reduction=fast` turns that off, and gives up bit-identical results"
@@ -29,8 +32,12 @@ def require_determinism(model: nn.Module, model_device: torch.device) -> None:
         # A script that has turned it on has also chosen `warn_only`.
         if not torch.are_deterministic_algorithms_enabled():
             torch.use_deterministic_algorithms(True)
+            # That mode would also fill every new tensor, which costs a kernel each.
+            torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
             is_strict_by_default = True
         torch.backends.cudnn.benchmark = False
+        if choices.applies(choices.VARLEN_ATTENTION, True) and has_flash_attention(model_device):
+            use_varlen_attention(model, model_device)
     if dynamo := sys.modules.get("torch._dynamo"):
         # Otherwise a rank's kernels depend on the shapes that it happened to see before.
         dynamo.config.automatic_dynamic_shapes = False

@@ -3,6 +3,7 @@
 `job.script_fingerprint` has the data and the hyperparameters, which must be equal.
 `job.script_facts` has what else tells two experiments apart. Those may differ if the program is the
 same, because a script can compute them anew at each start.
+They also list the job's kernel choices.
 The first releases stored no facts, and their jobs get none.
 """
 
@@ -17,6 +18,7 @@ import torch
 from _elastic.launch import Launch, Stored
 
 from .._base.tensors import digest
+from .._kernels import choices
 from .._model.optimizers import members
 from .._process import warn
 
@@ -48,6 +50,9 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
     if stored and stored.facts:
         facts, suffix = reconcile(facts, stored, steps, run["job.reconfigure"])
         keys["job.script_fingerprint"] += suffix
+    facts.pop(choices.FACT, None)
+    if kernels := choices.of_job(script.device.type == "cuda"):
+        facts[choices.FACT] = " ".join(kernels)
     return keys | {"job.script_facts": "facts" + Stored.format(facts)}
 
 
@@ -100,6 +105,8 @@ def differing(own: dict[str, str], old: dict[str, str]) -> list[str]:
     weights = (float(facts.get("initial_weights", math.nan)) for facts in (own, old))
     # 0.2.0 stored `max_steps`, which only extends a job.
     same = {"program", "max_steps"}
+    # The job decides on its kernels, and the script does not.
+    same.add(choices.FACT)
     same |= {"initial_weights"} if math.isclose(*weights, abs_tol=TOLERANCE) else set()
     return sorted(name for name in (own | old).keys() - same if own.get(name) != old.get(name))
 

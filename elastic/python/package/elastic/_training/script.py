@@ -23,6 +23,7 @@ from .._base.wire import decode, encode
 from .._callbacks import Callbacks, StepInfo, ValidationInfo, console
 from .._data.batches import Batches, Order, Samples, fetch, to_device
 from .._data.streams import Streams
+from .._kernels import choices
 from .._model import blocks
 from .._model.isolation import Isolation
 from .._model.state import LOOP, Entry, State
@@ -299,7 +300,8 @@ class Script:
         versions = {
             name: getattr(sys.modules.get(name), "__version__", "") for name in packages | {"torch"}
         }
-        return digest((source, versions, torch.get_num_threads(), self.probe(0)))
+        kernels = sorted(choices.in_effect)
+        return digest((source, versions, torch.get_num_threads(), self.probe(0), *kernels))
 
     def order(self) -> Order:
         return self.data.order()

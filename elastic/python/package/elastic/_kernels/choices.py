@@ -1,0 +1,43 @@
+"""Decides which kernel choices apply: a new job takes all, and keeps those that it began with."""
+
+import os
+
+from _elastic import launch
+
+from .._process import setting
+
+# The name of the job's fact that lists its choices.
+FACT = "kernels"
+PINNED_AUTOTUNER = "pinned_autotuner"
+VARLEN_ATTENTION = "varlen_attention"
+# The environment variable that turns each choice off.
+VARIABLES = {
+    PINNED_AUTOTUNER: "ELASTIC_PIN_AUTOTUNER",
+    VARLEN_ATTENTION: "ELASTIC_VARLEN_ATTENTION",
+}
+
+# What this process really uses. It is part of the canary, so a node that has fallen back, or that
+# has another environment, is refused instead of changing the job's bits.
+in_effect: set[str] = set()
+
+
+def of_job(is_on_gpu: bool) -> list[str]:
+    """The choices that the job has recorded, or will record if it has not trained yet."""
+    stored = launch.current.stored if launch.current else None
+    if stored and stored.has_trained:
+        return stored.facts.get(FACT, "").split()
+    return [choice for choice in VARIABLES if is_on_gpu and is_allowed(choice)]
+
+
+def applies(choice: str, is_on_gpu: bool) -> bool:
+    if not is_on_gpu or setting("elastic.reduction", "ordered") == "fast":
+        return False
+    return choice in of_job(is_on_gpu) and is_allowed(choice)
+
+
+def is_allowed(choice: str) -> bool:
+    variable = VARIABLES[choice]
+    value = os.environ.get(variable) or "1"
+    if value not in ("0", "1"):
+        raise ValueError(f"{variable} must be 0 or 1, not {value!r}")
+    return value == "1"
