@@ -93,8 +93,7 @@ impl State {
     ) -> Result<(), Error> {
         self.compute.choose_kernels(None);
         self.rebuild(shard, Progress::default(), abort, |tensors| {
-            // For dry runs, which read no value: drawing would take longer than all their steps.
-            if std::env::var_os("ELASTIC_FAULT_ZERO_WEIGHTS").is_some() {
+            if has_zero_weights() {
                 tracing::warn!("ELASTIC_FAULT_ZERO_WEIGHTS is set, so the model cannot learn");
                 return Ok(());
             }
@@ -144,7 +143,7 @@ impl State {
         abort: &dyn Fn() -> bool,
         write: impl FnOnce(&mut Tensors) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let base = self.base.clone();
+        let base = self.base.clone().filter(|_| !has_zero_weights());
         self.replace(|store| {
             store.rebuild(shard, (progress.step, progress), |tensors| {
                 write(tensors)?;
@@ -152,4 +151,9 @@ impl State {
             })
         })
     }
+}
+
+/// For dry runs, which read no value: drawing would take longer than all their steps.
+fn has_zero_weights() -> bool {
+    std::env::var_os("ELASTIC_FAULT_ZERO_WEIGHTS").is_some()
 }
