@@ -62,6 +62,8 @@ impl Config {
         kept.metrics.enable_wandb = current.metrics.enable_wandb;
         kept.parallelism.enable_async_tensor_parallel =
             current.parallelism.enable_async_tensor_parallel;
+        // A new job records this one without being asked.
+        kept.job.revision = current.job.revision;
         let lost: Vec<_> = current.difference(&kept).into_iter().map(refuse).collect();
         if lost.is_empty() { Ok(released) } else { Err(ConfigError(lost)) }
     }

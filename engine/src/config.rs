@@ -3,12 +3,14 @@
 //! torchtitan's where it has them; where files, addresses and schedules of
 //! saving live is not said here.
 
-use std::{path::PathBuf, time::Duration};
+use std::{borrow::Cow, path::PathBuf, time::Duration};
 
+use datasets::unstable::Compaction;
 use job_types::optimizer::{MuonOptions, ParamGroup};
 use layouts::{
     estimate::IDLE_WEIGHTS,
     model::{Extensions, Footprint},
+    unstable::expert_batches,
 };
 use serde::{Deserialize, Serialize};
 pub use trajectory::spikes::Policy as Spikes;
@@ -18,6 +20,7 @@ use crate::{
     Device,
     model::{self, Boundary, MicroBatch, Shape, registry},
     optimizer::{LossScale, Schedule, schedule},
+    revision::Revision,
 };
 
 pub use crate::optimizer::schedule::Decay;
@@ -108,6 +111,9 @@ pub struct Options {
     pub batch_sizes: Vec<(u64, u64)>,
     /// Steps in order, each with the weights of the mixture's datasets from then on.
     pub mixtures: Vec<(u64, Vec<f64>)>,
+    /// It changes the rounding, so all ranks need the same value.
+    #[doc(hidden)]
+    pub revision: Revision,
 }
 
 /// AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980) or SGD.
@@ -265,10 +271,26 @@ impl Config {
     }
 
     /// A micro-batch out of its samples.
-    pub(crate) fn tokens(&self, ids: &[i64]) -> Result<MicroBatch, model::Error> {
-        let Training { seq_len, documents, .. } = self.training;
-        let batch = MicroBatch::of_tokens(ids, seq_len, self.model.vocab_size, documents)?;
+    pub(crate) fn tokens(
+        &self,
+        ids: &[i64],
+        options: &Options,
+    ) -> Result<MicroBatch, model::Error> {
+        let (ids, time) = self.rows(ids, options);
+        let documents = self.training.documents;
+        let batch = MicroBatch::of_tokens(&ids, time, self.model.vocab_size, documents)?;
         batch.on(self.device.torch())
+    }
+
+    /// The rows that are computed for these samples, and their length without the last target.
+    pub(crate) fn rows<'a>(&self, ids: &'a [i64], options: &Options) -> (Cow<'a, [i64]>, usize) {
+        let Training { seq_len, local_batch_size, .. } = self.training;
+        let mesh = &self.parallelism.mesh;
+        let groups = expert_batches(&options.extensions, mesh.tensor as usize);
+        let (team, context) = (mesh.team() as usize, mesh.context as usize);
+        let compaction = Compaction::new(seq_len, local_batch_size, groups, team, context);
+        let compact = (options.revision >= Revision::Second).then(|| compaction.apply(ids));
+        compact.flatten().map_or((ids.into(), seq_len), |(rows, time)| (rows.into(), time))
     }
 
     /// What the losses of `sequences` are divided by before the backward pass: near the number of

@@ -21,6 +21,7 @@ mod params;
 mod quantize;
 pub mod random;
 mod resilience;
+mod revision;
 mod state;
 mod train;
 pub mod tree;

@@ -149,6 +149,39 @@ fn campaign_traj_1_gemma_with_a_batch_of_examples_survives_a_kill_and_peft_gives
     user.oracle(&["job", elastic().to_str().unwrap(), "model", "."]);
 }
 
+/// With one long record, and with more than one sequence in a micro-batch.
+#[test]
+fn traj_1_a_job_keeps_its_revision_through_a_kill_a_restart_and_a_rollback() {
+    let user = User::new(0);
+    let record = |n: usize| {
+        let output = "word ".repeat(if n == 7 { 60 } else { 1 + n % 9 });
+        json!({"prompt": format!("question {n}"), "completion": output})
+    };
+    user.write("data.json", &Value::from_iter((0..40).map(record)).to_string());
+    let line = "run --model.dim=32 --model.hidden_dim=64 --model.n_layers=1 --sft.enable \
+                --training.dataset_path=./data.json --sft.examples_per_step=4 \
+                --training.global_batch_size=4 --training.local_batch_size=2 \
+                --sft.val_split_fraction=0.1 --validation.enable --validation.freq=3 \
+                --lr_scheduler.total_steps=6 --lr_scheduler.warmup_steps=1 \
+                --checkpoint.interval=2 --checkpoint.async_mode=disabled";
+    let train = |code, flags: &str| user.train(code, &format!("{line} --standalone=1 {flags}"));
+    let said = train(0, "--training.steps=6 --dump-folder=new");
+    assert!(said.contains("padding is not computed"), "{said}");
+    let compact = user.result();
+    user.train_through_a_kill(&format!("{line} --training.steps=6 --standalone=2 --min-nodes=2"));
+    assert_eq!(user.result(), compact);
+
+    train(0, "--training.steps=6 --dump-folder=old --job.revision=1");
+    let padded = user.result();
+    assert_ne!(padded, compact);
+    let said = train(0, "--training.steps=4 --dump-folder=old --fresh --checkpoint.load_step=2");
+    assert!(said.contains("keeps job.revision = 1"), "{said}");
+    let said = train(2, "--training.steps=6 --dump-folder=old --job.revision=2");
+    assert!(said.contains("job.revision is 2") && said.contains("--job.reconfigure"), "{said}");
+    train(0, "--training.steps=6 --dump-folder=old");
+    assert_eq!(user.result(), padded);
+}
+
 #[test]
 fn exports_carry_what_training_knew_and_start_other_jobs() {
     let arguments = ["context", "adapters", "vocabulary"];

@@ -23,6 +23,7 @@ impl Key {
                 Rule::Initial
             }
             ("checkpoint", name) if name.starts_with("initial_load_") => Rule::Initial,
+            ("job", "revision") => Rule::Reconfigure,
             _ if self.scope != Scope::Identity => Rule::Free,
             ("model", "converters") => Rule::Reconfigure,
             ("lora", "r" | "alpha" | "target_modules" | "trainable_token_indices") => Rule::Fixed,
@@ -40,7 +41,8 @@ impl Config {
     pub fn over(&self, job: &Self, counts: impl Fn(&Key) -> bool) -> Self {
         let (mut wanted, default) = (self.clone(), Self::default());
         for key in KEYS.iter().filter(|key| key.scope == Scope::Job) {
-            let left_out = key.rule() == Rule::Initial && (key.get)(self) == (key.get)(&default);
+            let is_kept = key.rule() == Rule::Initial || key.full_name() == "job.revision";
+            let left_out = is_kept && (key.get)(self) == (key.get)(&default);
             if left_out || !counts(key) {
                 (key.set)(&mut wanted, &(key.get)(job));
             }

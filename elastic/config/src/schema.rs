@@ -138,6 +138,9 @@ schema! {
         /// Let a restart change the dataset, or keys that affect the results, such as the learning
         /// rate and the batch size.
         reconfigure: bool = false, Anything, Node;
+        /// Version of the built-in engine's arithmetic. If unset, the one that the job began with,
+        /// or 2 for a new job. 1 is that of 0.3.0, which is slower and rounds differently.
+        revision: Option<u32> = None, Integers(1, 2), Job added;
         /// Python script that calls elastic.fit. `elastic run train.py` sets it.
         script: Option<String> = None, NonEmpty, Node;
         /// Arguments of the script, quoted as in a shell. `elastic run train.py -- ARGS` sets it.
@@ -495,7 +498,7 @@ schema! {
         /// unset, a written degree selects it; 1 is DDP.
         data_parallel_shard_degree: i64 = -1, AutoOr(1, 1 << 20), Job;
         /// Whether FSDP frees gathered weights after the forward pass. default does so unless
-        /// pipeline parallelism is on.
+        /// pipeline parallelism is on. always also frees frozen weights that would fit.
         fsdp_reshard_after_forward: Reshard = Reshard::Default, Anything, Job;
         /// The most micro-batches that share one all-gather and reduce-scatter of FSDP or ZeRO-2.
         /// Unset, as many as fit in memory, or 1 for a script.

@@ -19,7 +19,7 @@ use super::{
 const PYTHON: &str = "ELASTIC_PYTHON";
 
 /// Keys that need `shard=True`: otherwise every rank is a copy of all others.
-const OF_SHARDS: [&str; 7] = [
+const OF_SHARDS: [&str; 8] = [
     "elastic.peer_copies",
     "elastic.max_peer_copies",
     "elastic.failure_domain",
@@ -27,7 +27,9 @@ const OF_SHARDS: [&str; 7] = [
     "parallelism.data_parallel_shard_degree",
     "parallelism.data_parallel_replicate_degree",
     "parallelism.fsdp_max_micro_batches",
+    RESHARD,
 ];
+const RESHARD: &str = "parallelism.fsdp_reshard_after_forward";
 const SHARDING: &str = "parallelism.sharding";
 
 /// The Python interpreter for users' scripts.
@@ -69,7 +71,8 @@ pub fn fold_arguments(mut arguments: Vec<String>) -> Vec<String> {
 fn applies(key: &Key) -> bool {
     let among = |names: &str| names.split(' ').any(|name| name == key.name);
     match key.section {
-        "job" | "validation" | "metrics" | "comm" => true,
+        "job" => !among("revision"),
+        "validation" | "metrics" | "comm" => true,
         "elastic" => !among("compute_threads worker_bin"),
         "parallelism" => OF_SHARDS.contains(&key.full_name().as_str()),
         "training" => among(
@@ -137,6 +140,12 @@ impl Resolved {
             return Err(format!(
                 "{key}: every rank of {script} holds the whole model, so there are no peer copies, \
                  shards or all-gathers: leave it unset, or pass shard=True in the script"
+            ));
+        }
+        if self.config.parallelism.fsdp_reshard_after_forward == super::schema::Reshard::Never {
+            return Err(format!(
+                "{RESHARD} = never: only for the built-in engine. By default, {script} keeps its \
+                 frozen weights gathered if they fit"
             ));
         }
         if self.origins.contains_key(SHARDING) {

@@ -9,6 +9,7 @@
 //! the upcoming samples, and the [`Cache`] only holds splits that fit completely.
 
 mod cache;
+mod compaction;
 mod corpus;
 pub mod examples;
 mod folder;
@@ -16,6 +17,8 @@ pub mod manifest;
 pub mod mixture;
 mod prefetch;
 pub mod tokens;
+#[doc(hidden)]
+pub mod unstable;
 
 pub use cache::Cache;
 pub use corpus::Corpus;

@@ -13,6 +13,7 @@ use layouts::{
     estimate::{GpuOptions, Run},
     mesh::Mesh,
     stragglers::{Detector, NORMAL, RETRY_STEPS, Workload},
+    unstable::median,
 };
 use transport::collective::Communicator;
 
@@ -27,6 +28,8 @@ const MAX_NAMED: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Balancer {
     detector: Detector,
+    /// The ranks of a pipeline stage.
+    stage_ranks: usize,
     /// The workload for the detector's slowdowns, once they have changed.
     workload: Option<Workload>,
     limit: Option<MemoryLimit>,
@@ -63,6 +66,7 @@ pub struct ComputeTimer {
     /// Of the sampled passes alone.
     block: Duration,
     samples: u32,
+    work: u64,
 }
 
 impl ComputeTimer {
@@ -72,12 +76,20 @@ impl ComputeTimer {
         self.block += if sampled { busy } else { Duration::ZERO };
         self.samples += u32::from(sampled);
     }
+
+    /// Adds the size of a sampled micro-batch, if sizes differ. The unit is the caller's, but a
+    /// micro-batch of twice the size must take at most twice as long.
+    #[doc(hidden)]
+    pub fn add_work(&mut self, work: u64) {
+        self.work += work;
+    }
 }
 
 impl Balancer {
     pub(crate) fn new(mesh: Mesh) -> Self {
         Self {
             detector: Detector::new(mesh),
+            stage_ranks: (mesh.ranks() / mesh.stages) as usize,
             workload: None,
             limit: None,
             slowest: Vec::new(),
@@ -99,11 +111,13 @@ impl Balancer {
     /// Exchanges the window's times. Returns whether a slowdown has changed.
     fn end_window(&mut self, comm: &mut dyn Communicator, deadline: Instant) -> Result<bool> {
         let rank = comm.rank();
-        let ComputeTimer { busy, block, samples } = std::mem::take(&mut self.timer);
+        let ComputeTimer { busy, block, samples, work } = std::mem::take(&mut self.timer);
         let mean = |time: Duration| time.checked_div(samples).map(|time| time.as_nanos() as u64);
-        let own = (mean(busy), mean(block), self.began.elapsed());
+        let time = mean(busy).zip(work.checked_div(samples.into()));
+        let own = (time, mean(block), self.began.elapsed());
         let (times, blocks, lengths): (Vec<_>, Vec<_>, Vec<_>) =
             all_gather(comm, &own, deadline)?.into_iter().collect();
+        let times: Vec<_> = times.chunks(self.stage_ranks).flat_map(at_usual_work).collect();
         let steps = WINDOW.div_duration_f64(lengths[0]) * self.steps as f64;
         self.window_steps = (steps.round() as u64).clamp(1, MAX_WINDOW_STEPS);
         (self.steps, self.began) = (0, Instant::now());
@@ -119,6 +133,18 @@ impl Balancer {
         self.slowest.truncate(MAX_NAMED);
         Ok(before != slowdowns)
     }
+}
+
+/// From the time and the work of each rank of a stage, the time that more work does not explain.
+/// Less work proves nothing, because a small micro-batch may take as long as a usual one.
+fn at_usual_work(ranks: &[Option<(u64, u64)>]) -> Vec<Option<u64>> {
+    let usual_time = median(ranks.iter().flatten().map(|(time, _)| *time)).unwrap_or(0);
+    let usual_work = median(ranks.iter().flatten().map(|(_, work)| *work)).unwrap_or(0);
+    let adjusted = |(time, work): (u64, u64)| {
+        let factor = (work as f64 / usual_work.max(1) as f64).max(1.0);
+        ((time as f64 / factor) as u64).max(usual_time)
+    };
+    ranks.iter().map(|rank| rank.map(adjusted)).collect()
 }
 
 impl Cluster {
@@ -208,6 +234,22 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn slow_1_longer_micro_batches_do_not_make_a_rank_slow() {
+        let slowdowns = |time: fn(usize, u64) -> u64| {
+            let works = [100, 2000, 200, 150, 900, 300, 400, 120].into_iter().enumerate();
+            let ranks: Vec<_> = works.map(|(rank, work)| Some((time(rank, work), work))).collect();
+            let mut detector = Detector::new(Mesh { replicas: 8, ..Mesh::SOLO });
+            (0..5).for_each(|_| detector.update(&at_usual_work(&ranks)));
+            detector.slowdowns().to_vec()
+        };
+        assert_eq!(slowdowns(|_, work| 10 * work), [NORMAL; 8]);
+        assert_eq!(slowdowns(|_, work| 2000 + 10 * work), [NORMAL; 8]);
+        assert_eq!(slowdowns(|_, _| 2000), [NORMAL; 8]);
+        let one_is_slow = slowdowns(|rank, work| if rank == 4 { 30 * work } else { 10 * work });
+        assert_eq!(one_is_slow, [100, 100, 100, 100, 300, 100, 100, 100]);
+    }
 
     #[test]
     fn llama_8b_idles_a_slow_rank_only_with_memory_for_three_more_gradient_shards() {

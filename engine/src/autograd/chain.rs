@@ -21,6 +21,7 @@ use crate::{
         unit::Notes,
         weights::{Weight, Weights},
     },
+    revision::Revision,
 };
 
 /// A model with its weights, which are views into memory of the caller.
@@ -44,6 +45,7 @@ pub struct Chain {
     extensions: Extensions,
     z_loss: f64,
     router_z_loss: f64,
+    revision: Revision,
     /// See [`crate::model::matmul::prefers_upcast`].
     pub(crate) upcasts: bool,
     /// See [`Options::async_tensor_parallel`].
@@ -113,6 +115,7 @@ impl Chain {
             padding_idx: options.padding_idx,
             z_loss: options.z_loss,
             router_z_loss: options.router_z_loss,
+            revision: options.revision,
             overlaps: options.async_tensor_parallel && config.device.torch().is_cuda(),
             expert_ranks: expert_batches(&extensions, lanes as usize),
             extensions,
@@ -138,6 +141,7 @@ impl Chain {
             padding_idx: None,
             z_loss: 0.0,
             router_z_loss: 0.0,
+            revision: Revision::First,
             extensions: Extensions::default(),
             expert_ranks: 1,
             upcasts: false,
@@ -341,7 +345,12 @@ impl Chain {
         notes: Notes<'_>,
     ) -> Result<Tensor, Error> {
         let unit = self.unit(self.units() - 1, &batch.sequences, peers, notes)?;
-        let (mut logits, mut targets) = (self.model.head(&unit, x)?, batch.targets.shallow_clone());
+        // Tensor-parallel ranks would hold unequal numbers of labels.
+        let skips = self.revision >= Revision::Second && peers.tensor.size() == 1;
+        let labelled = if skips { batch.labelled(x)? } else { None };
+        let (x, mut targets) =
+            labelled.unwrap_or_else(|| (x.shallow_clone(), batch.targets.shallow_clone()));
+        let mut logits = self.model.head(&unit, &x)?;
         let ranks = unit.peers.tensor.size();
         // A custom model may have padded its output projection itself.
         let is_unpadded = || unit.weights.slots.iter().any(|slot| slot.rows == self.vocab_size);
@@ -374,6 +383,7 @@ impl Chain {
             kind,
             padding_idx: self.padding_idx,
             router_z_loss: self.router_z_loss,
+            revision: self.revision,
             notes,
             widened,
             peaks: Default::default(),
@@ -383,7 +393,7 @@ impl Chain {
     }
 
     fn check_context(&self, sequences: &Sequences) -> Result<(), Error> {
-        let (given, context) = (sequences.time() as usize, self.context());
+        let (given, context) = (sequences.longest() as usize, self.context());
         if given > context { Err(Error::Context { context, given }) } else { Ok(()) }
     }
 }

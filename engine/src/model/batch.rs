@@ -1,6 +1,9 @@
 //! The tokens of a micro-batch, and where documents begin in them.
 
-use datasets::examples::{self, MASKED, STARTS};
+use datasets::{
+    examples::{self, MASKED, STARTS},
+    unstable::ALIGNMENT,
+};
 use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
 
@@ -166,6 +169,29 @@ impl MicroBatch {
         Ok(())
     }
 
+    /// The positions of `x`, `[batch, time, dim]`, whose targets count, as one row, with those
+    /// targets. A few others round their number up. `None` if that leaves none out.
+    pub(crate) fn labelled(&self, x: &Tensor) -> Result<Option<(Tensor, Tensor)>, Error> {
+        let all = self.host_targets.numel();
+        let kept = (self.counted_here()? as usize).max(1).next_multiple_of(ALIGNMENT);
+        if kept >= all {
+            return Ok(None);
+        }
+        let is_ignored = self.host_targets.f_flatten(0, 1)?.f_eq(IGNORED)?;
+        let (_, order) = is_ignored.f_to_kind(Kind::Int64)?.f_sort_stable(true, 0, false)?;
+        let inverse = upload(&order.f_argsort(0, false)?, x.device())?;
+        let chosen = upload(&order.f_narrow(0, 0, kept as i64)?, x.device())?;
+        let select = |of: &Tensor| of.f_flatten(0, 1)?.f_index_select(0, &chosen)?.f_unsqueeze(0);
+        let rows = select(&x.f_detach()?)?.f_detach()?;
+        let size = x.size();
+        // Autograd would scatter, which sorts on a GPU if it must be deterministic.
+        ffi::link(&rows, &[x], move |gradient| {
+            let padded = gradient.f_constant_pad_nd([0, 0, 0, (all - kept) as i64])?;
+            Ok(vec![padded.f_index_select(1, &inverse)?.f_view(&*size)?])
+        })?;
+        Ok(Some((rows, select(&self.targets)?)))
+    }
+
     /// Targets that count among those that are here.
     pub(crate) fn counted_here(&self) -> Result<i64, Error> {
         Ok(self.host_targets.f_ne(IGNORED)?.f_sum(Kind::Int64)?.f_int64_value(&[])?)
@@ -199,9 +225,18 @@ impl Sequences {
         Self { device, ..self }
     }
 
-    /// Tokens of a sequence.
-    pub(crate) fn time(&self) -> i64 {
-        self.time
+    /// Tokens of the longest document, and so the positions that the model needs.
+    pub(crate) fn longest(&self) -> i64 {
+        let lengths = self.documents.iter().flat_map(|documents| &documents.lengths);
+        lengths.copied().max().unwrap_or(self.time)
+    }
+
+    /// The work of a block of width `dim`, in tokens without attention. It is 0 without documents,
+    /// where all micro-batches are alike.
+    pub(crate) fn work(&self, dim: usize) -> u64 {
+        // A token takes about 24 dim² operations in matmuls, and up to 4 dim for each other token.
+        let work = |length: &i64| (length + length * length / (6 * dim as i64)) as u64;
+        self.documents.iter().flat_map(|documents| &documents.lengths).map(work).sum()
     }
 
     pub(crate) fn documents(&self) -> Option<&Documents> {

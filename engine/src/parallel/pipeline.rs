@@ -11,7 +11,7 @@ use tch::Tensor;
 use transport::collective::Pending;
 
 use super::groups::Comms;
-use crate::{Config, Error, ffi, model};
+use crate::{Config, Error, Options, ffi, model};
 
 /// Sends that may be under way, each with its tensor.
 const SENDS_IN_FLIGHT: usize = 4;
@@ -59,18 +59,18 @@ impl Transfers {
     }
 
     /// Posts the receives that precede the output of `slot`, and returns its input, if another
-    /// stage computes one.
+    /// stage computes one. `boundary` is asked for a turn, which this stage may not have begun.
     pub(crate) fn before(
         &mut self,
         slot: &Slot,
-        boundary: &Boundary,
+        boundary: impl Fn(u32) -> Result<Boundary, Error>,
         comms: &mut Comms,
     ) -> Result<Option<Tensor>, Error> {
         while let Some(&(next, message)) = self.expected.front()
             && next < order(slot, self.stage)
         {
             self.expected.pop_front();
-            self.receiving.insert(message, receive(next.1, boundary, comms)?);
+            self.receiving.insert(message, receive(next.1, &boundary(message.turn)?, comms)?);
         }
         let (forward, turn) = (slot.action.pass == Pass::Forward, slot.action.micro_batch);
         let input = self.receiving.remove(&Message { forward, part: self.part(slot), turn });
@@ -114,9 +114,16 @@ pub(crate) struct Boundary {
 }
 
 impl Boundary {
-    pub(crate) fn new(config: &Config, model: &model::Chain, comms: &Comms) -> Self {
-        let time = config.training.seq_len / comms.parallel.mesh.team();
-        let (shape, kind) = model.boundary(config.training.local_batch_size, time);
+    /// For the micro-batch of these samples.
+    pub(crate) fn new(
+        ids: &[i64],
+        config: &Config,
+        options: &Options,
+        model: &model::Chain,
+    ) -> Self {
+        let (ids, time) = config.rows(ids, options);
+        let team = config.parallelism.mesh.team() as usize;
+        let (shape, kind) = model.boundary(ids.len() / (time + 1), time / team);
         Self { shape, options: (kind, config.device.torch()) }
     }
 }

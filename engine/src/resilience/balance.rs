@@ -11,17 +11,26 @@ use transport::collective::{Communicator, Reduction, blocked};
 
 use crate::{Device, Engine, Error, model, parallel::groups::Comms};
 
-/// Times a pass of one unit. `sampled` marks one pass of each micro-batch, and says whether it
-/// is the step's first. A GPU has to be drained to be timed, so only that one pass is.
+/// The pass of a micro-batch by which ranks are compared.
+#[derive(Clone, Copy)]
+pub(crate) struct Sample {
+    /// Whether the micro-batch is the step's first.
+    pub(crate) is_first: bool,
+    /// See [`ComputeTimer::add_work`].
+    pub(crate) work: u64,
+}
+
+/// Times a pass of one unit. One pass of each micro-batch is `sampled`. A GPU has to be drained to
+/// be timed, so only the step's first sample is.
 pub(crate) fn timed(
     timer: Option<&mut ComputeTimer>,
     device: Device,
-    sampled: Option<bool>,
+    sampled: Option<Sample>,
     comms: &mut Comms,
     pass: impl FnOnce() -> Result<(), model::Error>,
 ) -> Result<(), Error> {
     let is_gpu = device.torch().is_cuda();
-    let Some(timer) = timer.filter(|_| !is_gpu || sampled == Some(true)) else {
+    let Some(timer) = timer.filter(|_| !is_gpu || sampled.is_some_and(|it| it.is_first)) else {
         return Ok(pass()?);
     };
     let mut drain = || -> Result<(), Error> {
@@ -36,6 +45,7 @@ pub(crate) fn timed(
     let waited = blocked() - waited;
     drain()?;
     timer.record(began.elapsed().saturating_sub(waited), sampled.is_some());
+    timer.add_work(sampled.map_or(0, |sample| sample.work));
     Ok(())
 }
 

@@ -55,13 +55,16 @@ impl Engine {
             let mut pass = match index < count {
                 true => {
                     let ids = validation.batch(index)?.ids;
-                    Some(Pass::new(config.tokens(&ids)?, 1.0, peers.clone())?)
+                    let model = self.state.compute.model();
+                    let boundary = Boundary::new(&ids, &config, &self.options, model);
+                    let batch = config.tokens(&ids, &self.options)?;
+                    Some((Pass::new(batch, 1.0, peers.clone())?, boundary))
                 }
                 false => None,
             };
             let ran = self.run_forward(comm, pass.as_mut(), abort, deadline);
             ran.and(self.state.compute.drain())?;
-            if let Some(pass) = &mut pass
+            if let Some((pass, _)) = &mut pass
                 && let Some(loss) = pass.take_loss()
                 && speaks
             {
@@ -93,7 +96,7 @@ impl Engine {
     fn run_forward(
         &mut self,
         comm: &mut dyn Communicator,
-        mut pass: Option<&mut Pass>,
+        mut pass: Option<&mut (Pass, Boundary)>,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<(), Error> {
@@ -101,12 +104,11 @@ impl Engine {
         let stages = parallel.mesh.stages;
         let mut comms = parallel.connect(comm, deadline)?;
         self.state.compute.prepare(&self.state.store.tensors.weights, &mut comms)?;
-        let boundary = Boundary::new(&self.config, self.state.compute.model(), &comms);
         for (chunk, units) in (0..).zip(comms.parallel.chunks.clone()) {
             let (part, parts) = comms.parallel.part(chunk);
-            if let Some(pass) = pass.as_deref_mut().filter(|_| part > 0) {
+            if let Some((pass, boundary)) = pass.as_deref_mut().filter(|_| part > 0) {
                 pass.set_hidden(
-                    pipeline::receive((part - 1) % stages, &boundary, &mut comms)?.wait()?,
+                    pipeline::receive((part - 1) % stages, boundary, &mut comms)?.wait()?,
                 );
             }
             for unit in units.clone() {
@@ -115,14 +117,14 @@ impl Engine {
                 }
                 self.state.gather(unit, &mut comms)?;
                 self.state.prefetch((unit + 1).min(units.end - 1), &mut comms)?;
-                if let Some(pass) = pass.as_deref_mut() {
+                if let Some((pass, _)) = pass.as_deref_mut() {
                     self.state.compute.model().evaluate(unit, pass)?;
                 }
-                if self.config.sharding == Sharding::Zero3 {
+                if self.config.sharding == Sharding::Zero3 && !comms.parallel.keeps_weights {
                     self.state.compute.release(unit, self.config.idle_weights())?;
                 }
             }
-            if let Some(pass) = pass.as_deref_mut().filter(|_| part + 1 < parts) {
+            if let Some((pass, _)) = pass.as_deref_mut().filter(|_| part + 1 < parts) {
                 _ = pipeline::send((part + 1) % stages, pass.take_hidden(), &mut comms)?.wait()?;
             }
         }

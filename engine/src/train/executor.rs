@@ -17,7 +17,7 @@ use shards::exchange::Exchange;
 use super::grad_reduce::Reducer;
 use crate::{
     Error,
-    config::Config,
+    config::{Config, Options},
     data::{Ledger, batch::Batches},
     device::Flat,
     layout::Layout,
@@ -30,7 +30,7 @@ use crate::{
     params::sharded::Sharded,
     random::Stream,
     resilience::{
-        balance::{ComputeTimer, timed},
+        balance::{ComputeTimer, Sample, timed},
         integrity::{Checksums, flip_bit},
     },
     state::{State, Store},
@@ -42,6 +42,7 @@ pub(super) struct Executor<'a> {
     /// What losses are divided by.
     pub(super) divisor: f64,
     pub(super) config: &'a Config,
+    pub(super) options: &'a Options,
     pub(super) layout: &'a Layout,
     pub(super) placement: &'a Placement,
     pub(super) state: &'a mut State,
@@ -133,7 +134,6 @@ impl Executor<'_> {
         }
         let in_parts = slots.iter().any(|slot| slot.action.pass == Kind::Input);
         self.upcoming = slots.iter().flat_map(|slot| self.weights_used(slot)).collect();
-        let boundary = Boundary::new(self.config, self.state.compute.model(), &self.comms);
         let mut rounds: Vec<Vec<Pass>> = turns.iter().map(|_| Vec::new()).collect();
         let mut outputs = Outputs::default();
         for slot in slots {
@@ -143,7 +143,12 @@ impl Executor<'_> {
             for &index in indices.iter().filter(|_| (kind, chunk) == (Kind::Forward, 0)) {
                 passes.push(self.read(index, &mut outputs)?.in_parts(in_parts));
             }
-            let input = transfers.before(slot, &boundary, &mut self.comms)?;
+            // In a pipeline, a turn has one micro-batch.
+            let boundary = |turn: u32| {
+                let batch = self.batches.micro_batch(self.step, turns[turn as usize][0], None)?;
+                Ok(Boundary::new(&batch.ids, self.config, self.options, self.state.compute.model()))
+            };
+            let input = transfers.before(slot, boundary, &mut self.comms)?;
             match (passes.first_mut().zip(input), kind) {
                 (Some((pass, hidden)), Kind::Forward) => pass.set_hidden(hidden),
                 (Some((pass, gradient)), _) => pass.set_gradient(gradient),
@@ -182,7 +187,7 @@ impl Executor<'_> {
         let records = self.comms.parallel.answers();
         let ledger = self.ledger.as_deref_mut().filter(|_| records);
         let batch = self.batches.micro_batch(self.step, index, ledger)?;
-        let mut ids = self.config.tokens(&batch.ids)?;
+        let mut ids = self.config.tokens(&batch.ids, self.options)?;
         ids.sequences.random =
             Some(Stream::micro_batch(self.config.training.seed, self.step.0, index));
         if records {
@@ -216,7 +221,10 @@ impl Executor<'_> {
     ) -> Result<(), Error> {
         let span = tracing::trace_span!(target: "profile", "compute", name = "forward", unit, turn);
         let model = self.state.compute.model();
-        let sampled = (unit == self.last_block()).then_some((turn, at) == (0, 0));
+        let sampled = (unit == self.last_block()).then(|| Sample {
+            is_first: (turn, at) == (0, 0),
+            work: pass.batch().sequences.work(self.config.model.dim),
+        });
         let forward = || span.in_scope(|| model.forward(unit, pass));
         timed(self.timer.as_deref_mut(), self.config.device, sampled, &mut self.comms, forward)
     }

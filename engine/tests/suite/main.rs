@@ -9,6 +9,7 @@ mod extensions;
 mod loopback;
 mod matrix;
 mod models;
+mod padding;
 mod parity;
 mod recipe;
 mod resilience;

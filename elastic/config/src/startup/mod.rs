@@ -8,6 +8,7 @@ mod batch;
 mod contents;
 mod note;
 mod position;
+mod revision;
 
 use std::{
     collections::BTreeMap,

@@ -95,6 +95,9 @@ struct Recipe {
     short_context: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     litgpt: Option<LitgptRecords>,
+    /// It changes only a note.
+    #[serde(skip)]
+    skips_padding: bool,
 }
 
 /// How far the sequences may follow the data.
@@ -142,6 +145,7 @@ pub fn prepared(
         short_context: (config.model.longrope_original_seq_len.map(|it| it as usize))
             .filter(|it| *it < max_len),
         litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
+        skips_padding: config.compaction().is_some(),
     };
     let stamp = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
@@ -430,11 +434,15 @@ impl Builder<'_> {
         let train = write(Split::Train, packing, 1)?;
         let validation = write(Split::Validation, usual, recipe.validation_batch)?;
         let [trained, held_out] = &self.spools;
+        let full = 100.0 * trained.lengths().sum::<usize>() as f64 / train.count as f64;
+        let padding = match recipe.skips_padding {
+            true => "whose padding is not computed".into(),
+            false => format!("{full:.0} % full"),
+        };
         note(&format!(
-            "{} in {} of {seq_len} tokens, {:.0} % full; {} held out",
+            "{} in {} of {seq_len} tokens, {padding}; {} held out",
             counted(trained.lengths().len(), "example"),
             counted(train.count as usize / seq_len, "sequence"),
-            100.0 * trained.lengths().sum::<usize>() as f64 / train.count as f64,
             held_out.lengths().len(),
         ));
         let dataset = Dataset {

@@ -21,7 +21,7 @@ use prepare::{
 };
 
 use super::reader::Choice;
-use super::{batch, epochs::last_step};
+use super::{batch, epochs::last_step, lengths::Lengths};
 use crate::{console, exit::Exit, launch::STANDALONE, tokenizer::Tokenizer};
 
 /// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
@@ -39,8 +39,23 @@ pub(super) fn prepare(
         for (_, folder) in entries(&resolved.config).unwrap_or_default() {
             examples::report(&folder);
         }
+        note_padding(resolved);
     }
     Ok(())
+}
+
+/// Says if a job with loosely filled sequences keeps the revision that computes their padding.
+fn note_padding(resolved: &Resolved) {
+    let config = &resolved.config;
+    let is_loose = config.sft.examples_per_step.is_some() || !config.sft.packing;
+    let is_chosen = config.job.revision.is_some() || config.elastic.worker_bin.is_some();
+    if is_loose && !is_chosen && resolved.start().with_revision(config).compaction().is_none() {
+        console::err(
+            "elastic: note: this job keeps job.revision = 1, which it began with. New jobs have 2, \
+             which computes no padding and rounds differently; to switch, set it and add \
+             --job.reconfigure",
+        );
+    }
 }
 
 /// [`prepare`], without the notes of examples that are in the cache.
@@ -110,14 +125,15 @@ fn other_data_note(config: &Config, start: &Start) -> Option<String> {
 }
 
 /// [`prepare`] and [`check`], without a download, much tokenizing or a write to the cache. Returns
-/// what is not checked. Whatever is at the default path passes.
+/// what is not checked, and the lengths of a fine-tune's examples. Whatever is at the default path
+/// passes.
 pub(in crate::command) fn preview(
     resolved: &mut Resolved,
     standalone: Option<u32>,
-) -> Result<Vec<String>, String> {
+) -> Result<(Vec<String>, Option<Lengths>), String> {
     let config = &resolved.config;
     if !resolved.origins.contains_key("training.dataset_path") || has_own_reader(config) {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), None));
     }
     let (mut unchecked, mut bytes) = (Vec::new(), 0);
     for (_, path) in entries(config)? {
@@ -145,18 +161,22 @@ pub(in crate::command) fn preview(
         }
     }
     if !unchecked.is_empty() {
-        return Ok(unchecked);
+        return Ok((unchecked, None));
     }
     let cache = (bytes > 0).then(tempfile::tempdir).transpose();
     let Ok(cache) = cache else {
-        return Ok(vec!["raw files, for lack of a temporary folder".into()]);
+        return Ok((vec!["raw files, for lack of a temporary folder".into()], None));
     };
     if let Some(cache) = &cache {
         resolved.config.training.dataset_cache_folder = Some(cache.path().display().to_string());
     }
     match prepare(resolved, standalone).and_then(|()| check(&resolved.config)) {
         Err((Exit::Usage, why)) => Err(why),
-        outcome => Ok(Vec::from_iter(outcome.err().map(|(_, why)| format!("the data: {why}")))),
+        Err((_, why)) => Ok((vec![format!("the data: {why}")], None)),
+        Ok(()) if resolved.config.sft.enable => {
+            Ok((Vec::new(), Lengths::sample(&resolved.start().with_revision(&resolved.config))))
+        }
+        Ok(()) => Ok((Vec::new(), None)),
     }
 }
 
@@ -263,9 +283,10 @@ fn prepare_examples(
     if TokenFile::open_split(path, Split::Train).is_err() {
         let tokenizer = example_tokenizer(config).map_err(usage)?;
         let prompter = Prompter::new(config, &tokenizer).map_err(usage)?;
+        let revised = choice.start.with_revision(config);
         folder = choice
             .prepare(config, |reader, leeway| {
-                examples::prepared(path, config, &tokenizer, &prompter, leeway, reader)
+                examples::prepared(path, &revised, &tokenizer, &prompter, leeway, reader)
             })
             .map_err(|error| (error.exit(), error.to_string()))?;
     }
@@ -461,7 +482,7 @@ pub(super) fn digest(config: &Config) -> Option<String> {
 }
 
 /// Opens the data once, so that the agent does not wait for a bucket when it asks for the digest.
-fn open(config: &Config) -> Result<Corpus, datasets::Error> {
+pub(super) fn open(config: &Config) -> Result<Corpus, datasets::Error> {
     static OPENED: Mutex<BTreeMap<(String, bool), Corpus>> = Mutex::new(BTreeMap::new());
     let mut opened = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
     let key = (config.training.dataset_path.clone(), config.validation.enable);

@@ -30,7 +30,10 @@ pub(super) fn options(
     args: &RunArgs,
     resolved: &Resolved,
 ) -> Result<(Options, Option<Size>), String> {
-    let mut config = resolved.config.clone();
+    let mut config = match resolved.config.is_script() {
+        true => resolved.config.clone(),
+        false => resolved.start().with_revision(&resolved.config),
+    };
     let listen = match &args.listen {
         Some(text) => address(text, "--listen")?,
         None => SocketAddr::from(([0, 0, 0, 0], DEFAULT_PORT)),

@@ -11,7 +11,7 @@ use crate::{console, launch::STANDALONE};
 
 /// How a job prepares its raw files.
 pub(super) struct Choice<'a> {
-    start: &'a Start,
+    pub(super) start: &'a Start,
     /// That of a new job.
     pub(super) leeway: Leeway,
 }

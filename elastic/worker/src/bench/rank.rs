@@ -55,6 +55,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
     engine::keep_memory();
     let &Arguments { ref config, rank, ranks, watch, resilient, snapshots, joins } = arguments;
     let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
+    let config = config::Start::New.with_revision(&config);
     let text = |error: engine::Error| error.to_string();
     let (sharding, parallel) = (config.sharding(), config.parallel());
     let mesh = parallel.fit(sharding, ranks, config.micro_batches());

@@ -1,0 +1,54 @@
+//! `job.revision`: a job keeps the arithmetic that it began with (TRAJ-1).
+//!
+//! The key is outside the configuration's digest, so that nodes which leave it out can join. They
+//! take the job's value, and so does a restart.
+
+use datasets::unstable::Compaction;
+
+use super::Start;
+use crate::Config;
+
+/// The revision of jobs that record none.
+const FIRST: u32 = 1;
+const CURRENT: u32 = 2;
+
+impl Config {
+    /// The revision of a job with this stored configuration.
+    #[must_use]
+    pub fn revision(&self) -> u32 {
+        self.job.revision.unwrap_or(FIRST)
+    }
+
+    /// How that job's micro-batches of examples lose their padding, unless it computes it.
+    #[must_use]
+    pub fn compaction(&self) -> Option<Compaction> {
+        (self.revision() > FIRST).then(|| {
+            Compaction::new(
+                self.training.seq_len as usize,
+                self.micro_batch_size() as usize,
+                self.expert_batches() as usize,
+                self.parallel().team() as usize,
+                self.parallelism.context_parallel_degree as usize,
+            )
+        })
+    }
+
+    /// Whether a new job records a revision. A custom worker may not know the key.
+    fn has_revisions(&self) -> bool {
+        !self.is_script() && self.elastic.worker_bin.is_none()
+    }
+}
+
+impl Start {
+    /// `config` with the revision that its job records.
+    #[must_use]
+    pub fn with_revision(&self, config: &Config) -> Config {
+        let recorded = match self.earlier().and_then(|earlier| earlier.job.as_ref()) {
+            Some(job) => job.job.revision,
+            None => config.has_revisions().then_some(CURRENT),
+        };
+        let mut config = config.clone();
+        config.job.revision = config.job.revision.or(recorded);
+        config
+    }
+}
