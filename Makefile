@@ -72,6 +72,8 @@ help:
 	@echo "make soak [MINUTES=$(MINUTES)]   build the wheel, and run the campaigns that have waited longest"
 	@echo "make test-gpu   run the GPU checks on real GPUs, and time Llama 8B"
 	@echo "make bench-gpu   estimate the speed of Llama 8B on H100s, without a GPU"
+	@echo "make bench-finetune   estimate fine-tunes on GPUs against stock TRL, without a GPU"
+	@echo "make bench-finetune-cpu   time a fine-tune of SmolLM2-135M on a CPU against stock TRL"
 	@echo "make test-object-store   run the tests of buckets against moto and MinIO on this machine"
 	@echo "make test-slurm   run the Slurm example on a real Slurm on this machine (needs root)"
 	@echo "make test-kubernetes   run the Kubernetes examples on a real Job controller"

@@ -1,6 +1,6 @@
-# The GPU targets of the Makefile: CUDA=1, train-1b, train-standin, bench-gpu and test-gpu.
+# The GPU targets of the Makefile: CUDA=1, train-1b, train-standin, bench-* and test-gpu.
 
-.PHONY: train-1b standin train-standin bench-gpu test-gpu
+.PHONY: train-1b standin train-standin bench-gpu test-gpu site bench-finetune bench-finetune-cpu
 
 # $(call default,KEY,VALUE) is an argument of `elastic run`, unless RUN sets that key.
 default = $(if $(filter --$(1) --$(1)=%,$(RUN)),,--$(1)=$(2))
@@ -41,7 +41,10 @@ standin = $(abspath $(CARGO_TARGET_DIR))/release/standin
 on_standin = env -u CUDA_VISIBLE_DEVICES \
 	LD_LIBRARY_PATH=$(standin)$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}
 speed = $(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/speed.py --elastic $(elastic)
-# Further arguments of speed.py, for bench-gpu and test-gpu.
+site = $(abspath $(CARGO_TARGET_DIR))/release/site
+finetune = PYTHONPATH=$(site) ELASTIC_PYTHON=$(ELASTIC_TEST_PYTHON) \
+	$(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/finetune.py $(1) --elastic $(elastic) $(SPEED)
+# Further arguments of speed.py or finetune.py, for bench-* and test-gpu.
 SPEED ?=
 
 train-1b: data
@@ -60,6 +63,21 @@ train-standin: data standin
 
 bench-gpu: standin venv
 	$(on_standin) $(speed) estimate $(SPEED)
+
+# The Python package with the programs that cargo builds, in a folder for PYTHONPATH.
+site: setup venv
+	cargo build --release --workspace --lib --bins
+	rm -rf $(site)
+	cp -r elastic/python/package $(site)
+	mkdir $(site)/_elastic/bin
+	ln -s ../../libelastic_native.so $(site)/_elastic/native.abi3.so
+	ln -s ../../../elastic $(site)/_elastic/bin/elastic
+
+bench-finetune: site
+	$(call finetune,estimate)
+
+bench-finetune-cpu: site
+	$(call finetune,time)
 
 # One test at a time, because each uses the first GPUs. T selects tests, and leaves out the timing,
 # which otherwise runs even after a failed test.

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import TypeVar
 
 from roofline import Json, step_bounds
 
@@ -32,6 +33,8 @@ ROWS = [*ONE_NODE, *(row + COPIES for row in ONE_NODE)]
 NODES = 4
 TIMEOUT_SECONDS = 1800
 
+Item = TypeVar("Item")
+
 
 class Failure(Exception):
     """A row has no result."""
@@ -41,6 +44,33 @@ def read_lines(path: Path, skipped: int = 0) -> list[Json]:
     """The complete lines of a file that is being written."""
     lines = path.read_text().split("\n")[skipped:-1] if path.exists() else []
     return [json.loads(line) for line in lines]
+
+
+def run_until(
+    command: list[str],
+    environment: dict[str, str],
+    folder: Path,
+    finished: Callable[[Path], list[Item] | None],
+) -> list[Item]:
+    """Kills the job once `finished` has a result: the final digest would take minutes."""
+    with open(folder / "log", "w") as log:
+        job = subprocess.Popen(
+            command, env=environment, stdout=log, stderr=log, start_new_session=True
+        )
+    try:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while True:
+            is_over = job.poll() is not None or time.monotonic() > deadline
+            if result := finished(folder):
+                return result
+            if is_over:
+                output = (folder / "log").read_text()[-3000:]
+                raise Failure(f"{' '.join(command)} did not train:\n{output}")
+            time.sleep(0.3)
+    finally:
+        if job.poll() is None:
+            os.killpg(job.pid, signal.SIGKILL)
+        job.wait()
 
 
 @dataclass(frozen=True)
@@ -102,7 +132,6 @@ class Job:
         return done.stdout
 
     def run(self, finished: Callable[[Path], list[Json] | None], is_dry: bool) -> list[Json]:
-        """Kills the job once `finished` has a result: the final digest would take minutes."""
         with TemporaryDirectory(ignore_cleanup_errors=True) as name:
             folder = Path(name)
             (folder / "text.txt").write_text("".join(f"{n * n} " for n in range(100_000)))
@@ -115,19 +144,4 @@ class Job:
                 environment["NCCL_DOUBLE_DRY"] = environment["ELASTIC_FAULT_ZERO_WEIGHTS"] = "1"
                 environment["NCCL_DOUBLE_MEMORY"] = str(1 << 40)
                 environment["NCCL_DOUBLE_TRACE"] = f"{folder}/trace.jsonl"
-            with open(folder / "log", "w") as log:
-                job = subprocess.Popen(
-                    command, env=environment, stdout=log, stderr=log, start_new_session=True
-                )
-            try:
-                deadline = time.monotonic() + TIMEOUT_SECONDS
-                while not (result := finished(folder)):
-                    if job.poll() is not None or time.monotonic() > deadline:
-                        output = (folder / "log").read_text()[-3000:]
-                        raise Failure(f"{' '.join(command)} did not train:\n{output}")
-                    time.sleep(0.3)
-                return result
-            finally:
-                if job.poll() is None:
-                    os.killpg(job.pid, signal.SIGKILL)
-                job.wait()
+            return run_until(command, environment, folder, finished)
