@@ -237,7 +237,7 @@ fn joined(entries: &[(f64, PathBuf)]) -> String {
 }
 
 /// A worker that does not use the engine may read raw files itself.
-fn has_own_reader(config: &Config) -> bool {
+pub(super) fn has_own_reader(config: &Config) -> bool {
     config.is_script()
         || config.elastic.worker_bin.is_some()
             && config.model.footprint.is_none()

@@ -15,6 +15,7 @@ use job::NodeId;
 use super::{
     absolute,
     addresses::{DEFAULT_PORT, address, host_name, named, names_this_node},
+    dataset::has_own_reader,
     initial, node_folder, script,
 };
 use crate::{
@@ -30,7 +31,8 @@ pub(super) fn options(
     args: &RunArgs,
     resolved: &Resolved,
 ) -> Result<(Options, Option<Size>), String> {
-    let mut config = match resolved.config.is_script() {
+    // A job without the engine has no revision, so its slow bucket need not be read.
+    let mut config = match has_own_reader(&resolved.config) {
         true => resolved.config.clone(),
         false => resolved.start().with_revision(&resolved.config),
     };
