@@ -44,6 +44,11 @@ fn shard() {
 }
 
 #[test]
+fn frozen_weights() {
+    pytest(&["test_frozen.py"]);
+}
+
+#[test]
 fn rounds() {
     pytest(&["test_rounds.py", "test_calls.py"]);
 }

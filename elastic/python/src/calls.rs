@@ -132,6 +132,7 @@ calls! {
         fn bind(collectives: Collectives, places: Vec<(Vec<usize>, Vec<usize>)>);
         fn write_initial(unit: usize, parts: Vec<(usize, usize, usize, Block)>);
         fn forget_sources();
+        fn keep_weights(keeps: bool);
         fn backward_round(step: u64, waves: Vec<Wave>) -> Vec<(f64, u64)>;
         fn try_round(first: u32) -> Option<RoundTrial>;
         fn compute_seconds() -> f64;

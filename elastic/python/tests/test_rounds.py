@@ -12,6 +12,7 @@ from harness import ELASTIC, PROGRAMS, PYTHON, SCRIPTS, Process, chaos, run
 
 SCRIPT = SCRIPTS / "interleaved.py"
 KEY = "--parallelism.fsdp_max_micro_batches"
+RESHARDS = "--parallelism.fsdp_reshard_after_forward=always"
 TURNED_OFF = "from now on each micro-batch runs alone"
 
 
@@ -132,10 +133,14 @@ def test_campaign_any_round_on_any_mesh_has_the_same_bits(model: str) -> None:
     sums = f"--training.mixed_precision_reduce={rng.choice(['float32', 'bfloat16'])}"
     size, nodes, workers = rng.choice([2, 3, 4, 8, 16]), *rng.choice([(2, 1), (3, 1), (2, 2)])
     print(env, sums, size, nodes, workers)
-    output = job(model, size, sums, f"--nproc-per-node={workers}", nodes=nodes, **env)
+    keys = [sums, f"--nproc-per-node={workers}"]
+    output = job(model, size, *keys, RESHARDS, nodes=nodes, **env)
     assert "share each all-gather" in output and "a round" not in output, output
     assert TURNED_OFF not in output
     assert digests(output) == digests(job(model, 1, sums, nodes=1, **env))
+    if model in ("lora", "reference"):
+        kept = job(model, size, *keys, nodes=nodes, **env)
+        assert "keeps the frozen weights" in kept and digests(kept) == digests(output)
 
 
 def test_campaign_rounds_keep_the_bits_through_a_resize_a_kill_and_a_join() -> None:

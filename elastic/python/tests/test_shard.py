@@ -293,6 +293,7 @@ def test_campaign_no_rank_holds_the_whole_model_from_loading_to_saving() -> None
     base = {f"{at}.weight": torch.randn(1024, 1024) / 1000 for at in range(64)}
     save_file(base, "base/model.safetensors")
     flags = ["--min-nodes=4", "--elastic.peer_copies=off", "--checkpoint.enable=false"]
+    flags.append("--parallelism.fsdp_reshard_after_forward=always")
     run(4, *flags, SCRIPTS / "large.py").finish()
     grown = sorted(int(path.read_text().split()[-1]) for path in Path().glob("grown-*"))[-4:]
     assert 64 << 20 <= grown[0] and grown[-1] < 128 << 20, grown

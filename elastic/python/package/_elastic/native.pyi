@@ -1,4 +1,5 @@
 from collections.abc import Sequence
+from typing import Any
 
 DEFAULT_SEED: int
 GATHER_LIMIT: int
@@ -17,6 +18,7 @@ class Worker:
 class Collectives:
     def fetch(self, unit: int, backward: bool, trained: object, frozen: object) -> bool: ...
     def wait(self, unit: int) -> bool: ...
+    def whole_frozen(self, unit: int) -> tuple[Any, int, int, str] | None: ...
     def finish(self, unit: int, sums: Sequence[object]) -> bool: ...
 
 class Examples:

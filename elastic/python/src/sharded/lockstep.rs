@@ -40,6 +40,9 @@ pub(super) struct Cuts {
     pub(super) splits: Splits,
 }
 
+/// The parts of a unit that are being gathered.
+type Gathering = Pending<Vec<(Block, Splits)>>;
+
 /// What becomes of a round's gradients.
 #[derive(Clone)]
 pub(super) enum Sink {
@@ -65,6 +68,10 @@ pub(super) struct Lockstep {
     sums: Vec<Accumulator<Block>>,
     /// With their units, oldest first.
     scattering: VecDeque<(usize, ReduceScatter<Block>)>,
+    /// The script's own loop runs the passes, and an exception would end it.
+    pub(super) always_confirms: bool,
+    /// The units that were gathered since the last negotiation.
+    unconfirmed: BTreeSet<usize>,
     round: Option<Round>,
 }
 
@@ -75,9 +82,9 @@ struct Round {
     sink: Sink,
     deadline: Instant,
     /// Into the model's memory.
-    gathering: BTreeMap<usize, Pending<Both<Block>>>,
+    gathering: BTreeMap<usize, Gathering>,
     /// The latest gather that only other ranks wanted.
-    serving: Option<Pending<Both<Block>>>,
+    serving: Option<Gathering>,
     unreduced: BTreeSet<usize>,
     /// Those of `unreduced` that this rank has finished, with its sum for each wave. `None` stands
     /// for zeros.
@@ -91,6 +98,8 @@ struct Round {
 struct Message {
     /// Whether it is for a backward pass, and the unit.
     wanted: Option<(bool, usize)>,
+    /// The parts of that unit that it lacks.
+    parts: Both<bool>,
     /// `None` once its micro-batch is over.
     finished: Option<Vec<usize>>,
 }
@@ -106,21 +115,24 @@ pub(crate) struct Collectives {
 #[pymethods]
 impl Collectives {
     /// Starts to gather a unit's weights into this memory, which stays until `wait` has returned.
+    /// The rank needs no part for which it passes `None`.
     fn fetch(
         &self,
         py: Python,
         unit: usize,
         backward: bool,
-        trained: Memory,
-        frozen: Memory,
+        trained: Option<Memory>,
+        frozen: Option<Memory>,
     ) -> bool {
         self.communicate(py, move |lockstep, round| {
-            let mut into = Some([trained.block(lockstep.kind), frozen.block(Dtype::F32)]);
+            let parts = [trained.is_some(), frozen.is_some()];
+            let trained = trained.map(|memory| memory.block(lockstep.kind));
+            let mut into = Some([trained, frozen.map(|memory| memory.block(Dtype::F32))]);
             while into.is_some() {
                 let finished = Some(round.finished.keys().copied().collect());
                 lockstep.negotiate(
                     round,
-                    &Message { wanted: Some((backward, unit)), finished },
+                    &Message { wanted: Some((backward, unit)), parts, finished },
                     &mut into,
                 )?;
             }
@@ -130,17 +142,48 @@ impl Collectives {
 
     /// Waits for the unit's gather, if one is under way.
     fn wait(&self, py: Python, unit: usize) -> bool {
-        self.communicate(py, move |_, round| {
-            Ok(round.gathering.remove(&unit).map(Pending::wait).transpose().map(drop)?)
+        // With kept weights, most calls have nothing to wait for, and need no other thread.
+        let is_ready = |lockstep: &Lockstep| {
+            let has_unit = |round: &Round| {
+                let is_pending = round.gathering.contains_key(&unit);
+                round.error.is_none() && !is_pending && !lockstep.must_confirm(round, unit)
+            };
+            lockstep.poll().is_ok() && lockstep.round.as_ref().is_some_and(has_unit)
+        };
+        py.detach(|| self.lock().as_ref().is_some_and(is_ready))
+            || self.communicate(py, move |lockstep, round| {
+                // Usually, the negotiation for the next unit has confirmed it.
+                if lockstep.must_confirm(round, unit) {
+                    let finished = Some(round.finished.keys().copied().collect());
+                    let message = Message { wanted: None, parts: [false; 2], finished };
+                    lockstep.negotiate(round, &message, &mut None)?;
+                }
+                round.gathering.remove(&unit).map(Pending::wait).transpose()?;
+                lockstep.poll()
+            })
+    }
+
+    /// A unit's frozen weights in this rank's own shard, if that has all of them. They stay there
+    /// until the generation ends.
+    fn whole_frozen(&self, py: Python, unit: usize) -> Option<Block> {
+        py.detach(|| {
+            let guard = self.lock();
+            let lockstep = guard.as_ref().filter(|lockstep| lockstep.groups.is_none())?;
+            let [_, frozen] = lockstep.round.as_ref()?.own.get(unit)?;
+            Some(frozen.clone())
         })
     }
 
     /// Takes a unit's whole gradient: this rank's sum for each wave.
     fn finish(&self, py: Python, unit: usize, sums: Vec<Option<Memory>>) -> bool {
         py.detach(|| {
-            self.step(|_, round| {
+            self.step(|lockstep, round| {
                 if round.unreduced.contains(&unit) {
                     round.finished.insert(unit, sums);
+                    // With kept weights, no negotiation would follow before the pass ends.
+                    if lockstep.groups.is_none() {
+                        lockstep.reduce(round, unit)?;
+                    }
                 }
                 Ok(())
             })
@@ -204,8 +247,39 @@ impl Lockstep {
         [kind, sum_kind]: [Dtype; 2],
         device: Device,
     ) -> Self {
-        let (sums, scattering) = Default::default();
-        Self { groups, units, kind, sum_kind, device, monitor: None, sums, scattering, round: None }
+        Self {
+            groups,
+            units,
+            kind,
+            sum_kind,
+            device,
+            monitor: None,
+            sums: Vec::new(),
+            scattering: VecDeque::new(),
+            always_confirms: false,
+            unconfirmed: BTreeSet::new(),
+            round: None,
+        }
+    }
+
+    /// Whether the script must never see the result of an aborted gather, because its pass cannot
+    /// be dropped and repeated as a step's can. On a GPU, waiting for a gather only orders the
+    /// streams, and one rank's abort lets the others' kernels end too. So each rank completes its
+    /// gathers before it negotiates, and a negotiation proves that all of them have succeeded.
+    fn confirms(&self, round: &Round) -> bool {
+        self.always_confirms || matches!(round.sink, Sink::Nowhere)
+    }
+
+    fn must_confirm(&self, round: &Round, unit: usize) -> bool {
+        self.confirms(round) && self.unconfirmed.contains(&unit)
+    }
+
+    /// Reports progress, and fails once the generation is over. With kept weights, no collective
+    /// would show that before the round ends. A round without other ranks has one micro-batch.
+    fn poll(&self) -> Result<()> {
+        let Some(monitor) = &self.monitor else { return Ok(()) };
+        monitor.progress();
+        Error::poll(&|| self.groups.is_some() && monitor.is_aborted())
     }
 
     fn rank(&self) -> usize {
@@ -265,9 +339,9 @@ impl Lockstep {
     pub(super) fn end_round(&mut self) -> Result<()> {
         let Some(mut round) = self.round.take() else { return Ok(()) };
         let mut served = round.error.take().map_or(Ok(false), Err);
+        let done = Message { wanted: None, parts: [false; 2], finished: None };
         while let Ok(false) = served {
-            served =
-                self.negotiate(&mut round, &Message { wanted: None, finished: None }, &mut None);
+            served = self.negotiate(&mut round, &done, &mut None);
         }
         let drained = round.drain();
         served.and(drained)
@@ -278,13 +352,18 @@ impl Lockstep {
         &mut self,
         round: &mut Round,
         own: &Message,
-        into: &mut Option<Both<Block>>,
+        into: &mut Option<Both<Option<Block>>>,
     ) -> Result<bool> {
         self.monitor.iter().for_each(Monitor::progress);
+        let confirms = self.confirms(round);
         let gathered;
         let all = match &mut self.groups {
             Some(groups) => {
+                if confirms && !self.unconfirmed.is_empty() {
+                    groups.gather.synchronize_own(round.deadline)?;
+                }
                 gathered = all_gather(&mut *groups.talk, own, round.deadline)?;
+                self.unconfirmed.clear();
                 &gathered[..]
             }
             None => std::slice::from_ref(own),
@@ -292,8 +371,9 @@ impl Lockstep {
         let time =
             |&(backward, unit): &(bool, usize)| (backward, if backward { !unit } else { unit });
         if let Some((_, unit)) = all.iter().filter_map(|message| message.wanted).min_by_key(time) {
-            let is_wanted = own.wanted.is_some_and(|(_, wanted)| wanted == unit);
-            self.gather(round, unit, into.take_if(|_| is_wanted))?;
+            let wants = |message: &Message| message.wanted.is_some_and(|(_, of)| of == unit);
+            let parts = [0, 1].map(|at| all.iter().any(|one| wants(one) && one.parts[at]));
+            self.gather(round, unit, parts, into.take_if(|_| wants(own)))?;
             // The last round's final sums are large. Their hops end during this forward pass, so
             // that they are freed before the loss needs the most memory.
             round.gathers += 1;
@@ -310,33 +390,44 @@ impl Lockstep {
         Ok(running.is_empty())
     }
 
-    fn gather(&mut self, round: &mut Round, unit: usize, into: Option<Both<Block>>) -> Result<()> {
-        let (is_wanted, rank, [trained, frozen]) = (into.is_some(), self.rank(), &self.units[unit]);
-        let mut whole = match into {
-            Some(whole) => whole,
-            None => {
-                round.serving.take().map(Pending::wait).transpose()?;
-                let empty = |cuts: &Cuts, kind| Block::empty(cuts.range.len(), kind, self.device);
-                [empty(trained, self.kind)?, empty(frozen, Dtype::F32)?]
+    /// Gathers the `parts` that any rank lacks. This one may want only some of them, or none.
+    fn gather(
+        &mut self,
+        round: &mut Round,
+        unit: usize,
+        parts: Both<bool>,
+        into: Option<Both<Option<Block>>>,
+    ) -> Result<()> {
+        let is_wanted = into.is_some();
+        if !is_wanted {
+            round.serving.take().map(Pending::wait).transpose()?;
+        }
+        let mut wholes = Vec::new();
+        for (at, into) in into.unwrap_or_default().into_iter().enumerate() {
+            let Cuts { range, splits } = &self.units[unit][at];
+            if parts[at] && !range.is_empty() {
+                let kind = [self.kind, Dtype::F32][at];
+                let whole =
+                    into.map_or_else(|| Block::empty(range.len(), kind, self.device), Ok)?;
+                whole.slice(splits[self.rank()].clone())?.copy_from(&round.own[unit][at])?;
+                wholes.push((whole, Arc::clone(splits)));
             }
-        };
-        let (splits, deadline) =
-            ([trained, frozen].map(|cuts| Arc::clone(&cuts.splits)), round.deadline);
-        for ((whole, splits), own) in whole.iter().zip(&splits).zip(&round.own[unit]) {
-            whole.slice(splits[rank].clone())?.copy_from(own)?;
         }
         let Some(groups) = &mut self.groups else { return Ok(()) };
+        if groups.gather.is_stream_ordered() {
+            self.unconfirmed.insert(unit);
+        }
+        let deadline = round.deadline;
         let pending = groups.gather.start(move |comm| {
-            for (whole, splits) in
-                whole.iter_mut().zip(&splits).filter(|(whole, _)| !whole.is_empty())
-            {
+            for (whole, splits) in &mut wholes {
                 comm.all_gather(whole.view_mut()?, splits, deadline)?;
             }
-            Ok(whole)
+            Ok(wholes)
         });
-        match is_wanted {
-            true => drop(round.gathering.insert(unit, pending)),
-            false => round.serving = Some(pending),
+        if is_wanted {
+            round.gathering.insert(unit, pending);
+        } else {
+            round.serving = Some(pending);
         }
         Ok(())
     }

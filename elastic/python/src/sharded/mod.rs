@@ -87,6 +87,8 @@ pub(crate) struct Shards {
     rounds: Vec<Round>,
     round_size: u32,
     sizing: Sizing,
+    /// Python keeps the units gathered, and runs a round's micro-batches one after the other.
+    keeps: bool,
     /// This rank's shard of the prepared gradient.
     gradient: Option<(Sharded<Block>, Directions<Block>)>,
     /// The trained parameters that Muon updates, and how this generation gathers them.
@@ -202,6 +204,7 @@ impl Shards {
             rounds: Vec::new(),
             round_size: 1,
             sizing: Sizing::default(),
+            keeps: false,
             gradient: None,
             muon: replica.plan_muon()?.into_keys().collect(),
             matrices: None,

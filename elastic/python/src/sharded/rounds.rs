@@ -3,6 +3,8 @@
 //! The script's code runs interleaved in a round, which changes the result if it keeps state where
 //! Python's `lanes` cannot switch it. So a trial precedes the first round, and follows each
 //! integrity check. Rounds of one are the reference: a step that fails in larger ones is repeated.
+//!
+//! A rank that has room to keep all units gathered needs no interleaving, and so no trial.
 
 use std::time::Instant;
 
@@ -28,6 +30,7 @@ use crate::{
 
 /// Rounds are turned off if they raise an exception twice within so many steps.
 const RECURRENCE: u64 = 16;
+const KEEPS: &str = "each rank keeps the frozen weights";
 
 /// Python's `RoundTrial`.
 #[derive(Clone, FromPyObject, Serialize, Deserialize)]
@@ -54,16 +57,20 @@ struct Findings {
     is_off: bool,
     /// After running out of memory: the largest round, and the most shards that it applies to.
     limit: Option<(u32, u32)>,
+    /// The most shards with which keeping the weights has run out of memory.
+    too_few_shards: Option<u32>,
     activations: Activations,
 }
 
 #[derive(Default)]
 pub(super) struct Sizing {
     findings: Findings,
-    /// Of this generation, if it may have rounds.
+    /// Of this generation, if it may have rounds or keep its weights.
     costs: Option<(Model, Machine)>,
-    /// The size that this rank has last announced.
-    shown: Option<u32>,
+    /// If the weights fit: a rank's estimated peak with them, and the configured limit of a round.
+    kept: Option<(f64, u32)>,
+    /// The size that this rank has last announced, and whether it kept the weights.
+    shown: Option<(u32, bool)>,
 }
 
 struct Choice {
@@ -72,6 +79,7 @@ struct Choice {
     wanted: u32,
     /// A rank's estimated peak in rounds of `size`.
     bytes: f64,
+    keeps: bool,
 }
 
 impl Findings {
@@ -82,6 +90,7 @@ impl Findings {
             raised: self.raised.max(other.raised),
             is_off: self.is_off || other.is_off,
             limit: self.limit.into_iter().chain(other.limit).min(),
+            too_few_shards: self.too_few_shards.max(other.too_few_shards),
             activations: self.activations.max(other.activations),
         }
     }
@@ -92,13 +101,7 @@ impl Sizing {
         self.costs = None;
         // Smaller shards leave more memory.
         self.findings.limit.take_if(|(_, shards)| mesh.shards > *shards);
-    }
-
-    pub(super) fn connect(&mut self, mut model: Model, machine: Machine) {
-        // All ranks must choose alike, also if their nodes have different sizes.
-        model.run.node = machine.ranks;
-        let has_rounds = model.script.is_some_and(|script| script.max_round > 1);
-        self.costs = (has_rounds && model.max_round > 1).then_some((model, machine));
+        self.findings.too_few_shards.take_if(|shards| mesh.shards > *shards);
     }
 
     /// The script's `reported` sizes, with what its rounds have shown.
@@ -113,10 +116,20 @@ impl Sizing {
         let (model, machine) = self.costs.as_ref()?;
         let model =
             Model { script: model.script.map(|script| self.memory(script)), ..model.clone() };
+        if let Some((bytes, limit)) = self.kept.filter(|_| self.findings.too_few_shards.is_none()) {
+            let limit = model.script.map_or(limit, |script| script.max_round.min(limit));
+            let size = model.kept_round(mesh, workload, limit);
+            return Some(Choice { size, wanted: size, bytes, keeps: true });
+        }
         let budget = machine.round_budget(model.memory(mesh, 1).total());
         let size = model.round_size(mesh, workload, budget);
         let wanted = model.round_size(mesh, workload, u64::MAX);
-        Some(Choice { size, wanted, bytes: model.memory(mesh, size).total() })
+        Some(Choice { size, wanted, bytes: model.memory(mesh, size).total(), keeps: false })
+    }
+
+    /// After a rank that keeps its weights has run out of memory.
+    pub(super) fn stop_keeping(&mut self, mesh: Mesh) {
+        self.findings.too_few_shards = Some(mesh.shards);
     }
 
     /// After a round of `size` has run out of memory. Returns the new limit.
@@ -128,28 +141,57 @@ impl Sizing {
 }
 
 impl ScriptTrainer<Shards> {
+    /// At the start of a generation.
+    pub(super) fn prepare_rounds(&mut self, mut model: Model, machine: Machine) {
+        // All ranks must choose alike, also if their nodes have different sizes.
+        model.run.node = machine.ranks;
+        let limit = self.config.parallelism.fsdp_max_micro_batches.unwrap_or(u32::MAX);
+        let kept = model.kept_memory(self.mesh, &machine).map(|memory| (memory.total(), limit));
+        let has_rounds = model.script.is_some_and(|script| script.max_round > 1);
+        let interleaves = has_rounds && model.max_round > 1 && self.mesh.shards > 1;
+        let sizing = &mut self.strategy.sizing;
+        sizing.costs = (interleaves || kept.is_some()).then_some((model, machine));
+        sizing.kept = kept;
+    }
+
+    pub(super) fn set_keeping(&mut self, keeps: bool) -> Result<()> {
+        if std::mem::replace(&mut self.strategy.keeps, keeps) != keeps {
+            self.replica.keep_weights(keeps)?;
+        }
+        Ok(())
+    }
+
     /// Deals the next step's micro-batches in the largest rounds that fit. Every rank calls it.
     pub(super) fn choose_round_size(
         &mut self,
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        if self.strategy.sizing.costs.is_none() || self.mesh.shards == 1 {
+        if self.strategy.sizing.costs.is_none() {
             return Ok(());
         }
         let choose = |shards: &Shards| shards.sizing.choose(shards.mesh, &shards.workload);
         let findings = self.share_findings(mesh, deadline)?;
-        if findings.tried.is_none() && choose(&self.strategy).is_some_and(|choice| choice.size > 1)
-        {
+        let interleaves = |choice: Choice| choice.size > 1 && !choice.keeps;
+        if findings.tried.is_none() && choose(&self.strategy).is_some_and(interleaves) {
             self.try_rounds(mesh, deadline)?;
         }
-        let Some(Choice { size, wanted, bytes }) = choose(&self.strategy) else { return Ok(()) };
+        let Some(Choice { size, wanted, bytes, keeps }) = choose(&self.strategy) else {
+            return Ok(());
+        };
+        self.set_keeping(keeps)?;
         self.strategy.set_round_size(size);
-        if size > 1 {
+        if size > 1 && !keeps {
             self.strategy.sizing.findings.used = Some(self.progress().step.next());
         }
-        if self.rank == 0 && wanted > 1 && self.strategy.sizing.shown.replace(size) != Some(size) {
+        let is_notable = self.rank == 0 && (wanted > 1 || (keeps && self.mesh.shards > 1));
+        if is_notable && self.strategy.sizing.shown.replace((size, keeps)) != Some((size, keeps)) {
             let mut text = match size {
+                1 if keeps => KEEPS.to_owned(),
+                _ if keeps => format!(
+                    "{KEEPS}, and {size} micro-batches share each all-gather and reduce-scatter of \
+                     the trained ones"
+                ),
                 1 => "each micro-batch has its own all-gathers".to_owned(),
                 _ => format!("{size} micro-batches share each all-gather"),
             };
@@ -170,7 +212,7 @@ impl ScriptTrainer<Shards> {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        if self.strategy.sizing.costs.is_some() {
+        if self.strategy.sizing.costs.is_some() && self.mesh.shards > 1 {
             let findings = self.share_findings(mesh, deadline)?;
             if !findings.is_off && findings.used > findings.tried {
                 self.try_rounds(mesh, deadline)?;
@@ -243,15 +285,16 @@ impl ScriptTrainer<Shards> {
         }
     }
 
-    /// Returns whether the step must be repeated, in which case it has smaller rounds now. Rounds
-    /// of one then show whether an exception is the script's or a machine's. Every rank calls it.
+    /// Returns whether the step must be repeated, in which case it has smaller rounds now, or no
+    /// longer keeps its weights. Rounds of one then show whether an exception is the script's or a
+    /// machine's. Every rank calls it.
     pub(super) fn shrink_failed_rounds(
         &mut self,
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<bool> {
         let size = self.strategy.round_size;
-        if size == 1 {
+        if size == 1 && !self.strategy.keeps {
             return Ok(false);
         }
         let raised = self.failed.as_ref().map(|failed| failed.raised.clone());
@@ -265,14 +308,23 @@ impl ScriptTrainer<Shards> {
         let first =
             all.iter().enumerate().find_map(|(rank, (raised, _))| Some((rank, raised.as_ref()?)));
         let Some((rank, raised)) = first else { return Ok(false) };
-        if all.iter().any(|(_, has_dead_gpu)| *has_dead_gpu) {
+        let is_out_of_memory = raised.signature == OUT_OF_MEMORY;
+        if all.iter().any(|(_, has_dead_gpu)| *has_dead_gpu) || (size == 1 && !is_out_of_memory) {
             return Ok(false);
         }
 
         let step = self.progress().step.next();
         let node = &self.node;
         let sizing = &mut self.strategy.sizing;
-        let (size, line) = if raised.signature == OUT_OF_MEMORY {
+        let stops_keeping = is_out_of_memory && self.strategy.keeps;
+        let (size, line) = if stops_keeping {
+            sizing.stop_keeping(self.mesh);
+            let text = format!(
+                "node {node} ran out of memory in step {step}, so the ranks no longer keep the \
+                 weights gathered"
+            );
+            (1, format!("elastic: note: {text}\n"))
+        } else if is_out_of_memory {
             let half = sizing.halve(size, self.mesh);
             let text = format!(
                 "a round of {size} micro-batches ran out of memory on node {node} in step {step}, \
@@ -296,6 +348,10 @@ impl ScriptTrainer<Shards> {
         self.failed = None;
         self.replica.release()?;
         self.strategy.set_round_size(size);
+        if stops_keeping {
+            self.set_keeping(false)?;
+            self.choose_round_size(mesh, deadline)?;
+        }
         Ok(true)
     }
 }

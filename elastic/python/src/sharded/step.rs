@@ -48,6 +48,11 @@ impl Shards {
         let mut lockstep = self.collectives.lock();
         match work(lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?) {
             // The other ranks wait in a collective, so it takes a new generation.
+            Err(error) if self.keeps && is_device_full(&error) => {
+                self.sizing.stop_keeping(self.mesh);
+                tracing::warn!(%error, "no longer keeping the weights gathered");
+                Err(TrainerError::Aborted)
+            }
             Err(error) if self.round_size > 1 && is_device_full(&error) => {
                 let limit = self.sizing.halve(self.round_size, self.mesh);
                 tracing::warn!(%error, limit, "making rounds smaller");
@@ -165,7 +170,7 @@ impl ScriptTrainer<Shards> {
     pub(super) fn compute_gradient(&mut self, cx: &mut Context) -> Result<Vec<u8>> {
         let Context { abort, deadline, .. } = *cx;
         self.choose_round_size(cx.comm, deadline)?;
-        // Each repetition has smaller rounds.
+        // Each repetition keeps fewer weights, or has smaller rounds.
         let (trained, sums) = loop {
             let result = self.run_rounds(cx)?;
             if !self.shrink_failed_rounds(cx.comm, deadline)? {

@@ -88,11 +88,28 @@ impl Strategy for Shards {
         let model = trainer.config.cost_model(trainer.mesh).map_err(fatal)?;
         let machine =
             Machine::of(&Node::merge(ranks)).ok_or_else(|| fatal("a mesh has no ranks"))?;
-        trainer.strategy.sizing.connect(model, machine);
+        trainer.prepare_rounds(model, machine);
+        trainer.set_keeping(false)?;
         let cluster = trainer.protection.cluster.as_ref();
         let cluster = cluster.ok_or_else(|| fatal("the ranks have not met"))?;
         let monitor = trainer.replica.monitor.clone();
-        trainer.strategy.connect_groups(mesh, cluster, monitor, deadline).map_err(failed)
+        trainer.strategy.connect_groups(mesh, cluster, monitor, deadline).map_err(failed)?;
+        let has_own_loop = trainer.steps_optimizer;
+        trainer.strategy.lockstep(|all| {
+            all.always_confirms = has_own_loop;
+            Ok(())
+        })
+    }
+
+    fn start_alone(trainer: &mut ScriptTrainer<Self>) {
+        // Only a job recovers wherever a GPU runs out of memory, so none of it counts as spare.
+        let machine = Machine::new(1, trainer.sizes.gpu.map(|_| 0), trainer.host_memory);
+        // Only `elastic run` names the script.
+        let mut config = trainer.config.clone();
+        config.job.script.get_or_insert_default();
+        if let Ok(model) = config.cost_model(Mesh::SOLO) {
+            trainer.prepare_rounds(model, machine);
+        }
     }
 
     fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload) {

@@ -17,7 +17,9 @@ storages: dict[object, torch.UntypedStorage] = {}
 
 def count_layers(layer: torch.nn.Module, _: object) -> None:
     storages[layer] = layer.get_parameter("stacked").untyped_storage()
-    assert sum(storage.nbytes() > 0 for storage in storages.values()) <= 3
+    # A rank whose shard is the whole model computes on its frozen weights, and keeps the others.
+    is_whole = not layer.get_parameter("table").untyped_storage().resizable()
+    assert is_whole or sum(storage.nbytes() > 0 for storage in storages.values()) <= 3
 
 
 hooks = [layer.register_forward_pre_hook(count_layers) for layer in model.layers]

@@ -28,8 +28,8 @@ pub struct Evaluation {
     /// The most peer copies that a rank holds.
     pub copies: u32,
     pub tolerance: Tolerance,
-    /// Whether ZeRO-3 frees a unit's weights after each pass. Under `auto` it keeps them, as ZeRO-2
-    /// does, if they fit and that saves traffic.
+    /// Whether ZeRO-3 frees a unit's weights after each pass. Under `auto` or LoRA it keeps them,
+    /// as ZeRO-2 does, if they fit and that saves traffic.
     pub reshards: bool,
     /// The micro-batches that a rank runs together, and the bytes that it may take for that.
     pub round: u32,
@@ -57,6 +57,7 @@ pub struct Evaluation {
 struct Schedule<'a> {
     model: Model,
     memory: Memory,
+    peak: Memory,
     round: u32,
     round_budget: u64,
     transfers: Transfers<'a>,
@@ -85,7 +86,7 @@ impl Costs {
             .enumerate()
             .flat_map(|(at, node)| std::iter::repeat_n(at, node.ranks as usize));
         let sites = Sites { nodes: ranks.collect(), zones: zone_numbers(nodes) };
-        let Schedule { model, memory, round, round_budget, mut transfers } =
+        let Schedule { model, memory, peak, round, round_budget, mut transfers } =
             self.best_schedule(mesh, &sites);
         let (run, host_memory) = (&model.run, model.host_memory(mesh, &memory));
 
@@ -142,7 +143,7 @@ impl Costs {
             round,
             round_budget,
             memory,
-            peak: if round > 1 { model.memory(mesh, round) } else { memory },
+            peak,
             state: model.state(mesh),
             gradient,
             host_memory,
@@ -167,7 +168,8 @@ impl Costs {
         let mut model = self.model.clone();
         let batch = (self.micro_batches_on(mesh), self.machine.ranks);
         model.runs_mut().for_each(|run| (run.micro_batches, run.node) = batch);
-        let is_free = model.auto && !model.always_reshards && mesh.cuts() > 1;
+        let may_keep = (model.auto || model.frozen.is_some()) && !model.is_script;
+        let is_free = may_keep && !model.always_reshards && mesh.cuts() > 1;
         let keeping = (is_free && model.run.sharding == Sharding::Zero3 && model.run.reshards)
             .then(|| {
                 let mut model = model.clone();
@@ -184,13 +186,22 @@ impl Costs {
         keeping.filter(|keeping| sent(keeping) < sent(&resharding)).unwrap_or(resharding)
     }
 
-    fn schedule<'a>(&self, model: Model, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
+    fn schedule<'a>(&self, mut model: Model, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
+        let kept = model.kept_memory(mesh, &self.machine);
+        if kept.is_some() && mesh.cuts() > 1 {
+            model.runs_mut().for_each(|run| run.reshards = false);
+        }
         let (run, memory, backend) = (&model.run, model.memory(mesh, 1), backend(&model));
         let round_budget = self.machine.round_budget(memory.total());
         let round = match model.max_round {
+            // A script has this limit by default, and only for rounds that interleave.
+            ..=1 if kept.is_some() => model.kept_round(mesh, &run.sampled(mesh), u32::MAX),
             ..=1 => 1,
+            limit if kept.is_some() => model.kept_round(mesh, &run.sampled(mesh), limit),
             _ => model.round_size(mesh, &run.sampled(mesh), round_budget),
         };
+        let peak =
+            kept.unwrap_or_else(|| if round > 1 { model.memory(mesh, round) } else { memory });
         let mut transfers = run.transfers(mesh, sites, round, backend);
         if let Some(frozen) = &model.frozen {
             frozen.run.count_gathers(&mut transfers, mesh, (round, backend), false);
@@ -200,7 +211,7 @@ impl Costs {
             transfers
                 .scale_to(&Traffic { tensor: experts.traffic(run, mesh, dense.tensor), ..dense });
         }
-        Schedule { model, memory, round, round_budget, transfers }
+        Schedule { model, memory, peak, round, round_budget, transfers }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Kernels, ScriptMemory, USABLE_HOST};
+use super::{Kernels, Machine, ScriptMemory, USABLE_HOST};
 use crate::{
     Sharding,
     estimate::{Estimator, GpuOptions, Memory, Rates},
@@ -142,6 +142,23 @@ impl Model {
         let peak = |size| script.peak(&self.run, mesh, workload, size);
         let limit = self.max_round.min(script.max_round);
         self.run.largest_round(mesh, workload, (limit, budget), peak)
+    }
+
+    /// The peak of a script's rank if it keeps its weights gathered on such a `machine`: the frozen
+    /// ones for a generation, and the trained ones for a step. That takes the memory of rounds, and
+    /// like them it needs a script that can repeat a step after running out of memory.
+    #[must_use]
+    pub fn kept_memory(&self, mesh: Mesh, machine: &Machine) -> Option<Memory> {
+        let script = self.script.filter(|script| script.max_round > 1 && !self.always_reshards)?;
+        let kept = script.kept_peak(&self.run, mesh)?;
+        let needs = self.memory(mesh, 1).total();
+        (kept.total() <= needs + machine.round_budget(needs) as f64).then_some(kept)
+    }
+
+    /// The micro-batches that share a reduce-scatter on such a rank: all of its own, up to `limit`.
+    #[must_use]
+    pub fn kept_round(&self, mesh: Mesh, workload: &Workload, limit: u32) -> u32 {
+        self.run.largest_round(mesh, workload, (limit, 0), |_| Memory::default())
     }
 
     /// What a rank needs on any GPU and with any documents. Only this may refuse a job.

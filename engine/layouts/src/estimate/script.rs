@@ -129,6 +129,26 @@ impl ScriptMemory {
         peak.unwrap_or(memory((0.0, 0.0)))
     }
 
+    /// The peak of a rank that keeps all units gathered, and runs its micro-batches one after the
+    /// other. `None` if the trained weights are most of the traffic, which is better overlapped.
+    #[must_use]
+    pub fn kept_peak(&self, run: &Estimator, mesh: Mesh) -> Option<Memory> {
+        let UnitBytes { weights, gradients } = self.whole;
+        let alone = self.peak(run, mesh, &run.sampled(mesh), 1);
+        if mesh.cuts() == 1 {
+            // The model computes on the rank's own frozen weights.
+            return Some(Memory { weights: gradients as f64, ..alone });
+        }
+        // A partial sum on each level of the tree, and one that is being sent.
+        let sums = f64::from(run.turns(mesh).max(1).ilog2() + 2) * run.sum_bytes();
+        let kept = Memory {
+            weights: weights as f64,
+            gradients: alone.gradients + sums * elements(run, gradients),
+            ..alone
+        };
+        (gradients <= weights / 2).then_some(kept)
+    }
+
     /// The bytes of gradients and of activations at the head, at the last and the first block, and
     /// at the end of a round. The step's sums take so many bytes `before` and `after` it.
     fn moments(

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from .._inspection.processes import Processes
 from .._inspection.snapshot import Snapshot
 from .._inspection.source import LIBRARIES, names_of, own_methods, package
 from .._model.isolation import restore
+from .._model.units import is_compiled
 from .._process import device
 from .._sharding.passes import graph_of
 from .._training.scaler import Scaler
@@ -93,6 +95,12 @@ class TrainingStep(Accumulating):
         self.first_loss: Tensor | None = None
         # Undoes the running micro-batch, for as long as it may be restarted.
         self.undo: Callable[[], None] | None = None
+        # The stock `floating_point_ops` walks the whole model for a count that never changes.
+        count = getattr(trainer.model, "num_parameters", None)
+        self.cached_counts = {"num_parameters": cache(count)} if count else {}
+        # A compiled model passes assignments on to the one that it wraps.
+        if any(allowed.overrides(trainer, "floating_point_ops")) or is_compiled(trainer.model):
+            self.cached_counts = {}
 
     def count(self, batch: Any) -> int | None:
         _, items = self.samples(batch, torch.device("cpu"))
@@ -209,7 +217,8 @@ class TrainingStep(Accumulating):
         with patched(trainer.state, num_input_tokens_seen=0):
             trainer._track_num_input_tokens(batch)
             tokens = trainer.state.num_input_tokens_seen
-        metrics = float(trainer.floating_point_ops(batch)), tokens, of_trl
+        with patched(trainer.model, **self.cached_counts):
+            metrics = float(trainer.floating_point_ops(batch)), tokens, of_trl
         return loss.item() * (scale / self.weight(own)), self.weight(own), metrics
 
     def before_run(self, rehearse: Callable[[], None]) -> None:

@@ -6,6 +6,8 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from .absent import unguarded
+from .isolation import Copies
 from .state import uncompiled
 
 # The name of an object, and of its attribute.
@@ -14,13 +16,27 @@ SCALARS = {type(None), bool, int, float, str, np.float64, np.float32, np.int64, 
 ABSENT = object()
 
 
+def scalars_of(tables: Mapping[str, dict[str, Any]]) -> dict[Key, Any]:
+    return {
+        (owner, name): value
+        for owner, table in tables.items()
+        for name, value in table.items()
+        if type(value) in SCALARS and name[0] != "_"
+    }
+
+
 class Attributes:
     """Public scalar attributes of the model's modules and of `others`, and `requires_grad`."""
 
     def __init__(self, model: nn.Module, others: Mapping[str, object]) -> None:
         modules = {uncompiled(f"model.{name}."): one for name, one in model.named_modules()}
-        owners = {**modules, "config": getattr(model, "config", None), **others}
-        self.tables = {name: getattr(owner, "__dict__", {}) for name, owner in owners.items()}
+        owners = {"config": getattr(model, "config", None), **others}
+        self.of_modules = {name: vars(module) for name, module in modules.items()}
+        self.of_others = {name: getattr(owner, "__dict__", {}) for name, owner in owners.items()}
+        self.tables = self.of_modules | self.of_others
+        # There are many modules, and a body rarely changes one.
+        self.copies = Copies(list(self.of_modules.values()))
+        self.module_scalars = scalars_of(self.of_modules)
         self.parameters = {uncompiled(name): one for name, one in model.named_parameters()}
         self.ignored: set[Key] = set()
         self.changed: dict[Key, Any] = {}
@@ -29,13 +45,12 @@ class Attributes:
 
     def start(self) -> None:
         """Earlier changes are not the body's."""
-        self.seen: dict[Key, Any] = {
-            (owner, name): value
-            for owner, table in self.tables.items()
-            for name, value in table.items()
-            if type(value) in SCALARS and name[0] != "_"
-        }
-        self.seen |= {("", name): one.requires_grad for name, one in self.parameters.items()}
+        if not self.copies.is_current():
+            self.copies = Copies(self.copies.tables)
+            self.module_scalars = scalars_of(self.of_modules)
+        self.seen: dict[Key, Any] = self.module_scalars | scalars_of(self.of_others)
+        with unguarded():
+            self.seen |= {("", name): one.requires_grad for name, one in self.parameters.items()}
 
     def record(self) -> None:
         before = self.seen

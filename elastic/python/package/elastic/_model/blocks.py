@@ -13,6 +13,8 @@ from .._base.tensors import Memory, memory_of
 Part = tuple[Tensor | None, int, int, str]
 
 DTYPES = {"f32": torch.float32, "f64": torch.float64, "bf16": torch.bfloat16, "u8": torch.uint8}
+# In bytes. Kernels may round differently at another alignment.
+ALIGNMENT = 256
 # Elements of one integer sum. A GPU widens them first.
 CHUNK = 1 << 24
 
@@ -35,8 +37,8 @@ def uninitialized(nbytes: int, device: torch.device) -> Tensor:
         return resizable(nbytes, device)
     # PyTorch's posix_memalign never reuses a freed block for one of the same size, so the heap
     # would grow with each unit. numpy calls malloc.
-    block = np.empty(nbytes + 64, np.uint8)
-    start = -block.ctypes.data % 64
+    block = np.empty(nbytes + ALIGNMENT, np.uint8)
+    start = -block.ctypes.data % ALIGNMENT
     return torch.from_numpy(block[start : start + nbytes])
 
 

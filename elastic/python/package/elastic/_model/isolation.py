@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from operator import is_
 from typing import Any
 
@@ -30,6 +31,40 @@ def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
     return changed
 
 
+class Copies:
+    """Some dicts as they are now. Comparing them is much cheaper than copying them again."""
+
+    def __init__(self, tables: list[dict[Any, Any]]) -> None:
+        self.tables = tables
+        self.saved = [dict(table) for table in tables]
+        self.lengths = list(map(len, tables))
+        self.filled = list(filter(None, tables))
+        self.keys = list(chain.from_iterable(self.filled))
+        self.values = list(self.current_values())
+
+    def current_values(self) -> Iterator[object]:
+        return chain.from_iterable(map(dict.values, self.filled))
+
+    def is_current(self) -> bool:
+        return (
+            list(map(len, self.tables)) == self.lengths
+            and list(chain.from_iterable(self.filled)) == self.keys
+            and all(map(is_, self.current_values(), self.values))
+        )
+
+    def refreshed(self) -> "Copies":
+        return self if self.is_current() else Copies(self.tables)
+
+    def restore(self) -> bool:
+        """Returns whether any had changed."""
+        return not self.is_current() and restore(self.tables, self.saved)
+
+
+def tables_of(module: nn.Module) -> list[dict[Any, Any]]:
+    """The dicts of its attributes, buffers and hooks."""
+    return [vars(module), module._buffers, *(getattr(module, name) for name in HOOKS)]
+
+
 class Isolation:
     def __init__(self, *models: nn.Module) -> None:
         modules = [module for model in models for module in model.modules()]
@@ -37,6 +72,8 @@ class Isolation:
         self.namespaces: list[dict[str, Any]] = [vars(module) for module in modules]
         self.namespaces += [module._buffers for module in modules]
         self.hooks = [getattr(module, name) for module in modules for name in HOOKS]
+        # Of the namespaces and of the hooks, when `restoring` last began.
+        self.copies = [Copies(self.namespaces), Copies(self.hooks)]
         persistent = {
             id(buffer): (module, name)
             for module in modules
@@ -52,23 +89,26 @@ class Isolation:
     def buffers(self) -> list[Tensor]:
         return [getattr(module, name).data for module, name in self.owners]
 
+    def take_copies(self) -> list[Copies]:
+        self.copies = [copies.refreshed() for copies in self.copies]
+        return list(self.copies)
+
     @contextmanager
     def restoring(self, keeps_hooks: bool = False) -> Iterator[list[Tensor]]:
         """Restores attributes and buffers on exit. Yields the buffers' values on entry."""
-        saved = [namespace.copy() for namespace in self.namespaces]
-        hooks = [dict(table) for table in self.hooks]
+        saved = self.take_copies()
         values = [buffer.clone() for buffer in self.buffers()]
 
         def rewind() -> None:
+            namespaces, hooks = saved
             # transformers installs hooks in a forward pass, unless an attribute says that it has.
-            if restore(self.namespaces, saved) and not keeps_hooks:
-                restore(self.hooks, hooks)
+            if namespaces.restore() and not keeps_hooks:
+                hooks.restore()
             for buffer, value in zip(self.buffers(), values, strict=True):
                 buffer.copy_(value)
 
         def keep_attributes() -> None:
-            saved[:] = [namespace.copy() for namespace in self.namespaces]
-            hooks[:] = [dict(table) for table in self.hooks]
+            saved[:] = self.take_copies()
 
         try:
             with patched(self, rewind=rewind, keep_attributes=keep_attributes):

@@ -4,10 +4,13 @@ Freezing a parameter is allowed: it then has no gradient, as one that the loss d
 """
 
 from collections.abc import Iterator
+from operator import is_
+from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .isolation import Copies
 from .state import uncompiled
 
 ADVICE = (
@@ -25,6 +28,21 @@ class Trainable:
         self.parameters: dict[str, Tensor] = dict(model.named_parameters())
         self.requires_grad = {p for p in model.parameters() if p.requires_grad}
         self.places = self.current_places()
+        self.find_names()
+
+    def find_names(self) -> None:
+        """They hold for as long as the model has the same submodules and parameters."""
+        self.names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
+        self.modules = list(self.model.modules())
+        self.structure = Copies(self.current_tables())
+
+    def current_tables(self) -> list[dict[str, Any]]:
+        return [table for one in self.modules for table in (one._modules, one._parameters)]
+
+    def has_same_structure(self) -> bool:
+        # Deleting from a `ModuleList` gives it a new dict.
+        has_same_tables = all(map(is_, self.current_tables(), self.structure.tables))
+        return has_same_tables and self.structure.is_current()
 
     def current_places(self) -> dict[Tensor, tuple[int, int]]:
         """Each of the optimizer's parameters with its group and its index there."""
@@ -36,7 +54,9 @@ class Trainable:
             raise RuntimeError(f"{uncompiled(name)} was {change} during training, but {ADVICE}")
 
     def changes(self) -> Iterator[tuple[str, str]]:
-        names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
+        if not self.has_same_structure():
+            self.find_names()
+        names = self.names
         places = self.current_places()
         for name, p in self.parameters.items():
             if p not in self.places:

@@ -13,11 +13,9 @@ from torch import Tensor, nn
 
 from .._base.tensors import Memory, memory_of
 from .absent import hole
-from .blocks import resizable
+from .blocks import Part, resizable, tensor_of
 from .state import uncompiled
 
-# In bytes. Kernels may round differently at another alignment.
-ALIGNMENT = 256
 HUGE_PAGE = 2 << 20
 COMPUTE_DTYPES = (torch.float32, torch.bfloat16)
 
@@ -39,6 +37,7 @@ class Weight:
 
     def __post_init__(self) -> None:
         self.name, self.shape = self.names[0], self.parameter.shape
+        self.strides = torch.empty(self.shape, device="meta").stride()
         self.own_dtype = self.parameter.dtype
         self.nbytes = self.parameter.numel() * self.dtype.itemsize
 
@@ -101,28 +100,58 @@ class Unit:
     weights: list[Weight] = field(default_factory=list)
     # Bytes of its trained and of its frozen weights, with padding.
     sizes: tuple[int, int] = (0, 0)
-    room: Room | None = None
+    # By whether they are for the trained weights.
+    rooms: dict[bool, Room] = field(default_factory=dict)
+    views: dict[Weight, Tensor] = field(default_factory=dict)
+    # Whether the frozen weights have memory, and whether that is the rank's own shard.
+    has_frozen: bool = False
+    is_borrowed: bool = False
     is_shown: bool = False
 
-    def allocate(self, device: torch.device) -> list[Memory]:
-        if self.room is None:
-            start = -(-self.sizes[0] // ALIGNMENT) * ALIGNMENT
-            with torch.inference_mode(False):
-                self.room = Room(start + self.sizes[1], device)
-                self.parts = self.room.tensor[: self.sizes[0]], self.room.tensor[start:]
-                self.views = [w.within(self.parts[not w.is_trained]) for w in self.weights]
-        self.room.allocate()
-        return [memory_of(part) for part in self.parts]
+    def allocate(self, device: torch.device) -> tuple[Memory | None, Memory | None]:
+        """Returns the memory that has yet to be filled with trained and with frozen weights."""
+        trained = self.allocate_room(device, is_trained=True)
+        frozen = None if self.has_frozen else self.allocate_room(device, is_trained=False)
+        self.has_frozen = True
+        return trained, frozen
 
-    def free(self) -> None:
+    def allocate_room(self, device: torch.device, is_trained: bool) -> Memory | None:
+        if not (nbytes := self.sizes[not is_trained]):
+            return None
+        if is_trained not in self.rooms:
+            with torch.inference_mode(False):
+                self.rooms[is_trained] = Room(nbytes, device)
+                self.place(self.rooms[is_trained].tensor, is_trained)
+        self.rooms[is_trained].allocate()
+        return memory_of(self.rooms[is_trained].tensor)
+
+    def place(self, memory: Tensor, is_trained: bool) -> None:
+        self.views |= {w: w.within(memory) for w in self.weights if w.is_trained == is_trained}
+
+    def borrow(self, frozen: Part) -> None:
+        """Computes on the rank's own frozen weights from now on. They are aligned like a room."""
+        self.rooms.pop(False, None)
+        with torch.inference_mode(False):
+            self.place(tensor_of(frozen).view(torch.uint8), is_trained=False)
+        self.has_frozen = self.is_borrowed = True
+
+    def give_back(self) -> None:
+        """Lets go of borrowed weights, so that a new shard can take their memory."""
+        if self.is_borrowed:
+            self.views = {weight: view for weight, view in self.views.items() if weight.is_trained}
+            self.has_frozen = self.is_borrowed = False
+
+    def free(self, keeps_frozen: bool = False) -> None:
         self.hide()
-        if self.room is not None:
-            self.room.free()
+        for is_trained, room in self.rooms.items():
+            if is_trained or not keeps_frozen:
+                room.free()
+        self.has_frozen &= keeps_frozen or self.is_borrowed
 
     def show(self) -> None:
         if not self.is_shown:
             self.is_shown = True
-            for weight, view in zip(self.weights, self.views, strict=True):
+            for weight, view in self.views.items():
                 weight.show(view)
 
     def hide(self) -> None:

@@ -32,8 +32,9 @@ from .._model.absent import (
     storage_id,
     unguarded,
 )
+from .._model.blocks import ALIGNMENT
 from .._model.optimizers import members
-from .._model.units import ALIGNMENT, Weight
+from .._model.units import Weight
 from .._training.loop import Pause
 from .copying import Copying
 from .passes import hook
@@ -278,7 +279,7 @@ class Access:
             self.passes.current, self.passes.ahead = weight.unit, None
         self.passes.fetch(weight.unit)
         unit = self.owner.units[weight.unit]
-        self.recent[weight, dtype] = unit.views[unit.weights.index(weight)].to(dtype, copy=True)
+        self.recent[weight, dtype] = unit.views[weight].to(dtype, copy=True)
 
     def export_unit(self, weight: Weight) -> None:
         """Reads the optimizer's float32 values of the trained weights beside this one."""

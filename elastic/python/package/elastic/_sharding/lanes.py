@@ -19,7 +19,7 @@ from .._base.patching import patched, suspended_patches
 from .._model.absent import unguarded
 from .._model.units import Weight
 from .passes import Interrupted, Place
-from .switching import ProcessState, Tables, ThreadState, thread_state
+from .switching import Changes, ModelTables, ProcessState, ThreadState, UnseenChange, thread_state
 from .unit_gradients import Gradients, take_gradients
 
 if TYPE_CHECKING:
@@ -36,7 +36,9 @@ class Lane(Generic[Result]):
         self.is_cancelled = False
         # Its own view of the process, while it is paused.
         self.state = round.initial_state
-        self.tables: dict[int, dict[object, object]] = {}
+        self.tables: Changes = {}
+        # The units whose tables it is expected to use until its next pause.
+        self.scope = round.tables.everything
         self.gradients: dict[Weight, Tensor] = {}
         context = contextvars.copy_context()
         self.thread = Coroutine(lambda: context.run(self.run), round.script.idle_threads)
@@ -68,6 +70,7 @@ class Lane(Generic[Result]):
         if wanted == self.wanted:
             return False
         self.wanted = wanted
+        self.scope = self.next_scope()
         if wanted.is_backward:
             self.put_gradients_aside()
         with suspended_patches():
@@ -77,6 +80,17 @@ class Lane(Generic[Result]):
                 weight, gradient = self.gradients.popitem()
                 weight.parameter.grad = gradient
         return True
+
+    def next_scope(self) -> frozenset[int]:
+        """Between two units, those and the root. After a pass, the loss may use any."""
+        script = self.round.script
+        ahead = script.passes.ahead
+        if ahead is None or script.compares_all_units:
+            return self.round.tables.everything
+        # An earlier unit begins another pass.
+        if self.wanted._replace(unit=ahead).order() <= self.wanted.order():
+            return self.round.tables.everything
+        return frozenset([0, self.wanted.unit, ahead, script.passes.current])
 
     def put_gradients_aside(self) -> None:
         script = self.round.script
@@ -90,13 +104,16 @@ class Lane(Generic[Result]):
 
     def resume(self) -> None:
         tables = self.round.tables
+        scope = tables.everything if self.is_cancelled else self.scope
+        if not self.is_cancelled:
+            self.round.check_tables(scope, self.tables)
         tables.apply(self.tables)
         self.state.restore()
         try:
             self.thread.resume(Interrupted() if self.is_cancelled else None)
         finally:
             self.state = ProcessState(self.round.parameters)
-            self.tables = tables.take_changes(self.tables)
+            self.tables = tables.take_changes(scope, self.tables)
             # All threads share it, and its casts belong to one lane's graph.
             torch.clear_autocast_cache()
 
@@ -112,8 +129,13 @@ class Round(Generic[Result]):
         self.parameters = list(script.access.weights)
         self.initial_state: ProcessState = ProcessState(self.parameters)
         self.enter_thread_state: ThreadState = thread_state(script.device)
-        self.tables = Tables(script.micro_batch_tables())
+        self.tables = ModelTables(script.micro_batch_tables())
         self.lanes = [Lane(self, number) for number in range(size)]
+
+    def check_tables(self, scope: frozenset[int], own: Changes) -> None:
+        if self.tables.has_unseen_change(scope, own):
+            self.script.compares_all_units = True
+            raise UnseenChange("a micro-batch changed a unit that it was not about to run")
 
     def run(self, before_backward: Callable[[], None] = lambda: None) -> list[Result]:
         """Calls `before_backward` once, when no lane is in a forward pass any more."""
@@ -142,6 +164,7 @@ class Round(Generic[Result]):
                 self.initial_state.restore()
                 for lane in lanes:
                     lane.gradients.clear()
+        self.check_tables(self.tables.everything, {})
         for lane in lanes:
             self.tables.commit(lane.tables)
         return [lane.result for lane in lanes]

@@ -1,7 +1,8 @@
 """Hooks that gather a unit's weights when a pass reaches it, and hand over its gradient.
 
-A rank has the root's weights, those of the unit that runs, and those of the next one. Rust
-negotiates each gather with the other ranks, so their control flow may differ.
+A rank has the root's weights, those of the unit that runs, and those of the next one. If it
+has room, it keeps all of them instead. Rust negotiates each gather with the other ranks, so their
+control flow may differ.
 """
 
 import time
@@ -124,6 +125,8 @@ class Passes:
         self.handles: list[RemovableHandle] = []
         # The units that have memory. Their gather may be under way.
         self.resident: set[int] = set()
+        # No unit is freed during a step, and frozen weights stay from one step to the next.
+        self.keeps = False
         # After each unit, the one that ran next the last time.
         self.following: dict[int, int | None] = {at - 1: at for at in range(1, len(units))}
         self.is_running = False
@@ -202,7 +205,21 @@ class Passes:
     def free(self) -> None:
         """Between micro-batches, when the weights may change."""
         while self.resident:
-            self.units[self.resident.pop()].free()
+            self.units[self.resident.pop()].free(keeps_frozen=self.keeps)
+
+    def set_keeping(self, keeps: bool) -> None:
+        """Resident units may still be gathering, so the next `fetch` frees those."""
+        if self.keeps and not keeps:
+            for at in set(range(len(self.units))) - self.resident:
+                self.units[at].free()
+        self.keeps = keeps
+
+    def release(self) -> None:
+        """Between micro-batches, when the shards may be replaced."""
+        self.set_keeping(False)
+        self.free()
+        for unit in self.units:
+            unit.give_back()
 
     def need(self, at: int) -> None:
         if self.pause and self.pause(Place(self.take is not None, at)):
@@ -222,16 +239,18 @@ class Passes:
         if self.is_void:
             return self.fill_with_constants(at, kept)
         self.stopwatch.toggle()
-        for other in self.resident - kept:
+        for other in () if self.keeps else self.resident - kept:
             # A failed gather has ended too.
             self.collectives.wait(other)
             self.resident.remove(other)
             self.units[other].free()
-        for wanted in (at, self.ahead):
-            if wanted is not None and wanted not in self.resident:
-                memory = self.units[wanted].allocate(self.device)
-                self.resident.add(wanted)
-                self.collectives.fetch(wanted, self.take is not None, *memory)
+        self.start_gather(at)
+        if self.keeps and self.is_running and len(self.resident) < len(self.units):
+            # All at once, so that no rank waits for the others again before its round ends.
+            for other in range(len(self.units)):
+                self.start_gather(other)
+        elif self.ahead is not None:
+            self.start_gather(self.ahead)
         if not self.collectives.wait(at):
             if self.recover is not None:
                 self.recover()
@@ -244,14 +263,27 @@ class Passes:
             self.fill_with_constants(at, kept)
         self.stopwatch.toggle()
 
+    def start_gather(self, at: int) -> None:
+        if at in self.resident:
+            return
+        unit = self.units[at]
+        if not unit.has_frozen and unit.sizes[1] and (own := self.collectives.whole_frozen(at)):
+            unit.borrow(own)
+        trained, frozen = unit.allocate(self.device)
+        self.resident.add(at)
+        if trained or frozen:
+            self.collectives.fetch(at, self.take is not None, trained, frozen)
+
     def fill_with_constants(self, at: int, kept: set[int | None]) -> None:
         for other in self.resident - kept:
             self.resident.remove(other)
             self.units[other].free()
         self.resident.add(at)
-        self.units[at].allocate(self.device)
-        for view in self.units[at].views:
-            view.data.fill_(VOID_WEIGHT if view.is_floating_point() else 0)
+        unit = self.units[at]
+        unit.allocate(self.device)
+        for weight, view in unit.views.items():
+            if weight.is_trained or not unit.is_borrowed:
+                view.data.fill_(VOID_WEIGHT if view.is_floating_point() else 0)
 
     def before(self, at: int, _: nn.Module, *inputs: object) -> None:
         if not self.is_running:
@@ -319,8 +351,12 @@ class Passes:
         for at in set(range(1, len(self.units))).difference(self.calls):
             self.finish(at)
         # A unit may also reach the loss by another way than its output, as an auxiliary loss does.
-        for call, node in newest_nodes(loss, self.spans).items():
-            node.register_prehook(partial(self.reached, self.calls[call], call, False))
+        if self.keeps:
+            for at in self.calls:
+                self.units[at].show()
+        else:
+            for call, node in newest_nodes(loss, self.spans).items():
+                node.register_prehook(partial(self.reached, self.calls[call], call, False))
         torch.autograd.backward(loss, **options)
         self.end_calls(0)
         self.finish(0)

@@ -13,6 +13,7 @@ from _elastic import launch
 from .._base.exceptions import is_out_of_memory
 from .lanes import Round
 from .passes import Interrupted, Passes
+from .switching import UnseenChange
 from .unit_gradients import Checksums
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ class HeapUsage(ctypes.Structure):
 
 def allocated(passes: Passes) -> int:
     """The bytes in use on the device, without the gathered units."""
-    rooms = [room for at in passes.resident if (room := passes.units[at].room)]
+    rooms = [room for at in passes.resident for room in passes.units[at].rooms.values()]
     gathered = sum(room.nbytes for room in rooms if room.pages is None)
     if passes.device.type == "cuda":
         return torch.cuda.memory_allocated(passes.device) - gathered
@@ -119,7 +120,13 @@ class Trial:
             work = partial(self.micro_batch, gradients)
             return Round(self.script, gradients, work, SIZE).run(measure)
 
-        losses = self.run_pass(run_round)
+        try:
+            losses = self.run_pass(run_round)
+        except UnseenChange:
+            # Lanes compare all units from now on, so it cannot recur.
+            losses = None
+        if losses is None:
+            return self.together()
         return Outcome(list(map(repr, losses)), list(map(gradients.of, range(SIZE))))
 
     def measured_alone(self) -> Outcome:

@@ -1,10 +1,11 @@
 """A replica whose parameters and optimizer state are in Rust, divided among the ranks."""
 
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -13,11 +14,13 @@ from torch import Tensor, nn
 from _elastic import launch, native
 
 from .._base.coroutine import Thread
+from .._base.exceptions import is_out_of_memory
 from .._base.patching import patched
 from .._base.tensors import digest, tensors_in
 from .._data.batches import Batches
 from .._model.absent import ABSENT, unguarded
 from .._model.blocks import Muon, Part, tensor_of
+from .._model.isolation import tables_of
 from .._model.state import uncompiled
 from .._model.units import Unit, Weight, divide
 from .._process import device, reseed, warn
@@ -27,6 +30,7 @@ from .lanes import Round
 from .passes import Passes
 from .round_trial import RoundTrial, Trial
 from .sources import Sources
+from .switching import Table
 from .trained import move_when_called
 from .unit_gradients import Checksums, Gradients, Sums, Wave
 from .updates import Plan, Updates, check_optimizer
@@ -99,6 +103,10 @@ class Sharded(Script):
         self.state.parts[""] = Buffers(self.model, self.isolation.owners)
         self.state.parts["train_state.updates"] = self.updates
         self.passes = Passes(self.units, self.device, self.dtype)
+        # Whether training passes keep all units gathered. Rust decides that.
+        self.keeps_weights = False
+        # Whether the script has changed a unit's attributes while it ran a distant one.
+        self.compares_all_units = False
         self.access = Access(self)
         self.access.adopt_views(self.sources.values)
         self.access.reshard()
@@ -224,7 +232,9 @@ class Sharded(Script):
         return digest((values @ values).softmax(1))
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self, keeps_weights: bool = False) -> Iterator[None]:
+        """Only a pass that can be repeated after running out of memory may keep the weights."""
+        self.passes.set_keeping(keeps_weights)
         # The mesh may have changed after the final export, and the model runs once more.
         self.access.reshard()
         versions = self.versions()
@@ -247,9 +257,12 @@ class Sharded(Script):
         with unguarded():
             super().drop_gradients()
 
+    def keep_weights(self, keeps: bool) -> None:
+        self.keeps_weights = keeps
+
     def run_differentiating(self, work: Callable[[], Result]) -> Result | None:
         """Runs a micro-batch or a round. Returns `None` if the mesh fails."""
-        with self.running(), patched(self.access, is_differentiating=True):
+        with self.running(self.keeps_weights), patched(self.access, is_differentiating=True):
             self.passes.need(0)
             return work()
         return None
@@ -298,17 +311,33 @@ class Sharded(Script):
             return self.differentiate(step, *micro_batches[lane], sums, lane)
 
         with closing(sums):
-            losses = self.run_differentiating(
-                lambda: Round(self, sums, work, len(micro_batches)).run()
-            )
+            if self.keeps_weights:
+                losses = self.run_in_turn(work, len(micro_batches))
+            else:
+                losses = self.run_differentiating(
+                    lambda: Round(self, sums, work, len(micro_batches)).run()
+                )
         self.used |= sums.used
         return losses or []
+
+    def run_in_turn(self, work: Callable[[int], Result], size: int) -> list[Result] | None:
+        """A round with kept weights has no all-gathers to share, so it needs no lanes."""
+        results = []
+        marks = []
+        for lane in range(size):
+            if (result := self.run_differentiating(partial(work, lane))) is None:
+                return None
+            results.append(result)
+            marks += self.passes.stopwatch.marks
+        self.passes.stopwatch.marks = marks
+        return results
 
     def try_round(self, first: int) -> RoundTrial | None:
         if not self.can_run():
             return None
         self.trial = self.trial or Trial(self, first)
-        result = self.trial.run()
+        with patched(self, keeps_weights=False):
+            result = self.trial.run()
         if result and not result.has_lasting_effect:
             self.trial = None
         return result
@@ -317,10 +346,21 @@ class Sharded(Script):
         self.trial = None
         super().end_load(step)
 
-    def micro_batch_tables(self) -> list[dict[Any, Any]]:
-        """The dicts in which a micro-batch may keep state."""
+    @cached_property
+    def module_tables(self) -> list[list[Table]]:
+        """Those of each unit's modules. The root has the modules of no unit, or of several."""
+        inner = [list(unit.module.modules()) for unit in self.units[1:]]
+        counts = Counter(module for modules in inner for module in modules)
+        root = [module for module in dict.fromkeys(self.isolation.modules) if counts[module] != 1]
+        own = [[module for module in modules if counts[module] == 1] for modules in inner]
+        return [[table for one in modules for table in tables_of(one)] for modules in (root, *own)]
+
+    def micro_batch_tables(self) -> list[list[Table]]:
+        """For each unit, the dicts in which a micro-batch may keep state."""
         of_loss = self.loss.namespaces() if isinstance(self.loss, Accumulating) else []
-        return [vars(self.passes), *self.isolation.namespaces, *self.isolation.hooks, *of_loss]
+        root, *others = self.module_tables
+        unique = {id(table): table for table in (vars(self.passes), *root, *of_loss)}
+        return [list(unique.values()), *others]
 
     def sum_in_bfloat16(self) -> None:
         self.sum_dtype = torch.bfloat16
@@ -336,6 +376,15 @@ class Sharded(Script):
     def checksum(self) -> tuple[float, int] | None:
         if not self.can_run():
             return None
+        try:
+            return self.run_checksum()
+        except Exception as error:
+            if not (self.keeps_weights and is_out_of_memory(error)):
+                raise
+        with patched(self, keeps_weights=False):
+            return self.run_checksum()
+
+    def run_checksum(self) -> tuple[float, int]:
         checksums = Checksums(self.passes)
         samples = self.data.trial_samples(0)
         result = self.run_differentiating(partial(self.differentiate, 0, 0, samples, checksums))
@@ -407,6 +456,7 @@ class Sharded(Script):
         self.used, self.changes = 0, []
 
     def release(self) -> None:
+        self.passes.release()
         self.end_step()
         torch.cuda.empty_cache()
 

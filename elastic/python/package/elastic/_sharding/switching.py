@@ -4,8 +4,7 @@ import random
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from itertools import chain
-from operator import is_
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -13,10 +12,14 @@ import torch
 from torch import nn
 
 from .._model.absent import unguarded
-from .._model.isolation import restore
+from .._model.isolation import Copies, restore
 
 Table = dict[Any, Any]
+# Copies of the dicts that a lane has changed, by their unit and their position in it.
+Changes = dict[int, dict[int, Table]]
 ThreadState = Callable[[], AbstractContextManager[None]]
+
+REQUIRES_GRAD = attrgetter("requires_grad")
 
 cuda: Any = torch.backends.cuda
 # Process-wide settings that a script may change around a call of its model, as `sdpa_kernel` does.
@@ -31,6 +34,10 @@ SETTINGS: list[tuple[Callable[[], Any], Callable[[Any], object]]] = [
 ]
 
 
+class UnseenChange(RuntimeError):
+    """A table has changed while it was not compared, so nobody knows which lane changed it."""
+
+
 class ProcessState:
     """The global random generators and settings, and which parameters need a gradient."""
 
@@ -43,7 +50,7 @@ class ProcessState:
         self.parameters = parameters
         # PEFT's `disable_adapter` changes them for the time of a forward pass.
         with unguarded():
-            self.requires_grad = [parameter.requires_grad for parameter in parameters]
+            self.requires_grad = list(map(REQUIRES_GRAD, parameters))
 
     def restore(self) -> None:
         for generator, state in self.of_torch:
@@ -54,38 +61,29 @@ class ProcessState:
             if read() != value:
                 write(value)
         with unguarded():
-            for parameter, value in zip(self.parameters, self.requires_grad, strict=True):
-                if parameter.requires_grad != value:
+            if list(map(REQUIRES_GRAD, self.parameters)) != self.requires_grad:
+                for parameter, value in zip(self.parameters, self.requires_grad, strict=True):
                     parameter.requires_grad = value
 
 
-class Tables:
+class Tables(Copies):
     """Dicts, such as the attributes of modules, of which each lane sees only its own changes.
 
     A lane's changes are copies of the dicts that it has changed, by their position.
     """
 
-    def __init__(self, tables: list[Table]) -> None:
-        self.tables = list({id(table): table for table in tables}.values())
-        self.initial = [dict(table) for table in self.tables]
-        self.values = self.current_values()
-
-    def current_values(self) -> list[object]:
-        return list(chain.from_iterable(map(dict.values, self.tables)))
-
     def take_changes(self, likely: Iterable[int]) -> dict[int, Table]:
         """Undoes the changes and returns them. Usually only the `likely` tables have any."""
         changes: dict[int, Table] = {}
         self.undo(likely, changes)
-        now = self.current_values()
-        if len(now) != len(self.values) or not all(map(is_, now, self.values)):
+        if not self.is_current():
             self.undo(range(len(self.tables)), changes)
         return changes
 
     def undo(self, positions: Iterable[int], changes: dict[int, Table]) -> None:
         for at in positions:
             copy = dict(self.tables[at])
-            if restore([self.tables[at]], [self.initial[at]]):
+            if restore([self.tables[at]], [self.saved[at]]):
                 changes[at] = copy
 
     def apply(self, changes: dict[int, Table]) -> None:
@@ -95,12 +93,50 @@ class Tables:
         """Keeps what a lane has left behind, such as a value that a callback logs."""
         for at, changed in changes.items():
             table = self.tables[at]
-            initial = self.initial[at]
+            initial = self.saved[at]
             for key in initial.keys() - changed.keys():
                 table.pop(key, None)
             for key, value in changed.items():
                 if key not in initial or initial[key] is not value:
                     table[key] = value
+
+
+class ModelTables:
+    """The `Tables` of the root and of each unit.
+
+    A switch compares only the units in the lane's `scope`, and the tables that it has changed
+    before. Any other change is found before a lane's scope includes it, or when the round ends.
+    """
+
+    def __init__(self, units: list[list[Table]]) -> None:
+        self.units = [Tables(tables) for tables in units]
+        self.everything = frozenset(range(len(units)))
+        # The units that were compared after the last lane ran.
+        self.clean = self.everything
+
+    def undo(self, scope: frozenset[int], likely: Changes) -> Changes:
+        """Undoes and returns the changes to the units in `scope`, and to the `likely` tables."""
+        changes = {unit: self.units[unit].take_changes(likely.get(unit, ())) for unit in scope}
+        for unit in likely.keys() - scope:
+            self.units[unit].undo(likely[unit], changes.setdefault(unit, {}))
+        return {unit: tables for unit, tables in changes.items() if tables}
+
+    def has_unseen_change(self, scope: frozenset[int], own: Changes) -> bool:
+        """Precedes `apply`, which would overwrite it."""
+        unchecked = {unit: own[unit] for unit in own.keys() - self.clean}
+        return bool(self.undo(scope - self.clean, unchecked))
+
+    def apply(self, changes: Changes) -> None:
+        for unit, tables in changes.items():
+            self.units[unit].apply(tables)
+
+    def take_changes(self, scope: frozenset[int], likely: Changes) -> Changes:
+        self.clean = scope
+        return self.undo(scope, likely)
+
+    def commit(self, changes: Changes) -> None:
+        for unit, tables in changes.items():
+            self.units[unit].commit(tables)
 
 
 def thread_state(device: torch.device) -> ThreadState:

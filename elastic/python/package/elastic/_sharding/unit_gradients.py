@@ -165,7 +165,8 @@ class Sums(Gradients):
     def pack(self, wave: int, at: int, trained: list[Weight]) -> Memory | None:
         """Moves a wave's sums of a unit into one buffer."""
         dtype = self.waves[wave].dtype
-        totals = {w: self.trees.pop((wave, w), Tree(dtype)).total() for w in trained}
+        empty = Tree(dtype)
+        totals = {w: self.trees.pop((wave, w), empty).total() for w in trained}
         sums = {weight: total for weight, total in totals.items() if total is not None}
         if not sums:
             return None
@@ -175,6 +176,6 @@ class Sums(Gradients):
         if len(sums) < len(trained):
             flat.zero_()
         elements = flat.view(dtype)
-        places = [elements[w.offset // itemsize :][: w.shape.numel()].view(w.shape) for w in sums]
+        places = [elements.as_strided(w.shape, w.strides, w.offset // itemsize) for w in sums]
         torch._foreach_copy_(places, list(sums.values()))
         return memory_of(flat)

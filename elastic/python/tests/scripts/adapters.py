@@ -1,0 +1,112 @@
+"""adapters.py [MODE]: small adapters on a deep stack of frozen layers.
+
+After each step, every worker appends what that step cost it to `counts-PID`.
+"""
+
+import json
+import os
+import sys
+from collections import Counter
+
+import torch
+from torch import nn
+
+import elastic
+from elastic._model import blocks
+from elastic._sharding.sharded import Sharded
+from elastic._sharding.switching import Tables
+
+LAYERS, WIDTH = 24, 64
+mode = sys.argv[1] if len(sys.argv) > 1 else ""
+counts = Counter()
+steps_done = [0]
+# The storage of each layer's frozen weights, once a pass has shown it.
+storages = {}
+
+
+class CountingCollectives:
+    def __init__(self, collectives) -> None:
+        self.collectives = collectives
+
+    def __getattr__(self, name):
+        return getattr(self.collectives, name)
+
+    def fetch(self, unit, backward, trained, frozen):
+        counts.update(trained=trained.nbytes if trained else 0)
+        counts.update(frozen=frozen.nbytes if frozen else 0)
+        return self.collectives.fetch(unit, backward, trained, frozen)
+
+
+def count(owner, name, key, amount) -> None:
+    stock = getattr(owner, name)
+
+    def counting(*args):
+        counts[key] += amount(*args)
+        return stock(*args)
+
+    setattr(owner, name, counting)
+
+
+count(blocks, "copy", "copied", lambda to, _: to[2])
+count(blocks, "word_sums", "checksummed", lambda parts: sum(part[2] for part in parts))
+count(Tables, "take_changes", "tables", lambda tables, _: len(tables.tables))
+bind = Sharded.bind
+Sharded.bind = lambda self, collectives, at: bind(self, CountingCollectives(collectives), at)
+
+
+class Layer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.base = nn.Linear(WIDTH, WIDTH, bias=False).requires_grad_(False)
+        self.down = nn.Linear(WIDTH, 1, bias=False)
+        self.up = nn.Linear(1, WIDTH, bias=False)
+        self.gain = 1.0
+
+    def forward(self, hidden):
+        assert self.base.weight.data_ptr() % 64 == 0
+        storages[self] = self.base.weight.untyped_storage()
+        held = sum(storage.nbytes() > 0 for storage in storages.values())
+        if mode == "memory" and steps_done[0] and held == LAYERS:
+            raise torch.OutOfMemoryError("a double of a GPU without room for all layers")
+        adapted = self.up(self.down(nn.functional.dropout(hidden, 0.1)))
+        return hidden + torch.tanh(self.base(hidden) + adapted) * self.gain
+
+
+class Model(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(40, WIDTH).requires_grad_(False)
+        self.layers = nn.ModuleList(Layer() for _ in range(LAYERS))
+
+    def forward(self, ids):
+        hidden = self.embedding(ids)
+        for at, layer in enumerate(self.layers):
+            if at == 2 and (mode == "distant" or (mode == "distant-later" and steps_done[0])):
+                self.layers[-3].gain = 1 / (1 + int(ids[0, 0]))
+            hidden = layer(hidden)
+        return hidden
+
+
+def after_update(step: int) -> None:
+    steps_done[0] = step
+    with open(f"counts-{os.getpid()}", "a") as file:
+        print(json.dumps({"step": step, **counts}), file=file)
+    counts.clear()
+
+
+model = Model()
+data = torch.randint(40, (64, 3), generator=torch.Generator().manual_seed(0))
+elastic.fit(
+    model,
+    torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 1e-2),
+    data,
+    lambda model, ids: model(ids).float().square().mean(),
+    steps=4,
+    global_batch_size=8,
+    local_batch_size=1,
+    validation=data[:2],
+    validation_freq=3,
+    shard=True,
+    dtype=getattr(torch, os.environ.get("DTYPE", "float32")),
+    after_update=after_update,
+)
