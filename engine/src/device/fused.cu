@@ -446,3 +446,48 @@ KERNELS(cross_entropy_backward,
         (uint4 *out, const uint4 *logits, const u64 *targets, u64 rows, u64 width, u64 first,
          const float *logs, const float *factor),
         (out, logits, targets, rows, width, first, logs, factor))
+
+// NF4, in the records and with the tables of `quantize/nf4.rs`. One thread per word of 8 codes.
+
+template <class T> DEVICE void store8(void *out, u64 i, Floats<8> v) { ((uint4 *)out)[i] = pack<T>(v); }
+
+template <> __device__ __forceinline__ void store8<float>(void *out, u64 i, Floats<8> v) {
+  ((float4 *)out)[2 * i] = {v.at[0], v.at[1], v.at[2], v.at[3]};
+  ((float4 *)out)[2 * i + 1] = {v.at[4], v.at[5], v.at[6], v.at[7]};
+}
+
+// A record has 8 words of codes and their scale. Under double quantization it has 2,048 words of
+// codes, 64 words of 8-bit scales, and the factor and the offset of those.
+template <class T>
+DEVICE void dequantize_nf4(void *out, const u32 *records, const float *tables, u64 length,
+                           bool is_double) {
+  u64 i = thread_index();
+  if (8 * i >= length) return;
+  u32 codes;
+  float scale;
+  if (is_double) {
+    const u32 *record = records + i / 2048 * 2114;
+    u32 word = i % 2048, block = word / 8;
+    u32 byte = __ldg(record + 2048 + block / 4) >> block % 4 * 8 & 0xff;
+    codes = __ldg(record + word);
+    scale = __ldg(tables + 512 + byte) * f32(__ldg(record + 2112)) + f32(__ldg(record + 2113));
+  } else {
+    const u32 *record = records + i / 8 * 9;
+    codes = __ldg(record + i % 8);
+    scale = f32(__ldg(record + 8));
+  }
+  // A byte's first code is its high half. The first 16 pairs of the table end in the 16 values,
+  // so all lookups hit one cache line.
+  Floats<8> values;
+  EACH(k, 8) values.at[k] = __ldg(tables + 2 * (codes >> 4 * (k ^ 1) & 15) + 1) * scale;
+  store8<T>(out, i, values);
+}
+
+KERNELS(dequantize_nf4,
+        (void *out, const u32 *records, const float *tables, u64 length, u64 is_double),
+        (out, records, tables, length, is_double))
+
+KERNEL dequantize_nf4_f32(void *out, const u32 *records, const float *tables, u64 length,
+                          u64 is_double) {
+  dequantize_nf4<float>(out, records, tables, length, is_double);
+}

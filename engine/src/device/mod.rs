@@ -9,6 +9,7 @@ pub(crate) mod cuda;
 mod flat;
 pub(crate) mod fused;
 pub(crate) mod peak_flops;
+pub(crate) mod self_check;
 pub(crate) mod threads;
 
 use std::time::Instant;

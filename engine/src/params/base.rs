@@ -48,6 +48,10 @@ impl Base {
         let kind = |name: &str| if Moe::is_balance_bias(name) { Kind::Float } else { compute };
         let formats: Vec<_> =
             params.iter().map(|param| (lora.format(param), kind(&param.name))).collect();
+        if lora.base != BaseFormat::Plain {
+            // Its check waits for the GPU, which must not happen within a step.
+            nf4::Decoder::of(config.device.torch())?;
+        }
         let unpacked = expert_parallel_layout(params, lanes, batches)?;
         let records = |(param, (format, kind)): (&Param, &(BaseFormat, Kind))| {
             let (elements, bytes) = format.record(kind.elt_size_in_bytes());

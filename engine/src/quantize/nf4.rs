@@ -2,10 +2,16 @@
 //!
 //! A tensor is a sequence of the records that [`BaseFormat::record`] describes.
 
+use std::sync::{Mutex, PoisonError};
+
 use layouts::model::BaseFormat;
 use tch::{Device, Kind, Tensor};
 
-use crate::{device::Flat, model::Error};
+use crate::{
+    device::{Flat, cuda, fused::Kernels, self_check},
+    model::Error,
+    random::Stream,
+};
 
 const BLOCK: i64 = 64;
 /// Scales that share a second scale, under double quantization.
@@ -37,29 +43,106 @@ pub(crate) struct Nf4 {
     records: Tensor,
     format: BaseFormat,
     shape: Vec<i64>,
+    decoder: Decoder,
+}
+
+/// What dequantizes the matrices of one device.
+#[derive(Debug)]
+pub(crate) struct Decoder {
     /// For each byte, the values of its two codes and its value as a scale.
     tables: Tensor,
+    /// On a GPU whose fused kernel has the bits of libtorch's operators.
+    kernels: Option<Kernels>,
 }
 
 impl Clone for Nf4 {
     fn clone(&self) -> Self {
-        let [records, tables] = [&self.records, &self.tables].map(Tensor::shallow_clone);
-        Self { records, tables, format: self.format, shape: self.shape.clone() }
+        Self {
+            records: self.records.shallow_clone(),
+            format: self.format,
+            shape: self.shape.clone(),
+            decoder: self.decoder.clone(),
+        }
+    }
+}
+
+impl Clone for Decoder {
+    fn clone(&self) -> Self {
+        Self { tables: self.tables.shallow_clone(), kernels: self.kernels.clone() }
+    }
+}
+
+impl Decoder {
+    /// The decoder of `device`. The first call uploads its tables, and checks the fused kernel.
+    pub(crate) fn of(device: Device) -> Result<Self, Error> {
+        static ALL: Mutex<Vec<Decoder>> = Mutex::new(Vec::new());
+        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(decoder) = all.iter().find(|decoder| decoder.tables.device() == device) {
+            return Ok(decoder.clone());
+        }
+        let pairs: Vec<f32> =
+            (0..256).flat_map(|byte| [VALUES[byte >> 4], VALUES[byte & 15]]).collect();
+        let tables = Tensor::f_cat(&[Tensor::f_from_slice(&pairs)?, scale_values()?], 0)?;
+        let tables = Flat::of(&tables)?.to_device(device)?.tensor().shallow_clone();
+        let mut decoder = Self { kernels: cuda::fused(&tables, |_| true)?, tables };
+        // Both paths have the same bits, so a rank can fall back by itself.
+        if decoder.kernels.is_some()
+            && !self_check::passes("the NF4 kernel", "slower operators", decoder.differences())
+        {
+            decoder.kernels = None;
+        }
+        all.push(decoder.clone());
+        Ok(decoder)
+    }
+
+    /// Marks the bytes in which the fused kernel's results differ from those of the operators.
+    fn differences(&self) -> Result<Vec<Tensor>, Error> {
+        // More than one record, and a last vector that is not full.
+        let length = GROUP * BLOCK + 3 * BLOCK + 5;
+        let mut values = Flat::empty(length as usize, Kind::Float, Device::Cpu)?;
+        Stream::generate(0).fill_normal(0, 0.0, 0.02, values.values_mut());
+        let mean = scales(values.tensor())?.f_mean(Kind::Float)?;
+        let mut differences = Vec::new();
+        for (format, mean) in [(BaseFormat::Nf4, None), (BaseFormat::Nf4Double, Some(&mean))] {
+            let words = quantize(values.tensor(), mean)?.f_view_dtype(Kind::Float)?;
+            let words = Flat::of(&words)?.to_device(self.tables.device())?;
+            let matrix = Nf4::with_decoder(words.tensor(), format, vec![length], self.clone())?;
+            for kind in [Kind::Float, Kind::BFloat16, Kind::Half] {
+                let fused = matrix.dequantize(kind)?.f_view_dtype(Kind::Uint8)?;
+                let plain = matrix.dequantize_unfused(kind)?.f_view_dtype(Kind::Uint8)?;
+                differences.push(fused.f_ne_tensor(&plain)?);
+            }
+        }
+        Ok(differences)
     }
 }
 
 impl Nf4 {
     /// A view of packed `words`.
     pub(crate) fn new(words: &Tensor, format: BaseFormat, shape: Vec<i64>) -> Result<Self, Error> {
+        Self::with_decoder(words, format, shape, Decoder::of(words.device())?)
+    }
+
+    fn with_decoder(
+        words: &Tensor,
+        format: BaseFormat,
+        shape: Vec<i64>,
+        decoder: Decoder,
+    ) -> Result<Self, Error> {
         let records = words.f_view_dtype(Kind::Uint8)?.f_view([-1, format.record(0).1 as i64])?;
-        let pairs: Vec<f32> =
-            (0..256).flat_map(|byte| [VALUES[byte >> 4], VALUES[byte & 15]]).collect();
-        let tables = Tensor::f_cat(&[Tensor::f_from_slice(&pairs)?, scale_values()?], 0)?;
-        let tables = Flat::of(&tables)?.to_device(words.device())?.tensor().shallow_clone();
-        Ok(Self { records, format, shape, tables })
+        Ok(Self { records, format, shape, decoder })
     }
 
     pub(crate) fn dequantize(&self, kind: Kind) -> Result<Tensor, Error> {
+        let Decoder { tables, kernels: Some(kernels) } = &self.decoder else {
+            return self.dequantize_unfused(kind);
+        };
+        let length = self.shape.iter().product::<i64>() as usize;
+        Ok(kernels.dequantize_nf4(&self.records, tables, length, kind)?.f_view(&*self.shape)?)
+    }
+
+    fn dequantize_unfused(&self, kind: Kind) -> Result<Tensor, Error> {
+        let tables = &self.decoder.tables;
         let field = |start, length| self.records.f_narrow(1, start, length);
         let number = |start| field(start, 4)?.f_view_dtype(Kind::Float);
         let look_up = |table: Tensor, bytes: Tensor| {
@@ -67,7 +150,7 @@ impl Nf4 {
         };
         let codes = self.format.record(0).0 as i64 / 2;
         let scales = if self.format == BaseFormat::Nf4Double {
-            let scales = look_up(self.tables.f_narrow(0, 512, 256)?, field(codes, GROUP)?)?;
+            let scales = look_up(tables.f_narrow(0, 512, 256)?, field(codes, GROUP)?)?;
             scales
                 .f_view([-1, GROUP])?
                 .f_mul(&number(codes + GROUP)?)?
@@ -76,7 +159,7 @@ impl Nf4 {
             number(codes)?
         };
         // Each lookup moves the two values of a byte as one element.
-        let pairs = self.tables.f_narrow(0, 0, 512)?.f_view_dtype(Kind::Int64)?;
+        let pairs = tables.f_narrow(0, 0, 512)?.f_view_dtype(Kind::Int64)?;
         let mut values =
             look_up(pairs, field(0, codes)?)?.f_view_dtype(Kind::Float)?.f_view([-1, BLOCK])?;
         let values = values.f_mul_(&scales.f_reshape([-1, 1])?)?.f_flatten(0, 1)?;

@@ -6,6 +6,7 @@
 
 mod float8;
 mod loss;
+mod nf4;
 mod rope;
 mod sums;
 mod swiglu;

@@ -12,7 +12,7 @@ use crate::support::{DEFAULTS, config};
 #[test]
 fn one_gpu_has_the_results_of_libtorch_in_each_fused_kernel() {
     let mut ranks = Ranks::spawn(1);
-    for group in ["float8", "sums", "rope", "swiglu", "loss"] {
+    for group in ["float8", "sums", "rope", "swiglu", "loss", "nf4"] {
         ranks.run(&Request::CheckFused(group.into()));
     }
 }

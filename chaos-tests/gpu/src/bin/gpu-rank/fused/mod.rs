@@ -4,6 +4,7 @@ mod float8;
 #[path = "../../../../../../engine/src/device/fused/mod.rs"]
 mod kernels;
 mod loss;
+mod nf4;
 mod rope;
 mod sums;
 mod swiglu;
@@ -21,6 +22,7 @@ pub(crate) fn check(gpu: usize, group: &str) -> Result<()> {
         "rope" => rope::check,
         "swiglu" => swiglu::check,
         "loss" => loss::check,
+        "nf4" => nf4::check,
         _ => return Err(format!("no kernels are called {group}").into()),
     };
     tch::manual_seed(0);
