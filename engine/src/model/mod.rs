@@ -10,6 +10,7 @@
 //! There is one backward implementation for every placement (TRAJ-1): libtorch never
 //! accumulates into `.grad`; the caller receives each gradient once.
 
+mod adapter;
 pub(crate) mod batch;
 pub(crate) mod fused;
 mod gpt2;
@@ -25,7 +26,7 @@ pub(crate) mod rope;
 mod tokens;
 pub(crate) mod unit;
 pub(crate) mod weights;
-mod windowed;
+pub(crate) mod windowed;
 
 use std::fmt::Debug;
 

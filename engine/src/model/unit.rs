@@ -19,8 +19,12 @@ use super::{
 use crate::{
     autograd::{deferred_wgrad::Products, selective_ac::Cheap},
     ffi::flash::is_deterministic,
-    parallel::{context::attend, tensor::TIME},
+    parallel::{
+        context::{DocumentMask, attend},
+        tensor::TIME,
+    },
     quantize::float8,
+    revision::Revision,
 };
 
 /// A unit at work on one micro-batch. Parameters are named by their module: `wq` has
@@ -42,6 +46,7 @@ pub struct Unit<'a> {
     /// The token whose row gets no gradient from [`Self::embedding`].
     pub(crate) padding_idx: Option<i64>,
     pub(crate) router_z_loss: f64,
+    pub(crate) revision: Revision,
     pub(crate) notes: Notes<'a>,
     /// For each parameter, the float32 copy that [`Self::weight`] made of it.
     pub(crate) widened: Vec<OnceCell<Tensor>>,
@@ -322,22 +327,20 @@ impl Unit<'_> {
             fused::attention(query, key, value, angles)
         };
         let mut lengths = documents.map(|documents| documents.lengths.clone());
-        if let Some(chunk) = chunk.filter(|chunk| *chunk < size[1]) {
+        let time = size[1] * self.peers.context.size() as i64;
+        let whole = || vec![time; size[0] as usize];
+        if let Some(chunk) = chunk.filter(|chunk| *chunk < time) {
             let chunks = |length: i64| {
                 (0..length).step_by(chunk as usize).map(move |start| chunk.min(length - start))
             };
-            lengths = Some(
-                lengths
-                    .unwrap_or(vec![size[1]; size[0] as usize])
-                    .into_iter()
-                    .flat_map(chunks)
-                    .collect(),
-            );
+            lengths = Some(lengths.unwrap_or_else(whole).into_iter().flat_map(chunks).collect());
         }
         // Otherwise libtorch chooses the kernel, and prefers cuDNN's if it need not be deterministic.
         let needs_flash = lengths.is_some() || is_windowed || is_deterministic();
-        let uses_flash =
-            needs_flash && rotary.is_none() && cap.is_none() && flash::suits([query, key, value])?;
+        let uses_flash = needs_flash
+            && rotary.is_none()
+            && cap.is_none()
+            && flash::suits([query, key, value], self.revision)?;
         let mixed = match (self.peers.context.size(), lengths) {
             (1, lengths) if uses_flash => {
                 flash::attend([query, key, value], lengths, window, sinks)?
@@ -354,10 +357,14 @@ impl Unit<'_> {
                 let mixed = all.map(|((query, key), value)| alone(query, key, value));
                 Tensor::f_cat(&mixed.collect::<Result<Vec<_>, _>>()?, TIME)?
             }
-            _ => {
+            (_, lengths) => {
+                let is_masked = lengths.is_some() || local.is_some();
+                let documents = (is_masked && uses_flash && self.revision >= Revision::Second)
+                    .then(|| DocumentMask { lengths: lengths.unwrap_or_else(whole), window });
                 let [query, key, value] = [query, key, value].map(|x| x.f_transpose(1, 2));
                 let local = local.map(|(local, _)| *local);
-                attend([&query?, &key?, &value?], &self.peers, self.sequences, (local, cap), sinks)?
+                let inputs = [&query?, &key?, &value?];
+                attend(inputs, &self.peers, self.sequences, (local, cap), sinks, documents)?
                     .f_transpose(1, 2)?
             }
         };

@@ -12,12 +12,62 @@ use crate::{
 const MIN_BLOCK: i64 = 256;
 
 /// Which keys a query sees.
-pub(super) enum Visible {
+pub(crate) enum Visible {
+    All,
     Causal,
+    /// Query `i` sees the keys from `i` on. There are as many keys as queries.
+    Reversed,
     /// Those that an additive mask leaves.
     Masked(Tensor),
     /// Earlier ones of its own sequence.
     Packed(Packed),
+}
+
+impl Visible {
+    /// The output and its logsumexp, from queries, keys and values.
+    pub(crate) fn attention(
+        &self,
+        inputs: [&Tensor; 3],
+        cap: Option<f64>,
+    ) -> Result<[Tensor; 2], Error> {
+        match self {
+            Self::All => attention(inputs, None, false, cap),
+            Self::Causal => attention(inputs, None, true, cap),
+            Self::Reversed => reversed(inputs, |inputs| attention(inputs, None, true, cap)),
+            Self::Masked(mask) => attention(inputs, Some(mask), false, cap),
+            Self::Packed(packed) => packed.attention(inputs),
+        }
+    }
+
+    /// The gradients of query, key and value. The inputs are those of [`attention_backward`].
+    pub(crate) fn attention_backward(
+        &self,
+        inputs: [&Tensor; 6],
+        cap: Option<f64>,
+    ) -> Result<[Tensor; 3], Error> {
+        match self {
+            Self::All => attention_backward(inputs, None, false, cap),
+            Self::Causal => attention_backward(inputs, None, true, cap),
+            Self::Reversed => {
+                reversed(inputs, |inputs| attention_backward(inputs, None, true, cap))
+            }
+            Self::Masked(mask) => attention_backward(inputs, Some(mask), false, cap),
+            Self::Packed(packed) => packed.attention_backward(inputs),
+        }
+    }
+}
+
+/// Runs a kernel on the tokens in reverse order.
+fn reversed<const IN: usize, const OUT: usize>(
+    inputs: [&Tensor; IN],
+    kernel: impl FnOnce([&Tensor; IN]) -> Result<[Tensor; OUT], Error>,
+) -> Result<[Tensor; OUT], Error> {
+    let inputs = inputs.iter().map(|x| x.f_flip([TOKENS])).collect::<Result<Vec<_>, _>>()?;
+    let mut outputs = kernel(std::array::from_fn(|at| &inputs[at]))?;
+    for output in &mut outputs {
+        *output = output.f_flip([TOKENS])?;
+    }
+    Ok(outputs)
 }
 
 /// Takes and returns `[batch, time, heads, head_dim]`. `sinks` has one logit for each head.
@@ -73,11 +123,7 @@ pub(super) fn block(
     cap: Option<f64>,
 ) -> Result<Tensor, Error> {
     let (query, key, value) = (inputs[0].f_detach()?, inputs[1].f_detach()?, inputs[2].f_detach()?);
-    let [mut out, mut logsumexp] = match &visible {
-        Visible::Causal => attention([&query, &key, &value], None, true, cap),
-        Visible::Masked(mask) => attention([&query, &key, &value], Some(mask), false, cap),
-        Visible::Packed(packed) => packed.attention([&query, &key, &value]),
-    }?;
+    let [mut out, mut logsumexp] = visible.attention([&query, &key, &value], cap)?;
     let logits = sinks.map(|sinks| sinks.f_detach()?.f_view([1, -1, 1])).transpose()?;
     if let Some(logits) = &logits {
         let total = logsumexp.f_logaddexp(&logits.f_to_kind(logsumexp.kind())?)?;
@@ -87,11 +133,7 @@ pub(super) fn block(
     let result = out.f_detach()?;
     link(&result, &Vec::from_iter(inputs.into_iter().chain(sinks)), move |gradient| {
         let saved = [gradient, &query, &key, &value, &out, &logsumexp];
-        let mut gradients = Vec::from(match &visible {
-            Visible::Causal => attention_backward(saved, None, true, cap),
-            Visible::Masked(mask) => attention_backward(saved, Some(mask), false, cap),
-            Visible::Packed(packed) => packed.attention_backward(saved),
-        }?);
+        let mut gradients = Vec::from(visible.attention_backward(saved, cap)?);
         if let Some(logits) = &logits {
             gradients.push(sink_gradient(logits, gradient, &out, &logsumexp)?);
         }

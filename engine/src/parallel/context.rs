@@ -11,17 +11,22 @@
 //!
 //! With a sliding window or chunked attention, only blocks within reach of the queries are computed.
 
+mod blocks;
+
 use std::cmp::Ordering;
 
 use layouts::model::Local;
 use tch::{Kind, Tensor};
 
+pub(crate) use self::blocks::DocumentMask;
+use self::blocks::{Block, Chunk, Pattern, chunks};
 use super::softcap::Capped;
 use super::tensor::{Group, Peers, Started, TIME};
 use crate::{
     device::cuda::attention_kind,
     ffi::{cuda, link},
-    model::{Error, batch::Sequences, fused::repeat_heads, unit::flash},
+    model::{Error, batch::Sequences, fused::repeat_heads, unit::flash, windowed::Visible},
+    revision::Revision,
 };
 
 /// The dimension of the tokens in `[batch, heads, time, head_dim]`.
@@ -29,15 +34,6 @@ pub(crate) const TOKENS: i64 = 2;
 
 /// The most queries in one block of local attention, which bounds the size of its mask.
 const MAX_BLOCK: i64 = 1024;
-
-/// One call of the kernel: first and number of this rank's queries, and of another's keys.
-#[derive(Clone, Copy)]
-struct Block {
-    rows: (i64, i64),
-    columns: (i64, i64),
-    /// Without a mask. A rank's two chunks in their order are a sequence of their own.
-    is_causal: bool,
-}
 
 /// What of attention is computed at once: outputs, and the logarithm of the sum of
 /// exponentials for each query, both in f32.
@@ -49,15 +45,18 @@ struct Partial {
 /// Attention of `query` `[batch, heads, time, head_dim]` over the keys and values
 /// (fewer heads where they are grouped) of all ranks. Tokens see those of their own document that
 /// are `local`, and `cap` is the soft cap of the logits. `sinks` has one logit for each head.
+///
+/// With `documents`, which must describe the same visible keys, FlashAttention replaces masks.
 pub(crate) fn attend(
     [query, key, value]: [&Tensor; 3],
     peers: &Peers,
     sequences: &Sequences,
     (local, cap): (Option<Local>, Option<f64>),
     sinks: Option<&Tensor>,
+    documents: Option<DocumentMask>,
 ) -> Result<Tensor, Error> {
     let (queries, own) = (query.f_detach()?, Tensor::f_stack(&[key, value], 0)?.f_detach()?);
-    let ring = Ring { cap, ..Ring::new(peers, sequences, local)? };
+    let ring = Ring { cap, ..Ring::new(peers, sequences, local, documents)? };
     let logits = sinks.map(|sinks| sinks.f_detach()?.f_view([1, -1, 1])).transpose()?;
     let Partial { out, sums } = tch::no_grad(|| ring.forward(&queries, &own, logits.as_ref()))?;
     let out = out.f_to_kind(query.kind())?;
@@ -78,22 +77,29 @@ struct Ring {
     /// Keys and values are handed round instead of gathered.
     rotates: bool,
     /// For each of this rank's tokens, how many earlier ones it sees, `[batch or 1, time]`. `None`
-    /// if it sees all.
+    /// if it sees all, or if there are `documents`.
     reach: Option<Tensor>,
     /// The size of the window or of the chunks.
     span: Option<i64>,
     /// The soft cap of the logits.
     cap: Option<f64>,
+    documents: Option<DocumentMask>,
 }
 
 /// What is added to the logarithm of a probability that is to be 0, in any type.
 pub(crate) const UNSEEN: f64 = -3e4;
 
 impl Ring {
-    fn new(peers: &Peers, sequences: &Sequences, local: Option<Local>) -> Result<Self, Error> {
+    fn new(
+        peers: &Peers,
+        sequences: &Sequences,
+        local: Option<Local>,
+        documents: Option<DocumentMask>,
+    ) -> Result<Self, Error> {
         let group = peers.context.clone();
         let span = local.map(|(Local::Window(size) | Local::Chunks(size))| size as i64);
         let reach = match local {
+            _ if documents.is_some() => None,
             None => sequences.own_positions(&group)?,
             Some(Local::Window(size)) => {
                 Some(sequences.positions(&group)?.f_clamp_max(size as i64 - 1)?)
@@ -102,7 +108,7 @@ impl Ring {
                 Some(sequences.positions(&group)?.f_remainder(size as i64)?)
             }
         };
-        Ok(Self { group, rotates: peers.rotates, reach, span, cap: None })
+        Ok(Self { group, rotates: peers.rotates, reach, span, cap: None, documents })
     }
 
     fn forward(
@@ -112,18 +118,17 @@ impl Ring {
         sinks: Option<&Tensor>,
     ) -> Result<Partial, Error> {
         // Otherwise the first block has all queries.
-        let starts_empty = self.span.is_some() || sinks.is_some();
+        let starts_empty = self.span.is_some() || sinks.is_some() || self.documents.is_some();
         let mut merged = starts_empty.then(|| Partial::empty(query, sinks)).transpose()?;
         self.visit(own, |source, pair| {
-            for block in self.blocks(source, query.size()[TOKENS as usize]) {
-                let mask = self.mask(source, block, query)?;
-                let query = query.f_narrow(TOKENS, block.rows.0, block.rows.1)?;
-                let [key, value] = heads(pair, block.columns, &query)?;
-                let [out, sums] =
-                    attention([&query, &key, &value], mask.as_ref(), block.is_causal, self.cap)?;
+            for block in self.blocks(source, query) {
+                let visible = self.visible(source, &block, query)?;
+                let query = block.queries(query)?;
+                let [key, value] = heads(pair, &block, &query)?;
+                let [out, sums] = visible.attention([&query, &key, &value], self.cap)?;
                 let part = Partial { out: out.f_to_kind(Kind::Float)?, sums };
                 merged = Some(match merged.take() {
-                    Some(merged) => merged.merge(&part, block.rows.0)?,
+                    Some(merged) => merged.merge(&part, &block)?,
                     None => part,
                 });
             }
@@ -151,23 +156,21 @@ impl Ring {
                 Some(sum) => sum.wait(),
                 None => Ok(Tensor::f_zeros(own.size(), exact)?),
             };
-            for block in self.blocks(source, query.size()[TOKENS as usize]) {
-                let Block { rows, columns, is_causal } = block;
-                let mask = self.mask(source, block, query)?;
-                let part = |whole: &Tensor| whole.f_narrow(TOKENS, rows.0, rows.1);
+            for block in self.blocks(source, query) {
+                let visible = self.visible(source, &block, query)?;
+                let part = |whole: &Tensor| block.queries(whole);
                 let query = part(query)?;
-                let [key, value] = heads(pair, columns, &query)?;
+                let [key, value] = heads(pair, &block, &query)?;
                 let [gradient, out, sums] = [gradient, &merged.out, &merged.sums].map(part);
-                let inputs = [&gradient?, &query, &key, &value, &out?, &sums?];
-                let [of_query, of_key, of_value] =
-                    attention_backward(inputs, mask.as_ref(), is_causal, self.cap)?;
+                let inputs = [&gradient?, &query, &key, &value, &out?, &sums?.f_contiguous()?];
+                let [of_query, of_key, of_value] = visible.attention_backward(inputs, self.cap)?;
                 _ = part(&for_query)?.f_add_(&of_query)?;
                 let all = sum.take().map_or_else(&mut arrived, Ok)?;
                 for (index, of) in (0..).zip([of_key, of_value]) {
                     // The query heads of a group share one key: its gradient is their sum.
                     let of = of.f_unflatten(1, [pair.size()[2], -1])?;
                     let of = of.f_sum_dim_intlist([2].as_slice(), false, Kind::Float)?;
-                    _ = all.f_get(index)?.f_narrow(TOKENS, columns.0, columns.1)?.f_add_(&of)?;
+                    _ = block.keys(&all.f_get(index)?)?.f_add_(&of)?;
                 }
                 sum = Some(all);
             }
@@ -213,41 +216,54 @@ impl Ring {
         Ok(())
     }
 
-    /// What this rank's queries may see of the keys of `source`. Each has `time` tokens.
-    fn blocks(&self, source: usize, time: i64) -> Vec<Block> {
-        let (rank, half) = (self.group.rank(), time / 2);
+    /// What this rank's `query` may see of the keys of `source`.
+    fn blocks(&self, source: usize, query: &Tensor) -> Vec<Block> {
+        let (samples, time) = ((0, query.size()[0]), query.size()[TOKENS as usize]);
+        let (rank, ranks, half) = (self.group.rank(), self.group.size(), time / 2);
+        if let Some(documents) = &self.documents {
+            return documents.blocks([rank, source, ranks], half);
+        }
         let Some(span) = self.span else {
             let (rows, columns) = match source.cmp(&rank) {
                 Ordering::Less => ((0, time), (0, half)),
                 Ordering::Equal => ((0, time), (0, time)),
                 Ordering::Greater => ((half, half), (0, time)),
             };
-            return vec![Block { rows, columns, is_causal: source == rank }];
+            // A rank's two chunks in their order are a sequence of their own.
+            let pattern = if source == rank { Pattern::Causal } else { Pattern::All };
+            return vec![Block { samples, rows, columns, pattern }];
         };
-        // Where a rank's chunks begin in its tokens, and in the sequence.
-        let last = 2 * self.group.size() as i64 - 1;
-        let chunks = |rank: usize| [(0, rank as i64 * half), (half, (last - rank as i64) * half)];
         let mut blocks = Vec::new();
-        for (row, queries) in chunks(rank) {
+        for Chunk { offset: row, start: queries } in chunks(rank, ranks, half) {
             for at in (0..half).step_by(MAX_BLOCK as usize) {
                 let rows = (row + at, MAX_BLOCK.min(half - at));
-                for (column, keys) in chunks(source) {
+                for Chunk { offset: column, start: keys } in chunks(source, ranks, half) {
                     let first = queries + at - keys;
                     let (start, end) = ((first + 1 - span).max(0), (first + rows.1).min(half));
                     let columns = (column + start, end - start);
-                    blocks.extend((start < end).then_some(Block {
-                        rows,
-                        columns,
-                        is_causal: true,
-                    }));
+                    let block = Block { samples, rows, columns, pattern: Pattern::Causal };
+                    blocks.extend((start < end).then_some(block));
                 }
             }
         }
         blocks
     }
 
+    fn visible(&self, source: usize, block: &Block, query: &Tensor) -> Result<Visible, Error> {
+        if let Some(mask) = self.mask(source, block, query)? {
+            return Ok(Visible::Masked(mask));
+        }
+        let window = self.documents.as_ref().and_then(|documents| documents.window);
+        match &block.pattern {
+            Pattern::All => Ok(Visible::All),
+            Pattern::Causal => Ok(Visible::Causal),
+            Pattern::Reversed => Ok(Visible::Reversed),
+            Pattern::Documents(lengths) => flash::visible(lengths, window, query.device()),
+        }
+    }
+
     /// Hides the keys that are later than a query or beyond its reach: `[batch, 1, rows, columns]`.
-    fn mask(&self, source: usize, block: Block, query: &Tensor) -> Result<Option<Tensor>, Error> {
+    fn mask(&self, source: usize, block: &Block, query: &Tensor) -> Result<Option<Tensor>, Error> {
         let Some(reach) = &self.reach else { return Ok(None) };
         let time = query.size()[TOKENS as usize] * self.group.size() as i64;
         let all = Tensor::f_arange(time, (Kind::Int64, query.device()))?;
@@ -311,7 +327,8 @@ pub(crate) fn attention_backward(
     if let Some(cap) = cap {
         return Capped { cap, mask, causal }.backward(inputs);
     }
-    if mask.is_none() && flash::suits([query, key, value])? {
+    // Wide heads are not padded in any revision.
+    if mask.is_none() && flash::suits([query, key, value], Revision::First)? {
         return flash::backward(inputs, causal);
     }
     if attention_kind(query)? != query.kind() {
@@ -333,9 +350,9 @@ fn widened(x: &Tensor) -> Result<Tensor, Error> {
 }
 
 /// Keys and values of some tokens, one for each head of the queries.
-fn heads(pair: &Tensor, (start, length): (i64, i64), query: &Tensor) -> Result<[Tensor; 2], Error> {
+fn heads(pair: &Tensor, block: &Block, query: &Tensor) -> Result<[Tensor; 2], Error> {
     let head = |index| -> Result<Tensor, Error> {
-        let seen = pair.f_get(index)?.f_narrow(TOKENS, start, length)?;
+        let seen = block.keys(&pair.f_get(index)?)?;
         repeat_heads(&seen, query.size()[1])
     };
     Ok([head(0)?, head(1)?])
@@ -350,11 +367,10 @@ impl Partial {
         Ok(Self { out: Tensor::f_zeros(&shape, exact)?, sums })
     }
 
-    /// Adds what the tokens from `first` on saw elsewhere.
-    fn merge(self, other: &Self, first: i64) -> Result<Self, Error> {
-        let length = other.sums.size()[TOKENS as usize];
-        let mut out = self.out.f_narrow(TOKENS, first, length)?;
-        let mut sums = self.sums.f_narrow(TOKENS, first, length)?;
+    /// Adds what the queries of a block saw.
+    fn merge(self, other: &Self, block: &Block) -> Result<Self, Error> {
+        let mut out = block.queries(&self.out)?;
+        let mut sums = block.queries(&self.sums)?;
         let both = sums.f_logaddexp(&other.sums)?;
         let share = |sums: &Tensor| sums.f_sub(&both)?.f_exp()?.f_unsqueeze(-1);
         let merged = out.f_mul(&share(&sums)?)?.f_add(&other.out.f_mul(&share(&other.sums)?)?)?;

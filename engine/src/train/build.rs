@@ -12,7 +12,7 @@ use crate::{
     Config, Device, Error, Options, config,
     device::cuda,
     layout::Layout,
-    model::{Chain, registry},
+    model::{Chain, registry, unit::flash::wide::wide_attention_falls_back},
     parallel::sharding::Placement,
     params::base::Base,
 };
@@ -43,6 +43,12 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     let layout = expert_parallel_layout(trained.parameters(), lanes, batches)?;
     let layout = Arc::new(layout.with_balance_step(balance_step));
     check(config, options, &whole, &layout)?;
+    wide_attention_falls_back(
+        config.device,
+        config.training.dtype,
+        &config.model,
+        options.revision,
+    )?;
     let base = extensions.lora.as_ref().map(|lora| {
         Base::new(whole.parameters(), lora, config, batches, options.base_weights.clone())
     });

@@ -1,6 +1,8 @@
 //! Calls of libtorch's FlashAttention-2 on GPUs: documents and sliding windows in variable-length
 //! calls, and a deterministic backward pass that fills the GPU.
 
+pub(crate) mod wide;
+
 use layouts::unstable::{Launch, TILE};
 use tch::{Device, Kind, Tensor};
 
@@ -16,6 +18,7 @@ use crate::{
         windowed::{Visible, block},
     },
     parallel::{context::TOKENS, tensor::TIME},
+    revision::Revision,
 };
 
 /// A longer document gets a deterministic call of its own, and so all SMs.
@@ -24,13 +27,14 @@ const LONG_DOCUMENT: i64 = 16 * TILE;
 const MAX_DOCUMENTS: usize = 128;
 
 /// Whether FlashAttention takes these queries, keys and values, forward and backward.
-pub(crate) fn suits([query, key, value]: [&Tensor; 3]) -> Result<bool, Error> {
+pub(crate) fn suits([query, key, value]: [&Tensor; 3], revision: Revision) -> Result<bool, Error> {
     let Device::Cuda(index) = query.device() else { return Ok(false) };
     let width = query.size4()?.3;
+    let has_kernel = width <= wide::NARROW
+        || revision >= Revision::Second && wide::passed((query.device(), query.kind(), width));
     Ok(matches!(query.kind(), Kind::BFloat16 | Kind::Half)
         && width % 8 == 0
-        // Some GPUs have no backward kernel for wider heads.
-        && width <= 192
+        && has_kernel
         && key.size() == value.size()
         && context(index)?.properties.capability >= (8, 0))
 }
@@ -53,18 +57,9 @@ pub(super) fn attend(
     if lengths.len() == batch as usize && window.is_none() {
         return call(inputs, Visible::Causal);
     }
-    let visible = |lengths: &[i64]| -> Result<Visible, Error> {
-        if lengths.len() == 1 && window.is_none() {
-            return Ok(Visible::Causal);
-        }
-        let mut offsets = vec![0];
-        lengths.iter().for_each(|length| offsets.push(offsets[offsets.len() - 1] + length));
-        let offsets = upload_int32(&Tensor::f_from_slice(&offsets)?, inputs[0].device())?;
-        let longest = lengths.iter().copied().max().unwrap_or(0);
-        Ok(Visible::Packed(Packed { offsets, longest, window }))
-    };
+    let visible = |lengths| visible(lengths, window, inputs[0].device());
     let [query, key, value] = inputs.map(|x| x.f_flatten(0, 1)?.f_unsqueeze(0));
-    let (rows, calls) = ([query?, key?, value?], calls(&lengths, is_deterministic()));
+    let (rows, calls) = ([query?, key?, value?], calls(&lengths));
     if let [lengths] = calls[..] {
         return call(rows.each_ref(), visible(lengths)?);
     }
@@ -75,8 +70,28 @@ pub(super) fn attend(
     Ok(Tensor::f_cat(&(0..calls.len()).map(one).collect::<Result<Vec<_>, _>>()?, TIME)?)
 }
 
+/// What the tokens of one call see: the earlier ones of their document, within the `window`.
+pub(crate) fn visible(
+    lengths: &[i64],
+    window: Option<i64>,
+    device: Device,
+) -> Result<Visible, Error> {
+    if lengths.len() == 1 && window.is_none() {
+        return Ok(Visible::Causal);
+    }
+    let mut offsets = vec![0];
+    lengths.iter().for_each(|length| offsets.push(offsets[offsets.len() - 1] + length));
+    let offsets = upload_int32(&Tensor::f_from_slice(&offsets)?, device)?;
+    let longest = lengths.iter().copied().max().unwrap_or(0);
+    Ok(Visible::Packed(Packed { offsets, longest, window }))
+}
+
 /// The documents of each call.
-fn calls(lengths: &[i64], deterministic: bool) -> Vec<&[i64]> {
+pub(crate) fn calls(lengths: &[i64]) -> Vec<&[i64]> {
+    split_calls(lengths, is_deterministic())
+}
+
+fn split_calls(lengths: &[i64], deterministic: bool) -> Vec<&[i64]> {
     let runs = lengths.chunk_by(|a, b| !deterministic || *a.max(b) <= LONG_DOCUMENT);
     runs.flat_map(|run| run.chunks(MAX_DOCUMENTS)).collect()
 }
@@ -136,9 +151,9 @@ mod tests {
     #[test]
     fn documents_share_a_call_unless_they_are_long_or_many() {
         let lengths = [100, 2048, 5000, 44, 1000];
-        assert_eq!(calls(&lengths, false), [&lengths[..]]);
-        assert_eq!(calls(&lengths, true), [&lengths[..2], &lengths[2..3], &lengths[3..]]);
-        assert_eq!(calls(&[1; 300], false).len(), 3);
+        assert_eq!(split_calls(&lengths, false), [&lengths[..]]);
+        assert_eq!(split_calls(&lengths, true), [&lengths[..2], &lengths[2..3], &lengths[3..]]);
+        assert_eq!(split_calls(&[1; 300], false).len(), 3);
     }
 
     #[test]

@@ -18,7 +18,7 @@ const DEFAULTS: [&str; 4] = [
 
 pub(super) struct Job {
     pub(super) setup: Setup,
-    logs: TempDir,
+    pub(super) logs: TempDir,
     _data: Option<TempDir>,
 }
 

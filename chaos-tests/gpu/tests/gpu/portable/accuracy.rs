@@ -10,7 +10,7 @@ use gpu_tests::{
     protocol::{Options, Request},
 };
 
-use job::model::Local;
+use job::model::{Local, Lora};
 
 use crate::support::{DEFAULTS, Mesh, config, shape};
 
@@ -59,6 +59,35 @@ fn windows_and_sinks_have_the_losses_of_a_cpu() {
     ranks.extensions.attention.local = Some((Local::Window(2), [0].into()));
     ranks.extensions.attention.sinks = true;
     check(&mut ranks, with_documents(), DEFAULTS, &[Mesh::SOLO]);
+}
+
+/// A window of 5 reaches from one chunk of 6 tokens into the next, and one of 9 beyond it.
+#[test]
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_local_attention_under_context_parallelism_has_the_losses_of_a_cpu() {
+    let mut ranks = Ranks::spawn(2);
+    for (local, mut config) in [
+        (Local::Window(5), with_documents()),
+        (Local::Window(9), config()),
+        (Local::Chunks(8), config()),
+    ] {
+        ranks.extensions.attention.local = Some((local, [0].into()));
+        ranks.extensions.attention.sinks = matches!(local, Local::Window(5));
+        config.training.global_batch_size = 2;
+        check(&mut ranks, config, DEFAULTS, &[Mesh::CP]);
+    }
+}
+
+#[test]
+fn lora_has_the_losses_of_a_cpu() {
+    let mut ranks = Ranks::spawn(1);
+    for dropout in [0.0, 0.1] {
+        let mut lora = Lora::default();
+        (lora.r, lora.alpha, lora.dropout) = (4, 64.0, dropout);
+        lora.target_modules = ["wq", "wv", "w2", "output"].map(String::from).into();
+        ranks.extensions.lora = Some(lora);
+        check(&mut ranks, config(), DEFAULTS, &[Mesh::SOLO]);
+    }
 }
 
 #[test]
