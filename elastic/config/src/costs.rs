@@ -3,7 +3,7 @@
 use job::{
     estimate::{GpuOptions, Run},
     mesh::Mesh,
-    model::{Declaration, Float8Recipe},
+    model::{BaseFormat, Declaration, Float8Recipe},
     spec::Sharding,
     unstable::cost::{Costs, Estimator, Kernels, Machine, Model, ScriptMemory},
 };
@@ -72,7 +72,7 @@ impl Config {
             frozen,
             is_script: true,
             script: Some(sizes.memory()),
-            always_reshards: true,
+            always_reshards: self.parallelism.fsdp_reshard_after_forward == Reshard::Always,
             max_round: self.parallelism.fsdp_max_micro_batches.unwrap_or(1),
             max_copies: if self.sharding().is_sharded() { model.max_copies } else { 0 },
             ..model
@@ -118,6 +118,9 @@ impl Config {
             float8: self.float8_share().unwrap_or(0.0),
             frozen: self.uses_lora(),
             fast: self.gpu_options().fast_reduction,
+            quantized: self.uses_lora()
+                && self.lora_settings().is_ok_and(|lora| lora.base != BaseFormat::Plain),
+            fill: None,
         })
     }
 

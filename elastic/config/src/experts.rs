@@ -97,18 +97,22 @@ impl Config {
         self.moe().zip(self.outline().ok()).map_or(0, count)
     }
 
-    /// FLOPs of forward and backward for one token, from the active parameters, as in torchtitan.
-    pub fn flops_per_token(&self) -> f64 {
-        let (seq_len, Ok(model)) = (self.training.seq_len as usize, self.footprint()) else {
-            return 0.0;
-        };
+    /// FLOPs of forward and backward for a token that attends to `context` others, from the active
+    /// parameters, as in torchtitan. Frozen weights get no gradients, and only the `labelled` share
+    /// of the tokens needs the head.
+    pub fn flops_per_token(&self, context: usize, labelled: f64) -> f64 {
+        let Ok(model) = self.footprint() else { return 0.0 };
         let latent = self.architecture().ok().and_then(|model| model.attention.latent);
         // Value heads of latent attention are smaller than query heads.
         let narrower = latent
             .zip(self.shape().ok())
             .map_or(0, |(latent, shape)| model.facts.queries - shape.n_heads * latent.v_head_dim);
-        model.flops_per_token(seq_len)
-            - 6.0 * (self.inactive_parameters() + model.layers * narrower * seq_len) as f64
+        let dense = model.flops_per_token(0);
+        let attention = model.flops_per_token(context) - dense;
+        let unused = self.inactive_parameters() as f64 + (1.0 - labelled) * model.head.part(1);
+        let matmuls = dense - 6.0 * unused;
+        let trained = if self.uses_lora() { 2.0 / 3.0 } else { 1.0 };
+        trained * matmuls + attention - 6.0 * (model.layers * narrower * context) as f64
     }
 
     /// One line on the experts, if there are any.
@@ -188,7 +192,7 @@ mod tests {
                 parameters,
                 "{name} {flavor}"
             );
-            let error: f64 = config.flops_per_token() / flops - 1.0;
+            let error: f64 = config.flops_per_token(config.training.seq_len as usize, 1.0) / flops - 1.0;
             assert!(error.abs() < 1e-4, "{name} {flavor}");
         }
     }

@@ -28,7 +28,7 @@ const BFLOAT16_SM: u32 = 80;
 pub struct RankPlan {
     /// Where it runs, and its machine's room for peer copies.
     pub host: Host,
-    /// The trained weights. Under `auto`, [`Run::reshards`] is the evaluation's choice.
+    /// The trained weights. Under `auto` or LoRA, [`Run::reshards`] is the evaluation's choice.
     pub run: Run,
     /// The most micro-batches in a round, and the bytes that it may take for them.
     pub round: (u32, u64),

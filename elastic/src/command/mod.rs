@@ -323,7 +323,7 @@ fn print_config(args: &RunArgs) -> Exit {
         resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
         let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
         resolved.config.check_pipelines(nodes)?;
-        let fitted = preflight::dry_run(&resolved, args.standalone)?;
+        let (fitted, _) = preflight::dry_run(&resolved, args.standalone)?;
         preflight::check_group(&resolved.config, args.standalone).map(|()| (resolved, fitted))
     });
     match checked {

@@ -8,7 +8,7 @@ use job::mesh::Mesh;
 
 use super::{
     checkpoint::rehearse_export,
-    run::{dataset, initial, preemption},
+    run::{dataset, initial, lengths::Lengths, preemption},
 };
 
 /// Refuses settings that would fail in the agent, in a worker or in the final export.
@@ -46,15 +46,19 @@ fn check_min_nodes(config: &Config) -> Result<(), String> {
 
 /// For commands that start nothing: [`check`], and what `run` checks later about the data and the
 /// initial weights. This machine's memory, GPUs and programs are not checked.
-/// Returns the configuration with the keys that follow from the data.
-pub(super) fn dry_run(resolved: &Resolved, standalone: Option<u32>) -> Result<Config, String> {
+/// Returns the configuration with the keys that follow from the data, and the lengths of a
+/// fine-tune's examples if they were read.
+pub(super) fn dry_run(
+    resolved: &Resolved,
+    standalone: Option<u32>,
+) -> Result<(Config, Option<Lengths>), String> {
     check(resolved)?;
     let mut resolved = resolved.clone();
-    let data = dataset::preview(&mut resolved, standalone)?;
+    let (data, lengths) = dataset::preview(&mut resolved, standalone)?;
     for what in data.into_iter().chain(initial::preview(&resolved)?) {
         crate::console::err(&format!("elastic: note: not checked: {what}"));
     }
-    Ok(resolved.config)
+    Ok((resolved.config, lengths))
 }
 
 /// The mesh of so many ranks.

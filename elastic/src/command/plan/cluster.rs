@@ -11,7 +11,10 @@ use job::{
 };
 
 use super::{Table, size};
-use crate::cli::{PlanArgs, quantity};
+use crate::{
+    cli::{PlanArgs, quantity},
+    command::run::lengths::Lengths,
+};
 
 #[derive(Default, Args)]
 pub(super) struct ClusterArgs {
@@ -40,6 +43,8 @@ pub(super) struct Planned {
     pub(super) reason: Option<String>,
     /// The network's speed is not the user's.
     pub(super) assumes_link: bool,
+    /// Of a fine-tune's examples, if they were read.
+    pub(super) lengths: Option<Lengths>,
 }
 
 fn gpu_help() -> String {
@@ -62,6 +67,7 @@ impl ClusterArgs {
         args: &PlanArgs,
         config: &Config,
         mesh: Mesh,
+        lengths: Option<Lengths>,
     ) -> Result<Planned, String> {
         let (ranks, on_node) = (args.gpus_per_node, f64::from(args.gpus_per_node));
         let mut machine =
@@ -77,7 +83,11 @@ impl ClusterArgs {
                 machine.zones, args.nodes
             ));
         }
-        let costs = config.costs(mesh, machine)?;
+        let mut costs = config.costs(mesh, machine)?;
+        if let Some((lengths, kernels)) = lengths.as_ref().zip(costs.model.kernels.as_mut()) {
+            kernels.fill = Some(lengths.fill(costs.model.run.turns(mesh), mesh.degree()));
+            costs.model.turn = costs.model.turn_at(&costs.parallel, &machine.rates);
+        }
         let speeds = Speeds { link: machine.rates.network * on_node, ..costs.assumed_speeds() };
         let given = Conditions::new(speeds);
         // As in a job, no node stands by unless the speeds are known.
@@ -102,11 +112,24 @@ impl ClusterArgs {
             assumes_link: self.gbit.is_none(),
             reason: chosen.map(|mesh| costs.explain(mesh, most, &given, is_timed)),
             costs,
+            lengths,
         })
     }
 }
 
 impl Planned {
+    /// The tokens of a step, without a fine-tune's padding.
+    pub(super) fn tokens_per_step(&self) -> f64 {
+        let run = &self.costs.model.run;
+        let length = self.lengths.as_ref().map_or(f64::from(run.seq_len), Lengths::useful);
+        f64::from(run.micro_batches) * f64::from(run.local_batch) * length
+    }
+
+    /// The same in a second on each GPU, if a step takes so many `seconds`.
+    pub(super) fn tokens_per_s_per_gpu(&self, seconds: f64) -> f64 {
+        self.tokens_per_step() / f64::from(self.layout.mesh.ranks()) / seconds
+    }
+
     /// `None` where the compute cannot be estimated.
     pub(super) fn step(&self) -> Option<StepTime> {
         self.costs.model.turn.map(|_| self.layout.time(self.speeds))

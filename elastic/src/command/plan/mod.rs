@@ -84,7 +84,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         }
         checked => checked?,
     }
-    let config = preflight::dry_run(&resolved, None)?;
+    let (config, lengths) = preflight::dry_run(&resolved, None)?;
     let precision = config.precision_note(ranks, format.cluster.gpu);
     let gpu = config.gpu_note(format.cluster.gpu);
     for note in [config.schedule_note(), precision, gpu].into_iter().flatten() {
@@ -95,7 +95,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         eprintln!("elastic: note: nodes beyond elastic.max_nodes = {most} stand by");
     }
     let whole = preflight::mesh(&config, args.nodes.min(most) * args.gpus_per_node)?;
-    let planned = format.cluster.plan(&args, &config, whole)?;
+    let planned = format.cluster.plan(&args, &config, whole, lengths)?;
     if config.is_script() {
         return script::text(&args, &config, (&planned, &size_origin), format.json);
     }

@@ -22,7 +22,7 @@ pub(super) fn figures(
         let [zones, saved] = planned.per_hour(config, run.checkpoint_bytes(), step.total());
         json!({
             "seconds": step.total(),
-            "tokens_per_s_per_gpu": run.tokens_per_rank(mesh) / step.total(),
+            "tokens_per_s_per_gpu": planned.tokens_per_s_per_gpu(step.total()),
             "parts": step,
             "rates": planned.costs.machine.rates,
             "bytes_between_zones_per_hour": zones as u64,
@@ -103,6 +103,17 @@ fn batch_rows(table: &mut Table, planned: &Planned) {
             run.turns(mesh)
         ),
     );
+    if let Some(lengths) = &planned.lengths {
+        let slowest = lengths.fill(run.turns(mesh), mesh.degree()).length;
+        table.row(
+            "  tokens of a sequence",
+            format!(
+                "{:.0} on average, {:.0} with padding, {slowest:.0} on a step's slowest rank",
+                lengths.useful(),
+                lengths.computed(),
+            ),
+        );
+    }
     if run.sharding.cuts_gradients() && mesh.cuts() > 1 && run.turns(mesh) > 1 {
         table.row(
             "  run together",
@@ -184,9 +195,10 @@ fn peer_copy_rows(table: &mut Table, config: &Config, planned: &Planned) {
             format!("{} sent by each rank", size(f64::from(layout.copies) * layout.gradient)),
         );
     }
+    let copies = if layout.copies > 0 { ", with peer copies" } else { "" };
     table.row(
         "on a node's network link",
-        format!("{} per step, with peer copies", size(layout.bytes_between_nodes())),
+        format!("{} per step{copies}", size(layout.bytes_between_nodes())),
     );
 }
 
@@ -199,7 +211,7 @@ fn step_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &Plan
     planned.bills(table, config, run.checkpoint_bytes(), seconds);
     if let Some((step, gpu)) = step.zip(planned.gpu) {
         let seconds = step.total();
-        let rate = grouped((run.tokens_per_rank(mesh) / seconds) as u64);
+        let rate = grouped(planned.tokens_per_s_per_gpu(seconds) as u64);
         table.row(
             "estimated step time",
             format!("{seconds:.3} s on {}s, {rate} tokens/s per GPU", gpu.name),
@@ -253,6 +265,9 @@ fn notes(config: &Config, planned: &Planned) -> String {
         out += "\nGPU memory counts the live tensors at the peak, which may come before any \
                 gradient exists.\nLeave room for NCCL's buffers, the CUDA context and fragmentation.\n";
         out += "The step time is a roofline estimate that has not been checked on GPUs.\n";
+        if config.sft.enable && planned.lengths.is_none() {
+            out += "The examples were not read, so it assumes that each fills training.seq_len.\n";
+        }
     }
     if mesh.stages > 1 {
         let turns = run.turns(mesh).min(3 * mesh.stages);

@@ -103,7 +103,7 @@ pub(super) fn text(
     let batch = u64::from(run.micro_batches) * u64::from(run.local_batch);
     let each = match config.is_script() {
         true => format!("{} samples", grouped(batch)),
-        false => format!("{} tokens", grouped(batch * u64::from(run.seq_len))),
+        false => format!("{} tokens", grouped(planned.tokens_per_step().round() as u64)),
     };
     match steps(config) {
         Some(steps) => table.row("steps", format!("{} of {each}", grouped(steps))),

@@ -154,6 +154,89 @@ fn the_step_time_follows_the_settings() {
     }
 }
 
+/// torchtitan's `docs/performance.md` of 2024 has these runs on 64 A100s.
+#[test]
+fn a100s_are_planned_within_a_tenth_of_published_runs() {
+    for (flavor, mode, measured) in [("8B", "selective", 2904.0), ("70B", "full", 331.0)] {
+        let arguments = format!(
+            "--json --gpu=A100-80GB --nodes=8 --gpus-per-node=8 --gbit=1600 --model.flavor={flavor} \
+             --activation_checkpoint.mode={mode} --activation_checkpoint.selective_ac_option=2 \
+             --parallelism.sharding=FULL_SHARD --training.seq_len=8192 --training.local_batch_size=1 \
+             --training.global_batch_size=64 --training.mixed_precision_param=bf16 \
+             --elastic.reduction=fast --elastic.peer_copies=off"
+        );
+        let planned = number(&arguments, "/estimated_step/tokens_per_s_per_gpu");
+        assert!((0.9..1.1).contains(&(planned / measured)), "{flavor}: {planned}");
+    }
+}
+
+#[test]
+fn deterministic_attention_costs_a_b200_a_quarter_of_its_speed() {
+    let seconds = |reduction: &str| {
+        let step = step(&format!("--gpu=B200 --gpus-per-node=8 --elastic.reduction={reduction}"));
+        step["seconds"].as_f64().expect("seconds")
+    };
+    let ratio = seconds("fast") / seconds("ordered");
+    assert!((0.68..0.8).contains(&ratio), "{ratio}");
+}
+
+/// The figure at `pointer` of a plan in JSON.
+fn number(arguments: &str, pointer: &str) -> f64 {
+    let text = plan_of(&Vec::from_iter(arguments.split_whitespace())).expect("a plan");
+    let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    json.pointer(pointer).and_then(serde_json::Value::as_f64).expect("a number")
+}
+
+#[test]
+fn qlora_dequantizes_every_block_in_both_passes() {
+    let seconds = |base: &str| {
+        let arguments = format!("--json {LLAMA_8B} --lora.r=8 --quantize.base={base}");
+        number(&arguments, "/estimated_step/parts/other_kernels")
+    };
+    let bytes = (seconds("nf4") - seconds("none")) * 0.88 * Rates::H100.memory;
+    assert_eq!((bytes / 6.98e9 * 10.0).round(), 51.0);
+}
+
+#[test]
+fn frozen_weights_that_fit_are_not_gathered_in_a_step() {
+    let sent = |more: &str| {
+        let arguments = format!("--json {LLAMA_8B} --lora.r=8 --gpus-per-node=8 {more}");
+        number(&arguments, "/sent_bytes_per_step")
+    };
+    assert!(sent("--gpu=H100") < 1e8);
+    assert!(sent("--gpu=T4") > 1e10);
+    assert!(sent("--gpu=H100 --parallelism.fsdp_reshard_after_forward=always") > 1e10);
+}
+
+/// Of 64 examples, one has 1,000 tokens and the others 100.
+#[test]
+fn a_fine_tune_is_planned_by_its_examples() {
+    let folder = tempfile::tempdir().unwrap();
+    let record = |length: usize| {
+        format!(
+            "{}\n",
+            serde_json::json!({"prompt": "a".repeat(50), "completion": "b".repeat(length - 51)})
+        )
+    };
+    let data = folder.path().join("data.jsonl");
+    std::fs::write(&data, record(100).repeat(63) + &record(1000)).unwrap();
+    let job = format!(
+        "--gpu=H100 --gpus-per-node=8 --model.flavor=byte-1M --sft.enable=true --sft.packing=false \
+         --sft.prompt_style=plain --sft.val_split_fraction=0 --training.seq_len=1024 \
+         --training.local_batch_size=1 --training.global_batch_size=8 --training.dataset_path={}",
+        data.display()
+    );
+    let text = plan_of(&Vec::from_iter(job.split_whitespace())).unwrap();
+    let row = text.lines().find_map(|line| line.strip_prefix("  tokens of a sequence")).unwrap();
+    let numbers = Vec::from_iter(row.split(' ').filter_map(|word| word.parse::<u32>().ok()));
+    // One step in eight waits for the long example.
+    assert!(matches!(numbers[..], [113..=115, 126, 200..=230]), "{row}");
+
+    let attention =
+        |more: &str| number(&format!("--json {job} {more}"), "/estimated_step/parts/attention");
+    assert!(attention("--job.revision=1") > 4.0 * attention(""));
+}
+
 /// peft counts the same adapters. The blocks have 6.98 G weights, the rest 1.05 G.
 #[test]
 fn frozen_weights_have_no_training_state() {

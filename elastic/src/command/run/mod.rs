@@ -18,6 +18,7 @@ mod frozen;
 mod gpus;
 pub(super) mod initial;
 pub(crate) mod join_line;
+pub(super) mod lengths;
 mod logs;
 mod metrics;
 mod node;

@@ -8,14 +8,14 @@ use std::{
 use config::Config;
 use job::{Generation, mesh::Mesh, report::Progress, unstable::JobState};
 
-use super::progress::clock;
+use super::{lengths::Lengths, progress::clock};
 
 /// Measures from one line to the next.
 pub(super) struct Pace {
     log_freq: u64,
     steps: u64,
     rate_unit: &'static str,
-    /// Of forward and backward, by torchtitan's formula.
+    /// Of forward and backward, for each token that the job counts.
     flops_per_token: f64,
     since: Option<Since>,
     previous: u64,
@@ -56,7 +56,10 @@ pub(super) struct Measured {
 
 impl Pace {
     pub(super) fn new(config: &Config) -> Self {
-        let flops_per_token = config.flops_per_token();
+        let flops_per_token = match Lengths::sample(config) {
+            Some(lengths) => lengths.flops_per_target(config),
+            None => config.flops_per_token(config.training.seq_len as usize, 1.0),
+        };
         let (log_freq, steps) = (config.metrics.log_freq, config.training.steps);
         let rate_unit = crate::command::usage::rate_unit(config);
         Self { log_freq, steps, rate_unit, flops_per_token, since: None, previous: 0 }

@@ -1,7 +1,7 @@
 //! The GPUs that `--gpu` names, with their published peak figures.
 //!
-//! Only [`Rates::H100`] is fitted to published runs. Every other GPU is assumed to sustain the same
-//! share of its peak.
+//! The H100, the A100 and the B200's attention are fitted to published runs. Everything else is
+//! assumed to sustain the same share of its peak as on the H100.
 
 use crate::estimate::Rates;
 
@@ -141,7 +141,7 @@ impl GpuModel {
         let (h100, fitted) = (&GPUS[0], Rates::H100);
         let [half, float8, float32] = [0, 1, 2].map(|at| self.tflops[at] / h100.tflops[at]);
         let [memory, nvlink] = [0, 1].map(|at| self.bandwidth[at] / h100.bandwidth[at]);
-        Rates {
+        let scaled = Rates {
             matmul: fitted.matmul * half,
             float8: fitted.float8 * float8,
             float32: fitted.float32 * float32,
@@ -150,6 +150,21 @@ impl GpuModel {
             memory: fitted.memory * memory,
             nvlink: if self.has_nvlink() { fitted.nvlink * nvlink } else { WITHOUT_NVLINK },
             ..fitted
+        };
+        match self.sm {
+            // torchtitan's `docs/performance.md` of 2024 has Llama 8B and 70B on 64 A100s. They
+            // have no float8, and libtorch gives them FlashAttention-2 in every mode.
+            80 => Rates {
+                matmul: 210e12,
+                float8: 210e12,
+                flash_attention: 180e12,
+                cudnn_attention: 180e12,
+                ..scaled
+            },
+            // FlashAttention-2 does not use Blackwell's matmul instructions. Its rate is from
+            // Dao-AILab/flash-attention#1589, and cuDNN's from pull request 2605 there.
+            100 | 103 => Rates { flash_attention: 350e12, cudnn_attention: 1100e12, ..scaled },
+            _ => scaled,
         }
     }
 }

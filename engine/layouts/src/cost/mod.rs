@@ -34,7 +34,7 @@ pub use self::{
 pub use crate::estimate::{
     estimator::Estimator,
     script::{Activations, ScriptMemory, UnitBytes},
-    time::Kernels,
+    time::{Fill, Kernels},
 };
 use crate::{
     Sharding,

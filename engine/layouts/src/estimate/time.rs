@@ -18,6 +18,8 @@ const BUFFER_BYTES: f64 = 11.5;
 const UPDATE_BYTES: f64 = 42.0;
 /// Bytes that float8's scales and casts move per kept activation, and per weight gathered in float8.
 const FLOAT8_BYTES: [f64; 2] = [6.0, 5.3];
+/// Bytes that dequantizing an NF4 weight reads. It writes one element of the compute dtype.
+const NF4_BYTES: f64 = 0.5625;
 /// How much longer attention takes when its backward pass is deterministic.
 const DETERMINISM: f64 = 1.13;
 /// Seconds in which the host launches the kernels and collectives of a unit, for a micro-batch.
@@ -124,12 +126,38 @@ pub struct Kernels {
     pub frozen: bool,
     /// Attention need not be deterministic.
     pub fast: bool,
+    /// The blocks' frozen weights are dequantized for every pass. The encoding is released, so this
+    /// and `fill` reach the leader only through the estimated time of a micro-batch.
+    #[serde(skip)]
+    pub quantized: bool,
+    /// `None` for whole sequences.
+    #[serde(skip)]
+    pub fill: Option<Fill>,
+}
+
+/// What a fine-tune computes of its sequences.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Fill {
+    /// The mean length of a sequence on the rank that the others wait for.
+    pub length: f64,
+    /// The mean length of the example that a token belongs to, and attends within.
+    pub context: f64,
+    /// The share of the tokens that is in the loss.
+    pub labelled: f64,
 }
 
 impl From<&Workload> for Kernels {
     fn from(work: &Workload) -> Self {
         let Workload { inactive, float8, frozen, options, .. } = *work;
-        Self { model: work.model.clone(), inactive, float8, frozen, fast: options.fast_reduction }
+        Self {
+            model: work.model.clone(),
+            inactive,
+            float8,
+            frozen,
+            fast: options.fast_reduction,
+            quantized: false,
+            fill: None,
+        }
     }
 }
 
@@ -193,7 +221,7 @@ impl Step {
 pub struct StepTime {
     /// Linear layers.
     pub matmuls: f64,
-    /// Causal attention over whole sequences.
+    /// Causal attention.
     pub attention: f64,
     /// All other kernels, which memory bandwidth limits.
     pub other_kernels: f64,
@@ -257,14 +285,18 @@ impl Estimator {
         let blocks = blocks().count() as f64;
         let head = f64::from(u8::from(parts.iter().any(|(part, parts, _)| part + 1 == *parts)));
         let turns = f64::from(self.turns(mesh));
-        let tokens = turns * self.tokens(mesh);
+        let seq_len = f64::from(self.seq_len);
+        let fill = work.fill.unwrap_or(Fill { length: seq_len, context: seq_len, labelled: 1.0 });
+        // An undivided head skips the other tokens.
+        let head = if mesh.tensor == 1 { head * fill.labelled } else { head };
+        let tokens = turns * self.tokens(mesh) * (fill.length / seq_len.max(1.0));
 
         let active = model.block.part(1) - work.inactive / model.layers.max(1) as f64;
         let passes = if work.frozen { 2.0 } else { 3.0 };
         let weights = (passes * blocks + again) * active + passes * head * model.head.part(1);
         let flops = 2.0 * tokens * weights / tensor;
         // Two matmuls over half of the sequence, and five in the backward pass.
-        let scores = 2.0 * tokens * f64::from(self.seq_len) * model.facts.queries as f64 / tensor;
+        let scores = 2.0 * tokens * fill.context * model.facts.queries as f64 / tensor;
         let (matmul, attention) = match (item == F32, work.fast) {
             (true, _) => (rates.float32, rates.float32),
             (false, true) => (rates.matmul, rates.cudnn_attention),
@@ -275,9 +307,12 @@ impl Estimator {
         let logits = head * tokens * model.facts.vocab_size as f64 / tensor;
         let trained: f64 = self.units(mesh, stage).iter().sum();
         let casts = FLOAT8_BYTES[0] * kept + FLOAT8_BYTES[1] * turns * blocks * active / tensor;
+        let packed = if work.quantized { model.block.part(mesh.tensor) } else { 0.0 };
+        let dequantized = turns * (2.0 * blocks + again) * packed;
         let bytes = item * (ACTIVATION_PASSES * kept + LOGIT_PASSES * logits)
             + trained * BUFFER_BYTES * turns
             + self.held(mesh, stage) * UPDATE_BYTES
+            + dequantized * (NF4_BYTES + item)
             + work.float8 * casts;
         StepTime {
             matmuls: flops * (work.float8 / rates.float8 + (1.0 - work.float8) / matmul),

@@ -1,0 +1,168 @@
+//! The lengths of a fine-tune's examples, from a sample of its prepared sequences.
+//!
+//! Padding and the boundaries between examples decide how much a step computes, so the estimates of
+//! `elastic plan` and the MFU of the progress lines depend on them.
+
+use config::Config;
+use datasets::{
+    Mixture, TokenFile,
+    examples::{self, MASKED, STARTS},
+    unstable::used_tokens,
+};
+use job::unstable::cost::Fill;
+use trajectory::permutation::Permutation;
+
+use super::dataset;
+
+/// The most sequences and tokens that a sample reads.
+const MAX_SEQUENCES: u64 = 4096;
+const MAX_TOKENS: u64 = 4 << 20;
+/// The steps over which the wait for the slowest rank is averaged.
+const STEPS: usize = 64;
+
+/// Sums over the sampled sequences.
+#[derive(Debug, Default)]
+pub(in crate::command) struct Lengths {
+    sequences: usize,
+    /// The tokens of the examples, and those of them that are in the loss.
+    tokens: usize,
+    targets: usize,
+    /// The squares of the examples' lengths.
+    squares: f64,
+    /// The tokens that the engine computes for each micro-batch, in random order.
+    micro_batches: Vec<usize>,
+    /// The sequences of a micro-batch.
+    batch: usize,
+}
+
+impl Lengths {
+    /// `None` unless the job is a fine-tune whose examples can be read on this machine.
+    pub(super) fn sample(config: &Config) -> Option<Self> {
+        if !config.sft.enable {
+            return None;
+        }
+        let corpus = dataset::open(config).ok()?;
+        if corpus.train.files().iter().any(TokenFile::is_remote) {
+            return None;
+        }
+        let seq_len = u64::from(config.training.seq_len.max(1));
+        let batch = config.micro_batch_size().max(1) as usize;
+        let count = (MAX_TOKENS / seq_len).clamp(1, MAX_SEQUENCES).next_multiple_of(batch as u64);
+        // Preparation sorts the sequences by length.
+        let order = Permutation::new(0, 0, count);
+        let mut lengths = Self { batch, ..Self::default() };
+        let mut used = Vec::new();
+        for position in 0..count {
+            let tokens = read(&corpus.train, seq_len, order.at(position), count)?;
+            used.push(lengths.add(&tokens));
+        }
+        let compaction = config.compaction();
+        for used in used.chunks(batch) {
+            let [rows, length] = compaction.map_or([batch, seq_len as usize], |it| it.shape(used));
+            lengths.micro_batches.push(rows * length);
+        }
+        (lengths.targets > 0).then_some(lengths)
+    }
+
+    /// Adds a sequence, and returns its length without padding.
+    fn add(&mut self, tokens: &[i64]) -> usize {
+        let has = |token: &i64, flag: u32| examples::split(*token).1 & flag != 0;
+        let used = &tokens[..used_tokens(tokens)];
+        for example in used.chunk_by(|_, next| !has(next, STARTS)) {
+            self.squares += (example.len() as f64).powi(2);
+        }
+        self.sequences += 1;
+        self.tokens += used.len();
+        self.targets += used.iter().filter(|token| !has(token, MASKED)).count();
+        used.len()
+    }
+
+    /// The mean tokens of a sequence, without padding.
+    pub(in crate::command) fn useful(&self) -> f64 {
+        self.tokens as f64 / self.sequences as f64
+    }
+
+    /// The same with the padding that the engine computes.
+    pub(in crate::command) fn computed(&self) -> f64 {
+        self.micro_batches.iter().sum::<usize>() as f64 / self.sequences as f64
+    }
+
+    /// For a step in which each of so many `ranks` computes so many `turns` of micro-batches.
+    pub(in crate::command) fn fill(&self, turns: u32, ranks: u32) -> Fill {
+        let mut lengths = self.micro_batches.iter().cycle();
+        // More would only repeat the sample.
+        let ranks = (ranks as usize).clamp(1, self.micro_batches.len());
+        let turns = (turns as usize).clamp(1, self.micro_batches.len());
+        let steps = STEPS.max(self.micro_batches.len() / (ranks * turns));
+        let mut slowest = 0;
+        for _ in 0..steps {
+            let shares = (0..ranks).map(|_| lengths.by_ref().take(turns).sum::<usize>());
+            slowest += shares.max().unwrap_or(0);
+        }
+        let length = slowest as f64 / (steps * turns * self.batch) as f64;
+        Fill { length, context: self.context(), labelled: self.labelled() }
+    }
+
+    /// The FLOPs of the examples, divided by their tokens that are in the loss. Padding is no work.
+    pub(super) fn flops_per_target(&self, config: &Config) -> f64 {
+        // On average, a token attends to half of its example.
+        let context = (self.context() / 2.0) as usize;
+        config.flops_per_token(context, self.labelled()) / self.labelled()
+    }
+
+    fn labelled(&self) -> f64 {
+        self.targets as f64 / self.tokens as f64
+    }
+
+    fn context(&self) -> f64 {
+        self.squares / self.tokens as f64
+    }
+}
+
+/// Reads the sequence at `position`, of `count` that are spread evenly over the mixture.
+fn read(mixture: &Mixture, seq_len: u64, position: u64, count: u64) -> Option<Vec<i64>> {
+    let (dataset, earlier) = mixture.locate(position);
+    let file = &mixture.files()[dataset];
+    let sequences = file.header().count.saturating_sub(1) / seq_len;
+    if sequences == 0 {
+        return None;
+    }
+    let share = mixture.counts(count)[dataset];
+    let first = (2 * earlier + 1) * sequences / (2 * share) * seq_len;
+    let bytes = file.read_bytes(first, seq_len as usize).ok()?;
+    let mut tokens = Vec::new();
+    file.decode(first, &bytes, &mut tokens).ok()?;
+    Some(tokens)
+}
+
+#[cfg(test)]
+mod tests {
+    use config::{Resolved, split_arguments};
+
+    use super::*;
+
+    /// Two examples of 6 and 2 tokens, of which 3 and 1 are in the loss, and then padding.
+    fn sequence() -> Vec<i64> {
+        let first = STARTS | MASKED;
+        let flags = [first, MASKED, MASKED, 0, 0, 0, first, 0, first, MASKED];
+        Vec::from_iter(flags.map(|flags| i64::from(flags) << 32))
+    }
+
+    #[test]
+    fn a_fine_tunes_flops_leave_out_padding_other_examples_and_frozen_gradients() {
+        let mut lengths = Lengths::default();
+        assert_eq!(lengths.add(&sequence()), 8);
+        let flops = |more: &[&str]| {
+            let arguments = ["--model.flavor=8B", "--training.seq_len=8192"].iter().chain(more);
+            let (_, keys) = split_arguments(arguments.map(|it| (*it).to_owned()).collect());
+            let config = Resolved::load(None, &keys).expect("a job").config;
+            4.0 * lengths.flops_per_target(&config)
+        };
+        // The blocks' weights for 8 tokens, and the head's for 4.
+        let weights = 8.0 * 6.98e9 + 4.0 * 0.525e9;
+        for (more, passes) in [(&[][..], 3.0), (&["--lora.r=8"][..], 2.0)] {
+            let error = flops(more) / (2.0 * passes * weights) - 1.0;
+            assert!(error.abs() < 1e-3, "{more:?}: {error}");
+        }
+    }
+}
