@@ -164,6 +164,11 @@ if selected chaos-tests; then
         needs "page::$test" "Chromium, on PATH or in CHROMIUM" "${CHROMIUM:-chromium}" --version
     done
 fi
+if selected gpu-tests; then
+    needs real_nccl::network::nccl_uses_the_interface_of_the_advertised_address \
+        "root and network namespaces" \
+        unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'
+fi
 if [ "${ELASTIC_TEST_GPUS:-4}" -lt 4 ]; then
     filter+=' - test(/_on_four_gpus$/)'
     skipped+=("*_on_four_gpus: need 4 GPUs, not $ELASTIC_TEST_GPUS")

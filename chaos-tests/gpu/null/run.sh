@@ -9,7 +9,7 @@
 # fails in a process that was forked after its parent's first call.
 #
 #   ELASTIC_TEST_PYTHON  the Python of `make venv`; .venv/bin/python by default
-#   NULL_CUDA_GPU        A100 instead, or T4, A10G, L4 or RTX5090, without NVLink and peer access
+#   NULL_CUDA_GPU        A100 or B200 instead; or T4, A10G, L4 or RTX5090, without NVLink and peer access
 #   NULL_CUDA_MEMORY     the bytes of a GPU
 #   NULL_CUDA_DOWNLOAD   NxV: downloads of the size of N int64 values give V for each
 #   NULL_CUDA_TIME       kernels and copies take their estimated time, multiplied by this; 0 by default.
@@ -31,7 +31,6 @@
 # `run.sh --real-nccl COMMAND` also uses the real NCCL, which must be 2.28.9 or 2.32.3. Its kernels wait
 # for their peers, and its sockets carry messages of the true sizes. NVLS and InfiniBand are absent.
 #
-#   NCCL_SOCKET_IFNAME       lo by default
 #   REAL_NCCL                the nvidia/nccl folder of another wheel than torch's
 #   REAL_NCCL_CLOUD          whose network card NCCL finds: `aws` (the default; 2 socket threads with
 #                            8 sockets each), `gcp` (4 with 1 each), or `none` (no such threads)
@@ -66,9 +65,9 @@ export LD_PRELOAD=$library LD_LIBRARY_PATH=$out/$nccl:$wheel/lib:$site/torch/lib
 export CUDA_VISIBLE_DEVICES=${CUDA_VISIBLE_DEVICES-0,1,2,3,4,5,6,7}
 # libtorch would otherwise reuse kernels that an earlier process compiled.
 export USE_PYTORCH_KERNEL_CACHE=0
-export NCCL_SOCKET_IFNAME=${NCCL_SOCKET_IFNAME-lo} NCCL_IB_DISABLE=1 NCCL_RAS_ENABLE=0 NCCL_NET_PLUGIN=none
-# real-nccl/kernel.cpp models no other algorithm or protocol.
+# A limit of the double: real-nccl/kernel.cpp models no other algorithm or protocol. Set nothing else
+# that users would not, because it can hide a fault of the product.
 export NCCL_ALGO=Ring NCCL_PROTO=Simple NCCL_P2P_LL_THRESHOLD=0 NCCL_ALLGATHERV_ENABLE=0
-# H100s use 32 channels, which take long to connect.
+# This only saves time: NVLink has up to 32 channels to connect. The spot campaign does without it.
 export NCCL_MAX_NCHANNELS=${NCCL_MAX_NCHANNELS-2} NCCL_MAX_P2P_NCHANNELS=${NCCL_MAX_P2P_NCHANNELS-2}
 exec "$@"

@@ -6,15 +6,11 @@ use std::{fs, path::Path, process::Command};
 use crate::machine::programs;
 
 /// What `run.sh` exports.
-const VARIABLES: [&str; 14] = [
+const VARIABLES: [&str; 10] = [
     "LD_PRELOAD",
     "LD_LIBRARY_PATH",
     "CUDA_VISIBLE_DEVICES",
     "USE_PYTORCH_KERNEL_CACHE",
-    "NCCL_SOCKET_IFNAME",
-    "NCCL_IB_DISABLE",
-    "NCCL_RAS_ENABLE",
-    "NCCL_NET_PLUGIN",
     "NCCL_ALGO",
     "NCCL_PROTO",
     "NCCL_P2P_LL_THRESHOLD",
@@ -38,7 +34,6 @@ pub(crate) fn exported(options: &[&str]) -> Vec<(&'static str, String)> {
         .args(VARIABLES)
         .env("CARGO_TARGET_DIR", programs().join(".."))
         .env_remove("CUDA_VISIBLE_DEVICES")
-        .env_remove("NCCL_SOCKET_IFNAME")
         .output()
         .expect("run.sh starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -84,7 +84,10 @@ pub use solo::Solo;
 pub mod unstable {
     pub use super::{
         host::peer_watch::PeerWatch,
-        nccl::{GpuFault, Pair, driver_error, driver_version, is_remote_error, nccl_defaults},
+        nccl::{
+            GpuFault, NCCL_START_ADVICE, Pair, driver_error, driver_version, is_remote_error,
+            nccl_defaults, nccl_interface,
+        },
     };
 }
 

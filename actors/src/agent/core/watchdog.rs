@@ -33,6 +33,8 @@ pub(super) enum Health {
     Working,
     /// It has just passed the step timeout, in a phase that has a longer limit.
     Slow,
+    /// It has just passed the step timeout while it connects, which has a timeout of its own.
+    SlowToConnect,
     /// It has waited for its peers for the step timeout.
     Stalled(Generation),
     /// It has passed the limit with this name.
@@ -61,14 +63,16 @@ impl Watchdog {
             true => (timeouts.step, "elastic.step_timeout_s"),
             false => (timeouts.long_phase(), "10 × elastic.step_timeout_s"),
         };
+        let has_become_slow = idle > timeouts.step && before <= timeouts.step;
         match (activity.phase, activity.place) {
             (Phase::Idle, _) => Health::Waiting,
+            (Phase::Connecting, _) if has_become_slow => Health::SlowToConnect,
             (Phase::Connecting, _) => Health::Working,
             (_, Some((generation, _))) if idle > limit && activity.in_collective => {
                 Health::Stalled(generation)
             }
             _ if idle > limit => Health::Hung(name),
-            _ if idle > timeouts.step && before <= timeouts.step => Health::Slow,
+            _ if has_become_slow => Health::Slow,
             (_, None) => Health::Waiting,
             _ if activity.in_collective && !activity.backend_busy && !idle.is_zero() => {
                 Health::Waiting

@@ -21,6 +21,7 @@ use job::{
         supervised::{catch_up, prune_lost},
     },
 };
+use transport::collective::unstable::NCCL_START_ADVICE;
 
 use super::{
     Context,
@@ -419,14 +420,20 @@ impl Worker {
         self.watchdog.sample_stacks(cx, self.known.report.worker);
         match health {
             Health::Slow => cx.warn(self.watchdog.describe()),
+            Health::SlowToConnect if cx.settings.uses_gpus => {
+                let seconds = cx.timeouts.step.as_secs();
+                cx.warn_rarely(format!(
+                    "NCCL has not connected the ranks after {seconds} s; {NCCL_START_ADVICE}"
+                ));
+            }
             Health::Stalled(generation) => cx.send_to_leader(AgentMessage::Stalled(generation)),
             Health::Hung(limit) if self.cause.is_none() => {
                 let hang = format!("{}, more than {limit}", self.watchdog.describe());
                 self.on_hang(cx, activity, hang);
             }
-            Health::Hung(_) | Health::Waiting | Health::Working => {}
+            Health::Hung(_) | Health::SlowToConnect | Health::Waiting | Health::Working => {}
         }
-        health == Health::Working
+        matches!(health, Health::Working | Health::SlowToConnect)
     }
 
     fn is_alive(&self) -> bool {

@@ -26,7 +26,10 @@ use job::{
     },
 };
 use serde::{Deserialize, Serialize};
-use transport::collective::{Communicator, Error, Topology, unstable::is_remote_error};
+use transport::collective::{
+    Communicator, Error, Topology,
+    unstable::{NCCL_START_ADVICE, is_remote_error},
+};
 
 use super::{Start, Trainer, driver::Driver};
 use pace::{Gauge, Pace, Wish};
@@ -150,8 +153,7 @@ impl Links {
             Error::Aborted { reason } => why.clone_from(reason),
             // Only the start of a backend has a deadline.
             Error::Deadline { waiting_for, .. } if waiting_for.is_empty() => {
-                why += "; run with NCCL_DEBUG=INFO to see why, try NCCL_NVLS_ENABLE=0, or raise \
-                        comm.init_timeout_seconds if NCCL is only slow";
+                why = format!("{why}; {NCCL_START_ADVICE}");
             }
             _ => {}
         }

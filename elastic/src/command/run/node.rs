@@ -5,6 +5,7 @@ use std::{num::NonZero, path::Path};
 use actors::{agent::Options, unstable::announced};
 use config::{Config, Resolved};
 use tokio::runtime::Runtime;
+use transport::collective::unstable::nccl_interface;
 
 use super::{
     batch::kept_micro_batches,
@@ -20,6 +21,7 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::{Status, fail, hold::Hold, usage},
+    console,
     exit::Exit,
     launch::{
         STANDALONE,
@@ -35,6 +37,9 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, data: String) -> Result<S
     let (mut options, size) = options(args, resolved).map_err(usage_error)?;
     check_machine(args, config, &options).map_err(|exit| unfit::exit(config, exit))?;
     prepare_start(args, config, &options).map_err(usage_error)?;
+    if config.uses_gpus() {
+        choose_nccl_interface(&mut options);
+    }
     let batch = choose_batch(config, size, &mut options);
     let folder = node_folder(config, &options.node);
     prepare_folder(args, config, &folder)?;
@@ -79,6 +84,19 @@ fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<(
         announced("downloading the weights", || Some(config.checkpoint_folder()), download)?;
     }
     Ok(())
+}
+
+/// Makes NCCL use the interface of an address that the user or the launcher has named.
+fn choose_nccl_interface(options: &mut Options) {
+    let ip = options.advertise.unwrap_or(options.listen).ip();
+    let Some((interface, variables)) = nccl_interface(ip) else { return };
+    if !ip.is_loopback() {
+        console::err(&format!(
+            "elastic: note: NCCL uses {interface}, the interface of {ip}; set NCCL_SOCKET_IFNAME \
+             to choose others"
+        ));
+    }
+    options.worker_environment.extend(variables);
 }
 
 /// Sets the micro-batches to propose. Returns those that follow from the allocation's `size`,

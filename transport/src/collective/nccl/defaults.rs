@@ -2,31 +2,44 @@
 
 use std::{env, fs, path::PathBuf};
 
-/// PXN sends through a neighboring GPU. NCCL never unmaps that GPU's buffer, so each mesh change
-/// would leak memory (NVIDIA/nccl#1968), and an abort could wait for a paused neighbor.
-const DEFAULTS: [(&str, &str); 1] = [("NCCL_PXN_DISABLE", "1")];
+const DEFAULTS: [(&str, &str); 2] = [
+    // PXN sends through a neighboring GPU. NCCL never unmaps that GPU's buffer, so each mesh change
+    // would leak memory (NVIDIA/nccl#1968), and an abort could wait for a paused neighbor.
+    ("NCCL_PXN_DISABLE", "1"),
+    // Keeps the network plugin loaded while a failure leaves no communicator. NCCL 2.28 and 2.29
+    // would unload it, forget its name, and continue on another network (NVIDIA/nccl#1978).
+    ("NCCL_NET_PLUGIN_REF_COUNT", "1"),
+];
 
-/// The variables that a process should set before it starts threads. Those in NCCL's configuration
-/// files are left out, because the environment would override them.
+/// What to try if NCCL cannot connect the ranks.
+pub const NCCL_START_ADVICE: &str = "run with NCCL_DEBUG=INFO to see why. Set NCCL_SOCKET_IFNAME \
+    if nodes have several network interfaces, set NCCL_CROSS_NIC=0 or NCCL_PXN_DISABLE=0 if the \
+    network's rails are isolated, try NCCL_NVLS_ENABLE=0, or raise comm.init_timeout_seconds if \
+    NCCL is only slow";
+
+/// The variables that a process should set before it starts threads.
 #[must_use]
 pub fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
-    let named = env::var_os("NCCL_CONF_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
-    let own = named.or_else(|| Some(env::home_dir()?.join(".nccl.conf")));
-    let mut defaults = not_in_files(own.into_iter().chain(["/etc/nccl.conf".into()]));
-    defaults.retain(|(name, _)| env::var_os(name).is_none());
-    defaults
+    DEFAULTS.into_iter().filter(|(name, _)| user_setting(name).is_none()).collect()
 }
 
-fn not_in_files(files: impl IntoIterator<Item = PathBuf>) -> Vec<(&'static str, &'static str)> {
-    let mut defaults = DEFAULTS.to_vec();
-    for file in files {
-        let bytes = fs::read(file).unwrap_or_default();
-        for line in String::from_utf8_lossy(&bytes).lines() {
-            let Some((key, _)) = line.split_once('=') else { continue };
-            defaults.retain(|(name, _)| *name != key);
-        }
+/// The value in the environment, or else in NCCL's configuration files, which a default in the
+/// environment would override.
+pub(super) fn user_setting(name: &str) -> Option<String> {
+    if let Some(value) = env::var_os(name) {
+        return Some(value.to_string_lossy().into_owned());
     }
-    defaults
+    let named = env::var_os("NCCL_CONF_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let own = named.or_else(|| Some(env::home_dir()?.join(".nccl.conf")));
+    find_in_files(name, own.into_iter().chain(["/etc/nccl.conf".into()]))
+}
+
+fn find_in_files(name: &str, files: impl IntoIterator<Item = PathBuf>) -> Option<String> {
+    files.into_iter().find_map(|file| {
+        let bytes = fs::read(file).ok()?;
+        let text = String::from_utf8_lossy(&bytes);
+        text.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+    })
 }
 
 #[cfg(test)]
@@ -37,10 +50,11 @@ mod tests {
     fn a_configuration_file_wins_over_a_default() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("nccl.conf");
-        assert_eq!(not_in_files([file.clone()]), DEFAULTS);
-        fs::write(&file, "#NCCL_PXN_DISABLE=0\nNCCL_DEBUG=WARN\n").unwrap();
-        assert_eq!(not_in_files([file.clone()]), DEFAULTS);
+        let find = || find_in_files("NCCL_PXN_DISABLE", [file.clone()]);
+        assert_eq!(find(), None);
+        fs::write(&file, "#NCCL_PXN_DISABLE=0\nNCCL_PXN_DISABLED=0\nNCCL_DEBUG=WARN\n").unwrap();
+        assert_eq!(find(), None);
         fs::write(&file, "NCCL_DEBUG=WARN\nNCCL_PXN_DISABLE=0\n").unwrap();
-        assert_eq!(not_in_files([file]), []);
+        assert_eq!(find().as_deref(), Some("0"));
     }
 }

@@ -42,6 +42,7 @@ mod download;
 mod fault;
 mod ffi;
 mod gpu;
+mod interface;
 mod kernels;
 mod launch;
 mod memory;
@@ -63,10 +64,11 @@ use std::{
 use super::{Error, HostMesh, host::wire::frame::Op};
 
 pub(super) use counter::Sums;
-pub use defaults::nccl_defaults;
+pub use defaults::{NCCL_START_ADVICE, nccl_defaults};
 pub use download::{CopyGuard, CopyStream};
 pub use fault::{GpuFault, is_remote_error};
 pub use gpu::{Gpu, GpuProperties, Libraries, driver_error, driver_version};
+pub use interface::nccl_interface;
 pub use kernels::Module;
 pub use memory::{DeviceAllocator, DeviceBlock, Pinned};
 pub use mesh::NcclMesh;

@@ -37,6 +37,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// `NULL_CUDA_TIME`: the smallest kernel takes 2 ms.
 const KERNEL_TIME: &str = "1000";
 
+/// They select the only kernels of NCCL that the null runtime models.
+const KERNEL_LIMITS: [&str; 3] = ["NCCL_ALGO", "NCCL_PROTO", "NCCL_P2P_LL_THRESHOLD"];
+
 /// What is between the machines.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Network {
@@ -81,6 +84,8 @@ impl Fleet {
         let folder = TempDir::with_prefix("spot-").expect("a folder");
         let nccl = Nccl::default();
         let mut environment = nccl.environment(job.gpus_per_node);
+        // The tutorial sets none of NCCL's variables.
+        environment.retain(|(name, _)| !name.starts_with("NCCL_") || KERNEL_LIMITS.contains(name));
         environment.extend(python_environment(&folder.path().join("site")));
         environment.push(("NULL_CUDA_GPU", "A100".into()));
         environment.push(("NULL_CUDA_TIME", KERNEL_TIME.into()));
@@ -88,7 +93,6 @@ impl Fleet {
         let wires = match network {
             Network::Loopback => None,
             Network::Namespaces => {
-                environment.push(("NCCL_SOCKET_IFNAME", "eth0".into()));
                 Some(Wires::start(MAX_MACHINES).expect("root and network namespaces"))
             }
         };
