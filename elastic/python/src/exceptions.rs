@@ -126,6 +126,14 @@ impl<S: Strategy> ScriptTrainer<S> {
         result.map_err(|raised| self.failed = Some(Failed { task, raised })).ok()
     }
 
+    /// Forgets an exception from a pass of an earlier generation. On a GPU, an aborted all-gather
+    /// lets the pass go on with garbage for weights. An exception of the script's own will recur.
+    pub(crate) fn forget_failed_pass(&mut self) {
+        if let Some(Failed { task, raised }) = self.failed.take_if(|failed| failed.task.is_pass()) {
+            tracing::info!(%task, raised.summary, "ignoring an exception of a failed generation");
+        }
+    }
+
     /// Succeeds if no rank has an exception. Every rank calls it.
     pub(crate) fn settle(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         // With a dead CUDA context, the worker may not survive the next collective.
@@ -161,11 +169,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         let own = (self.rank == second).then(|| task.clone());
         match task {
-            Task::Backward { .. }
-            | Task::Round { .. }
-            | Task::TryRound { .. }
-            | Task::Evaluate { .. }
-            | Task::Trial => {
+            _ if task.is_pass() => {
                 self.run_together(own, deadline)?;
             }
             Task::Body { .. } => return Err(raised.into()),
@@ -240,6 +244,20 @@ impl Raised {
             Some(fault) if !fault.is_assertion => Err(fatal(&self.summary)),
             _ => Ok(()),
         }
+    }
+}
+
+impl Task {
+    /// Whether it runs the model, and leaves the training state as it is.
+    fn is_pass(&self) -> bool {
+        matches!(
+            self,
+            Self::Backward { .. }
+                | Self::Round { .. }
+                | Self::TryRound { .. }
+                | Self::Evaluate { .. }
+                | Self::Trial
+        )
     }
 }
 

@@ -319,6 +319,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         self.mesh = self.parallel.of(self.config.sharding(), width, shares);
         (self.protection.cluster, self.body.settled, self.is_new_mesh) = (None, false, true);
         self.strategy.enter(self.mesh, self.rank);
+        self.forget_failed_pass();
         if let Some(ledger) = &mut self.ledger {
             ledger.enter(token, self.rank);
         }

@@ -62,6 +62,12 @@ def test_an_exception_ends_the_job_only_if_a_second_node_repeats_it() -> None:
     assert "never reached" not in output
 
 
+def test_an_exception_in_a_pass_of_a_failed_generation_costs_no_worker() -> None:
+    output = run(2, "--min-nodes=2", SCRIPTS / "raises_after_loss.py").finish()
+    assert Path("raised").exists()
+    assert output.count("! lost worker") == 1 and "FloatingPointError" not in output, output
+
+
 def test_running_out_of_memory_on_two_of_three_ranks_ends_the_job_at_once() -> None:
     output = run(1, "--nproc-per-node=3", SCRIPTS / "fails.py", "--", "memory").finish(3)
     expected = r"step 2, with samples \[3\]: OutOfMemoryError: .* 2 GiB\. .* lower .*batch_size"
