@@ -3,7 +3,10 @@
 #[path = "../../../../../engine/tests/suite/extensions/cases.rs"]
 mod cases;
 
-use engine::Device;
+use engine::{
+    Device,
+    config::{PipelineSchedule, Recompute},
+};
 use gpu_tests::Ranks;
 use job::model::{BaseFormat, Extensions, Float8Recipe};
 
@@ -44,4 +47,23 @@ fn traj_1_lora_float8_and_experts() {
 fn campaign_gpus_traj_1_lora_float8_and_experts_with_tensor_parallelism_on_four_gpus() {
     let lora = cases::lora(Extensions::default(), BaseFormat::Plain);
     check(Mesh::TP, [lora, cases::float8(Float8Recipe::Rowwise, true), cases::deepseek(true)]);
+}
+
+/// Adapters add to gradients in place, also where the backward pass is split or recomputes.
+#[test]
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_traj_1_lora_has_one_digest_in_every_backward_pass() {
+    let mut ranks = Ranks::spawn(2);
+    ranks.extensions = cases::lora(Extensions::default(), BaseFormat::Nf4);
+    ranks.extensions.lora.as_mut().expect("adapters").dropout = 0.0;
+    let mut config = config();
+    let expected = ranks.train(&config, DEFAULTS, 1).digests;
+    let split = Mesh { pipeline: Some(PipelineSchedule::ZeroBubble), ..Mesh::SOLO };
+    for (mesh, recompute) in
+        [(split, Recompute::Never), (split, Recompute::Cheap), (Mesh::fsdp(2), Recompute::Every(1))]
+    {
+        config.training.activation_checkpoint = recompute;
+        let found = ranks.train(&mesh.apply(&config), DEFAULTS, mesh.ranks()).digests;
+        assert_eq!(found, expected, "{mesh:?}, {recompute:?}");
+    }
 }
