@@ -129,7 +129,7 @@ class Round(Generic[Result]):
         self.parameters = list(script.access.weights)
         self.initial_state: ProcessState = ProcessState(self.parameters)
         self.enter_thread_state: ThreadState = thread_state(script.device)
-        self.tables = ModelTables(script.micro_batch_tables())
+        self.tables: ModelTables = ModelTables(script.micro_batch_tables())
         self.lanes = [Lane(self, number) for number in range(size)]
 
     def check_tables(self, scope: frozenset[int], own: Changes) -> None:
