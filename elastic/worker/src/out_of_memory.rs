@@ -1,6 +1,9 @@
 //! The one message for a failed allocation: what was asked for, and which keys reduce it.
 
-use config::{Config, schema::ComputePrecision};
+use config::{
+    Config,
+    schema::{ComputePrecision, Reshard},
+};
 use engine::{
     config::{Recompute, Sharding},
     unstable::OutOfMemory,
@@ -20,7 +23,11 @@ pub(crate) fn explain(
     let on_gpu = failure.is_on_gpu;
     let training = &config.training;
     let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
+    let may_keep_frozen = config.uses_lora()
+        && config.sharding() == Sharding::Zero3
+        && config.parallelism.fsdp_reshard_after_forward != Reshard::Always;
     let remedies = [
+        (may_keep_frozen, "set parallelism.fsdp_reshard_after_forward = \"always\""),
         (round > 1, "set parallelism.fsdp_max_micro_batches = 1"),
         (
             config.sharding() != Sharding::Zero3 || config.shards_automatically(),
@@ -49,4 +56,24 @@ pub(crate) fn explain(
         training.seq_len,
         remedies.collect::<Vec<_>>().join(", "),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lora_under_fsdp_is_advised_to_free_its_frozen_weights() {
+        let is_advised = |keys: &[&str]| {
+            let keys = Vec::from_iter(keys.iter().map(|key| (*key).to_owned()));
+            let config = Config::load(None, &keys).expect("a job");
+            let failure = OutOfMemory { is_on_gpu: true, cause: "no room".into() };
+            explain(&failure, 1, 1, &config).contains("fsdp_reshard_after_forward")
+        };
+        let (lora, fsdp) = ("--lora.r=8", "--parallelism.sharding=zero3");
+        assert!(is_advised(&[lora, fsdp]));
+        assert!(!is_advised(&[lora, fsdp, "--parallelism.fsdp_reshard_after_forward=always"]));
+        assert!(!is_advised(&[lora]));
+        assert!(!is_advised(&[fsdp]));
+    }
 }
