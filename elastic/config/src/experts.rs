@@ -192,7 +192,8 @@ mod tests {
                 parameters,
                 "{name} {flavor}"
             );
-            let error: f64 = config.flops_per_token(config.training.seq_len as usize, 1.0) / flops - 1.0;
+            let error: f64 =
+                config.flops_per_token(config.training.seq_len as usize, 1.0) / flops - 1.0;
             assert!(error.abs() < 1e-4, "{name} {flavor}");
         }
     }

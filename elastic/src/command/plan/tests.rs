@@ -235,6 +235,16 @@ fn a_fine_tune_is_planned_by_its_examples() {
     let attention =
         |more: &str| number(&format!("--json {job} {more}"), "/estimated_step/parts/attention");
     assert!(attention("--job.revision=1") > 4.0 * attention(""));
+
+    // Only from revision 2 on does the head skip the prompts.
+    let saves_matmuls = |revision: u32| {
+        let [masked, whole] = [true, false].map(|masks| {
+            let keys = format!("--job.revision={revision} --sft.mask_prompt={masks}");
+            number(&format!("--json {job} {keys}"), "/estimated_step/parts/matmuls")
+        });
+        masked < whole
+    };
+    assert_eq!([1, 2].map(saves_matmuls), [false, true]);
 }
 
 /// peft counts the same adapters. The blocks have 6.98 G weights, the rest 1.05 G.

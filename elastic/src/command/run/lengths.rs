@@ -33,6 +33,8 @@ pub(in crate::command) struct Lengths {
     micro_batches: Vec<usize>,
     /// The sequences of a micro-batch.
     batch: usize,
+    /// Whether the head skips the tokens that are not in the loss.
+    skips_unlabelled: bool,
 }
 
 impl Lengths {
@@ -50,13 +52,13 @@ impl Lengths {
         let count = (MAX_TOKENS / seq_len).clamp(1, MAX_SEQUENCES).next_multiple_of(batch as u64);
         // Preparation sorts the sequences by length.
         let order = Permutation::new(0, 0, count);
-        let mut lengths = Self { batch, ..Self::default() };
+        let compaction = config.compaction();
+        let mut lengths = Self { batch, skips_unlabelled: compaction.is_some(), ..Self::default() };
         let mut used = Vec::new();
         for position in 0..count {
             let tokens = read(&corpus.train, seq_len, order.at(position), count)?;
             used.push(lengths.add(&tokens));
         }
-        let compaction = config.compaction();
         for used in used.chunks(batch) {
             let [rows, length] = compaction.map_or([batch, seq_len as usize], |it| it.shape(used));
             lengths.micro_batches.push(rows * length);
@@ -100,7 +102,8 @@ impl Lengths {
             slowest += shares.max().unwrap_or(0);
         }
         let length = slowest as f64 / (steps * turns * self.batch) as f64;
-        Fill { length, context: self.context(), labelled: self.labelled() }
+        let labelled = if self.skips_unlabelled { self.labelled() } else { 1.0 };
+        Fill { length, context: self.context(), labelled }
     }
 
     /// The FLOPs of the examples, divided by their tokens that are in the loss. Padding is no work.

@@ -127,10 +127,10 @@ pub struct Kernels {
     /// Attention need not be deterministic.
     pub fast: bool,
     /// The blocks' frozen weights are dequantized for every pass. The encoding is released, so this
-    /// and `fill` reach the leader only through the estimated time of a micro-batch.
+    /// reaches the leader only through the estimated time of a micro-batch.
     #[serde(skip)]
     pub quantized: bool,
-    /// `None` for whole sequences.
+    /// `None` for whole sequences. Only `elastic plan` sets it.
     #[serde(skip)]
     pub fill: Option<Fill>,
 }
@@ -142,7 +142,7 @@ pub struct Fill {
     pub length: f64,
     /// The mean length of the example that a token belongs to, and attends within.
     pub context: f64,
-    /// The share of the tokens that is in the loss.
+    /// The share of the tokens that an undivided head computes.
     pub labelled: f64,
 }
 
@@ -287,7 +287,7 @@ impl Estimator {
         let turns = f64::from(self.turns(mesh));
         let seq_len = f64::from(self.seq_len);
         let fill = work.fill.unwrap_or(Fill { length: seq_len, context: seq_len, labelled: 1.0 });
-        // An undivided head skips the other tokens.
+        // Under tensor parallelism, the head computes all tokens.
         let head = if mesh.tensor == 1 { head * fill.labelled } else { head };
         let tokens = turns * self.tokens(mesh) * (fill.length / seq_len.max(1.0));
 
