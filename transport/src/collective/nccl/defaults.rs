@@ -2,14 +2,17 @@
 
 use std::{env, fs, path::PathBuf};
 
-const DEFAULTS: [(&str, &str); 2] = [
-    // PXN sends through a neighboring GPU. NCCL never unmaps that GPU's buffer, so each mesh change
-    // would leak memory (NVIDIA/nccl#1968), and an abort could wait for a paused neighbor.
-    ("NCCL_PXN_DISABLE", "1"),
-    // Keeps the network plugin loaded while a failure leaves no communicator. NCCL 2.28 and 2.29
-    // would unload it, forget its name, and continue on another network (NVIDIA/nccl#1978).
-    ("NCCL_NET_PLUGIN_REF_COUNT", "1"),
-];
+/// PXN sends through a neighboring GPU. NCCL never unmaps that GPU's buffer, so each mesh change
+/// would leak memory (NVIDIA/nccl#1968), and an abort could wait for a paused neighbor.
+const NO_PXN: (&str, &str) = ("NCCL_PXN_DISABLE", "1");
+
+/// Keeps the network plugin loaded while a failure leaves no communicator. NCCL 2.28 and 2.29
+/// would unload it, forget its name, and continue on another network (NVIDIA/nccl#1978).
+const KEEP_PLUGIN: (&str, &str) = ("NCCL_NET_PLUGIN_REF_COUNT", "1");
+
+/// NCCL finds this plugin again, so it is not kept. Some plugins, such as `aws-ofi-nccl` before
+/// 1.19, cannot be initialized a second time while they stay loaded.
+const DEFAULT_PLUGIN: &str = "libnccl-net.so";
 
 /// What to try if NCCL cannot connect the ranks.
 pub const NCCL_START_ADVICE: &str = "run with NCCL_DEBUG=INFO to see why. Set NCCL_SOCKET_IFNAME \
@@ -20,7 +23,16 @@ pub const NCCL_START_ADVICE: &str = "run with NCCL_DEBUG=INFO to see why. Set NC
 /// The variables that a process should set before it starts threads.
 #[must_use]
 pub fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
-    DEFAULTS.into_iter().filter(|(name, _)| user_setting(name).is_none()).collect()
+    defaults(user_setting)
+}
+
+fn defaults(setting: impl Fn(&str) -> Option<String>) -> Vec<(&'static str, &'static str)> {
+    let mut defaults = vec![NO_PXN];
+    if setting("NCCL_NET_PLUGIN").is_some_and(|plugin| plugin != DEFAULT_PLUGIN) {
+        defaults.push(KEEP_PLUGIN);
+    }
+    defaults.retain(|(name, _)| setting(name).is_none());
+    defaults
 }
 
 /// The value in the environment, or else in NCCL's configuration files, which a default in the
@@ -45,6 +57,16 @@ fn find_in_files(name: &str, files: impl IntoIterator<Item = PathBuf>) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_plugin_whose_name_nccl_would_forget_stays_loaded() {
+        let with_plugin =
+            |plugin: &str| defaults(|name| (name == "NCCL_NET_PLUGIN").then(|| plugin.into()));
+        assert_eq!(defaults(|_| None), [NO_PXN]);
+        assert_eq!(with_plugin("libnccl-net.so"), [NO_PXN]);
+        assert_eq!(with_plugin("ofi"), [NO_PXN, KEEP_PLUGIN]);
+        assert_eq!(defaults(|_| Some("0".into())), []);
+    }
 
     #[test]
     fn a_configuration_file_wins_over_a_default() {

@@ -52,7 +52,12 @@ fn choose(address: IpAddr, all: &[Interface], speed: impl Fn(&str) -> Option<u32
     let Some(default) = default.filter(|_| !address.is_loopback()) else {
         return Some(&own.name);
     };
-    let is_slower = speed(&own.name).zip(speed(&default.name)).is_some_and(|(a, b)| a < b);
+    // The veth of a container has only an IPv6 address on its host, and reaches no other node.
+    let candidates = all.iter().filter(|interface| {
+        !is_virtual(&interface.name) && interface.address.is_ipv4() == default.address.is_ipv4()
+    });
+    let fastest = candidates.filter_map(|interface| speed(&interface.name)).max();
+    let is_slower = speed(&own.name).zip(fastest).is_some_and(|(own, fastest)| own < fastest);
     let keeps_default = default.name == own.name
         || own.is_point_to_point
         || is_slower
@@ -78,6 +83,7 @@ mod tests {
         };
         let speed = |name: &str| match name {
             "eno1" => Some(1_000),
+            "veth0" => Some(10_000),
             "ens9" => Some(100_000),
             _ => None,
         };
@@ -85,6 +91,7 @@ mod tests {
             ("eth0=172.18.0.2 ens1=10.0.0.2", "10.0.0.2", Some("ens1")),
             ("eth0=172.18.0.2 ens1=10.0.0.2 ens1=fd00::2", "fd00::2", Some("ens1")),
             ("eno1=172.18.0.2 ens9=10.0.0.2", "10.0.0.2", Some("ens9")),
+            ("eth0=172.18.0.2 eno1=10.0.0.2 veth0=fe80::2", "10.0.0.2", Some("eno1")),
             ("ib0=10.0.0.2", "127.0.0.1", Some("lo")),
             ("docker0=172.17.0.1 virbr0=10.0.0.2", "10.0.0.2", Some("virbr0")),
             // NCCL starts on the right one, and may send over both.
@@ -92,6 +99,7 @@ mod tests {
             // Its own choice is faster.
             ("eth0=172.18.0.2 wg0=10.0.0.2", "10.0.0.2", None),
             ("ens9=172.18.0.2 eno1=10.0.0.2", "10.0.0.2", None),
+            ("eth0=172.18.0.2 eno1=10.0.0.2 ens9=10.0.1.2", "10.0.0.2", None),
             ("eth0=172.18.0.2 eth1=10.0.0.2 ib0=10.0.1.2", "10.0.0.2", None),
             // It would use another address.
             ("eth0=172.18.0.2", "10.0.0.2", None),
