@@ -207,11 +207,13 @@ def test_campaign_a_job_continues_with_the_kernels_that_it_began_with(has_choice
     """Without the choices, a job has the facts that releases up to 0.3.0 stored."""
     command = [ELASTIC, "run", "--standalone=1", "--nproc-per-node=1", SCRIPTS / "masked_on_gpu.py"]
     variables = ["ELASTIC_PIN_AUTOTUNER", "ELASTIC_VARLEN_ATTENTION"]
-    on_gpus(*command, **dict.fromkeys(variables, str(int(has_choices)))).finish()
+    turned_off = dict.fromkeys(variables, "0") | {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+    on_gpus(*command, **({} if has_choices else turned_off)).finish()
     shutil.rmtree("logs")
     output = on_gpus(*command, "--training.steps=4").finish()
     assert "finished: step 4" in output and "canary" not in output, output
     assert "elastic: warning" not in output, output
     assert ("is from elastic._kernels.autotuner" in output) == has_choices
+    assert f"the workspace is {None if has_choices else ':4096:8'}" in output
     assert set(launches(MASKED_BACKWARD)) == (set() if has_choices else {8})
     assert bool(launches(FLASH_BACKWARD)) == has_choices

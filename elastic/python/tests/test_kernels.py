@@ -4,6 +4,7 @@
 """
 
 import math
+import os
 import random
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -118,6 +119,30 @@ def test_a_mask_is_read_once_for_all_layers_and_their_recomputation(
     torch.testing.assert_close(results(model, BATCHES["right padding"]), expected, rtol=0, atol=0)
     assert (len(reads), len(flash.calls)) == (1, 2 * LAYERS)
     assert not documents.layouts, "a layout has outlived its mask"
+
+
+def test_the_first_use_of_a_mask_leaves_no_trace_of_its_modes(flash: FlashDouble) -> None:
+    """Later uses take the layout from the cache, and run no operators for it."""
+    from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+    from elastic._kernels import documents, varlen
+
+    inputs = [torch.randn(1, 2, TIME, 8, requires_grad=True) for _ in range(3)]
+
+    def loss(mask: Tensor) -> Tensor:
+        output = varlen.attend(inputs, documents.layout_of(mask), None)
+        return (output * torch.arange(8)).square().sum()
+
+    def save_ranges() -> Any:
+        return create_selective_checkpoint_contexts([torch.ops.aten.arange.default])
+
+    masks = [torch.ones(1, 1, TIME, TIME, dtype=torch.bool).tril() for _ in range(3)]
+    expected = torch.autograd.grad(loss(masks[0]), inputs)
+    with torch.inference_mode():
+        loss(masks[1])
+    assert all(map(torch.equal, torch.autograd.grad(loss(masks[1]), inputs), expected))
+    selective = checkpoint(loss, masks[2], use_reentrant=False, context_fn=save_ranges)
+    assert all(map(torch.equal, torch.autograd.grad(selective, inputs), expected))
 
 
 def test_autocast_decides_the_dtype(flash: FlashDouble, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,12 +290,12 @@ class TiledSum:
 
     def __init__(self) -> None:
         self.fn = lambda values, tile: None
-        self.tiles: set[int] = set()
+        self.tiles: list[int] = []
 
     def run(self, values: Any, tile: int, **_: object) -> float:
         from triton.runtime.errors import OutOfResources
 
-        self.tiles.add(tile)
+        self.tiles.append(tile)
         if tile * values.itemsize > 1024:
             raise OutOfResources(tile, 256, "shared memory")
         return float(sum(values.reshape(-1, tile).sum(1)))
@@ -288,7 +313,7 @@ def test_the_pinned_autotuner_chooses_alike_whatever_it_measures(
     def make(seed: int, **options: Any) -> Any:
         noise = random.Random(seed)
         configs = [triton.Config({"tile": tile}) for tile in (512, 256, 64, 32)]
-        options["do_bench"] = lambda call, quantiles: call() or [noise.random()] * 3
+        options["do_bench"] = lambda call, quantiles: [call() or noise.random() for _ in quantiles]
         return triton.Autotuner(TiledSum(), ["values"], configs, [], None, None, **options)
 
     assert len({make(seed).run(values) for seed in range(6)}) > 1
@@ -297,7 +322,7 @@ def test_the_pinned_autotuner_chooses_alike_whatever_it_measures(
     # The stock disk cache would need a GPU's driver.
     tuners = [make(seed, cache_results=True) for seed in range(6)]
     assert {tuner.run(values) for tuner in tuners} == {TiledSum().run(values, 256)}
-    assert tuners[0].fn.tiles == {512, 256}
+    assert tuners[0].fn.tiles == [512, 256, 256], "one trial each, and then the real launch"
     tuners[0].run(values.astype(np.float64))
     assert tuners[0].best_config.kwargs == {"tile": 64}
     assert capsys.readouterr().err.count("ELASTIC_PIN_AUTOTUNER=0") == 1
@@ -313,6 +338,7 @@ def test_a_job_keeps_the_choices_that_it_began_with(monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(launch, "current", launch.Launch(config, [], None, None, stored=stored))
         return [choices.applies(choice, on_gpu) for choice in choices.VARIABLES]
 
+    monkeypatch.setenv(choices.WORKSPACE, ":16:8")
     released = "facts; initial_weights=0.5; program=0"
     recorded = f"{released}; kernels=pinned_autotuner varlen_attention"
     assert applied(None) == applied(recorded) == applied(released, False) == [True, True]
@@ -324,3 +350,30 @@ def test_a_job_keeps_the_choices_that_it_began_with(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("ELASTIC_PIN_AUTOTUNER", "off")
     with pytest.raises(ValueError, match="ELASTIC_PIN_AUTOTUNER must be 0 or 1, not 'off'"):
         applied(None)
+
+
+def test_only_new_jobs_on_recent_torch_leave_the_cublas_workspace_unset(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from _elastic import launch
+    from elastic._kernels import choices
+
+    def chosen(facts: str | None, version: str = "2.10.0+cu128", **environment: str) -> str | None:
+        stored = facts and launch.Stored("data", facts)
+        with monkeypatch.context() as patch:
+            patch.setattr(launch, "current", launch.Launch({}, [], None, None, stored=stored))
+            patch.setattr(torch, "__version__", type(torch.__version__)(version))
+            patch.setattr(os, "environ", environment)
+            patch.setattr(choices, "device", lambda: torch.device("cuda", 0))
+            patch.setattr(choices, "in_effect", set())
+            choices.choose_cublas_workspace()
+            is_unset = choices.WORKSPACE not in environment
+            assert bool(choices.in_effect) == is_unset
+            assert facts or (choices.DEFAULT_WORKSPACE in choices.of_job(True)) == is_unset
+        return environment.get(choices.WORKSPACE)
+
+    recorded = "facts; kernels=default_cublas_workspace"
+    assert chosen(None) is chosen(recorded) is None
+    assert chosen("facts; program=0") == ":4096:8"
+    assert chosen(None, "2.9.1") == chosen(recorded, "2.6.0") == ":4096:8"
+    assert chosen(None, CUBLAS_WORKSPACE_CONFIG=":16:8") == ":16:8"

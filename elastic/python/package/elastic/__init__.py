@@ -15,6 +15,7 @@ from ._gpus import confine_libraries
 from ._hf import hf
 from ._hf.arguments import intercept_arguments
 from ._kernels.autotuner import pin_autotuner
+from ._kernels.choices import choose_cublas_workspace
 from ._process import device, prepare_process
 from ._steps import Step, steps
 
@@ -41,6 +42,7 @@ def __getattr__(name: str) -> Any:
 
 
 prepare_process()
+choose_cublas_workspace()
 pin_autotuner()
 confine_libraries()
 intercept_arguments()

@@ -79,7 +79,6 @@ def reseed(*purpose: object) -> None:
 
 def prepare_process() -> None:
     os.environ.setdefault("MKL_CBWR", "AUTO")
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     if setting("elastic.reduction", "ordered") != "fast":
         flash_attention.set_default()
     if "OMP_NUM_THREADS" not in os.environ:

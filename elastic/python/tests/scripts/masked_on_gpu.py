@@ -1,5 +1,6 @@
 """One layer with Gemma 3's heads on padded batches. Afterwards it makes 1,000 empty tensors."""
 
+import os
 import sys
 
 import torch
@@ -30,3 +31,4 @@ for _ in range(1000):
 from triton.runtime import Autotuner  # noqa: E402
 
 print("the autotuner is from", Autotuner._bench.__module__)
+print("the workspace is", os.environ.get("CUBLAS_WORKSPACE_CONFIG"))

@@ -10,8 +10,6 @@ from functools import cache
 from types import ModuleType
 from typing import Any
 
-import numpy as np
-
 from _elastic import launch
 from _elastic.imports import when_imported
 
@@ -44,8 +42,10 @@ def pin(module: ModuleType) -> None:
         announce()
         if getattr(self, "_elastic_has_chosen", False):
             return [math.inf] * 3
-        self._elastic_has_chosen = bool(np.isfinite(stock_bench(self, *args, **kwargs)).all())
-        return [0.0 if self._elastic_has_chosen else math.inf] * 3
+        self.do_bench = launch_once
+        times: list[float] = stock_bench(self, *args, **kwargs)
+        self._elastic_has_chosen = math.isfinite(times[0])
+        return times
 
     def check_disk_cache(self: Any, key: Any, configs: Any, search: Callable[[], None]) -> bool:
         """The cache has the timings of other processes, and must not get these."""
@@ -55,6 +55,12 @@ def pin(module: ModuleType) -> None:
     autotuner.prune_configs = prune_configs
     autotuner._bench = bench
     autotuner.check_disk_cache = check_disk_cache
+
+
+def launch_once(kernel: Callable[[], object], **_: object) -> list[float]:
+    """Triton's own benchmark would repeat the kernel for 125 ms, and allocate 256 MB."""
+    kernel()
+    return [0.0] * 3
 
 
 @cache

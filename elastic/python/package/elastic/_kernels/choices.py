@@ -2,15 +2,20 @@
 
 import os
 
+import torch
+
 from _elastic import launch
 
-from .._process import setting
+from .._process import device, setting
 
 # The name of the job's fact that lists its choices.
 FACT = "kernels"
+DEFAULT_WORKSPACE = "default_cublas_workspace"
 PINNED_AUTOTUNER = "pinned_autotuner"
 VARLEN_ATTENTION = "varlen_attention"
-# The environment variable that turns each choice off.
+CHOICES = (DEFAULT_WORKSPACE, PINNED_AUTOTUNER, VARLEN_ATTENTION)
+# Any value of this environment variable turns the first choice off, and 0 in theirs the others.
+WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 VARIABLES = {
     PINNED_AUTOTUNER: "ELASTIC_PIN_AUTOTUNER",
     VARLEN_ATTENTION: "ELASTIC_VARLEN_ATTENTION",
@@ -26,7 +31,7 @@ def of_job(is_on_gpu: bool) -> list[str]:
     stored = launch.current.stored if launch.current else None
     if stored and stored.has_trained:
         return stored.facts.get(FACT, "").split()
-    return [choice for choice in VARIABLES if is_on_gpu and is_allowed(choice)]
+    return [choice for choice in CHOICES if is_on_gpu and is_allowed(choice)]
 
 
 def applies(choice: str, is_on_gpu: bool) -> bool:
@@ -36,8 +41,21 @@ def applies(choice: str, is_on_gpu: bool) -> bool:
 
 
 def is_allowed(choice: str) -> bool:
+    if choice == DEFAULT_WORKSPACE:
+        # Earlier versions refuse deterministic matrix multiplications without the variable.
+        return WORKSPACE not in os.environ and torch.__version__ >= "2.10"
     variable = VARIABLES[choice]
     value = os.environ.get(variable) or "1"
     if value not in ("0", "1"):
         raise ValueError(f"{variable} must be 0 or 1, not {value!r}")
     return value == "1"
+
+
+def choose_cublas_workspace() -> None:
+    """Runs at `import elastic`. If the variable is set, libtorch parses it anew for each matmul."""
+    if device().type != "cuda":
+        return
+    if DEFAULT_WORKSPACE in of_job(True) and is_allowed(DEFAULT_WORKSPACE):
+        in_effect.add(DEFAULT_WORKSPACE)
+    else:
+        os.environ.setdefault(WORKSPACE, ":4096:8")

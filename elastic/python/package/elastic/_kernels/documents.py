@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
 
 # The deterministic backward pass divides the SMs evenly among the documents of a call, so a
 # longer document gets its own call.
@@ -63,7 +64,10 @@ def layout_of(mask: Tensor) -> Layout | None:
     storage = mask.untyped_storage()
     view = (mask.storage_offset(), mask.shape, mask.stride(), mask._version)
     if storage not in layouts or layouts[storage][0] != view:
-        layouts[storage] = view, find_layout(summarize(mask), mask.device)
+        # Training may reuse the layout of an evaluation. And selective checkpointing must not see
+        # these operators, because its recomputation does not repeat them.
+        with torch.inference_mode(False), _disable_current_modes():
+            layouts[storage] = view, find_layout(summarize(mask), mask.device)
     return layouts[storage][1]
 
 
