@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections import Counter
+from operator import itemgetter
 from pathlib import Path
 
 import pytest
@@ -68,6 +69,20 @@ def test_running_out_of_memory_gives_up_the_kept_weights() -> None:
     assert output.count("no longer keep the weights gathered") == 1, output
     assert "note: 4 micro-batches share each all-gather" in output and "no failures" in output
     assert digests(output) == alone()
+
+
+def test_a_rank_has_no_second_copy_while_another_gathers_the_frozen_weights() -> None:
+    job(mode="one-validates")
+    keeping, gathering = sorted((steps[4] for steps in take_counts()), key=itemgetter("frozen"))
+    assert keeping["frozen"] == 0 and gathering["frozen"] > FROZEN
+    assert 0 < keeping["peak"] < FROZEN / 2
+
+
+def test_a_forward_pass_cannot_silently_change_the_only_copy_of_a_frozen_weight() -> None:
+    output = Process(PYTHON, SCRIPT, "in-place").finish(1)
+    assert "changes the frozen layers.0.base.weight in place" in output, output
+    # The script asserts that training has left its embedding as it was.
+    assert len(alone("max-norm")) > 0
 
 
 def test_a_round_keeps_the_bits_if_a_micro_batch_changes_a_distant_unit() -> None:

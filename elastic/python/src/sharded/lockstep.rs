@@ -403,9 +403,11 @@ impl Lockstep {
             round.serving.take().map(Pending::wait).transpose()?;
         }
         let mut wholes = Vec::new();
+        let mut has_temporary = false;
         for (at, into) in into.unwrap_or_default().into_iter().enumerate() {
             let Cuts { range, splits } = &self.units[unit][at];
             if parts[at] && !range.is_empty() {
+                has_temporary |= into.is_none();
                 let kind = [self.kind, Dtype::F32][at];
                 let whole =
                     into.map_or_else(|| Block::empty(range.len(), kind, self.device), Ok)?;
@@ -424,10 +426,14 @@ impl Lockstep {
             }
             Ok(wholes)
         });
-        if is_wanted {
-            round.gathering.insert(unit, pending);
-        } else {
+        if !is_wanted {
             round.serving = Some(pending);
+        } else if has_temporary {
+            // A rank that keeps its weights asks for all units at once. It has no room for a second
+            // copy of the frozen ones, which only another rank lacks.
+            pending.wait()?;
+        } else {
+            round.gathering.insert(unit, pending);
         }
         Ok(())
     }

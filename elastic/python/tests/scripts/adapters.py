@@ -6,6 +6,7 @@ After each step, every worker appends what that step cost it to `counts-PID`.
 import json
 import os
 import sys
+import weakref
 from collections import Counter
 
 import torch
@@ -50,6 +51,19 @@ def count(owner, name, key, amount) -> None:
 count(blocks, "copy", "copied", lambda to, _: to[2])
 count(blocks, "word_sums", "checksummed", lambda parts: sum(part[2] for part in parts))
 count(Tables, "take_changes", "tables", lambda tables, _: len(tables.tables))
+empty = blocks.empty
+# The memory that Rust has allocated in this step, and not yet freed.
+live = weakref.WeakValueDictionary()
+
+
+def tracking_empty(*args):
+    memory = empty(*args)
+    live[id(memory.owner)] = memory.owner
+    counts["peak"] = max(counts["peak"], sum(block.nbytes for block in list(live.values())))
+    return memory
+
+
+blocks.empty = tracking_empty
 bind = Sharded.bind
 Sharded.bind = lambda self, collectives, at: bind(self, CountingCollectives(collectives), at)
 
@@ -68,6 +82,8 @@ class Layer(nn.Module):
         held = sum(storage.nbytes() > 0 for storage in storages.values())
         if mode == "memory" and steps_done[0] and held == LAYERS:
             raise torch.OutOfMemoryError("a double of a GPU without room for all layers")
+        if mode == "in-place":
+            self.base.weight.mul_(0.5)
         adapted = self.up(self.down(nn.functional.dropout(hidden, 0.1)))
         return hidden + torch.tanh(self.base(hidden) + adapted) * self.gain
 
@@ -75,7 +91,8 @@ class Layer(nn.Module):
 class Model(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.embedding = nn.Embedding(40, WIDTH).requires_grad_(False)
+        max_norm = 1.0 if mode == "max-norm" else None
+        self.embedding = nn.Embedding(40, WIDTH, max_norm=max_norm).requires_grad_(False)
         self.layers = nn.ModuleList(Layer() for _ in range(LAYERS))
 
     def forward(self, ids):
@@ -92,9 +109,11 @@ def after_update(step: int) -> None:
     with open(f"counts-{os.getpid()}", "a") as file:
         print(json.dumps({"step": step, **counts}), file=file)
     counts.clear()
+    live.clear()
 
 
 model = Model()
+embedding = model.embedding.weight.clone()
 data = torch.randint(40, (64, 3), generator=torch.Generator().manual_seed(0))
 elastic.fit(
     model,
@@ -104,9 +123,10 @@ elastic.fit(
     steps=4,
     global_batch_size=8,
     local_batch_size=1,
-    validation=data[:2],
+    validation=data[: 1 if mode == "one-validates" else 2],
     validation_freq=3,
     shard=True,
     dtype=getattr(torch, os.environ.get("DTYPE", "float32")),
     after_update=after_update,
 )
+assert torch.equal(model.embedding.weight, embedding) or mode != "max-norm"

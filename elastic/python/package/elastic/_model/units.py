@@ -106,6 +106,8 @@ class Unit:
     # Whether the frozen weights have memory, and whether that is the rank's own shard.
     has_frozen: bool = False
     is_borrowed: bool = False
+    # An embedding with `max_norm` rewrites its frozen weights, so each step needs a new copy.
+    rewrites_frozen: bool = False
     is_shown: bool = False
 
     def allocate(self, device: torch.device) -> tuple[Memory | None, Memory | None]:
@@ -143,6 +145,7 @@ class Unit:
 
     def free(self, keeps_frozen: bool = False) -> None:
         self.hide()
+        keeps_frozen &= not self.rewrites_frozen
         for is_trained, room in self.rooms.items():
             if is_trained or not keeps_frozen:
                 room.free()
@@ -219,6 +222,10 @@ def divide(
         computed = dtype if dtype and parameter.is_floating_point() else parameter.dtype
         weight = Weight(names[parameter], parameter, numbers[home], parameter in trained, computed)
         units[weight.unit].weights.append(weight)
+    embeddings = (one for one in model.modules() if isinstance(one, nn.Embedding | nn.EmbeddingBag))
+    rewritten = {p for one in embeddings if one.max_norm is not None for p in one.parameters()}
+    for unit in units:
+        unit.rewrites_frozen = any(w.parameter in rewritten for w in unit.weights)
     dtypes = {w.dtype for unit in units for w in unit.weights if w.is_trained}
     if len(dtypes) != 1 or not dtypes <= set(COMPUTE_DTYPES):
         found = " and ".join(sorted(map(str, dtypes)))

@@ -267,7 +267,8 @@ class Passes:
         if at in self.resident:
             return
         unit = self.units[at]
-        if not unit.has_frozen and unit.sizes[1] and (own := self.collectives.whole_frozen(at)):
+        may_borrow = unit.sizes[1] and not (unit.has_frozen or unit.rewrites_frozen)
+        if may_borrow and (own := self.collectives.whole_frozen(at)):
             unit.borrow(own)
         trained, frozen = unit.allocate(self.device)
         self.resident.add(at)

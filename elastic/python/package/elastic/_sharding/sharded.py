@@ -238,6 +238,7 @@ class Sharded(Script):
         # The mesh may have changed after the final export, and the model runs once more.
         self.access.reshard()
         versions = self.versions()
+        frozen_versions = self.frozen_versions()
         try:
             with self.passes.running():
                 yield
@@ -247,6 +248,21 @@ class Sharded(Script):
             if before != after:
                 raise RuntimeError(
                     f"the model changes {name} in place, which shard=True would lose"
+                )
+        self.check_frozen(frozen_versions)
+
+    def frozen_versions(self) -> list[int]:
+        with unguarded():
+            return [weight.parameter._version for weight in self.weights[1]]
+
+    def check_frozen(self, versions: list[int]) -> None:
+        """A change to borrowed or kept weights would last, and only on this rank."""
+        for weight, old, new in zip(self.weights[1], versions, self.frozen_versions(), strict=True):
+            unit = self.units[weight.unit]
+            if old != new and (unit.is_borrowed or self.passes.keeps) and not unit.rewrites_frozen:
+                raise RuntimeError(
+                    f"the model changes the frozen {weight.name} in place, which shard=True cannot "
+                    "do: change a copy of it, or pass shard=False"
                 )
 
     def versions(self) -> list[int]:
