@@ -37,15 +37,17 @@ class Clock(transformers.TrainerCallback):
 
 def quantize(model: Any) -> None:
     """What `from_pretrained` does for `load_in_4bit`, which needs files of weights."""
-    from bitsandbytes.nn.modules import Linear4bit, Params4bit
+    import bitsandbytes
 
+    nn: Any = bitsandbytes.nn
     for parent in list(model.model.layers.modules()):
         for name, child in parent.named_children():
             if type(child) is torch.nn.Linear:
                 sizes = child.in_features, child.out_features
                 options: Any = {"compress_statistics": False, "quant_type": "nf4"}
-                linear = Linear4bit(*sizes, False, torch.bfloat16, device="meta", **options)
-                linear.weight = Params4bit(child.weight.data, module=linear, **options).to("cuda")
+                linear = nn.Linear4bit(*sizes, False, torch.bfloat16, device="meta", **options)
+                weight = nn.Params4bit(child.weight.data, module=linear, **options)
+                linear.weight = weight.to("cuda")
                 setattr(parent, name, linear)
     model.is_loaded_in_4bit = True
 
