@@ -20,6 +20,7 @@ use engine::{
         Request, TASK, all_gather, all_reduce_in_one_hop, final_digests, flip_gradient_bits,
         gpu_without_cache, keep_weights_gathered, last_loss,
         policy::{self, Context, Diverged},
+        wide_attention_falls_back,
     },
 };
 use hub::tokenizer::Tokenizer;
@@ -44,7 +45,7 @@ use crate::{
     generate::speak,
     out_of_memory,
     profile::Profiler,
-    settings::{dtype, engine_config, options, reduction},
+    settings::{dtype, engine_config, options, reduction, shape},
 };
 
 /// What the sample at the end looks like.
@@ -103,6 +104,7 @@ impl Snapshot for Downloading {
 pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> {
     let config: Config = serde_json::from_str(&start.config)
         .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
+    cuda::keep_workspace(&config);
     config.check_memory(start.spec.min_nodes, 1)?;
     config.check_encryption()?;
     let corpus = dataset::open(&config)?;
@@ -112,6 +114,10 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     // Async TP rounds differently, which the canary's single rank cannot show.
     let has_tp = matches!(device, Device::Gpu(_)) && config.parallelism.tensor_parallel_degree > 1;
     arithmetic[0] ^= u8::from(has_tp && config.parallelism.enable_async_tensor_parallel);
+    // So do the kernels that replace FlashAttention if it fails its check.
+    let revision = options(&config, None)?.revision;
+    let falls_back = wide_attention_falls_back(device, dtype(&config), &shape(&config)?, revision);
+    arithmetic[1] ^= u8::from(falls_back.map_err(|error| error.to_string())?);
     let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     let ledger = folder.join(format!("{}.jsonl", std::process::id()));
@@ -232,9 +238,8 @@ impl EngineTrainer {
                 let is_alone = self.mesh.ranks() <= self.config.elastic.nproc_per_node;
                 if self.failed_starts >= START_ATTEMPTS && (is_alone || self.position().is_none()) {
                     return Err(TrainerError::Fatal(format!(
-                        "NCCL failed to start {START_ATTEMPTS} times in a row: {error}. Run with \
-                         NCCL_DEBUG=INFO to see why, try NCCL_NVLS_ENABLE=0, or raise \
-                         comm.init_timeout_seconds if it is slow"
+                        "NCCL failed to start {START_ATTEMPTS} times in a row: {error}; {}",
+                        collective::unstable::NCCL_START_ADVICE
                     )));
                 }
             }

@@ -3,6 +3,7 @@
 /// Jobs on the real `libtorch_cuda.so`, over the null CUDA runtime.
 mod null {
     mod job;
+    mod kernels;
     mod matrix;
     mod memory;
     mod rules;
@@ -23,8 +24,10 @@ mod portable {
 mod real_nccl {
     mod campaign;
     mod conformance;
+    mod garbage;
     mod job;
     mod links;
+    mod network;
     mod recovery;
 }
 
