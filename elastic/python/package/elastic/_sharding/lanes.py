@@ -108,11 +108,12 @@ class Lane(Generic[Result]):
         if not self.is_cancelled:
             self.round.check_tables(scope, self.tables)
         tables.apply(self.tables)
-        self.state.restore()
+        self.state.restore(self.round.current_state)
         try:
             self.thread.resume(Interrupted() if self.is_cancelled else None)
         finally:
             self.state = ProcessState(self.round.parameters)
+            self.round.current_state = self.state
             self.tables = tables.take_changes(scope, self.tables)
             # All threads share it, and its casts belong to one lane's graph.
             torch.clear_autocast_cache()
@@ -128,6 +129,8 @@ class Round(Generic[Result]):
         self.work = work
         self.parameters = list(script.access.weights)
         self.initial_state: ProcessState = ProcessState(self.parameters)
+        # As the lane that ran last has left it.
+        self.current_state: ProcessState = self.initial_state
         self.enter_thread_state: ThreadState = thread_state(script.device)
         self.tables: ModelTables = ModelTables(script.micro_batch_tables())
         self.lanes = [Lane(self, number) for number in range(size)]
@@ -161,7 +164,7 @@ class Round(Generic[Result]):
                     lane.resume()
             lanes, self.lanes = self.lanes, []
             if waiting:
-                self.initial_state.restore()
+                self.initial_state.restore(self.current_state)
                 for lane in lanes:
                     lane.gradients.clear()
         self.check_tables(self.tables.everything, {})

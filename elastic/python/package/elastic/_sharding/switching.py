@@ -52,7 +52,8 @@ class ProcessState:
         with unguarded():
             self.requires_grad = list(map(REQUIRES_GRAD, parameters))
 
-    def restore(self) -> None:
+    def restore(self, current: "ProcessState") -> None:
+        """Replaces the `current` state, which saves reading every parameter again."""
         for generator, state in self.of_torch:
             generator.set_state(state)
         random.setstate(self.of_python)
@@ -60,8 +61,8 @@ class ProcessState:
         for (read, write), value in zip(SETTINGS, self.settings, strict=True):
             if read() != value:
                 write(value)
-        with unguarded():
-            if list(map(REQUIRES_GRAD, self.parameters)) != self.requires_grad:
+        if current.requires_grad != self.requires_grad:
+            with unguarded():
                 for parameter, value in zip(self.parameters, self.requires_grad, strict=True):
                     parameter.requires_grad = value
 
