@@ -79,8 +79,8 @@ def test_a_rank_has_no_second_copy_while_another_gathers_the_frozen_weights() ->
 
 
 def test_a_forward_pass_cannot_silently_change_the_only_copy_of_a_frozen_weight() -> None:
-    output = Process(PYTHON, SCRIPT, "in-place").finish(1)
-    assert "changes the frozen layers.0.base.weight in place" in output, output
+    output = Process(PYTHON, SCRIPT, "in-place").finish()
+    assert output.count("changes the frozen layers.0.base.weight in place") == 1, output
     # The script asserts that training has left its embedding as it was.
     assert len(alone("max-norm")) > 0
 

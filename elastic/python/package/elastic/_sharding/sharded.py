@@ -257,13 +257,18 @@ class Sharded(Script):
 
     def check_frozen(self, versions: list[int]) -> None:
         """A change to borrowed or kept weights would last, and only on this rank."""
+        names = []
         for weight, old, new in zip(self.weights[1], versions, self.frozen_versions(), strict=True):
             unit = self.units[weight.unit]
             if old != new and (unit.is_borrowed or self.passes.keeps) and not unit.rewrites_frozen:
-                raise RuntimeError(
-                    f"the model changes the frozen {weight.name} in place, which shard=True cannot "
-                    "do: change a copy of it, or pass shard=False"
-                )
+                unit.rewrites_frozen = True
+                names.append(weight.name)
+        if names:
+            warn(
+                f"the model changes the frozen {names[0]} in place. With shard=True, how long that "
+                "change lasts depends on the mesh, and so do the results: change a copy of the "
+                "weight, or pass shard=False"
+            )
 
     def versions(self) -> list[int]:
         with unguarded():
