@@ -43,8 +43,8 @@ on_standin = env -u CUDA_VISIBLE_DEVICES \
 speed = $(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/speed.py --elastic $(elastic)
 site = $(abspath $(CARGO_TARGET_DIR))/release/site
 finetune = PYTHONPATH=$(site) ELASTIC_PYTHON=$(ELASTIC_TEST_PYTHON) \
-	$(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/finetune.py $(1) --elastic $(elastic) $(SPEED)
-# Further arguments of speed.py or finetune.py, for bench-* and test-gpu.
+	$(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/comparison.py $(1) --elastic $(elastic) $(SPEED)
+# Further arguments of speed.py or comparison.py, for bench-* and test-gpu.
 SPEED ?=
 
 train-1b: data

@@ -108,7 +108,7 @@ class Finetune:
         job["devices"] = self.devices if way == "hf" else None
         job["arguments"] = self.trl_arguments(setting, job["devices"] or 1)
         (folder / "job.json").write_text(json.dumps(job))
-        script = str(Path(__file__).with_name("sft.py"))
+        script = str(Path(__file__).with_name("trl_script.py"))
         if way == "stock":
             return [sys.executable, script, f"{folder}/job.json"]
         node += [f"--dump-folder={folder}/job"]

@@ -166,7 +166,7 @@ fn traj_1_a_job_keeps_its_revision_through_a_kill_a_restart_and_a_rollback() {
                 --checkpoint.interval=2 --checkpoint.async_mode=disabled";
     let train = |code, flags: &str| user.train(code, &format!("{line} --standalone=1 {flags}"));
     let said = train(0, "--training.steps=6 --dump-folder=new");
-    assert!(said.contains("padding is not computed"), "{said}");
+    assert!(said.contains("padding is skipped"), "{said}");
     let compact = user.result();
     user.train_through_a_kill(&format!("{line} --training.steps=6 --standalone=2 --min-nodes=2"));
     assert_eq!(user.result(), compact);

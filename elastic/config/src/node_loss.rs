@@ -42,10 +42,17 @@ impl Config {
             .filter_map(|(size, factor)| Some((size, micro_batches.checked_mul(factor)?)))
             .find(|(_, count)| !is_costly(*count))?;
         let global = u64::from(count) * u64::from(size) * u64::from(self.expert_batches());
+        // Each sequence needs an example.
+        let examples = match self.sft.examples_per_step {
+            Some(given) if u64::from(given) < global => {
+                format!("sft.examples_per_step = {global}, ")
+            }
+            _ => String::new(),
+        };
         Some(format!(
             "losing one of {nodes} nodes would cost {:.0} % of the speed: the busiest rank would \
              compute {after} of a step's {micro_batches} micro-batches instead of {before}. Start \
-             the job with \
+             the job with {examples}\
              training.local_batch_size = {size} and training.global_batch_size = {global}, which \
              changes its results, or run spare nodes",
             100.0 * lost,
@@ -60,6 +67,15 @@ mod tests {
     fn warning(keys: &str, nodes: u32, micro_batches: u32) -> Option<String> {
         let keys: Vec<_> = keys.split_whitespace().map(|key| format!("--{key}")).collect();
         Config::load(None, &keys).unwrap().node_loss_warning(nodes, 8 * nodes, micro_batches)
+    }
+
+    #[test]
+    fn a_larger_batch_is_advised_with_the_examples_that_it_needs() {
+        let keys = "sft.enable=true sft.examples_per_step=128 training.local_batch_size=1";
+        let said = warning(keys, 16, 128).unwrap();
+        let number_after = |key: &str| said.split_once(key)?.1.split(',').next();
+        let examples = number_after("sft.examples_per_step = ");
+        assert!(examples.is_some() && examples == number_after("global_batch_size = "), "{said}");
     }
 
     #[test]

@@ -14,7 +14,7 @@ SMS = 132
 def test_campaign_a_fine_tune_does_no_more_work_than_under_stock_trl(monkeypatch) -> None:
     """Gemma's sixth layer is its first without a sliding window."""
     monkeypatch.setenv("CARGO_TARGET_DIR", str(PROGRAMS.parent))
-    command = [PYTHON, "-B", ROOT / "chaos-tests/gpu/speed/finetune.py", "estimate", "--json"]
+    command = [PYTHON, "-B", ROOT / "chaos-tests/gpu/speed/comparison.py", "estimate", "--json"]
     command += [f"--elastic={ELASTIC}", f"--port={free_port()}", "--rows=gemma-lora", "--layers=6"]
     command += ["--examples-per-step=32", "--timed-steps=1"]
     done = subprocess.run(command, capture_output=True, text=True)

@@ -436,7 +436,7 @@ impl Builder<'_> {
         let [trained, held_out] = &self.spools;
         let full = 100.0 * trained.lengths().sum::<usize>() as f64 / train.count as f64;
         let padding = match recipe.skips_padding {
-            true => "whose padding is not computed".into(),
+            true => "whose padding is skipped".into(),
             false => format!("{full:.0} % full"),
         };
         note(&format!(

@@ -108,7 +108,8 @@ fn batch_rows(table: &mut Table, planned: &Planned) {
         table.row(
             "  tokens of a sequence",
             format!(
-                "{:.0} on average, {:.0} with padding, {slowest:.0} on a step's slowest rank",
+                "{:.0} on average, {:.0} with the padding that is computed, and {slowest:.0} on \
+                 average on a step's slowest rank",
                 lengths.useful(),
                 lengths.computed(),
             ),

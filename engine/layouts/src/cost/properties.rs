@@ -48,8 +48,15 @@ fn job(random: &mut Random) -> (Costs, Conditions) {
     run.seq_len = random.pick(&[2048, 8192]);
     run.recompute = random.pick(&[Recompute::Every(1), Recompute::Every(1), Recompute::Cheap]);
     let footprint = run.model.clone();
-    model.kernels =
-        Some(Kernels { model: footprint, inactive: 0.0, float8: 0.0, frozen: false, fast: false });
+    model.kernels = Some(Kernels {
+        model: footprint,
+        inactive: 0.0,
+        float8: 0.0,
+        frozen: false,
+        fast: false,
+        quantized: false,
+        fill: None,
+    });
     let parallel = Parallel { tensor: random.pick(&[1, 1, 2]).min(ranks), ..Parallel::default() };
     let [usable, host] = [0.94 * gpu.memory, gpu.host_memory].map(|gb| (gb * 1e9) as u64);
     let machine = Machine {

@@ -1,4 +1,4 @@
-"""The script that `finetune.py` compares: TRL's `SFTTrainer`, with or without `elastic.hf`.
+"""The script that `comparison.py` compares: TRL's `SFTTrainer`, with or without `elastic.hf`.
 
 Its one argument is a JSON file that `ways.py` writes.
 """
