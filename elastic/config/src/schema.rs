@@ -138,8 +138,8 @@ schema! {
         /// Let a restart change the dataset, or keys that affect the results, such as the learning
         /// rate and the batch size.
         reconfigure: bool = false, Anything, Node;
-        /// Version of the built-in engine's arithmetic. If unset, the one that the job began with,
-        /// or 2 for a new job. 1 is that of 0.3.0, which is slower and rounds differently.
+        /// Version of the engine's arithmetic. If unset, the one that the job began with, or 2 for
+        /// a new job. 1 is the slower one of 0.3.0.
         revision: Option<u32> = None, Integers(1, 2), Job added;
         /// Python script that calls elastic.fit. `elastic run train.py` sets it.
         script: Option<String> = None, NonEmpty, Node;

@@ -64,21 +64,21 @@ def test_frozen_weights_that_fit_are_gathered_once_and_keep_the_bits() -> None:
         assert 0 < steps[2]["tables"] <= 4 * 12 * TABLES
 
 
-def test_running_out_of_memory_gives_up_the_kept_weights() -> None:
+def test_campaign_running_out_of_memory_gives_up_the_kept_weights() -> None:
     output = job(f"{KEY}=4", mode="memory")
     assert output.count("no longer keep the weights gathered") == 1, output
     assert "note: 4 micro-batches share each all-gather" in output and "no failures" in output
     assert digests(output) == alone()
 
 
-def test_a_rank_has_no_second_copy_while_another_gathers_the_frozen_weights() -> None:
+def test_campaign_a_rank_has_no_second_copy_while_another_gathers_the_frozen_weights() -> None:
     job(mode="one-validates")
     keeping, gathering = sorted((steps[4] for steps in take_counts()), key=itemgetter("frozen"))
     assert keeping["frozen"] == 0 and gathering["frozen"] > FROZEN
     assert 0 < keeping["peak"] < FROZEN / 2
 
 
-def test_a_forward_pass_cannot_silently_change_the_only_copy_of_a_frozen_weight() -> None:
+def test_campaign_a_forward_pass_that_changes_a_frozen_weight_is_named() -> None:
     output = Process(PYTHON, SCRIPT, "in-place").finish()
     assert output.count("changes the frozen layers.0.base.weight in place") == 1, output
     # The script asserts that training has left its embedding as it was.
