@@ -497,8 +497,8 @@ schema! {
         /// Number of ranks that FSDP shards over. -1 uses all ranks of a replica. If sharding is
         /// unset, a written degree selects it; 1 is DDP.
         data_parallel_shard_degree: i64 = -1, AutoOr(1, 1 << 20), Job;
-        /// Whether FSDP frees gathered weights after the forward pass. default does so unless
-        /// pipeline parallelism is on. always also frees frozen weights that would fit.
+        /// Whether FSDP frees gathered weights after the forward pass. default keeps them under
+        /// pipeline parallelism, and frozen ones that fit.
         fsdp_reshard_after_forward: Reshard = Reshard::Default, Anything, Job;
         /// The most micro-batches that share one all-gather and reduce-scatter of FSDP or ZeRO-2.
         /// Unset, as many as fit in memory, or 1 for a script.
