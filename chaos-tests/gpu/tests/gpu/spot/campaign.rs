@@ -16,8 +16,6 @@ use super::{
 
 const SEEDS: &str = "ELASTIC_SPOT_SEEDS";
 const DEFAULT_SEEDS: u64 = 6;
-/// A seed mostly sleeps.
-const SEEDS_PER_CPU: usize = 2;
 
 #[test]
 #[ignore = "campaign: needs root and network namespaces"]
@@ -33,7 +31,8 @@ fn campaign_spot_job_keeps_its_invariants() {
     let failed = Mutex::new(Vec::new());
     let next = || seeds.lock().expect("no panic").next();
     thread::scope(|scope| {
-        for _ in 0..SEEDS_PER_CPU * thread::available_parallelism().map_or(1, usize::from) {
+        // A script's workers keep the CPUs busy, so more seeds at once would starve each other.
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some(seed) = next() {
                     if !passes(seed) {
