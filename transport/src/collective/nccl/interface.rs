@@ -9,7 +9,12 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use super::{defaults::user_setting, ffi::Interface};
+use nix::{
+    ifaddrs::{InterfaceAddress, getifaddrs},
+    net::if_::InterfaceFlags,
+};
+
+use super::defaults::user_setting;
 
 const NAME: &str = "NCCL_SOCKET_IFNAME";
 const FAMILY: &str = "NCCL_SOCKET_FAMILY";
@@ -17,6 +22,25 @@ const FAMILY: &str = "NCCL_SOCKET_FAMILY";
 /// NCCL prefers interfaces with this prefix, and takes those with the others last.
 const INFINIBAND: &str = "ib";
 const VIRTUAL: [&str; 3] = ["docker", "lo", "virbr"];
+
+/// One address of a running interface.
+struct Interface {
+    name: String,
+    address: IpAddr,
+    /// As a VPN's tunnel is.
+    is_point_to_point: bool,
+}
+
+impl Interface {
+    fn of(entry: InterfaceAddress) -> Option<Self> {
+        let socket = entry.address?;
+        let ipv4 = socket.as_sockaddr_in().map(|socket| socket.ip().into());
+        let address = ipv4.or_else(|| Some(socket.as_sockaddr_in6()?.ip().into()))?;
+        let is_point_to_point = entry.flags.contains(InterfaceFlags::IFF_POINTOPOINT);
+        let interface = Self { name: entry.interface_name, address, is_point_to_point };
+        entry.flags.contains(InterfaceFlags::IFF_RUNNING).then_some(interface)
+    }
+}
 
 /// The name of the interface that has `address`, and the variables that make NCCL use it. `None`
 /// leaves the choice to NCCL or to the user's settings.
@@ -31,7 +55,9 @@ pub fn nccl_interface(address: IpAddr) -> Option<(String, Vec<(String, String)>)
     if user_setting(NAME).is_some() || user_setting(FAMILY).is_some_and(|set| set != family) {
         return None;
     }
-    let name = choose(address, &Interface::all(), link_speed)?.to_owned();
+    // NCCL sees them in this order too.
+    let all: Vec<_> = getifaddrs().ok()?.filter_map(Interface::of).collect();
+    let name = choose(address, &all, link_speed)?.to_owned();
     // Without the sign, `ens1` would match `ens10` too.
     let variables = vec![(NAME.into(), format!("={name}")), (FAMILY.into(), family.into())];
     Some((name, variables))
@@ -48,9 +74,9 @@ fn choose(address: IpAddr, all: &[Interface], speed: impl Fn(&str) -> Option<u32
         return None;
     }
     let is_virtual = |name: &str| VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
-    let default = all.iter().find(|interface| !is_virtual(&interface.name));
-    let Some(default) = default.filter(|_| !address.is_loopback()) else {
-        return Some(&own.name);
+    let default = match all.iter().find(|interface| !is_virtual(&interface.name)) {
+        Some(default) if !address.is_loopback() => default,
+        _ => return Some(&own.name),
     };
     // The veth of a container has only an IPv6 address on its host, and reaches no other node.
     let candidates = all.iter().filter(|interface| {

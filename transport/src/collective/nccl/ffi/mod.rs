@@ -9,11 +9,9 @@
 //! and who made that vouched for them.
 
 mod cuda;
-mod interfaces;
 mod library;
 mod nccl;
 
 pub(super) use cuda::{Device, Event, Function, Stream};
-pub(super) use interfaces::Interface;
 pub(super) use library::Library;
 pub(super) use nccl::{Calls, Handle, ID, Nccl};
