@@ -461,8 +461,16 @@ impl RunArgs {
 
     /// [`Self::resolve`], with the keys that the released type lacks.
     pub(crate) fn load(&self) -> Result<Resolved, ConfigError> {
+        self.load_with(|_| ())
+    }
+
+    /// See [`Resolved::load_with`].
+    pub(crate) fn load_with(
+        &self,
+        on_script_failure: impl FnOnce(&config::Config),
+    ) -> Result<Resolved, ConfigError> {
         let context = Context { fresh: self.fresh, trains: !self.print_config, ranks: None };
-        Resolved::load_for(self.config.as_deref(), &self.keys(), context)
+        Resolved::load_with(self.config.as_deref(), &self.keys(), context, on_script_failure)
     }
 
     /// All that is said about keys of the configuration, as `--section.key`.

@@ -38,6 +38,17 @@ impl Resolved {
         overrides: &[String],
         context: Context,
     ) -> Result<Self, ConfigError> {
+        Self::load_with(file, overrides, context, |_| ())
+    }
+
+    /// The same. If the job's script cannot describe the job on this machine, `on_script_failure`
+    /// gets the keys that are known without it.
+    pub fn load_with(
+        file: Option<&Path>,
+        overrides: &[String],
+        context: Context,
+        on_script_failure: impl FnOnce(&Config),
+    ) -> Result<Self, ConfigError> {
         let mut arguments = source::arguments(overrides)?;
         let torchtitan = take_config_file(&mut arguments);
         let mut files = file.into_iter().chain(torchtitan.iter().map(PathBuf::as_path));
@@ -57,7 +68,7 @@ impl Resolved {
             None => resolve::assign_all(&layers)?,
         };
         resolved.is_fresh = context.fresh;
-        resolved.apply_script().map_err(Problem::Conflict)?;
+        resolved.apply_script(on_script_failure).map_err(Problem::Conflict)?;
         resolved.complete().map_err(Problem::Conflict)?;
         let mut resolved = resolve::checked(resolved)?;
         resolved.config.ask_worker(context).map_err(Problem::Conflict)?;

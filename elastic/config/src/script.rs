@@ -112,7 +112,7 @@ impl Config {
 
 impl Resolved {
     /// Sets the keys that the script gives and the user left unset.
-    pub(super) fn apply_script(&mut self) -> Result<(), String> {
+    pub(super) fn apply_script(&mut self, on_failure: impl FnOnce(&Config)) -> Result<(), String> {
         let Some(script) = self.config.job.script.clone() else {
             return match self.config.job.script_args.is_empty() {
                 true => Ok(()),
@@ -134,7 +134,7 @@ impl Resolved {
                 foreign.join(", ")
             ));
         }
-        let (line, mut keys) = self.describe(&script)?;
+        let (line, mut keys) = self.describe(&script).inspect_err(|_| on_failure(&self.config))?;
         let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
         if let Some(key) = unused.filter(|_| !keys.contains_key(SHARDING)) {
             return Err(format!(

@@ -179,6 +179,18 @@ def test_campaign_a_node_waits_for_as_long_as_the_first_one_downloads() -> None:
     assert "mesh dp2" in first.finish() + second.finish()
 
 
+def test_a_script_that_fails_on_one_machine_does_not_end_a_running_job() -> None:
+    failure = 'assert not os.getenv("BROKEN"), "a dead GPU"\nmodel ='
+    Path("train.py").write_text(SLOW_SCRIPT.replace("model =", failure))
+    port = free_port()
+    command = [ELASTIC, "run", "train.py", "--training.steps=99999", f"--join=127.0.0.1:{port}"]
+    broken = [*command, "--node-id=b", f"--listen=127.0.0.2:{port}"]
+    assert "failed before training began" in Process(*broken, BROKEN="1").finish(2)
+    says(Process(*command, "--node-id=a", f"--listen=127.0.0.1:{port}"), "\nstep ")
+    output = Process(*broken, BROKEN="1").finish(77)
+    assert "a dead GPU" in output and "running on other nodes" in output
+
+
 def test_campaign_nccl_2_32_grows_from_one_rank() -> None:
     Process(PYTHON, "-m", "pip", "install", "-t", "nccl", "nvidia-nccl-cu13==2.32.3").finish()
     # It is built for this folder, so it must not stay in the shared target folder.

@@ -42,8 +42,14 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
         }
         Some(without_script(args)?.checkpoint_folder())
     };
-    let mut resolved = announced("loading the model or the script", folder, || args.load())
-        .map_err(usage_error)?;
+    // A script that runs on other machines may fail on this one's GPUs, packages or mounts.
+    let mut failed = None;
+    let load = || args.load_with(|config| failed = Some(config.clone()));
+    let loaded = announced("loading the model or the script", folder, load);
+    let mut resolved = loaded.map_err(|error| match &failed {
+        Some(config) => machine_error(args, config, usage_error(error)),
+        None => usage_error(error).into(),
+    })?;
     worker::check_engine(&resolved.config).map_err(usage_error)?;
     if std::env::var_os(STANDALONE).is_none() {
         resolved.notes.extend(resolved.config.resolve_device());
