@@ -181,13 +181,16 @@ def time_epoch(job: Finetune, way: str, setting: str, options: argparse.Namespac
 
     def finished(folder: Path) -> list[Json] | None:
         if way != "engine":
-            lines = read_lines(folder / "clock.jsonl")
-            return lines if sum(line["event"] == "end" for line in lines) == job.steps else None
+            # Each step has a line for its start, and one for its end.
+            lines = read_lines(folder / "clock.jsonl")[: 2 * job.steps]
+            return lines if len(lines) == 2 * job.steps else None
         lines = [line for path in folder.rglob("metrics.jsonl") for line in read_lines(path)]
         return lines if len(lines) == job.steps else None
 
+    # The callbacks of a script's last step wait for the final checkpoint, which TRL does not write.
+    longer = job if way == "engine" else replace(job, steps=job.steps + 1)
     with TemporaryDirectory(ignore_cleanup_errors=True) as name:
-        command = job.command(way, setting, options.elastic, options.port, Path(name))
+        command = longer.command(way, setting, options.elastic, options.port, Path(name))
         environment = dict(os.environ, OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
         first, *_, last = run_until(command, environment, Path(name), finished)
     if way == "engine":
