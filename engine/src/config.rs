@@ -287,7 +287,8 @@ impl Config {
         let Training { seq_len, local_batch_size, .. } = self.training;
         let mesh = &self.parallelism.mesh;
         let groups = expert_batches(&options.extensions, mesh.tensor as usize);
-        let (team, context) = (mesh.team() as usize, mesh.context as usize);
+        let team = mesh.team() as usize;
+        let context = mesh.context as usize;
         let compaction = Compaction::new(seq_len, local_batch_size, groups, team, context);
         let compact = (options.revision >= Revision::Second).then(|| compaction.apply(ids));
         compact.flatten().map_or((ids.into(), seq_len), |(rows, time)| (rows.into(), time))

@@ -174,8 +174,7 @@ fn traj_1_a_job_keeps_its_revision_through_a_kill_a_restart_and_a_rollback() {
     train(0, "--training.steps=6 --dump-folder=old --job.revision=1");
     let padded = user.result();
     assert_ne!(padded, compact);
-    let said = train(0, "--training.steps=4 --dump-folder=old --fresh --checkpoint.load_step=2");
-    assert!(said.contains("keeps job.revision = 1"), "{said}");
+    train(0, "--training.steps=4 --dump-folder=old --fresh --checkpoint.load_step=2");
     let said = train(2, "--training.steps=6 --dump-folder=old --job.revision=2");
     assert!(said.contains("job.revision is 2") && said.contains("--job.reconfigure"), "{said}");
     train(0, "--training.steps=6 --dump-folder=old");

@@ -19,7 +19,6 @@ pub(crate) fn train<S: Strategy>(mut trainer: ScriptTrainer<S>) -> Result<()> {
     let Config { training, validation, metrics, .. } = trainer.config.clone();
     let (steps, mut exploded) = (training.steps, None);
     trainer.initialize()?;
-    S::start_alone(&mut trainer);
     for step in 1..=steps {
         trainer.before_step(mesh, abort, deadline)?;
         if trainer.stops_early() {

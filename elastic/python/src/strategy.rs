@@ -61,9 +61,6 @@ pub(crate) trait Strategy: Sized + 'static {
         deadline: Instant,
     ) -> Result<()>;
 
-    /// Takes the place of [`Self::connect`] under plain Python.
-    fn start_alone(_: &mut ScriptTrainer<Self>) {}
-
     /// Deals the micro-batches anew, from the next step on.
     fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload);
 

@@ -70,7 +70,8 @@ mod tests {
             let failure = OutOfMemory { is_on_gpu: true, cause: "no room".into() };
             explain(&failure, 1, 1, &config).contains("fsdp_reshard_after_forward")
         };
-        let (lora, fsdp) = ("--lora.r=8", "--parallelism.sharding=zero3");
+        let lora = "--lora.r=8";
+        let fsdp = "--parallelism.sharding=zero3";
         assert!(is_advised(&[lora, fsdp]));
         assert!(!is_advised(&[lora, fsdp, "--parallelism.fsdp_reshard_after_forward=always"]));
         assert!(!is_advised(&[lora]));

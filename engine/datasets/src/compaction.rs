@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn joined_examples_keep_their_tokens_and_plain_text_is_left_alone() {
         let compaction = Compaction::new(SEQ_LEN, 2, 1, 1, 1);
-        let (first, second) = (sample(5), sample(7));
+        let first = sample(5);
+        let second = sample(7);
         let joined = compaction.apply(&[&first[..], &second[..]].concat());
         assert_eq!(joined, Some(([&first[..5], &second[..12]].concat(), 16)));
         assert_eq!(compaction.apply(&[first, vec![1; SEQ_LEN + 1]].concat()), None);

@@ -10,7 +10,6 @@ use crate::{
     device::fused::{self, Kernels},
     ffi::link,
     quantize::float8::{self, Peaks},
-    revision::Revision,
 };
 
 impl Unit<'_> {
@@ -80,14 +79,11 @@ impl Unit<'_> {
         casts: float8::Casts,
     ) -> Result<Tensor, Error> {
         let adapter = self.extensions.lora.as_ref().map(|lora| (lora, format!("{module}.lora_A")));
+        let out = self.matmul(module, x, bias, casts)?;
         let Some((lora, down)) = adapter.filter(|(_, down)| self.weights.has(down, "weight"))
         else {
-            return self.matmul(module, x, bias, casts);
+            return Ok(out);
         };
-        if self.revision >= Revision::Second && fused::suits(x) {
-            return self.adapted(module, x, bias, lora);
-        }
-        let out = self.matmul(module, x, bias, casts)?;
         let (x, kept) = self.dropout(module, x, lora.dropout)?;
         // Both factors go onto the narrowest tensor.
         let plain = |module: &str, x: &Tensor| self.matmul(module, x, None, Default::default());
@@ -95,7 +91,7 @@ impl Unit<'_> {
         Ok(out.f_add(&plain(&format!("{module}.lora_B"), &low)?)?)
     }
 
-    pub(super) fn matmul(
+    fn matmul(
         &self,
         module: &str,
         x: &Tensor,
@@ -140,12 +136,7 @@ impl Unit<'_> {
     /// The mask is a function of the micro-batch and the module (TRAJ-1). It is a multiply-shift
     /// hash of one random number for each row and one for each column, so a device needs no
     /// generator.
-    pub(super) fn dropout(
-        &self,
-        module: &str,
-        x: &Tensor,
-        probability: f64,
-    ) -> Result<(Tensor, f64), Error> {
+    fn dropout(&self, module: &str, x: &Tensor, probability: f64) -> Result<(Tensor, f64), Error> {
         let Some(stream) = self.sequences.random.filter(|_| probability > 0.0) else {
             return Ok((x.shallow_clone(), 1.0));
         };

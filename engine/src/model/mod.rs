@@ -10,7 +10,6 @@
 //! There is one backward implementation for every placement (TRAJ-1): libtorch never
 //! accumulates into `.grad`; the caller receives each gradient once.
 
-mod adapter;
 pub(crate) mod batch;
 pub(crate) mod fused;
 mod gpt2;

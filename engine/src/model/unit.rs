@@ -328,12 +328,12 @@ impl Unit<'_> {
         };
         let mut lengths = documents.map(|documents| documents.lengths.clone());
         let time = size[1] * self.peers.context.size() as i64;
-        let whole = || vec![time; size[0] as usize];
         if let Some(chunk) = chunk.filter(|chunk| *chunk < time) {
             let chunks = |length: i64| {
                 (0..length).step_by(chunk as usize).map(move |start| chunk.min(length - start))
             };
-            lengths = Some(lengths.unwrap_or_else(whole).into_iter().flat_map(chunks).collect());
+            let whole = lengths.unwrap_or_else(|| vec![time; size[0] as usize]);
+            lengths = Some(whole.into_iter().flat_map(chunks).collect());
         }
         // Otherwise libtorch chooses the kernel, and prefers cuDNN's if it need not be deterministic.
         let needs_flash = lengths.is_some() || is_windowed || is_deterministic();
@@ -358,9 +358,10 @@ impl Unit<'_> {
                 Tensor::f_cat(&mixed.collect::<Result<Vec<_>, _>>()?, TIME)?
             }
             (_, lengths) => {
-                let is_masked = lengths.is_some() || local.is_some();
-                let documents = (is_masked && uses_flash && self.revision >= Revision::Second)
-                    .then(|| DocumentMask { lengths: lengths.unwrap_or_else(whole), window });
+                let has_blocks =
+                    uses_flash && window.is_none() && self.revision >= Revision::Second;
+                let documents =
+                    lengths.and_then(|lengths| has_blocks.then_some(DocumentMask { lengths }));
                 let [query, key, value] = [query, key, value].map(|x| x.f_transpose(1, 2));
                 let local = local.map(|(local, _)| *local);
                 let inputs = [&query?, &key?, &value?];

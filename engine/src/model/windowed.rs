@@ -15,8 +15,6 @@ const MIN_BLOCK: i64 = 256;
 pub(crate) enum Visible {
     All,
     Causal,
-    /// Query `i` sees the keys from `i` on. There are as many keys as queries.
-    Reversed,
     /// Those that an additive mask leaves.
     Masked(Tensor),
     /// Earlier ones of its own sequence.
@@ -33,7 +31,6 @@ impl Visible {
         match self {
             Self::All => attention(inputs, None, false, cap),
             Self::Causal => attention(inputs, None, true, cap),
-            Self::Reversed => reversed(inputs, |inputs| attention(inputs, None, true, cap)),
             Self::Masked(mask) => attention(inputs, Some(mask), false, cap),
             Self::Packed(packed) => packed.attention(inputs),
         }
@@ -48,26 +45,10 @@ impl Visible {
         match self {
             Self::All => attention_backward(inputs, None, false, cap),
             Self::Causal => attention_backward(inputs, None, true, cap),
-            Self::Reversed => {
-                reversed(inputs, |inputs| attention_backward(inputs, None, true, cap))
-            }
             Self::Masked(mask) => attention_backward(inputs, Some(mask), false, cap),
             Self::Packed(packed) => packed.attention_backward(inputs),
         }
     }
-}
-
-/// Runs a kernel on the tokens in reverse order.
-fn reversed<const IN: usize, const OUT: usize>(
-    inputs: [&Tensor; IN],
-    kernel: impl FnOnce([&Tensor; IN]) -> Result<[Tensor; OUT], Error>,
-) -> Result<[Tensor; OUT], Error> {
-    let inputs = inputs.iter().map(|x| x.f_flip([TOKENS])).collect::<Result<Vec<_>, _>>()?;
-    let mut outputs = kernel(std::array::from_fn(|at| &inputs[at]))?;
-    for output in &mut outputs {
-        *output = output.f_flip([TOKENS])?;
-    }
-    Ok(outputs)
 }
 
 /// Takes and returns `[batch, time, heads, head_dim]`. `sinks` has one logit for each head.

@@ -218,8 +218,11 @@ impl Ring {
 
     /// What this rank's `query` may see of the keys of `source`.
     fn blocks(&self, source: usize, query: &Tensor) -> Vec<Block> {
-        let (samples, time) = ((0, query.size()[0]), query.size()[TOKENS as usize]);
-        let (rank, ranks, half) = (self.group.rank(), self.group.size(), time / 2);
+        let samples = (0, query.size()[0]);
+        let time = query.size()[TOKENS as usize];
+        let half = time / 2;
+        let rank = self.group.rank();
+        let ranks = self.group.size();
         if let Some(documents) = &self.documents {
             return documents.blocks([rank, source, ranks], half);
         }
@@ -253,12 +256,10 @@ impl Ring {
         if let Some(mask) = self.mask(source, block, query)? {
             return Ok(Visible::Masked(mask));
         }
-        let window = self.documents.as_ref().and_then(|documents| documents.window);
         match &block.pattern {
             Pattern::All => Ok(Visible::All),
             Pattern::Causal => Ok(Visible::Causal),
-            Pattern::Reversed => Ok(Visible::Reversed),
-            Pattern::Documents(lengths) => flash::visible(lengths, window, query.device()),
+            Pattern::Documents(lengths) => flash::visible(lengths, None, query.device()),
         }
     }
 

@@ -143,7 +143,7 @@ impl State {
         abort: &dyn Fn() -> bool,
         write: impl FnOnce(&mut Tensors) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let base = self.base.clone().filter(|_| !has_zero_weights());
+        let base = if has_zero_weights() { None } else { self.base.clone() };
         self.replace(|store| {
             store.rebuild(shard, (progress.step, progress), |tensors| {
                 write(tensors)?;

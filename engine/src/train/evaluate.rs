@@ -106,7 +106,9 @@ impl Engine {
         self.state.compute.prepare(&self.state.store.tensors.weights, &mut comms)?;
         for (chunk, units) in (0..).zip(comms.parallel.chunks.clone()) {
             let (part, parts) = comms.parallel.part(chunk);
-            if let Some((pass, boundary)) = pass.as_deref_mut().filter(|_| part > 0) {
+            if let Some((pass, boundary)) = pass.as_deref_mut()
+                && part > 0
+            {
                 pass.set_hidden(
                     pipeline::receive((part - 1) % stages, boundary, &mut comms)?.wait()?,
                 );
@@ -124,7 +126,9 @@ impl Engine {
                     self.state.compute.release(unit, self.config.idle_weights())?;
                 }
             }
-            if let Some((pass, _)) = pass.as_deref_mut().filter(|_| part + 1 < parts) {
+            if let Some((pass, _)) = pass.as_deref_mut()
+                && part + 1 < parts
+            {
                 _ = pipeline::send((part + 1) % stages, pass.take_hidden(), &mut comms)?.wait()?;
             }
         }

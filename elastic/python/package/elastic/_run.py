@@ -50,8 +50,6 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
             print(
                 "training in one process, without checkpoints; `elastic run` adds fault tolerance"
             )
-            # A sharded model's sizes decide whether its weights stay gathered.
-            keys = keys | script.keys() if script.outline() else keys
             solo = native.Solo([f"--{key}={value}" for key, value in keys.items()])
             serve = partial(cleanup.enter_context(closing(solo)).serve, script)
         if loop:

@@ -116,7 +116,9 @@ impl Sizing {
         let (model, machine) = self.costs.as_ref()?;
         let model =
             Model { script: model.script.map(|script| self.memory(script)), ..model.clone() };
-        if let Some((bytes, limit)) = self.kept.filter(|_| self.findings.too_few_shards.is_none()) {
+        if let Some((bytes, limit)) = self.kept
+            && self.findings.too_few_shards.is_none()
+        {
             let limit = model.script.map_or(limit, |script| script.max_round.min(limit));
             let size = model.kept_round(mesh, workload, limit);
             return Some(Choice { size, wanted: size, bytes, keeps: true });

@@ -101,17 +101,6 @@ impl Strategy for Shards {
         })
     }
 
-    fn start_alone(trainer: &mut ScriptTrainer<Self>) {
-        // Only a job recovers wherever a GPU runs out of memory, so none of it counts as spare.
-        let machine = Machine::new(1, trainer.sizes.gpu.map(|_| 0), trainer.host_memory);
-        // Only `elastic run` names the script.
-        let mut config = trainer.config.clone();
-        config.job.script.get_or_insert_default();
-        if let Ok(model) = config.cost_model(Mesh::SOLO) {
-            trainer.prepare_rounds(model, machine);
-        }
-    }
-
     fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload) {
         let shards = &mut trainer.strategy;
         if workload != shards.workload {

@@ -39,23 +39,8 @@ pub(super) fn prepare(
         for (_, folder) in entries(&resolved.config).unwrap_or_default() {
             examples::report(&folder);
         }
-        note_padding(resolved);
     }
     Ok(())
-}
-
-/// Says if a job with loosely filled sequences keeps the revision that computes their padding.
-fn note_padding(resolved: &Resolved) {
-    let config = &resolved.config;
-    let is_loose = config.sft.examples_per_step.is_some() || !config.sft.packing;
-    let is_chosen = config.job.revision.is_some() || config.elastic.worker_bin.is_some();
-    if is_loose && !is_chosen && resolved.start().with_revision(config).compaction().is_none() {
-        console::err(
-            "elastic: note: this job keeps job.revision = 1, which it began with. New jobs have 2, \
-             which computes no padding and rounds differently; to switch, set it and add \
-             --job.reconfigure",
-        );
-    }
 }
 
 /// [`prepare`], without the notes of examples that are in the cache.

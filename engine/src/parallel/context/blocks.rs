@@ -1,4 +1,4 @@
-//! Divides attention within documents and windows into blocks that need no mask.
+//! Divides attention within documents into blocks that need no mask.
 //!
 //! A mask would need the memory-efficient kernel, whose deterministic backward pass runs only one
 //! thread block for each head and sequence. FlashAttention takes these blocks, and fills the GPU.
@@ -24,9 +24,7 @@ pub(super) enum Pattern {
     All,
     /// Query `i` sees the keys up to `i`.
     Causal,
-    /// Query `i` sees the keys from `i` on.
-    Reversed,
-    /// Causal within the window, and within documents of these lengths.
+    /// Causal within documents of these lengths.
     Documents(Vec<i64>),
 }
 
@@ -34,8 +32,6 @@ pub(super) enum Pattern {
 pub(crate) struct DocumentMask {
     /// Their tokens, sample after sample.
     pub(crate) lengths: Vec<i64>,
-    /// How many tokens each one sees, itself included.
-    pub(crate) window: Option<i64>,
 }
 
 /// One of a rank's two chunks.
@@ -105,8 +101,8 @@ impl DocumentMask {
                 let earlier = |keys: &Chunk| keys.start < queries.start;
                 for keys in chunks(source, ranks, length).into_iter().filter(earlier) {
                     let columns = first.start.max(keys.start)..keys.start + length;
-                    for (rows, columns, pattern) in self.within_window(&rows, &columns) {
-                        push(queries.locate(&rows), keys.locate(&columns), pattern);
+                    if !columns.is_empty() {
+                        push(queries.locate(&rows), keys.locate(&columns), Pattern::All);
                     }
                 }
             }
@@ -127,32 +123,6 @@ impl DocumentMask {
             }
         }
         samples
-    }
-
-    /// What `queries` see of earlier `keys` of their document: up to two rectangles, and a triangle
-    /// at the edge of the window.
-    fn within_window(
-        &self,
-        queries: &Range<i64>,
-        keys: &Range<i64>,
-    ) -> Vec<(Range<i64>, Range<i64>, Pattern)> {
-        let reach = self.window.map_or(queries.end, |window| window - 1);
-        let keys = keys.start.max(queries.start - reach)..keys.end;
-        let queries = queries.start..queries.end.min(keys.end + reach);
-        if keys.is_empty() {
-            return Vec::new();
-        }
-        // All queries see the keys from here on.
-        let near = keys.start.max(queries.end - reach);
-        // Earlier queries see all keys.
-        let far = keys.start + reach;
-        let mut parts = vec![
-            (queries.clone(), near..keys.end, Pattern::All),
-            (queries.start..far, keys.start..near, Pattern::All),
-            (far..queries.end, keys.start..near, Pattern::Reversed),
-        ];
-        parts.retain(|(queries, keys, _)| !queries.is_empty() && !keys.is_empty());
-        parts
     }
 }
 
@@ -183,8 +153,7 @@ mod tests {
                 let sees = |row: i64, column: i64| match &pattern {
                     Pattern::All => true,
                     Pattern::Causal => column <= row,
-                    Pattern::Reversed => column >= row,
-                    Pattern::Documents(lengths) => is_seen(lengths, documents.window, row, column),
+                    Pattern::Documents(lengths) => is_seen(lengths, row, column),
                 };
                 for row in 0..rows.1 {
                     for column in (0..columns.1).filter(|column| sees(row, *column)) {
@@ -198,31 +167,27 @@ mod tests {
         pairs
     }
 
-    fn is_seen(lengths: &[i64], window: Option<i64>, query: i64, key: i64) -> bool {
+    fn is_seen(lengths: &[i64], query: i64, key: i64) -> bool {
         let mut end = 0;
         let is_cut = lengths.iter().any(|length| {
             end += length;
             key < end && end <= query
         });
-        !is_cut && key <= query && window.is_none_or(|window| query - key < window)
+        !is_cut && key <= query
     }
 
     #[test]
     fn blocks_cover_each_visible_key_once() {
         let cuts = (1..TIME).flat_map(|a| (a + 1..TIME).map(move |b| [a, b - a, TIME - b]));
         for first in cuts {
-            for window in [None, Some(1), Some(2), Some(3), Some(5), Some(7), Some(13), Some(40)] {
-                let samples = [&first[..], &[TIME]];
-                let pairs = (0..2 * TIME * TIME)
-                    .map(|at| [at / TIME / TIME, at / TIME % TIME, at % TIME])
-                    .filter(|[sample, query, key]| {
-                        is_seen(samples[*sample as usize], window, *query, *key)
-                    });
-                let expected: Vec<_> = pairs.collect();
-                let documents = DocumentMask { lengths: samples.concat(), window };
-                for ranks in [2, 3, 4] {
-                    assert_eq!(computed(&documents, ranks), expected, "{first:?}, {window:?}");
-                }
+            let samples = [&first[..], &[TIME]];
+            let pairs = (0..2 * TIME * TIME)
+                .map(|at| [at / TIME / TIME, at / TIME % TIME, at % TIME])
+                .filter(|[sample, query, key]| is_seen(samples[*sample as usize], *query, *key));
+            let expected: Vec<_> = pairs.collect();
+            let documents = DocumentMask { lengths: samples.concat() };
+            for ranks in [2, 3, 4] {
+                assert_eq!(computed(&documents, ranks), expected, "{first:?}");
             }
         }
     }
