@@ -113,7 +113,7 @@ def after_update(step: int) -> None:
 
 
 model = Model()
-embedding = model.embedding.weight.clone()
+frozen = {name: p.clone() for name, p in model.named_parameters() if not p.requires_grad}
 data = torch.randint(40, (64, 3), generator=torch.Generator().manual_seed(0))
 elastic.fit(
     model,
@@ -129,4 +129,5 @@ elastic.fit(
     dtype=getattr(torch, os.environ.get("DTYPE", "float32")),
     after_update=after_update,
 )
-assert torch.equal(model.embedding.weight, embedding) or mode != "max-norm"
+if mode in ("max-norm", "in-place"):
+    assert all(torch.equal(model.get_parameter(name), p) for name, p in frozen.items())

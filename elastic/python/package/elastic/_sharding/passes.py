@@ -127,6 +127,8 @@ class Passes:
         self.resident: set[int] = set()
         # No unit is freed during a step, and frozen weights stay from one step to the next.
         self.keeps = False
+        # Whether a training pass has run on copies, and so shown which frozen weights it changes.
+        self.may_borrow = False
         # After each unit, the one that ran next the last time.
         self.following: dict[int, int | None] = {at - 1: at for at in range(1, len(units))}
         self.is_running = False
@@ -267,8 +269,8 @@ class Passes:
         if at in self.resident:
             return
         unit = self.units[at]
-        may_borrow = unit.sizes[1] and not (unit.has_frozen or unit.rewrites_frozen)
-        if may_borrow and (own := self.collectives.whole_frozen(at)):
+        lacks_frozen = unit.sizes[1] and not (unit.has_frozen or unit.rewrites_frozen)
+        if lacks_frozen and self.may_borrow and (own := self.collectives.whole_frozen(at)):
             unit.borrow(own)
         trained, frozen = unit.allocate(self.device)
         self.resident.add(at)

@@ -256,11 +256,11 @@ class Sharded(Script):
             return [weight.parameter._version for weight in self.weights[1]]
 
     def check_frozen(self, versions: list[int]) -> None:
-        """A change to borrowed or kept weights would last, and only on this rank."""
+        """A change to borrowed weights would be stored, and one to kept weights would last."""
         names = []
         for weight, old, new in zip(self.weights[1], versions, self.frozen_versions(), strict=True):
             unit = self.units[weight.unit]
-            if old != new and (unit.is_borrowed or self.passes.keeps) and not unit.rewrites_frozen:
+            if old != new and not unit.rewrites_frozen:
                 unit.rewrites_frozen = True
                 names.append(weight.name)
         if names:
@@ -283,10 +283,17 @@ class Sharded(Script):
 
     def run_differentiating(self, work: Callable[[], Result]) -> Result | None:
         """Runs a micro-batch or a round. Returns `None` if the mesh fails."""
-        with self.running(self.keeps_weights), patched(self.access, is_differentiating=True):
+        # A rank that will borrow its frozen weights has no room to keep copies of them.
+        will_borrow = not self.passes.may_borrow and self.passes.collectives.whole_frozen(0)
+        keeps = self.keeps_weights and not will_borrow
+        result = None
+        with self.running(keeps), patched(self.access, is_differentiating=True):
             self.passes.need(0)
-            return work()
-        return None
+            result = work()
+            self.passes.may_borrow = True
+        if will_borrow:
+            self.passes.free()
+        return result
 
     def differentiate(
         self, step: int, index: int, samples: list[int], gradients: Gradients, lane: int = 0
