@@ -7,7 +7,7 @@ pub enum Revision {
     /// Up to 0.3.0.
     #[default]
     First,
-    /// Fine-tuning skips padding. On GPUs, FlashAttention takes wide heads and replaces the masks
-    /// of context parallelism, and LoRA's matmuls add in place.
+    /// Fine-tuning skips padding. On GPUs, FlashAttention takes wide heads and documents under
+    /// context parallelism, and cuBLAS has libtorch's default workspace.
     Second,
 }

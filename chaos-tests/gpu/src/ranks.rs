@@ -67,7 +67,7 @@ impl Ranks {
         let listeners = Vec::from_iter(paths.iter().map(bind));
         let mut parent = Command::new(machine::programs().join("gpu-rank"))
             .args(paths)
-            .envs([("OMP_NUM_THREADS", "1"), ("CUBLAS_WORKSPACE_CONFIG", ":4096:8")])
+            .env("OMP_NUM_THREADS", "1")
             .envs(environment)
             .envs(NCCL_ENVIRONMENT.iter().chain(variables).copied())
             .env("NCCL_DEBUG_FILE", "/dev/stderr")

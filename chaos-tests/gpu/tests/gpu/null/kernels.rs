@@ -59,7 +59,7 @@ fn windows_of_wide_heads_fill_the_gpu() {
 }
 
 #[test]
-#[ignore = "campaign: 7 jobs"]
+#[ignore = "campaign: 8 jobs"]
 fn campaign_masked_attention_fills_every_gpu() {
     for (gpu, sms) in [("H100", 132), ("A100", 108), ("A10G", 80), ("L4", 58), ("RTX5090", 170)] {
         assert_attention_fills(gemma_3(1, DOCUMENTS).with("NULL_CUDA_GPU", gpu), sms);
@@ -67,6 +67,7 @@ fn campaign_masked_attention_fills_every_gpu() {
     assert_attention_fills(gemma_3(1, "training.mixed_precision_param=float16"), 132);
     let llama = format!("model.n_layers=6 {CP} {DOCUMENTS}");
     assert_attention_fills(Job::new(2, &llama), 132);
+    assert_attention_fills(Job::new(2, &format!("{llama} model.head_dim=256")), 132);
 }
 
 #[test]

@@ -49,7 +49,6 @@ fn campaign_gpus_traj_1_lora_float8_and_experts_with_tensor_parallelism_on_four_
     check(Mesh::TP, [lora, cases::float8(Float8Recipe::Rowwise, true), cases::deepseek(true)]);
 }
 
-/// Adapters add to gradients in place, also where the backward pass is split or recomputes.
 #[test]
 #[ignore = "campaign: `make test-gpu` runs it too"]
 fn campaign_gpus_traj_1_lora_has_one_digest_in_every_backward_pass() {

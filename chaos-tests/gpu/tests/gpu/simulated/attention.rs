@@ -1,4 +1,4 @@
-//! How attention, LoRA and NF4's dequantization are launched.
+//! How attention and NF4's dequantization are launched.
 
 use engine::model::Boundary;
 use gpu_tests::{Counter::*, Ranks};
@@ -62,22 +62,4 @@ fn nf4_takes_one_launch_for_each_use_of_a_weight_and_never_waits() {
         let more = quantized.since(&plain);
         assert!(more[Launches] <= uses && more[HostWaits] == 0 && more[Uploaded] == 0, "{more:?}");
     }
-}
-
-#[test]
-fn an_adapter_launches_no_separate_additions() {
-    let (mut ranks, mut config) = (Ranks::spawn(1), config());
-    config.training.global_batch_size = 1;
-    let [one, two] = [&["wq"][..], &["wq", "w2"]].map(|targets| {
-        let mut lora = Lora::default();
-        lora.r = 4;
-        lora.target_modules = targets.iter().map(ToString::to_string).collect();
-        ranks.extensions.lora = Some(lora);
-        ranks.begin(&config, DEFAULTS, 1);
-        ranks.count(Ranks::step).remove(0)
-    });
-    // In each of two layers: six matmuls, and the scale forward and backward. The gradients and
-    // updates of the four matrices take 13 more.
-    let more = two.since(&one);
-    assert!(more[Matmuls] == 2 * 6 && more[Launches] <= 2 * 8 + 13, "{more:?}");
 }
