@@ -292,7 +292,7 @@ def parse_options() -> argparse.Namespace:
             add("--rows", nargs="+", choices=ROWS, default=ROWS)
             add("--gpu", choices=GPUS, default="H100")
             add("--layers", type=int, help="instead of the models' own depth")
-            add("--timed-steps", type=int, default=2, help="of which the host's fastest counts")
+            add("--timed-steps", type=int, default=6, help="of which the host's fastest counts")
             add("--keep", type=Path, help="a folder for each job's log and trace")
     options = parser.parse_args()
     if options.examples_per_step < 1 or options.examples_per_step % DEVICES:
