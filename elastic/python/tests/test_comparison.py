@@ -29,5 +29,5 @@ def test_campaign_a_fine_tune_does_no_more_work_than_under_stock_trl(monkeypatch
         assert blocks and min(blocks) >= SMS / 2, result["blocks_by_kernel"]
     assert script["launches"] <= 1.15 * stock["launches"]
     assert script["other_bytes"] <= 1.1 * stock["other_bytes"]
-    assert engine["launches"] <= 1.15 * stock["launches"]
-    assert engine["other_bytes"] <= 0.6 * stock["other_bytes"]
+    assert engine["launches"] <= 1.0 * stock["launches"]
+    assert engine["other_bytes"] <= 0.55 * stock["other_bytes"]
