@@ -1,35 +1,78 @@
 #!/usr/bin/env bash
-# Breaks one rule at a time in a copy of this tree, and lets the simulated worlds find
-# out: each has to be noticed by a scenario or within SEEDS worlds. The rules are in RULES, a
-# patch with one switch for all of them, so that the copy is built once.
+# Breaks one rule at a time in a copy of this tree, and checks that the simulated worlds notice.
+# broken_rules.patch has all the mutants behind one switch, so that the copy is built once, and
+# broken_rules.txt names the test for each. Arguments select rules.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 SEEDS=${SEEDS:-1000}
-RULES=chaos-tests/tests/worlds/broken_rules.patch
+worlds=chaos-tests/tests/worlds
+built=$(realpath -m "${CARGO_TARGET_DIR:-target}")/release
 
-copy=$(mktemp -d "${TMPDIR:-/tmp}/elastic-broken-XXXXXX")
+# Beside the build, since a temporary folder may be in memory.
+mkdir -p "$built"
+copy=$(mktemp -d "$built/../broken-rules-XXXXXX")
 trap 'rm -rf "$copy"' EXIT
-git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t "$copy"
+# Files keep their times, so that cargo compiles only the patched crates and those above them.
+git ls-files -z --cached --others --exclude-standard |
+    tar --null --files-from - --ignore-failed-read --format posix -c | tar -x -C "$copy"
 cd "$copy"
-# Cargo knows a package by its place in the workspace: in one folder with the real ones,
-# broken crates would pass for them.
-export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$OLDPWD/target}/broken-rules
-git apply "$RULES"
-cargo test --package chaos-tests --test worlds --no-run
+GIT_CEILING_DIRECTORIES=$(dirname "$copy") git apply $worlds/broken_rules.patch
 
+# The copy has its own target folder, because its broken crates would pass for the real ones.
+export CARGO_TARGET_DIR=$copy/target
+mkdir -p target/release/deps
+if [ -d "$built/deps" ]; then
+    cp -a --reflink=auto "$built"/{.fingerprint,build} target/release
+    find "$built/deps" -maxdepth 1 \( -name 'lib*' -o -name '*.d' \) ! -name '*.o' \
+        -exec cp -a --reflink=auto -t target/release/deps {} +
+fi
+
+# The package chaos-tests also needs crates that the worlds do not.
+mkdir worlds
+cat >worlds/Cargo.toml <<TOML
+[package]
+name = "worlds"
+version.workspace = true
+edition.workspace = true
+
+[dependencies]
+$(printf '%s.workspace = true\n' actors dcp job serde_json tempfile world)
+
+[[test]]
+name = "worlds"
+path = "../$worlds/main.rs"
+TOML
+sed -i 's/^members = \[/&"worlds",/' Cargo.toml
+quickly=()
+for crate in actors dcp job world worlds; do
+    quickly+=(--config "profile.release.package.$crate.opt-level=1")
+    quickly+=(--config "profile.release.package.$crate.codegen-units=16")
+done
+# A test runner sets these, and some build scripts would run again because of them.
+unset RUSTC_WRAPPER "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
+cargo test --release "${quickly[@]}" -p workspace-features -p worlds --test worlds --no-run
+program=$(find target/release/deps -name 'worlds-*' -type f -executable)
+
+# simulate RULE SEEDS TEST. A test stops at its first failing seed.
 simulate() {
-    ELASTIC_BROKEN_RULE=$rule ELASTIC_WORLDS=0..$SEEDS \
-        cargo test --quiet --package chaos-tests --test worlds -- "$@" 2>&1
+    ELASTIC_BROKEN_RULE=$1 ELASTIC_WORLDS=$2 "$program" --exact "$3" 2>&1
 }
 
 missed=0
-for rule in $(sed -n 's/^+.*is_broken("\([^"]*\)").*/\1/p' "$RULES"); do
-    if told=$(simulate --skip worlds && simulate --exact worlds); then
-        echo "$rule: broken, and $SEEDS worlds did not notice"
+while read -r rule test; do
+    [[ $# = 0 || " $* " = *" $rule "* ]] || continue
+    if output=$(simulate "$rule" "0..$SEEDS" "$test"); then
+        echo "$rule: NOT NOTICED by $test"
         missed=1
-    else
-        echo "$rule: $(grep --max-count 1 'seed=' <<<"$told" || tail -n 3 <<<"$told")"
+        continue
     fi
-done
+    seed=$(grep -oP -m 1 'seed=\K\d+' <<<"$output" | head -n 1) || seed=0
+    if simulate none "$seed..$((seed + 1))" "$test" >/dev/null; then
+        echo "$rule: $(grep -m 1 'seed=' <<<"$output" || grep -m 1 -A 1 panicked <<<"$output")"
+    else
+        echo "$rule: $test ALSO FAILS while no rule is broken"
+        missed=1
+    fi
+done < <(grep -v '^#' $worlds/broken_rules.txt)
 exit "$missed"

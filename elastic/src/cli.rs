@@ -292,6 +292,7 @@ pub struct RunArgs {
 
 /// Arguments of `elastic status`.
 #[derive(Clone, Debug, Args)]
+#[command(after_help = "The job's TOML file can replace the folders: elastic status job.toml")]
 pub struct StatusArgs {
     /// The job.
     #[command(flatten)]

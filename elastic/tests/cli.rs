@@ -38,6 +38,8 @@ fn help_teaches() {
     check(&["--version"], 0, "elastic 0.");
     check(&["run", "--help"], 0, "[lr_scheduler]");
     check(&["run", "--help"], 0, "ELASTIC_JOIN");
+    let help = elastic(Path::new("."), &["run", "--help"]).stdout;
+    assert!(!String::from_utf8_lossy(&help).contains("leave this unset"));
     check(&["run", "-h"], 0, "--training.steps 100");
     check(&["data", "prepare", "--help"], 0, "elastic data prepare books/*.txt --out data");
 }
@@ -61,13 +63,75 @@ fn a_wrong_command_line_starts_nothing() {
 #[test]
 fn errors_name_the_real_cause() {
     check(&["run", "--resume"], 2, "has no flag --resume: a job resumes automatically");
-    check(&["run", "--checkpoint-folder", "a"], 2, "use --checkpoint.folder");
+    check(&["train"], 2, "there is no command `train`: use `elastic run`");
+    check(&["export"], 2, "`elastic ckpt to-hf CHECKPOINT DIR`");
+    check(&["logs"], 2, "DUMP_FOLDER/nodes/NAME");
+    check(&["run", "--training.dtype=bfloat16"], 2, "set training.mixed_precision_param");
+    check(&["status", "bad.toml"], 2, "did you mean training.steps?");
     check(&["run", "--preemption-notice=aws"], 2, "use --elastic.preemption_notice");
     check(&["status", "outputs/a"], 2, "name the job with --checkpoint-folder or --dump-folder");
     check(&["run", "--devices=8"], 2, "with --nproc-per-node");
     check(&["run", "--training.dataset=c4"], 2, "set training.dataset_path to its files");
     let other = ["run", "--model.name=bert", "--comm.mode=fake_backend"];
     check(&other, 2, "model.name = \"bert\": the built-in models are");
+}
+
+#[test]
+fn the_arguments_of_a_script_are_shown_after_two_dashes_as_they_were_typed() {
+    for (typed, advised) in [
+        ("run a.py --lr 0.1", "run a.py -- --lr 0.1"),
+        ("run a.py --max_steps 8 --standalone 2", "run a.py --standalone 2 -- --max_steps 8"),
+        ("run --verbose a.py -b -1 --fresh", "run a.py --fresh -- --verbose -b -1"),
+        ("run a.py --output_dir=x;y -- --b 2", "run a.py -- --output_dir='x;y' --b 2"),
+        ("run a.py lr=1 --training.steps 2", "run a.py --training.steps 2 -- lr=1"),
+        ("run a.py --token secret --lr 1", "run a.py --token \"$ELASTIC_TOKEN\" -- --lr 1"),
+        ("run a.py --url https://h/p?token=x", "run a.py -- --url 'https://h/p?token=***'"),
+        ("plan a.py --nnodes 2 --lr 1", "plan a.py --nnodes 2 -- --lr 1"),
+        ("chaos a.py --lr 1", "chaos a.py -- --lr 1"),
+    ] {
+        check(&Vec::from_iter(typed.split(' ')), 2, &format!("`--`:\n  elastic {advised}\n"));
+    }
+    check(&["run", "good.toml", "--", "--lr=1"], 2, "job.script_args needs job.script");
+    check(&["run", "a.py", "--max-norm=2"], 2, "meant for elastic: use --training.max_norm\n");
+    check(&["run", "a.py", "--data.path=x"], 2, "as in `-- --data.path=x`");
+    let output = elastic(Path::new("."), &["run", "a.py", "--lr=1"]);
+    assert!(!String::from_utf8_lossy(&output.stderr).contains("optimizer.lr"), "{output:?}");
+}
+
+#[test]
+fn run_takes_the_checkpoint_folder_of_status_and_warns_of_a_missing_gpu() {
+    let line = ["run", "--print-config", "--checkpoint-folder=a", "--nproc-per-node=gpu"];
+    let output = elastic(Path::new("/"), &line);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("\nfolder = \"/a\""), "{output:?}");
+    let warns = String::from_utf8_lossy(&output.stderr).contains("found no GPU");
+    assert_eq!(warns, !elastic::machine::has_gpu(), "{output:?}");
+}
+
+#[test]
+fn commands_name_the_jobs_near_a_folder_without_one() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let add = |job: &str| {
+        for part in ["nodes/n1", "checkpoint/ledger"] {
+            std::fs::create_dir_all(folder.path().join(job).join(part)).expect("a folder");
+        }
+    };
+    let error = |line: &str| {
+        let output = elastic(folder.path(), &Vec::from_iter(line.split(' ')));
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    add("out/finetune/lora");
+    assert!(error("status").starts_with("elastic: showing the job in out/finetune/lora\n"));
+    for line in ["status --json", "status --dump-folder ./outputs", "stop"] {
+        assert_eq!(
+            error(line),
+            "elastic: no job in ./outputs; try --dump-folder out/finetune/lora\n"
+        );
+    }
+    add("outputs/a b");
+    assert!(error("status").contains("--dump-folder './outputs/a b' or --dump-folder out/"));
+    for line in ["ckpt ls out", "ckpt show out"] {
+        assert!(error(line).contains("name the job below it: out/finetune/lora\n"), "{line}");
+    }
 }
 
 #[test]
@@ -91,7 +155,11 @@ fn planning_for_gpus_needs_none() {
     check(&plan, 0, "  optimizer                 8.0 GB");
     check(&plan, 0, "host memory per rank        12.0 GB");
     plan.push("--training.enable_cpu_offload");
-    check(&plan, 0, "  optimizer                 0 B");
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let offloaded = elastic(folder.path(), &plan);
+    let text = String::from_utf8_lossy(&offloaded.stdout);
+    // Rows of no bytes are left out.
+    assert!(text.contains("\n  weights  ") && !text.contains("\n  optimizer  "), "{text}");
 }
 
 #[test]

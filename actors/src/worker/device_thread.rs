@@ -288,8 +288,8 @@ impl Device {
         };
         driver.mesh().lazy_backend = mesh.is_stream_ordered();
         let mesh = self.mesh.insert(mesh);
-        if self.trains {
-            let leavers = driver.leavers().clone();
+        let leavers = driver.leavers().clone();
+        if self.trains || !leavers.is_empty() {
             trainer.set_leavers(leavers);
             trainer.introduce(&mut **mesh, deadline)?;
         }

@@ -172,7 +172,7 @@ pub trait Trainer {
     /// peer copies gives the other ranks a copy of every shard, so that no save is needed (STOP-1).
     fn set_leavers(&mut self, _ranks: Vec<u32>) {}
 
-    /// Called on every rank of a generation that will train, before its state is restored.
+    /// Called on every rank of a generation that will train or hand over, before its state is restored.
     ///
     /// # Errors
     /// [`TrainerError`].

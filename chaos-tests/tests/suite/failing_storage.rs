@@ -105,21 +105,28 @@ fn a_node_without_the_dataset_does_not_fail_a_running_job() {
 }
 
 #[test]
-fn store_2_a_node_with_its_own_disk_stands_by_and_the_job_is_saved() {
+fn store_2_a_node_with_its_own_disk_stands_by_once_two_nodes_can_write() {
     let (mut job, server) = (Job::fake(), Server::start());
     for (node, flags) in [("a", "--min-nodes 2"), ("b", "--min-nodes 2 --checkpoint.folder own")] {
         let mut command = job.command(node, "a", flags);
         server.receive(&mut command);
         job.spawn(node, &mut command);
     }
-    job.write("pace", "50000");
+    job.write("pace", "20000");
     let alert = job.wait("an alert", |_| server.alerts("node_excluded").pop());
     assert_says(&alert["text"].to_string(), "node b cannot write checkpoints");
+    // STORE-4: b holds a copy of the state, and a saves alone.
+    let saved = job.checkpoints().pop();
+    job.wait("a checkpoint", |job| (job.checkpoints().pop() > saved).then_some(()));
+    job.trains(&["a", "b"]);
+    job.start(&["c"], "a", "--min-nodes 2");
     job.wait("a standby", |job| {
-        (status(job)?["standbys"][0]["cause"] == "cannot_write").then_some(())
+        let status = status(job)?;
+        let has_two_writers = status["workers"].to_string().contains(r#""c""#);
+        (has_two_writers && status["standbys"][0]["cause"] == "cannot_write").then_some(())
     });
     job.write("pace", "0");
-    assert_says(&job.exit(&["a", "b"], 0), "own is not the job's checkpoint folder");
+    assert_says(&job.exit(&["a", "b", "c"], 0), "own is not the job's checkpoint folder");
     assert_eq!(job.checkpoints().pop(), Some(400));
     assert_eq!((job.history().redone(), &job.digest("a")), (0, &quiet().state));
 }

@@ -44,7 +44,10 @@ fn obs_1_all_reports_have_the_crashes_of_hosts_that_are_gone() {
     }
     let trained = first_step.elapsed().as_secs_f64();
     job.write("pace", "0");
-    assert_says(&job.exit(&["b"], 0), "2 failures:");
+    let said = job.exit(&["b"], 0);
+    assert_says(&said, "2 failures:");
+    // OBS-3: the record lags behind the steps, so no restart knows the last one.
+    assert!(said.contains("redone.") && !said.contains("No step was lost"), "{said}");
 
     let summary = summary(&job, "b");
     let kinds: BTreeMap<String, f64> =
@@ -53,6 +56,8 @@ fn obs_1_all_reports_have_the_crashes_of_hosts_that_are_gone() {
     assert!(trained < wall && wall < began.elapsed().as_secs_f64(), "{summary}");
     assert!(kinds["wait_for_nodes"] > down, "{down} s: {summary}");
     let crash = &summary["incidents"][1];
+    let lower_bounds = [0, 1].map(|at| &summary["incidents"][at]["steps_redone_is_lower_bound"]);
+    assert_eq!(lower_bounds, [&Value::Bool(true); 2], "{summary}");
     assert!(crash["cause"] == "lost all nodes" && crash["token_after"] == "1.1", "{summary}");
     assert!(
         crash["token_before"] == summary["incidents"][0]["token_after"] && summary["failures"] == 2,

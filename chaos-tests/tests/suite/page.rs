@@ -9,6 +9,7 @@ use std::{
 };
 
 use chaos_tests::harness::{Run, elastic};
+use job::unstable::record::StopCause;
 use serde_json::{Value, json};
 
 use crate::{LIMIT, chaos_command::Chaos, commands::Job, fake};
@@ -151,6 +152,31 @@ fn check_large_job(nodes: usize, steps: u64, [shown, progress, time_left]: [&str
     assert!(page.matches("</").count() < 10_000);
     assert_eq!(page.matches("&lt;/script&gt;&lt;img").count(), 1 + 100);
     assert!(!page.contains("<img"));
+}
+
+#[test]
+#[ignore = "needs Chromium; `make test` probes for that"]
+fn a_preemption_and_a_stop_are_not_shown_as_resizes() {
+    let dump = tempfile::tempdir().unwrap();
+    write_logs(dump.path(), 2, 5, 4);
+    let path = dump.path().join("nodes/host-0/events.jsonl");
+    let (preemption, stop) = (StopCause::Preemption.reason(), StopCause::Request.reason());
+    let mut reasons = ["started", "a was preempted", preemption, stop, "b joins"].into_iter();
+    let log = fs::read_to_string(&path).unwrap();
+    let events = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let lines = events.map(|mut event| {
+        if event["kind"] == "planned" {
+            event["reason"] = reasons.next().into();
+            event["failure"] = false.into();
+        }
+        format!("{event}\n")
+    });
+    fs::write(&path, String::from_iter(lines)).unwrap();
+    report(dump.path());
+    let page = render(&format!("file://{}/report.html", dump.path().display()));
+    let rows = between(&page, "id=\"incidents\"", "</table>").split("<tr>").skip(2);
+    let kinds = Vec::from_iter(rows.map(|row| between(row, "</i>", "<")));
+    assert_eq!(kinds, ["resize", "stopped", "preempted", "preempted"]);
 }
 
 #[test]

@@ -98,6 +98,48 @@ fn campaign_peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_in_the_eng
 }
 
 #[test]
+fn stop_3_a_node_that_cannot_train_alone_gets_the_state_while_the_save_is_stuck() {
+    let keys = [FULL_SHARD, "--elastic.max_peer_copies=1"];
+    let setup =
+        Setup { min_nodes: 2, checkpoint_interval: 1_000_000, ..setup("evacuation", 3, &keys) };
+    let mut run = Run::start_paced(setup);
+    let (generation, _) = trains(&mut run, 0, 3);
+    run.settle_voters();
+    let before = run.history().tiers().len();
+
+    let applying = run.folder().join("applying");
+    fs::write(&applying, "").unwrap();
+    run.wait("the breakpoint", LIMIT, |_| fs::read(&applying).ok()?.pop());
+    // Files take the names of the staging folders, so the shards cannot be written.
+    let checkpoints = dcp::Folder::open(&run.folder().join("checkpoint")).unwrap();
+    for step in run.step()..run.step() + 4 {
+        for later in generation + 1..generation + 6 {
+            let stage = checkpoints.stage(&dcp::folder::stage_name(0, later, step));
+            fs::write(stage, "").unwrap();
+        }
+    }
+    let leavers = ["n2", "n3"].map(|node| run.agent(node));
+    assert!(leavers.iter().all(|agent| send(agent.clone(), SIGTERM)));
+    run.wait("the save", LIMIT, |run| {
+        run.history().of("planned").find(|plan| plan.to_string().contains("saving")).map(drop)
+    });
+    fs::remove_file(applying).unwrap();
+    let handover = run.wait("the copies", LIMIT, |run| {
+        let history = run.history();
+        let sealed = history.of("sealed").skip(before).nth(1)?["generation"].clone();
+        let status = run.status().filter(|status| status["tolerates"]["nodes"].is_number())?;
+        sealed.as_u64().filter(|_| status["job"]["generation"] == sealed)
+    });
+    assert!(leavers.into_iter().all(|agent| send(agent, SIGKILL)));
+
+    trains(&mut run, handover, 3);
+    let history = run.history();
+    assert!(history.tiers()[before..].iter().all(|tier| *tier == "live"), "{}", run.report());
+    assert_eq!(history.redone(), 0, "{}", run.report());
+    finish_like_a_quiet_run(run, 1);
+}
+
+#[test]
 #[ignore = "campaign: the simulation has double losses"]
 fn campaign_peer_1_with_one_copy_the_loss_of_both_partners_needs_a_checkpoint_in_the_engine() {
     let keys = [

@@ -99,6 +99,21 @@ fn guides() {
 }
 
 #[test]
+fn manual() {
+    pytest(&["test_manual.py"]);
+}
+
+#[test]
+fn reference() {
+    pytest(&["test_reference.py"]);
+}
+
+#[test]
+fn docstrings() {
+    pytest(&["test_docstrings.py"]);
+}
+
+#[test]
 fn paths_and_keys() {
     pytest(&["test_paths.py", "test_keys.py"]);
 }

@@ -1,5 +1,5 @@
-//! Compatibility with the releases of docs/compatibility.md, whose programs wrote the fixtures in
-//! `released/`. `released/fixtures.py` runs the jobs, so that it can use any build.
+//! Compatibility with the releases of docs/reference/compatibility.md, whose programs wrote the
+//! fixtures in `released/`. `released/fixtures.py` runs the jobs, so that it can use any build.
 
 use std::{
     collections::BTreeSet,

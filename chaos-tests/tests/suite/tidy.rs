@@ -134,7 +134,7 @@ fn every_guarantee_has_a_test_that_is_no_campaign() {
     collect(&root(), &mut files);
     files.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
     let code: String = files.iter().flat_map(fs::read_to_string).collect();
-    let protocol = fs::read_to_string(root().join("docs/protocol.md")).unwrap();
+    let protocol = fs::read_to_string(root().join("docs/internals/protocol.md")).unwrap();
     let table = protocol.lines().skip_while(|line| !line.starts_with("| Label |")).skip(2);
     let labels: Vec<&str> = table.map_while(|row| row.split('|').nth(1)).map(str::trim).collect();
     let untested = labels

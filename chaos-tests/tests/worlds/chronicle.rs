@@ -39,7 +39,10 @@ impl Chronicle {
                         Some(history)
                     }
                 };
-                let history = match self.eras.get(era).filter(|line| !line.sealed.is_empty()) {
+                // An idle era drops its own seals when it adopts a newer state (STORE-5).
+                let mut earlier = state.chain.iter().filter(|link| link.generation < *generation);
+                let continues = earlier.any(|link| link.era == *era);
+                let history = match self.eras.get(era).filter(|_| continues) {
                     Some(line) => line.at(*era, *restore),
                     // A new era goes on from a checkpoint or a generation of an older one.
                     None => inherited().unwrap_or_default(),

@@ -25,20 +25,11 @@ use crate::{
     seeds, settings, storm, timeouts,
 };
 
-fn hardware(random: &mut Random, ranks: u32) -> Arc<Hardware> {
-    hardware_of(random, ranks, None)
-}
-
-/// Under `auto`, unless a `fixed` sharding is given.
-fn hardware_of(
-    random: &mut Random,
-    ranks: u32,
-    fixed: Option<(Sharding, Parallel)>,
-) -> Arc<Hardware> {
-    let (sharding, parallel) = fixed.unwrap_or((Sharding::Zero3, Parallel::default()));
+/// On nodes with so many `ranks`.
+pub(crate) fn llama_8b(sharding: Sharding, ranks: u32) -> Run {
     let outline = find("llama3", "8B").expect("a flavor").outline().expect("a model");
     let (schedule, deal, recompute) = Default::default();
-    let run = Run {
+    Run {
         model: Footprint::of(&outline),
         seq_len: 16,
         local_batch: 1,
@@ -51,14 +42,27 @@ fn hardware_of(
         recompute,
         reshards: true,
         node: ranks,
-    };
+    }
+}
+
+fn hardware(random: &mut Random, ranks: u32) -> Arc<Hardware> {
+    hardware_of(random, ranks, None)
+}
+
+/// Under `auto`, unless a `fixed` sharding is given.
+fn hardware_of(
+    random: &mut Random,
+    ranks: u32,
+    fixed: Option<(Sharding, Parallel)>,
+) -> Arc<Hardware> {
+    let (sharding, parallel) = fixed.unwrap_or((Sharding::Zero3, Parallel::default()));
     let speeds = Speeds { turn: 0.001, link: 1e10 };
     let model = Model {
         gpu: Some(GpuOptions::default()),
         auto: fixed.is_none(),
         max_round: 1 << random.range(0, 5),
         turn: Some(random.range(1, 50) as f64 * speeds.turn),
-        ..Model::new(run.into())
+        ..Model::new(llama_8b(sharding, ranks).into())
     };
     // Two ranks have room for one copy each, and three for two.
     let machine = Machine::new(ranks, Some(random.range(40, 400) << 30), 250 << 30);

@@ -7,11 +7,14 @@
 //! file. A failure prints `seed=`: put it into [`PINNED`] with its story and it stays
 //! found. `ELASTIC_WORLDS=FROM..TO` runs other seeds (`make worlds` runs 10,000).
 //! `ELASTIC_WORLDS_TRACE=events` prints all events, and `=all` the processes' messages too.
-//! `ELASTIC_WORLDS_KEEP_GOING=1` counts every failing seed instead of stopping after a few.
+//! `ELASTIC_WORLDS_KEEP_GOING=1` counts every failing seed instead of stopping at the first.
+//! A run also counts the [excuses](Excuse) for lost steps, and fails if one is too frequent.
 
+mod adoption;
 mod aging;
 mod alerts;
 mod background;
+mod broken_rules;
 mod chronicle;
 mod commands;
 mod endings;
@@ -21,13 +24,16 @@ mod gray;
 mod history;
 mod invariants;
 mod layouts;
+mod living_state;
 mod long;
 mod lost_data;
+mod notices;
 mod peers;
 mod preemption;
 mod recovery_checkpoints;
 mod restarts;
 mod scripted;
+mod sized_fleet;
 mod slow_storage;
 mod spot;
 mod storage_views;
@@ -35,9 +41,9 @@ mod waiting;
 mod worker_errors;
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     ops::Range,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicUsize, Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -50,6 +56,7 @@ use world::{
 
 use chronicle::Chronicle;
 use faults::Faults;
+use invariants::Excuse;
 
 /// Worlds that once showed a mistake. 108: the group forgot an old checkpoint, which the
 /// folder kept because the newest was damaged, and began anew with initial weights. 109: a
@@ -137,14 +144,25 @@ fn storm(seed: u64) -> Scenario {
     }
 }
 
-/// Lives through one world. Returns when it was finished, and its last history.
-fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), String> {
+/// How a world ended that has broken no invariant.
+#[derive(Debug, PartialEq)]
+struct Ending {
+    at: Micros,
+    history: String,
+    excuses: BTreeSet<Excuse>,
+}
+
+/// Lives through one world.
+fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<Ending, String> {
     let Scenario { mut world, about, mut faults, mut invariants, end } = scenario(seed);
     let (mut chronicle, mut next_watch) = (Chronicle::default(), 0);
     let mut trace: VecDeque<String> = VecDeque::new();
     let prints = std::env::var("ELASTIC_WORLDS_TRACE").ok();
     if prints.as_deref() == Some("all") {
         world.enable_trace();
+    }
+    if prints.is_some() {
+        eprintln!("seed={seed}: {about}");
     }
     let mut note = |now: Micros, what: String| {
         let line = format!("{:>7} {what}", now / 1000);
@@ -208,10 +226,12 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
                 break 'life format!("{}: {why}", invariant.label());
             }
         }
-        if ends {
+        if ends || (watches && invariants.iter().any(|invariant| invariant.is_settled(&world))) {
             let era = world.state().map_or_else(Default::default, |state| state.era);
             let last = world.last_step();
-            return Ok((world.now(), chronicle.line(era).at(era, last).to_string()));
+            let history = chronicle.line(era).at(era, last).to_string();
+            let excuses = invariants.iter().flat_map(|invariant| invariant.excuses()).collect();
+            return Ok(Ending { at: world.now(), history, excuses });
         }
         if watches {
             next_watch = world.now() + WATCH;
@@ -228,28 +248,39 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
 /// Lines before a failure.
 const TRACE: usize = 60;
 
-/// Failing seeds after which a thread stops.
+/// Failing seeds whose last lines are printed.
 const MAX_FAILURES: usize = 4;
 
 /// Lives through many worlds on all cores.
 fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
     let seeds: Vec<u64> = seeds.into_iter().collect();
-    let (next, began) = (AtomicU64::new(0), Instant::now());
+    let (next, began) = (AtomicUsize::new(0), Instant::now());
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let keeps_going = std::env::var_os("ELASTIC_WORLDS_KEEP_GOING").is_some();
-    let limit = if keeps_going { usize::MAX } else { MAX_FAILURES };
     let work = || {
-        let seeds = std::iter::from_fn(|| seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize));
-        seeds.filter_map(|seed| live(scenario, *seed).err()).take(limit).collect::<Vec<_>>()
+        let mut results = Vec::new();
+        while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let result = live(scenario, *seed);
+            if result.is_err() && !keeps_going {
+                next.store(seeds.len(), Ordering::Relaxed);
+            }
+            results.push(result);
+        }
+        results
     };
-    let failures: Vec<String> = thread::scope(|scope| {
+    let results: Vec<Result<Ending, String>> = thread::scope(|scope| {
         let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("no panic")).collect()
     });
+    let failures =
+        Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err().cloned()));
+    let excuses = Vec::from_iter(results.iter().flatten().flat_map(|end| end.excuses.clone()));
     let spent = began.elapsed().as_secs_f64();
-    eprintln!("worlds: {} in {spent:.1} s, {} broken", seeds.len(), failures.len());
+    eprintln!("worlds: {} in {spent:.1} s, {} broken", results.len(), failures.len());
+    let too_frequent = invariants::too_frequent(&excuses, results.len());
     failures.iter().filter_map(|failure| failure.lines().next()).for_each(|why| eprintln!("{why}"));
     assert!(failures.is_empty(), "{}", failures[..failures.len().min(MAX_FAILURES)].join("\n"));
+    assert!(too_frequent.is_empty(), "these excuses apply too often: {too_frequent:?}");
 }
 
 /// The seeds that `ELASTIC_WORLDS` names, or else `default`.

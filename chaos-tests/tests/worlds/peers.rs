@@ -141,6 +141,7 @@ fn peer_1_any_two_nodes_may_be_lost_together_and_then_two_more() {
 fn stop_1_any_warned_nodes_hand_over_without_storage() {
     for (seed, ranks) in sets(3).chain(sets(5)) {
         let mut job = six_nodes(seed, 10 * SECOND);
+        job.world.set_phase_length(Phase::Saving, 800 * SECOND);
         let leavers: Vec<usize> = ranks.iter().map(|rank| job.mesh()[*rank]).collect();
         job.wait(Random::new(seed).range(0, 10 * SECOND));
         let notice = [15, 60][seed as usize / 2 % 2];
@@ -158,7 +159,7 @@ fn stop_1_any_warned_nodes_hand_over_without_storage() {
 
 #[test]
 fn stop_1_warned_nodes_train_on_while_the_notice_allows() {
-    for (seed, ranks) in (0..).zip([&[0][..], &[5], &[1, 2, 3], &[0, 2, 4]]) {
+    for (seed, ranks) in (0..).zip([&[0][..], &[5], &[1, 2, 3], &[0, 1, 2, 3]]) {
         let mut job = six_nodes(seed, 20 * SECOND);
         let leavers: Vec<usize> = ranks.iter().map(|rank| job.mesh()[*rank]).collect();
         let (step, deadline) = (job.applied, job.world.now() + 120 * SECOND);

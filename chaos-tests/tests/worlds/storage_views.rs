@@ -70,6 +70,7 @@ fn scenario(seed: u64) -> Scenario {
     };
     let mut world = World::new(seed, settings.clone(), default_timeouts());
     world.set_slots(parallel.tensor);
+    world.keep_record();
     let is_bucket = random.percent(50);
     let mut latency = Latency::default();
     if is_bucket {
@@ -277,8 +278,8 @@ fn store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage() {
 
 #[test]
 #[ignore = "campaign: more seeds"]
-fn campaign_store_2_store_3_res_3_more_views_of_the_storage() {
-    check(scenario, 8..30);
+fn campaign_store_2_store_3_res_3_thousands_of_views_of_the_storage() {
+    check(scenario, 8..3_000);
 }
 
 /// Worlds that have found rare faults.

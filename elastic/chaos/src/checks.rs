@@ -37,7 +37,7 @@ pub enum Verdict {
 /// One guarantee.
 #[derive(Clone, Debug, Serialize)]
 pub struct Check {
-    /// Its label in `docs/protocol.md`.
+    /// Its label in `docs/internals/protocol.md`.
     pub promise: &'static str,
     /// What it says.
     pub name: &'static str,
@@ -74,10 +74,10 @@ pub(crate) fn digests(job: &LocalJob, reference: &LocalJob, faults: &[Injected])
     // Corrupted steps have other losses until they are rolled back.
     let corrupted =
         faults.iter().any(|fault| fault.kind == Kind::FlipGradient && fault.took_effect);
-    if found == expected && found[0].is_empty() && first.is_none() {
-        return (Verdict::Skipped, "this worker program reports no digests".into());
-    }
     if found == expected && (first.is_none() || corrupted) {
+        if found.iter().any(String::is_empty) {
+            return (Verdict::Skipped, "this worker program does not report all digests".into());
+        }
         return (
             Verdict::Pass,
             format!("weights {:.16}, state and losses match the reference", found[0]),

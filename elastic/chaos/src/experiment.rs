@@ -176,7 +176,8 @@ impl Experiment {
         (folder, bucket): (&Path, Option<&str>),
     ) -> Result<(Vec<Check>, bool), Error> {
         let skipped = || (Verdict::Skipped, "the job did not finish".to_owned());
-        let leftovers = if survived.is_ok() { checks::leftovers(job)? } else { skipped() };
+        let has_finished = survived.is_ok();
+        let leftovers = if has_finished { checks::leftovers(job)? } else { skipped() };
         job.kill();
         let mut has_gaps = false;
         let [finished, digests, samples, checkpoints] = match survived {
@@ -218,7 +219,10 @@ impl Experiment {
             budget: self.timeouts.budget,
             has_bucket: bucket.is_some(),
         };
-        checks.push(check("LIVE-4", "pauses are bounded", run.check(job.events.iter())));
+        let pauses = run.check(job.events.iter());
+        // The pause in which a job is stuck has no seal, so it was not measured.
+        let pauses = if has_finished || pauses.0 == Verdict::Fail { pauses } else { skipped() };
+        checks.push(check("LIVE-4", "pauses are bounded", pauses));
         Ok((checks, has_gaps))
     }
 

@@ -16,11 +16,13 @@ pub(crate) fn check<'a>(
     let mut previous: Option<(u64, u64, u64)> = None;
     // The seal of the latest generation that completed a step. Earlier deaths were overcome.
     let (mut whole_at, mut explained) = (0_u64, 0);
+    let mut has_stopped = false;
     for event in events {
         match event {
             // The harness ends all processes of a stopped job.
-            Event::JobStopped { .. } => previous = None,
+            Event::JobStopped { .. } => has_stopped = true,
             Event::Sealed { generation, restore, tier, at, .. } => {
+                let follows_stop = std::mem::take(&mut has_stopped);
                 let seal = (generation.0, restore.0, at.0);
                 let Some((generation, began, sealed)) = previous.replace(seal) else { continue };
                 // Each era counts its generations anew.
@@ -35,7 +37,7 @@ pub(crate) fn check<'a>(
                     continue;
                 }
                 let (from, to) = (whole_at.saturating_sub(CLOCK_TOLERANCE), at.0 + CLOCK_TOLERANCE);
-                if !faults.iter().any(|fault| fault.destroyed_state(from, to)) {
+                if !follows_stop && !faults.iter().any(|fault| fault.destroyed_state(from, to)) {
                     let why = format!(
                         "the job went back from step {reached} to {restore} ({tier}), although no \
                          fault had killed a process"
@@ -48,6 +50,9 @@ pub(crate) fn check<'a>(
         }
     }
     match explained {
+        _ if previous.is_none() || steps.is_empty() => {
+            (Verdict::Skipped, "the job logged no step".into())
+        }
         0 => (Verdict::Pass, "no step was rolled back".into()),
         _ => (Verdict::Pass, format!("rollbacks, each after a kill or corruption: {explained}")),
     }
@@ -59,17 +64,30 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_rollback_needs_a_death_that_the_job_has_not_overcome() {
-        use Verdict::{Fail, Pass};
-        let sealed = |generation: u64, step, tier: &str| Event::Sealed {
+    fn sealed(generation: u64, step: u64, tier: &str) -> Event {
+        Event::Sealed {
             era: Era(0),
             generation: Generation(generation),
             restore: job::Step(step),
             tier: tier.into(),
             reason: String::new(),
             at: Timestamp(1_000_000 * generation),
-        };
+        }
+    }
+
+    #[test]
+    fn only_steps_that_were_compared_are_said_to_be_kept() {
+        let stopped = Event::JobStopped { at: Timestamp(1_600_000) };
+        let events = [sealed(1, 0, "initial"), stopped, sealed(2, 10, "checkpoint")];
+        assert_eq!(check(events.iter(), &[], &[]).0, Verdict::Skipped);
+        let steps = [Step { generation: 1, step: 20, seen: 1_500_000, ..Step::default() }];
+        assert_eq!(check([].iter(), &steps, &[]).0, Verdict::Skipped);
+        assert!(check(events.iter(), &steps, &[]).1.ends_with("corruption: 1"));
+    }
+
+    #[test]
+    fn a_rollback_needs_a_death_that_the_job_has_not_overcome() {
+        use Verdict::{Fail, Pass};
         let line = |generation, step, seen| Step { generation, step, seen, ..Step::default() };
         let steps = [line(1, 20, 1_500_000), line(2, 30, 2_500_000)];
         for (restore, tier, kind, at, expected) in [

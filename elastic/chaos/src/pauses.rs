@@ -79,7 +79,7 @@ impl Run<'_> {
         }
         let worst = pauses.into_iter().max_by_key(|(length, limit, _)| (length > limit, *length));
         let Some((length, limit, step)) = worst else {
-            return (Verdict::Pass, "the bound applied to no pause".into());
+            return (Verdict::Skipped, "the bound applied to no pause".into());
         };
         let verdict = if length > limit { Verdict::Fail } else { Verdict::Pass };
         let [length, limit] = [length, limit].map(|time| time.as_secs_f64());

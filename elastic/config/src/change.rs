@@ -74,6 +74,16 @@ impl Config {
         }
     }
 
+    /// What to do with a command that means another job than the one in its checkpoint folder.
+    #[must_use]
+    pub fn start_another(&self) -> String {
+        let key = match self.checkpoint_folder().starts_with(&self.job.dump_folder) {
+            true => "job.dump_folder",
+            false => "checkpoint.folder and job.dump_folder",
+        };
+        format!("choose another {key}, or add --fresh to move it aside")
+    }
+
     /// Checks that `job` can continue with this configuration from the checkpoint of `step`.
     pub fn check_changes(&self, job: &Self, step: u64) -> Result<(), String> {
         let extends = self.training.steps != job.training.steps
@@ -84,7 +94,7 @@ impl Config {
         // A seed checkpoint holds the model and the optimizer, but has read no data.
         let is_seed = job.checkpoint.create_seed_checkpoint;
         changes.retain(|change| !(is_seed && change.key == "training.seq_len"));
-        let refuse = |rule, remedy| {
+        let refuse = |rule, remedy: &str| {
             let lines: Vec<String> = changes
                 .iter()
                 .filter(|change| Key::find(&change.key).is_some_and(|key| key.rule() == rule))
@@ -92,7 +102,7 @@ impl Config {
                 .collect();
             if lines.is_empty() { Ok(()) } else { Err(format!("{}: {remedy}", lines.join(", "))) }
         };
-        refuse(Rule::Fixed, "this cannot change; use another job.dump_folder, or --fresh")?;
+        refuse(Rule::Fixed, &format!("this cannot change; {}", self.start_another()))?;
         refuse(Rule::Initial, "only a new job reads this; leave it out, or add --fresh")?;
         if !self.job.reconfigure && !is_seed {
             refuse(Rule::Reconfigure, RECONFIGURE)?;

@@ -76,7 +76,7 @@ pub use print::reference;
 pub use remote_weights::RemoteWeights;
 pub use resolve::Resolved;
 pub use schema::{Config, Key, Scope};
-pub use script::{fold_arguments, python, python_module};
+pub use script::{applies_to_scripts, fold_arguments, python, python_module};
 pub use script_sizes::ScriptSizes;
 pub use source::split_arguments;
 pub use startup::Start;
@@ -160,6 +160,11 @@ impl Config {
 }
 
 impl Resolved {
+    /// The values of a TOML file, without a script, a download or checks across keys.
+    pub fn unchecked_file(file: &Path) -> Result<Config, ConfigError> {
+        Ok(resolve::assign_all(&[source::read(file)?])?.config)
+    }
+
     /// Like [`Config::load`], with the origin of each key.
     ///
     /// # Errors

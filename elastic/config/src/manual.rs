@@ -1,4 +1,4 @@
-//! Generates `docs/configuration.md` from the schema, and tests that the page is current.
+//! Generates `docs/reference/configuration.md` from the schema, and tests that the page is current.
 
 use std::{env, fs, path::Path};
 
@@ -57,11 +57,11 @@ fn row(key: &Key) -> String {
 
 #[test]
 fn the_configuration_page_is_current() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     let read = || fs::read_to_string(&path).expect("the page");
     let current = read().split_once(MARKER).expect("the marker").0.to_owned() + &reference();
     if env::var_os("ELASTIC_UPDATE_DOCS").is_some() {
         fs::write(&path, &current).expect("a writable page");
     }
-    assert!(read() == current, "docs/configuration.md is out of date: run `{UPDATE}`");
+    assert!(read() == current, "docs/reference/configuration.md is out of date: run `{UPDATE}`");
 }

@@ -68,13 +68,14 @@ impl Resolved {
     }
 }
 
-/// All keys with their meaning, for `--help`.
+/// The keys that users set, with their meaning, for `--help`.
 #[must_use]
 pub fn reference() -> String {
     let mut text = String::from("Configuration keys (--section.key VALUE, or in the file):\n");
     for (section, about) in SECTIONS {
         let _ = writeln!(text, "\n[{section}]  {}", one_line(about));
-        for key in KEYS.iter().filter(|key| key.section == *section) {
+        let is_for_users = |key: &Key| !key.help().ends_with("leave this unset.");
+        for key in KEYS.iter().filter(|key| key.section == *section && is_for_users(key)) {
             let _ = writeln!(text, "  --{}  ({})", key.full_name(), facts(key));
             let _ = writeln!(text, "      {}", key.help());
         }

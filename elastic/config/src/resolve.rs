@@ -151,6 +151,9 @@ pub(super) fn set(
 
 pub(super) fn expected(key: &Key) -> String {
     let unset = if key.optional { ", or unset" } else { "" };
+    if key.full_name() == "training.dtype" {
+        return "float32. To compute in 16 bits, set training.mixed_precision_param instead".into();
+    }
     if !key.choices.is_empty() {
         return format!("{}{unset}", key.choices.join(" or "));
     }
@@ -178,7 +181,13 @@ fn elsewhere(resolved: &mut Resolved, given: &Assignment) -> Result<(), ConfigEr
             let hint = if hint.is_empty() { String::new() } else { format!(" ({hint})") };
             Problem::Unsupported { origin, key, value, only, hint }
         }
-        None => Problem::Unknown { origin, hint: hint(&key), key },
+        None => {
+            let mut hint = hint(&key);
+            if let (Origin::CommandLine(flag), true) = (&origin, resolved.config.is_script()) {
+                hint += &format!("\nIf the script takes it, put it last, as in `-- {flag}`");
+            }
+            Problem::Unknown { origin, hint, key }
+        }
     };
     Err(problem.into())
 }

@@ -55,11 +55,12 @@ pub(super) fn as_file(path: &Path) -> Option<Vec<Assignment>> {
     Some(vec![Assignment { key: "job.script".into(), value, origin }])
 }
 
-/// Rewrites `train.py -- ARGUMENTS` as `train.py --job.script_args=ARGUMENTS`.
+/// Rewrites `train.py -- ARGUMENTS` as `train.py --job.script_args=ARGUMENTS`. A TOML file may name
+/// the script.
 pub fn fold_arguments(mut arguments: Vec<String>) -> Vec<String> {
     if arguments.get(1).is_some_and(|command| ["run", "chaos", "plan"].contains(&command.as_str()))
         && let Some(at) = arguments.iter().position(|argument| argument == "--")
-        && arguments[..at].iter().any(|argument| argument.ends_with(".py"))
+        && arguments[..at].iter().any(|word| word.ends_with(".py") || word.ends_with(".toml"))
         && let Ok(joined) = shlex::try_join(arguments[at + 1..].iter().map(String::as_str))
     {
         arguments.truncate(at);
@@ -68,7 +69,8 @@ pub fn fold_arguments(mut arguments: Vec<String>) -> Vec<String> {
     arguments
 }
 
-fn applies(key: &Key) -> bool {
+/// Whether a script's job may set this key.
+pub fn applies_to_scripts(key: &Key) -> bool {
     let among = |names: &str| names.split(' ').any(|name| name == key.name);
     match key.section {
         "job" => !among("revision"),
@@ -123,14 +125,14 @@ impl Resolved {
         if self.config.job.script_fingerprint.is_some() {
             return Ok(());
         }
-        let foreign = KEYS.iter().filter(|key| !applies(key)).map(Key::full_name);
+        let foreign = KEYS.iter().filter(|key| !applies_to_scripts(key)).map(Key::full_name);
         // Scripts could always set this key, without effect.
         let foreign = foreign.filter(|key| key != "parallelism.enable_async_tensor_parallel");
         let foreign: Vec<String> = foreign.filter(|key| self.origins.contains_key(key)).collect();
         if !foreign.is_empty() {
             return Err(format!(
                 "{}: only for the built-in engine. {script} defines its own model, optimizer and \
-                 data; to shard the model, pass shard=True to fit",
+                 data. Put its arguments after `--`. To shard the model, pass shard=True to fit",
                 foreign.join(", ")
             ));
         }

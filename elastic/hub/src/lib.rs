@@ -66,7 +66,10 @@ pub fn model_behind(name: &str) -> Result<Option<PathBuf>, String> {
     if !path.exists() || path.join(CONFIG_FILE).exists() || weights::is_model(&path) {
         return Ok(None);
     }
-    let saved = saved::Saved::at(&path).map_err(|error| error.to_string())?;
+    let saved = match saved::Saved::at(&path) {
+        Err(saved::Error::AboveJobs(..)) => return Ok(None),
+        saved => saved.map_err(|error| error.to_string())?,
+    };
     match (saved.model(), saved) {
         (None, saved::Saved::Checkpoint(path)) if path.join(".metadata").exists() => Err(format!(
             "it is a DCP checkpoint: convert it with `elastic ckpt to-hf {} DIR`, and give DIR",

@@ -28,6 +28,9 @@ pub enum Error {
     /// It is a folder of something else.
     #[error("{} holds no checkpoint: no .metadata, no step-N", .0.display())]
     Nothing(PathBuf),
+    /// It is the parent of these jobs' dump folders.
+    #[error("{} holds no checkpoint; name the job below it: {}", .0.display(), .1.join(" or "))]
+    AboveJobs(PathBuf, Vec<String>),
     /// The ledger cannot be read.
     #[error(transparent)]
     Folder(#[from] dcp::folder::Error),
@@ -94,10 +97,31 @@ pub fn checkpoint_folder(path: &Path) -> PathBuf {
 pub fn newest(path: &Path) -> Result<PathBuf, Error> {
     let dir = checkpoint_folder(path);
     if is_checkpoint(&dir) || !has_steps(&dir) {
-        return Ok(dir);
+        return check_not_above_jobs(&dir).map(|()| dir);
     }
     let there = found(&dir)?.into_iter().rev().find(|found| found.size().is_some());
     Ok(there.ok_or(Error::Nothing(dir))?.path)
+}
+
+/// Refuses a folder such as `outputs` whose checkpoints are those of `outputs/llama`.
+fn check_not_above_jobs(path: &Path) -> Result<(), Error> {
+    let mut jobs = jobs_below(path, |job| has_steps(&job.join(CHECKPOINTS)));
+    jobs.retain(|_| !is_checkpoint(path));
+    let names = jobs.iter().map(|job| common::print::quoted(&job.to_string_lossy()));
+    if jobs.is_empty() { Ok(()) } else { Err(Error::AboveJobs(path.into(), names.collect())) }
+}
+
+/// The jobs that are one or two levels below a local folder, such as `out/finetune/lora` in `out`.
+pub fn jobs_below(path: &Path, is_job: fn(&Path) -> bool) -> Vec<PathBuf> {
+    /// A folder of data may have millions of entries.
+    const MAX_ENTRIES: usize = 100;
+    let below = |folder: &Path| {
+        fs::read_dir(folder).into_iter().flatten().flatten().take(MAX_ENTRIES).map(|it| it.path())
+    };
+    let folders = below(path).flat_map(|child| below(&child).chain([child]));
+    let mut jobs = Vec::from_iter(folders.filter(|folder| is_job(folder)));
+    jobs.sort();
+    jobs
 }
 
 fn has_steps(dir: &Path) -> bool {
@@ -153,6 +177,7 @@ pub fn found(path: &Path) -> Result<Vec<Found>, Error> {
         steps.entry(*step).or_insert(path);
     }
     if steps.is_empty() {
+        check_not_above_jobs(path)?;
         return Err(Error::Nothing(path.to_owned()));
     }
     let found = steps.into_iter().map(|(step, path)| Found {

@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Era, Generation, Incarnation, NodeId, Step,
+    deadlines::Deadline,
     plan::{Plan, Purpose, Shard, Stop, Timestamp, WorkerRef},
     planner::{absence::time_to_redo, is_complete},
-    reforming::{self, Pulse},
+    reforming,
     report::WorkerReport,
     state::suspicion::among,
     timeouts::Timeouts,
@@ -40,20 +41,6 @@ pub enum Claim {
         /// The first node of `--join` goes first, because its settings become the job's.
         is_first: bool,
     },
-}
-
-impl Claim {
-    /// How long it waits once the job has been silent for [`Timeouts::reform`].
-    #[must_use]
-    pub fn delay(self, timeouts: &Timeouts) -> Duration {
-        match self {
-            Self::Restart { is_first: true } => Duration::ZERO,
-            Self::Continue => timeouts.suspect,
-            Self::Save => timeouts.suspect + timeouts.reform,
-            Self::Restart { is_first: false } => timeouts.join,
-            Self::RollBack => timeouts.suspect + timeouts.step.max(timeouts.reform * 2),
-        }
-    }
 }
 
 /// What a node without a quorum tells its peers.
@@ -158,37 +145,21 @@ pub struct Verdict {
     pub unsaved: Duration,
     /// Silent nodes that may hold the newest state.
     pub awaited: BTreeSet<NodeId>,
+    /// Nodes that are known to be dead.
+    pub dead: BTreeSet<NodeId>,
+    /// The job may have trained in a generation that this node has not seen.
+    pub is_behind: bool,
 }
 
 impl Verdict {
-    /// The silence of the job after which this node starts an era.
-    #[must_use]
-    pub fn patience(&self, timeouts: &Timeouts) -> Option<Duration> {
-        // GRAY-1: a rollback waits for as long as it would take to redo the work.
-        let step = self.unsaved.clamp(timeouts.step, timeouts.long_phase());
-        Some(
-            timeouts.reform
-                + self.claim?.delay(&Timeouts { step, ..*timeouts })
-                + timeouts.budget * self.turn,
-        )
-    }
-
-    /// The time for the members ahead of this node to try, after the verdict has changed.
-    #[must_use]
-    pub fn deference(&self, timeouts: &Timeouts) -> Duration {
-        timeouts.reform * self.turn.min(1) + timeouts.budget * self.turn
-    }
-
     /// What the node waits for, for the user.
     #[must_use]
     pub fn describe(&self, job: &JobState, timeouts: &Timeouts) -> String {
         let names = |nodes| {
             crate::planner::first_of(&Vec::from_iter(nodes), ", ", |of: &&NodeId| of.to_string())
         };
-        let (members, seconds) = (
-            names(&self.members),
-            self.unsaved.clamp(timeouts.step, timeouts.long_phase()).as_secs(),
-        );
+        let members = names(&self.members);
+        let seconds = Deadline::SilentHolder { unsaved: self.unsaved }.of(timeouts).as_secs();
         match self.claim {
             None => format!(
                 "waiting for nodes: {} of at least {} are reachable",
@@ -257,7 +228,8 @@ pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>
     order.sort_by_key(|(_, of)| (of.cannot_write, !of.is_up_to_date, Reverse(of.seal), of.leaves));
     let turn = order.iter().take_while(|(name, _)| *name != me).count() as u32;
     let unsaved = group().map(|(_, of)| of.unsaved).max().unwrap_or_default();
-    Verdict { unsaved, claim, members, turn, holds_unsaved, awaited }
+    let is_behind = !knows_last_seal;
+    Verdict { unsaved, claim, members, turn, holds_unsaved, awaited, dead: dead.clone(), is_behind }
 }
 
 /// How an era was started, until its first seal.
@@ -269,6 +241,12 @@ pub(crate) struct Origin {
     pub(crate) waited: Duration,
     /// See [`Verdict::unsaved`].
     pub(crate) unsaved: Duration,
+    /// The latest step that they know of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) step: Option<Step>,
+    /// See [`Verdict::is_behind`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_behind: bool,
 }
 
 /// Generation 0 of an era whose workers come from the previous one. As after any failure that
@@ -299,11 +277,17 @@ pub(crate) fn former(worker: &WorkerRef) -> WorkerRef {
 }
 
 /// Prepares the state that a new era inherits, so that it repeats no wait.
-pub fn bequeath(job: &mut JobState, verdict: &Verdict, dead: &BTreeSet<NodeId>, waited: Duration) {
-    job.sealed_members.retain(|worker| !dead.contains(&worker.node));
-    job.left_out.retain(|worker| !dead.contains(&worker.node));
+pub fn prepare_inherited_state(
+    job: &mut JobState,
+    verdict: &Verdict,
+    waited: Duration,
+    step: Option<Step>,
+) {
+    job.sealed_members.retain(|worker| !verdict.dead.contains(&worker.node));
+    job.left_out.retain(|worker| !verdict.dead.contains(&worker.node));
+    let Verdict { unsaved, is_behind, .. } = *verdict;
     job.origin =
-        Some(Origin { members: verdict.members.clone(), waited, unsaved: verdict.unsaved });
+        Some(Origin { members: verdict.members.clone(), waited, unsaved, step, is_behind });
 }
 
 /// Whether a node is a member, or may hold state that the job would wait for.
@@ -316,22 +300,4 @@ pub fn counts_on(job: &JobState, node: &NodeId) -> bool {
 #[must_use]
 pub fn newest_seal(job: &JobState) -> SealId {
     job.chain.last().map(|link| (link.era, link.generation)).unwrap_or_default()
-}
-
-// A storage heartbeat's count names its leader's newest seal: 16 bits of era, 22 of generation, and
-// 26 that count heartbeats. An overflow names a later seal, which only makes survivors wait longer.
-const ERA_SHIFT: u32 = 48;
-const GENERATION_SHIFT: u32 = 26;
-
-/// The lowest count of a storage heartbeat that names this seal.
-#[must_use]
-pub fn first_count((era, generation): SealId) -> u64 {
-    (u64::from(era.0) << ERA_SHIFT).saturating_add(generation.0 << GENERATION_SHIFT)
-}
-
-/// The seal that a storage heartbeat names.
-#[must_use]
-pub fn named_seal(pulse: Pulse) -> SealId {
-    let generation = (pulse.count % (1 << ERA_SHIFT)) >> GENERATION_SHIFT;
-    (Era((pulse.count >> ERA_SHIFT) as u32), Generation(generation))
 }

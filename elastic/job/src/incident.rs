@@ -8,6 +8,7 @@ use crate::{Generation, NodeId, Step, plan::Timestamp, report::ResumeTiming};
 
 mod history;
 pub(crate) mod pause;
+mod redone;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timeline;
@@ -92,7 +93,7 @@ pub struct Incident {
     pub restore: Option<Step>,
     /// The tier that it went on from.
     pub tier: String,
-    /// Steps computed again.
+    /// Steps computed again, as far as the job knows of them.
     pub steps_redone: u64,
     /// When the cause was noticed. After a lost quorum or a crash of all nodes, the last step.
     pub noticed: Timestamp,

@@ -139,6 +139,8 @@ pub mod clock;
 mod compat;
 mod curve;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
+mod deadlines;
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod era;
 pub mod explosion;
 pub mod failure;
@@ -154,6 +156,8 @@ pub mod plan;
 pub mod planner;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod probe;
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+mod quorum;
 pub mod recovery;
 pub mod reforming;
 pub mod replicated;
@@ -171,7 +175,6 @@ pub mod unstable;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod vocabulary;
 pub mod voters;
-pub mod witness;
 
 pub use job_types::{codec, divergence, health, ids, integrity, optimizer, tokens, tree};
 pub use layouts::{estimate, mesh, model, peers, pipeline, recompute, scatter, stragglers};
@@ -181,5 +184,5 @@ pub mod shares {
     pub use job_types::shares::{Shares, TreeNode, cover};
 }
 
-pub use compat::{command, entry, ext, message};
+pub use compat::{command, entry, ext, message, witness};
 pub use ids::{Era, Generation, Incarnation, JobId, NodeId, Rank, Step, StoreId, Token, WorkerId};

@@ -1,4 +1,4 @@
-//! All time limits of a job, from one budget.
+//! The basic time limits of a job, from one budget. The module `deadlines` derives the others.
 //!
 //! A limit that someone sets alone sooner or later contradicts another one: a
 //! lease longer than the suspicion that ends it, an election slower than the

@@ -7,6 +7,7 @@ pub use layouts::unstable::{
 
 pub use crate::{
     access::{Access, patience as storage_patience},
+    deadlines::{BUCKET_INTERVAL, Deadline},
     incident::timeline::Timeline,
     leader::{
         heartbeats::{Arrival, Receipt},
@@ -15,6 +16,7 @@ pub use crate::{
     planner::view::View,
     settings::{DEFAULT_MAX_NODES, JobSettings},
     state::{
+        inheritance::Inheritance,
         live::JobState,
         node::{Arithmetic, Node},
         plan_cause::PlanCause,
@@ -51,7 +53,18 @@ pub mod log {
 
 /// The rule for starting an era.
 pub mod era {
-    pub use crate::{era::*, witness::eras::EraChanges};
+    pub use crate::era::*;
+}
+
+/// The state machine of a node's lease and of its recovery from quorum loss.
+pub mod quorum {
+    pub use crate::quorum::{
+        Action, Exit, Host, Quorum,
+        folder::FolderWatch,
+        heartbeat::StorageHeartbeat,
+        outage::Circumstances,
+        prober::{Prober, is_stall},
+    };
 }
 
 /// The failures and exclusions of nodes.

@@ -11,7 +11,10 @@ const KINDS = {
   redo: "#a85cc9", checkpoint_stall: "#e58bb8", stopped: "#5d6675",
 };
 const STATES = { training: "#2f9e77", standby: "#e6bb3c", absent: "#8884" };
-const MARKS = { failure: "#d9485f", resize: "#9aa4b5", checkpoint: "#a85cc9", validation: "#f08c3a" };
+const MARKS = {
+  failure: "#d9485f", preempted: "#e6bb3c", stopped: "#5566d6", resize: "#9aa4b5",
+  checkpoint: "#a85cc9", validation: "#f08c3a",
+};
 
 const $ = (id) => document.getElementById(id);
 let data = JSON.parse($("data").textContent);
@@ -98,11 +101,18 @@ function band(plot, from, to, color, top = 0, height = 1) {
 const extent = ({ start, end, step, steps_redone }, axis) =>
   axis === "step" ? [step - steps_redone, step] : [seconds(start), seconds(end)];
 
+/** Its key in MARKS. A job's record has the causes only as text. */
+function kindOf({ failure, causes }) {
+  if (failure) return "failure";
+  if (/ (was|were) preempted/.test(causes)) return "preempted";
+  return /a stop was requested|after a stop/.test(causes) ? "stopped" : "resize";
+}
+
 function drawMarks(plot) {
   const axis = $("axis").value;
   for (const incident of data.incidents) {
     const [start, end] = extent(incident, axis);
-    const color = incident.failure ? MARKS.failure : MARKS.resize;
+    const color = MARKS[kindOf(incident)];
     if (zoom[axis] || data.incidents.length <= PAGE_ROWS) band(plot, start, end, `${color}38`);
     band(plot, start, end, color, 0, 0.04);
   }
@@ -302,8 +312,9 @@ function incidentCells(incident) {
   const { start, end, phases } = incident;
   const legend = spent(phases).map((kind) => key(`${label(kind)} ${duration(phases[kind])}`, KINDS[kind]));
   return [
-    moment(start), count(incident.step), incident.ranks.join(" → "), incident.tier,
-    count(incident.steps_redone), duration(end - start),
+    moment(start), key(kindOf(incident), MARKS[kindOf(incident)]),
+    count(incident.step), incident.ranks.join(" → "), incident.tier,
+    (incident.steps_redone_is_lower_bound ? "≥ " : "") + count(incident.steps_redone), duration(end - start),
     element("div", { className: "phases" }, bar(phases, end - start), element("small", {}, ...legend)),
     element("span", { className: incident.failure ? "bad" : "" }, incident.causes.join("; then ")),
   ];
@@ -324,7 +335,8 @@ function render() {
   table("outages", ["Time", "Duration", "Error"], data.outages,
     ({ start, end, why }) => [moment(start), end ? duration(end - start) : "no end recorded", why]);
   $("listed").textContent = incidents.length < data.incident_count ? `the latest ${count(incidents.length)}` : "";
-  table("incidents", ["Time", "Step", "Ranks", "Restored from", "Redone", "Pause", "Phases", "Cause"],
+  table("incidents",
+    ["Time", "Kind", "Step", "Ranks", "Restored from", "Redone", "Pause", "Phases", "Cause"],
     incidents.toReversed(), incidentCells);
   if (chaos) {
     $("chaos").hidden = false;

@@ -157,10 +157,10 @@ pub(crate) struct SimulationArgs {
     /// Speed of a GPU, where that model has 1.
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = quantity, requires = "gbit")]
     pub(crate) gpu_speed: f64,
-    /// Memory of a GPU. With --gpu, that of its model; otherwise [default: 85].
+    /// Memory of a GPU. With --gpu, the default is that of its model [default: 85].
     #[arg(long, value_name = "GB", value_parser = quantity, requires = "gbit")]
     pub(crate) gpu_memory: Option<f64>,
-    /// Host memory of a node. With --gpu, that of a typical cloud machine; otherwise [default: 768].
+    /// Host memory of a node. With --gpu, the default is a typical machine's [default: 768].
     #[arg(long, value_name = "GB", value_parser = quantity, requires = "gbit")]
     pub(crate) host_memory: Option<f64>,
     /// Time of a step at the trace's peak size.

@@ -67,12 +67,16 @@ Every flag and configuration key of `elastic run` works too, and takes precedenc
 LitGPT's Gemma 2 and 3, Phi-4-mini and Mixtral work too, and are exported for Hugging Face.
 
 Example:
-  elastic pretrain SmolLM2-135M --data texts --train.max_tokens 10_000_000 --train.max_seq_length 512";
+  elastic pretrain SmolLM2-135M --data texts --train.max_tokens 10_000_000 \\
+      --train.max_seq_length 512";
 
-/// What to do instead of a command that only LitGPT or Accelerate has.
+/// What to do instead of a command that only other tools have.
 pub(super) fn instead_of(command: &str) -> Option<String> {
     let advice = match command.replace('-', "_").as_str() {
         "download" => "`elastic finetune OWNER/MODEL` and model.pretrained download what they need",
+        "train" | "fit" => "use `elastic run`, or `elastic finetune` to fine-tune a model",
+        "export" | "convert" => "`elastic ckpt to-hf CHECKPOINT DIR` writes a Hugging Face model",
+        "logs" | "log" => "logs are in DUMP_FOLDER/nodes/NAME, and `elastic events` lists failures",
         "launch" => "use `elastic accelerate launch`",
         "generate_full" => "use `elastic generate --ckpt CHECKPOINT --prompt TEXT`",
         "chat" => {

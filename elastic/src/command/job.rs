@@ -5,7 +5,11 @@ pub(super) mod events;
 mod recorded;
 mod stacks;
 
-use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
+use std::{
+    collections::BTreeMap,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
 
 use actors::unstable::admin::request_blocking;
 use actors::{
@@ -13,6 +17,8 @@ use actors::{
     observer::LogReader,
     unstable::admin::{Request, Status},
 };
+use common::print::quoted;
+use hub::saved::jobs_below;
 use report::node_folders;
 
 pub(super) use self::recorded::{Recorded, Unanswered};
@@ -121,14 +127,28 @@ impl<'a> Agents<'a> {
     }
 }
 
-/// Names the jobs one folder further down, where examples have theirs.
+/// The default of `--dump-folder`.
+const OUTPUTS: &str = "./outputs";
+
+/// The jobs below `dump`. `elastic finetune` and `elastic pretrain` have theirs below `out`.
+fn jobs_near(dump: &Path) -> Vec<PathBuf> {
+    let parents = [dump].into_iter().chain((dump == Path::new(OUTPUTS)).then_some("out".as_ref()));
+    parents.flat_map(|parent| jobs_below(parent, |job| !node_folders(job).is_empty())).collect()
+}
+
+/// If the default dump folder has no job, and only one is nearby, a reader means that one.
+pub(super) fn default_to_only_job(dump: &mut PathBuf) {
+    let has_job = !node_folders(dump).is_empty() || dump.join("checkpoint").exists();
+    if !has_job && let [job] = &jobs_near(dump)[..] {
+        eprintln!("elastic: showing the job in {}", job.display());
+        dump.clone_from(job);
+    }
+}
+
+/// Names the jobs that the user may have meant.
 pub(super) fn no_job(dump: &Path) -> String {
-    let below = fs::read_dir(dump).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut jobs: Vec<String> = below
-        .filter(|folder| !node_folders(folder).is_empty())
-        .map(|folder| format!("--dump-folder {}", folder.display()))
-        .collect();
-    jobs.sort();
+    let flag = |job: &PathBuf| format!("--dump-folder {}", quoted(&job.to_string_lossy()));
+    let jobs = Vec::from_iter(jobs_near(dump).iter().map(flag));
     match jobs.is_empty() {
         true => {
             format!("no job in {}: pass its job.dump_folder with --dump-folder", dump.display())

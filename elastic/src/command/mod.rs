@@ -1,6 +1,7 @@
 //! What the commands do. Each is a function from its arguments to an [`Exit`];
 //! failures are one line on standard error that says what to do.
 
+mod advice;
 mod chaos;
 mod checkpoint;
 mod completions;
@@ -34,9 +35,12 @@ pub mod worker;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ErrorKind};
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, parser::ValueSource};
 
-use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs, WorkerArgs};
+use crate::cli::{
+    BenchCommand, Cli, Command, DashboardArgs, DataCommand, EventsArgs, ReportArgs, RunArgs,
+    StatusArgs, WorkerArgs,
+};
 use crate::{console, exit::Exit, launch::supervisor};
 use ::config::split_arguments;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
@@ -45,8 +49,8 @@ use remote::RemoteArgs;
 use run::examples::ExamplesArgs;
 pub use run::script::run_as_worker;
 pub(crate) use run::{
-    FOUNDER, explosion, join_line, leave_result, leave_weights, start_anew, time_to_finish,
-    torchrun, uncreatable,
+    FOUNDER, explosion, has_notice, join_line, leave_result, leave_weights, start_anew,
+    time_to_finish, torchrun, uncreatable,
 };
 
 /// Runs the command line of this process. [`Exit`] has no variant for exit code 77, so in that
@@ -103,6 +107,7 @@ fn dispatch_with(cli: Cli, added: &Added) -> Status {
 
 fn run_command(cli: Cli, added: &Added) -> Status {
     let Added { remote, details, examples, plan, silent, starter, stop } = added;
+    let in_worker = |name, args: WorkerArgs| worker::exec(&["bench", name], &args.arguments);
     let exit = match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => match examples.print_examples {
@@ -129,24 +134,12 @@ fn run_command(cli: Cli, added: &Added) -> Status {
         Command::Generate(args) => worker::exec(&["generate"], &args.arguments),
         Command::Bench(BenchCommand::Recovery(args)) => bench::recovery(&args, silent),
         Command::Bench(BenchCommand::Checkpoint(args)) => bench::checkpoint(&args),
-        Command::Bench(BenchCommand::Step(args)) => {
-            worker::exec(&["bench", "step"], &args.arguments)
-        }
-        Command::Bench(BenchCommand::State(args)) => {
-            worker::exec(&["bench", "state"], &args.arguments)
-        }
-        Command::Bench(BenchCommand::Finetune(args)) => {
-            worker::exec(&["bench", "finetune"], &args.arguments)
-        }
-        Command::Bench(BenchCommand::Memory(args)) => {
-            worker::exec(&["bench", "memory"], &args.arguments)
-        }
-        Command::Bench(BenchCommand::Resilience(args)) => {
-            worker::exec(&["bench", "resilience"], &args.arguments)
-        }
-        Command::Bench(BenchCommand::Overhead(args)) => {
-            worker::exec(&["bench", "overhead"], &args.arguments)
-        }
+        Command::Bench(BenchCommand::Step(args)) => in_worker("step", args),
+        Command::Bench(BenchCommand::State(args)) => in_worker("state", args),
+        Command::Bench(BenchCommand::Finetune(args)) => in_worker("finetune", args),
+        Command::Bench(BenchCommand::Memory(args)) => in_worker("memory", args),
+        Command::Bench(BenchCommand::Resilience(args)) => in_worker("resilience", args),
+        Command::Bench(BenchCommand::Overhead(args)) => in_worker("overhead", args),
         Command::Bench(BenchCommand::Collectives(args)) => bench::collectives(&args),
         Command::Bench(BenchCommand::Control(args)) => bench::control(&args),
         Command::Bench(BenchCommand::Data(args)) => bench::data(&args),
@@ -161,22 +154,16 @@ fn run_command(cli: Cli, added: &Added) -> Status {
 fn command_line() -> clap::Command {
     let scale = WorkerArgs::augment_args(clap::Command::new("scale"))
         .about("Measure what each phase of a large job costs one rank (runs elastic-worker)");
-    let added = [
-        job::events::DetailArgs::add_to,
-        RemoteArgs::add_to,
-        ExamplesArgs::add_to,
-        plan::FormatArgs::add_to,
-        init::StarterArgs::add_to,
-        stop::StopFlags::add_to,
-        supervisor::add_flag,
-    ];
-    let cli = added
-        .into_iter()
-        .fold(Cli::command().subcommand(stop::resume_command()), |cli, add| add(cli))
+    let cli = RemoteArgs::add_to(Cli::command().subcommand(stop::resume_command()));
+    let cli = plan::FormatArgs::add_to(cli)
         .subcommand(evict::command())
         .subcommand(readmit::command())
         .subcommand(finetune::pretrain_command())
         .mut_subcommands(|command| match command.get_name() {
+            "events" => job::events::DetailArgs::augment_args(command.next_help_heading(None)),
+            "run" => ExamplesArgs::augment_args(command).arg(supervisor::flag()),
+            "init" => init::StarterArgs::augment_args(command),
+            "stop" => stop::StopFlags::augment_args(command),
             "ckpt" => checkpoint::AddedCommand::add_to(command),
             "data" => command.subcommand(prepare::script::command()),
             "bench" => bench::SilentArgs::add_to(command).subcommand(scale.clone()),
@@ -200,7 +187,7 @@ fn run_added(matches: &ArgMatches) -> Option<Status> {
 }
 
 fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Status> {
-    parse_as(arguments, &foreign_flag)
+    parse_as(arguments, &advice::foreign_flag)
 }
 
 /// `unknown` gives the advice for a flag that `elastic run` does not have.
@@ -211,6 +198,7 @@ fn parse_as(
     let arguments = arguments.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>();
     let arguments = arguments
         .map_err(|argument| fail(Exit::Usage, &format!("argument {argument:?} is not UTF-8")))?;
+    let typed = arguments.clone();
     let arguments = ::config::fold_arguments(arguments);
     // Only these take keys; other commands may have dots in their arguments.
     let command: Vec<&str> = arguments.iter().skip(1).take(2).map(String::as_str).collect();
@@ -219,7 +207,7 @@ fn parse_as(
     }
     let is_run = command.first() == Some(&"run");
     let takes_folder = command.first().is_some_and(|name| RemoteArgs::belong_to(name));
-    let (rest, overrides) = match command[..] {
+    let (rest, mut overrides) = match command[..] {
         ["run" | "doctor" | "plan" | "chaos", ..] | ["bench", "recovery"] => {
             split_arguments(arguments)
         }
@@ -232,33 +220,53 @@ fn parse_as(
     let (rest, dropped) =
         crate::cli::torchrun::translate(rest).map_err(|why| fail(Exit::Usage, &why))?;
     if !dropped.is_empty() {
-        eprintln!("elastic: note: these torchrun flags have no effect: {}", dropped.join(", "));
+        let has_script = rest.iter().any(|word| word.ends_with(".py"));
+        let advice = if has_script { ". The script's arguments go after `--`" } else { "" };
+        let flags = dropped.join(", ");
+        eprintln!("elastic: note: these torchrun flags have no effect: {flags}{advice}");
     }
     let matches = command_line().try_get_matches_from(rest);
+    if let Err(error) = &matches
+        && let Some(word) =
+            unknown_argument(error).filter(|it| takes_folder && it.ends_with(".toml"))
+        && let Some(at) = typed.iter().position(|typed| *typed == word)
+    {
+        let flags = RemoteArgs::for_file(word.as_ref()).map_err(|why| fail(Exit::Usage, &why))?;
+        let words = [&typed[..at], &flags, &typed[at + 1..]].concat();
+        return parse_as(words.into_iter().map(Into::into).collect(), unknown);
+    }
     if let Some(exit) = matches.as_ref().ok().and_then(run_added) {
         return Err(exit);
     }
     let supervises = matches.as_ref().is_ok_and(supervisor::is_requested);
+    let of_run = matches.as_ref().ok().and_then(|found| found.subcommand_matches("run"));
+    overrides.extend(of_run.and_then(RemoteArgs::folder_as_key));
+    let workers = of_run.and_then(|run| run.get_raw("nproc_per_node")?.next());
+    if workers.is_some_and(|it| it == "gpu") && !supervises && !crate::machine::has_gpu() {
+        eprintln!(
+            "elastic: warning: --nproc-per-node gpu found no GPU on this machine: run `elastic \
+             doctor`. Unless elastic.device is \"cuda\", the node trains with one CPU worker"
+        );
+    }
+    let own = matches.as_ref().ok().and_then(ArgMatches::subcommand).filter(|_| takes_folder);
+    let dump_source = own.and_then(|(_, own)| own.value_source("dump_folder"));
     let parsed = matches.and_then(|found| {
         let added = Added {
             remote: RemoteArgs::of(&found)?,
-            details: job::events::DetailArgs::of(&found),
-            examples: ExamplesArgs::of(&found),
+            details: flags_of(&found, "events"),
+            examples: flags_of(&found, "run"),
             plan: plan::FormatArgs::of(&found),
             silent: bench::SilentArgs::of(&found),
-            starter: init::StarterArgs::of(&found),
-            stop: stop::StopFlags::of(&found),
+            starter: flags_of(&found, "init"),
+            stop: flags_of(&found, "stop"),
         };
         Ok((Cli::from_arg_matches(&found)?, added))
     });
     let (mut cli, added) = parsed.map_err(|error| {
-        let advice = match (error.kind(), error.get(ContextKind::InvalidArg)) {
-            (ErrorKind::UnknownArgument, Some(flag)) if is_run => unknown(&flag.to_string()),
-            (ErrorKind::UnknownArgument, Some(word)) if takes_folder => {
-                RemoteArgs::advice(&word.to_string())
-            }
-            _ => None,
-        };
+        let advice = unknown_argument(&error).and_then(|word| match takes_folder {
+            true => RemoteArgs::advice(&word),
+            false => advice::script_arguments(&typed).or_else(|| unknown(&word).filter(|_| is_run)),
+        });
         if let Some(advice) = advice {
             return fail(Exit::Usage, &advice);
         }
@@ -281,41 +289,29 @@ fn parse_as(
         Command::Chaos(args) => args.overrides = overrides,
         Command::Doctor(args) => args.overrides = overrides,
         Command::Plan(args) => args.overrides = overrides,
+        // A script that reads JSON must not get another job than the one that it waits for.
+        Command::Status(StatusArgs { target, json: false, .. })
+        | Command::Events(EventsArgs { target, json: false })
+        | Command::Dashboard(DashboardArgs { target, .. })
+        | Command::Report(ReportArgs { target, .. })
+            if dump_source == Some(ValueSource::DefaultValue) && !added.remote.names_job() =>
+        {
+            job::default_to_only_job(&mut target.dump_folder);
+        }
         _ => {}
     }
     Ok((cli, added))
 }
 
-/// Advice for a flag of another launcher. clap would suggest the closest spelling, which for
-/// `--resume` is its opposite, `--fresh`.
-fn foreign_flag(flag: &str) -> Option<String> {
-    let advice = match flag.replace('_', "-").as_str() {
-        "--resume" => "a job resumes automatically when it is started with the same dump folder",
-        "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" => {
-            "set the number of GPUs per node with --nproc-per-node"
-        }
-        "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
-        "--main-process-ip" | "--main-process-port" => "use --join HOST:PORT",
-        "--module" => ::config::import::RECIPE_ADVICE,
-        "-m" => {
-            "in place of `-m torchtitan.train`, give only its arguments, such as \
-                 --job.config_file FILE. For `-m litgpt`, use `elastic pretrain` or `elastic \
-                 finetune`. `elastic torchrun -m MODULE` runs any module unchanged"
-        }
-        "--machine-rank" => "ranks are assigned automatically",
-        _ => &format!("use --{}", key_for(flag)?),
-    };
-    Some(format!("`elastic run` has no flag {flag}: {advice}"))
+/// The added flags of `command`, or their defaults under any other command.
+fn flags_of<T: FromArgMatches + Default>(matches: &ArgMatches, command: &str) -> T {
+    let own = matches.subcommand_matches(command);
+    own.and_then(|own| T::from_arg_matches(own).ok()).unwrap_or_default()
 }
 
-/// The only key that a flag spells with a dash for its dot, or without its section.
-fn key_for(flag: &str) -> Option<String> {
-    let name = flag.trim_start_matches('-').replace('-', "_");
-    let mut keys = ::config::schema::KEYS.iter().map(::config::Key::full_name).filter(|key| {
-        key.replace('.', "_") == name || key.split_once('.').is_some_and(|(_, own)| own == name)
-    });
-    let key = keys.next()?;
-    keys.next().is_none().then_some(key)
+fn unknown_argument(error: &clap::Error) -> Option<String> {
+    let word = error.get(ContextKind::InvalidArg)?;
+    (error.kind() == ErrorKind::UnknownArgument).then(|| word.to_string())
 }
 
 fn print_config(args: &RunArgs) -> Exit {

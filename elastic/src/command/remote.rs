@@ -16,7 +16,7 @@ use actors::{
     },
     unstable::admin::{Request, Status, request_remote},
 };
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use config::Config;
 use dcp::{Dir, Folder};
 use tokio::runtime::{Builder, Runtime};
@@ -72,8 +72,31 @@ impl RemoteArgs {
         cli.mut_subcommands(|command| match command.get_name() {
             name if COMMANDS.contains(&name) => Self::augment_args(command),
             name if FOLDER_COMMANDS.contains(&name) => FolderArgs::augment_args(command),
+            "run" => command.arg(
+                Arg::new("checkpoint_folder").long("checkpoint-folder").value_name("DIR|URL").help(
+                    "Folder or URL for checkpoints (checkpoint.folder). A relative path starts in \
+                     the current folder, as for `elastic status`",
+                ),
+            ),
             _ => command,
         })
+    }
+
+    /// The `--checkpoint-folder` of `elastic run`. The key is relative to the dump folder.
+    pub(super) fn folder_as_key(run: &ArgMatches) -> Option<String> {
+        let folder = Path::new(run.get_one::<String>("checkpoint_folder")?);
+        let absolute = std::path::absolute(folder).ok().filter(|_| !dcp::storage::is_url(folder));
+        Some(format!("--checkpoint.folder={}", absolute.as_deref().unwrap_or(folder).display()))
+    }
+
+    /// The flags that name the job of a TOML file.
+    pub(super) fn for_file(file: &Path) -> Result<Vec<String>, config::ConfigError> {
+        let job = config::Resolved::unchecked_file(file)?;
+        let mut flags = vec![format!("--dump-folder={}", job.job.dump_folder)];
+        if job.checkpoint.folder != Config::default().checkpoint.folder {
+            flags.push(format!("--checkpoint-folder={}", job.checkpoint_folder().display()));
+        }
+        Ok(flags)
     }
 
     pub(super) fn belong_to(command: &str) -> bool {

@@ -76,7 +76,8 @@ fn recorded_lines(record: &JobRecord) -> Vec<String> {
     if let Some(history) = &record.history {
         let (failures, changes) = history.incidents.counts();
         let failures = counted(failures as usize, "failure");
-        lines.push(format!("{failures}, {}", counted(changes as usize, "other incident")));
+        let changes = counted(changes as usize, "planned change");
+        lines.push(format!("{failures}, {changes} (joins, departures and stops)"));
         lines.push(timeline::wall_time(&history.incidents.accounting()));
     }
     lines
@@ -144,11 +145,11 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
     }
     let members = job.plan.iter().flat_map(|plan| &plan.members);
     let mesh: Vec<String> = members.map(|member| member.worker.node.to_string()).collect();
+    let era = if job.era.0 > 0 { format!(" of era {}", job.era) } else { String::new() };
     let mut text = format!(
-        "job {}  {}{pace}  generation {}.{}  leader {}\n",
+        "job {}  {}{pace}  generation {}{era}  leader {}\n",
         job.spec.job,
         overview::headline(overview),
-        job.era,
         job.generation(),
         status.leader.as_ref().map_or("none", |leader| leader.as_str()),
     );
@@ -163,7 +164,8 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
         _ => format!("checkpoints: steps {}\n", checkpoints.join(", ")),
     };
     let standbys = super::status_health::standbys(status, agents);
-    text.extend(usage.iter().flat_map(|usage| usage.lines(dump, standbys)).map(|line| line + "\n"));
+    let lines = usage.iter().flat_map(|usage| usage.lines(overview.condition, dump, standbys));
+    text.extend(lines.map(|line| line + "\n"));
     if status.leader.is_none() && job.is_going() {
         text += "no leader: training stands still until a quorum elects one, and this is the last \
                  known state\n";
@@ -174,7 +176,10 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
     text.extend(job.loss_explosion().map(|rise| format!("{rise}\n")));
     text += &super::status_health::HealthSummary::new(status, agents).lines();
     let automatic = if job.reforming.automatic { "on" } else { "off" };
-    text += &format!("automatic recovery from quorum loss is {automatic}: {}\n", job.reforming.why);
+    text += &format!(
+        "if most nodes are lost at once, automatic recovery from quorum loss is {automatic}: {}\n",
+        job.reforming.why
+    );
     let accounting = job.incidents.accounting();
     text += &format!("{}\n", timeline::wall_time(&accounting));
     let leader = agents.iter().filter(|agent| status.leader.as_ref() == Some(&agent.node));

@@ -88,8 +88,11 @@ impl<'a> HealthSummary<'a> {
     pub(super) fn lines(&self) -> String {
         let mut text = String::new();
         if let Some(Tolerance { nodes, domains }) = self.tolerates {
-            let domains =
-                domains.map(|count| format!(" (failure domains: {count})")).unwrap_or_default();
+            let domains = match domains {
+                None => String::new(),
+                Some(0) => "; the job cannot lose a zone without one".into(),
+                Some(count) => format!("; zones: {count}"),
+            };
             text +=
                 &format!("nodes that can be lost at once without a rollback: {nodes}{domains}\n");
         }

@@ -20,7 +20,7 @@ use super::{
     counted, fail,
     hold::Hold,
     job::{Agents, Recorded},
-    overview, print_line,
+    join_line, overview, print_line,
     remote::RemoteArgs,
 };
 use crate::{
@@ -49,20 +49,6 @@ pub(super) struct StopFlags {
     /// Make nodes that start exit with 130, until `elastic resume`. No node needs to be running.
     #[arg(long, conflicts_with = "join")]
     hold: bool,
-}
-
-impl StopFlags {
-    pub(super) fn add_to(cli: Command) -> Command {
-        cli.mut_subcommands(|command| match command.get_name() {
-            "stop" => Self::augment_args(command),
-            _ => command,
-        })
-    }
-
-    pub(super) fn of(matches: &ArgMatches) -> Self {
-        let stop = matches.subcommand_matches("stop");
-        stop.and_then(|stop| Self::from_arg_matches(stop).ok()).unwrap_or_default()
-    }
 }
 
 pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs, flags: &StopFlags) -> Exit {
@@ -225,28 +211,22 @@ fn verdict(job: &Overview, reached: Step) -> Exit {
     }
 }
 
-#[derive(Args)]
-struct ResumeArgs {
-    #[command(flatten)]
-    target: Target,
-}
-
 pub(super) fn resume_command() -> Command {
-    ResumeArgs::augment_args(Command::new("resume"))
+    Target::augment_args(Command::new("resume"))
         .about("Let nodes start again after `elastic stop --hold`")
 }
 
 pub(super) fn resume(matches: &ArgMatches) -> Option<Exit> {
-    let args = ResumeArgs::from_arg_matches(matches.subcommand_matches("resume")?).ok()?;
+    let target = Target::from_arg_matches(matches.subcommand_matches("resume")?).ok()?;
     let remote = RemoteArgs::of(matches).ok()?;
-    Some(lift_hold(&args.target.dump_folder, &remote).err().unwrap_or(Exit::Finished))
+    Some(lift_hold(&target.dump_folder, &remote).err().unwrap_or(Exit::Finished))
 }
 
 fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
     let (hold, job) = hold_of(dump, remote)?;
-    if job.as_ref().is_some_and(|job| job.condition == Condition::Stopping)
-        && remote.folder(dump).is_ok_and(|folder| super::remote::is_running(&folder))
-    {
+    let folder = remote.folder(dump).map_err(|why| fail(Exit::NoJob, &why))?;
+    let is_running = || super::remote::is_running(&folder);
+    if job.as_ref().is_some_and(|job| job.condition == Condition::Stopping) && is_running() {
         let why = "the job is still saving for its stop: run `elastic stop --wait` first";
         return Err(fail(Exit::Failed, &why));
     }
@@ -256,9 +236,16 @@ fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
     let change = if was_held { "the hold is lifted" } else { "the job is not on hold" };
     let next = match job {
         Some(job) if job.condition == Condition::Finished => "; it has finished".into(),
-        Some(job) if job.condition.has_ended() => {
+        Some(job) if job.condition.has_ended() || !is_running() => {
             let nodes = counted(job.capacity.needed as usize, "node");
-            format!(". It now wants nodes: start {nodes} to continue it")
+            // By default, the checkpoint folder is in the dump folder.
+            let command = folder.root().parent().and_then(join_line::latest_resuming);
+            let whose = if job.capacity.needed > 1 { ". One of them was started with" } else { "" };
+            let command = command.map(|line| format!("{whose}:\n  {line}")).unwrap_or_default();
+            format!(
+                ". Nothing was started. Unless a script scales the job's machines, run its \
+                 training command again on {nodes}{command}"
+            )
         }
         _ => String::new(),
     };

@@ -1,11 +1,11 @@
-//! Incidents for people: a sentence while they happen, a table afterwards.
+//! The phases of incidents: a sentence for the log, and a table for `elastic events --verbose`.
 
 use std::{cmp::Reverse, fmt::Write as _, sync::Arc, time::Duration};
 
 use actors::unstable::{format_duration, stacks::printable};
 use job::{
     incident::{Accounting, Incident},
-    unstable::record::{Pause, without_layout},
+    unstable::record::Pause,
 };
 
 use super::overview;
@@ -55,7 +55,7 @@ pub(super) fn duration(pause: Pause) -> String {
     }
 }
 
-const PHASES: [&str; 7] = ["detect", "wait", "restart", "agree", "stop", "rebuild", "restore"];
+const PHASES: [&str; 7] = ["detect", "wait", "restart", "agree", "abort", "rebuild", "restore"];
 
 /// The milliseconds of each of [`PHASES`].
 fn phases(pause: Pause) -> [f64; 7] {
@@ -71,10 +71,11 @@ fn millis(micros: u64) -> f64 {
 
 /// How training went on after an incident, for the log.
 pub(super) fn sentence(incident: &Incident, pause: Pause) -> String {
+    let at_least = if pause.steps_redone_is_lower_bound { "at least " } else { "" };
     let redone = match incident.steps_redone {
         0 => String::new(),
-        1 => ", 1 step is redone".into(),
-        steps => format!(", {steps} steps are redone"),
+        1 => format!(", {at_least}1 step is redone"),
+        steps => format!(", {at_least}{steps} steps are redone"),
     };
     let parts = PHASES.iter().zip(phases(pause)).filter(|(_, time)| *time > 0.0);
     let parts = Vec::from_iter(parts.map(|(name, time)| format!("{name} {time:.0}")));
@@ -88,12 +89,8 @@ pub(super) fn sentence(incident: &Incident, pause: Pause) -> String {
     )
 }
 
-/// What the numbers of [`table`] mean.
-pub(super) const LEGEND: &str = "Times are in ms. The pause is the sum of the seven phases after it: \
-    `wait` is for nodes, and `restart` follows a stop.";
-
 /// A line for each incident, with its phases in milliseconds.
-pub(super) fn table(incidents: &[(Arc<Incident>, Pause)], with_layouts: bool) -> String {
+pub(super) fn table(incidents: &[(Arc<Incident>, Pause)]) -> String {
     let mut text = format!(
         "{:<20} {:>9} {:>7} {:<10} {:>6} {:>7}",
         "noticed", "ranks", "step", "state", "redone", "pause"
@@ -112,16 +109,16 @@ pub(super) fn table(incidents: &[(Arc<Incident>, Pause)], with_layouts: bool) ->
             millis(pause.micros()),
         );
         text.extend(phases(*pause).map(|time| format!(" {time:>7.0}")));
-        let cause = printable(&incident.cause);
         let _ = writeln!(
             text,
             " {:>7.0}  {} {}",
             millis(incident.timing.step_micros),
             if incident.failure { '!' } else { '-' },
-            if with_layouts { cause } else { without_layout(&cause) },
+            printable(&incident.cause),
         );
     }
-    text
+    text + "Times are in ms. The pause is the sum of the seven phases after it: `wait` is for \
+            nodes, and `restart` follows a stop. `redone` counts the steps that the job knows of.\n"
 }
 
 /// Where the time went (OBS-1), the largest part first.
@@ -181,9 +178,9 @@ mod tests {
         assert_eq!(
             sentence(&incident, Pause::estimate(&incident)),
             "resumed after 49 ms and a step of 612 ms, from step 21 of live state, 1 step is \
-             redone (agree 1, stop 20, rebuild 12, restore 16)"
+             redone (agree 1, abort 20, rebuild 12, restore 16)"
         );
-        let table = table(&[(incident.clone().into(), Pause::estimate(&incident))], false);
+        let table = table(&[(incident.clone().into(), Pause::estimate(&incident))]);
         let row: Vec<&str> = table.lines().nth(1).expect("a row").split_whitespace().collect();
         let expected = "2026-12-17T06:15:30Z 2 > 1 21 live 1 49 0 0 0 1 20 12 16 612 ! lost worker \
                         7 of node n2 (SIGKILL)";

@@ -6,7 +6,7 @@ use config::Config;
 use job::{
     NodeId,
     state::Standing,
-    unstable::{JobState, Standby},
+    unstable::{JobState, Standby, record::Condition},
 };
 
 use super::counted;
@@ -57,7 +57,12 @@ impl<'a> Usage<'a> {
     }
 
     /// The lines of `elastic status`. `dump` has the folders of some nodes.
-    pub(super) fn lines(&self, dump: &Path, standbys: &[Standby]) -> Vec<String> {
+    pub(super) fn lines(
+        &self,
+        condition: Condition,
+        dump: &Path,
+        standbys: &[Standby],
+    ) -> Vec<String> {
         let gpus_of = |name: &NodeId| {
             let text = fs::read_to_string(dump.join("nodes").join(name.as_str()).join(GPUS_FILE));
             text.ok().and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -74,8 +79,14 @@ impl<'a> Usage<'a> {
         hosts.sort();
         hosts.dedup();
         let (nodes, devices) = (counted(self.nodes.len(), "node"), counted(devices, self.unit()));
-        lines
-            .insert(0, format!("training on {ranks} of {devices}, and {} of {nodes}", hosts.len()));
+        let doing = match condition {
+            Condition::Starting if ranks == 0 => format!("starting, with {devices} on {nodes}"),
+            _ if ranks == 0 || condition == Condition::WaitingForNodes => {
+                format!("paused, with {devices} on {nodes}")
+            }
+            _ => format!("training on {ranks} of {devices}, and {} of {nodes}", hosts.len()),
+        };
+        lines.insert(0, doing);
         let Limits { usable, spares, idle } = self.limits();
         if standbys.is_empty() {
             lines.extend(spares);

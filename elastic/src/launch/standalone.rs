@@ -28,8 +28,8 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::{
-        FOUNDER, Status, explosion, fail, join_line, leave_result, leave_weights, start_anew,
-        time_to_finish, uncreatable,
+        FOUNDER, Status, explosion, fail, has_notice, join_line, leave_result, leave_weights,
+        start_anew, time_to_finish, uncreatable,
     },
     console,
     exit::Exit,
@@ -57,6 +57,7 @@ struct Node {
 
 struct Group<'a> {
     args: &'a RunArgs,
+    config: &'a Config,
     folder: PathBuf,
     token: String,
     launch_id: String,
@@ -105,6 +106,7 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     let (voices, nodes) = (Voices::default(), (1..=nodes).map(node).collect());
     let mut group = Group {
         args,
+        config,
         folder,
         token,
         launch_id: supervisor::launch_id(),
@@ -221,6 +223,7 @@ impl Group<'_> {
         if index == 0 && self.nodes[0].starts == 0 {
             command.env(super::STANDALONE_OPENS, "1");
         }
+        command.env(join_line::LAUNCHER_COMMAND, join_line::resuming());
         command.env(super::LAUNCH_ID, &self.launch_id);
         // Other users can read the arguments of a process.
         command.env("ELASTIC_TOKEN", &self.token);
@@ -256,18 +259,19 @@ impl Group<'_> {
         (!text.is_empty()).then(|| text.to_owned())
     }
 
-    /// Asks any agent to save and stop the job.
+    /// Asks any agent to save and stop the job. Under a notice, passes the signal on (STOP-4).
     fn stop_job(&self) {
         console::err(
             "elastic: saving a checkpoint and stopping; interrupt again to exit immediately",
         );
-        for node in self.nodes.iter().filter(|node| node.child.is_some()) {
+        let is_request = !has_notice(self.config);
+        for node in self.nodes.iter().filter(|node| is_request && node.child.is_some()) {
             let folder = self.folder.join("nodes").join(&node.name);
             if admin::request_blocking(&folder, &admin::Request::Stop).is_ok() {
                 return;
             }
         }
-        // No agent has joined the job yet.
+        // The machine is preempted, or no agent has joined the job yet.
         for child in self.nodes.iter().filter_map(|node| node.child.as_ref()) {
             let _ = rustix::process::kill_process(
                 Pid::from_child(child),

@@ -48,16 +48,11 @@ pub(crate) enum Report {
     StaysOut,
 }
 
-pub(crate) fn add_flag(cli: clap::Command) -> clap::Command {
-    let flag = Arg::new("restart").long("restart").action(ArgAction::SetTrue).help(
+pub(crate) fn flag() -> Arg {
+    Arg::new("restart").long("restart").action(ArgAction::SetTrue).help(
         "Start this node again if it crashes or exits with 1, 75 or 76, up to 20 times a day. A \
          node that was drained, preempted or sent a signal stays out. --fresh takes effect once",
-    );
-    // `mut_subcommand` would move `run` to the end of the help.
-    cli.mut_subcommands(|command| match command.get_name() {
-        "run" => command.arg(flag.clone()),
-        _ => command,
-    })
+    )
 }
 
 /// Whether this process is to be the supervisor.

@@ -68,12 +68,21 @@ fn broken_links(page: &Path) -> Vec<String> {
 #[test]
 fn links_in_the_documentation_resolve() {
     let pages = markdown_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
-    assert!(pages.iter().any(|page| page.ends_with("docs/configuration.md")));
+    assert!(pages.iter().any(|page| page.ends_with("docs/reference/configuration.md")));
     let mut broken = Vec::new();
     for page in pages {
         broken.extend(broken_links(&page).iter().map(|link| format!("{}: {link}", page.display())));
     }
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn pages_that_released_messages_and_examples_name_exist() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    for name in ["clusters", "configuration", "monitoring", "protocol", "python", "trainer"] {
+        assert!(docs.join(name).with_extension("md").exists(), "docs/{name}.md");
+    }
+    assert!(anchors(&docs.join("clusters.md")).contains("rdma"));
 }
 
 #[test]

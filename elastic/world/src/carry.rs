@@ -114,6 +114,7 @@ impl World {
             Effect::Command(task) => self.start_command_task(node, task),
             Effect::Exit(ended) => {
                 self.reclaim_backlog(node, ended.as_ref());
+                self.write_record(node);
                 if let Some(state) = ended
                     .as_ref()
                     .filter(|ended| ended.speaks)

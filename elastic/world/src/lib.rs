@@ -32,6 +32,7 @@ pub mod scale;
 mod spot;
 mod storage;
 mod views;
+mod volume;
 mod worker;
 mod worker_errors;
 mod world;
@@ -54,6 +55,7 @@ pub mod unstable {
 
     pub use crate::replay::unstable::{Pause, replay_goodput, run_replay};
     pub use crate::views::{Access, Latency};
+    pub use crate::volume::Volume;
     pub use crate::worker_errors::{ErrorScope, WorkerError};
     pub use crate::{
         commands::CommandEvent, gray::Process, hardware::Hardware, spot::Inheritance, world::Seen,

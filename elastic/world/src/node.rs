@@ -345,7 +345,10 @@ impl World {
         let ledger::Contest::Won { checkpoints } = contest else { return None };
         let at = Timestamp(self.nodes[node].clock.wall(self.now));
         let recorded = checkpoints::recorded(checkpoints);
-        let state = self.new_job(era, at).going_on(recorded);
+        let mut state = self.new_job(era, at).going_on(recorded);
+        if let Some((past, _)) = &self.record {
+            state.continue_history(past.clone(), "lost all nodes", at);
+        }
         self.seen.push(Seen::EraBegun { era, node });
         let store = self.store();
         Some(home(store, &state))

@@ -2,7 +2,10 @@
 
 use actors::unstable::agent::{AgentCore, Input, Request};
 
-use crate::{gray::GrayFaults, world::World};
+use crate::{gray::GrayFaults, queue::Micros, views::StorageViews, volume::Volume, world::World};
+
+/// Between two writes of the job's record, while only its step changes.
+const RECORD_INTERVAL: Micros = 10_000_000;
 
 /// What a new machine takes over from the one that it replaces.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,6 +22,12 @@ pub struct Inheritance {
 pub trait SpotFleet {
     /// Spreads the nodes over failure domains in turn. Call it before the first [`World::step`].
     fn set_zones(&mut self, zones: usize);
+
+    /// Makes the leader keep the job's record in the checkpoint folder, for a restart.
+    fn keep_record(&mut self);
+
+    /// Gives the state a size. This implies [`Self::keep_record`].
+    fn set_volume(&mut self, volume: Volume);
 
     /// A node's `--failure-domain`.
     #[must_use]
@@ -44,6 +53,17 @@ pub trait SpotFleet {
 impl SpotFleet for World {
     fn set_zones(&mut self, zones: usize) {
         self.zones = zones;
+    }
+
+    fn keep_record(&mut self) {
+        self.keeps_record = true;
+    }
+
+    fn set_volume(&mut self, volume: Volume) {
+        self.keep_record();
+        self.volume = Some(volume);
+        // A step has several micro-batches, so an abort takes only a small part of it.
+        self.turn = Some(self.settings.step_micros / 8);
     }
 
     fn zone(&self, node: usize) -> Option<String> {
@@ -97,6 +117,20 @@ impl SpotFleet for World {
 }
 
 impl World {
+    /// The leader writes the job's history when that changes, and its last step now and then.
+    pub(crate) fn write_record(&mut self, node: usize) {
+        let Some(core) = self.agent(node).filter(|_| self.keeps_record) else { return };
+        let job = core.job();
+        let version = (job.era, job.generation(), job.incidents.until());
+        let is_due = self.record.as_ref().is_none_or(|(written, at)| {
+            written.version() < version || self.now >= at + RECORD_INTERVAL
+        });
+        let works = self.can_write(node) && self.now >= self.nodes[node].folder_hangs_until;
+        if is_due && works && core.leads() && core.member().is_some() && !core.has_lost_quorum() {
+            self.record = Some((core.history(), self.now));
+        }
+    }
+
     fn tell(&mut self, node: usize, input: Input) {
         if let Some(boot) = self.agent(node).map(|agent| agent.me().boot) {
             self.input_later(0, (node, boot), input);

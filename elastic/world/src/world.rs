@@ -206,6 +206,10 @@ pub struct World {
     /// long, and an abort much less.
     pub(crate) turn: Option<Micros>,
     pub(crate) hardware: Option<Arc<Hardware>>,
+    pub(crate) volume: Option<crate::volume::Volume>,
+    pub(crate) keeps_record: bool,
+    /// The job's history in the checkpoint folder, and when it was written.
+    pub(crate) record: Option<(job::incident::History, Micros)>,
     /// The end of each worker's lease on its node's clock, by worker number.
     pub(crate) leases: BTreeMap<usize, Duration>,
     pub(crate) nodes: Vec<Node>,
@@ -275,6 +279,9 @@ impl World {
             saves_for_recovery: false,
             turn: None,
             hardware: None,
+            volume: None,
+            keeps_record: false,
+            record: None,
             leases: BTreeMap::new(),
             queue: Queue::new(),
             nodes: Vec::new(),
@@ -519,6 +526,7 @@ impl World {
                     self.input(node, Input::Store(error));
                 }
                 self.input(node, Input::Tick);
+                self.write_record(node);
                 let beat = self.timeouts.beat.as_micros() as Micros;
                 let late = self.random.range(0, 500);
                 self.later(beat + late, Event::Tick { node, boot });

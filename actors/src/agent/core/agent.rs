@@ -2,16 +2,18 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use job::{Step, StoreId};
+use job::{
+    Step, StoreId,
+    unstable::{Inheritance, quorum::Quorum},
+};
 
-use super::{Context, Leadership, Quorum, Requests, Shutdown, Verifier, Workers, stall, survival};
+use super::{Context, Leadership, Requests, Shutdown, Verifier, Workers, stall};
 
 pub struct AgentCore {
     pub(super) cx: Context,
     pub(super) workers: Workers,
     pub(super) leadership: Option<Leadership>,
     pub(super) quorum: Quorum,
-    pub(super) survival: survival::Survival,
     /// `elastic.failure_domain`.
     pub(super) domain: Option<String>,
     pub(super) verifier: Verifier,
@@ -31,6 +33,8 @@ pub struct AgentCore {
     pub(super) reached_before: Option<(job::Era, Step)>,
     /// Heartbeats that have carried it under a lease, since this era's first seal.
     pub(super) reached_reports: u32,
+    /// See `Heartbeat::offer`.
+    pub(super) offer: Option<Box<Inheritance>>,
     pub(super) machine: Option<job::unstable::hosts::MachineId>,
     /// Whether the events are past the admission of this boot ID. Earlier ones are not news.
     pub(super) has_replayed: bool,

@@ -12,7 +12,10 @@ use job::{
     leader::Moment,
     plan::WorkerRef,
     timeouts::Timeouts,
-    unstable::{AgentMessage, Command, JobSettings, JobState, Node, ToWorker},
+    unstable::{
+        AgentMessage, Command, JobSettings, JobState, Node, ToWorker,
+        quorum::{Host, Prober},
+    },
 };
 
 use super::{
@@ -56,7 +59,7 @@ pub(super) struct Context {
     pub(super) loopback: VecDeque<AgentMessage>,
     pub(super) writes: Writes,
     pub(super) write_ahead: super::write_ahead::WriteAhead,
-    pub(super) prober: super::prober::Prober,
+    pub(super) prober: Prober,
     pub(super) settings: JobSettings,
     /// Set if this node has a `checkpoint.command`.
     pub(super) backlog: Option<super::backlog::Backlog>,
@@ -86,6 +89,19 @@ impl Context {
     /// The timeouts for accusing others (GRAY-2).
     pub(super) fn stretched(&self) -> Timeouts {
         self.patience.stretch(&self.timeouts)
+    }
+
+    /// What the quorum's state machine reads.
+    pub(super) fn host(&self) -> Host<'_> {
+        Host {
+            now: self.now(),
+            name: &self.me.node,
+            boot: self.me.boot,
+            job: &self.job,
+            stretched: self.stretched(),
+            prober: &self.prober,
+            is_bucket: self.is_bucket(),
+        }
     }
 
     /// A timeout has been wrong, or would have been.

@@ -7,6 +7,7 @@ use job::{
     plan::Purpose,
     report::{Progress, ResumeTiming},
     state::{Phase, Standing},
+    unstable::Deadline,
 };
 
 use super::{Context, Workers};
@@ -69,7 +70,8 @@ impl Notice {
     /// Keeps the earlier deadline.
     pub(super) fn new(cx: &Context, known: Option<Self>, deadline: Duration) -> Self {
         known.filter(|known| known.deadline <= deadline).unwrap_or_else(|| {
-            let margin = (cx.timeouts.seal * 2).min(deadline.saturating_sub(cx.now()) / 2);
+            let margin =
+                Deadline::ExitMargin.of(&cx.timeouts).min(deadline.saturating_sub(cx.now()) / 2);
             Self { deadline, last_moment: deadline - margin, decided: None }
         })
     }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use job::{health::Health, unstable::backoff};
+use job::{
+    health::Health,
+    unstable::{Deadline, backoff},
+};
 
 use super::Context;
 
-/// Step timeouts for which a slow worker stands by the first time. Trying it again costs two
-/// reshardings, so the time doubles.
-const STANDBY: u32 = 30;
+/// Trying a slow worker again costs two reshardings, so its standby doubles, up to this factor.
 const MAX_FACTOR: u32 = 32;
 
 #[derive(Debug, Default)]
@@ -67,7 +68,7 @@ impl Findings {
 
     /// A standby is not measured, so its slowdown expires (SLOW-1).
     pub(super) fn tick(&mut self, cx: &Context, rank: Option<u32>) {
-        let first = cx.timeouts.step * STANDBY;
+        let first = Deadline::FirstStandby.of(&cx.timeouts);
         if rank.is_some() {
             self.ranked_at = cx.now();
         } else if cx.since(self.ranked_at) > backoff(first, first * MAX_FACTOR, self.retries)

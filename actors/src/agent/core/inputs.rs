@@ -1,6 +1,6 @@
 //! Passes each input to the part of the core that it concerns.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use job::{
     Era, Step, StoreId, WorkerId,
@@ -10,7 +10,9 @@ use job::{
     report::NodeReport,
     state::{Phase, Standing},
     supervised::Urgency,
-    unstable::{AgentMessage, Event, FromWorker, Heartbeat, Node, ToWorker, record::StopCause},
+    unstable::{
+        AgentMessage, Event, FromWorker, Heartbeat, Inheritance, Node, ToWorker, record::StopCause,
+    },
 };
 
 use super::{
@@ -96,7 +98,7 @@ impl AgentCore {
                 self.reconcile();
                 self.heartbeat();
             }
-            Input::Announced => self.survival.on_announced(&self.cx),
+            Input::Announced => self.quorum.on_announced(self.cx.now()),
             Input::Fate(fate) => self.on_fate(fate),
             Input::Probed(result) => self.on_probed(result),
             Input::DeclareDead(nodes) => {
@@ -106,9 +108,19 @@ impl AgentCore {
                 }
             }
             Input::Request(id, request) => self.requests.submit(&mut self.cx, id, request),
-            Input::EraChanged(result) => self.on_era_changed(result),
-            Input::EraClaimed(begun) => self.on_era_claimed(begun),
-            Input::EraRefused(why) => self.on_era_refused(why),
+            Input::EraChanged(result) => {
+                if let Err(why) = &result {
+                    tracing::warn!(why, "this node is in no newer era yet");
+                }
+                self.feed(|quorum, host| quorum.on_attempt_ended(result.is_ok(), host.now));
+            }
+            Input::EraClaimed(begun) => {
+                self.feed(|quorum, host| quorum.on_era_won(begun, host.now))
+            }
+            Input::EraRefused(why) => {
+                tracing::warn!(why, "this node is in no newer era yet");
+                self.feed(|quorum, host| quorum.on_refused(&why, host.now));
+            }
             Input::Outage(why) => {
                 self.cx.on_folder(Some(why.clone()));
                 self.on_stalled_request(why, self.cx.timeouts.join);
@@ -124,7 +136,7 @@ impl AgentCore {
         }
         self.cx.patience.tick(&self.cx.timeouts, self.cx.now());
         if self.cx.since(self.next_tick) > self.cx.timeouts.lease {
-            self.quorum.woke(&self.cx);
+            self.quorum.folder_mut().on_wake_up(self.cx.now());
         }
         self.next_tick = self.cx.now() + self.cx.timeouts.beat;
         if self.shutdown.has_begun() {
@@ -140,11 +152,10 @@ impl AgentCore {
         self.workers.tick(&mut self.cx, late);
         self.reconcile();
         self.requests.retry(&mut self.cx);
-        self.survive();
+        self.recover_quorum();
         self.probe_if_due();
-        if let Some(outcome) = self.quorum.tick(&mut self.cx) {
-            self.end(Some(outcome));
-        }
+        let seal = self.cx.next_seal();
+        self.feed(|quorum, host| quorum.tick(host, seal));
         self.heartbeat();
         if let Some(leadership) = &mut self.leadership {
             leadership.tick(&mut self.cx, late);
@@ -230,7 +241,7 @@ impl AgentCore {
 
     fn on_raft(&mut self, result: RaftResult) {
         if let RaftResult::ReadBarrier { beats, passed: true } = &result {
-            self.quorum.grant_leases(&mut self.cx, beats);
+            self.grant_leases(beats);
         }
         if let Some(leadership) = &mut self.leadership {
             leadership.on_raft(&mut self.cx, &result);
@@ -254,15 +265,10 @@ impl AgentCore {
                 }
             }
             TaskResult::Looked { sight, .. } => {
-                self.survival.on_pulse(&self.cx, sight.as_ref().ok().and_then(|of| of.pulse));
-                let stays = !self.shutdown.has_begun();
-                if self.quorum.on_look(&mut self.cx, sight, stays) {
-                    self.workers.suspend(&mut self.cx);
-                }
+                let is_exiting = self.is_exiting();
+                self.feed(|quorum, host| quorum.on_read(host, sight, is_exiting));
             }
-            TaskResult::Pulsed(pulse) => {
-                self.quorum.on_pulse_written(&mut self.cx, pulse, self.leadership.is_some())
-            }
+            TaskResult::Pulsed(result) => self.on_pulse_written(result),
             TaskResult::FilesChecked { intact } => self.verifier.on_checked(&mut self.cx, intact),
             TaskResult::Leader(result) => {
                 let is_retried = result.is_retried();
@@ -281,10 +287,15 @@ impl AgentCore {
         self.cx.hear_time(from, &message);
         match message {
             AgentMessage::Answer { sent_micros, pulse } => {
-                self.quorum.on_answer(&self.cx, sent_micros, pulse);
-                self.workers.renew_leases(&mut self.cx, &self.quorum.lease());
+                self.quorum.on_answer(Duration::from_micros(sent_micros), pulse, self.cx.now());
+                let lease = self.lease();
+                self.workers.renew_leases(&mut self.cx, &lease);
             }
-            AgentMessage::Survivor(peer) => self.survival.on_peer(&self.cx, from, *peer),
+            AgentMessage::Survivor(peer) => {
+                let Some(name) = self.cx.links.get(&from) else { return };
+                let is_voter = self.cx.raft.voters.contains(&from.raft_id());
+                self.quorum.on_peer(name.clone(), *peer, is_voter, self.cx.now());
+            }
             AgentMessage::Dead(node) => self.cx.declared.insert(node, self.cx.now()),
             AgentMessage::Fenced { boot, kind, cause, refused } => {
                 if boot == self.cx.me.boot {
@@ -301,9 +312,7 @@ impl AgentCore {
             }
             AgentMessage::Alerted(age) => self.on_alerted(age),
             AgentMessage::EraBegun { era, address, ca_pin } => {
-                if self.quorum.on_era_begun(&mut self.cx, &Begun { era, address, ca_pin }) {
-                    self.workers.suspend(&mut self.cx);
-                }
+                self.feed(|quorum, host| quorum.on_era_begun(host, Begun { era, address, ca_pin }));
             }
             AgentMessage::ResendIndexes => self.workers.resend_indexes(),
             AgentMessage::Verify { id, step, record } => {
@@ -330,7 +339,7 @@ impl AgentCore {
 
     fn on_worker(&mut self, worker: WorkerId, event: WorkerEvent) {
         if matches!(event, WorkerEvent::Spawned { .. }) {
-            let first = if self.shutdown.has_begun() { ToWorker::End } else { self.quorum.lease() };
+            let first = if self.shutdown.has_begun() { ToWorker::End } else { self.lease() };
             self.cx.tell(worker, first);
         }
         if let WorkerEvent::Message(FromWorker::OutOfData(why)) = &event {
@@ -407,7 +416,7 @@ impl AgentCore {
         let Identity { node, store, boot, address, slots, pid } = self.cx.me.clone();
         // Once removed from the group, a member learns of no new leader.
         let is_stale =
-            !self.leads() && self.quorum.unanswered_for(&self.cx) > self.cx.timeouts.reform;
+            !self.leads() && self.quorum.unanswered_for(self.cx.now()) > self.cx.timeouts.reform;
         let leader = self.cx.leader().filter(|_| !is_stale);
         let report = NodeReport {
             node,
@@ -420,7 +429,7 @@ impl AgentCore {
             leaving: self.shutdown.is_leaving(),
             stop_job: self.shutdown.stops_job(),
             recorded: self.workers.recorded(),
-            shared: self.quorum.shares_folder(),
+            shared: self.quorum.folder().is_shared(),
             dead_peers: self.cx.job.still_live(&mut self.dead),
             workers: self.workers.reports(leader.is_some()),
         };
@@ -446,6 +455,7 @@ impl AgentCore {
             unresponsive: self.workers.unresponsive(&self.cx),
             domain: self.domain.clone(),
             access: self.cx.prober.report(self.cx.now()),
+            offer: self.report_offer(),
             reached_before: self.report_reached(),
             generation,
             lease_expired: self.cx.now() >= self.quorum.lease_until(),
@@ -459,9 +469,17 @@ impl AgentCore {
         }
     }
 
+    /// An offer lapses once the job has its history, so that it cannot undo a later rollback.
+    fn report_offer(&mut self) -> Option<Box<Inheritance>> {
+        // Before its admission, this node may not have the whole log.
+        self.cx.myself()?;
+        self.offer.take_if(|offer| !self.cx.job.gives_way_to(offer));
+        self.offer.clone()
+    }
+
     /// Heartbeats may be lost, so many of them carry it.
     fn report_reached(&mut self) -> Option<(Era, Step)> {
-        let (era, _) = self.reached_before?;
+        let (era, _) = self.reached_before.filter(|_| self.offer.is_none())?;
         let is_heard = self.has_quorum() && announcements::restored_after(&self.cx, era).is_some();
         self.reached_reports += u32::from(is_heard);
         self.reached_before.take_if(|_| self.reached_reports > REACHED_REPORTS);

@@ -13,7 +13,8 @@ use job::{
     report::NodeReport,
     storage::{Retry, StorageError},
     unstable::{
-        AgentMessage, Arrival, Command, Event, Heartbeat, Leader, Node, Receipt, hosts::HostChange,
+        AgentMessage, Arrival, Command, Deadline, Event, Heartbeat, Leader, Node, Receipt,
+        hosts::HostChange,
     },
 };
 
@@ -261,7 +262,7 @@ impl Leadership {
         if cx.now() >= self.next_round
             && let Some(beats) = self.planner.begin_round(cx.now())
         {
-            self.next_round = cx.now() + cx.timeouts.beat * 3 / 4;
+            self.next_round = cx.now() + Deadline::LeaseRound.of(&cx.timeouts);
             cx.emit(Effect::Raft(RaftCall::ReadBarrier(beats)));
         }
     }

@@ -24,7 +24,6 @@ mod requests;
 mod shutdown;
 pub(crate) mod stall;
 mod storage_errors;
-mod survival;
 mod timekeeper;
 mod verification;
 pub(crate) mod vitals;
@@ -41,7 +40,7 @@ use job::{
     plan::Timestamp,
     report::WorkerReport,
     storage::StorageError,
-    unstable::{JobSettings, JobState, Node},
+    unstable::{Inheritance, JobSettings, JobState, Node, era::Survivor, quorum::Quorum},
 };
 
 use crate::agent::ending::Outcome;
@@ -55,7 +54,6 @@ use context::Context;
 pub use context::Identity;
 pub use io::{RaftCall, RaftFuture, RaftResult};
 use leader::Leadership;
-use quorum::Quorum;
 use requests::Requests;
 use shutdown::Shutdown;
 use verification::Verifier;
@@ -66,7 +64,6 @@ impl AgentCore {
     #[must_use]
     pub fn new(setup: io::Setup, at: Moment) -> Self {
         let io::Setup { me, timeouts, job, raft, recorded, entropy } = setup;
-        let (links, effects, loopback, writes, errors, warned, patience) = Default::default();
         let settings = JobSettings::parse(&job.spec.config);
         let time = timekeeper::Timekeeper::new(at);
         Self {
@@ -76,24 +73,23 @@ impl AgentCore {
                 timeouts,
                 job,
                 raft,
-                links,
+                links: Default::default(),
                 at,
                 time,
-                effects,
-                loopback,
-                writes,
+                effects: Default::default(),
+                loopback: Default::default(),
+                writes: Default::default(),
                 settings,
                 backlog: None,
-                errors,
-                warned,
-                patience,
+                errors: Default::default(),
+                warned: Default::default(),
+                patience: Default::default(),
                 declared: Default::default(),
                 write_ahead: Default::default(),
                 prober: Default::default(),
             },
             leadership: None,
-            quorum: Quorum::new(at.now),
-            survival: Default::default(),
+            quorum: Quorum::new(timeouts, at.now),
             domain: None,
             verifier: Verifier::default(),
             requests: Requests::default(),
@@ -107,6 +103,7 @@ impl AgentCore {
             may_resume: true,
             reached_before: None,
             reached_reports: 0,
+            offer: None,
             machine: None,
             has_replayed: false,
             entropy,
@@ -127,12 +124,22 @@ impl AgentCore {
         self.cx.declared = previous.cx.declared;
         self.cx.prober = previous.cx.prober.into_next_era();
         self.reached_before = previous.reached_before;
-        if let Some(step) = previous.workers.latest_step(&previous.cx.job) {
-            self.reached_before = Some((previous.cx.job.era, step));
+        let old = &previous.cx.job;
+        let reached = previous.workers.latest_step(old);
+        if let Some(step) = reached {
+            self.reached_before = Some((old.era, step));
         }
+        let me =
+            Survivor::of(&self.cx.me.node, old, Default::default(), previous.workers.holdings());
+        let own = (!me.shards.is_empty()).then(|| Box::new(Inheritance::of(old, reached)));
+        let spec = &self.cx.job.spec;
+        let is_same_job =
+            spec.config == old.spec.config && spec.total_steps == old.spec.total_steps;
+        self.offer = previous.offer.or(own).filter(|_| is_same_job);
         self.stall = previous.stall;
         self.workers = previous.workers;
-        self.workers.enter_era(&mut self.cx, &previous.cx.job);
+        let is_wanted = self.offer.as_ref().is_some_and(|offer| self.cx.job.gives_way_to(offer));
+        self.workers.enter_era(&mut self.cx, old, is_wanted);
         self.shutdown = previous.shutdown.into_next_era();
     }
 
@@ -210,18 +217,18 @@ impl AgentCore {
     #[must_use]
     pub fn soft_state(&self) -> String {
         let Self { cx, workers, leadership, quorum, verifier, requests, dead, .. } = self;
-        let peers = (&cx.links, &cx.declared, &self.survival);
+        let peers = (&cx.links, &cx.declared);
         format!("{:?}", (peers, workers, leadership, quorum, verifier, requests, dead))
     }
 
     pub(super) fn has_quorum(&self) -> bool {
-        self.quorum.unanswered_for(&self.cx) <= self.cx.timeouts.lease
+        self.quorum.unanswered_for(self.cx.now()) <= self.cx.timeouts.lease
     }
 
     /// Whether no leader has answered for longer than an election takes.
     #[must_use]
     pub fn has_lost_quorum(&self) -> bool {
-        self.quorum.unanswered_for(&self.cx) > self.cx.timeouts.lease * 2
+        self.quorum.is_lost(self.cx.now())
     }
 
     pub(super) fn lease_until(&self) -> Duration {
@@ -231,7 +238,8 @@ impl AgentCore {
     /// What the job, or else a worker of this node, is waiting for.
     #[must_use]
     pub fn waiting(&self) -> Option<String> {
-        self.without_quorum()
+        self.quorum
+            .describe(&self.cx.host(), self.shutdown.stops_job())
             .or_else(|| self.leadership.as_ref().and_then(Leadership::waiting))
             .or_else(|| self.workers.slowest(&self.cx))
     }
@@ -269,7 +277,7 @@ impl AgentCore {
     fn leader(&self) -> Leader {
         let cx = &self.cx;
         match &self.leadership {
-            _ if self.quorum.is_missing(cx) => {
+            _ if self.quorum.silence(cx.now()) > cx.timeouts.reform => {
                 Leader::Missing { is_first: cx.links.values().all(|peer| *peer >= cx.me.node) }
             }
             Some(leadership) if !self.quorum.is_overtaken() => {

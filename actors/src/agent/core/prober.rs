@@ -7,111 +7,26 @@ use std::time::Duration;
 
 use job::{
     plan::Purpose,
-    state::Phase,
-    unstable::{Access, storage_patience},
+    state::{Phase, Standing},
+    unstable::storage_patience,
 };
 
 use super::{AgentCore, Context, io::Effect};
-use crate::agent::folder::{probe::ProbeError, pulse};
+use crate::agent::folder::probe::ProbeError;
 
 /// Between two probes of a bucket while all is well.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(60);
-/// The requests of one probe.
-const REQUESTS: u32 = 2;
-
-#[derive(Debug, Default)]
-pub(super) struct Prober {
-    /// When the probe in flight began.
-    running: Option<Duration>,
-    latest: Option<Access>,
-    /// The next probe is due at once.
-    is_requested: bool,
-    is_other_folder: bool,
-    has_worked: bool,
-    /// The times that the last two successful probes took.
-    times: [Option<Duration>; 2],
-    /// When a probe last failed or stalled.
-    troubled_at: Option<Duration>,
-}
-
-impl Prober {
-    /// For a heartbeat.
-    pub(super) fn report(&self, now: Duration) -> Option<Access> {
-        self.latest.as_ref().map(|access| access.relative_to(now))
-    }
-
-    /// Whether the latest probe has succeeded.
-    pub(super) fn works(&self) -> bool {
-        self.latest.as_ref().is_some_and(|access| access.error.is_none())
-    }
-
-    pub(super) fn request(&mut self) {
-        self.is_requested = true;
-    }
-
-    pub(super) fn has_probed_since(&self, time: Duration) -> bool {
-        self.latest.as_ref().is_some_and(|latest| latest.began >= time)
-    }
-
-    pub(super) fn error(&self) -> Option<&str> {
-        self.latest.as_ref()?.error.as_deref()
-    }
-
-    pub(super) fn is_other_folder(&self) -> bool {
-        self.is_other_folder
-    }
-
-    pub(super) fn has_worked(&self) -> bool {
-        self.has_worked
-    }
-
-    /// The time of one request. A single late answer does not count.
-    pub(super) fn latency(&self) -> Duration {
-        self.times.into_iter().flatten().min().unwrap_or_default() / REQUESTS
-    }
-
-    pub(super) fn troubled_at(&self) -> Option<Duration> {
-        self.troubled_at
-    }
-
-    /// Whether the probe in flight takes much longer than usual.
-    pub(super) fn is_stalled(&self, now: Duration) -> bool {
-        self.running.is_some_and(|began| self.is_stall(now.saturating_sub(began)))
-    }
-
-    /// The result of a probe in flight belongs to the previous era, and does not arrive.
-    pub(super) fn into_next_era(self) -> Self {
-        Self { running: None, ..self }
-    }
-
-    fn is_stall(&self, took: Duration) -> bool {
-        pulse::is_stall(took, self.latency() * REQUESTS)
-    }
-
-    fn record(&mut self, began: Duration, now: Duration, error: Option<&ProbeError>) {
-        let took = now.saturating_sub(began);
-        // The first probe also loads the ledger.
-        if error.is_some() || (self.has_worked && self.is_stall(took)) {
-            self.troubled_at = Some(now);
-        }
-        if error.is_none() {
-            self.has_worked = true;
-            self.times = [Some(took), self.times[0]];
-        }
-        self.is_other_folder = matches!(error, Some(ProbeError::OtherFolder(_)));
-        let same = self.latest.as_ref().filter(|latest| latest.error.is_some() == error.is_some());
-        let since = same.map_or(now, |latest| latest.since);
-        self.latest = Some(Access { error: error.map(|error| error.why().into()), since, began });
-    }
-}
 
 impl AgentCore {
     /// Runs in each tick.
     pub(super) fn probe_if_due(&mut self) {
-        let now = self.cx.now();
-        let prober = &self.cx.prober;
-        if let Some(began) = prober.running {
-            let limit = storage_patience(self.cx.timeouts.step);
+        if let Some(began) = self.cx.prober.running {
+            // STOP-3: a leaving node has only seconds, and one write that hangs holds up the save.
+            let has_leavers = self.cx.job.nodes.values().any(|of| of.standing == Standing::Leaving);
+            let limit = match has_leavers && awaits_save(&self.cx) {
+                true => self.cx.timeouts.seal,
+                false => storage_patience(self.cx.timeouts.step),
+            };
             if self.cx.since(began) > limit {
                 let why =
                     format!("the checkpoint folder has not answered for {} s", limit.as_secs());
@@ -119,14 +34,10 @@ impl AgentCore {
             }
             return;
         }
-        let is_due = self.probe_interval().is_some_and(|interval| {
-            prober.latest.as_ref().is_none_or(|latest| now >= latest.began + interval)
-        });
-        if is_due || prober.is_requested {
-            self.cx.prober.is_requested = false;
-            self.cx.prober.running = Some(now);
+        let interval = self.probe_interval();
+        if self.cx.prober.begin_if_due(interval, self.cx.now()) {
             // A bucket's URL keeps its meaning, whereas a file system may be unmounted.
-            let checks_owner = !self.cx.is_bucket() || !self.cx.prober.has_worked;
+            let checks_owner = !self.cx.is_bucket() || !self.cx.prober.has_worked();
             self.cx.emit(Effect::Probe { checks_owner });
         }
     }
@@ -135,9 +46,9 @@ impl AgentCore {
         let Some(began) = self.cx.prober.running.take() else { return };
         // Under a mount point, the records that it has read may have been those of another folder.
         if !self.cx.is_bucket() {
-            self.quorum.rewind();
+            self.quorum.folder_mut().rewind();
         }
-        let is_copy = self.quorum.has_copy_of_folder(&self.cx);
+        let is_copy = self.quorum.has_copy_of_folder(self.cx.now());
         let copy = is_copy.then(|| {
             ProbeError::of_other_folder(
                 "its folder, in which the leader's heartbeats never appear,",
@@ -158,11 +69,12 @@ impl AgentCore {
 
     fn record_probe(&mut self, began: Duration, error: Option<ProbeError>) {
         let cx = &mut self.cx;
-        cx.prober.record(began, cx.at.now, error.as_ref());
-        self.survival.on_probe(cx, began);
+        let why = error.as_ref().map(ProbeError::why);
+        cx.prober.record(began, cx.at.now, why, matches!(error, Some(ProbeError::OtherFolder(_))));
+        self.quorum.on_probe(&cx.host(), began);
         // Without checkpoints, only recovery from quorum loss needs the folder.
         if cx.job.spec.checkpoints {
-            cx.on_access(error.as_ref().map(ProbeError::why));
+            cx.on_access(why);
         }
     }
 

@@ -1,307 +1,191 @@
-//! The lease that a quorum grants (LS-1), and what the checkpoint folder shows of it (LG-3).
-//!
-//! A node that finds a newer era in the ledger stops at once and enters it. Its workers keep their
-//! state.
+//! Feeds the state machine of the lease and of quorum recovery, and performs its actions (LG-3).
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use job::{
-    Era,
+    NodeId,
     leader::Beat,
     reforming::{Begun, Pulse},
-    unstable::{AgentMessage, ToWorker, era::EraChanges, storage_patience},
-    witness::{Sight, Witness},
+    state::{Phase, Standing},
+    unstable::{
+        AgentMessage, ToWorker,
+        era::{self, Survivor},
+        quorum::{Action, Circumstances, Exit, Host, Quorum},
+    },
 };
 
-use super::{Context, io::Effect};
+use super::{AgentCore, io::Effect};
 use crate::{
     agent::{
         ending::Outcome,
-        folder::{pulse::BUCKET_INTERVAL, storage::Task},
+        folder::{
+            fate::{Fate, STOPPED_MEANWHILE},
+            new_era::NewEra,
+            storage::Task,
+        },
     },
     clock::micros,
 };
 
-/// The nodes that write the storage heartbeat while the leader's writes fail or stall.
-const DEPUTIES: usize = 4;
-/// Storage heartbeats in flight, or a stalled folder would collect a thread for each.
-const MAX_PULSES: u32 = 2;
-
-#[derive(Debug)]
-pub(super) struct Quorum {
-    monitor: Witness,
-    lease_until: Duration,
-    pulses_in_flight: u32,
-    /// The count of the latest storage heartbeat that this node has tried to write, and when it did.
-    tried: u64,
-    tried_at: Duration,
-    /// The storage heartbeat that the leader names, and since when.
-    named: Option<(Option<Pulse>, Duration)>,
-    /// When the running look at the folder began, and the last one that succeeded.
-    look_began: Duration,
-    previous_look: Duration,
-    /// The latest change of the storage heartbeat was written after this time, and seen at that one.
-    written_after: Duration,
-    seen_at: Duration,
-    is_starting_era: bool,
-}
-
-impl Quorum {
-    pub(super) fn new(now: Duration) -> Self {
-        Self {
-            monitor: Witness::new(now),
-            lease_until: Duration::ZERO,
-            pulses_in_flight: 0,
-            tried: 0,
-            tried_at: now,
-            named: None,
-            look_began: now,
-            previous_look: now,
-            written_after: now,
-            seen_at: now,
-            is_starting_era: false,
+impl AgentCore {
+    /// Gives the state machine an input. The workers stop as soon as it finds a newer era.
+    pub(super) fn feed<T>(&mut self, input: impl FnOnce(&mut Quorum, &Host<'_>) -> T) -> T {
+        let was_overtaken = self.quorum.is_overtaken();
+        let result = input(&mut self.quorum, &self.cx.host());
+        for action in self.quorum.take_actions() {
+            self.perform(action);
         }
+        if self.quorum.is_overtaken() && !was_overtaken {
+            self.workers.suspend(&mut self.cx);
+        }
+        result
     }
 
-    /// Whether the ledger has a newer era. Nothing is trained, answered or decided then.
-    pub(super) fn is_overtaken(&self) -> bool {
-        self.monitor.is_overtaken()
+    /// Runs in each tick.
+    pub(super) fn recover_quorum(&mut self) {
+        let cx = &mut self.cx;
+        cx.declared.prune(&cx.job, self.quorum.lease_until().saturating_sub(cx.timeouts.fence));
+        let leads = self.leads();
+        if !self.feed(|quorum, host| quorum.check_contact(host, leads)) {
+            return;
+        }
+        let cx = &mut self.cx;
+        let mut survivors = self.quorum.peers(&cx.host());
+        // What the lost group has committed must hold in the next one.
+        if let Some(member) = cx.myself() {
+            let is_stopping = cx.job.phase == Phase::Stopping && !cx.job.stopped_by_departures();
+            if is_stopping || survivors.values().any(|peer| peer.stops) {
+                self.shutdown.stop_job();
+            }
+            if member.standing == Standing::Leaving {
+                self.shutdown.on_drained();
+            }
+        }
+        let me = Survivor {
+            reaches: survivors.keys().cloned().collect(),
+            leaves: self.shutdown.is_leaving(),
+            stops: self.shutdown.stops_job(),
+            cannot_write: cx.prober.error().is_some(),
+            ..Survivor::of(&cx.me.node, &cx.job, self.quorum.newest_seal(), self.workers.holdings())
+        };
+        cx.broadcast(AgentMessage::Survivor(Box::new(me.clone())));
+        survivors.insert(cx.me.node.clone(), me);
+        let reset = cx.job.nodes.iter().filter(|(_, of)| self.dead.contains(&(of.store, of.boot)));
+        let unanswered = self.quorum.unanswered_for(cx.now());
+        let known = Circumstances {
+            survivors,
+            reset: reset.map(|(name, _)| name.clone()).collect(),
+            declared_dead: cx.declared.nodes().cloned().collect(),
+            is_restarted: !self.may_resume && !self.was_admitted,
+            wants_to_exit: self.shutdown.leaves_without_quorum(cx, unanswered),
+            storage_timeout: cx.settings.storage_timeout,
+        };
+        self.feed(|quorum, host| quorum.recover(host, &known));
     }
 
-    pub(super) fn shares_folder(&self) -> Option<bool> {
-        self.monitor.shared()
-    }
-
-    /// Whether the folder is a copy of the job's. A network file system may cache a file for a minute.
-    pub(super) fn has_copy_of_folder(&self, cx: &Context) -> bool {
-        self.shares_folder() == Some(false)
-            && cx.since(self.written_after) > storage_patience(cx.timeouts.step) * 3
-    }
-
-    /// Whether a group with a quorum has written a storage heartbeat recently, and long after it
-    /// last answered this node. A late answer of the folder says nothing about the time of the write.
-    pub(super) fn is_cut_off(&self, cx: &Context) -> bool {
-        let delay = cx.prober.latency() * 2;
-        self.silence(cx) < cx.timeouts.reform + delay
-            && self.unanswered_for(cx)
-                > cx.since(self.written_after) + cx.timeouts.lease * 4 + delay
-    }
-
-    pub(super) fn lease_until(&self) -> Duration {
-        self.lease_until
+    /// As the leader, after a quorum round that began after these heartbeats arrived (LS-1).
+    pub(super) fn grant_leases(&mut self, beats: &[Beat]) {
+        if self.quorum.is_overtaken() {
+            return;
+        }
+        let seal = self.cx.next_seal();
+        let pulse = self.feed(|quorum, host| quorum.on_round(host, seal));
+        for &Beat { from, sent_micros } in beats {
+            let to = from.unwrap_or(self.cx.me.store);
+            self.cx.send(to, AgentMessage::Answer { sent_micros, pulse });
+        }
     }
 
     pub(super) fn lease(&self) -> ToWorker {
-        ToWorker::Lease { until_micros: micros(self.lease_until) }
+        ToWorker::Lease { until_micros: micros(self.quorum.lease_until()) }
     }
 
-    pub(super) fn unanswered_for(&self, cx: &Context) -> Duration {
-        self.monitor.unheard_for(self.answered(cx), cx.now())
-    }
-
-    /// Whether neither the network nor the checkpoint folder shows a leader with a quorum.
-    pub(super) fn is_missing(&self, cx: &Context) -> bool {
-        self.silence(cx) > cx.timeouts.reform
-    }
-
-    /// The time since the last sign of such a leader.
-    pub(super) fn silence(&self, cx: &Context) -> Duration {
-        self.monitor.alone_for(self.answered(cx), cx.now())
-    }
-
-    /// When the newest answered heartbeat was sent.
-    fn answered(&self, cx: &Context) -> Duration {
-        self.lease_until.saturating_sub(cx.timeouts.lease)
-    }
-
-    /// As the leader, after a quorum round that began after these heartbeats arrived.
-    pub(super) fn grant_leases(&mut self, cx: &mut Context, beats: &[Beat]) {
-        if self.is_overtaken() {
-            return;
-        }
-        let (era, boot) = (cx.job.era, cx.me.boot);
-        // GRAY-1: a new seal is named at once, so that nodes that it left out know they are behind.
-        if self.pulses_in_flight == 0
-            && (self.monitor.pulse(&cx.timeouts, cx.now()).is_some()
-                || self.tried < cx.next_count())
-        {
-            self.write_pulse(cx);
-        }
-        let pulse = self.monitor.own_pulse(era, boot);
-        for &Beat { from, sent_micros } in beats {
-            cx.send(from.unwrap_or(cx.me.store), AgentMessage::Answer { sent_micros, pulse });
-        }
-    }
-
-    fn write_pulse(&mut self, cx: &mut Context) {
-        self.tried = self.tried.saturating_add(1).max(cx.next_count());
-        self.tried_at = cx.now();
-        self.pulses_in_flight += 1;
-        let pulse = Pulse { era: cx.job.era, boot: cx.me.boot, count: self.tried };
-        cx.emit(Effect::Storage(Task::Pulse(pulse)));
-    }
-
-    /// STORE-3: a lease shows a quorum as well as the leader can, so a group does not fall silent with
-    /// the storage of one node, or with one late request.
-    fn deputize(&mut self, cx: &mut Context) {
-        let least = BUCKET_INTERVAL * 2 * u32::from(cx.is_bucket());
-        let overdue = (cx.timeouts.reform * 2 / 3).max(least);
-        let is_unwritten = self.named.is_some_and(|(_, since)| cx.since(since) > overdue);
-        // The leader may be writing into an empty mount point. A bucket is read too rarely to tell.
-        let is_unseen = !cx.is_bucket()
-            && self.shares_folder() == Some(true)
-            && cx.since(self.seen_at) > overdue;
-        let is_due = (is_unwritten || is_unseen)
-            && cx.since(self.tried_at) > overdue
-            && self.pulses_in_flight < MAX_PULSES;
-        if !is_due || cx.now() >= self.lease_until || self.is_overtaken() || !cx.prober.has_worked()
-        {
-            return;
-        }
-        if is_deputy(cx) {
-            self.write_pulse(cx);
-        }
-    }
-
-    pub(super) fn on_pulse_written(
-        &mut self,
-        cx: &mut Context,
-        pulse: Result<Pulse, String>,
-        leads: bool,
-    ) {
-        self.pulses_in_flight = self.pulses_in_flight.saturating_sub(1);
-        let count = pulse.as_ref().map_or(self.tried, |pulse| pulse.count);
-        cx.write_ahead.written = cx.write_ahead.written.max(count);
-        // A deputy's own heartbeat does not show that it shares the leader's folder.
+    pub(super) fn on_pulse_written(&mut self, result: Result<Pulse, String>) {
+        let leads = self.leads();
+        let seal = self.quorum.on_heartbeat_written(result.as_ref().ok().copied(), leads);
+        self.cx.write_ahead.written = self.cx.write_ahead.written.max(seal);
         if leads {
-            cx.on_folder(pulse.map(|pulse| self.monitor.pulsed(pulse)).err());
+            self.cx.on_folder(result.err());
         }
     }
 
-    pub(super) fn on_answer(&mut self, cx: &Context, sent_micros: u64, pulse: Option<Pulse>) {
-        pulse.into_iter().for_each(|pulse| self.monitor.told(pulse));
-        if self.named.is_none_or(|(named, _)| pulse.is_some() && named != pulse) {
-            self.named = Some((pulse, cx.now()));
-        }
-        if !self.is_overtaken() {
-            // LS-1: the lease runs from when the heartbeat was sent.
-            let sent = Duration::from_micros(sent_micros);
-            // A later time is from the clock of a machine that had this store before.
-            if sent <= cx.now() {
-                self.lease_until = self.lease_until.max(sent + cx.timeouts.lease);
+    pub(super) fn on_fate(&mut self, fate: Fate) {
+        let has_ended = matches!(fate, Fate::Ended | Fate::Stopped | Fate::StoppedEarlier);
+        self.quorum.on_status(has_ended, self.cx.now());
+        match fate {
+            _ if self.is_exiting() => {}
+            // A node that was paused or cut off during a stop must not start the job again.
+            Fate::Stopped if self.cx.myself().is_some() => {
+                self.cx.warn(
+                    "the job was stopped while this node was unreachable; the same command \
+                     resumes it",
+                );
+                self.end_outdated(Outcome::Stopped);
             }
+            Fate::Stopped | Fate::StoppedEarlier if !self.may_resume => {
+                self.perform(Action::Exit(Exit::Stopped));
+            }
+            Fate::Replaced(why) => self.end_outdated(Outcome::Refused(why)),
+            Fate::Unknown | Fate::Ended | Fate::Stopped | Fate::StoppedEarlier => {}
         }
     }
 
-    pub(super) fn woke(&mut self, cx: &Context) {
-        self.monitor.woke(cx.now());
+    /// Whether a node without a quorum hears this other survivor.
+    pub(in crate::agent) fn hears(&self, node: &NodeId) -> bool {
+        self.quorum.verdict().is_some_and(|verdict| verdict.members.contains(node))
     }
 
-    /// The era to start and the last storage heartbeat, unless an attempt is under way.
-    pub(super) fn begin_attempt(&mut self, cx: &Context) -> Option<(Era, Option<Pulse>)> {
-        let era = self.monitor.begin(cx.job.era)?;
-        self.is_starting_era = true;
-        Some((era, self.monitor.last_seen()))
+    /// Whether a leader has written storage heartbeats long after it last answered this node.
+    pub(in crate::agent) fn is_cut_off(&self) -> bool {
+        self.quorum.is_cut_off(&self.cx.host())
     }
 
-    pub(super) fn is_starting_era(&self) -> bool {
-        self.is_starting_era
-    }
-
-    pub(super) fn is_changing_era(&self) -> bool {
-        self.is_starting_era || self.is_overtaken()
-    }
-
-    /// Returns whether the attempt was to start an era, and not to enter one.
-    pub(super) fn attempt_ended(&mut self, cx: &Context) -> bool {
-        self.monitor.moved(&cx.timeouts, cx.now());
-        std::mem::take(&mut self.is_starting_era)
-    }
-
-    /// Returns an outcome if the agent should exit without a quorum's word.
-    pub(super) fn tick(&mut self, cx: &mut Context) -> Option<Outcome> {
-        let unanswered = self.unanswered_for(cx) > cx.timeouts.reform;
-        if unanswered && self.monitor.is_finished() {
-            cx.warn("the ledger says that the job is finished");
-            return Some(Outcome::Finished);
-        }
-        if let Some(from) = self.monitor.look(&cx.timeouts, cx.now()) {
-            self.look_began = cx.now();
-            let alone = self.silence(cx) > cx.timeouts.lease || unanswered;
-            cx.emit(Effect::Storage(Task::Look {
-                from,
-                peers_of: alone.then(|| cx.me.node.clone()),
-            }));
-        }
-        self.deputize(cx);
-        self.enter_newer_era(cx);
-        None
-    }
-
-    /// Returns whether a newer era was found just now.
-    pub(super) fn on_look(
-        &mut self,
-        cx: &mut Context,
-        sight: Result<Sight, String>,
-        stays: bool,
-    ) -> bool {
-        let sight = sight.map_err(|why| cx.warn_rarely(why)).ok();
-        let has_read = sight.is_some();
-        let before = self.monitor.last_seen();
-        let newer = self.monitor.looked(cx.job.era, sight, &cx.timeouts, cx.now());
-        if self.monitor.last_seen() != before {
-            self.written_after = self.previous_look;
-            self.seen_at = cx.now();
-        }
-        if has_read {
-            self.previous_look = self.look_began;
-        }
-        if let Some(begun) = &newer {
-            report_newer_era(cx, begun);
-        }
-        if stays {
-            self.enter_newer_era(cx);
-        }
-        newer.is_some()
-    }
-
-    /// Makes the next look read the whole ledger.
-    pub(super) fn rewind(&mut self) {
-        self.monitor.rewind();
-    }
-
-    /// Takes a peer's word about the ledger. Returns whether that era is a newer one, and news.
-    pub(super) fn on_era_begun(&mut self, cx: &mut Context, begun: &Begun) -> bool {
-        let is_news = self.monitor.hear_of(cx.job.era, begun.clone(), cx.now());
-        if is_news {
-            report_newer_era(cx, begun);
-        }
-        is_news
-    }
-
-    fn enter_newer_era(&mut self, cx: &mut Context) {
-        if let Some(begun) = self.monitor.enter(cx.now()) {
-            cx.emit(Effect::EnterEra(begun));
+    fn perform(&mut self, action: Action) {
+        let cx = &mut self.cx;
+        match action {
+            Action::Warn(line) => cx.warn(line),
+            Action::WarnRarely(line) => cx.warn_rarely(line),
+            Action::ReadFolder { from, finds_peers } => {
+                let peers_of = finds_peers.then(|| cx.me.node.clone());
+                cx.emit(Effect::Storage(Task::Look { from, peers_of }));
+            }
+            Action::WriteHeartbeat(beat) => cx.emit(Effect::Storage(Task::Pulse(beat.into()))),
+            Action::Announce => cx.emit(Effect::AnnounceSurvivors),
+            Action::LookUpStatus => cx.emit(Effect::LookUpFate),
+            Action::TellPeers(Begun { era, address, ca_pin }) => {
+                cx.broadcast(AgentMessage::EraBegun { era, address, ca_pin });
+            }
+            Action::ClaimEra { era, verdict, waited, last_pulse } => {
+                let names = Vec::from_iter(verdict.members.iter().map(NodeId::as_str)).join(", ");
+                cx.warn(format!("quorum lost: starting era {era} with {names}"));
+                let step = self.last_step().map(|last| last.step);
+                let mut previous = self.job_at(self.last_step());
+                era::prepare_inherited_state(&mut previous, &verdict, waited, step);
+                let previous = Arc::new(previous);
+                let members = verdict.members;
+                self.cx.emit(Effect::BeginEra(NewEra { era, members, last_pulse, previous }));
+            }
+            Action::EnterEra(begun) => cx.emit(Effect::EnterEra(begun)),
+            Action::Exit(Exit::NextEra) => self.end(None),
+            Action::Exit(Exit::Finished) => self.end(Some(Outcome::Finished)),
+            Action::Exit(Exit::Left) => {
+                cx.warn(
+                    "no quorum is reachable: this node is leaving without handing over its state",
+                );
+                self.end(Some(Outcome::Left));
+            }
+            Action::Exit(Exit::Stopped) => {
+                cx.warn(STOPPED_MEANWHILE);
+                self.end_outdated(Outcome::Stopped);
+            }
+            Action::Exit(Exit::Lost(why)) => self.end(Some(Outcome::Fenced(why))),
+            Action::Exit(Exit::Refused(why)) => self.end_outdated(Outcome::Fenced(why)),
         }
     }
-}
 
-fn is_deputy(cx: &Context) -> bool {
-    let names = cx.job.live_nodes().map(|(name, _)| name);
-    let writers = names.filter(|name| !cx.job.non_writers().contains_key(*name));
-    writers.take(DEPUTIES).any(|name| *name == cx.me.node)
-}
-
-fn report_newer_era(cx: &mut Context, begun: &Begun) {
-    let era = begun.era;
-    cx.warn(format!("the job has moved on to era {era}: this node is leaving the previous era"));
-    // Another job's ledger says nothing about this one.
-    if cx.prober.has_worked() && !cx.prober.is_other_folder() {
-        tell_peers(cx, begun.clone());
+    /// Ends this agent, whose job has gone on without it.
+    fn end_outdated(&mut self, outcome: Outcome) {
+        self.shutdown.mark_outdated();
+        self.end(Some(outcome));
     }
-}
-
-/// Tells the peers of an era that the ledger has. They need not read it then, and some may not be able to.
-pub(super) fn tell_peers(cx: &mut Context, Begun { era, address, ca_pin }: Begun) {
-    cx.broadcast(AgentMessage::EraBegun { era, address, ca_pin });
 }

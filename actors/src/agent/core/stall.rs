@@ -7,8 +7,11 @@
 use std::time::Duration;
 
 use job::{
-    Era, Generation, Step, activity::Phase, incident::LastStep, timeouts::Timeouts,
-    unstable::AgentMessage,
+    Era, Generation, Step,
+    activity::Phase,
+    incident::LastStep,
+    timeouts::Timeouts,
+    unstable::{AgentMessage, Deadline},
 };
 
 use super::{
@@ -17,9 +20,6 @@ use super::{
 
 /// A longer time between two ticks means that this process was not running.
 pub const MAX_TICK: Duration = Duration::from_secs(5);
-const MAX_PATIENCE: Duration = Duration::from_secs(30);
-/// Step timeouts without a step while ranks are at work, as in a load or an evaluation.
-const BUSY_TIMEOUTS: u32 = 60;
 
 /// An alert for the webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum Change {
 /// A shorter time without a step is not worth a line.
 #[must_use]
 pub fn patience(timeouts: &Timeouts) -> Duration {
-    (timeouts.step / 2).min(MAX_PATIENCE)
+    Deadline::Stall.of(timeouts)
 }
 
 /// Every node keeps one across eras, because any of them may have to alert.
@@ -83,7 +83,8 @@ impl Detector {
 
     fn tick(&mut self, timeouts: &Timeouts, sample: &Sample) -> Option<Change> {
         let since = self.ticked.replace(sample.now).unwrap_or(sample.now);
-        let elapsed = sample.now.saturating_sub(since).min(MAX_TICK.max(timeouts.beat * 2));
+        let longest = MAX_TICK.max(Deadline::SampleGap { beats: 1 }.of(timeouts));
+        let elapsed = sample.now.saturating_sub(since).min(longest);
         self.silent += elapsed;
         // Each rank's node stamps the same step with its own time.
         if let Some((step, age)) = sample.step
@@ -119,7 +120,7 @@ impl Detector {
     ) -> Option<Change> {
         if is_comparable && self.halted.is_zero() {
             let was_stalled = self.report.is_some() || self.is_overdue(timeouts, sample.leader);
-            let limit = if was_stalled { timeouts.step * BUSY_TIMEOUTS } else { self.silent };
+            let limit = if was_stalled { Deadline::BusyStall.of(timeouts) } else { self.silent };
             self.longest = self.longest.max(self.silent.min(limit));
         }
         (self.silent, self.halted, self.deferred) = Default::default();
@@ -133,7 +134,7 @@ impl Detector {
         let halt = if self.last.is_some() { patience(timeouts).max(timeouts.reform) } else { long };
         self.halted > halt
             || matches!(leader, Leader::Here { idle } if idle.min(self.silent) > long)
-            || self.silent > (timeouts.step * BUSY_TIMEOUTS).max(self.longest * 3)
+            || self.silent > Deadline::BusyStall.of(timeouts).max(self.longest * 3)
     }
 }
 

@@ -9,6 +9,7 @@ use job::{
     Generation, Step, WorkerId,
     activity::{Activity, Phase},
     timeouts::Timeouts,
+    unstable::Deadline,
 };
 
 use super::{
@@ -50,9 +51,9 @@ impl Watchdog {
     ) -> Health {
         let before = self.without_progress;
         self.without_progress = match &self.last {
-            // A longer gap means that one of the two processes was not running.
             Some((last, at)) if *last == activity => {
-                before + now.saturating_sub(*at).min(timeouts.beat * BEATS_PER_SAMPLE * 2)
+                let longest = Deadline::SampleGap { beats: BEATS_PER_SAMPLE }.of(timeouts);
+                before + now.saturating_sub(*at).min(longest)
             }
             _ => Duration::ZERO,
         };
@@ -92,7 +93,7 @@ impl Watchdog {
         let now = Some((cx.job.generation(), activity.step, activity.counter));
         if activity.in_collective
             && activity.place.is_some_and(|(generation, _)| generation == cx.job.generation())
-            && self.without_progress > cx.timeouts.step / 4
+            && self.without_progress > Deadline::RankIsSlow.of(&cx.timeouts)
             && std::mem::replace(&mut self.sampled, now) != now
         {
             cx.emit(Effect::Record(Record::SampleStacks(worker)));
@@ -125,11 +126,15 @@ impl Watchdog {
 
     pub(super) fn describe(&self) -> String {
         let Some((activity, _)) = &self.last else { return "a worker has not started".into() };
+        let seconds = self.without_progress.as_secs();
+        if activity.phase == Phase::Starting {
+            return format!("a worker is still loading the script or the model after {seconds} s");
+        }
         let verb = if activity.in_collective {
             "has waited for its peers"
         } else {
             "has made no progress"
         };
-        format!("{activity} {verb} for {} s", self.without_progress.as_secs())
+        format!("{activity} {verb} for {seconds} s")
     }
 }

@@ -15,7 +15,7 @@ use job::{
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
     unstable::{
-        AgentMessage, FinalChecksums, FromWorker, ToWorker,
+        AgentMessage, Deadline, FinalChecksums, FromWorker, ToWorker,
         cost::Meter,
         links::Diagnosis,
         supervised::{catch_up, prune_lost},
@@ -146,7 +146,7 @@ impl Workers {
         }
         let watchdogs = self.running.values().map(|worker| &worker.watchdog);
         let slowest = watchdogs.max_by_key(|watchdog| watchdog.stuck_for())?;
-        (slowest.stuck_for()? > cx.timeouts.step / 4).then(|| slowest.describe())
+        (slowest.stuck_for()? > Deadline::RankIsSlow.of(&cx.timeouts)).then(|| slowest.describe())
     }
 
     /// What the first rank is doing, or else any worker.
@@ -292,7 +292,7 @@ impl Workers {
             cx.send_to_leader(AgentMessage::Sealing(generation));
         }
         if cx.now() >= self.next_work_report && std::mem::take(&mut self.worked) {
-            self.next_work_report = cx.now() + cx.timeouts.step / 4;
+            self.next_work_report = cx.now() + Deadline::RankIsSlow.of(&cx.timeouts);
             cx.send_to_leader(AgentMessage::Working);
         }
     }
@@ -419,7 +419,11 @@ impl Worker {
         let health = self.watchdog.sample(activity.clone(), &cx.timeouts, cx.now());
         self.watchdog.sample_stacks(cx, self.known.report.worker);
         match health {
-            Health::Slow => cx.warn(self.watchdog.describe()),
+            Health::Slow => cx.warn(format!(
+                "{}; the limit is {} s (10 × elastic.step_timeout_s)",
+                self.watchdog.describe(),
+                cx.timeouts.long_phase().as_secs()
+            )),
             Health::SlowToConnect if cx.settings.uses_gpus => {
                 let seconds = cx.timeouts.step.as_secs();
                 cx.warn_rarely(format!(

@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use job::unstable::era::{self, SealId};
+use job::unstable::{
+    Deadline,
+    era::{self, SealId},
+};
 
 use super::Context;
 
@@ -13,14 +16,14 @@ use super::Context;
 pub(super) struct WriteAhead {
     /// The seal that waits, and since when.
     wanted: (SealId, Duration),
-    /// The count of the latest storage heartbeat whose write has ended.
-    pub(super) written: u64,
+    /// The newest seal in a storage heartbeat whose write has ended.
+    pub(super) written: SealId,
 }
 
 impl Context {
-    /// The lowest count of the next storage heartbeat.
-    pub(super) fn next_count(&self) -> u64 {
-        era::first_count(era::newest_seal(&self.job).max(self.write_ahead.wanted.0))
+    /// The seal that the next storage heartbeat names.
+    pub(super) fn next_seal(&self) -> SealId {
+        era::newest_seal(&self.job).max(self.write_ahead.wanted.0)
     }
 
     /// Whether the newest plan may be sealed now. If not, the next storage heartbeat names it.
@@ -32,7 +35,7 @@ impl Context {
         if self.write_ahead.wanted.0 != seal {
             self.write_ahead.wanted = (seal, self.now());
         }
-        self.write_ahead.written >= era::first_count(seal)
-            || self.since(self.write_ahead.wanted.1) > self.timeouts.lease * 2
+        self.write_ahead.written >= seal
+            || self.since(self.write_ahead.wanted.1) > Deadline::WriteAhead.of(&self.timeouts)
     }
 }

@@ -7,7 +7,9 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use job::{
     codec,
     failure::FailureKind,
-    unstable::{Event, FromWorker, JobSettings, JobState, PlanCause, ReplicatedJob, links::PROBED},
+    unstable::{
+        Deadline, Event, FromWorker, JobSettings, JobState, PlanCause, ReplicatedJob, links::PROBED,
+    },
 };
 use job_types::place;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
@@ -454,7 +456,7 @@ impl EraState {
         if let Some(vitals) = self.sampler.sample(&self.core) {
             let _ = self.notices.try_send(Notice::Vitals(vitals.into()));
         }
-        self.links.dial(&self.core, &self.control, self.options.timeouts.beat * 2);
+        self.links.dial(&self.core, &self.control, Deadline::Redial.of(&self.options.timeouts));
         if let Some(script) =
             self.options.discovery.clone().filter(|_| self.links.begin_discovery())
         {

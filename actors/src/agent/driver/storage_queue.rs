@@ -10,14 +10,13 @@ use std::{
 };
 
 use dcp::Folder;
-use job::NodeId;
+use job::{NodeId, unstable::BUCKET_INTERVAL};
 
 use crate::{
     agent::{
         core::{AgentCore, io::Input},
         folder::{
             meeting,
-            pulse::BUCKET_INTERVAL,
             storage::{SharedFolder, Task, TaskResult},
         },
     },

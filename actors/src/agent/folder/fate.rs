@@ -1,7 +1,11 @@
 //! What has become of a job, for a member that has lost its leader (RES-3). Blocking.
 
 use dcp::{Folder, folder::Record};
-use job::{Era, state::hex, unstable::JobState};
+use job::{
+    Era,
+    state::hex,
+    unstable::{JobState, quorum::StorageHeartbeat},
+};
 
 use super::{ledger, restart::End, settings::Settings, storage::SharedFolder};
 
@@ -37,7 +41,7 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     if end.is_undone_by(pulse) {
         return Fate::Unknown;
     }
-    let is_last_seal = |last| job::unstable::era::named_seal(pulse) <= (end.era, last);
+    let is_last_seal = |last| StorageHeartbeat::from(pulse).seal <= (end.era, last);
     let was_member = job.era < end.era || end.boots.contains(&boot);
     // A job that is resumed in the same era may not have written a heartbeat yet.
     let is_restarted = job.stop_cause().is_some() && job.stop_in_force().is_none();

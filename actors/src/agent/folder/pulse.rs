@@ -6,24 +6,17 @@
 use std::{io, time::Duration};
 
 use dcp::Folder;
-use job::{codec, reforming::Pulse, timeouts::Timeouts};
+use job::{
+    codec,
+    reforming::Pulse,
+    timeouts::Timeouts,
+    unstable::{BUCKET_INTERVAL, Deadline, quorum::is_stall},
+};
 
 use super::{probe, sidecar};
 use crate::clock;
 
 const NAME: &str = ".pulse";
-
-/// Shortest interval of a repeated request to a bucket. GCS allows one write a second to an object.
-pub(crate) const BUCKET_INTERVAL: Duration = Duration::from_millis(1200);
-/// How much later a heartbeat may show in a bucket: one interval and a few retries.
-pub(crate) const BUCKET_DELAY: Duration = Duration::from_secs(5);
-const SLOW_REQUEST: Duration = Duration::from_secs(3);
-
-/// Whether requests took so much longer than `usual` that there may have been an outage, which holds
-/// up the leader's heartbeats too. A store that is always slow has none.
-pub(crate) fn is_stall(took: Duration, usual: Duration) -> bool {
-    took > SLOW_REQUEST + usual * 2
-}
 
 /// Replaces the pulse.
 pub(crate) fn write(folder: &Folder, pulse: Pulse) -> io::Result<()> {
@@ -57,7 +50,7 @@ pub(crate) async fn watch(
     timeouts: &Timeouts,
     is_alive: impl Fn() -> Option<bool>,
 ) -> bool {
-    let timeout = timeouts.reform + BUCKET_DELAY * u32::from(folder.is_bucket());
+    let timeout = Deadline::HeartbeatStopped { is_bucket: folder.is_bucket() }.of(timeouts);
     let mut until = clock::now() + timeout;
     let mut previous = Duration::ZERO;
     loop {

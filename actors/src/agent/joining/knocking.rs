@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use job::unstable::Deadline;
 use tokio::{sync::mpsc, sync::watch, task::JoinSet, time};
 
-use crate::agent::{core::notice::Notice, folder::pulse::BUCKET_DELAY, options::Options};
+use crate::agent::{core::notice::Notice, options::Options};
 
 /// Being let in by then needs no line. A first answer is waited for as long again.
 const SOON: Duration = Duration::from_millis(900);
@@ -29,9 +30,8 @@ impl Knocking {
         };
         let seconds = patience.saturating_sub(SOON * 2).as_secs();
         let mut telling = JoinSet::new();
-        // The first node restarts the job by then, unless the job is running.
-        let in_bucket = dcp::storage::is_url(&options.checkpoint_folder);
-        let restart = options.timeouts.reform + BUCKET_DELAY * 2 * u32::from(in_bucket);
+        let is_bucket = dcp::storage::is_url(&options.checkpoint_folder);
+        let restart = Deadline::FirstNodeRestart { is_bucket }.of(&options.timeouts);
         let quiet = restart * u32::from(options.founds);
         telling.spawn(async move {
             time::sleep(quiet + SOON).await;

@@ -122,7 +122,8 @@ impl Ask {
                 let id = store.id();
                 let limit = self.timeouts.join;
                 // The founder tells its peers of the era before it listens in it.
-                let retry_until = clock::now() + self.timeouts.connect * u32::from(place == 0);
+                let retry = if place == 0 { self.timeouts.connect } else { Default::default() };
+                let retry_until = clock::now() + retry;
                 requests.spawn(async move {
                     tokio::time::sleep(join::STAGGER * turn).await;
                     loop {

@@ -7,7 +7,7 @@ use dcp::Folder;
 use job::{
     Era, StoreId,
     state::Phase,
-    unstable::{DEFAULT_MAX_NODES, JobState, era::Claim},
+    unstable::{DEFAULT_MAX_NODES, Deadline, JobState, era::Claim},
 };
 use tokio::{sync::mpsc, time};
 use transport::control::JoinToken;
@@ -155,7 +155,7 @@ impl Arrival<'_> {
     /// Asks to join, and meanwhile watches whether anybody runs the job at all.
     async fn join_or_restart(&self, store: StoreId) -> Result<Route, Error> {
         let Self { options, endpoint, folder, .. } = *self;
-        let patience = options.timeouts.join * 6;
+        let patience = Deadline::Join.of(&options.timeouts);
         let knocking = Knocking::new(options, patience, self.notices.clone());
         let (tokens, only_survivors) = (self.tokens()?, !self.may_join());
         let joiner = Joiner {
@@ -307,7 +307,7 @@ impl Arrival<'_> {
                 Ok(None) => {}
                 // The first node may still come, and replace or change that job.
                 Err(Error::Refused(why)) if !options.founds && self.stored.is_none() => {
-                    time::sleep_until(turn + timeouts.join * 4).await;
+                    time::sleep_until(turn + Deadline::RefusalIsFinal.of(timeouts)).await;
                     return Err(Error::Refused(why));
                 }
                 Err(error) => return Err(error),
@@ -333,9 +333,7 @@ impl Arrival<'_> {
         if let Some(step) = found.job.finished.filter(|_| !self.policy.differs(&found.job))
             && (step >= self.options.proposal.total_steps || self.policy.stopped_early(&found.job))
         {
-            self.tell(format!(
-                "the job in {root} finished at step {step}: raise training.steps to continue it"
-            ));
+            self.tell(format!("the job in {root} finished at step {step}"));
             self.policy.ignored(&found.job).into_iter().for_each(|line| self.tell(line));
             return Ok(Some(Route::Ended(Outcome::Finished)));
         }

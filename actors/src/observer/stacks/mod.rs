@@ -36,7 +36,7 @@ pub enum Cause {
 
 /// One worker's stacks. Frames are in order from the innermost.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "docs/monitoring.md describes the record")]
+#[allow(missing_docs, reason = "docs/reference/monitoring.md describes the record")]
 pub struct Stacks {
     pub node: Option<NodeId>,
     pub generation: Generation,

@@ -18,7 +18,7 @@ use job::{
     activity::{Activity, Phase},
     failure::FailureKind,
     message::Broken,
-    plan::{Plan, Restore, Shard, Stop},
+    plan::{Plan, Purpose, Restore, Shard, Stop},
     report::{Position, ResumeTiming, Sealed},
     spec::{JobSpec, SELF_MANAGED},
     storage::Retry,
@@ -76,6 +76,8 @@ struct Membership {
     timing: ResumeTiming,
     /// Where the seal restores from.
     restore: Option<Arc<Restore>>,
+    /// The ranks whose shards get a copy on the others, because they leave or cannot write.
+    leavers: Vec<u32>,
     /// When the interval that is being timed began.
     mark: Duration,
     /// It has computed a whole gradient, so its memory has reached its peak.
@@ -227,8 +229,8 @@ impl Protocol {
             }
             ToWorker::Plan(assignment) => self.on_plan(assignment),
             ToWorker::Seal { seal, leavers } => {
-                self.effects.extend(leavers.map(io::Effect::Leavers));
-                self.on_seal(*seal);
+                self.effects.extend(leavers.clone().map(io::Effect::Leavers));
+                self.on_seal(*seal, leavers.unwrap_or_default());
             }
             ToWorker::Hurry => {
                 if let Some(member) = &mut self.member {
@@ -297,7 +299,11 @@ impl Protocol {
                 self.held.prepared = true;
                 self.member.iter_mut().for_each(|member| member.has_prepared = true);
                 // ST-2: the vote depends on every rank, and only prepared ranks enter it.
-                let save_age = self.save_timer.age(self.writing, self.steps_to_save(), self.now);
+                let save_age = match self.is_leaver() {
+                    // STORE-4: a write that fails or hangs here must not decide when the others save.
+                    true => crate::clock::micros(self.save_timer.own_age(self.now)),
+                    false => self.save_timer.age(self.writing, self.steps_to_save(), self.now),
+                };
                 self.state = State::AwaitingLease(Operation::Vote(ballot, save_age));
             }
             (Operation::Prepare, Output::Done) => self.stop_early(),
@@ -310,7 +316,7 @@ impl Protocol {
                 self.held.apply(applied.step, verdict);
                 self.on_applied(&applied, communication);
             }
-            (Operation::CheckIntegrity, _) => self.state = State::AwaitingWriter(self.now),
+            (Operation::CheckIntegrity, _) => self.on_integrity_checked(),
             (Operation::Snapshot { .. }, _) => self.on_snapshot(),
             (Operation::Validate, Output::Validated(loss)) => {
                 if let Some(loss) = loss {
@@ -379,6 +385,10 @@ impl Protocol {
             self.abort("the lease has expired".into());
         }
         let replanned = self.unanswered.is_some();
+        let trains_next = self
+            .unanswered
+            .as_ref()
+            .is_some_and(|(plan, _)| plan.purpose == Purpose::Train && !plan.members.is_empty());
         let aborted = self.is_aborted();
         let hurried = self.member.as_ref().is_some_and(|member| member.hurried);
         match &self.state {
@@ -411,6 +421,8 @@ impl Protocol {
             State::AwaitingLease(_) if aborted => self.leave(),
             State::AwaitingWriter(since) if !self.writing && !hurried => self.snapshot(*since),
             State::AwaitingWriter(_) if aborted || hurried => self.leave(),
+            // STOP-3: training resumes without waiting for a slow save that it no longer needs.
+            State::AwaitingWriter(_) if trains_next && !self.trains() => self.leave(),
             State::Flushing if !self.writing => self.on_flushed(),
             // A write goes on in the background.
             State::Flushing
@@ -446,6 +458,7 @@ impl Protocol {
             rank,
             timing: ResumeTiming { generation, ..ResumeTiming::default() },
             restore: None,
+            leavers: Vec::new(),
             mark: self.now,
             has_prepared: false,
             has_stepped: false,
@@ -490,6 +503,14 @@ impl Protocol {
 
     fn place(&self) -> Option<(Generation, u32)> {
         self.member.as_ref().map(|member| (member.plan.generation, member.rank))
+    }
+
+    fn trains(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.plan.purpose == Purpose::Train)
+    }
+
+    fn is_leaver(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.leavers.contains(&member.rank))
     }
 
     fn is_aborted(&self) -> bool {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use job::{
     Step,
-    plan::{Purpose, Restore, Seal},
+    plan::{Purpose, Restore, Seal, Shard},
     unstable::FromWorker,
 };
 
@@ -12,12 +12,13 @@ use super::{Operation, Protocol, save_timer::Kind};
 
 impl Protocol {
     /// Ranks connect only now: one of them may have taken minutes to stop for the plan.
-    pub(super) fn on_seal(&mut self, seal: Seal) {
+    pub(super) fn on_seal(&mut self, seal: Seal, leavers: Vec<u32>) {
         let (Some(member), Some(settings)) = (&mut self.member, self.settings) else { return };
         if member.plan.generation != seal.generation || member.restore.is_some() {
             return;
         }
         member.restore = Some(Arc::new(seal.restore));
+        member.leavers = leavers;
         member.mark = self.now;
         let (plan, rank) = (Arc::clone(&member.plan), member.rank);
         self.run(Operation::Connect { plan, rank, timeout: settings.connect });
@@ -42,8 +43,8 @@ impl Protocol {
         self.run(Operation::Enter { plan, rank, discard });
     }
 
-    /// If every rank already holds its shard, a save needs no backend, which may take minutes
-    /// to start.
+    /// If every rank already holds its shard and none hands over, a save needs no backend, which
+    /// may take minutes to start.
     pub(super) fn on_entered(&mut self) {
         let Some(member) = &self.member else { return };
         let plan = &member.plan;
@@ -57,7 +58,8 @@ impl Protocol {
                 let Some(shares) = &plan.shares else { return };
                 let mesh = self.spec.parallel.of(self.spec.sharding, plan.width(), shares);
                 let in_place = receivers.is_empty() && mesh.shard(member.rank) == self.held.shard;
-                self.proceed(Operation::Agree(in_place));
+                let hands_over = !member.leavers.is_empty() && self.held.shard != Shard::WHOLE;
+                self.proceed(Operation::Agree(in_place && !hands_over));
             }
             // Nothing is newer than the last checkpoint.
             (Purpose::SaveAndStop, _) => self.leave(),

@@ -120,7 +120,7 @@ impl SaveTimer {
         }
     }
 
-    fn own_age(&self, now: Duration) -> Duration {
+    pub(super) fn own_age(&self, now: Duration) -> Duration {
         self.last.map_or(Duration::ZERO, |(age, at)| age + now.saturating_sub(at))
     }
 

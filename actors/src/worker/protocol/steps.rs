@@ -98,13 +98,25 @@ impl Protocol {
         self.save_kind = kind;
         self.save_timer.on_pause(self.now);
         // SDC-1: a save before a departure has no time for a check, and may have no backend.
-        let trains =
-            self.member.as_ref().is_some_and(|member| member.plan.purpose == Purpose::Train);
         match self.spec.checkpoints {
-            true if trains => self.run(Operation::CheckIntegrity),
+            true if self.trains() => self.run(Operation::CheckIntegrity),
             true => self.state = State::AwaitingWriter(self.now),
             false => self.after_save(),
         }
+    }
+
+    /// STORE-4: the write of a rank that cannot write may never end. Training does not wait for it,
+    /// and neither does the end of a job that the writers have saved.
+    pub(super) fn on_integrity_checked(&mut self) {
+        let is_stuck = self.writing && !self.is_last_save();
+        if !self.is_leaver() || !(is_stuck || self.committed >= Some(self.held.step)) {
+            self.state = State::AwaitingWriter(self.now);
+            return;
+        }
+        // What follows must be the same as on the ranks that save.
+        self.member.iter_mut().for_each(|member| member.saved = Some(self.held.step));
+        self.save_timer.reset(self.now);
+        self.after_save();
     }
 
     pub(super) fn snapshot(&mut self, waiting_since: Duration) {

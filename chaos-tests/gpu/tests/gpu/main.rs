@@ -44,7 +44,7 @@ mod simulated {
     mod transfers;
 }
 
-/// The job of docs/spot.md on the real NCCL, through silent deaths, pauses and GPU errors.
+/// The job of docs/running/spot.md on the real NCCL, through silent deaths, pauses and GPU errors.
 mod spot {
     mod campaign;
     mod fleet;

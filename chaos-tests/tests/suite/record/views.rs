@@ -73,6 +73,7 @@ impl Machine {
     fn events(&self, fleet: &Fleet) -> Option<Value> {
         let text = self.stdout(fleet, "events");
         assert!(!text.contains("dp_replicate") && !text.contains(" saw: "), "{text}");
+        let text = self.stdout(fleet, "events --verbose");
         let rows = text.lines().filter(|line| line.starts_with(char::is_numeric));
         let rows = Vec::from_iter(rows.map(|row| Vec::from_iter(row.split_whitespace())));
         for row in &rows {

@@ -4,13 +4,14 @@
 use std::{
     io::{BufRead, BufReader, Write},
     net::TcpListener,
+    process::Stdio,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
     },
 };
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     commands::{Job, assert_says},
@@ -140,6 +141,40 @@ fn gcp_announces_host_maintenance_and_may_give_a_longer_notice() {
     assert_says(&job.exit(&["c"], 75), "(GCP: host maintenance): leaving within 60 s");
     mocks[1].preempted.store(true, SeqCst);
     assert_says(&job.exit(&["b"], 75), "(GCP: preempted): leaving within 150 s");
+}
+
+/// The job's condition and the nodes that it wants, by its record.
+fn recorded(job: &Job) -> Value {
+    let status = job.elastic("status --json --checkpoint-folder outputs/checkpoint").output();
+    let status: Value = serde_json::from_slice(&status.expect("a status").stdout).expect("JSON");
+    json!([status["job"]["condition"], status["capacity"]["wanted"]])
+}
+
+/// The flag is set just after a poll, so only a further look finds it before the job has stopped.
+#[test]
+fn stop_4_a_signal_that_comes_with_a_notice_is_a_preemption() {
+    for (launcher, has_notice) in [("--restart", true), ("--standalone 1", true), ("", false)] {
+        let mut job = Job::fake();
+        let (mock, flags) = MockMetadata::start("gcp");
+        let flags = format!("{NO_SAVES} {flags} --max-nodes 2 {launcher}");
+        let node = if launcher.contains("standalone") {
+            let mut command = job.elastic(&format!("run job.toml {flags}"));
+            command.env(chaos_tests::fake::PACE, job.path("pace")).stdout(Stdio::null());
+            job.spawn("n1", &mut command);
+            "n1"
+        } else {
+            job.start(&["a"], "a", &flags);
+            "a"
+        };
+        job.trains(&[node]);
+        let polls = mock.polls.load(SeqCst);
+        job.wait("a poll", |_| (mock.polls.load(SeqCst) > polls).then_some(()));
+        mock.preempted.store(has_notice, SeqCst);
+        job.terminate(node);
+        job.exit(&[node], if has_notice { 75 } else { 130 });
+        let expected = if has_notice { json!(["preempted", 2]) } else { json!(["stopped", 0]) };
+        assert_eq!(recorded(&job), expected, "{launcher}");
+    }
 }
 
 /// Gives notice as a step of 6 s begins. Returns how many more steps were completed and saved.

@@ -1,5 +1,5 @@
 //! ALERT-1: a job that does not train sends `stalled` on time, once and with a reason, and
-//! `resumed` follows. The limits are those of docs/monitoring.md.
+//! `resumed` follows. The limits are those of docs/reference/monitoring.md.
 //!
 //! Each node is judged by the steps that it can know of: one that is cut off cannot tell a job that
 //! trains from one that does not.

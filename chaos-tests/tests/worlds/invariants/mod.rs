@@ -4,6 +4,7 @@ mod alert_1;
 mod ckpt_1;
 mod cmd_1;
 mod data_1;
+mod excuses;
 mod gen_1;
 mod gen_2;
 mod gn_4;
@@ -15,33 +16,40 @@ mod live_3;
 mod live_4;
 mod newest;
 mod obs_1;
+mod obs_3;
 mod res_1;
 mod res_3;
+mod routes;
 mod step_1;
 mod stop_1;
 mod stop_2;
+mod stop_3;
 mod store_1;
 mod store_2;
 mod store_3;
+mod store_5;
+mod trained;
 mod val_1;
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
 
 use world::{
-    Micros, World,
+    Micros, Nodes, World,
     unstable::{Seen, prelude::*},
 };
 
 use crate::{chronicle::Chronicle, scripted::SECOND};
+pub(crate) use excuses::{Excuse, too_frequent};
 pub(crate) use gray_3::Loss;
+pub(crate) use routes::Limits;
 
 /// A promise, watched in a running world.
 pub(crate) trait Invariant {
-    /// Its label in docs/protocol.md.
+    /// Its label in docs/internals/protocol.md.
     fn label(&self) -> &'static str;
 
     /// Something happened; an error says how that breaks the promise.
@@ -55,6 +63,16 @@ pub(crate) trait Invariant {
     /// The job is finished.
     fn end(&mut self, _: &World, _: &Chronicle) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Whether the world has shown all that it can, so that its job need not finish.
+    fn is_settled(&self, _: &World) -> bool {
+        false
+    }
+
+    /// Why it has let the job lose steps.
+    fn excuses(&self) -> BTreeSet<Excuse> {
+        BTreeSet::new()
     }
 }
 
@@ -139,8 +157,16 @@ pub(crate) struct Orders {
     pub(crate) stop: Option<usize>,
     /// The end of the latest partition.
     pub(crate) cut_until: Micros,
+    /// The nodes that it has cut off, in a world with a single partition.
+    pub(crate) cut_off: Nodes,
     /// When each warned node got its notice, and its deadline.
     pub(crate) notices: BTreeMap<usize, (Micros, Micros)>,
+    /// The nodes whose storage hangs or is very slow.
+    pub(crate) stalled_storage: BTreeSet<usize>,
+    /// The world need not wait for any further fault or replacement.
+    pub(crate) is_complete: bool,
+    /// Nor need it wait for the next step, once the state is saved or lost.
+    pub(crate) ends_early: bool,
 }
 
 pub(crate) fn of_spot_fleet(orders: &Rc<RefCell<Orders>>) -> Vec<Box<dyn Invariant>> {
@@ -163,7 +189,22 @@ pub(crate) fn of_storage_views(
     all.push(Box::<gen_2::NoFork>::default());
     all.push(Box::new(store_2::WritersSave::new(orders, bound, latency > 0, save_every)));
     all.push(Box::new(store_3::NoOlderGroupTakesOver::new(4 * SECOND + 10 * latency)));
+    all.push(Box::new(store_5::NoIdleGroupDisplacesState::new(orders, bound)));
     all.push(Box::new(res_3::NoWaitInVain::new(orders, bound)));
+    all
+}
+
+/// For a fleet whose state has a size. `label` names the guarantee that a needless loss breaks.
+pub(crate) fn of_sized_fleet(
+    label: &'static str,
+    orders: &Rc<RefCell<Orders>>,
+    limits: Limits,
+) -> Vec<Box<dyn Invariant>> {
+    let bound = 10 * SECOND + 40 * limits.latency;
+    let mut all = safety();
+    all.push(Box::new(stop_3::NoStepIsLostInVain::new(label, orders, limits)));
+    all.push(Box::new(store_5::NoIdleGroupDisplacesState::new(orders, bound)));
+    all.push(Box::<obs_3::LossesAreReported>::default());
     all
 }
 

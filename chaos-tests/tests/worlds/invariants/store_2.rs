@@ -3,22 +3,20 @@
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
-use job::{NodeId, unstable::Event};
+use job::unstable::Event;
 use world::{
     Micros, Worker, World,
     unstable::{Seen, prelude::*},
 };
 
 use super::{
-    Invariant, Orders,
+    Excuse, Invariant, Orders,
     newest::{Newest, lives},
 };
 use crate::{chronicle::Chronicle, scripted::SECOND};
 
 /// A node may leave because it counts on one whose loss is too recent to be known.
 const UNNOTICED: Micros = 3 * SECOND;
-/// The requests that claim an era, on the slowest bucket.
-const SLOW_CLAIM: Micros = 10 * SECOND;
 
 pub(super) struct WritersSave {
     orders: Rc<RefCell<Orders>>,
@@ -34,23 +32,13 @@ pub(super) struct WritersSave {
     due: Option<Micros>,
     /// The latest time at which each node could write, or was no member.
     could_write: Vec<Micros>,
-    /// The number of workers that had been started when the job was last restarted from outside.
-    replaced_workers: usize,
-    /// The nodes that were evicted during a partition, since the newest seal. They cannot know
-    /// whether the others have trained on.
-    cut_off: BTreeSet<NodeId>,
+    /// A partition has begun, and no step or restore has followed its end.
+    was_cut: bool,
     /// When a machine was last taken at the end of its notice.
     reclaimed: Micros,
-    /// The nodes that have ever had the job's folder.
-    had_folder: BTreeSet<usize>,
-    /// One of them has lost it, which has turned recovery from quorum loss off.
-    is_recovery_off: bool,
-    /// The latest time at which no step was unsaved.
-    all_saved: Micros,
-    /// The newest era is that of a late claim, and has made no step.
-    has_late_claim: bool,
     /// The messages of all `node_excluded` alerts.
     alerts: String,
+    excuses: BTreeSet<Excuse>,
 }
 
 impl WritersSave {
@@ -69,14 +57,10 @@ impl WritersSave {
             unable: 0,
             due: None,
             could_write: Vec::new(),
-            replaced_workers: 0,
-            cut_off: BTreeSet::new(),
+            was_cut: false,
             reclaimed: 0,
-            had_folder: BTreeSet::new(),
-            is_recovery_off: false,
-            all_saved: 0,
-            has_late_claim: false,
             alerts: String::new(),
+            excuses: BTreeSet::new(),
         }
     }
 
@@ -96,13 +80,46 @@ impl WritersSave {
         world.now().saturating_sub(self.unable.max(orders.death).max(orders.cut_until))
     }
 
-    /// Whether an era that begins now was being claimed when a partition healed. Only the steps since
-    /// then are lost.
-    fn is_late_claim(&self, world: &World) -> bool {
-        let healed = self.orders.borrow().cut_until;
-        healed > 0
-            && self.all_saved >= healed
-            && (healed..healed + SLOW_CLAIM).contains(&world.now())
+    /// Checks that the newest state outlives a worker, unless a fault has killed it without warning.
+    fn check_exit(&mut self, world: &World, worker: &Worker, how: &str) -> Result<(), String> {
+        let now = world.now();
+        let notice = self.orders.borrow().notices.get(&worker.node).copied();
+        let expired = notice.filter(|(_, deadline)| now >= *deadline);
+        // Machines that are taken with the same notice do not disturb each other.
+        let overlaps = notice
+            .is_some_and(|(given, deadline)| (given..deadline - SECOND).contains(&self.reclaimed));
+        if expired.is_some() && !overlaps {
+            self.reclaimed = now;
+        }
+        // For so long, the job must have been able to save.
+        let needed = match expired {
+            _ if !worker.is_faulty() => UNNOTICED,
+            Some((given, deadline)) => deadline - given - SECOND,
+            None => return Ok(()),
+        };
+        let lived = |other: &Worker| lives(other) || std::ptr::eq(other, worker);
+        let newest = &self.newest;
+        if newest.is_saved(world)
+            || !newest.is_known_to(world, lived)
+            || newest.is_held_by(world, lives)
+        {
+            return Ok(());
+        }
+        let excuse = if world.is_outdated(worker.node) {
+            Excuse::Reconfigured
+        } else if now - self.unable < needed {
+            Excuse::NoWriter
+        } else if self.able_for(world) < needed {
+            Excuse::RecentFault
+        } else if notice.is_some() && self.was_cut {
+            Excuse::CutOff
+        } else if overlaps {
+            Excuse::OverlappingNotices
+        } else {
+            return Err(format!("a worker {how}, and step {} is lost with it", newest.committed));
+        };
+        self.excuses.insert(excuse);
+        Ok(())
     }
 
     /// Checks the nodes that have been unable to write for long.
@@ -125,8 +142,7 @@ impl WritersSave {
                 continue;
             }
             let name = world.name(node);
-            let plan = world.state().and_then(|job| job.plan.as_ref());
-            if plan.is_some_and(|plan| plan.members.iter().any(|rank| rank.worker.node == *name)) {
+            if ranks_of(world, node) > 0 && !is_partner_of_lone_writer(world, node) {
                 return Err(format!("node {name} cannot write, and still has a rank"));
             }
             if !self.alerts.contains(&format!("node {name} "))
@@ -137,6 +153,19 @@ impl WritersSave {
         }
         Ok(())
     }
+}
+
+fn ranks_of(world: &World, node: usize) -> usize {
+    let plan = world.state().and_then(|job| job.plan.as_ref());
+    let ranks = plan.into_iter().flat_map(|plan| &plan.members);
+    ranks.filter(|rank| rank.worker.node == *world.name(node)).count()
+}
+
+/// STORE-4: one node that cannot write may train beside the only other node of the mesh.
+fn is_partner_of_lone_writer(world: &World, node: usize) -> bool {
+    let is_other = |other: &usize| *other != node && is_member(world, *other);
+    let trains = |other: &usize| ranks_of(world, *other) > 0;
+    (0..world.nodes()).filter(is_other).filter(trains).count() == 1
 }
 
 /// Whether a node is a member of the newest era.
@@ -151,7 +180,6 @@ impl Invariant for WritersSave {
     }
 
     fn see(&mut self, world: &World, chronicle: &Chronicle, seen: &Seen) -> Result<(), String> {
-        let newest = &self.newest;
         match seen {
             Seen::Fact { event: Event::JobFailed { why, .. }, .. } => {
                 return Err(format!("the job fails: {why}"));
@@ -159,65 +187,13 @@ impl Invariant for WritersSave {
             Seen::Fact { event: Event::JobStopped { .. }, .. } => {
                 self.orders.borrow_mut().stop = None;
             }
-            Seen::Fact { event: Event::NodeEvicted { node, .. }, .. }
-                if world.now() < self.orders.borrow().cut_until =>
-            {
-                self.cut_off.insert(node.clone());
-            }
-            Seen::Fact { event: Event::Sealed { .. }, .. } => self.cut_off.clear(),
-            Seen::Fact { event: Event::ReformingSet(reforming), .. } => {
-                let mut members = (0..world.nodes()).filter(|node| is_member(world, *node));
-                self.is_recovery_off =
-                    !reforming.automatic && members.all(|node| self.had_folder.contains(&node));
-            }
+            Seen::Began { .. } | Seen::Applied { .. } => self.was_cut = false,
             Seen::AgentExited { node, .. } => {
                 self.orders.borrow_mut().notices.remove(node);
             }
             Seen::Announced { event: "node_excluded", message } => self.alerts += message,
-            Seen::EraBegun { .. } if self.is_late_claim(world) => self.has_late_claim = true,
-            Seen::Applied { at, .. } if Some(at.era) == world.state().map(|job| job.era) => {
-                self.has_late_claim = false;
-            }
-            Seen::WorkerExited { .. } if self.has_late_claim => {}
-            // A node that starts while the job can show no sign of life restarts it (LG-3).
-            Seen::EraBegun { node, .. }
-                if self.able_for(world) < self.bound || self.is_recovery_off =>
-            {
-                let has_worker = |worker: &Worker| worker.node == *node && lives(worker);
-                if !world.workers().iter().any(has_worker) {
-                    self.replaced_workers = world.workers().len();
-                }
-            }
-            Seen::WorkerExited { worker, .. } if *worker < self.replaced_workers => {}
             Seen::WorkerExited { worker, how } => {
-                let worker = world.worker(*worker);
-                let lived = |other: &Worker| lives(other) || std::ptr::eq(other, worker);
-                let notice = self.orders.borrow().notices.get(&worker.node).copied();
-                // A notice that has run out must have been enough.
-                let needed = match notice {
-                    // The job has been restarted with other keys.
-                    _ if world.is_outdated(worker.node) => Micros::MAX,
-                    Some(_) if self.cut_off.contains(world.name(worker.node)) => Micros::MAX,
-                    _ if !worker.is_faulty() => UNNOTICED,
-                    Some((given, deadline)) if world.now() >= deadline => deadline - given - SECOND,
-                    _ => Micros::MAX,
-                };
-                // That was a failure too, unless this machine is taken with the same notice.
-                let was_disturbed = notice.is_some_and(|(given, deadline)| {
-                    (given..deadline - SECOND).contains(&self.reclaimed)
-                });
-                if notice.is_some_and(|(_, deadline)| world.now() >= deadline) && !was_disturbed {
-                    self.reclaimed = world.now();
-                }
-                if self.able_for(world) >= needed
-                    && !was_disturbed
-                    && !newest.is_saved(world)
-                    && newest.is_known_to(world, lived)
-                    && !newest.is_held_by(world, lives)
-                {
-                    let step = newest.committed;
-                    return Err(format!("a worker {how}, and step {step} is lost with it"));
-                }
+                self.check_exit(world, world.worker(*worker), how)?;
             }
             _ => {}
         }
@@ -227,10 +203,7 @@ impl Invariant for WritersSave {
 
     fn watch(&mut self, world: &World) -> Result<(), String> {
         let now = world.now();
-        self.had_folder.extend((0..world.nodes()).filter(|node| world.can_write(*node)));
-        if self.newest.is_saved(world) {
-            self.all_saved = now;
-        }
+        self.was_cut |= now < self.orders.borrow().cut_until;
         if !self.is_able(world) {
             self.unable = now;
         }
@@ -254,5 +227,9 @@ impl Invariant for WritersSave {
             return Err(format!("the checkpoint of step {next} is overdue"));
         }
         self.check_standbys(world)
+    }
+
+    fn excuses(&self) -> BTreeSet<Excuse> {
+        self.excuses.clone()
     }
 }

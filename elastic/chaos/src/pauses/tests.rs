@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::*;
-use Verdict::{Fail, Pass};
+use Verdict::{Fail, Pass, Skipped};
 
 const SECOND: u64 = 1_000_000;
 
@@ -76,13 +76,17 @@ fn live_4_a_needless_wait_fails_the_verdict() {
 
 #[test]
 fn waits_for_state_nodes_and_the_end_of_a_fault_do_not_count() {
-    check(Case { tier: "checkpoint", ..SLOW }, Pass);
     check(Case { empty_plan: Some(104), era: 1, ..SLOW }, Pass);
     check(Case { arrival: Some(160), ..SLOW }, Pass);
     check(Case { fault: "kill-node", fault_ends: 160, ..SLOW }, Pass);
     check(Case { fault: "network-down", fault_ends: 150, era: 1, ..SLOW }, Pass);
     check(Case { fault: "starve", fault_ends: 0, ..SLOW }, Pass);
-    check(Case { fault: "disk-full", fault_ends: 130, ..SLOW }, Pass);
+}
+
+#[test]
+fn a_run_without_a_measured_pause_does_not_pass() {
+    check(Case { tier: "checkpoint", ..SLOW }, Skipped);
+    check(Case { fault: "disk-full", fault_ends: 130, ..SLOW }, Skipped);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use crate::{
     plan::{Plan, Seal, Timestamp},
     reforming::Reforming,
     report::{Digests, FinalReport, ResumeTiming},
-    unstable::{Command, Event, JobState, NewPlan, PlanCause},
+    unstable::{Command, Event, Inheritance, JobState, NewPlan, PlanCause},
 };
 
 /// The encoding of a [`Command`], by variant index: append variants, and change none.
@@ -136,6 +136,7 @@ pub enum Stored {
         incarnation: Incarnation,
         at: Timestamp,
     },
+    Adopt(Inheritance),
 }
 
 /// A command with a field that [`Stored`] lacks, and the first command that was added.
@@ -159,7 +160,7 @@ macro_rules! map_command {
             Retire { step }, Distrust { step, why }, StopJob { at }, Stopped { at }, Start { at },
             Finish { report, at }, LossRise(rise), RecordChecksums(checksums),
             ChangeHost(node, change), RecordLastStep(last), RecordWorkerError(failure),
-            SetNonWriters(nodes), RecordPreemption { node, incarnation, at },
+            SetNonWriters(nodes), RecordPreemption { node, incarnation, at }, Adopt(offer),
         ] $($arms)*)
     };
 }

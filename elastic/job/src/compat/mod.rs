@@ -16,12 +16,14 @@ pub mod legacy;
 pub(crate) mod log;
 pub mod message;
 pub(crate) mod planner;
+mod pulse;
 mod readmission;
 pub(crate) mod reasons;
 pub(crate) mod state;
 mod state_ext;
 #[cfg(test)]
 mod tests;
+pub mod witness;
 
 use std::time::Duration;
 

@@ -55,6 +55,8 @@ pub struct StateExt {
     pub(super) evicted_leavers: BTreeSet<Incarnation>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) left_out: Vec<WorkerRef>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) idle_seals: Vec<crate::state::ChainLink>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) origin: Option<Origin>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -128,7 +130,7 @@ conversions! {
     ext: [
         failure, all_left, saved, recovery, leavers, rise, checksums, hosts, worker_errors, excused,
         evicted_leavers, left_out, origin, shards, plan_cause, layout_changes, sealed_mesh,
-        sealed_to_save, non_writers, overview, storage_error, standbys,
+        sealed_to_save, idle_seals, non_writers, overview, storage_error, standbys,
     ],
 }
 

@@ -87,6 +87,15 @@ pub(crate) struct Totals {
     /// The first node that was admitted after that stop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restarted_by: Option<(Era, Incarnation)>,
+    /// The job has paused because of a preemption, and has taken no step since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) awaits_replacements: bool,
+    /// Steps may have followed the newest seal that the job knows.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) may_have_trained: bool,
+    /// See [`Pause::steps_redone_is_lower_bound`]. This is the value of the open incident.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) steps_redone_is_lower_bound: bool,
 }
 
 /// How many incidents of the job had begun and ended by the end of an era.
@@ -130,6 +139,8 @@ impl JobState {
         let incidents = &mut self.incidents;
         let last = incidents.last_step();
         incidents.observe(last);
+        // The history of a job that has not ended may lack its last seals.
+        incidents.totals.may_have_trained |= incidents.doing != Doing::Ended;
         let reached = last.map_or(committed, |last| last.step.max(committed));
         let cause = match incidents.doing {
             Doing::Training => Some(cause),

@@ -17,6 +17,10 @@ pub struct Pause {
     /// Set if the job was stopped during it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop: Option<StopCause>,
+    /// The job cannot know how far it had come, so more than [`Incident::steps_redone`] steps may
+    /// be lost, even if that is zero (OBS-3).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub steps_redone_is_lower_bound: bool,
 }
 
 impl Pause {
@@ -42,7 +46,8 @@ impl Pause {
             restore: restoring - rebuild,
             ..Accounting::default()
         };
-        Self { phases, stop: None }
+        let steps_redone_is_lower_bound = incident.failure && incident.tier != "live";
+        Self { phases, stop: None, steps_redone_is_lower_bound }
     }
 }
 
@@ -92,6 +97,7 @@ impl Timeline {
             stopped: since(|time| time.stopped),
             ..Accounting::default()
         };
-        Some(Pause { phases, stop: self.totals.stop })
+        let steps_redone_is_lower_bound = self.totals.steps_redone_is_lower_bound;
+        Some(Pause { phases, stop: self.totals.stop, steps_redone_is_lower_bound })
     }
 }

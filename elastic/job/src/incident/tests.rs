@@ -222,6 +222,66 @@ fn obs_1_a_restart_is_an_incident_after_a_failure_and_not_after_the_end() {
     );
 }
 
+fn lower_bounds(state: &JobState) -> Vec<bool> {
+    let pauses = Timeline::of(&state.incidents).with_pauses();
+    pauses.map(|(_, pause)| pause.steps_redone_is_lower_bound).collect()
+}
+
+/// A seal of step 40 whose rank does not hold that state.
+fn seal_without_holder(state: &JobState) -> Command {
+    let restore =
+        Restore::Live { step: Step(40), sources: Vec::new(), receivers: vec![0], verdict: None };
+    let generation = state.generation();
+    Command::Seal(Seal { generation, restore, reason: String::new(), at: Timestamp(6_000) })
+}
+
+#[test]
+fn obs_3_only_a_rank_that_kept_its_state_knows_that_no_step_was_lost() {
+    let mut state = trained();
+    for has_holder in [true, false, true] {
+        state.apply(plan(&state, false, true, 40, [6_000; 3]));
+        state.apply(if has_holder { seal(&state, 40, 6_000) } else { seal_without_holder(&state) });
+        // A second seal of the same incident learns nothing about the steps before the first.
+        state.apply(plan(&state, false, true, 40, [6_000; 3]));
+        state.apply(seal(&state, 40, 6_000));
+        state.apply(resume(&state, 40, 6_000, [0; 4]));
+    }
+    assert_eq!(lower_bounds(&state), [false, true, false]);
+}
+
+#[test]
+fn obs_3_a_restart_knows_the_last_step_only_after_a_recorded_stop() {
+    assert_eq!(lower_bounds(&restarted(&trained())), [true]);
+    let mut state = trained();
+    let at = Timestamp(6_000);
+    state.apply(Command::StopJob { at });
+    let Command::Plan(save) = plan(&state, false, false, 30, [6_000; 3]) else { unreachable!() };
+    state.apply(Command::Plan(Plan { purpose: Purpose::SaveAndStop, ..save }));
+    state.apply(seal(&state, 30, 6_000));
+    assert_eq!(lower_bounds(&restarted(&state)), [true]);
+    state.apply(Command::Stopped { at });
+    assert_eq!(lower_bounds(&restarted(&state)), [false]);
+}
+
+#[test]
+fn obs_3_a_new_era_does_not_know_the_steps_of_ranks_that_it_misses() {
+    for (misses_rank, is_behind) in [(false, false), (true, false), (false, true)] {
+        let mut old = JobState { era: Era(0), ..trained() };
+        let node = NodeId::new("n2").expect("a good name");
+        let absent = WorkerRef { node, incarnation: Incarnation(0), worker: WorkerId(1) };
+        old.sealed_members.extend(misses_rank.then_some(absent));
+        let mut old = old.to_live();
+        old.origin = Some(crate::era::Origin { is_behind, ..Default::default() });
+        let mut state = job();
+        crate::reforming::inherit_history(&mut state, &old.to_released());
+        state.apply(plan(&state, false, true, 40, [9_000; 3]));
+        state.apply(seal(&state, 40, 9_000));
+        state.apply(resume(&state, 41, 9_100, [0; 4]));
+        assert_eq!(state.incidents()[0].steps_redone, 0);
+        assert_eq!(lower_bounds(&state), [misses_rank || is_behind]);
+    }
+}
+
 #[test]
 fn obs_1_the_time_in_which_all_nodes_were_down_is_not_productive() {
     let mut state = trained();

@@ -1,6 +1,6 @@
 //! The fold that turns plans, seals and steps into incidents and wall time.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -148,12 +148,18 @@ impl Timeline {
         }
         if self.doing != Doing::Startup || !plan.members.is_empty() {
             let at = self.until();
+            // As when a drain overtakes a join before the first step with the joiner.
+            let overtakes = matches!(self.doing, Doing::Stopping | Doing::Restoring)
+                && !mesh.is_empty()
+                && !BTreeSet::from_iter(&self.mesh).is_subset(&BTreeSet::from_iter(&mesh));
             if let Some(open) = self.open_incident() {
                 open.to = plan.generation;
                 open.planned = at;
                 open.mesh_after.clone_from(&mesh);
                 if plan.failure {
                     open.fail(&plan.reason);
+                } else if overtakes && !open.failure {
+                    crate::compat::reasons::append_cause(&mut open.cause, &plan.reason);
                 }
             }
             if self.doing != Doing::Startup {
@@ -221,6 +227,8 @@ impl Timeline {
             self.close_pause(0);
         }
         self.doing = Doing::Training;
+        self.totals.awaits_replacements = false;
+        self.totals.steps_redone_is_lower_bound = false;
         if let Some(open) = self.open_incident() {
             open.to = generation;
             open.resumed = Some(at);

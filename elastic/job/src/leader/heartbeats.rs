@@ -6,6 +6,7 @@ use super::{Beat, Moment, live::Leader, news::News};
 use crate::{
     Generation, Step, WorkerId,
     access::Probes,
+    deadlines::PlannerDeadline,
     failure::FailureKind,
     planner::{
         Limits,
@@ -91,6 +92,9 @@ impl Leader {
             sent_micros: heartbeat.sent_micros,
         };
         let probes = self.follow_probes(&heartbeat, arrival);
+        let failures = heartbeat.health.iter().filter_map(|(_, health)| health.corruption.as_ref());
+        let failed = failures.map(|found| (found.token.era, found.token.generation)).max();
+        self.view.failed_check = self.view.failed_check.max(failed);
         let mut heard = Heard::new(heartbeat, arrival.at.now);
         heard.indexes = indexes;
         heard.deaf_at = deaf_at;
@@ -205,7 +209,7 @@ impl Leader {
         let ages = heartbeat.access.as_ref()?;
         let before = self.view.heard.get(&heartbeat.report.node);
         let before = before.and_then(|before| before.probes.as_ref());
-        let margin = arrival.limits.seal / 2;
+        let margin = PlannerDeadline::ProbeReport.of(&arrival.limits);
         Some(Probes::new(ages, before, &mut self.view.latest_probe_success, margin, arrival.at.now))
     }
 }

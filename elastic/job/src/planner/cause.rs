@@ -64,6 +64,7 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     broken_collective,
     // Changes that do not wait for the plan to be sealed.
     holders_came_back,
+    evacuation,
     members_cannot_write,
     incomplete_save,
     save_instead_of_resharding,
@@ -126,7 +127,7 @@ fn failed_integrity_check(&Situation { state, view, .. }: &Situation) -> Option<
 
 fn lost_members(&Situation { state, view, limits, plan, next, .. }: &Situation) -> Option<Cause> {
     let members = plan.members.iter();
-    let lost: Vec<&Member> =
+    let mut lost: Vec<&Member> =
         members.filter(|rank| !is_working(state, view, &rank.worker)).collect();
     if lost.is_empty() {
         return None;
@@ -141,9 +142,11 @@ fn lost_members(&Situation { state, view, limits, plan, next, .. }: &Situation) 
     let suspected = lost.iter().all(|member| absence::is_suspected(state, view, &member.worker));
     let only_joiners = only_joiners(state, plan, &lost);
     let stop = if only_joiners { Stop::AtStepBoundary } else { Stop::Now };
-    let lost = first_of(&lost, "; ", |member| {
-        why_lost(state, view, &member.worker) + &stage_of(state, plan, member)
-    });
+    // The workers of a lost node share one reason.
+    lost.sort_by_key(|member| &member.worker.node);
+    let why = |member: &Member| why_lost(state, view, &member.worker);
+    let groups = Vec::from_iter(lost.chunk_by(|a, b| why(a) == why(b)));
+    let lost = first_of(&groups, "; ", |group| why(group[0]) + &stages_of(state, plan, group));
     Some(Cause::Plan(Because { stop, suspected, ..Because::failure(format!("lost {lost}")) }))
 }
 
@@ -225,6 +228,15 @@ fn holders_came_back(&Situation { state, view, next, .. }: &Situation) -> Option
     (next.enough && !back.is_empty()).then(|| now(node_names(back) + " came back"))
 }
 
+/// STOP-3: the ranks have begun to write their snapshots, and hand over meanwhile.
+fn evacuation(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, plan, next, .. } = situation;
+    next.evacuates.then(|| match handover::have_all_restored(state, view, plan) {
+        true => after_step(situation.before_leaving("handing over")),
+        false => Cause::None,
+    })
+}
+
 /// STORE-2: members that cannot write stand by, once the others hold their shards.
 fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
@@ -245,7 +257,8 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
         return None;
     }
     let names = first_of(&nodes, ", ", ToString::to_string);
-    if writers::non_writers(state, &next.ranks).is_empty() {
+    let remaining = writers::non_writers(state, &next.ranks).len();
+    if remaining == 0 || (has_handed_over && next.can_train() && remaining < nodes.len()) {
         // A node that cannot read the checkpoint would never reach a step boundary.
         let stop = if writers::is_loading(state, view) { Stop::Now } else { Stop::AtStepBoundary };
         return Some(Cause::Plan(Because::change(
@@ -277,7 +290,9 @@ fn save_instead_of_resharding(
 ) -> Option<Cause> {
     let saves = (plan.purpose, next.purpose) == (Purpose::Train, Purpose::SaveAndStop)
         && outgoing(state, view).is_some()
-        && (state.phase == Phase::Stopping || !can_train(state, view, &wanted(state, view)));
+        && (state.phase == Phase::Stopping
+            || (handover::has_notice(state, &plan.members) && !state.sealed_to_save)
+            || !can_train(state, view, &wanted(state, view)));
     saves.then(|| after_step("saving instead of resharding"))
 }
 
@@ -298,9 +313,12 @@ fn enough_nodes_during_save(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
     let resumes = situation.save == Some(Save::Pending)
         && next.can_train()
-        && !state.live_nodes().any(|(name, _)| is_leaving(state, name))
+        && !next.ranks.iter().any(|member| is_leaving(state, &member.worker.node))
         && handover::hold_every_shard(state, view, plan, &next.ranks);
-    resumes.then(|| after_step("enough nodes are ready"))
+    resumes.then(|| match situation.leaving.is_empty() {
+        true => after_step("enough nodes are ready"),
+        false => after_step(situation.who_leaves()),
+    })
 }
 
 fn step_restarts_sooner(situation: &Situation) -> Option<Cause> {
@@ -379,8 +397,8 @@ fn joiners(situation: &Situation) -> Option<Cause> {
         return Some(Cause::Settling);
     }
     grows(state, view, plan, &next.ranks, joiners.len()).then(|| {
-        let verb = if joiners.len() == 1 { " joins" } else { " join" };
-        after_step(first_of(&joiners, ", ", node_name) + verb)
+        let is_one = joiners.iter().all(|member| member.worker.node == joiners[0].worker.node);
+        after_step(node_names(joiners) + if is_one { " joins" } else { " join" })
     })
 }
 
@@ -421,14 +439,11 @@ fn stop_reason(state: &JobState) -> &'static str {
     state.stop_cause().unwrap_or(StopCause::Request).reason()
 }
 
-fn node_name(member: &&Member) -> String {
-    member.worker.node.to_string()
-}
-
 /// Names each node of these members once.
-fn node_names(mut members: Vec<&Member>) -> String {
+pub(super) fn node_names(mut members: Vec<&Member>) -> String {
+    members.sort_by_key(|member| &member.worker.node);
     members.dedup_by_key(|member| &member.worker.node);
-    first_of(&members, ", ", node_name)
+    first_of(&members, ", ", |member| member.worker.node.to_string())
 }
 
 /// GN-6: whether the mesh that still trains has lost nobody, so that it need not abort its step.
@@ -460,12 +475,15 @@ fn is_working(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
     }
 }
 
-fn stage_of(state: &JobState, plan: &Plan, member: &Member) -> String {
+fn stages_of(state: &JobState, plan: &Plan, members: &[&Member]) -> String {
     let mesh = state.mesh();
-    let rank = plan.members.iter().position(|other| other == member).filter(|_| mesh.stages > 1);
-    rank.map_or_else(String::new, |rank| {
-        format!(" in pipeline stage {}", mesh.place(rank as u32).stage)
-    })
+    let ranks = (0..).zip(&plan.members).filter(|(_, it)| mesh.stages > 1 && members.contains(it));
+    let stages = BTreeSet::from_iter(ranks.map(|(rank, _)| mesh.place(rank).stage));
+    match &Vec::from_iter(stages)[..] {
+        [] => String::new(),
+        [stage] => format!(" in pipeline stage {stage}"),
+        stages => format!(" in pipeline stages {}", first_of(stages, ", ", ToString::to_string)),
+    }
 }
 
 fn why_lost(state: &JobState, view: &View, worker: &WorkerRef) -> String {

@@ -113,7 +113,12 @@ impl Pool {
 
     /// If some have to stay, one at a time makes room for a writer, to which they can hand over.
     fn exclude_non_writers(self, state: &JobState, view: &View) -> Self {
-        let found = non_writers(state, &self.workers);
+        let mut found = non_writers(state, &self.workers);
+        if found.is_empty() {
+            return self;
+        }
+        let partner = writers::partner(state, view, &self.workers);
+        found.retain(|exclusion| Some(&exclusion.node) != partner.as_ref());
         let mut pool = self.exclude(state, view, found.clone());
         for one in found {
             if !writers::has_writer(state, &pool.workers)

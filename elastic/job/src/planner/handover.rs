@@ -2,8 +2,8 @@
 //!
 //! A plan drops a leaving rank only if the other ranks hold every shard, peer copies included, and
 //! can train on. Otherwise the same ranks first form a generation that copies the missing shards to
-//! those that stay ([`JobState::leavers`]). If that cannot help, they save a checkpoint, which the
-//! next mesh restores.
+//! those that stay ([`JobState::leavers`]). If that cannot help, or a notice may not leave the time
+//! for it, they save a checkpoint, and hand over meanwhile (`evacuation`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +82,10 @@ pub(super) fn givers(state: &JobState, view: &View, heirs: &[Member]) -> Option<
         // A loss during the transfer may have left a shard only with a node that is planned out.
         false => report_every_shard(state, view, heirs),
     };
-    if is_safe {
+    let saves_first = state.spec.checkpoints
+        && has_notice(state, &plan.members)
+        && !report_every_shard(state, view, heirs);
+    if is_safe || saves_first {
         return None;
     }
     let givers = savers(state, view);
@@ -92,6 +95,11 @@ pub(super) fn givers(state: &JobState, view: &View, heirs: &[Member]) -> Option<
         && !givers.iter().all(leaves)
         && report_every_shard(state, view, &givers);
     (helps && !has_tried).then_some(givers)
+}
+
+/// Whether one of these ranks has had a preemption notice.
+pub(super) fn has_notice(state: &JobState, ranks: &[Member]) -> bool {
+    ranks.iter().any(|member| state.is_preempted(&member.worker.node))
 }
 
 /// Whether a generation that trains must give way to one of the `wanted` ranks, because it was
@@ -151,7 +159,7 @@ pub(super) fn restores_from_memory(state: &JobState) -> bool {
     state.seal.as_ref().is_some_and(|seal| matches!(seal.restore, Restore::Live { .. }))
 }
 
-fn has_new_leavers(state: &JobState, plan: &Plan) -> bool {
+pub(super) fn has_new_leavers(state: &JobState, plan: &Plan) -> bool {
     (0..).zip(&plan.members).any(|(rank, member)| {
         is_leaving(state, &member.worker.node) && state.leavers().binary_search(&rank).is_err()
     })
@@ -162,6 +170,14 @@ fn has_restored(state: &JobState, view: &View, plan: &Plan) -> bool {
     plan.members.iter().filter_map(|member| view.worker(state, &member.worker)).any(|report| {
         report.resumed.is_some_and(|timing| timing.generation == plan.generation)
             || report.progress.is_some_and(|progress| progress.generation == plan.generation)
+    })
+}
+
+/// Whether all ranks have restored, and so have reported the shards that they hold now.
+pub(super) fn have_all_restored(state: &JobState, view: &View, plan: &Plan) -> bool {
+    plan.members.iter().all(|member| {
+        let timing = view.worker(state, &member.worker).and_then(|report| report.resumed);
+        timing.is_some_and(|timing| timing.generation == plan.generation)
     })
 }
 
@@ -239,7 +255,10 @@ pub(super) fn hold_every_shard(
     };
     let mesh = state.mesh();
     let health = staying.clone().filter_map(|(_, member)| view.health(state, &member.worker));
-    let protecting = health.filter(|health| health.tolerance_in(plan.generation).is_some());
+    // A generation that only saves makes no step, so the copies that it has kept are current.
+    let only_saves = plan.purpose == Purpose::SaveAndStop && have_all_restored(state, view, plan);
+    let protecting =
+        health.filter(|health| only_saves || health.tolerance_in(plan.generation).is_some());
     let copies = protecting.flat_map(|health| health.shards.iter().copied());
     old_layout && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
 }

@@ -2,14 +2,12 @@
 //! nodes (STOP-2).
 
 use crate::{
+    deadlines::PlannerDeadline,
     mesh::Mesh,
     planner::{Limits, layout, mesh, sealing, view::View},
     report::WorkerState,
     unstable::JobState,
 };
-
-/// Seal timeouts after which a waiting job saves. A crashed worker is often back sooner.
-const SAVE_AFTER: u32 = 4;
 
 /// Whether the survivors that started this era are still entering it. A plan without them would
 /// cost a second mesh change.
@@ -20,7 +18,7 @@ pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bo
         state.nodes.contains_key(name)
             && view.heard.get(name).is_some_and(|heard| !heard.workers().iter().any(rejoins))
     };
-    view.now.saturating_sub(view.leader_since) < limits.seal * 2
+    view.now.saturating_sub(view.leader_since) < PlannerDeadline::Gather.of(limits)
         && !origin.members.iter().all(has_entered)
 }
 
@@ -33,7 +31,7 @@ pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool 
     let before = state.origin.as_ref().map(|origin| origin.waited).unwrap_or_default();
     let waited = before + view.now.saturating_sub(view.planned_since);
     // Any other empty plan follows a save, which is repeated if it has failed.
-    let delay = if plan.failure { limits.seal * SAVE_AFTER } else { limits.step };
+    let delay = if plan.failure { PlannerDeadline::SaveWhileIdle.of(limits) } else { limits.step };
     if waited < delay || !mesh::can_save(state, view) {
         return false;
     }

@@ -10,7 +10,8 @@ use crate::{
     planner::{
         Limits, absence,
         exclusion::{self, Exclusion, Reason},
-        handover, idle,
+        handover::{self, Save},
+        idle,
         mesh::workers_of_plan,
         view::{Heard, View},
     },
@@ -113,10 +114,15 @@ fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
 
 /// A leaving node has left once a sealed (or an empty) plan goes without it.
 fn has_left(state: &JobState, view: &View, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
+    // STOP-3: a newcomer has taken its place, but the first save may yet be the one that arrives.
+    let may_still_write = || {
+        handover::save(state, view) == Some(Save::Pending)
+            && state.holders().any(|holder| holder.node == *name)
+    };
     match &state.plan {
         None => true,
         Some(plan) if plan.members.is_empty() => !handover::holds_unsaved(state, view, name),
-        Some(_) => state.is_sealed() && !training.contains(name),
+        Some(_) => state.is_sealed() && !training.contains(name) && !may_still_write(),
     }
 }
 

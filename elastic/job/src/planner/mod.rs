@@ -19,17 +19,18 @@ use std::time::Duration;
 use crate::{
     Era, Generation, Step,
     report::ShardSaved,
-    timeouts::Timeouts,
     unstable::{self as live, Command, JobState},
 };
 
 pub(crate) mod absence;
+mod adoption;
 mod agreement;
 mod broken_links;
 mod cause;
 mod checkpoints;
 mod cover;
 mod ending;
+mod evacuation;
 mod exclusion;
 mod growth;
 mod handover;
@@ -75,21 +76,6 @@ pub struct Limits {
     pub settle_max: Duration,
 }
 
-impl From<&Timeouts> for Limits {
-    /// The limits of decisions, out of the one budget.
-    fn from(timeouts: &Timeouts) -> Self {
-        Self {
-            suspect: timeouts.suspect,
-            lease: timeouts.lease,
-            seal: timeouts.seal,
-            step: timeouts.step,
-            accusation: timeouts.beat * 3,
-            settle: timeouts.beat,
-            settle_max: timeouts.budget * 2,
-        }
-    }
-}
-
 /// A thing for the leader's shell to do.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
@@ -132,6 +118,9 @@ pub(crate) fn next_decision(
     }
     if let Some(failure) = ending::job_failure(state, view) {
         return vec![failure].into();
+    }
+    if let Some(commands) = adoption::decide(state, view) {
+        return commands.into();
     }
     let mut next = state.clone();
     decision.add(&mut next, health::quarantine(state, view).into());

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use job_types::first_of;
-
 use crate::{
     Step,
     failure::FailureKind,
@@ -12,14 +10,15 @@ use crate::{
     planner::{
         Limits, absence,
         agreement::{self, Canary},
-        cause::{Because, Cause, cause},
-        cover,
+        cause::{Because, Cause, cause, node_names},
+        cover, evacuation,
         exclusion::{self, Exclusion},
         handover, idle, layout,
         mesh::{can_save, can_train, distinct_nodes, is_leaving, ready, savers},
         view::View,
         writers,
     },
+    report::WorkerState,
     shares::Shares,
     state::Phase,
     unstable::{Command, Decision, JobState, NewPlan},
@@ -35,9 +34,22 @@ pub(super) struct NextMesh {
     pub(super) exclusions: Vec<Exclusion>,
     /// It only copies the shards of non-writers to the other ranks, which then save (STORE-2).
     pub(super) precedes_save: bool,
+    /// It hands over while a save is being written (STOP-3).
+    pub(super) evacuates: bool,
 }
 
 impl NextMesh {
+    fn new(purpose: Purpose, ranks: Vec<Member>, enough: bool) -> Self {
+        Self {
+            purpose,
+            ranks,
+            enough,
+            exclusions: Vec::new(),
+            precedes_save: false,
+            evacuates: false,
+        }
+    }
+
     pub(super) fn can_train(&self) -> bool {
         self.purpose == Purpose::Train && self.enough && !self.precedes_save
     }
@@ -156,10 +168,13 @@ fn new_plan(
 }
 
 fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
+    if let Some(ranks) = evacuation::ranks(state, view, limits) {
+        return NextMesh { evacuates: true, ..NextMesh::new(Purpose::SaveAndStop, ranks, true) };
+    }
     let save = |ranks: Vec<Member>, enough| {
         let precedes_save = enough && writers::hand_over_first(state, view, &ranks);
         let purpose = if precedes_save { Purpose::Train } else { Purpose::SaveAndStop };
-        NextMesh { purpose, ranks, enough, exclusions: Vec::new(), precedes_save }
+        NextMesh { precedes_save, ..NextMesh::new(purpose, ranks, enough) }
     };
     if state.phase == Phase::Stopping {
         let savers = savers(state, view);
@@ -169,10 +184,14 @@ fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
     }
     let pool = exclusion::fastest(state, view);
     let mut ranks = pool.ranks(state, view).to_vec();
-    let enough = can_train(state, view, &ranks);
-    if enough && let Some(givers) = handover::givers(state, view, &ranks) {
+    let mut enough = can_train(state, view, &ranks);
+    if (enough || !state.spec.checkpoints)
+        && let Some(givers) = handover::givers(state, view, &ranks)
+    {
+        enough |= can_train(state, view, &givers);
         ranks = givers;
     } else if handover::must_save(state, view, if enough { &ranks } else { &[] })
+        || (enough && writers::must_save(state, view, &ranks))
         || (!enough && idle::must_save(state, view, limits))
         || (!enough && writers::is_intact_handover(state, view))
     {
@@ -181,13 +200,7 @@ fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
             return save(savers, true);
         }
     }
-    NextMesh {
-        purpose: Purpose::Train,
-        ranks,
-        enough,
-        exclusions: pool.exclusions,
-        precedes_save: false,
-    }
+    NextMesh { exclusions: pool.exclusions, ..NextMesh::new(Purpose::Train, ranks, enough) }
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
@@ -213,7 +226,7 @@ fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) ->
     }
     if !spare.is_empty() {
         let are = if spare.len() == 1 { "rank stands" } else { "ranks stand" };
-        let names = first_of(&spare, ", ", |member| member.worker.node.to_string());
+        let names = node_names(spare.iter().collect());
         text += &format!("; {} {are} by ({names})", spare.len());
     }
     text
@@ -221,6 +234,12 @@ fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) ->
 
 /// What keeps the job from training.
 fn missing(state: &JobState, view: &View, nodes: usize) -> String {
+    let workers = view.live(state).filter_map(|(_, _, heard)| heard).flat_map(|it| it.workers());
+    let starting = workers.filter(|worker| worker.state == WorkerState::Starting).count();
+    let has_nodes = state.live_nodes().count() >= state.spec.min_nodes as usize;
+    if state.incidents.is_starting() && has_nodes && starting > 0 {
+        return format!("starting {starting} worker{}", if starting == 1 { "" } else { "s" });
+    }
     let mut staying = ready(state, view);
     let (team, ready) = (state.spec.parallel.team() as usize, staying.len());
     if (1..team).contains(&ready) {

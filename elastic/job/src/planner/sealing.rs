@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     Step,
+    deadlines::PlannerDeadline,
     failure::FailureKind,
     plan::{Member, Plan, Purpose, Restore, Seal, Shard, Source, Stop, WorkerRef},
     planner::{Effect, Limits, absence, view::View},
@@ -74,7 +75,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
 fn evict_if_overdue(view: &View, limits: &Limits, plan: &Plan, member: &Member) -> Option<Command> {
     let timeout = match plan.stop {
         Stop::Now => limits.seal,
-        Stop::AtStepBoundary => limits.seal + limits.step,
+        Stop::AtStepBoundary => PlannerDeadline::SealAfterStep.of(limits),
     };
     let is_overdue = view.now.saturating_sub(view.planned_since) > timeout && !view.late;
     is_overdue.then(|| Command::Evict {
@@ -113,7 +114,11 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
             .any(|sealed| sealed.generation == plan.generation)
             .then(|| format!("a member of generation {} stopped", last.generation));
     }
-    let since = view.leader_since.max(view.evicted_at);
+    let mut since = view.leader_since.max(view.evicted_at);
+    // After an adoption, this era may have a generation that the history no longer shows.
+    if last.era < state.era && state.origin.is_none() {
+        since = since.max(view.planned_since);
+    }
     (view.now.saturating_sub(since) > limits.lease)
         .then(|| format!("all leases of generation {} expired", last.generation))
 }

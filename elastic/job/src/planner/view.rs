@@ -7,7 +7,7 @@ use std::{
 
 use super::{absence::Absences, pricing::Pricing};
 use crate::{
-    Generation, NodeId, Step, Token,
+    Era, Generation, NodeId, Step, Token,
     access::Probes,
     failure::FailureKind,
     health::Health,
@@ -53,6 +53,8 @@ pub struct View {
     pub(crate) incomplete_save: Option<(Generation, Step)>,
     /// When the latest successful probe of the checkpoint folder began, on any node.
     pub(crate) latest_probe_success: Option<Duration>,
+    /// The newest generation that this leader has seen fail an integrity check (SDC-1).
+    pub(crate) failed_check: Option<(Era, Generation)>,
     /// The newest that any node has reported.
     pub(crate) diagnosis: Option<Diagnosis>,
     pub(crate) absences: Absences,
@@ -109,6 +111,7 @@ impl View {
             stops_after_save: None,
             incomplete_save: None,
             latest_probe_success: None,
+            failed_check: None,
             diagnosis: None,
             absences: Absences::default(),
             pricing: Pricing::default(),

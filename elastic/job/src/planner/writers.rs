@@ -3,13 +3,16 @@
 //! A non-writer stands by. If only non-writers hold some shard, a generation with all of them first
 //! copies it to the others, as before a departure. Until that has worked, they keep their ranks: an
 //! exclusion never loses a step, and never stops training.
+//!
+//! If only one node can write, one non-writer keeps its ranks, so that the state has a copy
+//! (STORE-4). The writer then saves each checkpoint in a generation of its own.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId, access,
     mesh::Mesh,
-    plan::{Member, Purpose, Shard},
+    plan::{Member, Purpose},
     planner::{
         Limits, ending,
         handover::{self, Save},
@@ -19,7 +22,7 @@ use crate::{
         sealing,
         view::View,
     },
-    state::Phase,
+    state::{Phase, suspicion::among},
     unstable::{Command, JobState},
 };
 
@@ -75,6 +78,57 @@ pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool
         && lose_nothing(state, view, ranks)
 }
 
+/// The non-writer that trains beside the only node that can write, if the two would hold copies
+/// of each other's state. It cannot help with a load, or with the last save.
+pub(super) fn partner(state: &JobState, view: &View, workers: &[Member]) -> Option<NodeId> {
+    let (writers, others): (Vec<_>, Vec<_>) =
+        workers.iter().cloned().partition(|member| state.is_writer(&member.worker.node));
+    if mesh::distinct_nodes(&writers) != 1
+        || state.plan.is_none()
+        || (state.is_sealed() && is_loading(state, view))
+        || only_saves(state, view)
+    {
+        return None;
+    }
+    let holds_state = among(state.holders());
+    let staying = others.iter().filter(|member| !mesh::is_leaving(state, &member.worker.node));
+    let name = &staying.min_by_key(|member| !holds_state(&member.worker))?.worker.node;
+    let ranks = writers.len() + others.iter().filter(|member| member.worker.node == *name).count();
+    let pair =
+        layout::of(state, view, ranks).filter(|mesh| mesh.ranks() as usize > writers.len())?;
+    let has_copies = match view.pricing.known() {
+        Some((costs, _)) => costs.price(pair).tolerance.nodes > 0,
+        None => pair.copies() > 1 || view.has_copies(),
+    };
+    (has_copies && state.spec.max_nodes > 1 && has_memory(state, view, &writers))
+        .then(|| name.clone())
+}
+
+/// Whether the writers among `ranks` save without the others, or are doing so. A checkpoint is due
+/// once a writer has written its shard of one.
+pub(super) fn must_save(state: &JobState, view: &View, ranks: &[Member]) -> bool {
+    if non_writers(state, ranks).is_empty() {
+        return false;
+    }
+    let is_due = |member: &Member| {
+        let mut shards = view.worker(state, &member.worker).into_iter().flat_map(|of| &of.saved);
+        shards.any(|of| of.generation == state.generation() && of.step > state.saved_step())
+    };
+    let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
+    let is_wanted = match handover::save(state, view) {
+        Some(save) => save == Save::Pending,
+        None => members.iter().filter(|of| state.is_writer(&of.worker.node)).any(is_due),
+    };
+    let can_write = |member: &Member| {
+        let name = &member.worker.node;
+        state.is_writer(name) && view.has_written_for(name, Duration::ZERO)
+    };
+    is_wanted && !only_saves(state, view) && {
+        let savers = mesh::savers(state, view);
+        savers.iter().all(can_write) && has_memory(state, view, &savers)
+    }
+}
+
 /// The ranks that save in place of the `usual` ones: only writers, if they hold the state.
 pub(super) fn savers(state: &JobState, view: &View, usual: Vec<Member>) -> Vec<Member> {
     if non_writers(state, &usual).is_empty() {
@@ -100,8 +154,20 @@ pub(super) fn hand_over_first(state: &JobState, view: &View, savers: &[Member]) 
         let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train);
         plan.is_some_and(|plan| !handover::has_settled(state, view, plan))
     };
+    // STOP-3: non-writers that stay would give up the copies that they have just received.
+    let undoes_evacuation = || {
+        let mut staying = savers.to_vec();
+        staying.retain(|member| !mesh::is_leaving(state, &member.worker.node));
+        state.plan.as_ref().is_some_and(|plan| {
+            plan.purpose == Purpose::SaveAndStop
+                && !state.leavers().is_empty()
+                && !has_writer(state, &staying)
+                && handover::hold_every_shard(state, view, plan, &staying)
+        })
+    };
     !non_writers(state, savers).is_empty()
         && has_writer(state, savers)
+        && !undoes_evacuation()
         && (!state.non_writers_handed_over() || !plan_has_writer(state) || is_copying())
         && has_memory(state, view, savers)
 }
@@ -168,19 +234,7 @@ fn lose_nothing(state: &JobState, view: &View, writers: &[Member]) -> bool {
         return sealing::hold_newest(state, view, writers)
             .unwrap_or_else(|| handover::hold_every_shard(state, view, plan, writers));
     }
-    if is_loading(state, view) || handover::hold_every_shard(state, view, plan, writers) {
-        return true;
-    }
-    // A generation that only saves makes no step, so the copies that it has kept are current.
-    let has_restored = |member: &Member| {
-        let timing = view.worker(state, &member.worker).and_then(|report| report.resumed);
-        timing.is_some_and(|timing| timing.generation == plan.generation)
-    };
-    let shards = |member: &Member| -> &[Shard] { view.shards(state, &member.worker) };
-    let members = writers.iter().filter(|member| plan.members.contains(member));
-    plan.purpose == Purpose::SaveAndStop
-        && plan.members.iter().all(has_restored)
-        && handover::is_complete(members.flat_map(shards).copied())
+    is_loading(state, view) || handover::hold_every_shard(state, view, plan, writers)
 }
 
 /// Whether the sealed generation starts from a checkpoint or from initial weights, and has made no step.

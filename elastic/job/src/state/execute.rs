@@ -49,6 +49,7 @@ impl JobState {
             Command::ChangeHost(node, change) => self.change_host(node, change),
             Command::RecordWorkerError(error) => self.record_worker_failure(&error).then(Vec::new),
             Command::SetNonWriters(nodes) => self.set_non_writers(nodes).then(Vec::new),
+            Command::Adopt(offer) => self.adopt(offer).then(Vec::new),
             Command::Plan(plan) => self.plan(plan),
             Command::Seal(seal) => self.seal(seal),
             Command::Resume { generation, step, timing, at } => {

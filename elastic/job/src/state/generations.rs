@@ -2,7 +2,7 @@
 
 use super::{ChainLink, Phase, Standing};
 use crate::{
-    Generation, Step,
+    Generation, NodeId, Step,
     plan::{Plan, Purpose, Restore, Seal, Timestamp},
     report::ResumeTiming,
     shares::Shares,
@@ -40,6 +40,9 @@ impl JobState {
         self.committed = self.committed.max(plan.reached);
         self.count_failure(&plan);
         self.incidents.plan(&plan, self.committed);
+        if plan.members.is_empty() {
+            self.record_wait();
+        }
         self.enlist(&plan);
         let mut events = vec![planned(&plan)];
         let at = plan.at;
@@ -55,24 +58,45 @@ impl JobState {
         Some(events)
     }
 
-    /// Records the standing of a new plan's members.
-    fn enlist(&mut self, plan: &Plan) {
-        let mut leavers = Vec::new();
-        let mut non_writers = Vec::new();
-        for (rank, member) in (0..).zip(&plan.members) {
-            let is_writer = self.is_writer(&member.worker.node);
-            non_writers.extend((!is_writer).then_some(rank));
-            let stays_out = !is_writer || self.stays_out(&member.worker.node);
-            if let Some(node) = self.nodes.get_mut(&member.worker.node) {
-                node.held_back = false;
-                leavers.extend((node.standing == Standing::Leaving || stays_out).then_some(rank));
-            }
+    /// The ranks of a new plan whose shards get a copy on the other ranks.
+    fn giving_ranks(&self, plan: &Plan) -> Vec<u32> {
+        let ranks_of = |is_meant: &dyn Fn(&NodeId) -> bool| {
+            let ranks = (0..).zip(&plan.members);
+            Vec::from_iter(ranks.filter(|(_, of)| is_meant(&of.worker.node)).map(|(rank, _)| rank))
+        };
+        let leaves = |name: &NodeId| {
+            self.stays_out(name)
+                || self.nodes.get(name).is_some_and(|node| node.standing == Standing::Leaving)
+        };
+        if plan.purpose == Purpose::SaveAndStop {
+            // STOP-3: the first snapshot waits for no transfer, unless shards have to move anyway.
+            let is_first = !self.sealed_to_save
+                && plan.members.iter().map(|member| &member.worker).eq(&self.sealed_members);
+            let leavers = ranks_of(&leaves);
+            return if is_first || leavers.len() == plan.members.len() {
+                Vec::new()
+            } else {
+                leavers
+            };
         }
+        let non_writers = ranks_of(&|name| !self.is_writer(name));
+        let leavers = ranks_of(&|name| leaves(name) || !self.is_writer(name));
         // STORE-2: if no rank stays, those that can save get the copies.
         if leavers.len() == plan.members.len() && !non_writers.is_empty() {
-            leavers = non_writers;
+            non_writers
+        } else {
+            leavers
         }
-        self.leavers = leavers;
+    }
+
+    /// Records the standing of a new plan's members.
+    fn enlist(&mut self, plan: &Plan) {
+        for member in &plan.members {
+            if let Some(node) = self.nodes.get_mut(&member.worker.node) {
+                node.held_back = false;
+            }
+        }
+        self.leavers = self.giving_ranks(plan);
         self.non_writers.on_plan(plan);
         self.shards = None;
         self.plan_cause = None;
@@ -110,7 +134,9 @@ impl JobState {
         self.sealed_to_save = plan.purpose == Purpose::SaveAndStop;
         let restore = seal.restore.step();
         self.incidents.seal(&seal, self.committed);
+        self.judge_redone_steps(&members, &seal.restore);
         self.committed = restore;
+        self.idle_seals.retain(|link| link.restore == restore);
         self.chain.push(ChainLink { era: self.era, generation: seal.generation, restore });
         if self.chain.len() > CHAIN_LIMIT {
             self.chain.remove(0);

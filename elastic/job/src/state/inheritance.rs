@@ -1,13 +1,52 @@
-//! What the first state of an era takes from the last one of the era before.
+//! What an era takes over from an earlier one: in its first state, or from a node that enters it.
 
-use super::suspicion::Excused;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ChainLink,
+    suspicion::{Excused, among},
+};
 use crate::{
-    Generation, Incarnation,
-    era::{empty_plan, former},
+    Generation, Incarnation, Step,
+    era::{SealId, empty_plan, former, newest_seal},
     failure::FailureKind,
+    plan::WorkerRef,
     reforming::LOST_QUORUM,
     unstable::{JobState, Node},
 };
+
+/// One node's view of an era's official history, and of the workers that hold its newest state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inheritance {
+    chain: Vec<ChainLink>,
+    sealed_to_save: bool,
+    sealed_members: Vec<WorkerRef>,
+    left_out: Vec<WorkerRef>,
+    /// The step of that state, as far as the node knows.
+    pub(crate) step: Step,
+}
+
+impl Inheritance {
+    /// `reached` is the latest step of the node's own ranks.
+    #[must_use]
+    pub fn of(old: &JobState, reached: Option<Step>) -> Self {
+        let survivors = |workers: &[WorkerRef]| {
+            let alive = workers.iter().filter(|worker| old.is_going() && old.may_be_alive(worker));
+            alive.map(former).collect()
+        };
+        Self {
+            chain: old.chain.clone(),
+            sealed_to_save: old.sealed_to_save,
+            sealed_members: survivors(&old.sealed_members),
+            left_out: survivors(&old.left_out),
+            step: old.committed.max(reached.unwrap_or_default()),
+        }
+    }
+
+    pub(crate) fn last_seal(&self) -> Option<SealId> {
+        self.chain.last().map(|link| (link.era, link.generation))
+    }
+}
 
 impl JobState {
     /// Continues the official history of `old` in this, the first state of the next era, so that
@@ -35,16 +74,54 @@ impl JobState {
         if is_behind {
             return;
         }
-        self.chain.clone_from(&old.chain);
-        self.sealed_to_save = old.sealed_to_save;
-        let survivors =
-            old.sealed_members.iter().filter(|worker| old.is_going() && old.may_be_alive(worker));
-        self.sealed_members = survivors.map(former).collect();
-        let left_out =
-            old.left_out.iter().filter(|worker| old.is_going() && old.may_be_alive(worker));
-        self.left_out = left_out.map(former).collect();
+        self.take_over(Inheritance::of(old, None));
         if self.holders().next().is_some() {
             self.plan = Some(empty_plan(self.era, self.founded));
         }
     }
+
+    /// STORE-5: whether `offer` has a newer state, and this job has trained no step that it lacks.
+    #[must_use]
+    pub fn gives_way_to(&self, offer: &Inheritance) -> bool {
+        let Some(seal @ (era, generation)) = offer.last_seal() else { return false };
+        // Until the first seal, the newest state is the one that the survivors have brought.
+        let brought = self.origin.as_ref().filter(|_| !self.chain.is_empty());
+        let step = self.committed.max(brought.and_then(|origin| origin.step).unwrap_or_default());
+        // A later seal of the offer's own era may have discarded its state on purpose (SDC-1).
+        let mut later = self.chain.iter().filter(|link| (link.era, link.generation) > seal);
+        let is_idle = later.all(|link| link.era > era && link.restore >= step);
+        let mut saves = self.checkpoints.values();
+        let is_outdated = saves.any(|save| save.era == era && save.generation > generation)
+            || offer.sealed_members.iter().any(|worker| self.is_quarantined(&worker.node));
+        // Ranks of one mesh hold the same state, although one may be a step ahead (GN-3).
+        let shares_ranks = offer.sealed_members.iter().any(among(&self.sealed_members));
+        let is_newer = offer.step.0 > step.max(self.saved_step()).0 + u64::from(shares_ranks);
+        self.is_going() && newest_seal(self) != seal && is_idle && !is_outdated && is_newer
+    }
+
+    /// Replaces the history of a job that gives way. Its own ranks count as left out.
+    pub(super) fn adopt(&mut self, offer: Inheritance) -> bool {
+        let gives_way = self.gives_way_to(&offer);
+        if gives_way {
+            let idle = self.chain.iter().filter(|link| !offer.chain.contains(link));
+            self.idle_seals.extend(idle.filter(|link| link.restore == self.committed).cloned());
+            let mut own_ranks = std::mem::take(&mut self.sealed_members);
+            own_ranks.retain(|worker| *worker != former(worker));
+            self.origin = None;
+            self.take_over(offer);
+            self.left_out.extend(own_ranks);
+        }
+        gives_way
+    }
+
+    fn take_over(&mut self, inheritance: Inheritance) {
+        self.chain = inheritance.chain;
+        self.sealed_to_save = inheritance.sealed_to_save;
+        self.sealed_members = inheritance.sealed_members;
+        self.left_out = inheritance.left_out;
+        self.sealed_mesh = None;
+    }
 }
+
+#[cfg(test)]
+mod tests;

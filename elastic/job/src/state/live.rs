@@ -96,6 +96,9 @@ pub struct JobState {
     pub(crate) sealed_to_save: bool,
     /// See [`Self::holders`].
     pub(crate) left_out: Vec<WorkerRef>,
+    /// Seals that an adoption has taken out of the chain. The state that they restored can still be
+    /// used, in case the adopted one is incomplete (STORE-5).
+    pub(crate) idle_seals: Vec<ChainLink>,
     /// See [`Self::loss_explosion`].
     pub(crate) rise: Option<Rise>,
     /// The final checksums, if the report of the finished job holds SHA-256 digests.
@@ -155,6 +158,7 @@ impl JobState {
             sealed_mesh: None,
             sealed_to_save: false,
             left_out: Vec::new(),
+            idle_seals: Vec::new(),
             rise: None,
             checksums: None,
             hosts: Hosts::default(),
@@ -258,7 +262,7 @@ impl JobState {
         let Some(at) =
             self.chain.iter().rposition(|link| link.era == era && link.generation == generation)
         else {
-            return false;
+            return self.idle_seals.contains(&ChainLink { era, generation, restore: step });
         };
         // Any later seal may have gone back behind it, not only the next one.
         let until = self.chain[at + 1..].iter().map(|later| later.restore).min();

@@ -12,7 +12,7 @@ mod crash_loop;
 mod departed;
 mod execute;
 mod generations;
-mod inheritance;
+pub(crate) mod inheritance;
 mod lifecycle;
 pub(crate) mod live;
 mod membership;

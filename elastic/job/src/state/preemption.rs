@@ -17,7 +17,8 @@ pub enum StopCause {
     Request,
     /// All nodes were drained, or got a signal.
     Departure,
-    /// All nodes were leaving, and at least one had a preemption notice.
+    /// All nodes were leaving, and at least one had a preemption notice, or the job was waiting to
+    /// replace preempted nodes (STOP-4).
     Preemption,
 }
 
@@ -69,15 +70,29 @@ impl JobState {
             return None;
         }
         record.preempted = Some(incarnation);
+        // The node's signal came first, and has begun the stop.
+        if self.phase == Phase::Stopping && self.stop_cause() == Some(StopCause::Departure) {
+            self.incidents.add_cause(StopCause::Preemption.reason());
+            self.incidents.totals.stop = Some(StopCause::Preemption);
+        }
         Some(vec![Event::NodePreempted { node, incarnation, at }])
+    }
+
+    /// Call it after a plan without ranks.
+    pub(crate) fn record_wait(&mut self) {
+        let open = self.incidents().last().filter(|last| last.resumed.is_none());
+        let mut ranks = open.into_iter().flat_map(|open| &open.mesh_before);
+        self.incidents.totals.awaits_replacements |= ranks.any(|name| self.is_preempted(name));
     }
 
     /// Call it when a stop begins.
     pub(crate) fn record_stop(&mut self) {
         let all_left = self.all_writers_leave();
+        let was_preempted = std::mem::take(&mut self.incidents.totals.awaits_replacements)
+            || self.stop_cause() == Some(StopCause::Preemption);
         let cause = if !all_left {
             StopCause::Request
-        } else if self.live_nodes().any(|(name, _)| self.is_preempted(name)) {
+        } else if was_preempted || self.live_nodes().any(|(name, _)| self.is_preempted(name)) {
             StopCause::Preemption
         } else {
             StopCause::Departure
@@ -106,3 +121,6 @@ impl JobState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

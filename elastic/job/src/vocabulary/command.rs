@@ -12,7 +12,7 @@ use crate::{
     plan::{Plan, Seal, Timestamp},
     reforming::Reforming,
     report::{Digests, FinalReport, ResumeTiming},
-    state::plan_cause::PlanCause,
+    state::{inheritance::Inheritance, plan_cause::PlanCause},
 };
 
 /// A change of the replicated state, applied by `JobState::execute`.
@@ -115,6 +115,8 @@ pub enum Command {
     SetNonWriters(BTreeMap<NodeId, String>),
     /// Records that a node has a preemption notice. Comes before its [`Self::Leave`].
     RecordPreemption { node: NodeId, incarnation: Incarnation, at: Timestamp },
+    /// Takes up the newer state of an earlier era (STORE-5). Comes just before an empty plan.
+    Adopt(Inheritance),
 }
 
 /// A plan, and what the job records with it.

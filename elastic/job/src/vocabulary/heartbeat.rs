@@ -7,7 +7,7 @@ use super::FromWorker;
 use crate::{
     Era, Generation, Step, WorkerId, access::Access, clock::Reading, explosion::NodeRises,
     failure::FailureKind, health::NodeHealth, hosts::MachineId, measurements::Measurements,
-    probe::Diagnosis, report::NodeReport, storage::StorageError,
+    probe::Diagnosis, report::NodeReport, state::inheritance::Inheritance, storage::StorageError,
 };
 
 /// What a node tells the leader in each heartbeat interval. The leader keeps each node's newest
@@ -57,6 +57,8 @@ pub struct Heartbeat {
     pub access: Option<Access>,
     /// The step that its ranks had reached in an earlier era, until the leader has heard of it.
     pub reached_before: Option<(Era, Step)>,
+    /// A state from an earlier era that its workers hold, while the job should give way to it.
+    pub offer: Option<Box<Inheritance>>,
 }
 
 /// The checksums of a job that also ends with SHA-256 digests.
@@ -97,6 +99,7 @@ impl Heartbeat {
             domain: None,
             access: None,
             reached_before: None,
+            offer: None,
         }
     }
 }

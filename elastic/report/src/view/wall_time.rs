@@ -70,6 +70,7 @@ struct Incident<'a> {
     tier: &'a str,
     step: u64,
     steps_redone: u64,
+    steps_redone_is_lower_bound: bool,
     phases: Kinds,
 }
 
@@ -89,6 +90,7 @@ impl<'a> Incident<'a> {
             tier: &incident.tier,
             step: restore.0.saturating_add(incident.steps_redone),
             steps_redone: incident.steps_redone,
+            steps_redone_is_lower_bound: pause.steps_redone_is_lower_bound,
             phases: pause.phases.kinds().into_iter().filter(|(_, micros)| *micros > 0).collect(),
         }
     }
@@ -147,6 +149,7 @@ impl<'a> WallTime<'a> {
                 if let Some(incident) = self.open() {
                     incident.tier = tier;
                     incident.steps_redone = incident.step.saturating_sub(restore.0);
+                    incident.steps_redone_is_lower_bound = incident.failure && tier != "live";
                     self.doing = Doing::Recovering("restore");
                 }
             }

@@ -1,5 +1,6 @@
 //! `elastic chaos --simulate`: a whole trace or a series of pauses in the simulator, for each tier and interval.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{collections::BTreeMap, sync::Arc};
 
 use chaos::{
@@ -81,10 +82,17 @@ pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure
     }
     let simulation = Simulation::new(args, &resolved.config).map_err(usage)?;
     print_line(&simulation.heading());
-    print_line("tier        interval  goodput     steps    redone  restores");
     let cases = simulation.cases();
-    let rows: Vec<_> =
-        cases.par_iter().map(|&(tier, interval)| simulation.row(tier, interval)).collect();
+    let started = AtomicUsize::new(0);
+    let row = |&(tier, interval): &(Tier, u64)| {
+        simulation.row(tier, interval, || {
+            let run = started.fetch_add(1, Ordering::Relaxed) + 1;
+            let runs = cases.len() * simulation.runs.len();
+            eprintln!("run {run} of {runs}: tier {}, interval {interval}", tier.name);
+        })
+    };
+    let rows: Vec<_> = cases.par_iter().map(row).collect();
+    print_line("tier        interval  goodput     steps    redone  restores");
     rows.iter().for_each(|row| print_line(&row.line()));
     simulation.conclude(&rows)
 }
@@ -185,9 +193,10 @@ impl<'a> Simulation<'a> {
     }
 
     /// Runs one case with every seed.
-    fn row(&self, tier: Tier, save_every: u64) -> Row {
+    fn row(&self, tier: Tier, save_every: u64, on_start: impl Fn() + Sync) -> Row {
         let Tier { name, sharding, peer_copies } = tier;
         let run = |seeded: &Replay| {
+            on_start();
             let settings = Settings { sharding, save_every, ..self.base.settings.clone() };
             let replay = Replay { settings, peer_copies, ..seeded.clone() };
             run_replay(&replay, self.hardware.clone(), self.options(tier), &self.pauses)

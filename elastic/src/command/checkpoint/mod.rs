@@ -147,7 +147,7 @@ fn readable(path: &Path) -> Result<PathBuf, Error> {
             );
             Err(Error::Config { path: path.to_owned(), detail })
         }
-        Err(error @ saved::Error::Io { .. }) => Err(error.into()),
+        Err(error @ (saved::Error::Io { .. } | saved::Error::AboveJobs(..))) => Err(error.into()),
         _ => Ok(path.to_owned()),
     }
 }

@@ -320,6 +320,13 @@ impl<'a> Doctor<'a> {
         stage: &'static str,
         fault: Option<Fault>,
     ) -> Result<BTreeMap<String, Outcome>, String> {
+        let tests = if self.config.elastic.min_nodes > 1 { 3 } else { 2 };
+        let (test, faults) = match fault {
+            None => (1, "without faults"),
+            Some(Fault::Kill) => (2, "through a killed worker"),
+            Some(Fault::Freeze) => (3, "through a frozen node"),
+        };
+        print_line(&format!("test {test} of {tests}: training {faults}"));
         // One node fewer with a fault, so that the job reshards instead of waiting.
         let min_nodes = (self.config.elastic.min_nodes - u32::from(fault.is_some())).max(1);
         let (flags, dump) = (&self.args.cluster, folder.join(stage));

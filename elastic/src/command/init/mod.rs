@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use clap::{ArgGroup, ArgMatches, Args, FromArgMatches};
+use clap::{ArgGroup, Args};
 use serde_json::json;
 
 use super::{fail, print};
@@ -33,15 +33,6 @@ pub(super) struct StarterArgs {
 }
 
 impl StarterArgs {
-    pub(super) fn add_to(cli: clap::Command) -> clap::Command {
-        cli.mut_subcommands(|it| if it.get_name() == "init" { Self::augment_args(it) } else { it })
-    }
-
-    pub(super) fn of(matches: &ArgMatches) -> Self {
-        let init = matches.subcommand_matches("init");
-        init.and_then(|init| Self::from_arg_matches(init).ok()).unwrap_or_default()
-    }
-
     /// What the starter will not be able to load.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();

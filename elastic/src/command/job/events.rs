@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use actors::observer::COLLECTIVE_BROKE;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 use job::{
     incident::Incident,
     message::Broken,
@@ -13,31 +13,17 @@ use job::{
 use super::{Agents, no_job, records, stacks};
 use crate::{
     cli::EventsArgs,
-    command::{fail, print, print_line, remote::RemoteArgs, timeline},
+    command::{fail, overview, print, print_line, remote::RemoteArgs, run::recovery, timeline},
     exit::Exit,
 };
 
 // Not a part of `EventsArgs`, which programs build by literal.
 #[derive(Default, Args)]
 pub(in crate::command) struct DetailArgs {
-    /// Also print why each layout was chosen, and each rank's last operations before a failed
-    /// collective.
+    /// Print a table with the phases of each pause and the reasons for each layout, and each rank's
+    /// last operations before a failed collective.
     #[arg(long, short)]
     verbose: bool,
-}
-
-impl DetailArgs {
-    pub(in crate::command) fn add_to(cli: Command) -> Command {
-        cli.mut_subcommands(|command| match command.get_name() {
-            "events" => Self::augment_args(command),
-            _ => command,
-        })
-    }
-
-    pub(in crate::command) fn of(matches: &ArgMatches) -> Self {
-        let matches = matches.subcommand_matches("events");
-        matches.and_then(|matches| Self::from_arg_matches(matches).ok()).unwrap_or_default()
-    }
 }
 
 pub(in crate::command) fn run(
@@ -88,9 +74,13 @@ pub(in crate::command) fn run(
     }
     if incidents.is_empty() {
         print_line("no incidents");
+    } else if details.verbose {
+        print(&timeline::table(&incidents));
     } else {
-        print(&timeline::table(&incidents, details.verbose));
-        print_line(timeline::LEGEND);
+        for (incident, pause) in &incidents {
+            let sentence = recovery::sentence(incident, *pause);
+            print_line(&format!("{}  {sentence}", overview::time(incident.noticed)));
+        }
     }
     if details.verbose {
         for Broken { rank, generation, reason, operations } in of_kind(&records, COLLECTIVE_BROKE) {

@@ -130,30 +130,30 @@ impl Planned {
         self.tokens_per_step() / f64::from(self.layout.mesh.ranks()) / seconds
     }
 
+    pub(super) fn checkpoint_bytes(&self) -> f64 {
+        let model = &self.costs.model;
+        model.script.map_or_else(|| model.run.checkpoint_bytes(), |script| script.state as f64)
+    }
+
     /// `None` where the compute cannot be estimated.
     pub(super) fn step(&self) -> Option<StepTime> {
         self.costs.model.turn.map(|_| self.layout.time(self.speeds))
     }
 
     /// The bytes per hour between zones and to the checkpoint folder, at `step` seconds per step.
-    pub(super) fn per_hour(&self, config: &Config, checkpoint: f64, step: f64) -> [f64; 2] {
+    pub(super) fn per_hour(&self, config: &Config, step: f64) -> [f64; 2] {
         let keys = &config.checkpoint;
         let by_time = keys.interval_minutes.map_or(f64::INFINITY, |minutes| 60.0 * minutes);
         let interval = by_time.min(step * keys.interval as f64).max(step);
-        let saved = if keys.enable { checkpoint / interval } else { 0.0 };
+        let saved = if keys.enable { self.checkpoint_bytes() / interval } else { 0.0 };
         [3600.0 * self.layout.bytes_between_zones() / step, 3600.0 * saved]
     }
 
     /// Adds the lines on the checkpoint and on billed traffic.
-    pub(super) fn bills(
-        &self,
-        table: &mut Table,
-        config: &Config,
-        checkpoint: f64,
-        step: Option<f64>,
-    ) {
+    pub(super) fn bills(&self, table: &mut Table, config: &Config, step: Option<f64>) {
+        let checkpoint = self.checkpoint_bytes();
         table.row("checkpoint", size(checkpoint));
-        let hourly = step.map(|step| self.per_hour(config, checkpoint, step));
+        let hourly = step.map(|step| self.per_hour(config, step));
         if let Some([_, mut saved]) = hourly.filter(|_| config.checkpoint.enable) {
             let mut text = format!("{} per hour", size(saved));
             if config.checkpoint.recovery {

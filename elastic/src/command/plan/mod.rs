@@ -1,6 +1,7 @@
 //! `elastic plan`: whether a job fits, how long it takes and what it costs, before anything runs.
 
 mod cluster;
+mod notice;
 mod report;
 mod script;
 mod summary;
@@ -158,7 +159,14 @@ impl Table {
     /// The sum of the parts, and then each one.
     fn breakdown(&mut self, title: &str, parts: &[(&str, f64)]) {
         self.row(title, size(parts.iter().map(|(_, part)| part).sum()));
-        parts.iter().for_each(|(name, part)| self.row(&format!("  {name}"), size(*part)));
+        parts.iter().for_each(|(name, bytes)| self.part(name, *bytes));
+    }
+
+    /// An indented row, unless it would be zero.
+    fn part(&mut self, name: &str, bytes: f64) {
+        if bytes >= 1.0 {
+            self.row(&format!("  {name}"), size(bytes));
+        }
     }
 
     fn mesh(&mut self, args: &PlanArgs, planned: &Planned) {

@@ -5,7 +5,9 @@ use job::estimate::{best_interval, goodput, tree_cost};
 use serde_json::json;
 
 use super::{
-    Planned, Table, size,
+    Planned, Table,
+    notice::NoticeEstimate,
+    size,
     summary::{Verdict, steps},
 };
 use crate::{cli::PlanArgs, command::grouped};
@@ -19,7 +21,7 @@ pub(super) fn figures(
     let (layout, run) = (&planned.layout, &planned.costs.model.run);
     let mesh = layout.mesh;
     let step = planned.step().map(|step| {
-        let [zones, saved] = planned.per_hour(config, run.checkpoint_bytes(), step.total());
+        let [zones, saved] = planned.per_hour(config, step.total());
         json!({
             "seconds": step.total(),
             "tokens_per_s_per_gpu": planned.tokens_per_s_per_gpu(step.total()),
@@ -50,6 +52,7 @@ pub(super) fn figures(
         "pipeline_bubble": run.bubble(mesh),
         "checkpoint_bytes": run.checkpoint_bytes() as u64,
         "estimated_step": step,
+        "estimated_notice": NoticeEstimate::of(config, planned),
     })
 }
 
@@ -97,10 +100,11 @@ fn batch_rows(table: &mut Table, planned: &Planned) {
     table.row(
         "global batch",
         format!(
-            "{global} sequences = {} micro-batches of {}, {} per pipeline",
+            "{global} sequences = {} micro-batches of {}, {} per {}",
             run.micro_batches,
             run.local_batch,
-            run.turns(mesh)
+            run.turns(mesh),
+            if mesh.stages > 1 { "pipeline" } else { "rank" }
         ),
     );
     if let Some(lengths) = &planned.lengths {
@@ -155,20 +159,16 @@ fn traffic_rows(table: &mut Table, config: &Config, planned: &Planned) {
         "communication per step",
         format!("{} sent by the busiest rank", size(traffic.total())),
     );
-    table.row("  intra-node", size(traffic.total() - traffic.to_other_nodes));
-    table.row("  inter-node", size(traffic.to_other_nodes));
-    table.row("  weight all-gather", size(traffic.gather));
-    table.row("  gradient reduction (DP)", size(traffic.reduce));
-    table.row("  replica all-reduce (HSDP)", size(traffic.replicas));
-    table.row("  pipeline parallel (PP)", size(traffic.pipeline));
-    if mesh.context > 1 {
-        table.row("  context parallel (CP)", size(traffic.context));
-    }
-    if config.expert_batches() > 1 {
-        table.row("  expert parallel (EP)", size(traffic.tensor));
-    } else if mesh.tensor > 1 {
-        table.row("  tensor parallel (TP)", size(traffic.tensor));
-    }
+    table.part("intra-node", traffic.total() - traffic.to_other_nodes);
+    table.part("inter-node", traffic.to_other_nodes);
+    table.part("weight all-gather", traffic.gather);
+    table.part("gradient reduction (DP)", traffic.reduce);
+    table.part("replica all-reduce (HSDP)", traffic.replicas);
+    table.part("pipeline parallel (PP)", traffic.pipeline);
+    table.part("context parallel (CP)", traffic.context);
+    let has_experts = config.expert_batches() > 1;
+    let tensor = if has_experts { "expert parallel (EP)" } else { "tensor parallel (TP)" };
+    table.part(tensor, traffic.tensor);
     if !run.sharding.cuts_gradients() && !config.gpu_options().fast_reduction {
         let cost = tree_cost(run.micro_batches, mesh.degree());
         table.row("  ordered reduction", format!("{cost:.2} times the bytes of a ring all-reduce"));
@@ -206,10 +206,12 @@ fn peer_copy_rows(table: &mut Table, config: &Config, planned: &Planned) {
 fn step_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &Planned) {
     let run = &planned.costs.model.run;
     let mesh = planned.layout.mesh;
-    table.row("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
+    if mesh.stages > 1 {
+        table.row("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
+    }
     let step = planned.step();
     let seconds = args.step_seconds.or(step.map(|step| step.total()));
-    planned.bills(table, config, run.checkpoint_bytes(), seconds);
+    planned.bills(table, config, seconds);
     if let Some((step, gpu)) = step.zip(planned.gpu) {
         let seconds = step.total();
         let rate = grouped(planned.tokens_per_s_per_gpu(seconds) as u64);

@@ -4,7 +4,9 @@ use config::Config;
 use serde_json::json;
 
 use super::{
-    Planned, Table, size,
+    Planned, Table,
+    notice::NoticeEstimate,
+    size,
     summary::{self, Verdict},
 };
 use crate::{cli::PlanArgs, command::grouped};
@@ -21,7 +23,6 @@ pub(super) fn text(
     let (layout, mesh) = (&planned.layout, planned.layout.mesh);
     let (sizes, total) = (config.script_sizes()?, config.micro_batches().unwrap_or(1));
     let turns = total.div_ceil(mesh.ranks());
-    let checkpoint = sizes.memory().state;
     let parts = [
         ("weights and optimizer", layout.memory.optimizer),
         ("gradients", layout.memory.gradients),
@@ -49,7 +50,8 @@ pub(super) fn text(
             "sent_bytes_per_step": sent as u64,
             "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
             "bytes_between_zones_per_step": layout.bytes_between_zones() as u64,
-            "checkpoint_bytes": checkpoint,
+            "checkpoint_bytes": planned.checkpoint_bytes() as u64,
+            "estimated_notice": NoticeEstimate::of(config, planned),
         });
         return Ok(format!("{figures:#}\n"));
     }
@@ -66,9 +68,7 @@ pub(super) fn text(
     table
         .row("global batch", format!("{total} micro-batches of {local}, at most {turns} per rank"));
     table.row("memory per rank", format!("{}, plus activations", size(memory)));
-    for (name, bytes) in parts.into_iter().filter(|(_, bytes)| *bytes > 0.0) {
-        table.row(&format!("  {name}"), size(bytes));
-    }
+    parts.into_iter().for_each(|(name, bytes)| table.part(name, bytes));
     if layout.round > 1 {
         let round = layout.round;
         let peak = size(layout.peak.total());
@@ -84,6 +84,6 @@ pub(super) fn text(
         table.row("peer copies", format!("{copies} per rank, {memory} of host memory"));
     }
     table.row("communication per step", format!("about {} sent by each rank", size(sent)));
-    planned.bills(&mut table, config, checkpoint as f64, args.step_seconds);
+    planned.bills(&mut table, config, args.step_seconds);
     Ok(table.0)
 }

@@ -4,7 +4,7 @@ use common::print::counted;
 use config::Config;
 use job::unstable::cost::{HEADROOM, PER_GBIT};
 
-use super::{Planned, Table, size};
+use super::{Planned, Table, notice::NoticeEstimate, size};
 use crate::{
     cli::PlanArgs,
     command::{grouped, preflight},
@@ -106,7 +106,8 @@ pub(super) fn text(
         false => format!("{} tokens", grouped(planned.tokens_per_step().round() as u64)),
     };
     match steps(config) {
-        Some(steps) => table.row("steps", format!("{} of {each}", grouped(steps))),
+        Some(1) => table.row("steps", format!("1 step of {each}")),
+        Some(steps) => table.row("steps", format!("{} steps, {each} each", grouped(steps))),
         None => table.row("steps", format!("unknown until the data is read; each has {each}")),
     }
     let seconds = args.step_seconds.or(planned.step().map(|step| step.total()));
@@ -128,6 +129,7 @@ pub(super) fn text(
     if nodes > 1 {
         table.row("survives", survives(planned));
     }
+    NoticeEstimate::of(config, planned).inspect(|notice| notice.add_rows(&mut table, config));
     if let Some(fewest @ 2..) = verdict.fewest {
         table.row("fewest nodes", format!("about {fewest}: on fewer, the job does not fit"));
     }

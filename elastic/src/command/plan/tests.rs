@@ -273,7 +273,7 @@ fn batches_and_degrees_are_the_published_ones() {
     let [local, global] = &batch(2, 512);
     check(
         &["--gpus-per-node=8", local, global],
-        &["512 sequences = 256 micro-batches of 2, 32 per pipeline"],
+        &["512 sequences = 256 micro-batches of 2, 32 per rank"],
     );
     // 16 micro-batches · 2 · 4 = 128 sequences, and 16 / (2 · 2) = 4 pipelines.
     let [local, global] = &batch(2, 128);
@@ -356,7 +356,7 @@ fn a_plan_takes_the_jobs_own_size_and_answers_first() {
         lines[1].starts_with("yes: a GPU needs ") && lines[3].contains(" minutes"),
         "{lines:?}"
     );
-    assert_eq!(lines[2], "1,000 of 262,144 tokens");
+    assert_eq!(lines[2], "1,000 steps, 262,144 tokens each");
     assert_eq!(lines[4], "the loss of any 2 nodes at once without a rollback");
     let lines = first("--gpu=A10G --nodes=2 --gpus-per-node=1 --zones=2");
     assert!(lines[0] == "2 nodes × 1 A10G" && lines[1].starts_with("no: "), "{lines:?}");
@@ -375,5 +375,50 @@ fn the_ranks_of_a_node_together_send_what_its_link_carries() {
     assert!(
         (8.0 * gb("  inter-node") / gb("on a node's network link") - 1.0).abs() < 0.01,
         "{text}"
+    );
+}
+
+#[test]
+fn a_plan_leaves_out_what_the_job_does_not_have() {
+    let job = ["--nodes=2", "--parallelism.sharding=zero3", "--elastic.peer_copies=off"];
+    let text = plan_of(&job).expect("a plan");
+    for absent in ["peer copies", "pipeline", " 0 B\n", "notice"] {
+        assert!(!text.contains(absent), "{absent}\n{text}");
+    }
+}
+
+/// A plan contacts no metadata service. The endpoint makes sure of that.
+const NOTICE: &str = "--nodes=8 --gpus-per-node=1 --gpu=H100 --training.global_batch_size=8 \
+    --elastic.preemption_endpoint=http://127.0.0.1:1 --elastic.preemption_notice";
+
+/// Llama 8B has 96 GB of state, so each of the 8 shards has 12 GB. A node holds three of them.
+#[test]
+fn a_plan_says_what_a_notice_can_save_and_what_limits_it() {
+    const SLOW: &str = "--host-memory=1000 --gbit=10";
+    for (cloud, flags, seconds, nodes, limit, save_fits) in [
+        ("gcp", "--host-memory=1000 --gbit=400", 30, 7, None, true),
+        ("azure", SLOW, 30, 4, Some("--gbit"), false),
+        ("aws", SLOW, 120, 7, None, true),
+        ("gcp --elastic.preemption_notice_s=120", SLOW, 120, 7, None, true),
+        ("aws", "--host-memory=100", 120, 2, Some("--host-memory"), true),
+        ("aws", "--host-memory=130", 120, 4, Some("--host-memory"), true),
+        ("aws", "--elastic.peer_copies=off", 120, 0, Some("elastic.peer_copies"), true),
+        ("aws --checkpoint.enable=false", SLOW, 120, 7, None, false),
+    ] {
+        let arguments = format!("--json {LLAMA_8B} {NOTICE}={cloud} {flags}");
+        let text = plan_of(&Vec::from_iter(arguments.split_whitespace())).expect("a plan");
+        let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        let found = ["seconds", "handover_nodes", "handover_limit", "save_fits"]
+            .map(|name| &json["estimated_notice"][name]);
+        let expected = serde_json::json!([f64::from(seconds), nodes, limit, save_fits]);
+        assert_eq!(serde_json::json!(found), expected, "{arguments}");
+    }
+    let arguments = format!("{LLAMA_8B} {NOTICE}=gcp {SLOW}");
+    check(
+        &Vec::from_iter(arguments.split_whitespace()),
+        &[
+            "an estimated 4 of the nodes can hand over their state, limited by --gbit",
+            "a save does not fit: it needs 4.8 GB/s of storage; 4.0 GB/s is assumed",
+        ],
     );
 }

@@ -21,7 +21,7 @@ use job::{
 use super::recovery;
 use crate::{
     command::{checkpoint::export_patiently, fail, overview, timeline},
-    console::out as say,
+    console::{self, out as say},
     exit::Exit,
 };
 
@@ -81,6 +81,19 @@ pub(super) fn last_line(ended: &Ended, node: &NodeId) -> Option<String> {
     Some(format!("node {node} {why}"))
 }
 
+/// Says why a command trains nothing, and how to train again.
+pub(super) fn already_finished(config: &Config) {
+    let length = match config.training.epochs {
+        _ if config.is_script() => "the script's steps or epochs",
+        Some(_) => "training.epochs",
+        None => "training.steps",
+    };
+    say(&console::with_flags(&format!(
+        "This job has already finished, so nothing was trained. Raise {length} to continue it, or \
+         add --fresh to start over."
+    )));
+}
+
 /// Prints the result of a job that had finished before this node started.
 pub(super) fn finished_earlier(config: &Config) {
     let folder = dcp::Dir::at(&config.checkpoint_folder()).map(dcp::Folder::look);
@@ -106,10 +119,20 @@ pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
 /// [`leave_weights`] for a job that has ended well, with the commands that use its result.
 pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(export) = leave_weights(config) else { return Exit::Failed };
-    if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
+    if let Some(folder) = trainer_model(config) {
+        say(&format!("the script's Hugging Face model is in {}", folder.display()));
+    } else if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
         say(&format!("to use the result:\n  {}", uses(config, export.as_deref()).join("\n  ")));
     }
     Exit::Finished
+}
+
+/// The `output_dir` of a script with `elastic.hf`, if a model is saved there.
+fn trainer_model(config: &Config) -> Option<PathBuf> {
+    let mut facts = config.job.script_facts.as_ref()?.split("; ");
+    let folder = facts.find_map(|fact| fact.strip_prefix("output_dir="))?;
+    let folder = PathBuf::from(folder.replace("%3B", ";").replace("%25", "%"));
+    hub::weights::is_model(&folder).then_some(folder)
 }
 
 fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {

@@ -31,7 +31,8 @@ pub(super) fn conclude(
     success: Exit,
 ) -> Status {
     // Nobody asked for a stop that this node's fault has caused, so the job needs a replacement.
-    if is_faulty(&ended.outcome, kind, received)
+    // The same holds if its preemption notice came too late for the job to record it.
+    if (is_faulty(&ended.outcome, kind, received) || received.preempted.get().is_some())
         && let Some(state) = &ended.state
         && matches!(state.phase, Phase::Stopped | Phase::Failed { final_: false, .. })
         && state.stop_in_force() == Some(StopCause::Departure)

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use clap::{ArgMatches, Args, Command};
+use clap::Args;
 use common::print::{fail, print_line};
 use datasets::mixture;
 
@@ -18,18 +18,6 @@ pub(in crate::command) struct ExamplesArgs {
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "5")]
     #[arg(conflicts_with = "print_config")]
     pub(in crate::command) print_examples: Option<usize>,
-}
-
-impl ExamplesArgs {
-    pub(in crate::command) fn add_to(cli: Command) -> Command {
-        // `mut_subcommand` would move `run` to the end of the help.
-        cli.mut_subcommands(|it| if it.get_name() == "run" { Self::augment_args(it) } else { it })
-    }
-
-    pub(in crate::command) fn of(matches: &ArgMatches) -> Self {
-        let run = matches.subcommand_matches("run");
-        Self { print_examples: run.and_then(|run| run.get_one("print_examples").copied()) }
-    }
 }
 
 pub(in crate::command) fn print(args: &RunArgs, count: usize) -> Exit {

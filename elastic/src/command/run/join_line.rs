@@ -1,19 +1,25 @@
-//! The command that adds a node. Its token is printed only if elastic generated it: output often
-//! ends up in logs that others can read.
+//! The commands that add a node and that start it again. A token is printed only if elastic
+//! generated it: output often ends up in logs that others can read.
 
-use std::{fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::OnceLock};
+use std::{env, fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::OnceLock};
 
+use common::print::quoted;
 use config::Config;
 
 use crate::cli::RunArgs;
 
 /// File in the node's folder with the whole command, readable by its owner only.
 const FILE: &str = "join-line";
+/// File in the node's folder with the result of [`resuming`].
+const RESUME_FILE: &str = "resume-line";
 /// Exists in the folder of a node that was ever given a token by the user.
 const GIVEN: &str = "token-given";
 
 /// Set by the standalone launcher when it has generated its nodes' token.
 pub(crate) const GENERATED_TOKEN: &str = "ELASTIC_STANDALONE_GENERATED_TOKEN";
+
+/// Set by the standalone launcher to its own command, from [`resuming`].
+pub(crate) const LAUNCHER_COMMAND: &str = "ELASTIC_STANDALONE_COMMAND";
 
 /// The words of a command that was translated into `elastic run`, without this node's own flags.
 static TYPED: OnceLock<Vec<String>> = OnceLock::new();
@@ -83,17 +89,57 @@ fn is_given(folder: &Path) -> bool {
 
 /// Stores the command, and returns it as it may be printed.
 pub(super) fn keep(folder: &Path, line: &str) -> String {
-    let mut options = fs::OpenOptions::new();
-    let file = options.create(true).truncate(true).write(true).mode(0o600).open(folder.join(FILE));
-    if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes())) {
-        tracing::warn!(%error, "the join line could not be kept");
-    }
+    write_private(&folder.join(FILE), line);
     redact(folder, line)
 }
 
 /// The stored command of a node, as it may be printed.
 pub(crate) fn printable(folder: &Path) -> Option<String> {
     Some(redact(folder, fs::read_to_string(folder.join(FILE)).ok()?.trim()))
+}
+
+/// The `words` of a command line as a user would type them, without the value of `--token`.
+pub(crate) fn for_shell(words: &[String]) -> String {
+    let own = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    let word = |index: usize| match words[index].split_once('=') {
+        _ if index < own && words[index - 1] == "--token" => "\"$ELASTIC_TOKEN\"".into(),
+        Some(("--token", _)) if index < own => "--token \"$ELASTIC_TOKEN\"".into(),
+        // A quote within a URL would keep its secrets from being recognized.
+        Some((flag, value)) if !flag.contains("://") => {
+            format!("{}={}", quoted(flag), quoted(value))
+        }
+        _ => quoted(&words[index]),
+    };
+    format!("elastic {}", Vec::from_iter((1..words.len()).map(word)).join(" "))
+}
+
+/// The user's command without `--fresh`, and with the folder that it ran in.
+pub(crate) fn resuming() -> String {
+    let mut words = Vec::from_iter(env::args_os().map(|word| word.to_string_lossy().into_owned()));
+    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    words.extract_if(..end, |word| word == "--fresh").for_each(drop);
+    let folder = quoted(&env::current_dir().unwrap_or_default().to_string_lossy());
+    env::var(LAUNCHER_COMMAND).unwrap_or_else(|_| format!("cd {folder} && {}", for_shell(&words)))
+}
+
+/// Stores the command that resumes the job, for `elastic resume`.
+pub(super) fn keep_resuming(folder: &Path) {
+    write_private(&folder.join(RESUME_FILE), &appender::hide_passwords(&resuming()));
+}
+
+/// That command, of the node in `dump` that the job admitted last.
+pub(crate) fn latest_resuming(dump: &Path) -> Option<String> {
+    let files = report::node_folders(dump).into_iter().map(|node| node.join(RESUME_FILE));
+    let latest = files.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())?;
+    fs::read_to_string(latest).ok()
+}
+
+fn write_private(path: &Path, line: &str) {
+    let mut options = fs::OpenOptions::new();
+    let file = options.create(true).truncate(true).write(true).mode(0o600).open(path);
+    if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes())) {
+        tracing::warn!(%error, "cannot write {}", path.display());
+    }
 }
 
 fn redact(folder: &Path, line: &str) -> String {

@@ -28,7 +28,7 @@ mod pace;
 pub(super) mod preemption;
 mod progress;
 mod reader;
-mod recovery;
+pub(super) mod recovery;
 mod relaunch;
 mod restart;
 pub(super) mod script;
@@ -53,6 +53,7 @@ use job::NodeId;
 pub(crate) use addresses::FOUNDER;
 pub(crate) use closing::{leave_result, leave_weights};
 pub(crate) use fresh::start_anew;
+pub(crate) use preemption::has_notice;
 pub(crate) use watch::time_to_finish;
 
 use super::{Status, fail};

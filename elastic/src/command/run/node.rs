@@ -122,7 +122,7 @@ fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), 
     Ok(())
 }
 
-fn runtime() -> std::io::Result<Runtime> {
+pub(super) fn runtime() -> std::io::Result<Runtime> {
     // On a small machine a second thread costs time that steps need: they wake each other.
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
     tokio::runtime::Builder::new_multi_thread()

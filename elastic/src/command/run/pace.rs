@@ -6,7 +6,7 @@ use std::{
 };
 
 use config::Config;
-use job::{Generation, mesh::Mesh, report::Progress, unstable::JobState};
+use job::{Era, Generation, mesh::Mesh, report::Progress, unstable::JobState};
 
 use super::{lengths::Lengths, progress::clock};
 
@@ -19,6 +19,8 @@ pub(super) struct Pace {
     flops_per_token: f64,
     since: Option<Since>,
     previous: u64,
+    /// A generation's mesh. By its last step, the job's state already has the next one.
+    mesh: Option<((Era, Generation), Mesh)>,
 }
 
 /// What came since the last line.
@@ -62,7 +64,7 @@ impl Pace {
         };
         let (log_freq, steps) = (config.metrics.log_freq, config.training.steps);
         let rate_unit = crate::command::usage::rate_unit(config);
-        Self { log_freq, steps, rate_unit, flops_per_token, since: None, previous: 0 }
+        Self { log_freq, steps, rate_unit, flops_per_token, since: None, previous: 0, mesh: None }
     }
 
     /// The figures, when a line is due.
@@ -71,6 +73,9 @@ impl Pace {
         progress: &Progress,
         state: &Arc<JobState>,
     ) -> Option<Measured> {
+        let generation = (state.era, progress.generation);
+        self.mesh.take_if(|(of, _)| *of != generation);
+        let (_, mesh) = *self.mesh.get_or_insert_with(|| (generation, state.mesh()));
         let now = Instant::now();
         let step = progress.step.0;
         let fresh = Since { at: now, step, tokens: 0, data_micros: 0, communication_micros: 0 };
@@ -97,7 +102,6 @@ impl Pace {
                 let micros = [progress.usage.data_micros, progress.communication_micros];
                 (progress.tokens, spent, micros, 1.0)
             };
-        let mesh = state.mesh();
         let tokens_per_s = tokens as f64 / spent;
         Some(Measured {
             progress: *progress,

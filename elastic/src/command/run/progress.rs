@@ -69,11 +69,12 @@ pub(super) struct Printer {
     opens: bool,
     /// Whether the cost of losing a node is yet to be warned of here.
     warns_of_loss: bool,
+    was_admitted: bool,
 }
 
 impl Printer {
     /// Prints until the agent has ended. It has a thread of its own, because the terminal and
-    /// TensorBoard's file may block.
+    /// TensorBoard's file may block. The task returns whether the job admitted this node.
     pub(super) fn spawn(
         notices: mpsc::Receiver<Notice>,
         args: &RunArgs,
@@ -81,7 +82,7 @@ impl Printer {
         options: &Options,
         watch: &Watch,
         received: &Received,
-    ) -> JoinHandle<()> {
+    ) -> JoinHandle<bool> {
         let restart = restart.clone();
         let node = options.node.clone();
         let join_command = join_line::command(args, &restart.resolved.config);
@@ -110,12 +111,13 @@ impl Printer {
                 noted: Vec::new(),
                 opens: !standalone || std::env::var_os(STANDALONE_OPENS).is_some(),
                 warns_of_loss: !standalone,
+                was_admitted: false,
             };
-            runtime.block_on(printer.run(notices));
+            runtime.block_on(printer.run(notices))
         })
     }
 
-    async fn run(mut self, mut notices: mpsc::Receiver<Notice>) {
+    async fn run(mut self, mut notices: mpsc::Receiver<Notice>) -> bool {
         loop {
             self.tick();
             match tokio::time::timeout(TICK, notices.recv()).await {
@@ -125,6 +127,7 @@ impl Printer {
             }
         }
         report(self.recoveries.release(), self.newest.as_deref(), &self.watch);
+        self.was_admitted
     }
 
     /// Prints what is due by the clock.
@@ -144,7 +147,11 @@ impl Printer {
                 self.on_founded(&command, address);
             }
             Notice::Joined { state } => self.on_entry(&state),
-            Notice::Admitted => relaunch::note_admission(&self.folder),
+            Notice::Admitted => {
+                self.was_admitted = true;
+                join_line::keep_resuming(&self.folder);
+                relaunch::note_admission(&self.folder);
+            }
             // It may crash before it has left.
             Notice::Drained if !self.standalone => supervisor::report(Report::StaysOut),
             Notice::Drained => {}

@@ -161,7 +161,9 @@ pub(super) fn list(state: &JobState) -> String {
     };
     let rows = newest.iter().map(|(incident, pause)| {
         let outcome = match incident.resumed {
-            Some(_) => format!("Paused for {}. {}", timeline::duration(*pause), lost(incident)),
+            Some(_) => {
+                format!("Paused for {}. {}", timeline::duration(*pause), lost(incident, *pause))
+            }
             None => "No further step followed.".into(),
         };
         format!(
@@ -172,6 +174,15 @@ pub(super) fn list(state: &JobState) -> String {
         )
     });
     format!("{}{part}:\n{}", counted(count as usize, "failure"), String::from_iter(rows))
+}
+
+/// The console's line for a whole incident, for `elastic events`.
+pub(in crate::command) fn sentence(incident: &Incident, pause: Pause) -> String {
+    let cause = Cause::new(incident.failure, &incident.cause).headline();
+    match incident.resumed {
+        Some(_) => format!("{cause}. {}", outcome(incident, pause)),
+        None => format!("{cause}. No step has followed."),
+    }
 }
 
 /// Whether the incident is only a stop that somebody wanted, whose length is no news.
@@ -219,10 +230,10 @@ fn outcome(incident: &Incident, pause: Pause) -> String {
         "checkpoint" => format!("from the checkpoint of step {step}"),
         _ => format!("after step {step}"),
     };
-    let pause = timeline::duration(pause);
-    let text = format!("Training paused for {pause}, and continues on {nodes} {start}.");
+    let length = timeline::duration(pause);
+    let text = format!("Training paused for {length}, and continues on {nodes} {start}.");
     match incident.failure || incident.steps_redone > 0 {
-        true => format!("{text} {}", lost(incident)),
+        true => format!("{text} {}", lost(incident, pause)),
         false => text,
     }
 }
@@ -246,11 +257,16 @@ fn unprinted_cause(incident: &Incident, held: Option<Cause>, has_printed: bool) 
     cause + "."
 }
 
-fn lost(incident: &Incident) -> String {
+/// What the job knows of the steps that an incident has cost (OBS-3).
+fn lost(incident: &Incident, pause: Pause) -> String {
+    let at_least = if pause.steps_redone_is_lower_bound { "At least " } else { "" };
     match incident.steps_redone {
+        0 if pause.steps_redone_is_lower_bound => {
+            format!("Steps after {}, if any, are redone.", incident.restore.unwrap_or_default())
+        }
         0 => "No step was lost.".into(),
-        1 => "1 step is redone.".into(),
-        steps => format!("{steps} steps are redone."),
+        1 => format!("{at_least}1 step is redone."),
+        steps => format!("{at_least}{steps} steps are redone."),
     }
 }
 
@@ -315,8 +331,25 @@ mod tests {
         assert_eq!(
             outcome(&rollback(), pause),
             "Training paused for 30.2 s, and continues on 1 node from the checkpoint of step 20. \
-             2 steps are redone."
+             At least 2 steps are redone."
         );
+    }
+
+    #[test]
+    fn obs_3_no_step_is_said_to_be_lost_only_if_the_job_knows_it() {
+        for (steps_redone, is_lower_bound, expected) in [
+            (0, false, "No step was lost."),
+            (0, true, "Steps after 20, if any, are redone."),
+            (1, true, "At least 1 step is redone."),
+            (2, false, "2 steps are redone."),
+        ] {
+            let incident = Incident { steps_redone, ..rollback() };
+            let mut pause = Pause::estimate(&incident);
+            pause.steps_redone_is_lower_bound = is_lower_bound;
+            let line = last_line(&incident, pause, None, Reported::Alert).unwrap();
+            assert!(line.text.ends_with(&format!("step 20. {expected}")), "{}", line.text);
+            assert!(line.alerts[0].1.ends_with(expected));
+        }
     }
 
     #[test]

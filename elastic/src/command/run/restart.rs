@@ -175,7 +175,7 @@ impl Policy for Restart {
                 None => wanted.check_changes(&job, step.0),
             };
             let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
-            let another = start_another(mine);
+            let another = mine.start_another();
             // Other keys follow from the model and the data, so name these first.
             if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
                 && new != old
@@ -245,15 +245,6 @@ impl Policy for Restart {
     fn ignored(&self, job: &Previous) -> Option<String> {
         self.not_applied_to(&job.config, || job.finished.is_some())
     }
-}
-
-/// What to do with a command that means another job than the one in its checkpoint folder.
-fn start_another(config: &Config) -> String {
-    let key = match config.checkpoint_folder().starts_with(&config.job.dump_folder) {
-        true => "job.dump_folder",
-        false => "checkpoint.folder and job.dump_folder",
-    };
-    format!("choose another {key}, or add --fresh to move it aside")
 }
 
 /// The last step that a job was configured with. A script may have `finished` before it.

@@ -13,7 +13,7 @@ use actors::{
 use job::{failure::FailureKind, state::Phase};
 
 use super::{
-    dataset, ending, join_line, metrics, node_folder, preemption,
+    closing, dataset, ending, join_line, metrics, node_folder, preemption,
     progress::Printer,
     restart::Restart,
     signals::{self, Received},
@@ -67,9 +67,13 @@ pub(super) async fn serve(
     if let Some(scraped) = scraped {
         scraped.abort();
     }
-    let _ = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
+    let was_admitted = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
     ended.iter().for_each(|ended| watch.on_end(ended));
-    if let Ok(Ended { outcome: Outcome::Finished, state, .. }) = &mut ended {
+    if let Ok(Ended { outcome: Outcome::Finished, state, speaks }) = &mut ended {
+        // A finished job admits no node.
+        if *speaks && matches!(was_admitted, Ok(Ok(false))) {
+            closing::already_finished(config);
+        }
         // A node that learned of the end from the ledger holds an outdated state.
         state.take_if(|state| !matches!(state.phase, Phase::Finished(_)));
     }

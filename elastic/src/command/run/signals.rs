@@ -15,6 +15,7 @@ use tokio::{
     sync::mpsc,
 };
 
+use super::preemption::{Source, on_signal};
 use crate::{command::hold::Hold, launch::stop_signals};
 
 const POLL: Duration = Duration::from_millis(100);
@@ -52,7 +53,7 @@ impl Received {
 
 /// What signals and preemption notices ask for, in order.
 pub(super) fn wishes(
-    preemption: Option<super::preemption::Source>,
+    source: Option<Source>,
     hold: &Hold,
     Received { leaving, preempted, dead_gpu }: &Received,
 ) -> io::Result<mpsc::Receiver<Wish>> {
@@ -60,10 +61,13 @@ pub(super) fn wishes(
     for kind in stop_signals() {
         let mut signals = signal(SignalKind::from_raw(kind as i32))?;
         let (sender, leaving) = (sender.clone(), leaving.clone());
+        let source = source.clone();
+        let preempted = Arc::clone(preempted);
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
                 let insists = leaving.set(()).is_err() && kind == Signal::SIGINT;
-                if sender.send(if insists { Wish::EndNow } else { Wish::Leave }).await.is_err() {
+                let wish = on_signal(source.as_ref(), &preempted);
+                if sender.send(if insists { Wish::EndNow } else { wish.await }).await.is_err() {
                     return;
                 }
             }
@@ -77,15 +81,9 @@ pub(super) fn wishes(
         let _ = leave.send(Wish::Leave).await;
     });
     tokio::spawn(hold.clone().watch(sender.clone()));
-    if let Some(source) = preemption {
-        let ((notify, mut notices), preempted) = (mpsc::channel(1), Arc::clone(preempted));
-        tokio::spawn(source.watch(notify));
-        tokio::spawn(async move {
-            while let Some(wish) = notices.recv().await {
-                preempted.get_or_init(|| ());
-                let _ = sender.send(wish).await;
-            }
-        });
+    if let Some(source) = source {
+        let notice = source.watch(Arc::clone(preempted));
+        tokio::spawn(async move { sender.send(notice.await).await });
     }
     Ok(wishes)
 }

@@ -64,6 +64,8 @@ struct IncidentSummary<'a> {
     pause_ms: f64,
     phases_ms: std::collections::BTreeMap<&'static str, f64>,
     steps_redone: u64,
+    /// The job cannot know whether more steps were lost.
+    steps_redone_is_lower_bound: bool,
     restore_tier: &'a str,
     restore_step: Option<u64>,
 }
@@ -214,6 +216,7 @@ fn incident(state: &JobState, index: usize, pause: Pause) -> IncidentSummary<'_>
         ]
         .into(),
         steps_redone: incident.steps_redone,
+        steps_redone_is_lower_bound: pause.steps_redone_is_lower_bound,
         restore_tier: &incident.tier,
         restore_step: incident.restore.map(|step| step.0),
     }

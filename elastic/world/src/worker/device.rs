@@ -45,6 +45,8 @@ pub(crate) struct Device {
     parts: VecDeque<Part>,
     pub(crate) aborted: bool,
     pub(super) shards: Shards,
+    /// When its latest write of a checkpoint ends.
+    pub(super) writes_until: Micros,
     pub(super) background: Option<Background>,
     /// Its backend starts from communicators that were created in the background.
     adopts: bool,
@@ -181,7 +183,10 @@ impl World {
             Some(Part::Blocks(_) | Part::Collective(_) | Part::Stuck) if aborted => self.abort(w),
             Some(Part::Stuck) => {}
             Some(Part::Atomic(phase) | Part::Blocks(phase)) => {
-                let (adopts, length) = (device.adopts, self.length(phase));
+                let Shards { wanted, held, .. } = &device.shards;
+                let volume = self.volume.filter(|_| phase == Phase::Resharding);
+                let transfer = volume.map_or(0, |volume| volume.time_to_receive(wanted, held));
+                let (adopts, length) = (device.adopts, self.length(phase) + transfer);
                 self.wake(w, if adopts { foreground(length) } else { length });
             }
             Some(Part::Collective(what)) => {
@@ -286,7 +291,8 @@ impl World {
                 if let Some(shares) = &plan.shares {
                     let mesh =
                         self.settings.parallel.of(self.settings.sharding, plan.width(), shares);
-                    let capacity = if self.peer_copies { self.peer_capacity } else { 0 };
+                    let room = self.volume.map(|volume| volume.copies(mesh.shard(0).of));
+                    let capacity = room.unwrap_or(self.peer_capacity) * u32::from(self.peer_copies);
                     let zone = |of: &job::plan::Member| {
                         let node = self
                             .nodes
@@ -350,6 +356,9 @@ impl World {
                     self.confused(w, "it saves another rank's shard");
                 }
                 let after = self.length(Phase::Saving) + self.request_time(self.workers[w].node, 2);
+                let ranks = self.mesh_of(w).map_or(1, |(mesh, _)| mesh.workers.len() as u64);
+                let after = after + self.volume.map_or(0, |volume| volume.save / ranks);
+                self.workers[w].device.writes_until = self.now + after;
                 self.later(after, Event::Worker(w, write));
                 Output::Done
             }

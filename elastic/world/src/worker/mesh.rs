@@ -192,7 +192,7 @@ impl World {
         })
     }
 
-    fn mesh_of(&self, w: usize) -> Option<(&Mesh, usize)> {
+    pub(super) fn mesh_of(&self, w: usize) -> Option<(&Mesh, usize)> {
         let at = self.workers[w].at?;
         Some((self.meshes.get(&(at.era, at.generation))?, at.rank))
     }

@@ -109,6 +109,10 @@ pub trait WorkerState {
     /// Whether an injected fault killed it or its agent, or made it hang for ever.
     #[must_use]
     fn is_faulty(&self) -> bool;
+
+    /// When its latest write of a checkpoint ends.
+    #[must_use]
+    fn writes_until(&self) -> Micros;
 }
 
 impl WorkerState for Worker {
@@ -118,6 +122,10 @@ impl WorkerState for Worker {
 
     fn is_faulty(&self) -> bool {
         self.faulty
+    }
+
+    fn writes_until(&self) -> Micros {
+        self.device.writes_until
     }
 }
 

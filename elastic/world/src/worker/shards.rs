@@ -33,7 +33,7 @@ impl Shards {
         zone: impl Fn(&Member) -> Option<String>,
     ) {
         (self.wanted, self.protection, self.committed) = (vec![mesh.shard(rank)], None, false);
-        if plan.purpose == Purpose::Train {
+        if plan.purpose == Purpose::Train || !self.leavers.is_empty() {
             let host = |member: &Member| Host {
                 node: member.worker.node.clone(),
                 domain: zone(member),

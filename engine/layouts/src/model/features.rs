@@ -17,7 +17,7 @@ const LATENT_NORM_EPS: f64 = 1e-6;
 
 /// What a flavor or a `config.json` says beyond its [`Shape`]. The default is Llama's.
 ///
-/// Each field is the `[model]` key of its name, which `docs/configuration.md` describes.
+/// Each field is the `[model]` key of its name, which `docs/reference/configuration.md` describes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Features {

@@ -30,11 +30,15 @@ impl Workers {
     }
 
     /// An era that does not continue the history of `previous` may have other settings, and gets
-    /// new workers.
-    pub(in crate::agent::core) fn enter_era(&mut self, cx: &mut Context, previous: &JobState) {
-        if cx.job.chain.first().is_none_or(|link| link.era > previous.era)
-            || cx.job.spec.config != previous.spec.config
-        {
+    /// new workers, unless it wants their state (STORE-5).
+    pub(in crate::agent::core) fn enter_era(
+        &mut self,
+        cx: &mut Context,
+        previous: &JobState,
+        is_wanted: bool,
+    ) {
+        let continues = cx.job.chain.first().is_some_and(|link| link.era <= previous.era);
+        if !(continues || is_wanted) || cx.job.spec.config != previous.spec.config {
             self.last_obsolete = self.last_id;
         }
         self.lost = Lost::default();

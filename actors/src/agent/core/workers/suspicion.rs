@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use job::{WorkerId, activity::Activity, plan::Stop, report::WorkerState};
+use job::{WorkerId, activity::Activity, plan::Stop, report::WorkerState, unstable::Deadline};
 
 use super::{Context, Worker, Workers};
 
@@ -117,7 +117,7 @@ impl Worker {
 
     /// Whether it is a suspect, or halfway to becoming one.
     pub(super) fn is_unresponsive(&self, cx: &Context) -> bool {
-        let lags = cx.since(self.suspicion.heard) > cx.stretched().suspect / 2;
+        let lags = cx.since(self.suspicion.heard) > Deadline::WorkerLags.of(&cx.stretched());
         self.may_hold_state() && (self.suspicion.why.is_some() || lags)
     }
 }

@@ -1,5 +1,5 @@
-//! The job of docs/spot.md on the real NCCL, under the faults that a seed draws. Each node has its own
-//! network namespace.
+//! The job of docs/running/spot.md on the real NCCL, under the faults that a seed draws. Each node
+//! has its own network namespace.
 //!
 //! `ELASTIC_SPOT_SEEDS=100..150` chooses the seeds. By default, there are six new ones.
 
@@ -46,8 +46,8 @@ fn campaign_spot_job_keeps_its_invariants() {
     assert!(failed.is_empty(), "these seeds failed, and {SEED} repeats one: {failed:?}");
 }
 
-/// The figure of docs/benchmarks.md. A node freezes in the middle of a transfer, and three go on.
-/// It checks the invariants, but not the time.
+/// The figure of docs/reference/benchmarks.md. A node freezes in the middle of a transfer, and
+/// three go on. It checks the invariants, but not the time.
 #[test]
 #[ignore = "campaign: needs root and network namespaces"]
 fn campaign_spot_job_measures_a_silent_death() {

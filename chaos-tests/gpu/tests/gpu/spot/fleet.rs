@@ -19,11 +19,11 @@ use gpu_tests::real_nccl::Nccl;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
-use super::scenario::{Job, MIN_NODES, Trainer};
+use super::scenario::{Job, MIN_NODES, NOTICE, Trainer};
 use crate::support::python_environment;
 
 /// The machines of a run, replacements included.
-const MAX_MACHINES: usize = 10;
+const MAX_MACHINES: usize = 12;
 /// The null runtime has eight GPUs, which the running machines share.
 const GPUS: usize = 8;
 
@@ -67,6 +67,8 @@ struct Machine {
     gpus: Range<usize>,
     state: State,
     starts: u32,
+    /// The deadline of its preemption notice.
+    taken_at: Option<Instant>,
 }
 
 enum State {
@@ -123,7 +125,8 @@ impl Fleet {
         let gpus = first..first + self.job.gpus_per_node;
         gpus.clone().for_each(|gpu| self.nccl.repair(gpu));
         fs::create_dir_all(self.breakpoints(self.machines.len())).expect("a folder");
-        self.machines.push(Machine { gpus, state: State::StartsAt(Instant::now()), starts: 0 });
+        let state = State::StartsAt(Instant::now());
+        self.machines.push(Machine { gpus, state, starts: 0, taken_at: None });
     }
 
     /// The machines that run, or are about to.
@@ -174,6 +177,19 @@ impl Fleet {
         }
     }
 
+    /// Gives a machine a preemption notice. If it still runs at the deadline, it vanishes.
+    pub(super) fn preempt(&mut self, node: usize) {
+        let file = self.notice_file(node);
+        let draft = file.with_extension("draft");
+        fs::write(&draft, NOTICE.as_secs().to_string()).expect("a notice");
+        fs::rename(draft, file).expect("a notice");
+        self.machines[node].taken_at = Some(Instant::now() + NOTICE);
+    }
+
+    fn notice_file(&self, node: usize) -> PathBuf {
+        self.folder.path().join(format!("notice-{}", name(node)))
+    }
+
     /// The newest step that any rank has applied.
     pub(super) fn step(&self) -> u64 {
         self.cluster.step()
@@ -221,6 +237,11 @@ impl Fleet {
             }
             _ => {}
         }
+        let is_due = self.machines[node].taken_at.is_some_and(|at| at <= Instant::now());
+        if is_due && self.live().contains(&node) {
+            eprintln!("  {} is taken before it has left", name(node));
+            self.vanish(node, Signal::SIGSTOP);
+        }
     }
 
     fn on_exit(&mut self, node: usize, code: i32) {
@@ -228,7 +249,9 @@ impl Fleet {
         self.exits.push((name(node), code));
         let machine = &mut self.machines[node];
         let gives_up = !FINAL_CODES.contains(&code) && machine.starts == MAX_STARTS;
-        if code == REPLACE_MACHINE || gives_up {
+        if machine.taken_at.is_some() {
+            machine.state = State::Ended;
+        } else if code == REPLACE_MACHINE || gives_up {
             machine.state = State::Ended;
             self.add_machine();
         } else if FINAL_CODES.contains(&code) {
@@ -252,6 +275,7 @@ impl Fleet {
         command
             .args(["run", "--node-id", &name(node)])
             .args(Place::arguments(known, node))
+            .arg(format!("--elastic.preemption_notice=file:{}", self.notice_file(node).display()))
             .args(arguments(&self.job, self.cluster.folder()))
             .envs(self.environment.iter().cloned())
             .env("CUDA_VISIBLE_DEVICES", gpus.join(","))
@@ -293,7 +317,8 @@ fn loopback_places() -> Vec<Place> {
     (0..MAX_MACHINES).map(place).collect()
 }
 
-/// The job file of docs/spot.md, with a tiny model, a folder for the bucket, and frequent saves.
+/// The job file of docs/running/spot.md, with a tiny model, a folder for the bucket, and frequent
+/// saves.
 fn arguments(job: &Job, folder: &Path) -> Vec<String> {
     const COMMON: &str = "training.local_batch_size=1 training.steps=1000000 \
         training.mixed_precision_reduce=bfloat16 parallelism.sharding=auto checkpoint.interval=3 \

@@ -88,6 +88,9 @@ pub(super) fn check(fleet: &Fleet, strike: &Strike, history: &History) {
     } else {
         no_state_is_lost(strike, history);
     }
+    if strike.fault.kind == Kind::MassNotice {
+        no_step_of_the_notice_is_lost(strike, history);
+    }
     // An error that all nodes have before the first step may be the job's own.
     if !(strike.is_shared() && strike.fault.phase.is_early()) {
         the_job_goes_on(fleet, history);
@@ -106,11 +109,24 @@ fn no_state_is_lost(strike: &Strike, history: &History) {
     let lost = strike.bystanders.iter().find(|worker| !is_alive(worker.pid.as_raw()));
     assert!(lost.is_none(), "a worker of a healthy node has died: {lost:?}");
     // With a node that leaves, too few may remain. The job then saves, and goes on from there.
-    let may_load = matches!(strike.fault.phase, Phase::LaterInit | Phase::Reshard);
+    let may_load = strike.fault.kind == Kind::MassNotice
+        || matches!(strike.fault.phase, Phase::LaterInit | Phase::Reshard);
     for seal in strike.later(history, "sealed") {
         let is_from_memory = seal["tier"] != "checkpoint" && seal["tier"] != "initial";
         let keeps_steps = seal["restore"].as_u64() >= Some(last.step);
         assert!(keeps_steps && (is_from_memory || may_load), "step {} is lost: {seal}", last.step);
+    }
+}
+
+/// Nodes train on during a notice, and those steps count too.
+fn no_step_of_the_notice_is_lost(strike: &Strike, history: &History) {
+    let seals = strike.later(history, "sealed");
+    assert!(!seals.is_empty(), "the notices changed no mesh");
+    for seal in seals {
+        let period = strike.at..seal["at"].as_u64().expect("a time");
+        let steps = history.steps.iter().filter(|line| period.contains(&line.seen));
+        let reached = steps.map(|line| line.step).max();
+        assert!(seal["restore"].as_u64() >= reached, "step {reached:?} is lost: {seal}");
     }
 }
 

@@ -47,3 +47,9 @@ fn campaign_a_short_pause_in_a_long_step_changes_no_mesh() {
     let job = Job { gpus_per_node: 2, step: LONG_STEP, ..JOB };
     check(job, Kind::PauseWorker(SHORT_PAUSE), Phase::Compute, 70);
 }
+
+#[test]
+#[ignore = "campaign: five machines start, and the worlds test mass notices"]
+fn campaign_a_notice_to_two_of_three_nodes_loses_no_step() {
+    check(JOB, Kind::MassNotice, Phase::Compute, 50);
+}

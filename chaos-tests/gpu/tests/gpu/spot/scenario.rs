@@ -12,6 +12,9 @@ pub(super) const MIN_NODES: usize = 3;
 const SHORT_STEP: Duration = Duration::from_secs(2);
 pub(super) const LONG_STEP: Duration = Duration::from_secs(20);
 
+/// The shortest notice of the three clouds.
+pub(super) const NOTICE: Duration = Duration::from_secs(30);
+
 /// More than the heartbeat timeout, and a tenth of a long step.
 pub(super) const SHORT_PAUSE: Duration = Duration::from_secs(2);
 pub(super) const SHORT_PAUSES: [Kind; 2] =
@@ -57,6 +60,9 @@ pub(super) enum Kind {
     Freeze,
     /// The node's link goes down for good, and its processes are killed.
     PowerOff,
+    /// All machines but the victim get a [`NOTICE`] at once, which leaves fewer than [`MIN_NODES`].
+    /// Their replacements come only after they are gone.
+    MassNotice,
     PauseWorker(Duration),
     PauseNode(Duration),
     /// A sticky error in one worker.
@@ -97,6 +103,7 @@ impl Phase {
 
 impl Scenario {
     /// Each start of a Python worker takes seconds of CPU time, so scripts get fewer GPUs and faults.
+    /// Every scenario ends with a mass notice.
     pub(super) fn from_seed(seed: u64) -> Self {
         let random = &mut Random::from(seed);
         let is_script = random.below(4) == 0;
@@ -117,6 +124,7 @@ impl Scenario {
         }
         let count = if is_script || has_long_steps { 2 } else { 3 };
         faults.resize_with(count, || Fault::draw(random, &Phase::LATER));
+        faults.push(Fault { kind: Kind::MassNotice, ..Fault::draw(random, &[Phase::Compute]) });
         Self { job, faults }
     }
 }

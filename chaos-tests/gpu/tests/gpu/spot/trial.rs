@@ -164,6 +164,17 @@ fn inject(fleet: &mut Fleet, fault: Fault) -> Option<Strike> {
                 fleet.add_machine();
             }
         }
+        Kind::MassNotice => {
+            strike.bystanders = fleet.workers(node);
+            let taken = fleet.live().into_iter().filter(|other| *other != node);
+            taken.for_each(|other| fleet.preempt(other));
+            hold.release();
+            let are_gone = |fleet: &Fleet| (fleet.live().len() <= 1).then_some(());
+            fleet.wait(LIMIT, are_gone).expect("the notices end");
+            while fleet.live().len() < MIN_NODES {
+                fleet.add_machine();
+            }
+        }
         Kind::PauseWorker(pause) => {
             let worker = match &hold {
                 Hold::Stopped(worker) => worker.clone(),

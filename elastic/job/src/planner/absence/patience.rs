@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     Generation, NodeId, Step,
+    deadlines::PlannerDeadline,
     plan::{Member, Plan},
     planner::{Limits, first_of, growth, layout, mesh, view::View, worker_errors},
     report::{WorkerReport, WorkerState},
@@ -18,11 +19,6 @@ use crate::{
 const NODE_SHARE: f64 = 0.25;
 /// The share for a silent worker whose agent answers, and would have reported its death.
 const WORKER_SHARE: f64 = 0.5;
-/// A short time in lease periods, which never stretch: 4.9 s by default. A smaller cost is not
-/// worth a wait, and a silent node gets no longer.
-const SHORT: u32 = 7;
-/// The least wait, in suspicion timeouts, if the measured cost is not the whole cost.
-const GRACE: u32 = 4;
 /// Steps on the smaller mesh: a join is planned after the first, and waits for the second.
 const STEPS_WITHOUT: f64 = 2.0;
 
@@ -81,7 +77,7 @@ pub(super) fn waits(
         cost += step.unwrap_or_default().max(time_in_first_step(state, view));
         cost += mesh_change(state, view, plan);
     }
-    if cost < limits.lease * SHORT {
+    if cost < PlannerDeadline::ShortWait.of(limits) {
         cost = Duration::ZERO;
     }
     let waited = view.absences.waited.time;
@@ -107,14 +103,14 @@ pub(super) fn waits(
         || state.spec.total_steps == SELF_MANAGED
         || most_nodes_lag(view, limits, plan);
     let grace = if costs_more && missing.crashed.is_empty() {
-        limits.suspect * GRACE
+        PlannerDeadline::Grace.of(limits)
     } else {
         Duration::ZERO
     };
     let mut shortest = Duration::MAX;
     for member in &missing.silent {
         let (share, cap) = match view.worker(state, &member.worker) {
-            None => (NODE_SHARE, limits.lease * SHORT),
+            None => (NODE_SHARE, PlannerDeadline::ShortWait.of(limits)),
             // It has already had the step timeout.
             Some(_) if view.has_crashed(&member.worker) => (0.0, Duration::ZERO),
             Some(_) => (WORKER_SHARE, limits.step),
@@ -154,9 +150,10 @@ fn workers_beside<'a>(view: &'a View, member: &Member) -> &'a [WorkerReport] {
 /// Whether most nodes are late together, which points at an overload or at the network (GRAY-2).
 fn most_nodes_lag(view: &View, limits: &Limits, plan: &Plan) -> bool {
     let nodes: BTreeSet<&NodeId> = plan.members.iter().map(|member| &member.worker.node).collect();
+    let limit = PlannerDeadline::NodeLags.of(limits);
     let lags = |name: &NodeId| {
         let silence = view.heard.get(name).map(|heard| view.now.saturating_sub(heard.at));
-        (*name != view.me && silence.is_none_or(|silence| silence > limits.suspect / 2))
+        (*name != view.me && silence.is_none_or(|silence| silence > limit))
             || view.heartbeat(name).is_some_and(|beat| !beat.unresponsive.is_empty())
     };
     let lagging = nodes.iter().filter(|name| lags(name)).count();

@@ -212,6 +212,47 @@ fn those_that_train_keep_their_places() {
 }
 
 #[test]
+fn a_start_with_enough_nodes_waits_only_for_workers() {
+    let mut world = World::empty(|spec| spec.min_nodes = 2);
+    world.start(1);
+    check(&mut world, &["admit n1", "... waiting for nodes: 0 of at least 2 are ready"]);
+    world.start(2);
+    check(&mut world, &["admit n2", "... starting 2 workers"]);
+}
+
+#[test]
+fn a_reason_names_a_node_with_several_workers_once() {
+    let mut world = World::training(2, |_| ());
+    world.join(3);
+    let mut second = world.worker(3).clone();
+    (second.worker, second.slot) = (WorkerId(2), 1);
+    world.report(3).slots = 2;
+    world.report(3).workers.push(second);
+    world.pass(5_000);
+    check(&mut world, &["admit n3", "plan 2 [n1 n2 n3 n3] at the boundary: n3 joins"]);
+    world.join(3);
+    world.follow();
+    let reason = &world.state.plan.as_ref().expect("a plan").reason;
+    assert_eq!(reason.matches("node n3 (its agent restarted)").count(), 1, "{reason}");
+}
+
+#[test]
+fn a_drain_that_overtakes_a_join_is_among_the_causes_of_the_incident() {
+    let mut world = World::training(2, |_| ());
+    world.join(3);
+    world.pass(5_000);
+    world.follow();
+    world.seal_members(|number| match number {
+        3 => Position::Fresh,
+        _ => Position::Open(Step(10)),
+    });
+    world.follow();
+    world.report(2).leaving = true;
+    world.follow();
+    assert_eq!(world.state.incidents()[0].cause, "n3 joins, then n2 leaves");
+}
+
+#[test]
 fn nodes_with_several_slots_count_once() {
     let mut world = World::empty(|spec| spec.min_nodes = 2);
     world.join(1);

@@ -91,3 +91,68 @@ fn a_leaver_with_a_copy_trains_on_while_its_notice_leaves_time() {
     world.training_on.clear();
     check(&mut world, &["plan 2 [n1 n2] at the boundary: n3 leaves"]);
 }
+
+/// The members answer the newest plan with step 10, and restore it.
+fn restore(world: &mut World) {
+    let generation = world.state.generation();
+    let lineage = Some((Era(1), Generation(1)));
+    for (rank, number) in (0..).zip(world.members()) {
+        let position = Position::Open(Step(10));
+        let shard = world.state.mesh().shard(rank);
+        world.answer(number, Sealed { generation, position, lineage, verdict: None, shard });
+    }
+    world.follow();
+    assert!(world.state.is_sealed());
+    for number in world.members() {
+        world.worker(number).resumed = Some(ResumeTiming { generation, ..Default::default() });
+    }
+}
+
+fn preempt(world: &mut World, numbers: &[u64]) {
+    for number in numbers {
+        world.report(*number).leaving = true;
+        world.preempted.insert(id(*number));
+    }
+    world.follow();
+}
+
+#[test]
+fn stop_3_leavers_take_their_snapshot_first_and_hand_over_while_it_is_written() {
+    for min_nodes in [1, 2] {
+        let mut world = ring();
+        world.state.spec.min_nodes = min_nodes;
+        preempt(&mut world, &[2, 3]);
+        assert_eq!(world.state.plan.as_ref().map(|plan| plan.purpose), Some(Purpose::SaveAndStop));
+        assert!(world.state.leavers().is_empty(), "no transfer delays the snapshot");
+        restore(&mut world);
+        check(&mut world, &[]);
+
+        world.pass(1_200);
+        let reason = "handing over, because n2, n3 were preempted";
+        check(&mut world, &[&format!("plan 3 [n1 n2 n3] at the boundary to save: {reason}")]);
+        assert_eq!(world.state.leavers(), [1, 2]);
+        restore(&mut world);
+        world.pass(5_000);
+        check(&mut world, &[]);
+
+        hold(&mut world, 1, &[0, 1, 2]);
+        match min_nodes {
+            1 => check(&mut world, &["plan 4 [n1] at the boundary: n2, n3 were preempted"]),
+            _ => check(&mut world, &[]),
+        }
+    }
+}
+
+#[test]
+fn stop_3_a_standby_takes_the_place_of_a_leaver_to_receive_the_state() {
+    let mut world = ring();
+    world.state.spec.max_nodes = 3;
+    world.join(4);
+    world.follow();
+    preempt(&mut world, &[1, 2, 3]);
+    restore(&mut world);
+    world.pass(1_200);
+    world.follow();
+    assert_eq!(world.members(), [2, 3, 4]);
+    assert_eq!(world.state.leavers(), [0, 1]);
+}

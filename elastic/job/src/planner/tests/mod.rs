@@ -431,6 +431,7 @@ fn line(command: &Command) -> String {
             format!("error on {} after {}", failure.node, failure.step)
         }
         Command::SetNonWriters(nodes) => format!("cannot write: {:?}", nodes.keys()),
+        Command::Adopt(offer) => format!("adopt step {}", offer.step),
         Command::RecordPreemption { node, .. } => format!("preempt {node}"),
         Command::RecordChecksums(_) => "checksums".into(),
         Command::RecordLastStep(last) => format!("last step {}", last.step),

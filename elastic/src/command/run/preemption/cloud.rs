@@ -19,7 +19,7 @@ const GCP_HEADER: Option<(&str, &str)> = Some(("Metadata-Flavor", "Google"));
 
 /// The length of a spot notice. It also bounds the error of a wrong wall clock.
 const AWS_NOTICE: Duration = Duration::from_secs(120);
-const GCP_NOTICE: Duration = Duration::from_secs(30);
+const GCP_AND_AZURE_NOTICE: Duration = Duration::from_secs(30);
 /// The shortest notice of host maintenance. VMs with GPUs get an hour, but the notice has no time.
 const GCP_MAINTENANCE_NOTICE: Duration = Duration::from_secs(60);
 
@@ -38,6 +38,11 @@ impl Provider {
             "azure" => Some(Self::Azure),
             _ => None,
         }
+    }
+
+    pub(super) fn notice_length(self, gcp_notice_s: Option<u32>) -> Duration {
+        let usual = if self == Self::Aws { AWS_NOTICE } else { GCP_AND_AZURE_NOTICE };
+        gcp_notice_s.map_or(usual, |seconds| Duration::from_secs(seconds.into()))
     }
 
     fn default_endpoint(self) -> &'static str {
@@ -111,7 +116,7 @@ impl Metadata {
             .build()
             .map_err(|error| format!("cannot create an HTTP client: {}", root_cause(&error)))?;
         let timeout = if provider == Provider::Azure { AZURE_FIRST_TIMEOUT } else { TIMEOUT };
-        let gcp_notice = gcp_notice_s.map_or(GCP_NOTICE, |s| Duration::from_secs(s.into()));
+        let gcp_notice = Provider::Gcp.notice_length(gcp_notice_s);
         Ok(Self {
             provider,
             endpoint,

@@ -4,26 +4,34 @@ mod cloud;
 mod dmi;
 mod file;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use actors::{agent::Wish, clock, unstable::UNKNOWN_DEADLINE};
 use config::Config;
 use time::OffsetDateTime;
-use tokio::sync::mpsc;
+use tokio::sync::Mutex;
 
 use crate::console;
 use cloud::{Metadata, Provider};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a signal waits for one more poll.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maintenance may be announced days ahead. The node trains until it is this close.
 const HORIZON: Duration = Duration::from_secs(15 * 60);
 
 /// Where notices come from.
+#[derive(Clone)]
 pub(crate) struct Source(Kind);
 
+#[derive(Clone)]
 enum Kind {
-    Cloud(Box<Metadata>),
+    Cloud(Arc<Mutex<Metadata>>),
     File(PathBuf),
 }
 
@@ -48,7 +56,7 @@ impl Source {
         }
         if let Some(provider) = provider {
             let metadata = Metadata::new(provider, endpoint, seconds)?;
-            return Ok(Some(Self(Kind::Cloud(Box::new(metadata)))));
+            return Ok(Some(Self(Kind::Cloud(Arc::new(metadata.into())))));
         }
         let path = name.and_then(|name| name.strip_prefix("file:")).filter(|path| !path.is_empty());
         match (name, path.map(PathBuf::from), endpoint) {
@@ -67,17 +75,14 @@ impl Source {
         }
     }
 
-    /// Polls until there is a notice. An outage of the source is reported once.
-    pub(super) async fn watch(mut self, wishes: mpsc::Sender<Wish>) {
+    /// Polls until there is a notice, and then sets `preempted`. An outage is reported once.
+    pub(super) async fn watch(self, preempted: Arc<OnceLock<()>>) -> Wish {
         let mut failing = false;
         let Notice { what, time_left } = loop {
-            let polled = match &mut self.0 {
-                Kind::Cloud(metadata) => metadata.poll().await,
-                Kind::File(path) => file::poll(path).await,
-            };
+            let polled = self.poll().await;
             let was_failing = std::mem::replace(&mut failing, polled.is_err());
             match polled {
-                Ok(Some(notice)) if notice.time_left <= Some(HORIZON) => break notice,
+                Ok(Some(notice)) => break notice,
                 Ok(_) if was_failing => warn("preemption notices can be read again"),
                 Err(why) if !was_failing => warn(&format!(
                     "cannot read preemption notices (elastic.preemption_notice), retrying: {why}"
@@ -88,9 +93,43 @@ impl Source {
         };
         let within = time_left.map(|left| format!(" within {} s", left.as_secs()));
         warn(&format!("preemption notice ({what}): leaving{}", within.unwrap_or_default()));
-        let deadline = time_left.map_or(UNKNOWN_DEADLINE, |left| clock::now() + left);
-        let _ = wishes.send(Wish::LeaveBy(deadline)).await;
+        preempted.get_or_init(|| ());
+        Wish::LeaveBy(time_left.map_or(UNKNOWN_DEADLINE, |left| clock::now() + left))
     }
+
+    async fn poll(&self) -> Result<Option<Notice>, String> {
+        let notice = match &self.0 {
+            Kind::Cloud(metadata) => metadata.lock().await.poll().await?,
+            Kind::File(path) => file::poll(path).await?,
+        };
+        Ok(notice.filter(|notice| notice.time_left <= Some(HORIZON)))
+    }
+}
+
+/// What a signal asks for. A cloud may send it together with its notice, so this polls once more
+/// (STOP-4). The deadline follows from [`Source::watch`].
+pub(super) async fn on_signal(source: Option<&Source>, preempted: &OnceLock<()>) -> Wish {
+    if let (Some(source), None) = (source, preempted.get())
+        && let Ok(Ok(Some(_))) = tokio::time::timeout(LOOK_TIMEOUT, source.poll()).await
+    {
+        preempted.get_or_init(|| ());
+    }
+    preempted.get().map_or(Wish::Leave, |()| Wish::LeaveBy(UNKNOWN_DEADLINE))
+}
+
+/// Polls once, for a launcher that has received a signal. Blocking.
+pub(crate) fn has_notice(config: &Config) -> bool {
+    let Ok(Some(source)) = Source::new(config) else { return false };
+    let Ok(runtime) = super::node::runtime() else { return false };
+    let wish = runtime.block_on(on_signal(Some(&source), &OnceLock::new()));
+    runtime.shutdown_background();
+    matches!(wish, Wish::LeaveBy(_))
+}
+
+/// The length of the configured cloud's notice.
+pub(crate) fn notice_length(config: &Config) -> Option<Duration> {
+    let provider = Provider::named(config.elastic.preemption_notice.as_deref()?)?;
+    Some(provider.notice_length(config.elastic.preemption_notice_s))
 }
 
 /// Suggests notices on a cloud machine, unless the key is set.

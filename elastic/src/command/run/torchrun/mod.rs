@@ -14,7 +14,7 @@ use std::{
     fs,
     path::Path,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -40,6 +40,7 @@ pub(super) use supervisor::supervise;
 use config::Config;
 
 use self::rendezvous::Rendezvous;
+use super::preemption::on_signal;
 use crate::{
     command::{completions, fail},
     console,
@@ -101,6 +102,7 @@ async fn serve(
     for stale in [supervisor::SIGNAL, supervisor::RUNNING] {
         let _ = fs::remove_file(folder.join(stale));
     }
+    let preempted = Arc::new(OnceLock::new());
     for &kind in signals {
         // `nohup` keeps its effect.
         if kind == Signal::SIGHUP && !stop_signals().contains(&kind) {
@@ -109,32 +111,29 @@ async fn serve(
         let mut received = signal(SignalKind::from_raw(kind as i32))
             .map_err(|error| format!("--signals-to-handle {kind}: {error}"))?;
         let (wish, folder) = (wish.clone(), folder.to_owned());
+        let source = node.preemption.clone();
+        let preempted = Arc::clone(&preempted);
         tokio::spawn(async move {
             received.recv().await;
             let leave = wish.clone();
             tokio::spawn(async move {
                 end_script(kind, &folder, grace).await;
-                let _ = leave.send(Wish::Leave).await;
+                let _ = leave.send(on_signal(source.as_ref(), &preempted).await).await;
             });
             if kind == Signal::SIGINT && received.recv().await.is_some() {
                 let _ = wish.send(Wish::EndNow).await;
             }
         });
     }
-    let is_preempted = Arc::new(AtomicBool::new(false));
     if let Some(source) = node.preemption.take() {
-        let (notify, mut noticed) = mpsc::channel(1);
-        tokio::spawn(source.watch(notify));
-        let is_preempted = Arc::clone(&is_preempted);
+        let notice = source.watch(Arc::clone(&preempted));
         let folder = folder.clone();
         let wish = wish.clone();
         tokio::spawn(async move {
-            if noticed.recv().await.is_some() {
-                is_preempted.store(true, Ordering::Relaxed);
-                // The script may use all the time that the machine has left.
-                end_script(Signal::SIGTERM, &folder, grace).await;
-                let _ = wish.send(Wish::LeaveBy(UNKNOWN_DEADLINE)).await;
-            }
+            notice.await;
+            // The script may use all the time that the machine has left.
+            end_script(Signal::SIGTERM, &folder, grace).await;
+            let _ = wish.send(Wish::LeaveBy(UNKNOWN_DEADLINE)).await;
         });
     }
     let (notices, mut lines) = mpsc::channel(super::serve::NOTICES);
@@ -164,7 +163,7 @@ async fn serve(
         ending = actors::unstable::serve(options, &policy, wishes, notices, None) => {
             Ok(match ending.map_err(|error| error.to_string())?.ended.outcome {
                 // Nobody asked for this stop, so the node should be replaced.
-                Outcome::Stopped if is_preempted.load(Ordering::Relaxed) => Outcome::Left,
+                Outcome::Stopped if preempted.get().is_some() => Outcome::Left,
                 outcome => outcome,
             })
         }

@@ -1,0 +1,76 @@
+//! Advice for a command line that does not parse.
+
+use clap::error::ErrorKind;
+use config::{Key, applies_to_scripts, schema::KEYS, split_arguments};
+
+use super::{command_line, join_line};
+use crate::cli::torchrun::translate;
+
+/// Advice for a flag of another launcher. clap would suggest the closest spelling, which for
+/// `--resume` is its opposite, `--fresh`.
+pub(super) fn foreign_flag(flag: &str) -> Option<String> {
+    Some(format!("`elastic run` has no flag {flag}: {}", equivalent(flag, |_| true)?))
+}
+
+/// If the `typed` command line gives a script's arguments to elastic, shows the right one.
+pub(super) fn script_arguments(typed: &[String]) -> Option<String> {
+    let command = typed.get(1).filter(|name| ["run", "chaos", "plan"].contains(&name.as_str()))?;
+    let end = typed.iter().position(|word| word == "--").unwrap_or(typed.len());
+    let script = typed[..end].iter().position(|word| word.ends_with(".py"))?;
+    let mut ours = typed[..2].to_vec();
+    let mut theirs = Vec::new();
+    let mut is_theirs = false;
+    for (index, word) in typed[..end].iter().enumerate().skip(2) {
+        let is_their_value = is_theirs && !word.starts_with('-');
+        is_theirs = index != script && (is_their_value || is_unknown(&ours, word));
+        if is_theirs { &mut theirs } else { &mut ours }.push(word.clone());
+    }
+    let flag = theirs.first()?.split('=').next()?;
+    let otherwise = equivalent(flag, applies_to_scripts).filter(|_| command == "run");
+    let otherwise = otherwise.map(|advice| format!("\nIf {flag} was meant for elastic: {advice}"));
+    let words = [&ours[..], &["--".into()], &theirs, typed.get(end + 1..).unwrap_or_default()];
+    Some(format!(
+        "`elastic {command}` does not take {flag}. Put the script's arguments after `--`:\n  {}{}",
+        join_line::for_shell(&words.concat()),
+        otherwise.unwrap_or_default()
+    ))
+}
+
+/// Whether elastic has no use for `word` after the `accepted` words.
+fn is_unknown(accepted: &[String], word: &str) -> bool {
+    let (words, _keys) = split_arguments([accepted, &[word.to_owned()]].concat());
+    let error =
+        translate(words).ok().and_then(|it| command_line().try_get_matches_from(it.0).err());
+    error.is_some_and(|error| error.kind() == ErrorKind::UnknownArgument)
+}
+
+/// What `elastic run` has in place of `flag`. It names only keys that are `usable`.
+fn equivalent(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
+    let advice = match flag.replace('_', "-").as_str() {
+        "--resume" => "a job resumes automatically when it is started with the same dump folder",
+        "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" => {
+            "set the number of GPUs per node with --nproc-per-node"
+        }
+        "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
+        "--main-process-ip" | "--main-process-port" => "use --join HOST:PORT",
+        "--module" => config::import::RECIPE_ADVICE,
+        "-m" => {
+            "in place of `-m torchtitan.train`, give only its arguments, such as \
+                 --job.config_file FILE. For `-m litgpt`, use `elastic pretrain` or `elastic \
+                 finetune`. `elastic torchrun -m MODULE` runs any module unchanged"
+        }
+        "--machine-rank" => "ranks are assigned automatically",
+        _ => &format!("use --{}", key_for(flag, usable)?),
+    };
+    Some(advice.to_owned())
+}
+
+/// The only key that a flag spells with a dash for its dot, or without its section.
+fn key_for(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
+    let name = flag.trim_start_matches('-').replace('-', "_");
+    let mut keys = KEYS.iter().filter(|key| usable(key)).map(Key::full_name).filter(|key| {
+        key.replace('.', "_") == name || key.split_once('.').is_some_and(|(_, own)| own == name)
+    });
+    let key = keys.next()?;
+    keys.next().is_none().then_some(key)
+}

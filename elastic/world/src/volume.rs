@@ -1,0 +1,36 @@
+//! A training state that takes time to move and memory to hold.
+
+use job::plan::Shard;
+
+use crate::queue::Micros;
+
+/// The parts in which shards of different layouts are compared. Most shard counts divide it.
+const PARTS: u32 = 1680;
+
+/// The size of the whole state, relative to the hardware of one rank.
+#[derive(Clone, Copy, Debug)]
+pub struct Volume {
+    /// The time in which one rank receives it.
+    pub transfer: Micros,
+    /// The time in which one rank writes it to the storage. The ranks of a mesh share that work.
+    pub save: Micros,
+    /// The percentage of it that fits into a rank's host memory, as peer copies.
+    pub room: u32,
+}
+
+impl Volume {
+    /// The peer copies that a rank has room for, if the state has so many shards.
+    #[must_use]
+    pub fn copies(&self, shards: u32) -> u32 {
+        self.room * shards / 100
+    }
+
+    /// The time in which a rank receives the parts of `wanted` that it does not hold.
+    pub(crate) fn time_to_receive(&self, wanted: &[Shard], held: &[Shard]) -> Micros {
+        let has = |shards: &[Shard], part: u32| {
+            shards.iter().any(|shard| part * shard.of / PARTS == shard.index)
+        };
+        let missing = (0..PARTS).filter(|part| has(wanted, *part) && !has(held, *part));
+        self.transfer * missing.count() as u64 / u64::from(PARTS)
+    }
+}
