@@ -49,7 +49,7 @@ FUZZ_SECONDS ?= 600
 
 .PHONY: doctor chaos chaos-campaign
 .PHONY: help setup build train data test test-object-store worlds broken-rules fuzz fuzz-smoke \
-	programs quick test-build check test-all campaigns soak venv lint lint-code wheel clean
+	programs quick test-build check test-all campaigns soak venv lint lint-code docs wheel clean
 
 help:
 	@echo "make train   fetch libtorch and a text, build, train with $(NODES) nodes on this machine"
@@ -83,6 +83,7 @@ help:
 	@echo "make fuzz    search for bytes that break the checkpoint reader, $(FUZZ_SECONDS) s for each target"
 	@echo "make fuzz-smoke   the same inputs as ever and some new ones, 30 s"
 	@echo "make venv    make the PyTorch environment in $(VENV)"
+	@echo "make docs    build the manual as a site in target/site, and check its links"
 	@echo "make lint-code   rustfmt, clippy, ruff and mypy, as in CI"
 	@echo "make lint    the same, then documentation and licences"
 	@echo "make clean   remove what was built; what was fetched stays"
@@ -174,7 +175,11 @@ worlds: setup
 	ELASTIC_WORLDS=$(WORLDS) cargo test --release -p workspace-features -p chaos-tests --test worlds -- \
 		--exact --nocapture worlds spot::live_4_stop_2_worlds_like_a_spot_fleet \
 		waiting::gray_3_a_short_pause_abandons_no_long_step \
-		storage_views::store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage
+		storage_views::store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage \
+		notices::stop_3_a_notice_loses_no_step_that_could_be_kept \
+		notices::stop_4_a_signal_to_a_waiting_replacement_stops_no_job \
+		living_state::store_4_healthy_nodes_keep_a_copy_of_a_lone_writer \
+		living_state::store_5_an_idle_minority_displaces_no_newer_state
 
 broken-rules: setup
 	@scripts/broken_rules.sh
@@ -198,6 +203,9 @@ lint: lint-code
 	RUSTDOCFLAGS="--deny warnings" cargo doc --release --workspace --no-deps
 	@if cargo deny --version >/dev/null 2>&1; then cargo deny check bans licenses sources; \
 	else echo "lint: cargo-deny is not installed, licences are not checked"; fi
+
+docs:
+	@scripts/docs.sh $(CARGO_TARGET_DIR)/site
 
 clean:
 	cargo clean

@@ -75,7 +75,8 @@ spec:
           # NCCL needs it for NUMA-aware host memory. The baseline Pod Security Standard forbids it.
           securityContext: { capabilities: { add: [SYS_NICE] } }
           resources:
-            # Add your cluster's RDMA devices, or NCCL uses TCP: see docs/clusters.md#rdma.
+            # Add your cluster's RDMA devices, or NCCL uses TCP.
+            # See docs/reference/clusters.md#rdma.
             limits: { nvidia.com/gpu: 8 }
           volumeMounts:
             - { name: config, mountPath: /config }

@@ -13,7 +13,7 @@ resources:
   infra: aws/us-east-1
   accelerators: H100:8
   use_spot: true
-  # EFA also needs one zone, and a plugin in the image: see docs/clusters.md#rdma.
+  # EFA also needs one zone, and a plugin in the image: see docs/reference/clusters.md#rdma.
   # network_tier: best
   job_recovery:
     max_restarts_on_errors: 0

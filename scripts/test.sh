@@ -159,6 +159,7 @@ if selected chaos-tests; then
     needs partitions::gen_2_unplugged_nodes_come_back "root and network namespaces" \
         unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'
     for test in many_steps_on_a_hundred_nodes_make_a_small_page_and_markup_stays_text \
+        a_preemption_and_a_stop_are_not_shown_as_resizes \
         the_dashboard_follows_a_job_and_serves_nothing_else \
         the_report_of_a_chaos_run_shows_its_verdict_faults_and_incidents; do
         needs "page::$test" "Chromium, on PATH or in CHROMIUM" "${CHROMIUM:-chromium}" --version

@@ -1,4 +1,4 @@
-"""Keeps the generated table in docs/trainer.md current."""
+"""Keeps the generated table in docs/reference/trainer.md current."""
 
 import os
 
@@ -10,7 +10,7 @@ def test_the_page_is_current() -> None:
     if os.environ.get("ELASTIC_UPDATE_DOCS"):
         PAGE.write_text(current)
     assert PAGE.read_text() == current, (
-        "docs/trainer.md is out of date: run `python3 scripts/trainer_table.py`, "
+        "docs/reference/trainer.md is out of date: run `python3 scripts/trainer_table.py`, "
         "or this test with ELASTIC_UPDATE_DOCS=1"
     )
 

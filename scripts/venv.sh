@@ -11,6 +11,8 @@ wanted="torch==2.11.0 numpy safetensors==0.8.0 transformers==5.27.1 accelerate==
 wanted+=" huggingface_hub ruff==0.17.8 mypy==2.5.0"
 wanted+=" peft==0.22.0 bitsandbytes==0.50.2 torchao==0.18.0"
 wanted+=" pytest==9.2.0 diffusers==0.43.0 pyarrow==27.0.0 trl==1.20.0 datasets==5.2.0"
+# Reads the docstrings for docs/reference/python-api.md.
+wanted+=" griffelib==2.4.1"
 # The S3 server.
 wanted+=" moto[s3]==5.2.7 flask flask-cors"
 

@@ -19,7 +19,7 @@ HERE = Path(__file__).resolve().parent
 # The fixtures of 9c79ed2 are in this folder, and those of each later release in its own.
 RELEASES = [HERE / name for name in ("27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b")]
 TIMEOUT_S = 300
-# docs/arithmetic.md explains these.
+# docs/internals/arithmetic.md explains these.
 PINS = {
     "MKL_CBWR": "COMPATIBLE",
     "ATEN_CPU_CAPABILITY": "avx2",

@@ -41,7 +41,7 @@ If they pass, this build changed the rounding: fix that. If they fail too, this 
 differently despite the pins. Record its digests with those programs, and commit digests.json:
   python3 chaos-tests/released/fixtures.py add-machine OLD/target/release \\
     --source OLD --release {release}
-See "Released digests" in docs/testing.md."""
+See "Released digests" in docs/internals/testing.md."""
 
 
 def machine() -> str:

@@ -135,20 +135,41 @@ def record(source: Path, release: Path) -> None:
     """Stores the programs of a checkout. One from the documentation is named by its heading."""
     files = [*source.glob("examples/python/*.py"), *source.glob("elastic/src/command/init/*.py")]
     found = [(file.stem, file.read_text()) for file in files if not file.stem.endswith("_plain")]
-    for page in (*source.glob("*.md"), *source.glob("docs/*.md")):
-        name, parts = page.stem, r"^#+ ([^\n]*)|^```(\w*)\n(.*?)^```"
-        for heading, language, code in re.findall(parts, page.read_text(), re.M | re.S):
-            name = re.sub(r"\W+", "_", heading.lower()) or name
-            # Some only load an export with another library, or leave out whole lines.
-            is_partial = "from transformers import pipeline" in code or "\n...\n" in code
-            if language == "python" and not is_partial:
-                found.append((name, code))
+    for page in (*source.glob("*.md"), *source.glob("docs/**/*.md")):
+        # That page has signatures and fragments.
+        if page.name != "python-api.md":
+            found += programs_in(page)
     known = {file.read_text() for file in HERE.glob("*/programs/*")}
     (release / "programs").mkdir(exist_ok=True)
     for name, code in found:
         if code not in known:
             with (release / f"programs/{name}.txt").open("x") as file:
                 file.write(code)
+
+
+def programs_in(page: Path) -> list[tuple[str, str]]:
+    """A guide shows a stock script, and then its changes as a diff. The guides share headings."""
+    prefix = f"{page.stem} " if page.parent.name == "guides" else ""
+    found: list[tuple[str, str]] = []
+    name, parts = page.stem, r"^#+ ([^\n]*)|^```(\w*)\n(.*?)^```"
+    for heading, language, code in re.findall(parts, page.read_text(), re.M | re.S):
+        name = re.sub(r"\W+", "_", prefix + heading.lower()) if heading else name
+        # Some only load an export with another library, or leave out whole lines.
+        is_partial = "from transformers import pipeline" in code or "\n...\n" in code
+        if language == "python" and not is_partial:
+            found.append((name, code))
+        elif language == "diff" and prefix:
+            found.append((name, patched(found.pop()[1], code)))
+    return found
+
+
+def patched(script: str, diff: str) -> str:
+    for hunk in diff.split("@@\n"):
+        lines = hunk.splitlines(keepends=True)
+        old = "".join(line[1:] for line in lines if line[0] != "+")
+        new = "".join(line[1:] for line in lines if line[0] != "-")
+        script = script.replace(old, new)
+    return script
 
 
 def run(elastic: Elastic, program: Program, code: str) -> None:

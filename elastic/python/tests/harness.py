@@ -42,8 +42,8 @@ def weights(output: str) -> str:
 
 
 def failures() -> str:
-    """The rows of `elastic events` for the failures of the job in `outputs`."""
-    table = Process(ELASTIC, "events").finish()
+    """The rows of `events --verbose` for the failures of the job in `outputs`."""
+    table = Process(ELASTIC, "events", "--verbose").finish()
     return "".join(row for row in table.splitlines(keepends=True) if "  ! " in row)
 
 

@@ -18,7 +18,7 @@ PRETRAIN = (
     "--model.hidden_dim=32 --training.dataset_path=text.txt --training.seq_len=16 "
     "--training.local_batch_size=1 --lr_scheduler.warmup_steps=1 --parallelism.sharding=auto"
 )
-# The protocol's terms, which only the step lines, the wall time and `elastic events` may use.
+# The protocol's terms, which only the step lines, the wall time and `events --verbose` may use.
 JARGON = re.compile(
     r"(?m)^(?!step |wall time: ).*(generation|dp_shard|auto:|agree \d|rebuild \d).*"
 )
@@ -45,14 +45,19 @@ def follow_advice(said: str) -> int:
 
 def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
     flags = f"{PRETRAIN} --training.steps=1000000 --checkpoint.interval=1000000".split()
-    job = Process(ELASTIC, "run", "--standalone=2", *flags)
+    job = Process(ELASTIC, "run", "--standalone=2", "--fresh", *flags)
     job.until(lambda: "\nstep " in job.output())
     workers = json.loads(elastic("status --json"))["workers"]
     killed = next(it for it in workers if it["rank"] == 0)
+    Path("job.toml").write_text('job.dump_folder = "outputs"')
+    assert re.search(r"  generation \d+  leader ", elastic("status job.toml"))
     os.kill(killed["pid"], signal.SIGKILL)
     job.until(lambda: re.search("No step was lost|redone", job.output()))
     elastic("stop")
     said = job.finish(130)
+    resume = elastic("resume")
+    assert "Nothing was started" in resume and "--fresh" not in resume
+    assert resume.endswith(f"  cd {Path.cwd()} && elastic run --standalone=2 {' '.join(flags)}\n")
     assert said.count("\n  model ") == 1, said
     for row in [
         r"model +llama3 byte-1M: [\d,]+ parameters, all trained",
@@ -67,7 +72,9 @@ def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
     pause = re.search(r"Training paused for ([\d.]+ s), and continues on \d nodes? ", said)
     assert pause and re.search(rf"1 failure:\n.*{cause}.* Paused for {pause[1]}\.", said), said
     assert not JARGON.search(said), said
-    assert "(auto: " not in elastic("events") and "(auto: " in elastic("events --verbose")
+    events = elastic("events")
+    assert re.search(f"(?m)Z  ! {cause}.* {pause[0]}", events) and not JARGON.search(events), events
+    assert "(auto: " in elastic("events --verbose")
 
 
 def test_a_finished_job_says_how_to_use_its_result() -> None:
@@ -75,6 +82,14 @@ def test_a_finished_job_says_how_to_use_its_result() -> None:
         line = f"run --standalone 1 {PRETRAIN} --training.steps 2 --checkpoint.{flag}"
         assert follow_advice(elastic(f"{line} --dump-folder {name}")) == 2
         shutil.rmtree("hf-model")
+
+
+def test_a_finished_job_says_how_to_train_again() -> None:
+    line = f"run --standalone 1 {PRETRAIN} --metrics.log_freq 1 --training.steps"
+    assert "already finished" not in elastic(f"{line} 1")
+    assert "Raise training.steps to continue it, or add --fresh" in elastic(f"{line} 1")
+    said = elastic(f"{line} 2")
+    assert re.findall(r"(?m)^step +(\d)", said) == ["2"] and "already finished" not in said, said
 
 
 def test_finetune_answers_in_its_own_flags() -> None:
@@ -91,7 +106,9 @@ def test_finetune_answers_in_its_own_flags() -> None:
     [job] = Path().glob("**/nodes")
     elastic(f"report --out_dir {job.parent} --out page.html")
     assert '"model":"model"' in Path("page.html").read_text()
-    assert follow_advice(said) == 2
+    assert follow_advice(said) == 2 and "already finished" not in said
+    assert "nothing was trained. Raise --train.epochs to continue it" in elastic(TUNE)
+    assert "\nstep " in elastic(TUNE.replace("epochs 1", "epochs 2"))
     for old, new, expected in [
         (
             "finetune model",

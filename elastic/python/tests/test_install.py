@@ -233,7 +233,7 @@ def test_campaign_an_installation_from_git_trains_without_the_checkout(
     programs, clone = new_environment(), tmp_path / "clone"
     # From a shallow repository, pip's partial clone starts nested fetches without end.
     subprocess.run(["git", "clone", "--bare", "--reject-shallow", ROOT, clone], check=True)
-    manual = (ROOT / "docs/python.md").read_text()
+    manual = (ROOT / "docs/reference/python.md").read_text()
     [line] = re.findall(r"^pip install .*git\+file:.*", manual, re.MULTILINE)
     typed = line.replace("/path/to/elastic", str(clone))
     search_path = f"{programs}:{os.environ['PATH']}"

@@ -123,7 +123,9 @@ SAME_RESULT = {
 def other_values() -> list[tuple[str, str]]:
     """The keys that affect results, from the manual's table, each with values to try."""
     found = []
-    table = (ROOT / "docs/configuration.md").read_text().replace("\\|", ",").replace("`", "")
+    table = (
+        (ROOT / "docs/reference/configuration.md").read_text().replace("\\|", ",").replace("`", "")
+    )
     for key, default, kind, scope in re.findall(
         r"(?m)^\| ([\w.]+) \| (.*?) \| (.*?) \| (\w+) \|", table
     ):

@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/spot.md. Each machine is a folder, and the bucket is moto."""
+"""Runs the blocks of docs/running/spot.md. Each machine is a folder, and the bucket is moto."""
 
 import contextlib
 import json
@@ -14,22 +14,24 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 from commands import hub_double, result, write_model, write_records
 from harness import PROGRAMS, PYTHON, ROOT, Process, free_port
+from manual import Page, read_blocks
 from moto.moto_server.werkzeug_app import create_backend_app
+from moto.s3.models import s3_backends
 from werkzeug.serving import make_server
 
 # Every code block of the page, in order: its name here, and words that it contains.
 BLOCKS = {
     "install": "pip install",
     "secrets": "> job.env",
-    "doctor": "elastic doctor",
     "job.toml": "[training]",
     "prepare": "elastic data prepare",
     "plan": "elastic plan",
+    "doctor": "elastic doctor",
     "start": "elastic run",
     "scale.sh": "aws autoscaling",
     "watch": "elastic dashboard",
@@ -58,7 +60,7 @@ SUBSTITUTIONS = {
     "elastic doctor": f"elastic doctor {LOCAL} --training.steps 100",
     "elastic run": f'elastic run {LOCAL} --elastic.preemption_endpoint "$METADATA"',
     "elastic dashboard": 'elastic dashboard --listen "127.0.0.1:$PORT"',
-    "us-east-1a": '"zone-$NAME"',
+    "cloud-init query v1.availability_zone": 'echo "zone-$NAME"',
     "aws autoscaling": "echo aws autoscaling",
 }
 
@@ -86,49 +88,37 @@ class MockMetadata:
         return [body.encode()]
 
 
-class Page:
+class SpotPage(Page):
+    """Names its blocks as in `BLOCKS`, and runs each of them on a machine of its own."""
+
     def __init__(self) -> None:
-        text = (ROOT / "docs/spot.md").read_text()
-        found = re.findall(r"^ *```.*\n((?s:.*?))^ *```", text, re.MULTILINE)
-        assert len(found) == len(BLOCKS), "name each block in BLOCKS, and run or skip it"
-        for old, new in SUBSTITUTIONS.items():
-            assert any(old in block for block in found), f"no block has {old!r}"
-            found = [block.replace(old, new) for block in found]
+        super().__init__("docs/running/spot.md", SUBSTITUTIONS)
         self.mocks: dict[str, MockMetadata] = {"unused": MockMetadata()}
-        found = [block.replace("UNUSED_MOCK", self.mocks["unused"].url) for block in found]
-        assert "".join(found).count("preemption_notice") == 1
-        self.blocks: dict[str, str] = dict(zip(BLOCKS, found, strict=True))
+        self.substitute("UNUSED_MOCK", self.mocks["unused"].url)
+        assert "".join(block.text for block in self.blocks).count("preemption_notice") == 1
+        assert len(self.blocks) == len(BLOCKS), "name each block in BLOCKS, and run or skip it"
+        self.named = dict(zip(BLOCKS, self.blocks, strict=True))
         for name, words in BLOCKS.items():
-            assert words in self.blocks[name], name
-        self.unused = set(BLOCKS) - SKIPPED
-        self.shells: list[Process] = []
+            assert words in self.named[name].text, name
+        self.skip(*SKIPPED)
 
     def take(self, name: str) -> str:
-        self.unused.discard(name)
-        return self.blocks[name]
+        self.named[name].is_used = True
+        return self.named[name].text
 
-    def shell(self, script: str, machine: str, port: int | None = None) -> Process:
-        """In its own process group, so that the test can end what the shell has started."""
-        command = ["setsid", "env", f"--chdir={machine}", "bash", "-ec", script]
+    def on_machine(self, script: str, machine: str, port: int | None = None) -> Process:
         cache = str(Path(machine, "cache").absolute())
         env = {"XDG_CACHE_HOME": cache, "HF_HOME": cache, "PORT": str(port or free_port())}
         env["METADATA"] = self.mocks.get(machine, self.mocks["unused"]).url
-        self.shells.append(Process(*command, NAME=machine, **env))
-        return self.shells[-1]
+        return self.shell(script, machine, NAME=machine, **env)
 
     def start(self, name: str, machine: str = "laptop", port: int | None = None) -> Process:
         # The reader loads the variables in each shell, but a machine that boots has none.
         prelude = "" if name in ("secrets", "start", "scale.sh") else ". ./job.env\n"
-        return self.shell(prelude + self.take(name), machine, port)
+        return self.on_machine(prelude + self.take(name), machine, port)
 
-    def kill_all(self) -> None:
-        for shell in self.shells:
-            if shell.child.poll() is None:
-                os.killpg(shell.child.pid, signal.SIGKILL)
-                shell.child.wait()
-
-    def run(self, name: str) -> str:
-        return self.start(name).finish()
+    def run(self, name: str, code: int = 0) -> str:
+        return self.start(name).finish(code)
 
     def wanted(self) -> int:
         """The size that `scale.sh` gives the group."""
@@ -137,7 +127,7 @@ class Page:
 
     def record(self) -> Any:
         command = "elastic status --json --checkpoint-folder s3://my-bucket/my-run 2>/dev/null"
-        return json.loads(self.shell(f". ./job.env; {command}", "laptop").finish(4))
+        return json.loads(self.on_machine(f". ./job.env; {command}", "laptop").finish(4))
 
     def launch(self, name: str, *machines: str) -> dict[str, Process]:
         for machine in machines:
@@ -150,8 +140,8 @@ class Page:
 
 
 @pytest.fixture
-def page() -> Iterator[Page]:
-    page = Page()
+def page() -> Iterator[SpotPage]:
+    page = SpotPage()
     yield page
     page.kill_all()
     for mock in page.mocks.values():
@@ -191,6 +181,8 @@ def alerts(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]
         monkeypatch.setenv("HF_ENDPOINT", hub)
         yield events
     server.shutdown()
+    # moto keeps its buckets for the whole process.
+    s3_backends.reset()
 
 
 def status(machine: str) -> Any:
@@ -221,23 +213,38 @@ def fetch(port: int) -> bytes | None:
     return None
 
 
-def test_campaign_the_spot_page_leads_to_an_export(page: Page, alerts: list[str]) -> None:
+def check_plan(page: SpotPage) -> None:
+    """Plans the job at its full size, so that the page's figures must be exact."""
+    (job,) = (it.text for it in read_blocks(page.path) if it.language == "toml")
+    job = job.replace(f'pretrained = "{MODEL}"', 'name = "qwen3"\nflavor = "8B"')
+    job = job.replace("[elastic]", SUBSTITUTIONS["[elastic]"])
+    Path("laptop/job.toml").write_text(job.replace("UNUSED_MOCK", page.mocks["unused"].url))
+    (shown,) = page.outputs
+    assert set(shown.splitlines()) <= set(page.run("plan").splitlines())
+
+
+def test_campaign_the_spot_page_leads_to_an_export(page: SpotPage, alerts: list[str]) -> None:
     write_model(f"hub/models/{MODEL}", "qwen3", head_dim=16)
     write_records("laptop/corpus/part.jsonl", 1000)
     page.run("secrets")
+    page.run("prepare")
+    check_plan(page)
     for doctor in page.launch("doctor", "a", "b", "c").values():
         doctor.finish()
-    Path("laptop/job.toml").write_text(page.take("job.toml"))
-    page.run("prepare")
-    page.run("plan")
+    without_job = page.run("scale.sh", 1)
+    assert "no job" in without_job
+    assert "Traceback" not in without_job and "--desired-capacity" not in without_job
 
     # A node that crashes returns, and one that is drained does not.
     nodes = page.launch("start", "a", "b", "c")
     os.kill(await_training(nodes)["c"], signal.SIGKILL)
     nodes["c"].until(lambda: "restarting it" in nodes["c"].output())
     await_training(nodes)
+    # Only the leader knows the zones.
+    zones = {node["zone"] for machine in nodes for node in status(machine)["nodes"]}
+    assert zones - {None} == {"zone-a", "zone-b", "zone-c"}
     assert page.wanted() >= 3
-    page.shell("elastic drain b", "a").finish()
+    page.on_machine("elastic drain b", "a").finish()
     assert "restarting it" not in nodes.pop("b").finish(75)
 
     # The whole fleet is preempted, and replaced.
@@ -267,26 +274,78 @@ def test_campaign_the_spot_page_leads_to_an_export(page: Page, alerts: list[str]
     await_training(page.launch("start", "d", "e", "f"))
     steps = status("d")["step"] + 10
     page.kill_all()
-    page.blocks["job.toml"] = page.take("job.toml").replace(
-        "\nsteps = 100000", f"\nsteps = {steps}"
-    )
+    page.substitute("\nsteps = 100000", f"\nsteps = {steps}")
     nodes = page.launch("start", "g", "h", "i")
     said = "".join(shell.finish() for shell in nodes.values())
     assert page.wanted() == 0
     assert page.record()["digests"]["weights_sha256"] == result(said)[1]
     port = free_port()
     # `status` exits with 4 when no node answers.
-    watch = page.shell(f". ./job.env; set +e\n{page.take('watch')}", "laptop", port)
+    watch = page.on_machine(f". ./job.env; set +e\n{page.take('watch')}", "laptop", port)
     watch.until(lambda: result(said)[1].encode() in (fetch(port) or b""))
     assert result(said)[1] in watch.output()
     assert {"failure", "stopped", "finished"} <= set(alerts)
     quiet = (
         "elastic run job.toml --standalone 1 --nodes 1 --checkpoint.folder saved --dump-folder q"
     )
-    assert result(said) == result(page.shell(quiet, "g").finish())
+    assert result(said) == result(page.on_machine(quiet, "g").finish())
     assert result(said)[0] == steps
 
     page.run("export")
-    loaded = page.shell(shlex.join([PYTHON, "-c", page.take("load.py")]), "laptop").finish()
+    loaded = page.on_machine(shlex.join([PYTHON, "-c", page.take("load.py")]), "laptop").finish()
     assert "Spot machines are" in loaded
-    assert not page.unused
+    page.check()
+
+
+def advised(setting: str) -> str:
+    """A line of the job file that the page gives in its prose."""
+    assert f"`{setting}`" in (ROOT / "docs/running/spot.md").read_text()
+    return setting
+
+
+def upload_chats() -> None:
+    write_records("chats.jsonl", 12)
+    url = f"{os.environ['SERVER']}/my-bucket/chats.jsonl"
+    headers = {"Content-Type": "application/octet-stream"}
+    urlopen(Request(url, Path("chats.jsonl").read_bytes(), headers, method="PUT")).close()
+
+
+def test_campaign_the_spot_page_runs_a_fine_tune(page: SpotPage, alerts: list[str]) -> None:
+    write_model(f"hub/models/{MODEL}", "qwen3", head_dim=16)
+    Path("laptop").mkdir()
+    page.run("secrets")
+    upload_chats()
+    chats = advised('dataset_path = "s3://my-bucket/chats.jsonl"')
+    page.substitute('dataset_path = "s3://my-bucket/my-data"', chats)
+    page.substitute("[lr_scheduler]\ntotal_steps = 100000\n", "")
+    page.substitute("steps = 100000", advised("epochs = 3"))
+    page.substitute("global_batch_size = 6\n", "")
+    page.substitute("seq_len = 16", "seq_len = 64")
+    section = [advised("[sft]"), advised("enable = true"), advised("examples_per_step = 384")]
+    page.substitute("[parallelism]", "\n".join([*section, "[parallelism]"]).replace("384", "4"))
+    said = "".join(shell.finish() for shell in page.launch("start", "a", "b").values())
+    # Three epochs of twelve examples.
+    assert result(said)[0] == 9
+    assert page.wanted() == 0
+
+
+def test_campaign_the_spot_page_runs_a_trainer_script(page: SpotPage, alerts: list[str]) -> None:
+    model = Path("model").absolute()
+    write_model(str(model))
+    write_records("laptop/data.jsonl", 16)
+    page.run("secrets")
+    shared = Path("shared").absolute()
+    script = (ROOT / "elastic/src/command/init/hf_starter.py").read_text()
+    script = script.replace("distilbert/distilgpt2", str(model)).replace("out/trainer", str(shared))
+    for machine in "ab":
+        Path(machine).mkdir()
+        Path(machine, "train.py").write_text(script)
+        shutil.copy("laptop/data.jsonl", machine)
+    job = page.take("job.toml")
+    engine_sections = job[job.index(advised("[model]")) : job.index("[parallelism]")]
+    page.substitute(engine_sections, advised('script = "train.py"') + "\n")
+    said = "".join(shell.finish() for shell in page.launch("start", "a", "b").values())
+    # Three epochs of one batch.
+    assert result(said)[0] == 3
+    assert (shared / "model.safetensors").exists()
+    assert page.wanted() == 0

@@ -14,23 +14,35 @@ from ._base.patching import patched
 
 @dataclass(frozen=True)
 class StepInfo:
-    """A committed step. Steps count from 1, and the gradient norm is taken before clipping."""
+    """A finished optimizer step, as `on_step` gets it.
+
+    Attributes:
+        step: The number of the step, counted from 1.
+        loss: The mean loss over the global batch.
+        grad_norm: The norm of the gradient before clipping.
+        lr: The learning rate of the first parameter group in this step.
+        tokens: The items that the loss averaged in this step, or else the samples.
+        tokens_seen: The sum of `tokens` so far, or `None` if an old checkpoint lacked it.
+        epoch: The epochs so far. A stream counts only whole ones.
+    """
 
     step: int
     loss: float
     grad_norm: float
-    # Of the first parameter group.
     lr: float
-    # The items that the loss averaged, in this step and in all. Old checkpoints lack the total.
     tokens: int = 0
     tokens_seen: int | None = None
-    # Epochs so far. A stream counts only whole ones.
     epoch: float = 0.0
 
 
 @dataclass(frozen=True)
 class ValidationInfo:
-    """The mean loss over the validation data, after `step` steps."""
+    """The result of a validation, as `after_validation` and `on_validation` get it.
+
+    Attributes:
+        step: The number of steps before the validation.
+        loss: The mean loss over the validation data.
+    """
 
     step: int
     loss: float
@@ -89,7 +101,20 @@ running: Callbacks | None = None
 
 
 def stop() -> None:
-    """Ends training after the current step, with a checkpoint. Call it in a callback or loop."""
+    """Ends training after the current step, with a checkpoint and exit code 0.
+
+    Call it in a callback of `fit`, or in the body of a loop over `steps`.
+
+    Example:
+        ```python
+        def stop_early(info):
+            if info.loss < 2.0:
+                elastic.stop()
+
+        elastic.fit(model, optimizer, data, loss, steps=100, global_batch_size=8,
+                    local_batch_size=4, validation=held_out, after_validation=stop_early)
+        ```
+    """
     if running is None:
         raise RuntimeError("call elastic.stop() in a callback of fit, or in a loop over steps")
     running.stop = bool(running.stop)

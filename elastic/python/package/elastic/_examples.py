@@ -57,22 +57,34 @@ def read_examples(
     reader: int | None = None,
     cache_folder: str | os.PathLike[str] | None = None,
 ) -> Examples:
-    """The tokens and labels that `elastic finetune` would train on, as a PyTorch dataset.
+    """Reads data into the tokens and labels that `elastic finetune` would train on.
 
-        data = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024)
-
-    The examples are not in the order of the files, and held-out files are left out. Without a chat
-    template they get Alpaca's prompt. The result's `chat_template` is the template of their format.
+    The examples are not in the order of the files, and held-out files are left out.
 
     Args:
-        data: A file, a folder, a bucket URL or a dataset on the hub. Text files are cut into
-            sequences, as for `elastic pretrain`.
-        tokenizer: A fast tokenizer of transformers.
-        max_length: Longer examples are truncated.
-        columns: Other names of the records' fields, as in `sft.columns`.
-        pretraining: Read the `text` of records like text files, and not as one example each.
-        reader: As `training.dataset_reader`. Set it, so that an upgrade keeps a job's tokens.
-        cache_folder: Where the examples are kept, as `training.dataset_cache_folder`.
+        data: A file, a folder, a bucket URL or a dataset on the Hugging Face hub. Text files are
+            cut into sequences, as for `elastic pretrain`.
+        tokenizer: A fast tokenizer of transformers. Its chat template formats the examples. If it
+            has none, they get Alpaca's prompt.
+        max_length: The number of tokens at which an example is truncated.
+        columns: Other names for the records' fields, such as `"instruction=question,output=reply"`.
+        pretraining: Whether to join the `text` of all records and cut it into sequences, instead
+            of making one example of each record.
+        reader: The version of the rules for reading data, as in `training.dataset_reader`. The
+            default is the newest. Set it, so that an upgrade does not change your job's tokens.
+        cache_folder: Where the prepared examples are kept. The default is `elastic/datasets` under
+            `XDG_CACHE_HOME` or `~/.cache`.
+
+    Returns:
+        A PyTorch dataset of dicts with `input_ids` and `labels`. Its attribute `chat_template` is
+        the template that formatted them.
+
+    Example:
+        ```python
+        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=4)
+        collator = transformers.DataCollatorForSeq2Seq(tokenizer)
+        batch = collator([examples[0], examples[1]])
+        ```
     """
     if not isinstance(max_length, int) or max_length < 2:
         raise ValueError(f"max_length must be an integer of at least 2, not {max_length!r}")

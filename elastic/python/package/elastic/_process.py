@@ -27,7 +27,16 @@ def setting(key: str, default: Any) -> Any:
 
 
 def device() -> torch.device:
-    """This worker's GPU, or the CPU if there is none or `--elastic.device=cpu` is set."""
+    """The device that this worker trains on.
+
+    Returns:
+        This worker's GPU, or the CPU if there is none or `--elastic.device cpu` is set.
+
+    Example:
+        ```python
+        model.to(elastic.device())
+        ```
+    """
     wanted = setting("elastic.device", "auto")
     if wanted == "cpu" or (wanted == "auto" and not torch.cuda.is_available()):
         return torch.device("cpu")

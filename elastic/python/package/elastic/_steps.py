@@ -34,21 +34,31 @@ def steps(
     step_zero: bool = False,
     **options: Any,
 ) -> Iterable["Step"]:
-    """Trains as `fit` does, and yields a `Step` on every rank after each committed step.
+    """Trains as `fit` does, and runs the body of your `for` loop on every rank after each step.
 
-        for step in elastic.steps(model, optimizer, data, loss, steps=1000,
-                                  global_batch_size=64, local_batch_size=4):
-            if step.step % 100 == 0:
-                losses = step.map(lambda batch: loss(model, batch), held_out)
-                step.once(lambda: torch.save(model.state_dict(), "model.pt"))
-
-    Leaving the loop, or `elastic.stop()`, on any rank ends training. One rank runs the code after
-    the loop. A rank that joins later starts at the current step, with its variables as they were
-    before the loop: keep those that matter in `step.state`.
+    Leaving the loop on any rank ends training. One rank then runs the code after the loop. A rank
+    that joins later enters the loop at the current step, with its variables as they were before
+    the loop, so keep those that matter in `step.state`.
 
     Args:
-        step_zero: Also yields once before the first step, with `step.step == 0`.
-        options: The keyword arguments of `fit`, except validation and the `on_` callbacks.
+        model: The module to train, as in `fit`.
+        optimizer: An optimizer or a list of them, as in `fit`.
+        data: A dataset or a stream, as in `fit`.
+        loss: A function of the model and a micro-batch, as in `fit`.
+        step_zero: Whether to run the body before the first step too, with `step.step == 0`.
+        **options: The keyword arguments of `fit`, except those for validation and the `on_`
+            callbacks. Do that work in the body.
+
+    Returns:
+        An iterable of `Step`, which can be iterated once.
+
+    Example:
+        ```python
+        for step in elastic.steps(model, optimizer, data, loss, steps=100,
+                                  global_batch_size=8, local_batch_size=4):
+            if step.is_main:
+                print(step.step, step.loss)
+        ```
     """
     for name in options:
         if "validation" in name or name.startswith("on_"):
@@ -60,25 +70,36 @@ def steps(
 
 @dataclass(frozen=True)
 class Step(StepInfo):
-    """A committed step, and what the loop body can do before the next one."""
+    """A finished step of `steps`. It has the fields of `StepInfo`, and methods for the body."""
 
     _loop: Loop = field(kw_only=True, repr=False, compare=False)
 
     @property
     def is_main(self) -> bool:
-        """True on one rank, whose output goes to the terminal. A failure may move it."""
+        """Whether this is the main rank, which prints to the terminal. A failure may move it."""
         return self._loop.rank == 0
 
     @property
     def state(self) -> dict[str, Any]:
-        """Small values that checkpoints and joining ranks get. Set them alike on every rank."""
+        """A dict of up to 8 MiB that checkpoints and joining ranks get. Set it on every rank."""
         return self._loop.user_state
 
     def map(self, function: Callable[[Any], Result], items: Samples) -> list[Result]:
-        """`[function(item) for item in items]`, divided among the ranks, which all get the list.
+        """Divides `[function(item) for item in items]` among the ranks. Every rank must call it.
 
-        Each call has its own seed, and runs in eval mode without gradients. An item's tensors move
-        to the model's device, and a result's to the CPU. A failed rank's items are repeated.
+        If a rank fails, another one repeats its items.
+
+        Args:
+            function: Called with each item in eval mode, without gradients and with its own seed.
+            items: Anything with `len()` and `[i]`. An item's tensors move to the model's device.
+
+        Returns:
+            The results in order, on every rank, with their tensors on the CPU.
+
+        Example:
+            ```python
+            losses = step.map(lambda batch: loss(model, batch).item(), held_out_batches)
+            ```
         """
         if not (hasattr(items, "__len__") and hasattr(items, "__getitem__")):
             raise TypeError(f"items needs len() and [i]: make a list of the {type(items).__name__}")
@@ -92,25 +113,61 @@ class Step(StepInfo):
             return list(loop.distribute(f"step.map of {len(items)} items", compute, len(items)))
 
     def once(self, function: Callable[[], Result]) -> Result:
-        """Calls `function` on the main rank, and on the next if that fails. All get its result."""
+        """Runs a function on the main rank, or on the next if that fails. Every rank must call it.
+
+        Args:
+            function: A function without arguments, which must be safe to repeat.
+
+        Returns:
+            The function's result, on every rank.
+
+        Example:
+            ```python
+            step.once(lambda: torch.save(model.state_dict(), "model.pt"))
+            ```
+        """
         with untraced():
             result: Result = self._current().once("step.once", function)
         return result
 
     def whole_model(self) -> AbstractContextManager[None]:
-        """Gives this rank all weights of a sharded model, on the CPU and read-only.
+        """Gives this rank all weights of a sharded model. The other ranks need not call it.
 
-        The other ranks need not call it.
+        Returns:
+            A context in which the weights are on the CPU and read-only.
+
+        Example:
+            ```python
+            with step.whole_model():
+                print(max(p.abs().max() for p in model.parameters()))
+            ```
         """
         return self._current().script.whole_model()
 
     def save(self) -> None:
-        """Asks for a checkpoint of the job at this step. Step 0 needs none."""
+        """Asks for a checkpoint of the job after this run of the body. Step 0 needs none.
+
+        Example:
+            ```python
+            if step.loss < 0.1:
+                step.save()
+            ```
+        """
         loop = self._current()
         loop.outcome = loop.outcome._replace(save=True)
 
     def log_validation(self, loss: float | torch.Tensor) -> None:
-        """Reports this step's validation loss to the job's metrics, if finite and after step 0."""
+        """Reports a validation loss to the job's metrics.
+
+        Args:
+            loss: The loss after this step. It is ignored at step 0, and if it is not finite.
+
+        Example:
+            ```python
+            losses = step.map(lambda batch: loss(model, batch), held_out_batches)
+            step.log_validation(sum(losses) / len(losses))
+            ```
+        """
         loop = self._current()
         if math.isfinite(loss):
             loop.outcome = loop.outcome._replace(validation=float(loss))

@@ -38,6 +38,25 @@ Result = TypeVar("Result")
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     """Accelerate's `Accelerator`, for a loop that survives failures and resizes.
 
+    The first loader that you prepare has the training data. The number of iterations in a step
+    varies with the ranks, so put printing and `break` under `if accelerator.sync_gradients:`.
+
+    Args:
+        *arguments: The positional arguments of `accelerate.Accelerator`.
+        devices: The number of processes that the script was written for. The script sees it as
+            `num_processes`. It fixes the global batch and the schedule on any number of nodes.
+        max_norm: The norm to clip the gradient to, in each step in which the script does not clip.
+        steps: The number of optimizer steps after which training ends. Pass it if the loop ends
+            with `break`, so that the progress shows the right total.
+        shard: Whether to divide the weights and the optimizer's state among the ranks. By default
+            they are divided if you pass an `fsdp_plugin`, or a `deepspeed_plugin` with ZeRO.
+        units: With `shard`, the classes of the modules whose weights are gathered together, or
+            their names. The default is the model's layers.
+        count_items: A function that counts a batch's tokens, for `num_items_in_batch`.
+        **options: The keyword arguments of `accelerate.Accelerator`.
+
+    Example:
+        ```python
         accelerator = elastic.Accelerator(devices=8, gradient_accumulation_steps=4)
         model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
         for epoch in accelerator.epochs(3):
@@ -46,21 +65,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                     accelerator.backward(model(**batch).loss)
                     optimizer.step()
                     optimizer.zero_grad()
-
-    The first loader that is prepared has the training data. A rank makes any number of iterations
-    in a step, so put printing and `break` under `if accelerator.sync_gradients:`.
-
-    Args:
-        devices: The process count that the script was written for. It is `num_processes`, and
-            fixes the global batch on any number of nodes.
-        max_norm: Clips the gradient in each step in which the script does not.
-        steps: Ends training after this many optimizer steps.
-        shard: Divides the weights and the optimizer's state among the ranks. `fsdp_plugin` and
-            `deepspeed_plugin` also ask for that.
-        units: With `shard`, the classes of the modules whose weights are gathered together, or
-            their names. By default these are the model's layers.
-        count_items: Gives a batch's tokens, for `num_items_in_batch`.
-        options: The arguments of `accelerate.Accelerator`.
+        ```
     """
 
     def __init__(
@@ -112,10 +117,22 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._tracker_arguments: Any = None
 
     def epochs(self, count: int, stop: int | None = None) -> Iterator[int]:
-        """Replaces `range(count)` or `range(0, stop)` around the loop over the training loader.
+        """Replaces `range` in the loop over epochs. A script can call it once.
 
-        A rank that joins or restarts begins at the job's epoch and batch. One rank runs the code
-        after this loop.
+        Args:
+            count: The number of epochs, or 0 if `stop` is given.
+            stop: The number of epochs, for a script that has `range(0, stop)`.
+
+        Returns:
+            An iterator over the epochs' numbers. A rank that joins or restarts begins at the job's
+            epoch and batch. One rank runs the code after the loop.
+
+        Example:
+            ```python
+            for epoch in accelerator.epochs(3):
+                for batch in loader:
+                    train_on(batch)
+            ```
         """
         if stop is not None:
             if count:
@@ -163,7 +180,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     @property
     def is_last_process(self) -> bool:
-        """The rank with the last index may not exist."""
+        """True on the main rank, because a rank with the last index may not exist."""
         return bool(self.is_main_process)
 
     @property
@@ -219,7 +236,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return self._driver.batches() if self._driver else iter(self._loader.whole)
 
     def prepare_model(self, model: Any, device_placement: Any = None, *more: Any, **kw: Any) -> Any:
-        """A model that will be sharded may be too large for one device."""
+        """As in Accelerate, but a model that will be sharded is not moved to the device."""
         if self.shard and not self._driver and any(p.requires_grad for p in model.parameters()):
             device_placement = False
         return super().prepare_model(model, device_placement, *more, **kw)
@@ -238,7 +255,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return prepared
 
     def register_for_checkpointing(self, *objects: Any) -> None:
-        """They also become part of the training state."""
+        """As in Accelerate. The job also checkpoints the objects, and sends them to new ranks."""
         self._check_not_started("register objects")
         super().register_for_checkpointing(*objects)
 
@@ -284,7 +301,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return self._driver.iterations.clip(given, float(max_norm), float(norm_type))
 
     def unscale_gradients(self, optimizer: Any = None) -> None:
-        """elastic does it."""
+        """Does nothing, because elastic has already unscaled the gradients."""
 
     def skip_first_batches(self, *_: Any, **__: Any) -> NoReturn:
         raise ValueError(
@@ -300,7 +317,19 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return any(self._meet("accelerator.check_trigger", is_set))
 
     def once(self, function: Callable[[], Result]) -> Result:
-        """Calls `function` on the main rank, and on the next if that fails. All get its result."""
+        """Runs a function on the main rank, or on the next if that fails. Every rank must call it.
+
+        Args:
+            function: A function without arguments, which must be safe to repeat.
+
+        Returns:
+            The function's result, on every rank.
+
+        Example:
+            ```python
+            accelerator.once(lambda: model.save_pretrained("out"))
+            ```
+        """
 
         def as_main() -> Result:
             self.set_rank(0)
@@ -334,7 +363,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return [value]
 
     def save_state(self, output_dir: str | None = None, *arguments: Any, **options: Any) -> Any:
-        """The main rank writes it, and the next one if that fails. The job saves that step too."""
+        """As in Accelerate, but another rank repeats a failed save. The job saves that step too."""
         if self._driver and self._is_training():
             if not self._enter_body():
                 # Without accumulation, the iteration that ends the step makes the same call.
@@ -394,7 +423,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             warn("load_state gives a new job its first state, and it starts at epoch 0")
 
     def init_trackers(self, *arguments: Any, **options: Any) -> None:
-        """They start in each process that becomes the main one."""
+        """As in Accelerate. The trackers start again in each process that becomes the main one."""
         self._tracker_arguments, self._has_trackers = (arguments, options), False
         if self._loop and self.is_main_process:
             self._start_trackers()
@@ -405,7 +434,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             super().init_trackers(*given[0], **given[1])
 
     def log(self, *arguments: Any, **options: Any) -> None:
-        """It leaves out the iterations that Accelerate would not have."""
+        """As in Accelerate. It logs nothing in the extra iterations that elastic adds."""
         if self.is_main_process and not (self._driver and self._driver.iterations.is_dropped()):
             self._start_trackers()
             super().log(*arguments, **options)

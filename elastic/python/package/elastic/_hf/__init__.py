@@ -34,22 +34,32 @@ def hf(
     units: Iterable[nn.Module] | None = None,
     fsdp_max_micro_batches: int | None = None,
 ) -> type[Trainer]:
-    """A subclass of transformers' `Trainer` whose `train()` survives failures and resizes.
-
-        trainer = elastic.hf(SFTTrainer, devices=8)(model=model, args=args, train_dataset=data)
+    """Makes a subclass of a transformers `Trainer` whose `train()` survives failures and resizes.
 
     Args:
-        trainer: `Trainer`, `Seq2SeqTrainer`, TRL's `SFTTrainer`, `DPOTrainer` or `RewardTrainer`,
-            or a subclass.
-        devices: The device count that the arguments were written for. The global batch is this
-            times `per_device_train_batch_size` times `gradient_accumulation_steps`, on any
-            number of nodes, and `world_size` is this.
-        shard: As in `fit`. If it is omitted and the job cannot be sharded, every rank holds the
-            whole model.
-        dtype: As in `fit`. If sharded, `bf16=True` makes it bfloat16.
-        units: As in `fit`.
+        trainer: The class `Trainer` or `Seq2SeqTrainer`, TRL's `SFTTrainer`, `DPOTrainer` or
+            `RewardTrainer`, or a subclass of one of them.
+        devices: The number of GPUs that the arguments were written for. The script sees it as
+            `world_size`. On any number of nodes, the global batch is `devices` times
+            `per_device_train_batch_size` times `gradient_accumulation_steps`.
+        shard: Whether to divide the weights, gradients and optimizer state among the ranks. A
+            model that cannot be sharded is replicated instead. To get an error in that case, pass
+            `shard=True` yourself. Passing `dtype` or `units` has that effect too.
+        dtype: The dtype in which a sharded model computes. The default is bfloat16 with
+            `bf16=True`, and otherwise the parameters' own dtype.
+        units: The modules of a sharded model whose weights are gathered together, as in `fit`.
         fsdp_max_micro_batches: If the model is sharded, the most micro-batches that share each
-            all-gather. It sets `parallelism.fsdp_max_micro_batches`, unless the command does.
+            all-gather. The flag `--parallelism.fsdp_max_micro_batches` overrides it.
+
+    Returns:
+        A class whose constructor takes the same arguments as that of `trainer`.
+
+    Example:
+        ```python
+        ElasticTrainer = elastic.hf(transformers.Trainer, devices=8)
+        trainer = ElasticTrainer(model=model, args=args, train_dataset=data)
+        trainer.train()
+        ```
     """
     from .allowed import check_class
 

@@ -1,0 +1,116 @@
+# `make docs` builds the manual as a site.
+site_name: elastic
+site_description: Fault-tolerant, elastic training for PyTorch
+strict: true
+use_directory_urls: false
+hooks: [scripts/docs_hooks.py]
+
+theme:
+  name: material
+  # The site loads nothing from other hosts.
+  font: false
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - search.highlight
+    - toc.follow
+extra_css: [site.css]
+extra_javascript: [site.js]
+
+plugins:
+  - search:
+      # Finds `min_nodes` in `elastic.min_nodes`, and `fresh` in `--fresh`.
+      separator: '[\s\-,:!=\[\]()"`/]+|\.(?!\d)'
+
+markdown_extensions:
+  - mdx_truly_sane_lists
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+# A script, and the pages that only point to a page that has moved.
+exclude_docs: |
+  /plot_loss.py
+  /clusters.md
+  /configuration.md
+  /monitoring.md
+  /protocol.md
+  /python.md
+  /trainer.md
+
+nav:
+  - Start:
+      - Overview: README.md
+      - quickstart.md
+      - limits.md
+      - CHANGELOG.md
+  - Guides:
+      - guides/finetune.md
+      - guides/pretrain.md
+      - guides/trainer.md
+      - guides/accelerate.md
+      - guides/own-loop.md
+      - guides/torchrun.md
+  - Running:
+      - running/spot.md
+      - running/clusters.md
+      - running/operating.md
+      - running/monitoring.md
+      - running/troubleshooting.md
+  - Concepts:
+      - concepts/failures.md
+      - concepts/parallelism.md
+      - concepts/checkpoints.md
+      - concepts/glossary.md
+  - Reference:
+      - Interfaces:
+          - reference/commands.md
+          - reference/configuration.md
+          - reference/python-api.md
+          - reference/environment.md
+      - Built-in engine:
+          - reference/finetuning.md
+          - reference/data.md
+          - reference/models.md
+          - reference/experts.md
+          - reference/recipes.md
+          - reference/parallelism.md
+      - Python scripts:
+          - reference/python.md
+          - reference/python-sharding.md
+          - reference/trainer.md
+          - reference/accelerator.md
+      - Operations:
+          - reference/clusters.md
+          - reference/gpus.md
+          - reference/fault-tolerance.md
+          - reference/checkpoints.md
+          - reference/monitoring.md
+          - reference/security.md
+          - reference/chaos.md
+      - Adopting and upgrading:
+          - reference/benchmarks.md
+          - reference/migrating.md
+          - reference/compatibility.md
+  - Internals:
+      - ARCHITECTURE.md
+      - internals/protocol.md
+      - internals/arithmetic.md
+      - internals/collectives.md
+      - internals/testing.md
+      - CONTRIBUTING.md
