@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Breaks one rule at a time in a copy of this tree, and checks that the simulated worlds notice.
+# Breaks one rule at a time in a copy of this tree, and checks that a world or a unit test notices.
 # broken_rules.patch has all the mutants behind one switch, so that the copy is built once, and
 # broken_rules.txt names the test for each. Arguments select rules.
 set -euo pipefail
@@ -44,35 +44,54 @@ name = "worlds"
 path = "../$worlds/main.rs"
 TOML
 sed -i 's/^members = \[/&"worlds",/' Cargo.toml
+
+selected=$(IFS='|' && echo "${*:-[^# ]+}")
+rows=$(grep -E "^($selected) " $worlds/broken_rules.txt) || { echo "NO SUCH RULE: $*"; exit 1; }
+# Unit tests get a named target, because --lib would also build workspace-features and the engine.
+targets=(-p worlds --test worlds)
+for crate in $(grep -oP '\S+(?=/)' <<<"$rows" | sort -u); do
+    folder=$(grep -oP "^$crate = \{ path = \"\K[^\"]+" Cargo.toml) ||
+        { echo "NO SUCH CRATE: $crate"; exit 1; }
+    printf '\n[[test]]\nname = "unit_%s"\npath = "src/lib.rs"\n' "${crate//-/_}" >>"$folder/Cargo.toml"
+    targets+=(-p "$crate" --test "unit_${crate//-/_}")
+done
 quickly=()
-for crate in actors dcp job world worlds; do
+for crate in actors dcp job trajectory transport world worlds; do
     quickly+=(--config "profile.release.package.$crate.opt-level=1")
     quickly+=(--config "profile.release.package.$crate.codegen-units=16")
 done
 # A test runner sets these, and some build scripts would run again because of them.
 unset RUSTC_WRAPPER "${!CARGO_PKG_@}" "${!CARGO_MANIFEST_@}"
-cargo test --release "${quickly[@]}" -p workspace-features -p worlds --test worlds --no-run
-program=$(find target/release/deps -name 'worlds-*' -type f -executable)
+cargo test --release "${quickly[@]}" -p workspace-features "${targets[@]}" --no-run
 
 # simulate RULE SEEDS TEST. A test stops at its first failing seed.
 simulate() {
-    ELASTIC_BROKEN_RULE=$1 ELASTIC_WORLDS=$2 "$program" --exact "$3" 2>&1
+    local target=worlds program
+    [[ $3 != */* ]] || target=unit_${3%/*}
+    program=$(find target/release/deps -name "${target//-/_}-*" -type f -executable)
+    ELASTIC_BROKEN_RULE=$1 ELASTIC_WORLDS=$2 "$program" --exact "${3#*/}" 2>&1
 }
 
 missed=0
 while read -r rule test; do
-    [[ $# = 0 || " $* " = *" $rule "* ]] || continue
     if output=$(simulate "$rule" "0..$SEEDS" "$test"); then
-        echo "$rule: NOT NOTICED by $test"
+        case $output in
+            *"ok. 0 passed"*) echo "$rule: NO SUCH TEST, or it is ignored: $test" ;;
+            *) echo "$rule: NOT NOTICED by $test" ;;
+        esac
         missed=1
         continue
     fi
-    seed=$(grep -oP -m 1 'seed=\K\d+' <<<"$output" | head -n 1) || seed=0
-    if simulate none "$seed..$((seed + 1))" "$test" >/dev/null; then
+    # A failure without a seed may be one of the whole run, such as an excuse above its share.
+    control=0..$SEEDS
+    if seed=$(grep -oP -m 1 'seed=\K\d+' <<<"$output" | head -n 1); then
+        control=$seed..$((seed + 1))
+    fi
+    if simulate none "$control" "$test" >/dev/null; then
         echo "$rule: $(grep -m 1 'seed=' <<<"$output" || grep -m 1 -A 1 panicked <<<"$output")"
     else
         echo "$rule: $test ALSO FAILS while no rule is broken"
         missed=1
     fi
-done < <(grep -v '^#' $worlds/broken_rules.txt)
+done <<<"$rows"
 exit "$missed"
