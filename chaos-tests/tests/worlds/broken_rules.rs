@@ -1,4 +1,4 @@
-//! The worlds notice each rule that `broken_rules.patch` breaks.
+//! A world or a unit test notices each rule that `broken_rules.patch` breaks.
 
 use std::{collections::BTreeSet, process::Command};
 

@@ -1,13 +1,23 @@
 //! Worlds in which healthy nodes hold the newest state, or have room for it, but cannot write.
 
-use world::{Random, unstable::Access};
+use job::spec::Sharding;
+use world::{
+    Random,
+    unstable::{Access, prelude::*},
+};
 
 use crate::{
     Scenario, check,
-    scripted::SECOND,
+    scripted::{SECOND, Script, endless},
     seeds,
     sized_fleet::{Action, Setup, StorageFault, one_of},
 };
+
+/// Half of the jobs have long steps, or a slow bucket.
+fn draw_sizes(setup: &mut Setup, random: &mut Random) {
+    setup.settings.step_micros = one_of(random, &[1, 1, 1, 1, 1, 5, 20, 60]) * SECOND;
+    setup.limits.volume.save = one_of(random, &[4, 4, 4, 120]) * SECOND;
+}
 
 /// Only one node can write, which may be a new one. It then dies without a notice.
 fn lone_writer(seed: u64) -> Scenario {
@@ -30,6 +40,7 @@ fn lone_writer(seed: u64) -> Scenario {
     setup.agenda.extend(others.map(|node| (0, Action::Break(node, fault, repair))));
     setup.agenda.push((death, Action::Vanish(writer)));
     setup.agenda.push((repair + random.range(0, 10 * SECOND), Action::Replace(writer)));
+    draw_sizes(&mut setup, &mut random);
     setup.scenario(seed, "STORE-4")
 }
 
@@ -68,12 +79,28 @@ fn idle_minority(seed: u64) -> Scenario {
             setup.agenda.push((at + cut + SECOND, Action::Replace(node)));
         }
     }
+    draw_sizes(&mut setup, &mut random);
     setup.scenario(seed, "STORE-5")
 }
 
 #[test]
 fn store_4_healthy_nodes_keep_a_copy_of_a_lone_writer() {
     check(lone_writer, seeds(0..6));
+}
+
+#[test]
+fn store_4_a_partner_that_can_write_again_takes_part_in_every_save() {
+    let mut job = Script::new(0, endless(2, Sharding::Replicated));
+    let has_leavers =
+        |job: &mut Script| job.world.state().is_some_and(|of| !of.leavers().is_empty());
+    job.train(20);
+    job.world.set_access(1, Access::Failing);
+    job.until(has_leavers);
+    job.train(20);
+    assert_eq!(job.mesh().len(), 2);
+    job.world.set_access(1, Access::Works);
+    job.wait(30 * SECOND);
+    assert!(!has_leavers(&mut job), "its rank still skips a save while it writes another");
 }
 
 #[test]

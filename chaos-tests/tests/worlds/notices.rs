@@ -3,7 +3,10 @@
 
 use job::{
     spec::Sharding,
-    unstable::record::{Condition, Overview},
+    unstable::{
+        Event,
+        record::{Condition, Overview},
+    },
 };
 use world::{
     Micros, Random, Settings,
@@ -153,6 +156,50 @@ fn stop_3_the_storage_of_one_node_does_not_hold_up_the_save_of_all() {
     };
     // The first node leads.
     check(scenario, 0..6);
+}
+
+/// The notice comes during a periodic upload of 50 s. A handover would take longer than the notice.
+#[test]
+fn stop_3_a_handover_does_not_displace_a_save_that_waits_for_an_upload() {
+    let scenario = |seed: u64| {
+        let mut setup = four_nodes(3, 120 * SECOND);
+        setup.settings.step_micros = 30 * SECOND;
+        setup.settings.save_every = 3;
+        setup.first_step = 6;
+        setup.limits.volume = Volume { transfer: 200 * SECOND, save: 200 * SECOND, room: 100 };
+        setup.limits.connect = 45 * SECOND;
+        setup.ends_early = true;
+        setup.agenda[0].0 = (32 + 3 * seed) * SECOND;
+        setup.scenario(seed, "STOP-3")
+    };
+    check(scenario, 0..4);
+}
+
+#[test]
+fn stop_3_state_that_was_handed_over_is_not_resharded_onto_too_few_gpus() {
+    let mut setup = four_nodes(3, 0);
+    setup.settings.min_nodes = 4;
+    setup.limits.volume.save = 800 * SECOND;
+    let mut job = Script::new(0, setup.settings.clone());
+    job.world = setup.world(0);
+    job.world.set_hardware(setup.hardware(0.6));
+    job.train(3);
+    job.wait(10 * SECOND);
+    job.events.clear();
+    (1..4).for_each(|node| job.world.preempt(node, (15 + 15 * node as u64) * SECOND));
+    job.wait(15 * SECOND);
+    for node in 1..4 {
+        job.wait(15 * SECOND);
+        job.world.vanish(node);
+    }
+    let step = job.applied;
+    for event in &job.events {
+        if let Event::Planned { mesh, .. } = event {
+            assert!([0, 4].contains(&mesh.len()), "{event:?}");
+        }
+    }
+    (1..4).for_each(|node| job.world.replace(node, Inheritance::default()));
+    assert_eq!(job.seal(), step);
 }
 
 #[test]

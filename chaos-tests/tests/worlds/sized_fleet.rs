@@ -110,13 +110,14 @@ impl Setup {
             world.set_latency(None, Latency { typical: self.limits.latency, tail: 0 });
         }
         if self.reports_model {
-            world.set_hardware(self.hardware());
+            world.set_hardware(self.hardware(4.0));
         }
         world
     }
 
-    /// A model on machines whose link and host memory match the volume.
-    fn hardware(&self) -> Arc<Hardware> {
+    /// A model on machines whose link and host memory match the volume. A GPU has `gpu_share` times
+    /// the size of the state.
+    pub(crate) fn hardware(&self, gpu_share: f64) -> Arc<Hardware> {
         let Settings { sharding, parallel, .. } = self.settings;
         let ranks = parallel.tensor.max(1);
         let run = llama_8b(sharding, ranks);
@@ -125,7 +126,7 @@ impl Setup {
         // A resharding holds each copy twice, beside the rank's own shard and its staged checkpoint.
         let shares = f64::from(volume.room) / 100.0 + 1.0 / self.settings.nodes as f64;
         let host_bytes = 2.0 * shares * state / USABLE_HOST;
-        let machine = Machine::new(ranks, Some(4 * state as u64), host_bytes as u64);
+        let machine = Machine::new(ranks, Some((gpu_share * state) as u64), host_bytes as u64);
         let link = state * f64::from(ranks) / (volume.transfer as f64 / 1e6);
         let turns = 64.0 / self.settings.nodes as f64;
         let speeds = Speeds { turn: self.settings.step_micros as f64 / 1e6 / turns, link };

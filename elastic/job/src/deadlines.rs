@@ -1,4 +1,4 @@
-//! The waits that derive from [`Timeouts`]. All arithmetic on timeouts is in this file.
+//! The waits that derive from [`Timeouts`].
 
 use std::time::Duration;
 

@@ -232,10 +232,10 @@ pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>
     Verdict { unsaved, claim, members, turn, holds_unsaved, awaited, dead: dead.clone(), is_behind }
 }
 
-/// How an era was started, until its first seal.
+/// How an era was started, or has adopted a newer state, until its next seal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
-    /// The survivors. The first plan gives them time to enter the era.
+    /// The survivors. The first plan gives them time to enter the era. An adoption has none.
     pub(crate) members: BTreeSet<NodeId>,
     /// How long they have already waited for all other nodes.
     pub(crate) waited: Duration,

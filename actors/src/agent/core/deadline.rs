@@ -97,6 +97,14 @@ impl Notice {
             return at;
         }
         let (pace, left) = (workers.pace(), self.deadline.saturating_sub(cx.now()));
+        // STOP-3: no step is in progress, but the ranks' snapshot may wait for an earlier upload.
+        // They give it up for a handover once that upload is overdue, or the save would be late.
+        if cx.job.is_sealed_to_save()
+            && let Some(save) = pace.save
+        {
+            let limit = cx.now().saturating_add(save).min(self.last_moment.saturating_sub(save));
+            return self.decided.insert((generation, limit)).1;
+        }
         let takes_part = plan.members.iter().any(|member| member.worker.node == cx.me.node);
         let limit = match plan.purpose {
             Purpose::Train if !takes_part => self.last_moment,

@@ -131,7 +131,8 @@ impl AgentCore {
         }
         let me =
             Survivor::of(&self.cx.me.node, old, Default::default(), previous.workers.holdings());
-        let own = (!me.shards.is_empty()).then(|| Box::new(Inheritance::of(old, reached)));
+        let own =
+            (!me.shards.is_empty()).then(|| Box::new(Inheritance::of(old, reached, me.unsaved)));
         let spec = &self.cx.job.spec;
         let is_same_job =
             spec.config == old.spec.config && spec.total_steps == old.spec.total_steps;

@@ -5,11 +5,7 @@
 
 use std::time::Duration;
 
-use job::{
-    plan::Purpose,
-    state::{Phase, Standing},
-    unstable::storage_patience,
-};
+use job::{plan::Purpose, state::Phase, unstable::storage_patience};
 
 use super::{AgentCore, Context, io::Effect};
 use crate::agent::folder::probe::ProbeError;
@@ -21,9 +17,10 @@ impl AgentCore {
     /// Runs in each tick.
     pub(super) fn probe_if_due(&mut self) {
         if let Some(began) = self.cx.prober.running {
-            // STOP-3: a leaving node has only seconds, and one write that hangs holds up the save.
-            let has_leavers = self.cx.job.nodes.values().any(|of| of.standing == Standing::Leaving);
-            let limit = match has_leavers && awaits_save(&self.cx) {
+            // STOP-3: a preempted node has only seconds, and one write that hangs holds up the save.
+            let job = &self.cx.job;
+            let has_notice = job.live_nodes().any(|(name, _)| job.is_preempted(name));
+            let limit = match has_notice && awaits_save(&self.cx) {
                 true => self.cx.timeouts.seal,
                 false => storage_patience(self.cx.timeouts.step),
             };

@@ -22,6 +22,8 @@ pub(crate) enum Excuse {
     NoWriter,
     /// STORE-2: in that time, a machine died or the network was partitioned.
     RecentFault,
+    /// STORE-2: all ranks had died, so the standbys could not know that they held the newest state.
+    NoRankLeft,
     /// STORE-5: a new group trained while the nodes with the newer state were cut off or paused,
     /// or could not write, or just after that.
     BothGroupsTrained,
@@ -29,8 +31,12 @@ pub(crate) enum Excuse {
     /// judge that exit.
     HolderExited,
     /// STOP-3: neither a handover nor a save could have ended before the deadline. Many of these
-    /// worlds are hopeless on purpose: they have no notice, no memory, or saves of minutes.
+    /// worlds are hopeless on purpose: they have no memory, or saves of minutes.
     NoTimeOrRoom,
+    /// STOP-3: there was a way to keep the state, until more nodes got a notice.
+    FurtherNotice,
+    /// STOP-3: the last copies of a shard vanished without a notice, as in 15% of STORE-5's worlds.
+    NoNotice,
 }
 
 impl Excuse {
@@ -42,9 +48,12 @@ impl Excuse {
             Self::OverlappingNotices => 1.0,
             Self::NoWriter => 4.0,
             Self::RecentFault => 3.0,
+            Self::NoRankLeft => 1.0,
             Self::BothGroupsTrained => 8.0,
             Self::HolderExited => 1.0,
-            Self::NoTimeOrRoom => 40.0,
+            Self::NoTimeOrRoom => 25.0,
+            Self::FurtherNotice => 8.0,
+            Self::NoNotice => 18.0,
         }
     }
 }

@@ -23,6 +23,8 @@ use crate::{chronicle::Chronicle, scripted::SECOND};
 const SEARCH_INTERVAL: Micros = SECOND / 4;
 /// After a partition, the time in which a group may still train without knowing of the other.
 const UNNOTICED: Micros = 3 * SECOND;
+/// The notices of one wave come within this time.
+const WAVE: Micros = 2 * SECOND;
 /// After the last step of a world, the time in which the job reports on it.
 const LAST_REPORTS: Micros = 2 * SECOND;
 
@@ -42,6 +44,8 @@ pub(super) struct NoStepIsLostInVain {
     owed: Option<Owed>,
     /// The number of notices that `owed` takes into account.
     notices: usize,
+    /// The latest step whose debt a later wave of notices has cancelled.
+    cancelled: Option<u64>,
     next_search: Micros,
     /// When the world has shown all that it can.
     settled_at: Option<Micros>,
@@ -59,7 +63,18 @@ impl NoStepIsLostInVain {
             notices: 0,
             next_search: 0,
             settled_at: None,
+            cancelled: None,
             excuses: BTreeSet::new(),
+        }
+    }
+
+    fn excuse_for_loss(&self, orders: &Orders) -> Excuse {
+        if orders.notices.values().all(|(given, deadline)| deadline - given < SECOND) {
+            Excuse::NoNotice
+        } else if self.cancelled == Some(self.trained.step()) {
+            Excuse::FurtherNotice
+        } else {
+            Excuse::NoTimeOrRoom
         }
     }
 }
@@ -95,7 +110,7 @@ impl Invariant for NoStepIsLostInVain {
                     owed.step
                 ));
             } else if !self.excuses.contains(&Excuse::BothGroupsTrained) {
-                self.excuses.insert(Excuse::NoTimeOrRoom);
+                self.excuses.insert(self.excuse_for_loss(&orders));
             }
         }
         self.trained.see(world, seen);
@@ -108,7 +123,12 @@ impl Invariant for NoStepIsLostInVain {
         if orders.notices.len() != self.notices {
             self.notices = orders.notices.len();
             if self.trained.is_in_memory(world) {
-                self.owed = None;
+                let is_later_wave = orders.notices.values().any(|(given, _)| given + WAVE < now);
+                if let Some(owed) = self.owed.take()
+                    && is_later_wave
+                {
+                    self.cancelled = Some(owed.step);
+                }
                 self.next_search = now;
             }
         }
@@ -128,7 +148,7 @@ impl Invariant for NoStepIsLostInVain {
             if saved >= step {
                 self.settled_at = Some(now);
             } else if is_paid && !self.trained.is_in_memory(world) {
-                self.excuses.insert(Excuse::NoTimeOrRoom);
+                self.excuses.insert(self.excuse_for_loss(&orders));
                 self.settled_at = Some(now);
             }
         }

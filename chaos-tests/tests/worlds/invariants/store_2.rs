@@ -12,6 +12,7 @@ use world::{
 use super::{
     Excuse, Invariant, Orders,
     newest::{Newest, lives},
+    trained::saved_step,
 };
 use crate::{chronicle::Chronicle, scripted::SECOND};
 
@@ -99,14 +100,16 @@ impl WritersSave {
         };
         let lived = |other: &Worker| lives(other) || std::ptr::eq(other, worker);
         let newest = &self.newest;
-        if newest.is_saved(world)
-            || !newest.is_known_to(world, lived)
+        if saved_step(world)? >= newest.committed
+            || !newest.is_held_by(world, lived)
             || newest.is_held_by(world, lives)
         {
             return Ok(());
         }
         let excuse = if world.is_outdated(worker.node) {
             Excuse::Reconfigured
+        } else if !newest.is_known_to(world, lived) {
+            Excuse::NoRankLeft
         } else if now - self.unable < needed {
             Excuse::NoWriter
         } else if self.able_for(world) < needed {
@@ -161,11 +164,12 @@ fn ranks_of(world: &World, node: usize) -> usize {
     ranks.filter(|rank| rank.worker.node == *world.name(node)).count()
 }
 
-/// STORE-4: one node that cannot write may train beside the only other node of the mesh.
+/// STORE-4: one node that cannot write may train beside the only other node of the mesh, which can.
 fn is_partner_of_lone_writer(world: &World, node: usize) -> bool {
     let is_other = |other: &usize| *other != node && is_member(world, *other);
     let trains = |other: &usize| ranks_of(world, *other) > 0;
-    (0..world.nodes()).filter(is_other).filter(trains).count() == 1
+    let others = Vec::from_iter((0..world.nodes()).filter(is_other).filter(trains));
+    matches!(others[..], [other] if world.can_write(other))
 }
 
 /// Whether a node is a member of the newest era.

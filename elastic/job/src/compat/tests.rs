@@ -61,6 +61,19 @@ fn a_snapshot_keeps_its_bytes_on_its_way_through_the_live_state() {
 }
 
 #[test]
+fn the_fields_of_an_adoption_and_of_a_wait_for_replacements_keep_their_bytes() {
+    let extension = concat!(
+        r#"{"totals":{"forgotten_failures":0,"first_step":null,"eras":[],"last_step":null,"#,
+        r#""awaits_replacements":true,"may_have_trained":true,"steps_redone_is_lower_bound":true},"#,
+        r#""origin":{"members":[],"waited":{"secs":0,"nanos":0},"unsaved":{"secs":2,"nanos":0},"#,
+        r#""step":9,"is_behind":true},"idle_seals":[{"era":1,"generation":1,"restore":5}]}"#,
+    );
+    let frozen = codec::encode(&job_of_one_node(true).to_released());
+    let snapshot = JobState::restore(&[&frozen, extension.as_bytes()].concat()).unwrap().snapshot();
+    assert_eq!(std::str::from_utf8(&snapshot[frozen.len()..]), Ok(extension));
+}
+
+#[test]
 fn a_released_node_differs_if_it_is_tolerated_or_a_suspect() {
     for (exact, arithmetic) in [(false, Arithmetic::Tolerated), (true, Arithmetic::Suspect)] {
         let mut state = job_of_one_node(exact);

@@ -74,6 +74,7 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     plan_in_progress,
     // Stops and departures.
     graceful_change,
+    members_write_again,
     // Changes that only make steps faster.
     nothing_to_gain,
     slow_members,
@@ -268,6 +269,17 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     }
     (next.purpose == Purpose::Train && !has_handed_over)
         .then(|| after_step(format!("handing over, because {names} cannot write checkpoints")))
+}
+
+/// STORE-4: a rank that was planned as a non-writer skips saves until its next generation.
+fn members_write_again(&Situation { state, view, plan, .. }: &Situation) -> Option<Cause> {
+    let givers = state.leavers().iter().filter_map(|rank| plan.members.get(*rank as usize));
+    let is_usable = |name| state.is_writer(name) && !is_leaving(state, name);
+    let recovered = Vec::from_iter(givers.filter(|member| is_usable(&member.worker.node)));
+    let is_due = !recovered.is_empty()
+        && is_training(state, view)
+        && reached(state, view) < state.spec.total_steps;
+    is_due.then(|| after_step(node_names(recovered) + " can write checkpoints again"))
 }
 
 /// STORE-2: a rank has written its shard into another folder, and the job waits for that save.

@@ -11,8 +11,8 @@ use crate::{
     Generation, NodeId, Step,
     plan::{Member, Plan, Purpose, Restore, Shard, WorkerRef},
     planner::{
-        absence, checkpoints,
-        mesh::{can_save, is_leaving, is_training, savers},
+        absence, checkpoints, idle,
+        mesh::{can_save, is_leaving, is_training, ready, savers},
         view::View,
     },
     report::{WorkerReport, WorkerState},
@@ -64,6 +64,15 @@ pub(super) fn must_save(state: &JobState, view: &View, heirs: &[Member]) -> bool
     }
     plan.members.iter().any(|member| is_leaving(state, &member.worker.node))
         && !hold_every_shard(state, view, plan, heirs)
+        && !is_safer_in_memory(state, view)
+}
+
+/// Whether the nodes that stay hold every shard, and might run out of memory if they resharded it
+/// for a save.
+fn is_safer_in_memory(state: &JobState, view: &View) -> bool {
+    let mut staying = ready(state, view);
+    staying.retain(|member| !is_leaving(state, &member.worker.node));
+    report_every_shard(state, view, &staying) && !idle::has_room(state, view, &savers(state, view))
 }
 
 /// The ranks that must hand shards over before `heirs` can train alone, leavers included. `None`
@@ -221,7 +230,9 @@ pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> boo
         view.worker(state, &WorkerRef { incarnation: incarnation?, ..worker.clone() })
     };
     let workers = state.holders().filter(|of| of.node == *name && state.may_be_alive(of));
-    workers.filter_map(report).any(holds) && can_save(state, view)
+    workers.filter_map(report).any(holds)
+        && can_save(state, view)
+        && !is_safer_in_memory(state, view)
 }
 
 /// Until the generation has restored, its ranks may end up in the old or in the new layout.

@@ -3,8 +3,8 @@
 
 use crate::{
     deadlines::PlannerDeadline,
-    mesh::Mesh,
-    planner::{Limits, layout, mesh, sealing, view::View},
+    plan::Member,
+    planner::{Limits, layout, mesh, sealing, view::View, writers},
     report::WorkerState,
     unstable::JobState,
 };
@@ -36,13 +36,16 @@ pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool 
         return false;
     }
     let savers = mesh::savers(state, view);
-    let fits = |mesh: Mesh| {
-        let mut answers =
-            savers.iter().filter_map(|of| view.worker(state, &of.worker)?.sealed.as_ref());
-        let is_no_larger =
-            answers.any(|of| of.lineage.is_some() && of.shard.layout() == mesh.shard(0).layout());
-        is_no_larger || view.pricing.holds_state(mesh)
-    };
     sealing::step_in_memory(state, view, &savers) > Some(state.saved_step())
-        && layout::of(state, view, savers.len()).is_some_and(fits)
+        && has_room(state, view, &savers)
+}
+
+/// Whether the state fits on the devices of these ranks.
+pub(super) fn has_room(state: &JobState, view: &View, savers: &[Member]) -> bool {
+    let Some(mesh) = layout::of(state, view, savers.len()) else { return false };
+    let mut answers =
+        savers.iter().filter_map(|of| view.worker(state, &of.worker)?.sealed.as_ref());
+    answers.any(|of| of.lineage.is_some() && of.shard.layout() == mesh.shard(0).layout())
+        || writers::is_no_larger(state, mesh)
+        || view.pricing.holds_state(mesh)
 }

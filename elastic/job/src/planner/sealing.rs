@@ -116,7 +116,8 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
     }
     let mut since = view.leader_since.max(view.evicted_at);
     // After an adoption, this era may have a generation that the history no longer shows.
-    if last.era < state.era && state.origin.is_none() {
+    let has_adopted = state.origin.as_ref().is_none_or(|origin| origin.members.is_empty());
+    if last.era < state.era && has_adopted {
         since = since.max(view.planned_since);
     }
     (view.now.saturating_sub(since) > limits.lease)

@@ -217,7 +217,7 @@ fn only_saves(state: &JobState, view: &View) -> bool {
 }
 
 /// Whether the ranks of `mesh` hold no more state than those of the newest plan.
-fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
+pub(super) fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
     let has_mesh = state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
     let new = mesh.shard(0);
     let old = state.mesh().shard(0);

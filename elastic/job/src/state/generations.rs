@@ -58,6 +58,12 @@ impl JobState {
         Some(events)
     }
 
+    /// Whether the newest sealed generation only saves.
+    #[must_use]
+    pub fn is_sealed_to_save(&self) -> bool {
+        self.sealed_to_save
+    }
+
     /// The ranks of a new plan whose shards get a copy on the other ranks.
     fn giving_ranks(&self, plan: &Plan) -> Vec<u32> {
         let ranks_of = |is_meant: &dyn Fn(&NodeId) -> bool| {

@@ -1,5 +1,7 @@
 //! What an era takes over from an earlier one: in its first state, or from a node that enters it.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -8,7 +10,7 @@ use super::{
 };
 use crate::{
     Generation, Incarnation, Step,
-    era::{SealId, empty_plan, former, newest_seal},
+    era::{Origin, SealId, empty_plan, former, newest_seal},
     failure::FailureKind,
     plan::WorkerRef,
     reforming::LOST_QUORUM,
@@ -24,12 +26,14 @@ pub struct Inheritance {
     left_out: Vec<WorkerRef>,
     /// The step of that state, as far as the node knows.
     pub(crate) step: Step,
+    /// The time that the steps since the newest checkpoint have taken.
+    unsaved_micros: u64,
 }
 
 impl Inheritance {
     /// `reached` is the latest step of the node's own ranks.
     #[must_use]
-    pub fn of(old: &JobState, reached: Option<Step>) -> Self {
+    pub fn of(old: &JobState, reached: Option<Step>, unsaved: Duration) -> Self {
         let survivors = |workers: &[WorkerRef]| {
             let alive = workers.iter().filter(|worker| old.is_going() && old.may_be_alive(worker));
             alive.map(former).collect()
@@ -40,6 +44,7 @@ impl Inheritance {
             sealed_members: survivors(&old.sealed_members),
             left_out: survivors(&old.left_out),
             step: old.committed.max(reached.unwrap_or_default()),
+            unsaved_micros: unsaved.as_micros().try_into().unwrap_or(u64::MAX),
         }
     }
 
@@ -74,7 +79,7 @@ impl JobState {
         if is_behind {
             return;
         }
-        self.take_over(Inheritance::of(old, None));
+        self.take_over(Inheritance::of(old, None, Duration::ZERO));
         if self.holders().next().is_some() {
             self.plan = Some(empty_plan(self.era, self.founded));
         }
@@ -85,8 +90,9 @@ impl JobState {
     pub fn gives_way_to(&self, offer: &Inheritance) -> bool {
         let Some(seal @ (era, generation)) = offer.last_seal() else { return false };
         // Until the first seal, the newest state is the one that the survivors have brought.
-        let brought = self.origin.as_ref().filter(|_| !self.chain.is_empty());
-        let step = self.committed.max(brought.and_then(|origin| origin.step).unwrap_or_default());
+        let brought = self.origin.as_ref().and_then(|origin| origin.step).unwrap_or_default();
+        // A restart holds nothing, whichever step the logs of its nodes remember.
+        let step = if self.chain.is_empty() { Step(0) } else { self.committed.max(brought) };
         // A later seal of the offer's own era may have discarded its state on purpose (SDC-1).
         let mut later = self.chain.iter().filter(|link| (link.era, link.generation) > seal);
         let is_idle = later.all(|link| link.era > era && link.restore >= step);
@@ -95,7 +101,11 @@ impl JobState {
             || offer.sealed_members.iter().any(|worker| self.is_quarantined(&worker.node));
         // Ranks of one mesh hold the same state, although one may be a step ahead (GN-3).
         let shares_ranks = offer.sealed_members.iter().any(among(&self.sealed_members));
-        let is_newer = offer.step.0 > step.max(self.saved_step()).0 + u64::from(shares_ranks);
+        let is_ahead = offer.step.0 > step.0 + u64::from(shares_ranks);
+        // Shards from a seal that this job has missed are usable only with that seal.
+        let continues = self.chain.last().is_some_and(|link| offer.chain.contains(link))
+            && offer.step.next() >= step;
+        let is_newer = (is_ahead || continues) && offer.step > self.saved_step();
         self.is_going() && newest_seal(self) != seal && is_idle && !is_outdated && is_newer
     }
 
@@ -107,7 +117,10 @@ impl JobState {
             self.idle_seals.extend(idle.filter(|link| link.restore == self.committed).cloned());
             let mut own_ranks = std::mem::take(&mut self.sealed_members);
             own_ranks.retain(|worker| *worker != former(worker));
-            self.origin = None;
+            // GRAY-1: the other holders get their time, unless this era has waited for them before.
+            let has_waited = offer.chain.last().is_some_and(|link| self.chain.contains(link));
+            let unsaved = Duration::from_micros(if has_waited { 0 } else { offer.unsaved_micros });
+            self.origin = Some(Origin { unsaved, ..Origin::default() });
             self.take_over(offer);
             self.left_out.extend(own_ranks);
         }

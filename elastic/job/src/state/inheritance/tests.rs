@@ -1,6 +1,6 @@
 use super::*;
 use crate::{
-    Era, NodeId, WorkerId, era::Origin, plan::Timestamp, spec::JobSpec, state::CheckpointRecord,
+    Era, NodeId, WorkerId, plan::Timestamp, spec::JobSpec, state::CheckpointRecord,
     unstable::Command,
 };
 
@@ -19,7 +19,7 @@ fn job(era: u32, seals: &[(u32, u64, u64)], node: &str, step: u64) -> JobState {
 }
 
 fn offer(seals: &[(u32, u64, u64)], node: &str, step: u64) -> Inheritance {
-    Inheritance::of(&job(0, seals, node, 0), Some(Step(step)))
+    Inheritance::of(&job(0, seals, node, 0), Some(Step(step)), Duration::from_secs(step))
 }
 
 fn with_checkpoint(mut job: JobState, era: u32, generation: u64, step: u64) -> JobState {
@@ -48,6 +48,8 @@ fn store_5_an_era_that_has_only_saved_adopts_newer_state_once() {
     assert!(!idle.is_official(Era(1), Generation(1), Step(58)), "its own ranks commit nothing");
     assert!(idle.is_official(Era(1), Generation(1), Step(57)), "their state is the second choice");
     assert_eq!(Vec::from_iter(idle.holders().map(|worker| worker.node.as_str())), ["a"]);
+    let wait = idle.origin.as_ref().map(|origin| origin.unsaved.as_secs());
+    assert_eq!(wait, Some(568), "the other holders get the time of the unsaved steps");
     assert!(idle.execute(Command::Adopt(majority())).is_none());
 }
 
@@ -79,6 +81,21 @@ fn store_5_a_late_rank_that_is_one_step_ahead_changes_nothing() {
     assert!(era.gives_way_to(&ahead));
     ahead.sealed_members.extend(era.sealed_members.clone());
     assert!(!era.gives_way_to(&ahead));
+}
+
+#[test]
+fn store_5_a_step_that_only_a_log_remembers_displaces_nothing() {
+    let restart = with_checkpoint(job(1, &[], "rebooted", 568), 0, 1, 50);
+    assert!(restart.gives_way_to(&majority()));
+}
+
+#[test]
+fn store_5_an_era_without_a_seal_takes_the_seals_that_it_has_missed() {
+    let unsealed = job(1, &[(0, 1, 0)], "a", 57);
+    for step in [57, 58] {
+        assert!(unsealed.gives_way_to(&offer(&[(0, 1, 0), (0, 2, 57)], "a", step)), "{step}");
+    }
+    assert!(!unsealed.gives_way_to(&offer(&[(0, 1, 0), (0, 2, 10)], "a", 12)), "a rollback");
 }
 
 #[test]
