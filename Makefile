@@ -79,7 +79,7 @@ help:
 	@echo "make test-kubernetes   run the Kubernetes examples on a real Job controller"
 	@echo "make test-image   build the wheel, and run the image's steps in a chroot (needs root)"
 	@echo "make worlds  live through simulated jobs with the seeds $(WORLDS), for nights"
-	@echo "make broken-rules   break rules in a copy, and see that simulated jobs notice"
+	@echo "make broken-rules   break rules in a copy, and see that the tests notice"
 	@echo "make fuzz    search for bytes that break the checkpoint reader, $(FUZZ_SECONDS) s for each target"
 	@echo "make fuzz-smoke   the same inputs as ever and some new ones, 30 s"
 	@echo "make venv    make the PyTorch environment in $(VENV)"

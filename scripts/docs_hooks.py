@@ -4,6 +4,7 @@ The Markdown files at the repository's root join those in docs/. Any other file 
 page links to gets a page that shows it. Headings get the anchors that GitHub gives them.
 """
 
+import logging
 import os
 import re
 from pathlib import Path
@@ -12,6 +13,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
+LOG = logging.getLogger("mkdocs.hooks")
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 # The path in a relative link, without its anchor.
@@ -37,12 +39,14 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
             files.append(file)
 
 
-def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+def on_page_markdown(markdown: str, page: Page, files: Files, **_: object) -> str:
     def relocate(link: re.Match[str]) -> str:
         target = resolve(link[0], page.file)
         # MkDocs reports a link without a target.
         if target is None:
             return link[0]
+        if files.src_uris[site_path(target)].inclusion.is_excluded():
+            LOG.warning("%s links to %s, which is not on the site", page.file.src_uri, link[0])
         return os.path.relpath(site_path(target), Path(page.file.src_uri).parent)
 
     return LINK.sub(relocate, markdown)

@@ -168,6 +168,7 @@ def patched(script: str, diff: str) -> str:
         lines = hunk.splitlines(keepends=True)
         old = "".join(line[1:] for line in lines if line[0] != "+")
         new = "".join(line[1:] for line in lines if line[0] != "-")
+        assert script.count(old) == 1, f"the script must have this exactly once:\n{old}"
         script = script.replace(old, new)
     return script
 

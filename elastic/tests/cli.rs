@@ -93,7 +93,12 @@ fn the_arguments_of_a_script_are_shown_after_two_dashes_as_they_were_typed() {
     }
     check(&["run", "good.toml", "--", "--lr=1"], 2, "job.script_args needs job.script");
     check(&["run", "a.py", "--max-norm=2"], 2, "meant for elastic: use --training.max_norm\n");
-    check(&["run", "a.py", "--data.path=x"], 2, "as in `-- --data.path=x`");
+    check(&["run", "a.py", "--min-node", "2"], 2, "meant for elastic: use --min-nodes\n");
+    check(&["run", "a.py", "--data.path", "x"], 2, "move it and its value to the end, after `--`");
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    std::fs::write(folder.path().join("a.toml"), "job.script = 'a.py'").expect("a file");
+    let output = elastic(folder.path(), &["run", "a.toml", "--lr", "1"]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("a.toml -- --lr 1\n"), "{output:?}");
     let output = elastic(Path::new("."), &["run", "a.py", "--lr=1"]);
     assert!(!String::from_utf8_lossy(&output.stderr).contains("optimizer.lr"), "{output:?}");
 }
@@ -120,8 +125,8 @@ fn commands_name_the_jobs_near_a_folder_without_one() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     add("out/finetune/lora");
-    assert!(error("status").starts_with("elastic: showing the job in out/finetune/lora\n"));
-    for line in ["status --json", "status --dump-folder ./outputs", "stop"] {
+    assert!(error("status").contains("elastic: showing the job in out/finetune/lora\n"));
+    for line in ["status --json", "events", "status --dump-folder ./outputs", "stop"] {
         assert_eq!(
             error(line),
             "elastic: no job in ./outputs; try --dump-folder out/finetune/lora\n"
@@ -132,6 +137,9 @@ fn commands_name_the_jobs_near_a_folder_without_one() {
     for line in ["ckpt ls out", "ckpt show out"] {
         assert!(error(line).contains("name the job below it: out/finetune/lora\n"), "{line}");
     }
+    // A model's folder may have jobs below it.
+    std::fs::write(folder.path().join("out/lit_model.pth"), "").expect("a file");
+    assert!(hub::saved::newest(&folder.path().join("out")).is_ok());
 }
 
 #[test]
@@ -157,6 +165,7 @@ fn planning_for_gpus_needs_none() {
     plan.push("--training.enable_cpu_offload");
     let folder = tempfile::tempdir().expect("a temporary folder");
     let offloaded = elastic(folder.path(), &plan);
+    assert!(offloaded.status.success(), "{offloaded:?}");
     let text = String::from_utf8_lossy(&offloaded.stdout);
     // Rows of no bytes are left out.
     assert!(text.contains("\n  weights  ") && !text.contains("\n  optimizer  "), "{text}");

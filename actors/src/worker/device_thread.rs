@@ -289,7 +289,7 @@ impl Device {
         driver.mesh().lazy_backend = mesh.is_stream_ordered();
         let mesh = self.mesh.insert(mesh);
         let leavers = driver.leavers().clone();
-        if self.trains || !leavers.is_empty() {
+        if self.trains || (!leavers.is_empty() && trainer.hands_over_while_saving()) {
             trainer.set_leavers(leavers);
             trainer.introduce(&mut **mesh, deadline)?;
         }

@@ -172,7 +172,14 @@ pub trait Trainer {
     /// peer copies gives the other ranks a copy of every shard, so that no save is needed (STOP-1).
     fn set_leavers(&mut self, _ranks: Vec<u32>) {}
 
-    /// Called on every rank of a generation that will train or hand over, before its state is restored.
+    /// Whether [`Self::set_leavers`] and [`Self::introduce`] are also called in a generation that
+    /// only saves, so that leaving ranks can hand over during the save (STOP-3).
+    #[doc(hidden)]
+    fn hands_over_while_saving(&self) -> bool {
+        false
+    }
+
+    /// Called on every rank of a generation that will train, before its state is restored.
     ///
     /// # Errors
     /// [`TrainerError`].

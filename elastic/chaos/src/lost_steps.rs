@@ -17,6 +17,7 @@ pub(crate) fn check<'a>(
     // The seal of the latest generation that completed a step. Earlier deaths were overcome.
     let (mut whole_at, mut explained) = (0_u64, 0);
     let mut has_stopped = false;
+    let mut unsaved_stop = None;
     for event in events {
         match event {
             // The harness ends all processes of a stopped job.
@@ -37,17 +38,25 @@ pub(crate) fn check<'a>(
                     continue;
                 }
                 let (from, to) = (whole_at.saturating_sub(CLOCK_TOLERANCE), at.0 + CLOCK_TOLERANCE);
-                if !follows_stop && !faults.iter().any(|fault| fault.destroyed_state(from, to)) {
+                if !faults.iter().any(|fault| fault.destroyed_state(from, to)) {
                     let why = format!(
                         "the job went back from step {reached} to {restore} ({tier}), although no \
                          fault had killed a process"
                     );
-                    return (Verdict::Fail, why);
+                    if !follows_stop {
+                        return (Verdict::Fail, why);
+                    }
+                    unsaved_stop =
+                        Some(format!("a stop at step {reached} kept only step {restore}"));
                 }
                 explained += 1;
             }
             _ => {}
         }
+    }
+    // This check cannot tell whether that stop was able to save.
+    if let Some(why) = unsaved_stop {
+        return (Verdict::Skipped, why);
     }
     match explained {
         _ if previous.is_none() || steps.is_empty() => {
@@ -82,7 +91,8 @@ mod tests {
         assert_eq!(check(events.iter(), &[], &[]).0, Verdict::Skipped);
         let steps = [Step { generation: 1, step: 20, seen: 1_500_000, ..Step::default() }];
         assert_eq!(check([].iter(), &steps, &[]).0, Verdict::Skipped);
-        assert!(check(events.iter(), &steps, &[]).1.ends_with("corruption: 1"));
+        let unsaved = (Verdict::Skipped, "a stop at step 20 kept only step 10".into());
+        assert_eq!(check(events.iter(), &steps, &[]), unsaved);
     }
 
     #[test]

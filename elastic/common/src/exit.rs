@@ -36,7 +36,7 @@ Exit codes:
   1    failed; a restart may help
   2    invalid command line or configuration; nothing was started
   3    do not requeue: a restart would fail in the same way
-  4    the job was not found or does not respond
+  4    the job was not found, does not respond, or has ended
   75   the node left early (drained, interrupted, preempted); restart it to rejoin
   76   the node was replaced, or its worker, data or store failed; restart it to rejoin
   77   this node cannot take part, but the job can go on; replace or repair the machine

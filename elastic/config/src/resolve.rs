@@ -183,8 +183,8 @@ fn elsewhere(resolved: &mut Resolved, given: &Assignment) -> Result<(), ConfigEr
         }
         None => {
             let mut hint = hint(&key);
-            if let (Origin::CommandLine(flag), true) = (&origin, resolved.config.is_script()) {
-                hint += &format!("\nIf the script takes it, put it last, as in `-- {flag}`");
+            if matches!(origin, Origin::CommandLine(_)) && resolved.config.is_script() {
+                hint += "\nIf the script takes it, move it and its value to the end, after `--`";
             }
             Problem::Unknown { origin, hint, key }
         }

@@ -105,8 +105,10 @@ pub fn newest(path: &Path) -> Result<PathBuf, Error> {
 
 /// Refuses a folder such as `outputs` whose checkpoints are those of `outputs/llama`.
 fn check_not_above_jobs(path: &Path) -> Result<(), Error> {
-    let mut jobs = jobs_below(path, |job| has_steps(&job.join(CHECKPOINTS)));
-    jobs.retain(|_| !is_checkpoint(path));
+    if is_checkpoint(path) || weights::is_model(path) {
+        return Ok(());
+    }
+    let jobs = jobs_below(path, |job| has_steps(&job.join(CHECKPOINTS)));
     let names = jobs.iter().map(|job| common::print::quoted(&job.to_string_lossy()));
     if jobs.is_empty() { Ok(()) } else { Err(Error::AboveJobs(path.into(), names.collect())) }
 }

@@ -392,6 +392,10 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         self.peers.leavers = ranks;
     }
 
+    fn hands_over_while_saving(&self) -> bool {
+        true
+    }
+
     fn introduce(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         self.meet(mesh, deadline)
     }

@@ -107,7 +107,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
     elastic(f"report --out_dir {job.parent} --out page.html")
     assert '"model":"model"' in Path("page.html").read_text()
     assert follow_advice(said) == 2 and "already finished" not in said
-    assert "nothing was trained. Raise --train.epochs to continue it" in elastic(TUNE)
+    assert "nothing was trained. Raise --train.epochs (and any limit on" in elastic(TUNE)
     assert "\nstep " in elastic(TUNE.replace("epochs 1", "epochs 2"))
     for old, new, expected in [
         (

@@ -39,7 +39,7 @@ def test_a_kill_in_a_save_changes_no_file_and_another_experiment_is_refused() ->
     import transformers
 
     output = survives("save-3", load_best_model_at_end=True)
-    assert "the script's Hugging Face model is in out\n" in output and "dcp-to-torch" not in output
+    assert "output_dir has a Hugging Face model: out\n" in output and "dcp-to-torch" not in output
     assert re.search(" live +0 ", failures())
     transformers.AutoModelForCausalLM.from_pretrained("out/checkpoint-3")
     assert "output_dir=other" in job(1, output_dir="other").finish(2)

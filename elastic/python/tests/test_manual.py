@@ -78,6 +78,9 @@ def kill_a_node(page: Page, job: Process, dump_folder: str) -> None:
     await_output(job, r"step +\d+/[^\n]* mesh dp\S*3")
     now = status(page, dump_folder)
     page.substitute("PID", str(now["nodes"][1]["pid"]))
+    if dump_folder != "outputs":
+        nearby = page.shell("elastic status", page.folder).finish(4)
+        assert f" {now['nodes'][1]['pid']} " in nearby, nearby
     if "kill -9" not in page.take("elastic status"):
         page.run("elastic status")
     page.run("kill -9")
@@ -101,9 +104,12 @@ def check_script_guide(page: Page) -> None:
 def test_readme() -> None:
     write_model(f"hub/models/{SMALL_MODEL}")
     with Page("README.md", {"--train.epochs 1": "--train.epochs 4"}) as page:
-        page.skip("make train", "--nproc-per-node gpu")
+        page.skip("make train")
         output = train_through_a_kill(page, "elastic finetune", "out/finetune/lora")
         page.run("elastic generate")
+        page.substitute("s3://my-bucket/my-run", "bucket --print-config")
+        page.substitute("--elastic.device cuda", "--elastic.device cpu")
+        page.run("elastic run finetune.toml")
         page.substitute("elastic init demo", "elastic init quiet")
         page.substitute("cd demo", "cd quiet")
         assert result(page.run("elastic finetune")) == result(output)

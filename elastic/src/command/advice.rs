@@ -1,7 +1,7 @@
 //! Advice for a command line that does not parse.
 
 use clap::error::ErrorKind;
-use config::{Key, applies_to_scripts, schema::KEYS, split_arguments};
+use config::{Key, Resolved, applies_to_scripts, schema::KEYS, split_arguments};
 
 use super::{command_line, join_line};
 use crate::cli::torchrun::translate;
@@ -16,7 +16,7 @@ pub(super) fn foreign_flag(flag: &str) -> Option<String> {
 pub(super) fn script_arguments(typed: &[String]) -> Option<String> {
     let command = typed.get(1).filter(|name| ["run", "chaos", "plan"].contains(&name.as_str()))?;
     let end = typed.iter().position(|word| word == "--").unwrap_or(typed.len());
-    let script = typed[..end].iter().position(|word| word.ends_with(".py"))?;
+    let script = typed[..end].iter().position(|word| names_script(word))?;
     let mut ours = typed[..2].to_vec();
     let mut theirs = Vec::new();
     let mut is_theirs = false;
@@ -26,7 +26,8 @@ pub(super) fn script_arguments(typed: &[String]) -> Option<String> {
         if is_theirs { &mut theirs } else { &mut ours }.push(word.clone());
     }
     let flag = theirs.first()?.split('=').next()?;
-    let otherwise = equivalent(flag, applies_to_scripts).filter(|_| command == "run");
+    let otherwise = if command == "run" { equivalent(flag, applies_to_scripts) } else { None };
+    let otherwise = otherwise.or_else(|| correct_typo(command, flag));
     let otherwise = otherwise.map(|advice| format!("\nIf {flag} was meant for elastic: {advice}"));
     let words = [&ours[..], &["--".into()], &theirs, typed.get(end + 1..).unwrap_or_default()];
     Some(format!(
@@ -34,6 +35,20 @@ pub(super) fn script_arguments(typed: &[String]) -> Option<String> {
         join_line::for_shell(&words.concat()),
         otherwise.unwrap_or_default()
     ))
+}
+
+fn names_script(word: &str) -> bool {
+    let has_script = || Resolved::unchecked_file(word.as_ref()).is_ok_and(|job| job.is_script());
+    word.ends_with(".py") || (word.ends_with(".toml") && has_script())
+}
+
+/// clap's own suggestion is too loose here: it offers `--max-nodes` for `--max_steps`.
+fn correct_typo(command: &str, flag: &str) -> Option<String> {
+    let typed = flag.trim_start_matches('-').replace('_', "-");
+    let cli = command_line();
+    let mut names = cli.find_subcommand(command)?.get_arguments().filter_map(|arg| arg.get_long());
+    let name = names.find(|name| strsim::damerau_levenshtein(name, &typed) <= 1)?;
+    Some(format!("use --{name}"))
 }
 
 /// Whether elastic has no use for `word` after the `accepted` words.

@@ -136,13 +136,13 @@ fn jobs_near(dump: &Path) -> Vec<PathBuf> {
     parents.flat_map(|parent| jobs_below(parent, |job| !node_folders(job).is_empty())).collect()
 }
 
-/// If the default dump folder has no job, and only one is nearby, a reader means that one.
-pub(super) fn default_to_only_job(dump: &mut PathBuf) {
-    let has_job = !node_folders(dump).is_empty() || dump.join("checkpoint").exists();
-    if !has_job && let [job] = &jobs_near(dump)[..] {
-        eprintln!("elastic: showing the job in {}", job.display());
-        dump.clone_from(job);
+/// The job that the user probably means, if `dump` has none.
+pub(super) fn only_job_near(dump: &Path) -> Option<PathBuf> {
+    if !node_folders(dump).is_empty() || dump.join("checkpoint").exists() {
+        return None;
     }
+    let [job] = jobs_near(dump).try_into().ok()?;
+    Some(job)
 }
 
 /// Names the jobs that the user may have meant.

@@ -37,10 +37,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, parser::ValueSource};
 
-use crate::cli::{
-    BenchCommand, Cli, Command, DashboardArgs, DataCommand, EventsArgs, ReportArgs, RunArgs,
-    StatusArgs, WorkerArgs,
-};
+use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs, WorkerArgs};
 use crate::{console, exit::Exit, launch::supervisor};
 use ::config::split_arguments;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
@@ -248,8 +245,9 @@ fn parse_as(
              doctor`. Unless elastic.device is \"cuda\", the node trains with one CPU worker"
         );
     }
-    let own = matches.as_ref().ok().and_then(ArgMatches::subcommand).filter(|_| takes_folder);
-    let dump_source = own.and_then(|(_, own)| own.value_source("dump_folder"));
+    let of_status = matches.as_ref().ok().and_then(|found| found.subcommand_matches("status"));
+    let dump_source = of_status.and_then(|status| status.value_source("dump_folder"));
+    let names_dump_folder = dump_source != Some(ValueSource::DefaultValue);
     let parsed = matches.and_then(|found| {
         let added = Added {
             remote: RemoteArgs::of(&found)?,
@@ -289,14 +287,15 @@ fn parse_as(
         Command::Chaos(args) => args.overrides = overrides,
         Command::Doctor(args) => args.overrides = overrides,
         Command::Plan(args) => args.overrides = overrides,
-        // A script that reads JSON must not get another job than the one that it waits for.
-        Command::Status(StatusArgs { target, json: false, .. })
-        | Command::Events(EventsArgs { target, json: false })
-        | Command::Dashboard(DashboardArgs { target, .. })
-        | Command::Report(ReportArgs { target, .. })
-            if dump_source == Some(ValueSource::DefaultValue) && !added.remote.names_job() =>
-        {
-            job::default_to_only_job(&mut target.dump_folder);
+        // A script must not take another job for its own, so JSON and the exit code ignore it.
+        Command::Status(args) if !args.json && !names_dump_folder && !added.remote.names_job() => {
+            if let Some(nearby) = job::only_job_near(&args.target.dump_folder) {
+                let exit = fail(Exit::NoJob, &job::no_job(&args.target.dump_folder));
+                eprintln!("elastic: showing the job in {}", nearby.display());
+                args.target.dump_folder = nearby;
+                let _ = status::run(args, &added.remote);
+                return Err(exit.into());
+            }
         }
         _ => {}
     }

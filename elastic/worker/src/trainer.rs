@@ -392,6 +392,10 @@ impl Trainer for EngineTrainer {
         self.peers.leavers = ranks;
     }
 
+    fn hands_over_while_saving(&self) -> bool {
+        true
+    }
+
     fn introduce(
         &mut self,
         mesh: &mut dyn Communicator,

@@ -85,7 +85,7 @@ pub(super) fn last_line(ended: &Ended, node: &NodeId) -> Option<String> {
 pub(super) fn already_finished(config: &Config) {
     let length = match config.training.epochs {
         _ if config.is_script() => "the script's steps or epochs",
-        Some(_) => "training.epochs",
+        Some(_) => "training.epochs (and any limit on the steps)",
         None => "training.steps",
     };
     say(&console::with_flags(&format!(
@@ -120,7 +120,7 @@ pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
 pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(export) = leave_weights(config) else { return Exit::Failed };
     if let Some(folder) = trainer_model(config) {
-        say(&format!("the script's Hugging Face model is in {}", folder.display()));
+        say(&format!("output_dir has a Hugging Face model: {}", folder.display()));
     } else if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
         say(&format!("to use the result:\n  {}", uses(config, export.as_deref()).join("\n  ")));
     }

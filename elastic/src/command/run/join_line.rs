@@ -21,6 +21,10 @@ pub(crate) const GENERATED_TOKEN: &str = "ELASTIC_STANDALONE_GENERATED_TOKEN";
 /// Set by the standalone launcher to its own command, from [`resuming`].
 pub(crate) const LAUNCHER_COMMAND: &str = "ELASTIC_STANDALONE_COMMAND";
 
+/// The environment variables that stand for flags of `elastic run`, apart from the token.
+const FLAG_VARIABLES: [&str; 3] =
+    ["ELASTIC_JOIN", "ELASTIC_HOST_DISCOVERY_SCRIPT", "ELASTIC_NODE_ID"];
+
 /// The words of a command that was translated into `elastic run`, without this node's own flags.
 static TYPED: OnceLock<Vec<String>> = OnceLock::new();
 
@@ -119,7 +123,10 @@ pub(crate) fn resuming() -> String {
     let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
     words.extract_if(..end, |word| word == "--fresh").for_each(drop);
     let folder = quoted(&env::current_dir().unwrap_or_default().to_string_lossy());
-    env::var(LAUNCHER_COMMAND).unwrap_or_else(|_| format!("cd {folder} && {}", for_shell(&words)))
+    let assignment = |name| Some(format!("{name}={} ", quoted(&env::var(name).ok()?)));
+    let variables = String::from_iter(FLAG_VARIABLES.into_iter().filter_map(assignment));
+    let own = format!("cd {folder} && {variables}{}", for_shell(&words));
+    env::var(LAUNCHER_COMMAND).unwrap_or(own)
 }
 
 /// Stores the command that resumes the job, for `elastic resume`.

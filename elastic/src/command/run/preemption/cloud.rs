@@ -53,6 +53,7 @@ impl Provider {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Metadata {
     provider: Provider,
     endpoint: Url,

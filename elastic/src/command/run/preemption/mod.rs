@@ -13,7 +13,6 @@ use std::{
 use actors::{agent::Wish, clock, unstable::UNKNOWN_DEADLINE};
 use config::Config;
 use time::OffsetDateTime;
-use tokio::sync::Mutex;
 
 use crate::console;
 use cloud::{Metadata, Provider};
@@ -31,7 +30,7 @@ pub(crate) struct Source(Kind);
 
 #[derive(Clone)]
 enum Kind {
-    Cloud(Arc<Mutex<Metadata>>),
+    Cloud(Box<Metadata>),
     File(PathBuf),
 }
 
@@ -56,7 +55,7 @@ impl Source {
         }
         if let Some(provider) = provider {
             let metadata = Metadata::new(provider, endpoint, seconds)?;
-            return Ok(Some(Self(Kind::Cloud(Arc::new(metadata.into())))));
+            return Ok(Some(Self(Kind::Cloud(Box::new(metadata)))));
         }
         let path = name.and_then(|name| name.strip_prefix("file:")).filter(|path| !path.is_empty());
         match (name, path.map(PathBuf::from), endpoint) {
@@ -76,7 +75,7 @@ impl Source {
     }
 
     /// Polls until there is a notice, and then sets `preempted`. An outage is reported once.
-    pub(super) async fn watch(self, preempted: Arc<OnceLock<()>>) -> Wish {
+    pub(super) async fn watch(mut self, preempted: Arc<OnceLock<()>>) -> Wish {
         let mut failing = false;
         let Notice { what, time_left } = loop {
             let polled = self.poll().await;
@@ -97,9 +96,9 @@ impl Source {
         Wish::LeaveBy(time_left.map_or(UNKNOWN_DEADLINE, |left| clock::now() + left))
     }
 
-    async fn poll(&self) -> Result<Option<Notice>, String> {
-        let notice = match &self.0 {
-            Kind::Cloud(metadata) => metadata.lock().await.poll().await?,
+    async fn poll(&mut self) -> Result<Option<Notice>, String> {
+        let notice = match &mut self.0 {
+            Kind::Cloud(metadata) => metadata.poll().await?,
             Kind::File(path) => file::poll(path).await?,
         };
         Ok(notice.filter(|notice| notice.time_left <= Some(HORIZON)))
@@ -109,7 +108,9 @@ impl Source {
 /// What a signal asks for. A cloud may send it together with its notice, so this polls once more
 /// (STOP-4). The deadline follows from [`Source::watch`].
 pub(super) async fn on_signal(source: Option<&Source>, preempted: &OnceLock<()>) -> Wish {
-    if let (Some(source), None) = (source, preempted.get())
+    // The watcher's own request may hang, so this one does not wait for it.
+    if preempted.get().is_none()
+        && let Some(mut source) = source.cloned()
         && let Ok(Ok(Some(_))) = tokio::time::timeout(LOOK_TIMEOUT, source.poll()).await
     {
         preempted.get_or_init(|| ());
