@@ -190,6 +190,8 @@ pub(crate) enum PlannerDeadline {
     SaveWhileIdle,
     /// A save before a departure runs alone. One that ends by then needs no handover beside it.
     SaveAlone,
+    /// Nodes poll once a second, so the notices of one wave reach the leader within this time.
+    Wave,
 }
 
 impl PlannerDeadline {
@@ -202,6 +204,7 @@ impl PlannerDeadline {
             Self::SealAfterStep => limits.seal + limits.step,
             Self::Gather => limits.seal * 2,
             Self::SaveWhileIdle => limits.seal * 4,
+            Self::Wave => limits.seal * 2 / 3,
             Self::SaveAlone => limits.seal / 2,
         }
     }

@@ -309,7 +309,8 @@ impl World {
             return self.found_again(node);
         }
         let name = self.nodes[node].name.clone();
-        let knows_all = self.nodes[node].arrival.as_ref().is_none_or(|of| of.trusts_folder);
+        let knows_all = self.memory.is_bucket()
+            || self.nodes[node].arrival.as_ref().is_none_or(|of| of.trusts_folder);
         let both = |peer: &usize| {
             self.links.pass(node, *peer, self.now) && self.links.pass(*peer, node, self.now)
         };

@@ -195,7 +195,10 @@ impl Timeline {
             let restore = seal.restore.step();
             open.restore = Some(restore);
             // An earlier seal of this incident, or a new era, has set `committed` back.
-            open.steps_redone = committed.max(open.committed).0.saturating_sub(restore.0);
+            if restore < committed {
+                open.committed = open.committed.max(committed);
+            }
+            open.steps_redone = open.committed.0.saturating_sub(restore.0);
         }
     }
 

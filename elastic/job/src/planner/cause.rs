@@ -6,6 +6,7 @@ use job_types::first_of;
 
 use crate::{
     NodeId,
+    deadlines::PlannerDeadline,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
         Limits, absence, broken_links, ending,
@@ -64,6 +65,7 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     broken_collective,
     // Changes that do not wait for the plan to be sealed.
     holders_came_back,
+    more_notices_may_follow,
     evacuation,
     members_cannot_write,
     incomplete_save,
@@ -227,6 +229,12 @@ fn holders_came_back(&Situation { state, view, next, .. }: &Situation) -> Option
     let returned = BTreeSet::from_iter(absence::returned(state, view));
     let back = Vec::from_iter(next.ranks.iter().filter(|rank| returned.contains(&rank.worker)));
     (next.enough && !back.is_empty()).then(|| now(node_names(back) + " came back"))
+}
+
+/// STOP-3: a mesh that shrank at the first notice of a wave would have fewer ranks to save with.
+fn more_notices_may_follow(&Situation { view, limits, next, .. }: &Situation) -> Option<Cause> {
+    let waited = view.now.saturating_sub(view.wave_began?);
+    (next.can_train() && waited < PlannerDeadline::Wave.of(limits)).then_some(Cause::None)
 }
 
 /// STOP-3: the ranks have begun to write their snapshots, and hand over meanwhile.

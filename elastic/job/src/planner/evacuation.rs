@@ -49,7 +49,7 @@ pub(super) fn ranks(state: &JobState, view: &View, limits: &Limits) -> Option<Ve
         let answer = view.worker(state, &member.worker).and_then(|report| report.sealed.as_ref());
         answer.and_then(|answer| answer.position.step()) == Some(seal.restore.step())
     };
-    let (holders, newcomers): (Vec<_>, Vec<_>) = others.into_iter().partition(has_step);
+    let holders = others.iter().copied().filter(has_step);
     let holders = members.into_iter().chain(holders).filter(|member| stays(member));
     if handover::is_complete(holders.flat_map(|of| view.shards(state, &of.worker)).copied()) {
         return None;
@@ -57,7 +57,7 @@ pub(super) fn ranks(state: &JobState, view: &View, limits: &Limits) -> Option<Ve
     if plan.members.iter().any(stays) && handover::has_new_leavers(state, plan) {
         return Some(plan.members.clone());
     }
-    let newcomers = newcomers.into_iter().filter(|member| stays(member));
+    let newcomers = others.into_iter().filter(|member| stays(member));
     let newcomers = BTreeSet::from_iter(newcomers.map(|member| &member.worker.node));
     let ranks = with_newcomers(state, view, &plan.members, &ready, &newcomers)?;
     let staying = |ranks: &[Member]| ranks.iter().filter(|member| stays(member)).count();

@@ -35,6 +35,8 @@ pub struct View {
     pub(crate) quiet_since: Duration,
     /// When an incarnation was last evicted or replaced.
     pub(crate) evicted_at: Duration,
+    /// Since when some rank of the newest plan has had a preemption notice.
+    pub(crate) wave_began: Option<Duration>,
     /// Since when a member reports a broken connection in the newest generation.
     pub(crate) accused_since: Option<Duration>,
     /// Nodes that kept ending generations (LS-2).
@@ -112,6 +114,7 @@ impl View {
             incomplete_save: None,
             latest_probe_success: None,
             failed_check: None,
+            wave_began: None,
             diagnosis: None,
             absences: Absences::default(),
             pricing: Pricing::default(),
