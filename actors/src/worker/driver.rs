@@ -132,6 +132,7 @@ impl Driver {
             }
             Effect::Exit(code) => self.tell_rank(rank::Message::Exit(code)),
             Effect::ProbeLinks(era, generation) => *self.to_probe() = Some((era, generation)),
+            Effect::CancelWrite(save) => dcp::unstable::cancel_write(save.staging_name()),
             Effect::Leavers(ranks) => *self.leavers() = ranks,
             Effect::Connect { plan, rank, timeout } => self.connect(plan, rank, timeout),
             Effect::CancelConnect => {

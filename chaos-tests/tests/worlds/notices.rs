@@ -114,6 +114,18 @@ fn stop_3_a_notice_loses_no_step_that_could_be_kept() {
 #[test]
 fn stop_3_pinned() {
     check(scenario, [44, 65, 79]);
+    // Ordinary copies fill the memory of the nodes that stay.
+    check(scenario, [412, 567]);
+    // The notices come a second apart.
+    check(scenario, [700_075]);
+    // The node that stays is a standby with a part of the state.
+    check(scenario, [700_678]);
+    // A save that cannot complete holds up the next one.
+    check(scenario, [700_655, 710_099]);
+    // The nodes that stay already hold every shard.
+    check(scenario, [710_743]);
+    // OBS-3: two rollbacks in one incident, an era without a log, and two loads without a failure.
+    check(scenario, [700_227, 842, 710_340]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use job::{
     unstable::{FromWorker, ToWorker},
 };
 
-use super::{Failure, Operation, Output, Sample};
+use super::{Failure, Operation, Output, Sample, SaveId};
 use crate::worker::Settings;
 
 #[derive(Debug)]
@@ -42,6 +42,8 @@ pub enum Effect {
     /// Aborts the compute and the collectives of the current generation.
     Abort(String),
     Exit(i32),
+    /// Ends the running write early. [`Input::Written`] still follows.
+    CancelWrite(SaveId),
     /// The leaving ranks of the generation that is entered next.
     Leavers(Vec<u32>),
     /// This generation is to probe its links before it starts its backend.

@@ -116,6 +116,8 @@ pub struct Protocol {
     lease_until: Duration,
     held: Held,
     writing: bool,
+    /// The running write and its plan, until it is cancelled.
+    upload: Option<(SaveId, Arc<Plan>)>,
     /// The latest write failed, and has not been reported as a failed save.
     interrupted: bool,
     /// The step of the job's newest checkpoint, once the agent has told it.
@@ -171,6 +173,7 @@ impl Protocol {
                 validated: Step(0),
             },
             writing: false,
+            upload: None,
             interrupted: false,
             committed: None,
             operations: 0,

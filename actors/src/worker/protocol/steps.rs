@@ -1,6 +1,6 @@
 //! What follows a step: its report, a save, validation, and the next step or the end (ST-4).
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use job::{
     Step,
@@ -10,7 +10,7 @@ use job::{
     unstable::FromWorker,
 };
 
-use super::{Operation, Protocol, SaveId, State, save_timer::Kind};
+use super::{Operation, Protocol, SaveId, State, io::Effect, save_timer::Kind};
 use crate::{clock::micros, worker::Applied};
 
 /// The longest pause between two attempts at a save that the job waits for.
@@ -100,9 +100,25 @@ impl Protocol {
         // SDC-1: a save before a departure has no time for a check, and may have no backend.
         match self.spec.checkpoints {
             true if self.trains() => self.run(Operation::CheckIntegrity),
-            true => self.state = State::AwaitingWriter(self.now),
+            true => {
+                self.cancel_replaced_save();
+                self.state = State::AwaitingWriter(self.now);
+            }
             false => self.after_save(),
         }
+    }
+
+    /// STOP-3: a save is repeated without a rank that has died or cannot write. The first attempt
+    /// would only hold it up. Ranks that merely make room for a handover still write their shards.
+    fn cancel_replaced_save(&mut self) {
+        let Some(member) = &self.member else { return };
+        let replaced = self.upload.take_if(|(_, plan)| {
+            let old = BTreeSet::from_iter(&plan.members);
+            let new = BTreeSet::from_iter(&member.plan.members);
+            let makes_room = !member.leavers.is_empty() && !new.is_subset(&old);
+            plan.purpose == Purpose::SaveAndStop && !old.is_subset(&new) && !makes_room
+        });
+        self.effects.extend(replaced.map(|(save, _)| Effect::CancelWrite(save)));
     }
 
     /// STORE-4: the write of a rank that cannot write may never end. Training does not wait for it,
@@ -130,6 +146,7 @@ impl Protocol {
             ranks: member.plan.members.len() as u32,
         };
         (self.writing, self.interrupted) = (true, false);
+        self.upload = Some((save, Arc::clone(&member.plan)));
         self.save_timer.on_snapshot(save.step, self.save_kind, Arc::clone(&member.plan), self.now);
         if self.save_kind == Kind::Recovery {
             self.report(FromWorker::RecoverySave(save.generation, save.step));
@@ -156,10 +173,14 @@ impl Protocol {
     /// other is replaced by a save of a later step or, after an early stop, of a new generation.
     pub(super) fn on_written(&mut self, report: FromWorker) {
         self.writing = false;
+        let was_cancelled = self.upload.take().is_none();
         let FromWorker::SaveFailed(failed) = &report else {
             self.save_timer.on_written(false, self.now);
             return self.report(report);
         };
+        if was_cancelled {
+            return;
+        }
         self.save_timer.on_written(true, self.now);
         // The result may overtake that of the snapshot.
         let waits =

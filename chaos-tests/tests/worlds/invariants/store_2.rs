@@ -12,7 +12,6 @@ use world::{
 use super::{
     Excuse, Invariant, Orders,
     newest::{Newest, lives},
-    trained::saved_step,
 };
 use crate::{chronicle::Chronicle, scripted::SECOND};
 
@@ -100,7 +99,7 @@ impl WritersSave {
         };
         let lived = |other: &Worker| lives(other) || std::ptr::eq(other, worker);
         let newest = &self.newest;
-        if saved_step(world)? >= newest.committed
+        if newest.is_saved(world)
             || !newest.is_held_by(world, lived)
             || newest.is_held_by(world, lives)
         {
@@ -158,8 +157,9 @@ impl WritersSave {
     }
 }
 
+/// A plan that still waits for silent holders has no ranks yet.
 fn ranks_of(world: &World, node: usize) -> usize {
-    let plan = world.state().and_then(|job| job.plan.as_ref());
+    let plan = world.state().filter(|job| job.is_sealed()).and_then(|job| job.plan.as_ref());
     let ranks = plan.into_iter().flat_map(|plan| &plan.members);
     ranks.filter(|rank| rank.worker.node == *world.name(node)).count()
 }

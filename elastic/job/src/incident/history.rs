@@ -225,7 +225,7 @@ impl Timeline {
         }
     }
 
-    fn interrupt(&mut self, cause: &str, from: Generation, reached: Step) {
+    pub(crate) fn interrupt(&mut self, cause: &str, from: Generation, reached: Step) {
         match self.open_incident() {
             Some(open) => {
                 open.fail(cause);

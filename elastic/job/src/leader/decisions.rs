@@ -110,10 +110,10 @@ impl Leader {
             // LS-2: who did not listen accuses nobody; from now on it listens again.
             self.view.heard.values_mut().for_each(|heard| heard.at = at.now);
         }
-        let mut ranks = state.plan.iter().flat_map(|plan| &plan.members);
-        let is_warned = |node| self.view.heartbeat(node).is_some_and(|beat| beat.preempted);
-        let has_notice = ranks.any(|member| is_warned(&member.worker.node));
-        self.view.wave_began = has_notice.then(|| self.view.wave_began.unwrap_or(at.now));
+        let warned = self.view.heartbeats().filter(|(_, beat)| beat.preempted).count();
+        if warned > std::mem::replace(&mut self.view.warned, warned) {
+            self.view.warned_at = Some(at.now);
+        }
         let generation = state.generation();
         if generation != self.planned {
             self.planned = generation;

@@ -233,7 +233,7 @@ fn holders_came_back(&Situation { state, view, next, .. }: &Situation) -> Option
 
 /// STOP-3: a mesh that shrank at the first notice of a wave would have fewer ranks to save with.
 fn more_notices_may_follow(&Situation { view, limits, next, .. }: &Situation) -> Option<Cause> {
-    let waited = view.now.saturating_sub(view.wave_began?);
+    let waited = view.now.saturating_sub(view.warned_at?);
     (next.can_train() && waited < PlannerDeadline::Wave.of(limits)).then_some(Cause::None)
 }
 

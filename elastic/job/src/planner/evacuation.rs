@@ -57,11 +57,18 @@ pub(super) fn ranks(state: &JobState, view: &View, limits: &Limits) -> Option<Ve
     if plan.members.iter().any(stays) && handover::has_new_leavers(state, plan) {
         return Some(plan.members.clone());
     }
-    let newcomers = others.into_iter().filter(|member| stays(member));
+    let newcomers = others.into_iter().filter(|of| stays(of) && !has_had_turn(state, view, of));
     let newcomers = BTreeSet::from_iter(newcomers.map(|member| &member.worker.node));
     let ranks = with_newcomers(state, view, &plan.members, &ready, &newcomers)?;
     let staying = |ranks: &[Member]| ranks.iter().filter(|member| stays(member)).count();
     (staying(&ranks) > staying(&plan.members)).then_some(ranks)
+}
+
+/// Whether a standby was a rank after the first seal of this step, and so has received what it could.
+fn has_had_turn(state: &JobState, view: &View, standby: &Member) -> bool {
+    let answer = view.worker(state, &standby.worker).and_then(|report| report.sealed.as_ref());
+    let links = state.chain.iter().rev().take_while(|link| link.restore == state.committed);
+    answer.and_then(|answer| answer.lineage) > links.last().map(|link| (link.era, link.generation))
 }
 
 /// A mesh of the `members` and the `newcomers`. If it has no room for all of them, the newcomers

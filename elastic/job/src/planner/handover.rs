@@ -75,6 +75,21 @@ fn is_safer_in_memory(state: &JobState, view: &View) -> bool {
     report_every_shard(state, view, &staying) && !idle::has_room(state, view, &savers(state, view))
 }
 
+/// Whether the `heirs` save in place of the usual `savers`. They hold every shard, and a resharding
+/// would give some of that back to nodes that are about to vanish.
+pub(super) fn save_without_leavers(
+    state: &JobState,
+    view: &View,
+    heirs: &[Member],
+    savers: &[Member],
+) -> bool {
+    has_notice(state, savers)
+        && savers.iter().map(|member| &member.worker).ne(&state.sealed_members)
+        && heirs.iter().all(|member| state.is_writer(&member.worker.node))
+        && report_every_shard(state, view, heirs)
+        && idle::has_room(state, view, heirs)
+}
+
 /// The ranks that must hand shards over before `heirs` can train alone, leavers included. `None`
 /// if that is not needed or would not help.
 pub(super) fn givers(state: &JobState, view: &View, heirs: &[Member]) -> Option<Vec<Member>> {

@@ -196,6 +196,9 @@ fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
         || (!enough && writers::is_intact_handover(state, view))
     {
         let savers = savers(state, view);
+        if handover::save_without_leavers(state, view, &ranks, &savers) {
+            return save(ranks, true);
+        }
         if !savers.is_empty() {
             return save(savers, true);
         }

@@ -35,8 +35,9 @@ pub struct View {
     pub(crate) quiet_since: Duration,
     /// When an incarnation was last evicted or replaced.
     pub(crate) evicted_at: Duration,
-    /// Since when some rank of the newest plan has had a preemption notice.
-    pub(crate) wave_began: Option<Duration>,
+    /// The number of nodes with a preemption notice, and when it last rose.
+    pub(crate) warned: usize,
+    pub(crate) warned_at: Option<Duration>,
     /// Since when a member reports a broken connection in the newest generation.
     pub(crate) accused_since: Option<Duration>,
     /// Nodes that kept ending generations (LS-2).
@@ -114,7 +115,8 @@ impl View {
             incomplete_save: None,
             latest_probe_success: None,
             failed_check: None,
-            wave_began: None,
+            warned: 0,
+            warned_at: None,
             diagnosis: None,
             absences: Absences::default(),
             pricing: Pricing::default(),

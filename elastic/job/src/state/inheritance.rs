@@ -74,6 +74,10 @@ impl JobState {
         self.rise = old.rise;
         self.excused = old.excused.map(|excused| Excused { generation: Generation(0), ..excused });
         self.continue_history(old.history(), LOST_QUORUM, old.incidents.until());
+        // OBS-3: a node that never got the log does not know how far the job had come.
+        if old.nodes.is_empty() && old.incidents.is_starting() {
+            self.incidents.interrupt(LOST_QUORUM, Generation(0), self.saved_step());
+        }
         let Some(last) = old.chain.last().map(|link| (link.era, link.generation)) else { return };
         let is_behind = self.checkpoints.values().any(|saved| (saved.era, saved.generation) > last);
         if is_behind {

@@ -67,6 +67,11 @@ impl Pace {
         Self { log_freq, steps, rate_unit, flops_per_token, since: None, previous: 0, mesh: None }
     }
 
+    /// The next generation may be planned even before this one's first step.
+    pub(super) fn on_sealed(&mut self, state: &JobState) {
+        self.mesh = Some(((state.era, state.generation()), state.mesh()));
+    }
+
     /// The figures, when a line is due.
     pub(super) fn measure(
         &mut self,

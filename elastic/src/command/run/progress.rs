@@ -257,6 +257,7 @@ impl Printer {
         self.watch.on_event(event, state, leads);
         self.newest = Some(Arc::clone(state));
         if let Event::Sealed { .. } = event {
+            self.pace.on_sealed(state);
             self.wait = None;
             if self.warns_of_loss
                 && leads

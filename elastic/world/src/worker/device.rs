@@ -47,6 +47,8 @@ pub(crate) struct Device {
     pub(super) shards: Shards,
     /// When its latest write of a checkpoint ends.
     pub(super) writes_until: Micros,
+    /// The staging folders of its cancelled writes.
+    pub(super) cancelled: Vec<String>,
     pub(super) background: Option<Background>,
     /// Its backend starts from communicators that were created in the background.
     adopts: bool,

@@ -85,6 +85,7 @@ pub(crate) enum Happening {
     /// The collective with this ticket lost a rank, or timed out.
     Broke(u64, Option<u32>),
     Write(SaveId, History),
+    WriteCancelled(SaveId),
     /// An attempt succeeds or fails, if it is still in this state.
     Background(Background, bool),
 }
@@ -166,7 +167,9 @@ impl World {
         }
         let hangs_until = self.nodes[worker.node].folder_hangs_until;
         match what {
-            Happening::Write(..) if hangs_until > self.now => {
+            Happening::Write(save, _) if worker.device.cancelled.contains(&save.staging_name()) => {
+            }
+            Happening::Write(..) | Happening::WriteCancelled(_) if hangs_until > self.now => {
                 self.later(hangs_until - self.now, Event::Worker(w, what))
             }
             Happening::Built => {
@@ -198,6 +201,10 @@ impl World {
             Happening::Wake(_) => self.end_part(w),
             Happening::Broke(_, peer) => self.fail(w, peer),
             Happening::Write(save, state) => self.write(w, save, &state),
+            Happening::WriteCancelled(save) => {
+                let report = save.report(Err("cancelled".into()), std::time::Duration::ZERO);
+                self.drive(w, Input::Written(report.into()));
+            }
             Happening::Background(from, succeeded) => self.end_background(w, from, succeeded),
         }
     }
@@ -209,7 +216,7 @@ impl World {
             Happening::Wake(ticket) | Happening::Broke(ticket, _) => {
                 worker.alive && *ticket == worker.device.ticket
             }
-            Happening::Write(..) | Happening::Built => worker.alive,
+            Happening::Write(..) | Happening::WriteCancelled(_) | Happening::Built => worker.alive,
             Happening::Background(from, _) => worker.device.background == Some(*from),
             Happening::Order(_) | Happening::Sample => false,
         }
@@ -250,6 +257,12 @@ impl World {
                 Effect::Run(operation) => self.run(w, operation),
                 Effect::Abort(_) => self.abort(w),
                 Effect::Exit(code) => self.exit(w, &format!("exits with code {code}")),
+                Effect::CancelWrite(save) => {
+                    let after = self.request_time(self.workers[w].node, 2);
+                    self.workers[w].device.cancelled.push(save.staging_name());
+                    self.workers[w].device.writes_until = self.now + after;
+                    self.later(after, Event::Worker(w, Happening::WriteCancelled(save)));
+                }
                 Effect::ProbeLinks(..) => {}
                 Effect::Leavers(ranks) => self.workers[w].device.shards.leavers = ranks,
                 Effect::Connect { plan, timeout, .. } => {

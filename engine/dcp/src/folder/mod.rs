@@ -483,7 +483,7 @@ fn without_notes(entries: Vec<(u64, Entry)>) -> Vec<(u64, Record)> {
     entries.into_iter().map(|(seq, entry)| (seq, entry.record)).collect()
 }
 
-fn stage_key(name: &str) -> String {
+pub(crate) fn stage_key(name: &str) -> String {
     format!(".stage-{name}")
 }
 

@@ -113,7 +113,12 @@ impl Snapshot {
     /// As of [`ShardWriter`].
     pub fn write(&self, stage: &Path, rank: u32) -> Result<ShardIndex, crate::Error> {
         let mut writer = ShardWriter::create(stage, rank)?;
-        self.items().iter().try_for_each(|item| item.write(&mut writer))?;
+        for item in self.items() {
+            if super::cancel::is_cancelled(stage) {
+                return Err(crate::writer::request(item.fqn, "the save was cancelled"));
+            }
+            item.write(&mut writer)?;
+        }
         writer.finish()
     }
 

@@ -326,7 +326,7 @@ fn check_path(fqn: &str, path: &[Segment]) -> Result<(), Error> {
     Err(request(fqn, format!("its path {path:?} joins to another name")))
 }
 
-fn request(fqn: &str, detail: impl Into<String>) -> Error {
+pub(crate) fn request(fqn: &str, detail: impl Into<String>) -> Error {
     Error::Request { fqn: fqn.to_owned(), detail: detail.into() }
 }
 

@@ -157,6 +157,20 @@ fn a_buffer_is_free_again_when_its_copy_is_written() {
 }
 
 #[test]
+fn a_cancelled_write_fails_and_the_next_one_works() {
+    let scratch = tempfile::tempdir().unwrap();
+    let folder = dcp::Folder::open(scratch.path()).unwrap();
+    let mut snapshot = Buffers::new(1, BYTES, false).unwrap().begin(Policy::Skip).unwrap();
+    snapshot
+        .tensor("w", &path("w"), Dtype::U8, &SHAPE, &Region::whole(&SHAPE), &[1; BYTES])
+        .unwrap();
+    dcp::unstable::cancel_write("7-2-9".into());
+    let error = snapshot.write(&folder.stage("7-2-9"), 0).unwrap_err();
+    assert!(error.to_string().contains("cancelled"), "{error}");
+    snapshot.write(&folder.stage("7-3-9"), 0).unwrap();
+}
+
+#[test]
 fn an_error_is_told_and_the_next_save_is_tried() {
     let scratch = tempfile::tempdir().unwrap();
     let stage = Dir::at(scratch.path()).unwrap();

@@ -36,13 +36,15 @@ pub(super) fn copies(mesh: Mesh, hosts: &[Host], policy: &Policy) -> Vec<(u32, u
         }
     }
     placement.spread_over_domains(copies);
-    // These come last, so that no other copy moves when nodes announce their departure.
+    // These come last, so that a departure moves no other copy unless memory is short.
     let mut leaves = vec![false; hosts.len()];
     leaves.iter_mut().zip(0..).for_each(|(leaves, rank)| *leaves = policy.leavers.contains(&rank));
     let first_owners = placement.holders.iter().filter_map(|ranks| ranks.first().copied());
     for owner in Vec::from_iter(first_owners) {
-        if placement.holders(owner).iter().all(|rank| leaves[*rank]) {
-            placement.add_anywhere(owner, |rank, _| !leaves[rank]);
+        if placement.holders(owner).iter().all(|rank| leaves[*rank])
+            && !placement.add_anywhere(owner, |rank, _| !leaves[rank])
+        {
+            placement.replace_spare_copy(owner, &leaves);
         }
     }
     placement.copies
@@ -140,6 +142,20 @@ impl<'a> Placement<'a> {
                 self.holders[self.mesh.shard(owner).index as usize].pop();
             }
         }
+    }
+
+    /// Copies a shard to a rank that stays, in place of one that another such rank holds too.
+    fn replace_spare_copy(&mut self, owner: usize, leaves: &[bool]) {
+        let is_spare = |&(of, holder): &(u32, u32)| {
+            let staying = self.holders(of as usize).iter().filter(|rank| !leaves[**rank]);
+            !leaves[holder as usize] && staying.count() > 1
+        };
+        let Some(index) = self.copies.iter().rposition(is_spare) else { return };
+        let (of, holder) = self.copies.remove(index);
+        let holder = holder as usize;
+        self.load[holder] -= 1;
+        self.holders[self.mesh.shard(of).index as usize].retain(|rank| *rank != holder);
+        self.add(owner, holder);
     }
 
     fn holders(&self, owner: usize) -> &[usize] {

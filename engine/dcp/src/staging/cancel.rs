@@ -1,0 +1,20 @@
+//! Ends the write of a snapshot from another thread. Trainers wrap their snapshots in types of their
+//! own, so the request is process-wide and names the staging folder.
+
+use std::{
+    path::Path,
+    sync::{Mutex, PoisonError},
+};
+
+static CANCELLED: Mutex<Option<String>> = Mutex::new(None);
+
+/// Makes a snapshot's write into the staging folder of this name fail before its next tensor. Only
+/// the latest call counts.
+pub fn cancel_write(stage_name: String) {
+    *CANCELLED.lock().unwrap_or_else(PoisonError::into_inner) = Some(stage_name);
+}
+
+pub(super) fn is_cancelled(stage: &Path) -> bool {
+    let cancelled = CANCELLED.lock().unwrap_or_else(PoisonError::into_inner);
+    cancelled.as_ref().is_some_and(|name| stage.ends_with(crate::folder::stage_key(name)))
+}
