@@ -194,7 +194,7 @@ fn stop_1_leavers_save_if_no_other_host_has_memory_for_their_shards() {
     for seed in 0..4 {
         let mut job = six_nodes(seed, SECOND);
         job.world.peer_capacity = 2;
-        let group = [0, 2, 4].map(|rank| job.mesh()[rank]);
+        let group = [0, 1, 2, 3, 4].map(|rank| job.mesh()[rank]);
         group.iter().for_each(|node| job.world.drain(*node));
         assert_eq!(job.checkpoint(), job.applied, "seed={seed}");
         leave_within(&mut job, &group, 30);

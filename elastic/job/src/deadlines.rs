@@ -204,7 +204,7 @@ impl PlannerDeadline {
             Self::SealAfterStep => limits.seal + limits.step,
             Self::Gather => limits.seal * 2,
             Self::SaveWhileIdle => limits.seal * 4,
-            Self::Wave => limits.seal * 2 / 3,
+            Self::Wave => limits.seal.min(Duration::from_millis(1600)),
             Self::SaveAlone => limits.seal / 2,
         }
     }

@@ -92,6 +92,11 @@ impl Notice {
         let Some(plan) = cx.job.plan.as_ref().filter(|_| !cx.job.is_sealed()) else {
             return self.last_moment;
         };
+        // The upload of a rank that cannot write may never end.
+        let mut nodes = cx.job.sealed_members.iter().map(|worker| &worker.node);
+        if cx.job.is_sealed_to_save() && nodes.any(|node| cx.job.non_writers().contains_key(node)) {
+            return cx.now();
+        }
         let generation = (plan.era, plan.generation);
         if let Some((_, at)) = self.decided.filter(|(decided, _)| *decided == generation) {
             return at;

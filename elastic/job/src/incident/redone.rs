@@ -24,10 +24,13 @@ impl JobState {
         let misses_rank =
             self.sealed_members.iter().any(|rank| *rank == former(rank) && !holds(rank));
         let is_behind = self.origin.as_ref().is_some_and(|origin| origin.is_behind);
-        let has_failed = self.incidents.open_incident().is_some_and(|open| open.failure);
+        let may_lose = self
+            .incidents
+            .open_incident()
+            .is_some_and(|open| open.failure || open.steps_redone > 0);
         let totals = &mut self.incidents.totals;
         let is_unknown = misses_rank || is_behind || (totals.may_have_trained && !has_witness);
-        totals.steps_redone_is_lower_bound |= has_failed && is_unknown;
+        totals.steps_redone_is_lower_bound |= may_lose && is_unknown;
         totals.may_have_trained = !self.sealed_to_save;
     }
 }

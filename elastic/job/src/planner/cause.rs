@@ -232,9 +232,12 @@ fn holders_came_back(&Situation { state, view, next, .. }: &Situation) -> Option
 }
 
 /// STOP-3: a mesh that shrank at the first notice of a wave would have fewer ranks to save with.
-fn more_notices_may_follow(&Situation { view, limits, next, .. }: &Situation) -> Option<Cause> {
+fn more_notices_may_follow(
+    &Situation { state, view, limits, next, .. }: &Situation,
+) -> Option<Cause> {
+    let shrinks = next.can_train() && !handover::has_notice(state, &next.ranks);
     let waited = view.now.saturating_sub(view.warned_at?);
-    (next.can_train() && waited < PlannerDeadline::Wave.of(limits)).then_some(Cause::None)
+    (shrinks && waited < PlannerDeadline::Wave.of(limits)).then_some(Cause::None)
 }
 
 /// STOP-3: the ranks have begun to write their snapshots, and hand over meanwhile.
@@ -255,6 +258,10 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     }
     let last_save = state.checkpoints.get(&ending::last_step(state, view));
     if last_save.is_some_and(|save| (save.era, save.generation) == (plan.era, plan.generation)) {
+        return None;
+    }
+    if situation.save == Some(Save::Pending) && writers::keeps_save(state, view, plan, &next.ranks)
+    {
         return None;
     }
     let gains_writer = !writers::plan_has_writer(state) && writers::has_writer(state, &next.ranks);

@@ -70,9 +70,14 @@ pub(super) fn must_save(state: &JobState, view: &View, heirs: &[Member]) -> bool
 /// Whether the nodes that stay hold every shard, and might run out of memory if they resharded it
 /// for a save.
 fn is_safer_in_memory(state: &JobState, view: &View) -> bool {
+    is_handed_over(state, view) && !idle::has_room(state, view, &savers(state, view))
+}
+
+/// Whether the nodes that stay hold every shard, standbys included.
+pub(super) fn is_handed_over(state: &JobState, view: &View) -> bool {
     let mut staying = ready(state, view);
     staying.retain(|member| !is_leaving(state, &member.worker.node));
-    report_every_shard(state, view, &staying) && !idle::has_room(state, view, &savers(state, view))
+    report_every_shard(state, view, &staying)
 }
 
 /// Whether the `heirs` save in place of the usual `savers`. They hold every shard, and a resharding

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::{
     NodeId, access,
     mesh::Mesh,
-    plan::{Member, Purpose},
+    plan::{Member, Plan, Purpose},
     planner::{
         Limits, ending,
         handover::{self, Save},
@@ -170,6 +170,21 @@ pub(super) fn hand_over_first(state: &JobState, view: &View, savers: &[Member]) 
         && !undoes_evacuation()
         && (!state.non_writers_handed_over() || !plan_has_writer(state) || is_copying())
         && has_memory(state, view, savers)
+}
+
+/// STOP-3: whether a save under a notice keeps its non-writers. If their shards have arrived all the
+/// same, the `next` ranks would cancel a good save. If a handover is complete, they might undo it.
+pub(super) fn keeps_save(state: &JobState, view: &View, plan: &Plan, next: &[Member]) -> bool {
+    let has_written = |member: &Member| {
+        let mut shards = view.worker(state, &member.worker).into_iter().flat_map(|of| &of.saved);
+        shards.any(|shard| shard.step == state.committed && shard.ranks == plan.width())
+    };
+    let mut failing = plan.members.iter().filter(|member| !state.is_writer(&member.worker.node));
+    let can_complete = view.incomplete_save.is_none() && failing.all(has_written);
+    let undoes_handover = handover::has_notice(state, next)
+        && next.iter().any(|member| !mesh::is_leaving(state, &member.worker.node))
+        && handover::is_handed_over(state, view);
+    handover::has_notice(state, &plan.members) && (can_complete || undoes_handover)
 }
 
 pub(super) fn plan_has_writer(state: &JobState) -> bool {

@@ -107,8 +107,9 @@ impl JobState {
         let shares_ranks = offer.sealed_members.iter().any(among(&self.sealed_members));
         let is_ahead = offer.step.0 > step.0 + u64::from(shares_ranks);
         // Shards from a seal that this job has missed are usable only with that seal.
-        let continues = self.chain.last().is_some_and(|link| offer.chain.contains(link))
-            && offer.step.next() >= step;
+        let continues = self.chain.last().is_some_and(|link| {
+            offer.chain.contains(link) && offer.step.0 + u64::from(link.era == era) >= step.0
+        });
         let is_newer = (is_ahead || continues) && offer.step > self.saved_step();
         self.is_going() && newest_seal(self) != seal && is_idle && !is_outdated && is_newer
     }

@@ -151,11 +151,21 @@ impl<'a> Placement<'a> {
             !leaves[holder as usize] && staying.count() > 1
         };
         let Some(index) = self.copies.iter().rposition(is_spare) else { return };
-        let (of, holder) = self.copies.remove(index);
-        let holder = holder as usize;
-        self.load[holder] -= 1;
-        self.holders[self.mesh.shard(of).index as usize].retain(|rank| *rank != holder);
+        let (displaced, holder) = self.remove(index);
+        // The two copies trade places, so that every shard stays protected until the departure.
+        if let Some(index) = self.copies.iter().position(|(of, _)| *of as usize == owner) {
+            let (_, leaver) = self.remove(index);
+            self.add(if self.fits(displaced, leaver) { displaced } else { owner }, leaver);
+        }
         self.add(owner, holder);
+    }
+
+    /// Removes a copy, and returns its owner and its holder.
+    fn remove(&mut self, index: usize) -> (usize, usize) {
+        let (owner, holder) = self.copies.remove(index);
+        self.load[holder as usize] -= 1;
+        self.holders[self.mesh.shard(owner).index as usize].retain(|rank| *rank != holder as usize);
+        (owner as usize, holder as usize)
     }
 
     fn holders(&self, owner: usize) -> &[usize] {

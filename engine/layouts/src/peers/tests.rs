@@ -155,3 +155,19 @@ fn a_shard_whose_replicas_all_leave_is_handed_over() {
         assert!(cluster.is_complete_without(&partners, &leavers), "{leavers:?}");
     }
 }
+
+#[test]
+fn copies_trade_places_if_the_ranks_that_stay_have_no_free_memory() {
+    let mut cluster = sized(&[1; 4], 1);
+    for (rank, host) in cluster.hosts.iter_mut().enumerate() {
+        host.machine = rank.to_string();
+        host.capacity = 1;
+    }
+    assert!(!cluster.is_complete_without(&cluster.place(1, &[]), &[1, 3]));
+    let partners = cluster.place(1, &[1, 3]);
+    assert!(cluster.is_complete_without(&partners, &[1, 3]));
+    for rank in 0..4 {
+        assert!(cluster.is_complete_without(&partners, &[rank]), "{rank}");
+        assert_eq!(partners.shards(cluster.mesh, rank).count(), 2);
+    }
+}
