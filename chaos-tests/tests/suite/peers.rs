@@ -112,10 +112,12 @@ fn stop_3_a_node_that_cannot_train_alone_gets_the_state_while_the_save_is_stuck(
     run.wait("the breakpoint", LIMIT, |_| fs::read(&applying).ok()?.pop());
     // Files take the names of the staging folders, so the shards cannot be written.
     let checkpoints = dcp::Folder::open(&run.folder().join("checkpoint")).unwrap();
+    let mut obstacles = Vec::new();
     for step in run.step()..run.step() + 4 {
         for later in generation + 1..generation + 6 {
             let stage = checkpoints.stage(&dcp::folder::stage_name(0, later, step));
-            fs::write(stage, "").unwrap();
+            fs::write(&stage, "").unwrap();
+            obstacles.push(stage);
         }
     }
     let leavers = ["n2", "n3"].map(|node| run.agent(node));
@@ -133,6 +135,8 @@ fn stop_3_a_node_that_cannot_train_alone_gets_the_state_while_the_save_is_stuck(
     assert!(leavers.into_iter().all(|agent| send(agent, SIGKILL)));
 
     trains(&mut run, handover, 3);
+    // The final save may need one of these names. The leader may have removed some.
+    obstacles.iter().for_each(|file| drop(fs::remove_file(file)));
     let history = run.history();
     assert!(history.tiers()[before..].iter().all(|tier| *tier == "live"), "{}", run.report());
     assert_eq!(history.redone(), 0, "{}", run.report());
