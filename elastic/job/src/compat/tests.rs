@@ -65,8 +65,9 @@ fn the_fields_of_an_adoption_and_of_a_wait_for_replacements_keep_their_bytes() {
     let extension = concat!(
         r#"{"totals":{"forgotten_failures":0,"first_step":0,"eras":[],"last_step":null,"#,
         r#""awaits_replacements":true,"may_have_trained":true,"steps_redone_is_lower_bound":true},"#,
+        r#""failure":null,"removals":{},"idle_seals":[{"era":1,"generation":1,"restore":5}],"#,
         r#""origin":{"members":[],"waited":{"secs":0,"nanos":0},"unsaved":{"secs":2,"nanos":0},"#,
-        r#""step":9,"is_behind":true},"idle_seals":[{"era":1,"generation":1,"restore":5}]}"#,
+        r#""step":9,"is_behind":true}}"#,
     );
     let frozen = codec::encode(&job_of_one_node(true).to_released());
     let snapshot = JobState::restore(&[&frozen, extension.as_bytes()].concat()).unwrap().snapshot();
