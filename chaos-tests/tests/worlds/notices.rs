@@ -179,7 +179,7 @@ fn stop_3_a_handover_does_not_displace_a_save_that_waits_for_an_upload() {
         setup.settings.save_every = 3;
         setup.first_step = 6;
         setup.limits.volume = Volume { transfer: 200 * SECOND, save: 200 * SECOND, room: 100 };
-        setup.limits.connect = 45 * SECOND;
+        setup.limits.connect = 100 * SECOND;
         setup.ends_early = true;
         setup.agenda[0].0 = (32 + 3 * seed) * SECOND;
         setup.scenario(seed, "STOP-3")

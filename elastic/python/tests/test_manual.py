@@ -244,6 +244,7 @@ def test_campaign_monitoring_guide() -> None:
     operating = Page("docs/running/operating.md", {"20000": "100"})
     with Page("docs/running/monitoring.md", substitutions) as page:
         page.shells = operating.shells
+        operating.run("export ELASTIC_DUMP_FOLDER")
         digest = weights(train_through_a_kill(operating, "--standalone 3", "outputs/llama"))
         page.variables = operating.variables
         page.skip("ELASTIC_WEBHOOK_URL")
