@@ -119,3 +119,17 @@ fn number(name: &str) -> Option<u64> {
     }
     digits.parse().ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lg_1_a_record_has_one_writer() {
+        let scratch = tempfile::tempdir().unwrap();
+        let ledger = Dir::at(scratch.path()).unwrap();
+        append(&ledger, 0, &"first").unwrap();
+        assert!(matches!(append(&ledger, 0, &"second"), Err(Error::Taken { seq: 0 })));
+        assert_eq!(ledger.read(&name_of(0), RECORD_LIMIT).unwrap(), b"\"first\"\n");
+    }
+}
