@@ -246,7 +246,7 @@ def test_campaign_monitoring_guide() -> None:
         page.shells = operating.shells
         operating.run("export ELASTIC_DUMP_FOLDER")
         digest = weights(train_through_a_kill(operating, "--standalone 3", "outputs/llama"))
-        page.variables = operating.variables
+        page.variables = {"PWD": str(operating.folder)}
         page.skip("ELASTIC_WEBHOOK_URL")
         page.start("elastic dashboard").until(has_dashboard)
         page.run("elastic report")
