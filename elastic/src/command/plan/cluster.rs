@@ -68,6 +68,7 @@ impl ClusterArgs {
         config: &Config,
         mesh: Mesh,
         lengths: Option<Lengths>,
+        prints_notes: bool,
     ) -> Result<Planned, String> {
         let (ranks, on_node) = (args.gpus_per_node, f64::from(args.gpus_per_node));
         let mut machine =
@@ -96,13 +97,15 @@ impl ClusterArgs {
         let ranks = if is_timed { fewest } else { most }..=most;
         let chosen = costs.model.auto.then(|| costs.choose(ranks.clone(), &given)).flatten();
         let mesh = chosen.unwrap_or(mesh);
-        let hints = if is_timed {
+        let hints = if !prints_notes {
+            Vec::new()
+        } else if is_timed {
             costs.hints(mesh, ranks, &given)
         } else {
             costs.script_hints(mesh, &given)
         };
         hints.iter().for_each(|hint| eprintln!("elastic: note: {hint}"));
-        if !is_timed && self.gbit.is_some() {
+        if prints_notes && !is_timed && self.gbit.is_some() {
             eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
         }
         Ok(Planned {

@@ -1,9 +1,11 @@
 //! `elastic plan`: whether a job fits, how long it takes and what it costs, before anything runs.
 
 mod cluster;
+mod cost;
 mod notice;
 mod report;
 mod script;
+mod sizes;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -11,22 +13,36 @@ mod tests;
 use clap::{ArgMatches, Args, FromArgMatches, parser::ValueSource};
 use config::{Context, Origin, Resolved, schema::Device};
 
-use self::cluster::{ClusterArgs, Planned};
+use self::{
+    cluster::{ClusterArgs, Planned},
+    cost::PriceArgs,
+};
 use super::{fail, preflight, print};
-use crate::{cli::PlanArgs, exit::Exit};
+use crate::{
+    cli::{PlanArgs, quantity},
+    exit::Exit,
+};
 
 /// More than any cluster, and few enough to draw.
 const MOST: u32 = 1 << 20;
+
+const NODES_HELP: &str = "Number of nodes, or a range to compare in a table. Without it, the job's \
+                          elastic.min_nodes counts";
 
 // Not a part of `PlanArgs`, which programs build by literal. clap would take a doc comment here for
 // the description of the command.
 #[derive(Default, Args)]
 pub(super) struct FormatArgs {
     /// Print the main figures as JSON, in bytes and seconds.
-    #[arg(long, conflicts_with_all = ["svg", "step_seconds"])]
+    #[arg(long, conflicts_with = "svg")]
     json: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
+    #[command(flatten)]
+    prices: PriceArgs,
+    /// The end of `--nodes MIN:MAX`. `PlanArgs::nodes` has its start.
+    #[arg(skip)]
+    max_nodes: Option<u32>,
     /// Whether `--nodes` and `--gpus-per-node` were left out.
     #[arg(skip)]
     defaults: [bool; 2],
@@ -35,7 +51,14 @@ pub(super) struct FormatArgs {
 impl FormatArgs {
     pub(super) fn add_to(cli: clap::Command) -> clap::Command {
         cli.mut_subcommands(|command| match command.get_name() {
-            "plan" => Self::augment_args(command),
+            "plan" => Self::augment_args(command).mut_args(|arg| match arg.get_id().as_str() {
+                "nodes" => arg
+                    .value_name("N|MIN:MAX")
+                    .help(NODES_HELP)
+                    .allow_negative_numbers(true)
+                    .value_parser(|text: &str| sizes::parse(text).map(|(min, _)| min)),
+                _ => arg,
+            }),
             _ => command,
         })
     }
@@ -44,7 +67,28 @@ impl FormatArgs {
         let Some(plan) = matches.subcommand_matches("plan") else { return Self::default() };
         let defaults = ["nodes", "gpus_per_node"]
             .map(|id| plan.value_source(id) == Some(ValueSource::DefaultValue));
-        Self { defaults, ..Self::from_arg_matches(plan).unwrap_or_default() }
+        let nodes = plan.get_raw("nodes").and_then(|mut values| values.next()?.to_str());
+        let max_nodes = nodes.and_then(|text| text.split_once(':')?.1.parse().ok());
+        Self { defaults, max_nodes, ..Self::from_arg_matches(plan).unwrap_or_default() }
+    }
+
+    /// Checks the rules that clap cannot express.
+    fn check(&self, args: &PlanArgs) -> Result<(), String> {
+        let is_range = self.max_nodes.is_some();
+        if is_range && args.svg {
+            return Err("--svg draws one size: pass --nodes N instead of a range".into());
+        }
+        let Some(seconds) = args.step_seconds else { return Ok(()) };
+        if self.json && !is_range {
+            return Err(
+                "--json cannot be used with --step-seconds unless --nodes is MIN:MAX".into()
+            );
+        }
+        if is_range || self.prices.price.is_some() {
+            quantity(&seconds.to_string())
+                .map_err(|why| format!("--step-seconds {seconds} {why}"))?;
+        }
+        Ok(())
     }
 }
 
@@ -59,7 +103,19 @@ pub(super) fn plan(args: &PlanArgs, format: &FormatArgs) -> Exit {
     }
 }
 
+/// What `elastic plan` prints for these arguments.
+pub(super) fn for_arguments(arguments: &[String]) -> Result<String, String> {
+    let line = [&["elastic".to_owned(), "plan".to_owned()], arguments].concat();
+    let (rest, overrides) = config::split_arguments(config::fold_arguments(line));
+    let matches =
+        super::command_line().try_get_matches_from(rest).map_err(|why| why.to_string())?;
+    let plan = matches.subcommand_matches("plan").unwrap_or(&matches);
+    let args = PlanArgs::from_arg_matches(plan).map_err(|why| why.to_string())?;
+    text(&PlanArgs { overrides, ..args }, &FormatArgs::of(&matches))
+}
+
 fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
+    format.check(args)?;
     let mut args = args.clone();
     let (mut resolved, size_origin) = load(&mut args, format.defaults)?;
     resolved.config.elastic.nproc_per_node = args.gpus_per_node;
@@ -71,11 +127,12 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
     }
     resolved.notes.extend(resolved.config.resolve_device());
     resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
-    let ranks = args.nodes.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MOST);
+    let largest = format.max_nodes.unwrap_or(args.nodes);
+    let ranks = largest.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MOST);
     let Some(ranks) = ranks else {
         return Err(format!(
-            "{} nodes of {} devices exceed the limit of {MOST} ranks",
-            args.nodes, args.gpus_per_node
+            "{largest} nodes of {} devices exceed the limit of {MOST} ranks",
+            args.gpus_per_node
         ));
     };
     match resolved.config.check_pipelines(args.nodes) {
@@ -92,30 +149,55 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         eprintln!("elastic: note: {note}");
     }
     let most = config.elastic.max_nodes;
-    if most < args.nodes {
+    if most < largest {
         eprintln!("elastic: note: nodes beyond elastic.max_nodes = {most} stand by");
     }
+    if format.max_nodes.is_some() {
+        return sizes::text(&args, largest, format, &config, lengths.as_ref());
+    }
     let whole = preflight::mesh(&config, args.nodes.min(most) * args.gpus_per_node)?;
-    let planned = format.cluster.plan(&args, &config, whole, lengths)?;
-    if config.is_script() {
-        return script::text(&args, &config, (&planned, &size_origin), format.json);
+    let planned = format.cluster.plan(&args, &config, whole, lengths, true)?;
+    if config.is_script() && args.svg {
+        return Err("--svg needs a built-in model, not a script".into());
     }
     let (run, mesh) = (&planned.costs.model.run, planned.layout.mesh);
     let has_spare = mesh.ranks() + args.gpus_per_node <= whole.ranks();
     let warning = config.node_loss_warning(args.nodes, ranks, run.micro_batches);
-    if let Some(warning) = warning.filter(|_| !has_spare) {
+    if let Some(warning) = warning
+        && !has_spare
+        && !config.is_script()
+    {
         eprintln!("elastic: warning: {warning}");
     }
     let verdict = summary::Verdict::of(&config, &planned);
+    if let Some(warning) = &verdict.warning {
+        eprintln!("elastic: warning: {warning}");
+    }
     if args.svg {
         let chunks = if mesh.stages == 1 { 1 } else { run.chunks };
         return Ok(run.schedule.timeline(mesh.stages, chunks, run.turns(mesh)).svg());
     }
+    let step_seconds = args.step_seconds.or(planned.step().map(|step| step.total()));
+    let cost = match verdict.fits {
+        Some(false) => None,
+        _ => format.prices.cost(&args, &planned, summary::steps(&config), step_seconds),
+    };
     if format.json {
-        return Ok(format!("{:#}\n", report::figures(&args, &config, &planned, &verdict)));
+        let mut figures = match config.is_script() {
+            true => script::figures(&config, &planned, &verdict)?,
+            false => report::figures(&args, &config, &planned, &verdict),
+        };
+        if format.prices.price.is_some() {
+            figures["cost"] = serde_json::json!(cost);
+        }
+        return Ok(format!("{figures:#}\n"));
     }
-    let summary = summary::text(&args, &config, (&planned, &size_origin), &verdict);
-    Ok(summary + &report::text(&args, &config, &planned))
+    let details = match config.is_script() {
+        true => script::text(&args, &config, &planned)?,
+        false => report::text(&args, &config, &planned),
+    };
+    let cost = cost.map(|cost| format.prices.describe(cost));
+    Ok(summary::text(&args, &config, (&planned, &size_origin), &verdict, cost) + &details)
 }
 
 /// Loads the job. Where a flag has its default, `args` gets the job's own size, and the text says so.

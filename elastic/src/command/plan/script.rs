@@ -3,26 +3,48 @@
 use config::Config;
 use serde_json::json;
 
-use super::{
-    Planned, Table,
-    notice::NoticeEstimate,
-    size,
-    summary::{self, Verdict},
-};
+use super::{Planned, Table, notice::NoticeEstimate, size, summary::Verdict};
 use crate::{cli::PlanArgs, command::grouped};
 
-pub(super) fn text(
-    args: &PlanArgs,
+pub(super) fn figures(
     config: &Config,
-    (planned, origin): (&Planned, &str),
-    as_json: bool,
-) -> Result<String, String> {
-    if args.svg {
-        return Err("--svg needs a built-in model, not a script".into());
-    }
-    let (layout, mesh) = (&planned.layout, planned.layout.mesh);
-    let (sizes, total) = (config.script_sizes()?, config.micro_batches().unwrap_or(1));
-    let turns = total.div_ceil(mesh.ranks());
+    planned: &Planned,
+    verdict: &Verdict,
+) -> Result<serde_json::Value, String> {
+    let layout = &planned.layout;
+    let sizes = config.script_sizes()?;
+    let total = config.micro_batches().unwrap_or(1);
+    Ok(json!({
+        "fits": verdict.fits,
+        "steps": config.training.steps,
+        "gpu": planned.gpu.map(|gpu| gpu.name),
+        "tolerance": layout.tolerance,
+        "parameters": sizes.parameters,
+        "trained_parameters": sizes.trained,
+        "units": sizes.units,
+        "mesh": layout.mesh,
+        "micro_batches": total,
+        "micro_batches_per_round": layout.round,
+        "device_bytes_per_rank_without_activations": layout.memory.total() as u64,
+        "peer_copy_bytes_per_rank": layout.copy_memory()[0] as u64,
+        "sent_bytes_per_step": sent_bytes(planned) as u64,
+        "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
+        "bytes_between_zones_per_step": layout.bytes_between_zones() as u64,
+        "checkpoint_bytes": planned.checkpoint_bytes() as u64,
+        "estimated_notice": NoticeEstimate::of(config, planned),
+    }))
+}
+
+fn sent_bytes(planned: &Planned) -> f64 {
+    let layout = &planned.layout;
+    layout.traffic.total() + f64::from(layout.copies) * layout.gradient
+}
+
+pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Result<String, String> {
+    let layout = &planned.layout;
+    let sizes = config.script_sizes()?;
+    let total = config.micro_batches().unwrap_or(1);
+    let turns = total.div_ceil(layout.mesh.ranks());
     let parts = [
         ("weights and optimizer", layout.memory.optimizer),
         ("gradients", layout.memory.gradients),
@@ -31,31 +53,8 @@ pub(super) fn text(
     let memory = layout.memory.total();
     let [copy_memory, _] = layout.copy_memory();
     let copies = f64::from(layout.copies);
-    let sent = layout.traffic.total() + copies * layout.gradient;
-    let verdict = Verdict::of_bytes(planned, [memory; 2], ", plus the script's activations,");
-    if as_json {
-        let figures = json!({
-            "fits": verdict.fits,
-            "steps": config.training.steps,
-            "gpu": planned.gpu.map(|gpu| gpu.name),
-            "tolerance": layout.tolerance,
-            "parameters": sizes.parameters,
-            "trained_parameters": sizes.trained,
-            "units": sizes.units,
-            "mesh": mesh,
-            "micro_batches": total,
-            "micro_batches_per_round": layout.round,
-            "device_bytes_per_rank_without_activations": memory as u64,
-            "peer_copy_bytes_per_rank": copy_memory as u64,
-            "sent_bytes_per_step": sent as u64,
-            "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
-            "bytes_between_zones_per_step": layout.bytes_between_zones() as u64,
-            "checkpoint_bytes": planned.checkpoint_bytes() as u64,
-            "estimated_notice": NoticeEstimate::of(config, planned),
-        });
-        return Ok(format!("{figures:#}\n"));
-    }
-    let mut table = Table(summary::text(args, config, (planned, origin), &verdict));
+    let sent = sent_bytes(planned);
+    let mut table = Table::default();
     let (all, trained) = (grouped(sizes.parameters), grouped(sizes.trained));
     table.row("model", format!("{all} parameters, {trained} trained"));
     let sharding = match sizes.units {

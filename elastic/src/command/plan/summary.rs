@@ -17,15 +17,19 @@ const CONTEXT_BYTES: f64 = 1e9;
 pub(super) struct Verdict {
     /// `None` if it is too close to tell.
     pub(super) fits: Option<bool>,
-    text: String,
+    pub(super) text: String,
+    /// Why `elastic run` would refuse the job.
+    pub(super) warning: Option<String>,
     /// The fewest nodes whose GPUs hold the model.
     fewest: Option<u32>,
 }
 
 impl Verdict {
-    /// For a built-in model. It warns if `elastic run` would refuse the job.
     pub(super) fn of(config: &Config, planned: &Planned) -> Self {
         let (layout, needs) = (&planned.layout, planned.layout.memory.total());
+        if config.is_script() {
+            return Self::of_bytes(planned, [needs; 2], ", plus the script's activations,");
+        }
         let Some(gpu) = planned.gpu else {
             return Self::of_bytes(planned, [needs, layout.peak.total()], "");
         };
@@ -34,7 +38,7 @@ impl Verdict {
         let usable = (gpu.memory * 1e9 - CONTEXT_BYTES - nccl) as u64;
         let mut verdict = Self::of_bytes(planned, [needs, layout.peak.total()], "");
         if let Err(why) = config.check_planned_gpu_memory(layout.mesh, usable) {
-            eprintln!("elastic: warning: on {}s, {why}", gpu.name);
+            verdict.warning = Some(format!("on {}s, {why}", gpu.name));
             verdict.fits = Some(false);
         }
         let holds = |nodes: &u32| {
@@ -54,13 +58,13 @@ impl Verdict {
                 size(host),
                 size(has)
             );
-            verdict = Self { fits: Some(false), text, fewest: None };
+            verdict = Self { fits: Some(false), text, warning: None, fewest: None };
         }
         verdict
     }
 
     /// For a rank that `needs` so many bytes, and takes up to its `peak` if they are free.
-    pub(super) fn of_bytes(planned: &Planned, [needs, peak]: [f64; 2], besides: &str) -> Self {
+    fn of_bytes(planned: &Planned, [needs, peak]: [f64; 2], besides: &str) -> Self {
         let machine = &planned.costs.machine;
         let usable = machine.gpu_bytes.unwrap_or(machine.host_bytes) as f64;
         let (device, has) = planned.gpu.map_or(("rank", usable), |gpu| ("GPU", gpu.memory * 1e9));
@@ -72,7 +76,7 @@ impl Verdict {
         if takes_more {
             text += &format!(", and takes {} to save traffic", size(peak));
         }
-        Self { fits, text, fewest: None }
+        Self { fits, text, warning: None, fewest: None }
     }
 }
 
@@ -82,21 +86,10 @@ pub(super) fn text(
     config: &Config,
     (planned, origin): (&Planned, &str),
     verdict: &Verdict,
+    cost: Option<String>,
 ) -> String {
     let (mut table, layout, run) = (Table::default(), &planned.layout, &planned.costs.model.run);
-    let devices = match planned.gpu {
-        Some(gpu) if args.gpus_per_node == 1 => format!("1 {}", gpu.name),
-        Some(gpu) => format!(
-            "{} {}s {} NVLink",
-            args.gpus_per_node,
-            gpu.name,
-            if gpu.has_nvlink() { "with" } else { "without" }
-        ),
-        None => format!(
-            "{} (--gpu NAME plans for GPUs)",
-            counted(args.gpus_per_node as usize, "CPU worker")
-        ),
-    };
+    let devices = devices(args, planned);
     table.row("cluster", format!("{} × {devices}{origin}", counted(args.nodes as usize, "node")));
     let answer = verdict.fits.map_or("barely, if at all", |fits| if fits { "yes" } else { "no" });
     table.row("fits", format!("{answer}: {}", verdict.text));
@@ -123,9 +116,12 @@ pub(super) fn text(
     let is_estimated =
         verdict.fits != Some(false) && seconds.is_some() && args.step_seconds.is_none();
     if is_estimated && planned.assumes_link && nodes > 1 {
-        time += &format!(", at an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT);
+        time += &format!(", at {}", assumed_link(planned));
     }
     table.row("training time", time);
+    if let Some(cost) = cost {
+        table.row("cost", cost);
+    }
     if nodes > 1 {
         table.row("survives", survives(planned));
     }
@@ -137,6 +133,27 @@ pub(super) fn text(
         table.row("idle nodes", format!("{idle} of {} stand by: see the mesh below", args.nodes));
     }
     table.0 + "\n"
+}
+
+/// What one node has.
+pub(super) fn devices(args: &PlanArgs, planned: &Planned) -> String {
+    match planned.gpu {
+        Some(gpu) if args.gpus_per_node == 1 => format!("1 {}", gpu.name),
+        Some(gpu) => format!(
+            "{} {}s {} NVLink",
+            args.gpus_per_node,
+            gpu.name,
+            if gpu.has_nvlink() { "with" } else { "without" }
+        ),
+        None => format!(
+            "{} (--gpu NAME plans for GPUs)",
+            counted(args.gpus_per_node as usize, "CPU worker")
+        ),
+    }
+}
+
+pub(super) fn assumed_link(planned: &Planned) -> String {
+    format!("an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT)
 }
 
 /// `None` if they follow from epochs of data that has not been read.
@@ -173,7 +190,7 @@ fn survives(planned: &Planned) -> String {
     text
 }
 
-fn duration(seconds: f64) -> String {
+pub(super) fn duration(seconds: f64) -> String {
     let units = [(86_400.0, "days"), (3600.0, "hours"), (60.0, "minutes")];
     let (unit, name) =
         units.into_iter().find(|(unit, _)| seconds >= 2.0 * unit).unwrap_or((1.0, "seconds"));

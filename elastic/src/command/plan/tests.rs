@@ -1,20 +1,9 @@
 use job::estimate::Rates;
 
 use super::*;
-use crate::{
-    cli::{Cli, Command},
-    command::command_line,
-};
-use config::split_arguments;
 
 fn plan_of(arguments: &[&str]) -> Result<String, String> {
-    let all = ["elastic", "plan"].iter().chain(arguments).map(|text| (*text).to_owned());
-    let (rest, overrides) = split_arguments(all.collect());
-    let matches = command_line().try_get_matches_from(rest).map_err(|why| why.to_string())?;
-    match Cli::from_arg_matches(&matches).map_err(|error| error.to_string())?.command {
-        Command::Plan(args) => text(&PlanArgs { overrides, ..args }, &FormatArgs::of(&matches)),
-        other => Err(format!("{other:?} is no plan")),
-    }
+    for_arguments(&Vec::from_iter(arguments.iter().map(ToString::to_string)))
 }
 
 /// A plan says all of `expected`.
@@ -421,4 +410,64 @@ fn a_plan_says_what_a_notice_can_save_and_what_limits_it() {
             "a save does not fit: it needs 4.8 GB/s of storage; 4.0 GB/s is assumed",
         ],
     );
+}
+
+fn words(arguments: &str) -> Vec<&str> {
+    arguments.split_whitespace().collect()
+}
+
+fn json_of(arguments: &str) -> serde_json::Value {
+    serde_json::from_str(&plan_of(&words(&format!("--json {arguments}"))).unwrap()).unwrap()
+}
+
+#[test]
+fn a_range_prices_each_size_with_its_idle_nodes_and_its_traffic() {
+    // Two nodes take 10,000 × 36 s = 100 hours. Four take half of that, and a fifth has no work.
+    let job = "--model.flavor=debugmodel --elastic.device=cpu --training.local_batch_size=1 \
+               --training.global_batch_size=4 --training.steps=10000 --step-seconds=36 --price=12.30";
+    let table = plan_of(&words(&format!("{job} --nodes=2:5"))).unwrap();
+    let rows = Vec::from_iter(table.lines().map(|line| words(line).join(" ")));
+    assert_eq!(rows[1], "2 0 36.00 s 4.2 days 200 $24.60 $2,460");
+    assert_eq!(rows[4], "5 1 18.00 s 2.1 days 250 $61.50 $3,075");
+    // Each of two replicas sends 4 bytes for each of 6,163,712 parameters: 493.1 GB in all steps.
+    let zones = format!("{job} --zones=2 --parallelism.sharding=NO_SHARD");
+    check(&words(&format!("{zones} --nodes=2")), &["about $2,470: $24.60 per hour", "$9.86 for"]);
+    let plan = json_of(&format!("{zones} --nodes=2:2 --traffic-price=1"));
+    assert_eq!(plan["sizes"][0]["cost"]["total"].as_f64().unwrap().round(), 2953.0);
+}
+
+#[test]
+fn a_range_agrees_with_single_plans_and_says_what_does_not_fit() {
+    let job = format!(
+        "{LLAMA_8B} --gpu=A100-40GB --gpus-per-node=2 --training.global_batch_size=64 \
+         --activation_checkpoint.mode=full --price=4"
+    );
+    check(&words(&format!("{job} --nodes=1:1")), &["1  does not fit: a GPU needs"]);
+    let sizes = &json_of(&format!("{job} --nodes=1:8"))["sizes"];
+    assert!(sizes[0]["fits"] == false && sizes[0]["cost"].is_null());
+    let single = json_of(&format!("{job} --nodes=8"));
+    assert_eq!(sizes[7]["cost"], single["cost"]);
+    let hours = single["training_seconds"].as_f64().unwrap() / 3600.0;
+    assert!((sizes[7]["gpu_hours"].as_f64().unwrap() - 16.0 * hours).abs() < 1e-6);
+}
+
+#[test]
+fn a_range_is_bounded_and_bad_flags_are_refused() {
+    let plan = json_of("--nodes=1:65536 --elastic.max_nodes=2");
+    assert_eq!(plan["sizes"].as_array().unwrap().len(), 32);
+    assert_eq!(plan["sizes"][31]["nodes"], 65536);
+    for (arguments, expected) in [
+        ("--nodes=8:3", "the smaller number first"),
+        ("--nodes=0:3", "from 1 to 65536"),
+        ("--nodes=3:", "must be N or MIN:MAX"),
+        ("--nodes=1:65536 --gpus-per-node=32", "exceed the limit"),
+        ("--nodes=1:2 --svg", "draws one size"),
+        ("--price=nan", "must be a number"),
+        ("--price -1", "must be a number"),
+        ("--price=1 --step-seconds=0", "--step-seconds 0 must be"),
+        ("--price=1 --traffic-price=0", "--zones"),
+    ] {
+        let error = plan_of(&words(arguments)).unwrap_err();
+        assert!(error.contains(expected), "{arguments}: {error}");
+    }
 }

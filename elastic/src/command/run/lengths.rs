@@ -21,7 +21,7 @@ const MAX_TOKENS: u64 = 4 << 20;
 const STEPS: usize = 64;
 
 /// Sums over the sampled sequences.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::command) struct Lengths {
     sequences: usize,
     /// The tokens of the examples, and those of them that are in the loss.

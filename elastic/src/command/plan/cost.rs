@@ -1,0 +1,81 @@
+//! What a job uses and costs on one cluster, if nothing fails.
+
+use clap::Args;
+use serde::Serialize;
+
+use super::Planned;
+use crate::{
+    cli::{PlanArgs, quantity},
+    command::grouped,
+};
+
+#[derive(Default, Args)]
+pub(super) struct PriceArgs {
+    /// Price of one node for one hour. Setting it adds the job's cost.
+    #[arg(long, value_name = "DOLLARS", value_parser = quantity, allow_negative_numbers = true,
+        conflicts_with = "svg")]
+    pub(super) price: Option<f64>,
+    /// Price of one GB between zones, for the sender and the receiver together.
+    #[arg(long, value_name = "DOLLARS", value_parser = traffic_price, allow_negative_numbers = true,
+        default_value_t = 0.02, requires_all = ["price", "zones"])]
+    traffic_price: f64,
+}
+
+fn traffic_price(text: &str) -> Result<f64, String> {
+    if text.parse() == Ok(0.0) {
+        return Ok(0.0);
+    }
+    quantity(text).map_err(|why| format!("{why}, or 0"))
+}
+
+/// In dollars. A value is `None` if it needs a time or a number of steps that is unknown.
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Cost {
+    pub(super) nodes_per_hour: f64,
+    pub(super) traffic: Option<f64>,
+    pub(super) total: Option<f64>,
+}
+
+impl PriceArgs {
+    /// `None` without a price. Idle nodes are paid for too.
+    pub(super) fn cost(
+        &self,
+        args: &PlanArgs,
+        planned: &Planned,
+        steps: Option<u64>,
+        step_seconds: Option<f64>,
+    ) -> Option<Cost> {
+        let nodes_per_hour = self.price? * f64::from(args.nodes);
+        let step_traffic = self.traffic_price * planned.layout.bytes_between_zones() / 1e9;
+        let step = step_seconds.map(|seconds| nodes_per_hour * seconds / 3600.0 + step_traffic);
+        let all_steps = |each: f64| steps.map(|steps| steps as f64 * each);
+        Some(Cost {
+            nodes_per_hour,
+            traffic: all_steps(step_traffic),
+            total: step.and_then(all_steps),
+        })
+    }
+
+    /// The value of a single plan's `cost` row.
+    pub(super) fn describe(&self, cost: Cost) -> String {
+        let total =
+            cost.total.map_or("total unknown".into(), |total| format!("about {}", dollars(total)));
+        let mut text = format!("{total}: {} per hour for the nodes", dollars(cost.nodes_per_hour));
+        if let Some(traffic) = cost.traffic.filter(|traffic| *traffic > 0.0) {
+            text += &format!(", and {} for {}", dollars(traffic), self.describe_traffic());
+        }
+        text
+    }
+
+    pub(super) fn describe_traffic(&self) -> String {
+        format!("traffic between zones at ${} per GB (--traffic-price)", self.traffic_price)
+    }
+}
+
+pub(super) fn dollars(value: f64) -> String {
+    format!("${}", amount(value))
+}
+
+pub(super) fn amount(value: f64) -> String {
+    if value < 100.0 { format!("{value:.2}") } else { grouped(value.round() as u64) }
+}
