@@ -1,5 +1,6 @@
 //! Every view of a job gives the same values, on every machine and after the end (OBS-2).
 
+mod node_hours;
 mod views;
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
@@ -400,6 +401,7 @@ fn a_stored_record_outlasts_a_former_leaders_late_write_and_damage() {
     assert_eq!(status["job"]["condition"], "preempted");
     assert_eq!(status["capacity"], json!({"present": 0, "needed": 2, "wanted": 3}));
     assert_eq!(status["incidents"]["failures"], 1);
+    assert_eq!(status.get("node_hours"), Some(&Value::Null));
     assert!(status["loss"].is_f64() && status["step"] == status["job"]["latest_checkpoint"]);
     let events = job.output(&format!("events --json --checkpoint-folder {FOLDER}"), 4);
     let first: Value = serde_json::from_str(events.lines().next().unwrap()).unwrap();

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{StoreId, incident::LastStep, leader::Moment, plan::Timestamp};
+use crate::{StoreId, incident::LastStep, leader::Moment, node_time::NodeTime, plan::Timestamp};
 
 /// Microseconds by which two nodes' clocks may differ before one is set.
 const TOLERANCE: u64 = 250_000;
@@ -23,9 +23,10 @@ pub struct Reading {
     time: Timestamp,
     is_synced: bool,
     last_step: Option<LastStep>,
+    node_micros: Option<u64>,
 }
 
-/// One node's copy of the job's clock, and the latest step that it has heard of.
+/// One node's copy of the job's clock and node time, and the latest step that it has heard of.
 #[derive(Clone, Debug)]
 pub struct JobClock {
     /// Job time minus monotonic time, in microseconds.
@@ -37,6 +38,8 @@ pub struct JobClock {
     /// Until then, the offsets of peers that are not synced either.
     peers: BTreeMap<StoreId, i128>,
     last_step: Option<LastStep>,
+    #[doc(hidden)]
+    pub node_time: NodeTime,
 }
 
 impl JobClock {
@@ -44,7 +47,14 @@ impl JobClock {
     #[must_use]
     pub fn new(Moment { now, clock }: Moment) -> Self {
         let (offset, peers) = (offset(clock, now), BTreeMap::new());
-        Self { offset, started: now, is_synced: false, peers, last_step: None }
+        Self {
+            offset,
+            started: now,
+            is_synced: false,
+            peers,
+            last_step: None,
+            node_time: NodeTime::default(),
+        }
     }
 
     /// The job's time at this monotonic time.
@@ -57,7 +67,12 @@ impl JobClock {
     /// For a heartbeat, or the answer to one.
     #[must_use]
     pub fn reading(&self, now: Duration) -> Reading {
-        Reading { time: self.time(now), is_synced: self.is_synced, last_step: self.last_step }
+        Reading {
+            time: self.time(now),
+            is_synced: self.is_synced,
+            last_step: self.last_step,
+            node_micros: self.node_time.total(),
+        }
     }
 
     /// The latest step of any node.
@@ -112,10 +127,12 @@ impl JobClock {
             }
         }
         self.on_step(theirs.last_step, now);
+        self.node_time.merge(theirs.node_micros);
         let [own, other] =
             [self.last_step, theirs.last_step].map(|last| last.map_or(0, |l| l.at.0));
         self.time(now).0.abs_diff(theirs.time.0) > TOLERANCE
             || own > other.saturating_add(STALE_STEP)
+            || self.node_time.is_ahead_of(theirs.node_micros)
     }
 
     /// Takes the leader's reading, made after a heartbeat that this node sent at `sent`.
@@ -123,6 +140,7 @@ impl JobClock {
         self.offset = self.offset.min(offset(leader.time, sent));
         self.reach(leader.time, now);
         self.on_step(leader.last_step, now);
+        self.node_time.merge(leader.node_micros);
     }
 }
 
@@ -154,6 +172,33 @@ mod tests {
         assert_eq!(hear(&mut wrong, 2, &clock(5)), 1_000);
         assert_eq!(hear(&mut wrong, 3, &running), 2_000);
         assert_eq!(hear(&mut running, 4, &clock(5)), 2_000);
+    }
+
+    #[test]
+    fn obs_2_node_time_passes_from_the_record_to_the_leader_and_its_successor() {
+        let at = |seconds| NOW + Duration::from_secs(seconds);
+        let peer = StoreId(uuid::Uuid::from_u128(1));
+        let [mut leader, mut follower] = [3, 2].map(|nodes| {
+            let mut clock = clock(1_000);
+            clock.node_time.advance(NOW);
+            clock.node_time.set_nodes(nodes);
+            clock.node_time.advance(at(10));
+            clock
+        });
+        assert_eq!(leader.node_time.total(), None);
+        leader.node_time.recall(500 * S);
+        assert!(leader.on_heartbeat(peer, follower.reading(at(10)), at(10)));
+        follower.on_leader(leader.reading(at(10)), at(10), at(10));
+        assert!(!leader.on_heartbeat(peer, follower.reading(at(10)), at(10)));
+
+        // The leader freezes. Its successor reads a record that is behind.
+        follower.node_time.advance(at(30));
+        follower.node_time.recall(510 * S);
+        let expected = Some((500 + 3 * 10 + 2 * 20) * S);
+        assert_eq!(follower.node_time.total(), expected);
+        leader.node_time.advance(at(3_600));
+        leader.on_heartbeat(peer, follower.reading(at(3_600)), at(3_600));
+        assert_eq!(leader.node_time.total(), expected);
     }
 
     #[test]

@@ -151,6 +151,7 @@ pub mod leader;
 pub mod links;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod measurements;
+mod node_time;
 mod overview;
 pub mod plan;
 pub mod planner;

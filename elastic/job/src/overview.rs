@@ -60,6 +60,8 @@ pub struct Overview {
     pub loss_explosion: Option<crate::explosion::Rise>,
     /// Its nodes.
     pub capacity: Capacity,
+    /// The node time that it has used, in node microseconds, if that is known.
+    pub node_micros: Option<u64>,
     /// The nodes that it wants whenever it wants any.
     usable: u32,
     /// It has failed, and a rollback or `--restart` is expected to start it again.
@@ -270,6 +272,12 @@ impl Overview {
     #[must_use]
     pub fn version(&self) -> (Era, Generation, Timestamp) {
         (self.era, self.generation, self.at)
+    }
+
+    /// The node time that the job has used, if that is known.
+    #[must_use]
+    pub fn node_hours(&self) -> Option<f64> {
+        self.node_micros.map(|micros| micros as f64 / 3.6e9)
     }
 
     /// False under `elastic torchrun`, whose steps and checkpoints are not the script's.

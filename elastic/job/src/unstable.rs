@@ -34,6 +34,7 @@ pub mod record {
         compat::reasons::without_layout,
         curve::{Curve, Point},
         incident::pause::Pause,
+        node_time::NodeTime,
         overview::{Capacity, Condition, Observation, Overview, ResultDigests},
         state::preemption::StopCause,
     };

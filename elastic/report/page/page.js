@@ -287,6 +287,7 @@ function renderHeader() {
     "Goodput (wall time)": percent(data.accounting.productive / data.wall_time),
     "Incidents": count(data.incident_count),
     "Wall time": duration(data.wall_time),
+    "Node hours": data.node_hours?.toFixed(2),
   };
   $("figures").replaceChildren(...Object.entries(figures).filter(([, value]) => value).map(
     ([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))));

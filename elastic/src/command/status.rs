@@ -102,6 +102,7 @@ fn condition_lines(job: &Overview) -> Vec<String> {
             nodes.present, nodes.needed, nodes.wanted
         ));
     }
+    lines.extend(job.node_hours().map(|hours| format!("node hours: {hours:.2}")));
     lines.extend(overview::digest_lines(job));
     lines
 }

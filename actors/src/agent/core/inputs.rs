@@ -139,6 +139,7 @@ impl AgentCore {
             self.quorum.folder_mut().on_wake_up(self.cx.now());
         }
         self.next_tick = self.cx.now() + self.cx.timeouts.beat;
+        self.count_nodes();
         if self.shutdown.has_begun() {
             return;
         }

@@ -10,7 +10,7 @@ use job::{
     leader::Moment,
     unstable::{
         AgentMessage, Command, Heartbeat, JobState, NewPlan,
-        record::{Curve, Observation, Overview, Point},
+        record::{Curve, NodeTime, Observation, Overview, Point},
     },
 };
 
@@ -58,6 +58,7 @@ impl Context {
         let (clock, incidents) = (&mut self.time.clock, &self.job.incidents);
         clock.reach(incidents.until(), now);
         clock.on_step(incidents.last_step(), now);
+        clock.node_time.advance(now);
         self.at = Moment { now, clock: clock.time(now) };
     }
 
@@ -163,16 +164,35 @@ impl AgentCore {
             reachable: (awaits_start || has_no_leader).then(|| cx.links.len() as u32 + 1),
             waiting: self.waiting(),
         };
-        Overview::new(&cx.job, seen)
+        let mut overview = Overview::new(&cx.job, seen);
+        overview.node_micros = self.node_time().total();
+        overview
+    }
+
+    /// Updates the number of nodes that use node time. Without a quorum, the membership is stale.
+    pub(super) fn count_nodes(&mut self) {
+        let nodes = if self.is_exiting() && !self.cx.job.is_going() {
+            0
+        } else if self.has_quorum() && self.member().is_some() {
+            self.cx.job.live_nodes().count()
+        } else {
+            self.cx.links.len() + 1
+        };
+        self.cx.time.clock.node_time.set_nodes(nodes);
+    }
+
+    pub(in crate::agent) fn node_time(&self) -> NodeTime {
+        self.cx.time.clock.node_time
     }
 
     pub(in crate::agent) fn curve(&self) -> &Curve {
         &self.cx.time.curve
     }
 
-    /// Takes the losses that earlier leaders have recorded.
-    pub(in crate::agent) fn recall_curve(&mut self, stored: &Curve) {
-        self.cx.time.curve.merge(stored);
+    /// Takes the losses and the node time that earlier leaders have recorded.
+    pub(in crate::agent) fn recall_record(&mut self, curve: &Curve, node_micros: u64) {
+        self.cx.time.curve.merge(curve);
+        self.cx.time.clock.node_time.recall(node_micros);
     }
 
     /// The replicated state, with its wall time counted up to now.

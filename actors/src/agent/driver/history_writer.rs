@@ -18,7 +18,7 @@ use job::{
     Era, Generation, Step,
     incident::LastStep,
     plan::Timestamp,
-    unstable::record::{Capacity, Condition, Curve},
+    unstable::record::{Capacity, Condition},
 };
 use tokio::task::JoinHandle;
 
@@ -26,7 +26,7 @@ use crate::{
     agent::{
         core::AgentCore,
         folder::{
-            history::{HISTORY, LAST_STEP, Latest, stored_curve},
+            history::{HISTORY, LAST_STEP, Latest, stored_latest},
             pulse, sidecar,
         },
     },
@@ -62,10 +62,10 @@ type Version = (Era, Generation, Timestamp);
 /// The part of an overview that readers should see without delay.
 type Headline = (Condition, Capacity, Option<Step>);
 
-/// A time in which one node keeps the record. Its first write reads its predecessors' losses.
+/// A time in which one node keeps the record. Its first write reads its predecessors' record.
 #[derive(Default)]
 struct Tenure {
-    stored: Arc<OnceLock<Curve>>,
+    stored: Arc<OnceLock<Latest>>,
     is_recalled: bool,
 }
 
@@ -116,7 +116,7 @@ impl HistoryWriter {
         if !tenure.is_recalled
             && let Some(stored) = tenure.stored.get()
         {
-            agent.recall_curve(stored);
+            agent.recall_record(&stored.curve, stored.node_micros());
             tenure.is_recalled = true;
         }
         if clock::now() < self.next_look {
@@ -168,21 +168,24 @@ impl HistoryWriter {
         let folder = Arc::clone(&self.folder);
         let job = agent.job().spec.job;
         let last_step = agent.last_step();
-        let overview = Some(agent.overview());
+        let mut overview = agent.overview();
+        let mut node_time = agent.node_time();
         let mut curve = agent.curve().clone();
         Some(move || {
             let stored = match stored.get() {
                 Some(stored) => stored,
                 None => {
-                    let read = stored_curve(&folder, job)?;
+                    let read = stored_latest(&folder, job)?;
                     stored.get_or_init(|| read)
                 }
             };
             // Once the agent has them, it drops those that a rollback undoes.
             if !is_recalled {
-                curve.merge(stored);
+                curve.merge(&stored.curve);
+                node_time.recall(stored.node_micros());
+                overview.node_micros = node_time.total();
             }
-            let content = (job, Latest { last_step, overview, curve });
+            let content = (job, Latest { last_step, overview: Some(overview), curve });
             sidecar::write(&folder, LAST_STEP, &serde_json::to_vec(&content)?)
         })
     }

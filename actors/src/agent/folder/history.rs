@@ -45,6 +45,13 @@ pub(crate) struct Latest {
     pub(crate) curve: Curve,
 }
 
+impl Latest {
+    /// Zero for a new job, and for one of a release that did not count node time.
+    pub(crate) fn node_micros(&self) -> u64 {
+        self.overview.as_ref().and_then(|overview| overview.node_micros).unwrap_or(0)
+    }
+}
+
 impl Shared {
     /// Blocking.
     pub(crate) fn read(folder: &Folder) -> Self {
@@ -66,13 +73,13 @@ impl Shared {
     }
 }
 
-/// The losses that earlier leaders have recorded. A read that may work later is an error, because
-/// the next write replaces them. Blocking.
-pub(crate) fn stored_curve(folder: &Folder, job: JobId) -> io::Result<Curve> {
+/// What earlier leaders have recorded. A read that may work later is an error, because
+/// the next write replaces it. Blocking.
+pub(crate) fn stored_latest(folder: &Folder, job: JobId) -> io::Result<Latest> {
     let bytes = sidecar::read_if_present(folder, LAST_STEP)?.unwrap_or_default();
     Ok(match serde_json::from_slice::<(JobId, Latest)>(&bytes) {
-        Ok((owner, latest)) if owner == job => latest.curve,
-        _ => Curve::default(),
+        Ok((owner, latest)) if owner == job => latest,
+        _ => Latest::default(),
     })
 }
 

@@ -89,6 +89,9 @@ impl JobRecord {
         }
         overview.expire_restart(clock::timestamp());
         overview.era = found.era;
+        // A new leader may write the other files before it has read the earlier node time.
+        let recorded = latest.overview.as_ref().and_then(|latest| latest.node_micros);
+        overview.node_micros = overview.node_micros.max(recorded);
         if overview.checkpoint != found.job.checkpoint {
             overview.checkpoint = found.job.checkpoint;
             overview.saved_at = None;

@@ -88,7 +88,7 @@ pub enum AgentMessage {
         boot: u64,
         worker: WorkerId,
     },
-    /// Answers a heartbeat that had another time or an old last step.
+    /// Answers a heartbeat that had another time, or an old last step or node time.
     Clock {
         sent_micros: u64,
         reading: Reading,

@@ -46,6 +46,7 @@ pub struct View<'a> {
     loss: Option<f32>,
     validation_loss: Option<f64>,
     time_left: Option<u64>,
+    node_hours: Option<f64>,
     /// The latest first.
     outages: Vec<&'a Outage>,
     /// For how long a job that has not ended has shown no sign of life, once that is too long.

@@ -46,6 +46,7 @@ impl Journal {
 impl<'a> View<'a> {
     /// Shows the job as `overview` has it, unless the logs are ahead of that.
     pub(super) fn apply(&mut self, overview: &'a Overview) {
+        self.node_hours = overview.node_hours();
         let condition = overview.condition;
         if condition == Condition::Silent {
             self.condition = Some(condition);
