@@ -44,6 +44,8 @@ spec:
           template:
             spec:
               restartPolicy: Never
+              # Set your zone. Clouds bill the traffic between zones.
+              nodeSelector: { topology.kubernetes.io/zone: us-east-1a }
               terminationGracePeriodSeconds: 600
               containers:
                 - name: elastic

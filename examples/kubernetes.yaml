@@ -38,6 +38,8 @@ spec:
   template:
     spec:
       restartPolicy: Never
+      # Set your zone. Clouds bill the traffic between zones.
+      nodeSelector: { topology.kubernetes.io/zone: us-east-1a }
       # Allow for a step and a whole save, and for the export at the end.
       terminationGracePeriodSeconds: 600
       containers:

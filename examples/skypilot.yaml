@@ -5,15 +5,16 @@
 #       sky jobs launch -dy -n elastic-$n --secret ELASTIC_TOKEN examples/skypilot.yaml
 #   done
 # Set the image and the URLs first. The nodes must reach each other, so they need
-# one region and one security group. With --num-nodes 4, a single job resumes from the bucket after a
+# one zone and one security group. With --num-nodes 4, a single job resumes from the bucket after a
 # preemption.
 name: elastic
 
 resources:
-  infra: aws/us-east-1
+  # With only a region, each node could get another zone, and clouds bill the traffic between zones.
+  infra: aws/us-east-1/us-east-1a
   accelerators: H100:8
   use_spot: true
-  # EFA also needs one zone, and a plugin in the image: see docs/reference/clusters.md#rdma.
+  # EFA also needs a plugin in the image: see docs/reference/clusters.md#rdma.
   # network_tier: best
   job_recovery:
     max_restarts_on_errors: 0
