@@ -97,6 +97,8 @@ nav:
           - reference/accelerator.md
       - Operations:
           - reference/clusters.md
+          - reference/fleets.md
+          - reference/spot-by-hand.md
           - reference/gpus.md
           - reference/fault-tolerance.md
           - reference/checkpoints.md

@@ -31,6 +31,7 @@ LONGEST = 1800
 
 # What campaigns need, by a part of their names, and a shell command that fetches it or fails.
 TOOLS = "wandb, MLflow and LitGPT from PyPI", "scripts/tools_venv.sh"
+CLOUD = "cfn-lint, SkyPilot and the AWS CLI from PyPI", "scripts/cloud_venv.sh"
 HUB = "the Hugging Face hub", '"$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/hub"'
 NAMESPACES = (
     "root and network namespaces",
@@ -41,6 +42,7 @@ CHROMIUM = "Chromium, on PATH or in CHROMIUM", '"${CHROMIUM:-chromium}" --versio
 NEEDS = {
     "real_trackers": TOOLS,
     "campaign_litgpt": TOOLS,
+    "test_fleet.py": CLOUD,
     "published_model": HUB,
     "SmolLM2": HUB,
     "hub_templates": HUB,

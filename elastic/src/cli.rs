@@ -56,7 +56,7 @@ pub enum Command {
     Run(Box<RunArgs>),
     /// Run an unchanged torchrun script, and restart it on each membership change.
     Torchrun(Box<TorchrunArgs>),
-    /// Write a small starter job.
+    /// Write a small starter job, or the files of a spot fleet.
     Init {
         /// Where to write it.
         #[arg(default_value = ".")]

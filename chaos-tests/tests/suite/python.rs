@@ -130,7 +130,7 @@ fn torchrun() {
 
 #[test]
 fn launch() {
-    pytest(&["test_launch.py"]);
+    pytest(&["test_launch.py", "test_init_spot.py"]);
 }
 
 #[test]

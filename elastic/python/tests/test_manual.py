@@ -277,7 +277,7 @@ def test_campaign_clusters_guide() -> None:
 
 def test_every_guide_with_commands_or_output_has_a_test() -> None:
     here = Path(__file__)
-    tests = here.read_text() + here.with_name("test_spot_page.py").read_text()
+    tests = here.read_text() + here.with_name("test_fleet.py").read_text()
     pages = [str(it.relative_to(ROOT)) for it in ROOT.glob("docs/**/*.md")]
     guides = [it for it in pages if not it.startswith(("docs/reference/", "docs/internals/"))]
     for guide in ["README.md", *guides]:

@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/running/spot.md. Each machine is a folder, and the bucket is moto."""
+"""Runs the blocks of docs/reference/spot-by-hand.md. Machines are folders, and moto the bucket."""
 
 import contextlib
 import json
@@ -68,7 +68,8 @@ SUBSTITUTIONS = {
 class MockMetadata:
     """One machine's IMDSv2, as the EC2 guide describes it under "Spot Instance interruptions"."""
 
-    def __init__(self) -> None:
+    def __init__(self, seconds: int = 120) -> None:
+        self.seconds = seconds
         self.is_preempted = False
         self.server = make_server("127.0.0.1", 0, self.serve, threaded=True)
         self.url = f"http://127.0.0.1:{self.server.port}"
@@ -82,7 +83,7 @@ class MockMetadata:
         elif request.get("HTTP_X_AWS_EC2_METADATA_TOKEN") != "token":
             code = "401 Unauthorized"
         elif route == ("GET", "/latest/meta-data/spot/instance-action") and self.is_preempted:
-            deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 120))
+            deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + self.seconds))
             code, body = "200 OK", json.dumps({"action": "terminate", "time": deadline})
         respond(code, [])
         return [body.encode()]
@@ -92,7 +93,7 @@ class SpotPage(Page):
     """Names its blocks as in `BLOCKS`, and runs each of them on a machine of its own."""
 
     def __init__(self) -> None:
-        super().__init__("docs/running/spot.md", SUBSTITUTIONS)
+        super().__init__("docs/reference/spot-by-hand.md", SUBSTITUTIONS)
         self.mocks: dict[str, MockMetadata] = {"unused": MockMetadata()}
         self.substitute("UNUSED_MOCK", self.mocks["unused"].url)
         assert "".join(block.text for block in self.blocks).count("preemption_notice") == 1
@@ -299,7 +300,7 @@ def test_campaign_the_spot_page_leads_to_an_export(page: SpotPage, alerts: list[
 
 def advised(setting: str) -> str:
     """A line of the job file that the page gives in its prose."""
-    assert f"`{setting}`" in (ROOT / "docs/running/spot.md").read_text()
+    assert f"`{setting}`" in (ROOT / "docs/reference/spot-by-hand.md").read_text()
     return setting
 
 

@@ -208,6 +208,7 @@ fn parse_as(
         ["run" | "doctor" | "plan" | "chaos", ..] | ["bench", "recovery"] => {
             split_arguments(arguments)
         }
+        ["init", ..] => init::spot::split_keys(arguments),
         ["accelerate", first] if !matches!(first, "-h" | "--help") => {
             return Err(torchrun::accelerate::exec(&arguments[2..]).into());
         }
@@ -260,7 +261,7 @@ fn parse_as(
         };
         Ok((Cli::from_arg_matches(&found)?, added))
     });
-    let (mut cli, added) = parsed.map_err(|error| {
+    let (mut cli, mut added) = parsed.map_err(|error| {
         let advice = unknown_argument(&error).and_then(|word| match takes_folder {
             true => RemoteArgs::advice(&word),
             false => advice::script_arguments(&typed).or_else(|| unknown(&word).filter(|_| is_run)),
@@ -286,6 +287,7 @@ fn parse_as(
         Command::Bench(BenchCommand::Recovery(args)) => args.overrides = overrides,
         Command::Chaos(args) => args.overrides = overrides,
         Command::Doctor(args) => args.overrides = overrides,
+        Command::Init { .. } => added.starter.fleet.overrides = overrides,
         Command::Plan(args) => args.overrides = overrides,
         // A script must not take another job for its own, so JSON and the exit code ignore it.
         Command::Status(args) if !args.json && !names_dump_folder && !added.remote.names_job() => {

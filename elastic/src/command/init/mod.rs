@@ -1,4 +1,6 @@
-//! `elastic init`: writes a starter job.
+//! `elastic init`: writes a starter job, or the files of a spot fleet.
+
+pub(super) mod spot;
 
 use std::{fs, path::Path};
 
@@ -30,6 +32,8 @@ pub(super) struct StarterArgs {
     /// Make the script start from random weights.
     #[arg(long, requires = "trainer")]
     from_scratch: bool,
+    #[command(flatten)]
+    pub(super) fleet: spot::SpotArgs,
 }
 
 impl StarterArgs {
@@ -71,6 +75,9 @@ impl StarterArgs {
 }
 
 pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
+    if args.fleet.spot.is_some() {
+        return spot::run(folder, &args.fleet).err().unwrap_or(Exit::Finished);
+    }
     // The hub also has models without an owner, such as gpt2.
     if let Some(model) = &args.finetune
         && folder == Path::new(".")
@@ -111,6 +118,16 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
     if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
         files.push((EXAMPLES, examples()));
     }
+    let names = match write(folder, &files) {
+        Ok(names) => names,
+        Err(exit) => return exit,
+    };
+    print(&format!("wrote {names} to {}; in that folder, {commands}\n", folder.display()));
+    Exit::Finished
+}
+
+/// Writes new files. Returns the list of those that are not hidden, in words.
+fn write(folder: &Path, files: &[(&str, String)]) -> Result<String, Exit> {
     let mut paths = files.iter().map(|(name, _)| folder.join(name));
     if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
         let why = format!(
@@ -118,20 +135,20 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
             path.display(),
             unused_folder()
         );
-        return fail(Exit::Usage, &why);
+        return Err(fail(Exit::Usage, &why));
     }
-    for (name, content) in &files {
+    for (name, content) in files {
         let path = folder.join(name);
         if let Err(error) = fs::create_dir_all(folder).and_then(|()| fs::write(&path, content)) {
-            return fail(Exit::Failed, &format!("cannot write {}: {error}", path.display()));
+            return Err(fail(Exit::Failed, &format!("cannot write {}: {error}", path.display())));
         }
     }
-    let mut names = Vec::from_iter(files.iter().map(|(name, _)| *name)).join(", ");
+    let names = files.iter().map(|(name, _)| *name).filter(|name| !name.starts_with('.'));
+    let mut names = Vec::from_iter(names).join(", ");
     if let Some(last) = names.rfind(", ") {
         names.replace_range(last..last + 1, " and");
     }
-    print(&format!("wrote {names} to {}; in that folder, {commands}\n", folder.display()));
-    Exit::Finished
+    Ok(names)
 }
 
 fn unused_folder() -> String {

@@ -1,0 +1,297 @@
+"""Runs docs/running/spot.md, and the files of `elastic init --spot`, against local mocks."""
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+from commands import AUTO, hub_double, result, write_model, write_records
+from fleet import TOOLS, Fleet, Machine, write_program
+from harness import PROGRAMS, ROOT, SCRIPTS, Process, free_port
+from manual import Page
+from test_spot_page import MODEL, MockMetadata
+
+# A shell, YAML, CloudFormation or the templates would each change this if it were not quoted.
+ODD = """it's "$(exit 9)" ${Zone} @@name@@: #é"""
+TINY = {
+    "seq_len = 4096": "seq_len = 16",
+    "global_batch_size = 1536": "global_batch_size = 3",
+    # The test shortens the job once its faults are over, which must not change the schedule.
+    "steps = 2500": "steps = 100000",
+    "[optimizer]": "[lr_scheduler]\ntotal_steps = 100000\n[optimizer]",
+    "nproc_per_node = 8": 'device = "cpu"',
+    "min_nodes = 3": "min_nodes = 2",
+    "max_nodes = 8": "max_nodes = 3",
+}
+
+
+@pytest.fixture(scope="session")
+def wheel(tmp_path_factory):
+    """It packages the programs under test, under the name that `make wheel` gives."""
+    folder = tmp_path_factory.mktemp("wheel")
+    env = {"ELASTIC_PREBUILT": PROGRAMS, "PATH": f"{TOOLS}:{os.environ['PATH']}"}
+    command = [TOOLS / "python", "-Bm", "hatchling", "build", "-twheel", "-d", folder]
+    subprocess.run(command, cwd=ROOT, env=env, check=True)
+    [built] = folder.glob("*.whl")
+    return built.rename(folder / built.name.replace("-linux_", "-manylinux_2_28_"))
+
+
+@pytest.fixture
+def fleet(sandbox, wheel, monkeypatch):
+    port = free_port()
+    for name in [it for it in os.environ if it.startswith(("AWS_", "HF_", "ELASTIC_TOKEN"))]:
+        monkeypatch.delenv(name)
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "testing")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    for name in ("HOME", "HF_HOME", "XDG_CACHE_HOME", "SKY_CALLS"):
+        monkeypatch.setenv(name, str(Path("home").absolute()))
+    Path("home").mkdir()
+    write_program(Path("bin/sky"), f'exec {TOOLS}/python {SCRIPTS}/mock_sky.py "$@"')
+    Path("bin/aws").symlink_to(TOOLS / "aws")
+    monkeypatch.setenv("PATH", f"{Path('bin').absolute()}:{PROGRAMS}", prepend=os.pathsep)
+    Path(wheel.name).symlink_to(wheel)
+    server = Process(TOOLS / "python", SCRIPTS / "mock_aws.py", port)
+    server.until(lambda: "listening" in server.output())
+    fleet = Fleet()
+    fleet.s3.create_bucket(Bucket="my-bucket")
+    # No node may poll a cloud's metadata service. Each machine's own mock replaces this one.
+    unused = MockMetadata()
+    fleet.endpoint = f"--elastic.preemption_endpoint={unused.url}"
+    with hub_double(Path("hub").absolute()) as hub:
+        monkeypatch.setenv("HF_ENDPOINT", hub)
+        yield fleet
+    for machine in fleet.machines.values():
+        machine.kill()
+    unused.server.shutdown()
+    assert "DENIED" not in server.output()
+
+
+def shell(script, code=0):
+    return Process("bash", "-ec", script).finish(code)
+
+
+def init(fleet, flags, launcher="aws", nodes=1):
+    """Returns the two commands that it prints."""
+    said = shell(
+        f"elastic init 'my fleet' --spot {launcher} --wheel *.whl --zone us-east-1a --gpu L4 "
+        f'--instance-type g6.xlarge --checkpoint.folder "s3://my-bucket/Bob\'s run" '
+        f"--elastic.device cpu --elastic.min_nodes {nodes} --elastic.max_nodes {nodes} "
+        f"{fleet.endpoint} {flags}"
+    )
+    return re.findall(r"^  (bash .*)", said, re.MULTILINE)
+
+
+def test_campaign_the_spot_guide_leads_to_an_export(fleet):
+    page = Page("docs/running/spot.md", {"--spot aws": f"--spot aws {fleet.endpoint}"})
+    page.skip("pip install", "--job train.py")
+
+    def run(words, code=0):
+        return page.shell(page.take(words), ".").finish(code)
+
+    def write_fleet():
+        shell("rm -r fleet")
+        page.save("job.toml", "[training]")
+        assert f"  {up}" in run("elastic init fleet")
+
+    # At its full size, the page's figures must be exact.
+    job = page.take("[training]").replace("last_save_in_hf = true", "")
+    job = job.replace(f'pretrained = "{MODEL}"', 'name = "qwen3"\nflavor = "8B"')
+    Path("job.toml").write_text(job)
+    assert set(page.outputs[0].splitlines()) <= set(run("elastic init fleet").splitlines())
+    Process(TOOLS / "cfn-lint", "fleet/stack.yaml").finish()
+    # The most that the AWS CLI deploys without a bucket for the template.
+    assert Path("fleet/stack.yaml").stat().st_size < 51_200
+
+    for old, new in TINY.items():
+        page.substitute(old, new)
+    write_model(f"hub/models/{MODEL}", "qwen3", head_dim=16)
+    write_records("corpus/part.jsonl", 1000)
+    run("elastic data prepare")
+    up = page.take("up.sh\n")
+    write_fleet()
+    shell(up)
+    fleet.scale()
+    assert fleet.size() == 2
+    fleet.await_training(3)
+    fleet.preempt(next(iter(fleet.machines)))
+    fleet.await_training(3)
+    fleet.preempt(*fleet.machines)
+    status = fleet.status()
+    assert status["job"]["condition"] == "preempted"
+    assert status["step"] == status["job"]["latest_checkpoint"] > 0
+    step = fleet.await_training(3)
+    assert '"ended": null' in run("elastic status", 4)
+
+    # The old zone's nodes save and leave before the first node of the new one starts.
+    run("Zone=")
+    fleet.until(lambda: not fleet.machines)
+    assert fleet.status()["job"]["latest_checkpoint"] >= step
+    step = fleet.await_training(3)
+    assert {it["AvailabilityZone"] for it in fleet.group()["Instances"]} == {"us-east-1b"}
+
+    # A removal saves too, and the next stack has another token.
+    shell("bash fleet/down.sh")
+    saved = fleet.status()["job"]["latest_checkpoint"]
+    assert saved >= step
+    page.substitute("\nsteps = 100000", f"\nsteps = {saved + 10}")
+    page.substitute("export-2500", f"export-{saved + 10}")
+    write_fleet()
+    shell(up)
+    fleet.await_zero()
+    assert fleet.state()["ended"] is None
+    quiet = shell("elastic run job.toml --standalone 1 --nodes 1 --checkpoint.folder saved")
+    assert result(quiet) == (saved + 10, fleet.status()["digests"]["weights_sha256"])
+    run("down.sh")
+    expected = AUTO.from_pretrained(f"outputs/saved/export-{saved + 10}").state_dict()
+    for name, tensor in AUTO.from_pretrained("exported").state_dict().items():
+        assert tensor.equal(expected[name])
+    assert not fleet.autoscaling.describe_auto_scaling_groups()["AutoScalingGroups"]
+    assert not fleet.aws.client("lambda").list_functions()["Functions"]
+    assert not fleet.aws.client("secretsmanager").list_secrets()["SecretList"]
+    assert fleet.read(f"my-run/export-{saved + 10}/config.json")
+    page.check()
+
+
+def test_campaign_a_broken_job_file_ends_at_zero(fleet):
+    shell("elastic init; sed -i s,text.txt,s3://my-bucket/missing, job.toml")
+    up, down = init(fleet, "--job job.toml")
+    shell(up)
+    fleet.await_zero()
+    assert fleet.state()["ended"] == "2 nodes have failed without a new step"
+    assert len(fleet.gone) == 2
+    assert b"my-bucket/missing" in fleet.read(f"Bob's run-fleet/logs/{fleet.gone[0].home.name}.log")
+    assert "expected Zone=" in shell(f"{up} MaxNodeHour=1", 2)
+    assert "has changed" in shell(f"echo >>job.toml; {up}", 2)
+    assert "removed" in shell(down)
+
+
+def test_campaign_a_fleet_ends_at_its_limits(fleet):
+    shell("elastic init")
+    up, _ = init(fleet, "--job job.toml --training.steps 1000000 --max-node-hours 10")
+    shell(up)
+    # Five hours without spot capacity raise the alarm, and end nothing.
+    fleet.boots = False
+    fleet.scale()
+    empty = {"AutoScalingGroups": [fleet.group() | {"Instances": []}]}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            fleet.scaler["autoscaling"], "describe_auto_scaling_groups", lambda **_: empty
+        )
+        fleet.scale(300)
+    assert fleet.size() == 1 and fleet.state()["node_hours"] == 0
+    alarm = fleet.stack()["Silence"]["Properties"]
+    points = fleet.aws.client("cloudwatch").get_metric_statistics(
+        **{key: alarm[key] for key in ("Namespace", "MetricName", "Period")},
+        StartTime=time.time() - 3600,
+        EndTime=time.time() + 3600,
+        Statistics=["Maximum"],
+    )
+    assert max(it["Maximum"] for it in points["Datapoints"]) == 300 > alarm["Threshold"]
+
+    # A machine that never boots.
+    fleet.scale(119)
+    assert fleet.size() == 1
+    fleet.scale(2)
+    assert fleet.size() == 0 and "MaxStallMinutes" in fleet.state()["ended"]
+
+    # The cap counts both launches, and the job saves.
+    fleet.boots = True
+    shell(up)
+    step = fleet.await_training(1)
+    fleet.scale(8 * 60)
+    fleet.await_zero()
+    assert "MaxNodeHours" in fleet.state()["ended"]
+    assert fleet.status()["job"]["latest_checkpoint"] >= step
+    shell(up)
+    fleet.scale()
+    assert fleet.size() == 0
+
+    # A node that hangs is terminated after its time to save.
+    shell(f"{up} MaxNodeHours=20")
+    assert fleet.await_training(1) > step
+    [machine] = fleet.machines.values()
+    machine.send(signal.SIGSTOP)
+    fleet.until(lambda: fleet.status()["job"]["condition"] == "silent")
+    fleet.scale()
+    fleet.scale(121)
+    assert fleet.size() == 1 and "MaxStallMinutes" in fleet.state()["ended"]
+    fleet.scale(21)
+    assert fleet.size() == 0
+
+    # A scaler that fails no longer postpones the action that empties the group.
+    deadline = int(fleet.now) + 3600
+    fleet.s3.put_object(Bucket="my-bucket", Key="Bob's run-fleet/state.json", Body=b"damaged")
+    with pytest.raises(ValueError):
+        fleet.scale(30)
+    [action] = fleet.autoscaling.describe_scheduled_actions()["ScheduledUpdateGroupActions"]
+    assert (action["StartTime"].timestamp(), action["DesiredCapacity"]) == (deadline, 0)
+
+
+def test_campaign_a_fine_tune_is_exported_although_its_exporter_is_lost(fleet):
+    write_model(f"hub/models/{MODEL}")
+    shell(f"elastic init --finetune {MODEL}")
+    up, _ = init(fleet, "--job finetune.toml --training.epochs 1", nodes=2)
+    shell(up)
+    # The exporting node blocks when it opens this breakpoint.
+    os.mkfifo("home/exporting")
+    fleet.variables = {"ELASTIC_FAULT_BREAKPOINTS": Path("home").absolute()}
+    fleet.until(lambda: fleet.gone and fleet.status()["job"]["condition"] == "finished")
+    fleet.scale(30)
+    assert fleet.size() == 1 and fleet.status()["capacity"]["wanted"] == 0
+    fleet.variables = {}
+    fleet.lose(*fleet.machines)
+    fleet.await_zero()
+    assert len(fleet.gone) == 3 and fleet.state()["ended"] is None
+    assert fleet.read(f"Bob's run/adapter-{fleet.status()['step']}/adapter_model.safetensors")
+
+
+def test_campaign_the_guides_trainer_script_leaves_its_model_in_the_bucket(fleet, monkeypatch):
+    write_model()
+    write_records(count=16)
+    script = (ROOT / "elastic/src/command/init/hf_starter.py").read_text()
+    script = script.replace("distilbert/distilgpt2", "model")
+    Path("train.py").write_text(f"import os\nassert os.environ['ODD'] == {ODD!r}\n{script}")
+    Path("requirements.txt").write_text("transformers\n")
+    monkeypatch.setenv("ODD", ODD)
+    command = Page("docs/running/spot.md").take("--job train.py")
+    flags = f"--include model --secret ODD --elastic.device cpu {fleet.endpoint}"
+    shell(command.replace(" -- ", f" {flags} -- --out_dir {shlex.quote(ODD)} "))
+    Process(TOOLS / "cfn-lint", "tune/stack.yaml").finish()
+    assert "export ODD" in shell("ODD= bash tune/up.sh", 2)
+    shell("bash tune/up.sh")
+    fleet.await_zero()
+    assert fleet.state()["ended"] is None, fleet.logs()
+    shell("aws s3 sync s3://my-bucket/my-tune-fleet/output output")
+    assert os.listdir("output") == [ODD]
+    assert Path("output", ODD, "model.safetensors").exists()
+
+
+def test_campaign_skypilot_loads_the_task_and_its_nodes_train(fleet, monkeypatch):
+    shell("elastic init")
+    Path(ODD).touch()
+    monkeypatch.setenv("ODD", ODD)
+    flags = f"--job train.py --include text.txt --include {shlex.quote(ODD)} --secret ODD"
+    up, down = init(fleet, f"{flags} --training.steps 20", "skypilot", nodes=2)
+    shell(up)
+    assert "run down.sh first" in shell(up, 2)
+    task = json.loads(Path("home/launch.json").read_text())
+    assert task["place"] == ["AWS", "us-east-1", "us-east-1a", True]
+    assert (task["jobs"], task["nodes"], task["bucket"]) == (2, 1, "s3://my-bucket")
+    assert task["env"]["ODD"] == ODD
+
+    Path("home/bucket").mkdir()
+    script = f'ln -s "$PWD"/home/{{upload,bucket}} ~ && ({task["setup"]}) && ({task["run"]})'
+    env = task["env"] | {"AWS_ACCESS_KEY_ID": "testing", "SKYPILOT_NUM_NODES": 1}
+    env |= {"SKYPILOT_NODE_RANK": 0, "SKYPILOT_NODE_IPS": "127.0.0.1"}
+    fleet.machines = {name: Machine(name, script, ELASTIC_NODE_ID=name, **env) for name in "ab"}
+    assert result("".join(it.shell.finish() for it in fleet.machines.values()))[0] == 20
+    assert os.listdir("home/bucket/Bob's run-fleet/output") == ["model.pt"]
+    shell(down)
+    assert json.loads(Path("home/cancel.json").read_text()) == [1, 2]

@@ -1,0 +1,40 @@
+#!/bin/bash
+# cloud-init runs this once, as root, without HOME. CloudFormation fills in the names in braces.
+[ -n "$HOME" ] || export HOME=/root
+if mountpoint -q /opt/dlami/nvme; then HOME=/opt/dlami/nvme; fi
+cd
+export AWS_REGION=${AWS::Region} AWS_DEFAULT_REGION=${AWS::Region} AWS_MAX_ATTEMPTS=10
+export ELASTIC_NODE_ID=$(cloud-init query v1.instance_id)
+fleet=@@fleet@@
+# A rebooted machine would be idle, and an upgrade could replace the driver under the job.
+echo '@reboot /sbin/shutdown -h now' | crontab -
+systemctl stop apt-daily-upgrade.timer
+ulimit -l unlimited
+
+secret() {
+    aws secretsmanager get-secret-value --secret-id "$1" --query SecretString --output text
+}
+upload_log() { tail -c 1M node.log | aws s3 cp - "$fleet/logs/$ELASTIC_NODE_ID.log"; }
+while sleep 60; do upload_log; done &
+(
+    set -e
+    aws s3 cp --recursive --only-show-errors "$fleet/launches/${Launch}" .
+    mkdir job
+    tar --extract --touch --file job.tar --directory job
+    if ! python3 -m venv venv; then
+        apt-get update
+        NEEDRESTART_SUSPEND=1 apt-get -o DPkg::Lock::Timeout=300 install -y python3-venv
+        python3 -m venv venv
+    fi
+    variables=$(secret ${Variables})
+    eval "$variables"
+    token=$(secret ${Token})
+    ELASTIC_TOKEN=$token bash run.sh
+    aws s3 cp --recursive --only-show-errors job "$fleet/output"
+) >node.log 2>&1
+code=$?
+kill $!
+upload_log
+# The scaler then releases this machine. After a shutdown, the group would always replace it.
+echo $code | aws s3 cp - "$fleet/exits/$ELASTIC_NODE_ID"
+shutdown -h +5

@@ -1,0 +1,30 @@
+#!/bin/bash
+# Starts the fleet, or restarts it through a checkpoint. Arguments set the parameters of stack.yaml,
+# as in `Zone=us-east-1b MaxNodeHours=500`. The others return to the values of `elastic init`.
+set -e
+export AWS_REGION=@@region@@ AWS_DEFAULT_REGION=@@region@@
+# The AWS CLI would ignore a misspelled parameter.
+for argument; do
+    case $argument in
+    Zone=* | MaxNodeHours=* | MaxStallMinutes=*) ;;
+    *) echo "$argument: expected Zone=, MaxNodeHours= or MaxStallMinutes=" >&2; exit 2 ;;
+    esac
+done
+@@pack@@
+region=$(aws s3api get-bucket-location --bucket @@bucket@@ --output text)
+region=${region/None/us-east-1}
+if [ "${region/EU/eu-west-1}" != "$AWS_REGION" ]; then
+    echo "the bucket is in $region, but the fleet is in $AWS_REGION: choose another --zone" >&2
+    exit 2
+fi
+launch=$(date -u +%Y%m%dT%H%M%S)
+aws s3 cp --recursive --only-show-errors "$upload" @@fleet@@/"launches/$launch"
+aws cloudformation deploy --stack-name @@name@@ --template-file stack.yaml \
+    --capabilities CAPABILITY_IAM --parameter-overrides "Launch=$launch" \
+    Zone=@@zone@@ MaxNodeHours=@@max_node_hours@@ MaxStallMinutes=@@max_stall_minutes@@ "$@"
+for name in AWS_REGION "${secrets[@]}"; do
+    printf 'export %s=%q\n' "$name" "${!name}"
+done >"$upload/env"
+aws secretsmanager put-secret-value --secret-id @@name@@-env \
+    --secret-string "file://$upload/env" >/dev/null
+echo "The fleet is deployed. Its state.json and logs will be in" @@fleet@@

@@ -1,0 +1,158 @@
+//! What a job needs on a rented machine: its arguments, local files and bucket prefixes.
+
+use std::{
+    collections::BTreeSet,
+    path::{Component, Path},
+};
+
+use config::{Config, Resolved, schema::Device};
+
+use super::{Launcher, SpotArgs};
+
+pub(super) struct Job {
+    pub(super) config: Config,
+    /// `aws` or `gcp`, as SkyPilot and `elastic.preemption_notice` name them.
+    pub(super) cloud: &'static str,
+    /// The arguments of `elastic run`. The first is the job file or script.
+    pub(super) arguments: Vec<String>,
+    /// Paths below the current folder, each starting with `./`.
+    pub(super) files: BTreeSet<String>,
+    /// The inputs in buckets.
+    pub(super) urls: BTreeSet<String>,
+}
+
+impl Job {
+    pub(super) fn load(args: &SpotArgs) -> Result<Self, String> {
+        let file = args.job.as_deref().unwrap_or_default();
+        let config = read(file, &args.overrides)?;
+        let folder = &config.checkpoint.folder;
+        let cloud = match folder.split_once("://") {
+            Some(("s3", _)) => "aws",
+            Some(("gs", _)) if args.spot == Some(Launcher::Skypilot) => "gcp",
+            _ => {
+                return Err(format!(
+                    "checkpoint.folder = {folder:?}, but a fleet needs a bucket: add \
+                     --checkpoint.folder s3://BUCKET/RUN. SkyPilot also takes gs://"
+                ));
+            }
+        };
+        check_url("checkpoint.folder", folder)?;
+        if !config.checkpoint.enable {
+            return Err("checkpoint.enable = false, but a spot fleet needs checkpoints".into());
+        }
+        if args.overrides.iter().any(|word| word.starts_with("--job.dump")) {
+            return Err("remove --job.dump_folder: each node of a fleet has its own".into());
+        }
+        let keys = &config.elastic;
+        if keys.max_nodes == Config::default().elastic.max_nodes {
+            return Err("the fleet needs a largest size: add --elastic.max_nodes N".into());
+        }
+        if keys.nproc_per_node == 1 {
+            eprintln!("elastic: note: each node uses one GPU; set elastic.nproc_per_node for more");
+        }
+        let mut arguments = vec![file.to_owned()];
+        arguments.extend_from_slice(&args.overrides);
+        // A machine with a broken driver must not train on its CPUs.
+        if keys.device == Device::Auto {
+            arguments.push("--elastic.device=cuda".into());
+        }
+        match &keys.preemption_notice {
+            None => arguments.push(format!("--elastic.preemption_notice={cloud}")),
+            Some(source) if source == cloud => {}
+            Some(source) => {
+                return Err(format!(
+                    "elastic.preemption_notice = {source:?}, but the fleet is on {cloud}: remove it"
+                ));
+            }
+        }
+        let mut job =
+            Self { config, cloud, arguments, files: BTreeSet::new(), urls: BTreeSet::new() };
+        job.add("--job", file)?;
+        args.include.iter().try_for_each(|path| job.add("--include", path))?;
+        job.add_inputs()?;
+        Ok(job)
+    }
+
+    fn add_inputs(&mut self) -> Result<(), String> {
+        let config = self.config.clone();
+        if Path::new("requirements.txt").exists() {
+            self.add("the file", "requirements.txt")?;
+        }
+        if let Some(script) = &config.job.script {
+            eprintln!(
+                "elastic: note: name the script's data and modules with --include, and its \
+                 packages in requirements.txt"
+            );
+            return self.add("job.script", script);
+        }
+        let mixture = datasets::mixture::parse(Path::new(&config.training.dataset_path));
+        for (_, path) in mixture.map_err(|error| format!("training.dataset_path: {error}"))? {
+            self.add("training.dataset_path", &path.to_string_lossy())?;
+        }
+        // Any other model is on the hub.
+        let model =
+            config.model.pretrained.filter(|name| name.contains("://") || Path::new(name).exists());
+        let inputs = [
+            ("model.pretrained", model),
+            ("model.hf_assets_path", config.model.hf_assets_path),
+            ("sft.chat_template", config.sft.chat_template),
+            ("checkpoint.initial_load_path", config.checkpoint.initial_load_path),
+        ];
+        for (key, path) in inputs {
+            let Some(path) = path else { continue };
+            // In a bucket, `RUN/step-N` is only a name in the ledger of RUN.
+            match path.rsplit_once("/step-") {
+                Some((run, _)) if run.contains("://") => self.add(key, run)?,
+                _ => self.add(key, &path)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, key: &str, path: &str) -> Result<(), String> {
+        if path.starts_with("hf://") {
+            return Ok(());
+        }
+        if path.contains("://") {
+            check_url(key, path)?;
+            self.urls.insert(path.trim_end_matches('/').into());
+            return Ok(());
+        }
+        let mut parts = Path::new(path).components();
+        if parts.any(|part| matches!(part, Component::RootDir | Component::ParentDir)) {
+            return Err(format!(
+                "{key} {path:?} would not exist on the nodes: give a relative path below the \
+                 current folder. A symbolic link will do"
+            ));
+        }
+        std::fs::metadata(path)
+            .map_err(|error| format!("cannot copy {key} {path:?} to the nodes: {error}"))?;
+        self.files.insert(format!("./{}", path.trim_start_matches("./")));
+        Ok(())
+    }
+}
+
+/// The keys as the user wrote them, before a hub model is replaced by this machine's cache.
+fn read(file: &str, overrides: &[String]) -> Result<Config, String> {
+    let path = Path::new(file);
+    let config = if file.ends_with(".py") {
+        Resolved::unchecked(None, &[&[format!("--job.script={file}")], overrides].concat())
+    } else {
+        Resolved::unchecked_file(path).map_err(|error| error.to_string())?;
+        Resolved::unchecked(Some(path), overrides)
+    };
+    match config {
+        Some(config) => Ok(config),
+        // This names the invalid argument.
+        None => Config::load(Some(path), overrides).map_err(|error| error.to_string()),
+    }
+}
+
+/// IAM, CloudFormation and SkyPilot would read these characters as wildcards or variables.
+fn check_url(key: &str, url: &str) -> Result<(), String> {
+    let is_special = |c: char| !c.is_ascii() || c.is_control() || "*?${}%#\\".contains(c);
+    match url.chars().find(|c| is_special(*c)) {
+        Some(c) => Err(format!("{key} {url:?}: a fleet's URLs cannot contain {c:?}")),
+        None => Ok(()),
+    }
+}

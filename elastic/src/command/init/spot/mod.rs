@@ -1,0 +1,156 @@
+//! `elastic init --spot`: writes the files with which CloudFormation or SkyPilot runs a job on spot
+//! machines. Nothing here rents a machine.
+
+mod job;
+mod render;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum, value_parser};
+use common::print::quoted;
+
+use self::job::Job;
+use crate::{
+    command::{fail, plan, print},
+    exit::Exit,
+};
+
+/// Covers the boot, and the download and conversion of a 70B model.
+const STALL_MINUTES: u32 = 120;
+/// The fleets have no RDMA, so the default of `elastic plan` would be far too high.
+const GBIT: f64 = 25.0;
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Launcher {
+    Aws,
+    Skypilot,
+}
+
+// clap would take a doc comment here for the description of the command.
+#[derive(Default, Args)]
+#[command(next_help_heading = "Spot fleet")]
+#[group(requires_all = ["spot", "job", "zone", "instance_type", "gpu", "wheel"])]
+pub(in crate::command) struct SpotArgs {
+    /// Write the files that run --job on spot machines, instead of a starter.
+    #[arg(long, value_name = "LAUNCHER", conflicts_with = "starter")]
+    pub(super) spot: Option<Launcher>,
+    /// The job file or script. Give keys and a script's arguments as to `elastic run`.
+    #[arg(long, value_name = "FILE")]
+    job: Option<String>,
+    /// The zone of all nodes, in the bucket's region.
+    #[arg(long, value_parser = cloud_name)]
+    zone: Option<String>,
+    /// The machine type, such as p4de.24xlarge.
+    #[arg(long, value_name = "TYPE", value_parser = cloud_name)]
+    instance_type: Option<String>,
+    /// Its GPU, as in `elastic plan`.
+    #[arg(long, value_name = "NAME")]
+    gpu: Option<String>,
+    /// Its network bandwidth in Gbit/s, for the plan. By default 25.
+    #[arg(long, value_name = "RATE", value_parser = crate::cli::quantity)]
+    gbit: Option<f64>,
+    /// Its price for an hour, for the plan.
+    #[arg(long, value_name = "DOLLARS", value_parser = crate::cli::quantity)]
+    price: Option<f64>,
+    /// The wheel from `make wheel`. Nodes install it, and requirements.txt if there is one.
+    #[arg(long, value_name = "FILE")]
+    wheel: Option<PathBuf>,
+    /// Another file or folder that nodes need, or a bucket URL that they may read. Repeatable.
+    #[arg(long, value_name = "PATH")]
+    include: Vec<String>,
+    /// An environment variable to pass to the nodes, such as HF_TOKEN. Repeatable.
+    #[arg(long, value_name = "NAME", value_parser = variable_name)]
+    secret: Vec<String>,
+    /// End the fleet after this many node hours (aws only).
+    #[arg(long, value_name = "HOURS", value_parser = crate::cli::quantity)]
+    max_node_hours: Option<f64>,
+    /// End the fleet if nodes run this long without a new step. By default 120 (aws only).
+    #[arg(long, value_name = "MINUTES", value_parser = value_parser!(u32).range(1..))]
+    max_stall_minutes: Option<u32>,
+    /// Where to send alarms (aws only).
+    #[arg(long, value_name = "ADDRESS")]
+    email: Option<String>,
+    /// Keys of the configuration, as arguments.
+    #[arg(skip)]
+    pub(in crate::command) overrides: Vec<String>,
+}
+
+/// Takes the keys and a script's arguments out of the command line of `elastic init --spot`.
+pub(in crate::command) fn split_keys(mut arguments: Vec<String>) -> (Vec<String>, Vec<String>) {
+    if !arguments.iter().any(|word| word == "--spot" || word.starts_with("--spot=")) {
+        return (arguments, Vec::new());
+    }
+    if let Some(at) = arguments.iter().position(|word| word == "--") {
+        let script_args = shell_words(&arguments.split_off(at)[1..]);
+        arguments.push(format!("--job.script_args={script_args}"));
+    }
+    config::split_arguments(arguments)
+}
+
+pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<(), Exit> {
+    let usage = |why: String| fail(Exit::Usage, &why);
+    let limits = limits(args).map_err(usage)?;
+    let job = Job::load(args).map_err(usage)?;
+    let files = render::files(args, &job).map_err(usage)?;
+    let plan = estimate(args, &job).map_err(usage)?;
+    let names = super::write(folder, &files)?;
+    let script = |name| quoted(&folder.join(name).to_string_lossy());
+    print(&format!(
+        "{plan}\nwrote {names} to {}\nnodes get the wheel and: {}\n{limits}\n\
+         to rent the machines and train:\n  bash {}\n\
+         to remove the fleet, but not the bucket:\n  bash {}\n",
+        folder.display(),
+        shell_words(&job.files),
+        script("up.sh"),
+        script("down.sh"),
+    ));
+    Ok(())
+}
+
+/// Says what bounds the fleet's cost.
+fn limits(args: &SpotArgs) -> Result<String, String> {
+    if args.spot == Some(Launcher::Skypilot) {
+        if args.max_node_hours.is_some() || args.max_stall_minutes.is_some() || args.email.is_some()
+        {
+            return Err("--max-node-hours, --max-stall-minutes and --email need --spot aws".into());
+        }
+        return Ok("SkyPilot has no spending limit and no alarm, and also rents idle nodes".into());
+    }
+    let minutes = args.max_stall_minutes.unwrap_or(STALL_MINUTES);
+    let cap = match args.max_node_hours {
+        Some(hours) => format!(", or after {hours} node hours"),
+        None => "; --max-node-hours adds a cap".into(),
+    };
+    let alarms = args.email.as_deref().unwrap_or("nobody without --email");
+    Ok(format!(
+        "the fleet ends with the job, or after {minutes} minutes without a step{cap}\n\
+         alarms go to {alarms}"
+    ))
+}
+
+/// The output of `elastic plan`, which also checks the job.
+fn estimate(args: &SpotArgs, job: &Job) -> Result<String, String> {
+    let keys = &job.config.elastic;
+    let mut arguments = job.arguments.clone();
+    arguments.push(format!("--nodes={}:{}", keys.min_nodes, keys.max_nodes));
+    arguments.push(format!("--gbit={}", args.gbit.unwrap_or(GBIT)));
+    arguments.extend(args.gpu.iter().map(|gpu| format!("--gpu={gpu}")));
+    arguments.extend(args.price.map(|price| format!("--price={price}")));
+    plan::for_arguments(&arguments)
+}
+
+fn shell_words<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
+    Vec::from_iter(words.into_iter().map(|word| quoted(word))).join(" ")
+}
+
+fn cloud_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase())
+        && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '-'));
+    is_valid.then(|| text.into()).ok_or("expected one name of lowercase letters, digits, . and -")
+}
+
+fn variable_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.starts_with(|c: char| c.is_ascii_uppercase())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    is_valid.then(|| text.into()).ok_or("expected only the variable's name, as in HF_TOKEN")
+}

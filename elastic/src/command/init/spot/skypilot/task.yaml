@@ -1,0 +1,30 @@
+# One node. SkyPilot replaces a whole cluster when one of its nodes is preempted, so up.sh launches
+# each node as a managed job of its own.
+name: @@name@@
+resources:
+  infra: @@cloud@@/@@region@@/@@zone@@
+  instance_type: @@instance_type@@
+  use_spot: true
+  disk_size: 500
+  # 77 is an unfit machine. After other errors, the node restarts in place.
+  job_recovery: { max_restarts_on_errors: 0, recover_on_exit_codes: [77] }
+file_mounts: @@mounts@@
+envs: { AWS_REGION: @@region@@, UPLOAD: null }
+setup: |
+  set -e
+  mkdir -p ~/node/job
+  cd ~/node
+  cp ~/upload/* .
+  tar --extract --touch --file job.tar --directory job
+  ~/.local/bin/uv venv --seed --allow-existing --python 3.12 venv
+run: |
+  cd ~/node
+  # These describe a cluster of one node.
+  unset SKYPILOT_NUM_NODES SKYPILOT_NODE_IPS SKYPILOT_NODE_RANK
+  code=0
+  bash run.sh || code=$?
+  # This outlasts a preemption notice, so that SkyPilot sees a lost machine and not a failed task.
+  if [ $code = 75 ]; then sleep 300; fi
+  [ $code = 0 ] || exit $code
+  output=~/bucket/@@output@@
+  mkdir -p "$output" && cp -r job/. "$output"
