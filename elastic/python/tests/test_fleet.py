@@ -159,6 +159,13 @@ def test_campaign_the_spot_guide_leads_to_an_export(fleet):
     page.check()
 
 
+def test_campaign_a_gpu_script_is_planned_on_a_machine_without_gpus(fleet):
+    shell("elastic init; touch data.jsonl")
+    command = Page("docs/running/spot.md").take("--job train.py")
+    assert "L40S" in shell(command.replace(" -- ", f" {fleet.endpoint} -- "))
+    assert "--elastic.device=cuda" in Path("tune/run.sh").read_text()
+
+
 def test_campaign_a_broken_job_file_ends_at_zero(fleet):
     shell("elastic init; sed -i s,text.txt,s3://my-bucket/missing, job.toml")
     up, down = init(fleet, "--job job.toml")

@@ -5,7 +5,7 @@ use std::{
     path::{Component, Path},
 };
 
-use config::{Config, Resolved, schema::Device};
+use config::{Config, Resolved};
 
 use super::{Launcher, SpotArgs};
 
@@ -13,7 +13,7 @@ pub(super) struct Job {
     pub(super) config: Config,
     /// `aws` or `gcp`, as SkyPilot and `elastic.preemption_notice` name them.
     pub(super) cloud: &'static str,
-    /// The arguments of `elastic run`. The first is the job file or script.
+    /// The arguments of `elastic run`, without the device. The first is the job file or script.
     pub(super) arguments: Vec<String>,
     /// Paths below the current folder, each starting with `./`.
     pub(super) files: BTreeSet<String>,
@@ -51,10 +51,13 @@ impl Job {
             eprintln!("elastic: note: each node uses one GPU; set elastic.nproc_per_node for more");
         }
         let mut arguments = vec![file.to_owned()];
-        arguments.extend_from_slice(&args.overrides);
-        // A machine with a broken driver must not train on its CPUs.
-        if keys.device == Device::Auto {
-            arguments.push("--elastic.device=cuda".into());
+        let mut overrides = args.overrides.iter();
+        while let Some(word) = overrides.next() {
+            if word == "--elastic.device" {
+                overrides.next();
+            } else if !word.starts_with("--elastic.device=") {
+                arguments.push(word.clone());
+            }
         }
         match &keys.preemption_notice {
             None => arguments.push(format!("--elastic.preemption_notice={cloud}")),

@@ -132,6 +132,8 @@ fn limits(args: &SpotArgs) -> Result<String, String> {
 fn estimate(args: &SpotArgs, job: &Job) -> Result<String, String> {
     let keys = &job.config.elastic;
     let mut arguments = job.arguments.clone();
+    // The plan runs a script on this machine, which may have no GPU.
+    arguments.push("--elastic.device=auto".into());
     arguments.push(format!("--nodes={}:{}", keys.min_nodes, keys.max_nodes));
     arguments.push(format!("--gbit={}", args.gbit.unwrap_or(GBIT)));
     arguments.extend(args.gpu.iter().map(|gpu| format!("--gpu={gpu}")));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use common::print::quoted;
+use config::schema::Device;
 use serde_json::json;
 
 use super::{Job, Launcher, STALL_MINUTES, SpotArgs, shell_words};
@@ -63,6 +64,8 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     values.set("secrets", shell_words(&args.secret));
     values.set("packages", shell_words(&packages));
     values.set("arguments", shell_words(&job.arguments));
+    // Under `auto`, a machine with a broken driver would train on its CPUs.
+    values.set("device", if job.config.elastic.device == Device::Cpu { "cpu" } else { "cuda" });
     values.set("pack", values.fill(include_str!("pack.sh").trim_end()));
 
     let templates = if args.spot == Some(Launcher::Aws) {
