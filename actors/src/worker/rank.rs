@@ -142,6 +142,7 @@ async fn sample(driver: Arc<Driver>, port: ListenerWatch, beat: Duration) {
     for count in 1_u64.. {
         ticks.tick().await;
         driver.check_peers();
+        driver.handle(Input::Unwritten(dcp::unstable::unwritten_percent()));
         driver.handle(Input::Sample(driver.sample()));
         if !count.is_multiple_of(SAMPLES_PER_PORT_REPORT) {
             continue;

@@ -86,3 +86,20 @@ fn store_5_a_partition_that_heals_as_a_new_group_forms_loses_nothing() {
         check_no_step_is_lost(job, step);
     }
 }
+
+#[test]
+fn store_5_a_stop_on_the_minority_saves_the_steps_of_the_majority() {
+    for (seed, sharding) in [(7, Sharding::Replicated), (8, Sharding::Zero3)] {
+        let mut job = partitioned(seed, too_few_alone(sharding), 40 * SECOND);
+        job.world.stop_job(2);
+        job.until(|job| job.world.agent(2).is_none());
+        job.world.vanish(2);
+        job.wait(5 * SECOND);
+        job.events.clear();
+        MAJORITY.iter().for_each(|node| job.world.set_access(*node, Access::Works));
+        job.until(|job| MAJORITY.iter().all(|node| job.exits.iter().any(|(of, _)| of == node)));
+        let is_newest = |event: &Event| matches!(event, Event::CheckpointCommitted { step, .. } if step.0 == job.applied);
+        assert!(job.events.iter().any(is_newest), "step {}: {:?}", job.applied, job.events);
+        assert!(job.exits.iter().all(|(_, how)| how.contains("Stopped")), "{:?}", job.exits);
+    }
+}

@@ -73,6 +73,8 @@ fn alert_1_one_node_reports_a_stall() {
 #[test]
 fn alert_1_storms_cause_no_false_alerts() {
     check(|seed| with_alerts(storm(seed)), seeds(0..6));
+    // The first step after a rollback has the number of the last one before it.
+    check(|seed| with_alerts(storm(seed)), [685]);
 }
 
 #[test]

@@ -124,6 +124,18 @@ fn stop_3_pinned() {
     check(scenario, [700_655, 710_099]);
     // The nodes that stay already hold every shard.
     check(scenario, [710_743]);
+    // Only a save that includes joiners ends in time.
+    check(scenario, [710_251, 710_955, 733_130]);
+    // Slow or hung storage is found within seconds, and on all nodes together.
+    check(scenario, [730_225, 731_299, 731_414, 732_741]);
+    // The ranks of a save vanish, and standbys hold its state.
+    check(scenario, [730_281, 732_761]);
+    // The notice comes during a resharding.
+    check(scenario, [730_935]);
+    // Replacements take the job for dead, because its storage is slow or fails.
+    check(scenario, [731_179, 732_560, 734_942]);
+    // The node that stays has handed its own shards to the only writer.
+    check(scenario, [732_791]);
     // OBS-3: two rollbacks in one incident, an era without a log, and two loads without a failure.
     check(scenario, [700_227, 842, 710_340]);
 }

@@ -11,6 +11,7 @@ use crate::{
     NodeId,
     plan::{Plan, Purpose},
     planner::view::View,
+    quorum::prober::is_stall,
     unstable::JobState,
 };
 
@@ -46,6 +47,15 @@ impl Access {
     fn duration(&self) -> Duration {
         self.began.saturating_sub(self.since)
     }
+}
+
+/// How fast a node's storage has answered since the job began to wait for a save.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProbeTime {
+    /// The age of the running probe, if none has succeeded or this one hangs.
+    Pending(Duration),
+    /// The time of its fastest probe.
+    Fastest(Duration),
 }
 
 /// A successful probe.
@@ -117,6 +127,30 @@ impl View {
                 other_success.as_ref()?.heard <= access.began && access.duration() >= time;
             is_alone.then_some((name, access.error.as_ref()?))
         })
+    }
+
+    /// Whether a node has shown that it can write since the job began to wait for a save.
+    pub(crate) fn has_probed_for_save(&self, name: &NodeId) -> bool {
+        let time = self.heartbeat(name).and_then(|beat| beat.probe_time);
+        !matches!(time, Some(ProbeTime::Pending(_))) && self.has_written_for(name, Duration::ZERO)
+    }
+
+    /// STOP-3: the nodes whose storage would hold up a save that has only seconds.
+    pub(crate) fn much_slower_to_write<'a>(&self, state: &'a JobState) -> Vec<&'a NodeId> {
+        let times = || {
+            state
+                .live_nodes()
+                .filter_map(|(name, _)| Some((name, self.heartbeat(name)?.probe_time?)))
+        };
+        let finished = times().filter_map(|(_, time)| match time {
+            ProbeTime::Pending(_) => None,
+            ProbeTime::Fastest(time) => Some(time),
+        });
+        let Some(best) = finished.min() else { return Vec::new() };
+        let slow = times().filter(|(_, ProbeTime::Pending(time) | ProbeTime::Fastest(time))| {
+            is_stall(*time, best)
+        });
+        slow.map(|(name, _)| name).collect()
     }
 
     fn probes(&self) -> impl Iterator<Item = (&NodeId, &Probes)> {

@@ -6,7 +6,7 @@ pub use layouts::unstable::{
 };
 
 pub use crate::{
-    access::{Access, patience as storage_patience},
+    access::{Access, ProbeTime, patience as storage_patience},
     deadlines::{BUCKET_INTERVAL, Deadline},
     incident::timeline::Timeline,
     leader::{

@@ -314,7 +314,12 @@ impl World {
         let both = |peer: &usize| {
             self.links.pass(node, *peer, self.now) && self.links.pass(*peer, node, self.now)
         };
-        let runs = |peer: &usize| self.runs(*peer) && (knows_all || self.nodes[*peer].is_first);
+        let admits = |peer: &Node| {
+            knows_all
+                || peer.is_first
+                || peer.agent.as_ref().is_some_and(|of| of.core.is_stranded())
+        };
+        let runs = |peer: &usize| self.runs(*peer) && admits(&self.nodes[*peer]);
         let runs =
             |peer: &usize| runs(peer) && self.nodes[*peer].revision == self.nodes[node].revision;
         let peers: Vec<usize> = (0..self.nodes.len()).filter(runs).filter(both).collect();

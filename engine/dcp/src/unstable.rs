@@ -5,7 +5,7 @@ use crate::convert::hugging_face::{Family, Row};
 pub use crate::convert::omitted::omitted;
 pub use crate::folder::history::known_history;
 pub use crate::partial::{index_bytes, open_part, open_part_in};
-pub use crate::staging::cancel::cancel_write;
+pub use crate::staging::cancel::{cancel_write, unwritten_percent};
 
 /// A [`fault`](crate::fault) file. While it exists, each request to a bucket takes a second longer,
 /// and one in fifty 20 s.

@@ -456,6 +456,7 @@ impl AgentCore {
             unresponsive: self.workers.unresponsive(&self.cx),
             domain: self.domain.clone(),
             access: self.cx.prober.report(self.cx.now()),
+            probe_time: self.report_probe_time(),
             offer: self.report_offer(),
             reached_before: self.report_reached(),
             generation,
@@ -480,7 +481,10 @@ impl AgentCore {
 
     /// Heartbeats may be lost, so many of them carry it.
     fn report_reached(&mut self) -> Option<(Era, Step)> {
-        let (era, _) = self.reached_before.filter(|_| self.offer.is_none())?;
+        if self.offer.is_some() {
+            return None;
+        }
+        let (era, _) = self.reached_before?;
         let is_heard = self.has_quorum() && announcements::restored_after(&self.cx, era).is_some();
         self.reached_reports += u32::from(is_heard);
         self.reached_before.take_if(|_| self.reached_reports > REACHED_REPORTS);

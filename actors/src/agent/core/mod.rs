@@ -136,7 +136,9 @@ impl AgentCore {
         let spec = &self.cx.job.spec;
         let is_same_job =
             spec.config == old.spec.config && spec.total_steps == old.spec.total_steps;
-        self.offer = previous.offer.or(own).filter(|_| is_same_job);
+        if is_same_job {
+            self.offer = previous.offer.or(own);
+        }
         self.stall = previous.stall;
         self.workers = previous.workers;
         let is_wanted = self.offer.as_ref().is_some_and(|offer| self.cx.job.gives_way_to(offer));

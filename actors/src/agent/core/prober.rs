@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
-use job::{plan::Purpose, state::Phase, unstable::storage_patience};
+use job::{
+    plan::Purpose,
+    state::Phase,
+    unstable::{ProbeTime, storage_patience},
+};
 
 use super::{AgentCore, Context, io::Effect};
 use crate::agent::folder::probe::ProbeError;
@@ -17,13 +21,7 @@ impl AgentCore {
     /// Runs in each tick.
     pub(super) fn probe_if_due(&mut self) {
         if let Some(began) = self.cx.prober.running {
-            // STOP-3: a preempted node has only seconds, and one write that hangs holds up the save.
-            let job = &self.cx.job;
-            let has_notice = job.live_nodes().any(|(name, _)| job.is_preempted(name));
-            let limit = match has_notice && awaits_save(&self.cx) {
-                true => self.cx.timeouts.seal,
-                false => storage_patience(self.cx.timeouts.step),
-            };
+            let limit = storage_patience(self.cx.timeouts.step);
             if self.cx.since(began) > limit {
                 let why =
                     format!("the checkpoint folder has not answered for {} s", limit.as_secs());
@@ -37,6 +35,26 @@ impl AgentCore {
             let checks_owner = !self.cx.is_bucket() || !self.cx.prober.has_worked();
             self.cx.emit(Effect::Probe { checks_owner });
         }
+    }
+
+    pub(super) fn report_probe_time(&mut self) -> Option<ProbeTime> {
+        // A handover from non-writers is a part of the save.
+        let is_timed = awaits_save(&self.cx) || self.hands_over_for_save();
+        self.cx.prober.time(is_timed, self.cx.at.now)
+    }
+
+    fn hands_over_for_save(&self) -> bool {
+        let job = &self.cx.job;
+        !job.non_writers().is_empty() && !job.leavers().is_empty()
+    }
+
+    /// Whether neither this node nor its group can show in the folder that the job is alive.
+    #[must_use]
+    pub fn is_stranded(&self) -> bool {
+        let prober = &self.cx.prober;
+        let is_failing = prober.error().is_some() || prober.is_stalled(self.cx.now());
+        let others_write = self.cx.is_non_writer() && !self.has_lost_quorum();
+        is_failing && !others_write && !prober.is_other_folder()
     }
 
     pub(super) fn on_probed(&mut self, result: Result<(), ProbeError>) {

@@ -110,23 +110,30 @@ impl AgentCore {
     }
 
     pub(super) fn on_fate(&mut self, fate: Fate) {
-        let has_ended = matches!(fate, Fate::Ended | Fate::Stopped | Fate::StoppedEarlier);
+        let has_ended = matches!(fate, Fate::Ended | Fate::Stopped(_) | Fate::StoppedEarlier);
         self.quorum.on_status(has_ended, self.cx.now());
+        let job = &self.cx.job;
+        let reached = job.committed.max(self.workers.latest_step(job).unwrap_or_default());
         match fate {
             _ if self.is_exiting() => {}
+            // STORE-5: the stopped group had an older state, so this one is saved too. A rank of
+            // the same mesh may be one step ahead (GN-3).
+            Fate::Stopped(Some(step)) if reached > step.next() => {
+                self.shutdown.stop_job();
+            }
             // A node that was paused or cut off during a stop must not start the job again.
-            Fate::Stopped if self.cx.myself().is_some() => {
+            Fate::Stopped(_) if self.cx.myself().is_some() => {
                 self.cx.warn(
                     "the job was stopped while this node was unreachable; the same command \
                      resumes it",
                 );
                 self.end_outdated(Outcome::Stopped);
             }
-            Fate::Stopped | Fate::StoppedEarlier if !self.may_resume => {
+            Fate::Stopped(_) | Fate::StoppedEarlier if !self.may_resume => {
                 self.perform(Action::Exit(Exit::Stopped));
             }
             Fate::Replaced(why) => self.end_outdated(Outcome::Refused(why)),
-            Fate::Unknown | Fate::Ended | Fate::Stopped | Fate::StoppedEarlier => {}
+            Fate::Unknown | Fate::Ended | Fate::Stopped(_) | Fate::StoppedEarlier => {}
         }
     }
 

@@ -10,6 +10,7 @@ use job::{
     Era, Generation, Step,
     activity::Phase,
     incident::LastStep,
+    plan::Timestamp,
     timeouts::Timeouts,
     unstable::{AgentMessage, Deadline},
 };
@@ -70,6 +71,8 @@ struct Sample {
     /// The latest step since this process started, and its age.
     step: Option<(LastStep, Duration)>,
     generation: (Era, Generation),
+    /// The step that this generation has started from, and when.
+    seal: Option<(Step, Timestamp)>,
     has_mesh: bool,
     leader: Leader,
     /// If this node may alert in another's place: after how many ticks.
@@ -86,9 +89,12 @@ impl Detector {
         let longest = MAX_TICK.max(Deadline::SampleGap { beats: 1 }.of(timeouts));
         let elapsed = sample.now.saturating_sub(since).min(longest);
         self.silent += elapsed;
-        // Each rank's node stamps the same step with its own time.
+        // Each rank's node stamps the same step with its own time, so only a seal shows a repeat.
+        let is_repeated = |old: LastStep, new: LastStep| {
+            sample.seal.is_some_and(|(from, at)| from < new.step && (old.at..new.at).contains(&at))
+        };
         if let Some((step, age)) = sample.step
-            && self.last.is_none_or(|(old, _)| step.step != old.step)
+            && self.last.is_none_or(|(old, _)| step.step != old.step || is_repeated(old, step))
         {
             let previous = self.last.replace((step, sample.generation));
             // A node that was cut off hears late of the last steps before the stall.
@@ -145,6 +151,7 @@ impl AgentCore {
             now: cx.now(),
             step: latest_step(cx),
             generation: (cx.job.era, cx.job.generation()),
+            seal: cx.job.seal.as_ref().map(|seal| (seal.restore.step(), seal.at)),
             has_mesh: has_mesh(cx) && !self.quorum.is_overtaken(),
             leader,
             turn: self.turn_to_alert(leader),
@@ -243,8 +250,6 @@ fn latest_step(cx: &Context) -> Option<(LastStep, Duration)> {
 
 #[cfg(test)]
 mod tests {
-    use job::plan::Timestamp;
-
     use super::*;
 
     #[derive(Clone, Copy, PartialEq)]
@@ -280,6 +285,7 @@ mod tests {
                 now: Duration::from_secs(now),
                 step,
                 generation: (Era(0), Generation(1)),
+                seal: None,
                 has_mesh: doing != Doing::NoMesh,
                 leader,
                 turn: None,

@@ -34,7 +34,12 @@ use crate::{
         },
         ending::{Ended, Ending, Error},
         folder::{fate, probe, storage::TaskResult, survivors},
-        joining::{Entered, endpoint::Endpoint, member::Member, reforming},
+        joining::{
+            Entered,
+            endpoint::Endpoint,
+            member::{Contact, Member},
+            reforming,
+        },
         options::Options,
         processes::{
             self, Processes, health,
@@ -102,7 +107,7 @@ pub(super) struct EraState {
     /// They forward the results of background work.
     tasks: JoinSet<()>,
     gate: Gatekeeper,
-    is_led: watch::Sender<bool>,
+    contact: watch::Sender<Contact>,
     replies: Replies,
     recorder: Recorder,
     pub(super) history: HistoryWriter,
@@ -182,7 +187,7 @@ impl EraState {
         notices: mpsc::Sender<Notice>,
     ) -> Result<(Self, Sources), Error> {
         let Entered { member, endpoint, checkpoints, seeds, voters, may_resume } = entered;
-        let Member { store, group, applied, gate, is_led } = member;
+        let Member { store, group, applied, gate, contact } = member;
         let Endpoint { control, events, address } = endpoint;
         let node_folder = options.node_folder();
         let rotate_mib = JobSettings::parse(&options.proposal.config).rotate_mib;
@@ -230,7 +235,7 @@ impl EraState {
             links: Links::new(seeds, voters),
             tasks: JoinSet::new(),
             gate,
-            is_led,
+            contact,
             replies: Replies::default(),
             recorder,
             sampler: Sampler::default(),
@@ -452,7 +457,10 @@ impl EraState {
     /// Upkeep of the control endpoint.
     fn maintain(&mut self, myself: &ActorRef<Message>) {
         self.gate.keep(&self.control, self.core.job(), clock::timestamp());
-        self.is_led.send_replace(!self.core.has_lost_quorum());
+        self.contact.send_replace(Contact {
+            has_lost_quorum: self.core.has_lost_quorum(),
+            is_stranded: self.core.is_stranded(),
+        });
         if let Some(vitals) = self.sampler.sample(&self.core) {
             let _ = self.notices.try_send(Notice::Vitals(vitals.into()));
         }

@@ -2,7 +2,7 @@
 
 use dcp::{Folder, folder::Record};
 use job::{
-    Era,
+    Era, Step,
     state::hex,
     unstable::{JobState, quorum::StorageHeartbeat},
 };
@@ -20,8 +20,9 @@ pub enum Fate {
     Unknown,
     /// It has ended, and nobody has started it since.
     Ended,
-    /// The same, and `elastic stop` has ended it since this agent joined.
-    Stopped,
+    /// The same, and `elastic stop` has ended it since this agent joined. If a newer era was
+    /// stopped, this is its last step.
+    Stopped(Option<Step>),
     /// The same, but this agent was no member at that time.
     StoppedEarlier,
     /// It goes on in a form that this member can never join, for this reason.
@@ -50,7 +51,8 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     };
     let is_stopped = end.stopped_in.is_some_and(|last| is_last_seal(last) && !has_gone_on(last));
     match (is_stopped, was_member) {
-        (true, true) => Fate::Stopped,
+        (true, true) if job.era < end.era => Fate::Stopped(end.overview.map(|of| of.step)),
+        (true, true) => Fate::Stopped(None),
         (true, false) => Fate::StoppedEarlier,
         (false, _) => Fate::Ended,
     }

@@ -11,7 +11,7 @@ use job::{StoreId, codec, message::Welcome};
 use tokio::task::JoinSet;
 use transport::control::{Control, Fingerprint, JoinError, JoinToken};
 
-use super::{admission::Admission, knocking::Knocking};
+use super::{admission::Admission, knocking::Knocking, member::ONLY_IF_STRANDED};
 use crate::{
     agent::{
         ending::Error,
@@ -49,6 +49,8 @@ impl Joiner<'_> {
         let (mut queue, mut pending) = (VecDeque::new(), BTreeSet::new());
         let mut requests = JoinSet::new();
         let mut refused_since = None;
+        // A copy of a folder names the original's nodes, but none of them writes to it.
+        let mut is_original = false;
         let (first_pulse, first_call) = (pulse::read(self.folder), survivors::read(self.folder));
         let (mut next_round, mut known_pins) = (Duration::ZERO, Vec::new());
         let mut ticks = tokio::time::interval(STAGGER);
@@ -64,10 +66,10 @@ impl Joiner<'_> {
                     discover_at = clock::now() + discovery::PAUSE;
                 }
                 if queue.is_empty() && clock::now() >= next_round {
-                    let is_original = self.folder.is_bucket()
+                    is_original = self.folder.is_bucket()
                         || survivors::read(self.folder) != first_call
                         || (!self.only_survivors && pulse::read(self.folder) != first_pulse);
-                    queue = self.round(&listed, is_original).await;
+                    queue = self.round(&listed).await;
                     known_pins = ledger::pins(self.folder);
                     next_round = clock::now() + pulse::paced(self.folder, Duration::ZERO);
                 }
@@ -77,8 +79,10 @@ impl Joiner<'_> {
                         (request.0, self.token(request.1, is_listed, &known_pins));
                     let (endpoint, node) = (self.endpoint.clone(), options.node.clone());
                     let (limit, sent) = (options.timeouts.join, clock::now());
+                    let condition = if is_listed || is_original { &[] } else { ONLY_IF_STRANDED };
                     requests.spawn(async move {
-                        let answer = endpoint.join(address, &token, node, store, Vec::new(), limit);
+                        let answer =
+                            endpoint.join(address, &token, node, store, condition.to_vec(), limit);
                         (request, is_listed, sent, answer.await)
                     });
                 }
@@ -92,6 +96,7 @@ impl Joiner<'_> {
                     let founding: Founding = codec::decode(&founding).map_err(Error::control)?;
                     return Ok(Admission { identity: joined.identity, founding, voters });
                 }
+                Err(_) if !is_listed && !is_original => continue,
                 Err(error) => error,
             };
             let is_absent = matches!(
@@ -123,13 +128,7 @@ impl Joiner<'_> {
 
     /// The requests of one round as (address, index of the token), and whether the user listed
     /// the address. The checkpoint folder supplies the others: the listed nodes may have left.
-    /// On a file system that needs a node that writes to it, because a copy of a folder names the
-    /// original's nodes.
-    async fn round(
-        &self,
-        listed: &[String],
-        is_original: bool,
-    ) -> VecDeque<((SocketAddr, usize), bool)> {
+    async fn round(&self, listed: &[String]) -> VecDeque<((SocketAddr, usize), bool)> {
         let mut addresses = Vec::new();
         for name in listed {
             let found = resolve(name).await;
@@ -138,10 +137,8 @@ impl Joiner<'_> {
             }
             addresses.extend(found.into_iter().map(|address| (address, true)));
         }
-        if is_original {
-            let latest = self.folder.peers_of(&self.options.node).into_iter().take(LATEST);
-            addresses.extend(latest.map(|address| (address, false)));
-        }
+        let latest = self.folder.peers_of(&self.options.node).into_iter().take(LATEST);
+        addresses.extend(latest.map(|address| (address, false)));
         let mut seen = BTreeSet::from_iter(self.endpoint.local_addr());
         seen.extend(self.options.advertise);
         addresses.retain(|(address, _)| seen.insert(*address));

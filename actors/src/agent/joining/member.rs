@@ -25,6 +25,8 @@ use crate::{
 const OUTBOUND: usize = 1024;
 /// Joiners that may wait for an answer.
 const JOINERS: usize = 16;
+/// The request of a joiner that has this node's address from a folder which may be a copy.
+pub(super) const ONLY_IF_STRANDED: &[u8] = b"only if stranded";
 
 /// A running member that admits other nodes.
 pub(crate) struct Member {
@@ -32,8 +34,16 @@ pub(crate) struct Member {
     pub(crate) group: Group<ReplicatedJob>,
     pub(crate) applied: broadcast::Receiver<Arc<Applied<Event>>>,
     pub(crate) gate: Gatekeeper,
-    /// Whether a leader answers. A Raft learner never notices that its leader is gone.
-    pub(crate) is_led: watch::Sender<bool>,
+    pub(crate) contact: watch::Sender<Contact>,
+}
+
+/// What the agent knows about its place in the job.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Contact {
+    /// A Raft learner never notices by itself that its leader is gone.
+    pub(crate) has_lost_quorum: bool,
+    /// Neither it nor its group can write to the checkpoint folder.
+    pub(crate) is_stranded: bool,
 }
 
 /// A running member that admits nobody yet.
@@ -81,9 +91,9 @@ impl Started {
         let (asks, questions) = mpsc::channel(JOINERS);
         let mut gate = Gatekeeper::new(authority, asks);
         gate.keep(control, job, clock::timestamp());
-        let is_led = watch::Sender::new(true);
-        tokio::spawn(welcome(questions, group.clone(), is_led.subscribe(), node_folder));
-        Ok((Member { store, group, applied, gate, is_led }, token))
+        let contact = watch::Sender::new(Contact::default());
+        tokio::spawn(welcome(questions, group.clone(), contact.subscribe(), node_folder));
+        Ok((Member { store, group, applied, gate, contact }, token))
     }
 }
 
@@ -91,12 +101,14 @@ impl Started {
 async fn welcome(
     mut questions: mpsc::Receiver<JoinAsk>,
     group: Group<ReplicatedJob>,
-    is_led: watch::Receiver<bool>,
+    contact: watch::Receiver<Contact>,
     folder: PathBuf,
 ) {
     while let Some(ask) = questions.recv().await {
+        let contact = *contact.borrow();
+        let only_if_stranded = ask.request.opaque == ONLY_IF_STRANDED;
         // The gate limits how many are answered at a time.
-        if !ask.request.opaque.is_empty() {
+        if !ask.request.opaque.is_empty() && !only_if_stranded {
             tokio::spawn(remote::answer(folder.clone(), ask));
             continue;
         }
@@ -105,12 +117,15 @@ async fn welcome(
         let request = &ask.request;
         // Without a leader nobody finds out that the one before is gone, and its disk may be
         // one of those for which the group has to be formed again (LG-3).
-        let led = *is_led.borrow() && group.status().borrow().leader.is_some();
+        let led = !contact.has_lost_quorum && group.status().borrow().leader.is_some();
         let taken = job
             .nodes
             .get(&request.node)
             .filter(|node| led && node.is_live() && node.store != request.store);
         let answer = match taken {
+            _ if only_if_stranded && !contact.is_stranded => {
+                Err("this node does not write to that checkpoint folder".to_owned())
+            }
             Some(node) => Err(format!(
                 "node id {} is in use by the node at {}: choose another with --node-id",
                 request.node, node.address

@@ -374,7 +374,7 @@ impl Arrival<'_> {
             return None;
         }
         let fate = fate::look_up(self.folder, self.stored?, self.endpoint.control.boot());
-        if !matches!(fate, Fate::Stopped | Fate::StoppedEarlier) {
+        if !matches!(fate, Fate::Stopped(_) | Fate::StoppedEarlier) {
             return None;
         }
         self.tell(STOPPED_MEANWHILE.into());

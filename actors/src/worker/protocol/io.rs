@@ -28,6 +28,8 @@ pub enum Input {
     /// The background write ended, with this report.
     Written(FromWorker),
     Sample(Sample),
+    /// The percentage of the running write that is left. It comes with each sample.
+    Unwritten(u32),
     /// A peer has closed its connection in the current mesh. It is repeated with each sample.
     PeerLeft,
     /// The [`Effect::Connect`] of this generation has ended, and whether it succeeded.

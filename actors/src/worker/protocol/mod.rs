@@ -118,6 +118,7 @@ pub struct Protocol {
     writing: bool,
     /// The running write and its plan, until it is cancelled.
     upload: Option<(SaveId, Arc<Plan>)>,
+    unwritten_percent: u32,
     /// The latest write failed, and has not been reported as a failed save.
     interrupted: bool,
     /// The step of the job's newest checkpoint, once the agent has told it.
@@ -174,6 +175,7 @@ impl Protocol {
             },
             writing: false,
             upload: None,
+            unwritten_percent: 0,
             interrupted: false,
             committed: None,
             operations: 0,
@@ -205,6 +207,7 @@ impl Protocol {
             }
             Input::Written(report) => self.on_written(report),
             Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
+            Input::Unwritten(percent) => self.unwritten_percent = percent,
             Input::PeerLeft => self.on_peer_left(),
             Input::ConnectsInBackground => self.background.enabled = self.job.background_connect,
             Input::Connected(era, generation, succeeded) => {
@@ -297,7 +300,7 @@ impl Protocol {
             (Operation::Restore(from), Output::Restored(step)) => {
                 self.on_restored(step, matches!(*from, Restore::Live { .. }));
             }
-            (Operation::Barrier, _) => self.begin(),
+            (Operation::Barrier, _) => self.on_transferred(),
             (Operation::Prepare, Output::Ballot(ballot)) => {
                 self.held.prepared = true;
                 self.member.iter_mut().for_each(|member| member.has_prepared = true);

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use job::{
     Step,
-    plan::{Purpose, Restore, Seal, Shard},
+    plan::{Purpose, Restore, Seal, Shard, Stop},
     unstable::FromWorker,
 };
 
-use super::{Operation, Protocol, save_timer::Kind};
+use super::{Operation, Protocol, io::Effect, save_timer::Kind};
 
 impl Protocol {
     /// Ranks connect only now: one of them may have taken minutes to stop for the plan.
@@ -66,13 +66,21 @@ impl Protocol {
         }
     }
 
-    /// `all` ranks said yes to the question of [`Self::on_entered`] or [`Self::start_backend`].
+    /// `all` ranks said yes to the question of [`Self::on_entered`], [`Self::start_backend`] or
+    /// [`Self::on_transferred`].
     pub(super) fn on_agreed(&mut self, all: bool) {
         let Some(member) = &mut self.member else { return };
         if std::mem::take(&mut member.asks_for_backend) {
             return self.on_backend_agreed(all);
         }
+        let has_restored = self.held.lineage == Some((member.plan.era, member.plan.generation));
         match member.plan.purpose {
+            Purpose::SaveAndStop if has_restored => {
+                if all && let Some((save, _)) = self.upload.take() {
+                    self.effects.push(Effect::CancelWrite(save));
+                }
+                return self.begin();
+            }
             Purpose::SaveAndStop if all => return self.on_restored(Some(self.held.step), false),
             Purpose::SaveAndStop => {}
             Purpose::Train => member.revalidates = all,
@@ -112,10 +120,24 @@ impl Protocol {
         self.held.step = step;
         self.held.lineage = Some((member.plan.era, member.plan.generation));
         // STOP-1: a rank that left during the others' transfers would leave two partial layouts.
-        if transferred { self.run(Operation::Barrier) } else { self.begin() }
+        if transferred { self.run(Operation::Barrier) } else { self.on_transferred() }
     }
 
-    pub(super) fn begin(&mut self) {
+    /// STOP-3: a wider mesh gives up the running save, if each rank has more left to write of it than
+    /// of the new one. The ranks decide together, or the job would have to wait for both.
+    pub(super) fn on_transferred(&mut self) {
+        let Some(plan) = self.member.as_ref().map(|member| &member.plan) else { return };
+        if plan.purpose == Purpose::Train || plan.stop != Stop::Now || plan.failure {
+            return self.begin();
+        }
+        let ranks = plan.members.len() as u32;
+        let is_sooner = self.upload.as_ref().is_none_or(|(save, _)| {
+            save.step == self.held.step && self.unwritten_percent * ranks > 100 * save.ranks
+        });
+        self.run(Operation::Agree(is_sooner));
+    }
+
+    fn begin(&mut self) {
         let Some(member) = &mut self.member else { return };
         member.timing.restore_micros = member.lap(self.now);
         let (timing, purpose, revalidates) =

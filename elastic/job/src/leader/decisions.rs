@@ -5,6 +5,7 @@ use std::{borrow::Cow, collections::BTreeSet, time::Duration};
 use super::{Moment, live::Leader};
 use crate::{
     Generation, NodeId, WorkerId, explosion,
+    plan::Purpose,
     planner::{self, Limits, absence, layout},
     unstable::{Decision, JobState, Standby},
 };
@@ -111,10 +112,15 @@ impl Leader {
             self.view.heard.values_mut().for_each(|heard| heard.at = at.now);
         }
         let warned = self.view.heartbeats().filter(|(_, beat)| beat.preempted).count();
-        if warned > std::mem::replace(&mut self.view.warned, warned) {
+        let has_new_notice = warned > std::mem::replace(&mut self.view.warned, warned);
+        if has_new_notice {
             self.view.warned_at = Some(at.now);
         }
         let generation = state.generation();
+        if has_new_notice || state.plan.as_ref().is_some_and(|plan| plan.purpose == Purpose::Train)
+        {
+            self.view.evacuates_after = generation;
+        }
         if generation != self.planned {
             self.planned = generation;
             self.view.planned_since = at.now;

@@ -206,8 +206,11 @@ fn hold_only_copy(state: &JobState, view: &View, plan: &Plan, lost: &[&Member]) 
 /// The holders that are back from an absence, if the unsealed plan would lose steps without them.
 pub(super) fn returned(state: &JobState, view: &View) -> Vec<WorkerRef> {
     let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
-    let may_lack_holder =
-        || state.is_recovering() || state.holders().any(|holder| !state.is_writer(&holder.node));
+    let may_lack_holder = || {
+        state.is_recovering()
+            || state.has_notice()
+            || state.holders().any(|holder| !state.is_writer(&holder.node))
+    };
     if state.is_sealed() || members.is_empty() || !may_lack_holder() || is_saved(state) {
         return Vec::new();
     }

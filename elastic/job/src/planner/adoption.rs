@@ -14,7 +14,8 @@ pub(super) fn decide(state: &JobState, view: &View) -> Option<Vec<Command>> {
     let heartbeats = view.heartbeats().filter(|(_, beat)| beat.generation == state.generation());
     let offers = heartbeats.filter_map(|(name, beat)| {
         let is_member = |node: &Node| node.is_live() && node.boot == beat.report.boot;
-        beat.offer.as_deref().filter(|_| state.nodes.get(name).is_some_and(is_member))
+        let offer = beat.offer.as_deref()?;
+        is_member(state.nodes.get(name)?).then_some(offer)
     });
     // SDC-1: a rank may have missed the result of the check that this era has rolled back for.
     let offers = offers.filter(|offer| offer.last_seal() > view.failed_check);

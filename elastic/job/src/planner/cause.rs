@@ -10,6 +10,7 @@ use crate::{
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
         Limits, absence, broken_links, ending,
+        evacuation::Move,
         growth::{abandons_step, grows, settled},
         handover::{self, Save},
         layout,
@@ -65,8 +66,8 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     broken_collective,
     // Changes that do not wait for the plan to be sealed.
     holders_came_back,
-    more_notices_may_follow,
     evacuation,
+    more_notices_may_follow,
     members_cannot_write,
     incomplete_save,
     save_instead_of_resharding,
@@ -240,12 +241,13 @@ fn more_notices_may_follow(
     (shrinks && waited < PlannerDeadline::Wave.of(limits)).then_some(Cause::None)
 }
 
-/// STOP-3: the ranks have begun to write their snapshots, and hand over meanwhile.
+/// STOP-3: `evacuation` has chosen the next mesh.
 fn evacuation(situation: &Situation) -> Option<Cause> {
-    let &Situation { state, view, plan, next, .. } = situation;
-    next.evacuates.then(|| match handover::have_all_restored(state, view, plan) {
-        true => after_step(situation.before_leaving("handing over")),
-        false => Cause::None,
+    Some(match situation.next.evacuation? {
+        Move::Wait => Cause::None,
+        Move::KeepOldShards => now(situation.who_leaves()),
+        Move::HandOver => after_step(situation.before_leaving("handing over")),
+        Move::WidenSave => now(situation.before_leaving("saving with more ranks")),
     })
 }
 
@@ -260,7 +262,10 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     if last_save.is_some_and(|save| (save.era, save.generation) == (plan.era, plan.generation)) {
         return None;
     }
-    if situation.save == Some(Save::Pending) && writers::keeps_save(state, view, plan, &next.ranks)
+    let is_urgent = situation.save == Some(Save::Pending) && state.has_notice();
+    if is_urgent
+        && (writers::have_saved(state, view, plan)
+            || !writers::are_all_known(state, view, &next.ranks))
     {
         return None;
     }

@@ -1,30 +1,80 @@
-//! Leaving nodes send the state to the storage and to the nodes that stay, both at once (STOP-3).
+//! Where the state of leaving nodes goes (STOP-3).
 //!
-//! Nobody knows in advance which of the two is faster, or whether either meets the deadline. So
-//! the mesh first takes its snapshot, which needs no backend. While that is being written, a second
-//! generation copies the missing shards to the nodes that stay. The job uses what arrives first.
+//! **Until the nodes that stay hold every shard, the state goes everywhere at once.** Nobody knows
+//! in advance which way meets the deadline. So the mesh first takes its snapshot, which needs no
+//! backend. While that is being written, it hands over to the nodes that stay, and then shares the
+//! save with all other nodes that can write. The job uses what arrives first.
+//!
+//! **Once they hold every shard, nothing puts that at risk:** no resharding gives a part back to a
+//! node with a notice, or needs more device memory than there is.
 
 use std::collections::BTreeSet;
 
 use crate::{
     NodeId,
     deadlines::PlannerDeadline,
-    plan::Member,
+    plan::{Member, Plan},
     planner::{
         Limits,
         handover::{self, Save},
+        idle,
         mesh::{self, is_leaving},
         view::View,
+        writers,
     },
+    state::{Phase, suspicion::among},
     unstable::JobState,
 };
 
-/// The ranks that hand over during the pending save, or that have yet to finish doing so.
-pub(super) fn ranks(state: &JobState, view: &View, limits: &Limits) -> Option<Vec<Member>> {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Move {
+    /// A handover is in progress.
+    Wait,
+    /// Aborts a transfer that would move shards from the nodes that stay to those that leave.
+    KeepOldShards,
+    /// Copies the missing shards to the nodes that stay, while the upload continues.
+    HandOver,
+    /// The same with more ranks, which can all write. They may give up the first upload.
+    WidenSave,
+}
+
+/// The ranks that save the state. There are none if it is safer in the memory of those that stay.
+pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
+    let usual = mesh::savers(state, view);
+    let heirs = staying(state, &mesh::ready(state, view));
+    let may_wait = state.phase != Phase::Stopping || state.stopped_by_departures();
+    if !may_wait || !handover::report_every_shard(state, view, &heirs) {
+        return usual;
+    }
+    let has_handed_over = state.sealed_to_save && !state.leavers().is_empty();
+    let moves_shards = usual.iter().map(|member| &member.worker).ne(&state.sealed_members)
+        || (has_handed_over && writers::hand_over_first(state, view, &usual));
+    let is_mixed = handover::has_notice(state, &usual) && !staying(state, &usual).is_empty();
+    if !(moves_shards && is_mixed) && idle::has_room(state, view, &usual) {
+        return usual;
+    }
+    staying_savers(state, view)
+}
+
+/// The mesh of the nodes that stay, if it can save alone.
+fn staying_savers(state: &JobState, view: &View) -> Vec<Member> {
+    let heirs = mesh::wanted(state, view);
+    let can_save = writers::non_writers(state, &heirs).is_empty()
+        && handover::report_every_shard(state, view, &heirs)
+        && idle::has_room(state, view, &heirs);
+    if can_save { heirs } else { Vec::new() }
+}
+
+/// What the next generation does for the leaving ranks of the sealed one, and with which ranks.
+pub(super) fn next_move(
+    state: &JobState,
+    view: &View,
+    limits: &Limits,
+) -> Option<(Move, Vec<Member>)> {
     let plan = state.plan.as_ref()?;
     let seal = state.seal.as_ref()?;
     let stays = |member: &Member| !is_leaving(state, &member.worker.node);
-    if handover::save(state, view) != Some(Save::Pending) || plan.members.iter().all(stays) {
+    if plan.members.iter().all(stays) {
         return None;
     }
     let ready = mesh::ready(state, view);
@@ -35,8 +85,14 @@ pub(super) fn ranks(state: &JobState, view: &View, limits: &Limits) -> Option<Ve
     if members.len() < plan.members.len() {
         return None;
     }
+    if gives_shards_away(state, view, plan) {
+        return Some((Move::KeepOldShards, staying_savers(state, view)));
+    }
+    if handover::save(state, view) != Some(Save::Pending) {
+        return None;
+    }
     if !handover::have_all_restored(state, view, plan) {
-        return (!state.leavers().is_empty()).then(|| plan.members.clone());
+        return (!state.leavers().is_empty()).then(|| (Move::Wait, plan.members.clone()));
     }
     // Another leader may have written the seal, with a clock that is ahead.
     let waited = u128::from(view.clock.0.abs_diff(seal.at.0));
@@ -55,20 +111,54 @@ pub(super) fn ranks(state: &JobState, view: &View, limits: &Limits) -> Option<Ve
         return None;
     }
     if plan.members.iter().any(stays) && handover::has_new_leavers(state, plan) {
-        return Some(plan.members.clone());
+        return Some((Move::HandOver, plan.members.clone()));
     }
     let newcomers = others.into_iter().filter(|of| stays(of) && !has_had_turn(state, view, of));
     let newcomers = BTreeSet::from_iter(newcomers.map(|member| &member.worker.node));
-    let ranks = with_newcomers(state, view, &plan.members, &ready, &newcomers)?;
-    let staying = |ranks: &[Member]| ranks.iter().filter(|member| stays(member)).count();
-    (staying(&ranks) > staying(&plan.members)).then_some(ranks)
+    let adds_heirs =
+        |ranks: &Vec<Member>| staying(state, ranks).len() > staying(state, &plan.members).len();
+    let widens = |ranks: &[Member]| {
+        let can_write = |name| state.is_writer(name) && view.has_probed_for_save(name);
+        handover::has_notice(state, &plan.members)
+            && ranks.len() > plan.members.len()
+            && ranks.iter().all(|member| can_write(&member.worker.node))
+    };
+    if let Some(ranks) =
+        with_newcomers(state, view, &plan.members, &ready, &newcomers).filter(adds_heirs)
+    {
+        return Some((if widens(&ranks) { Move::WidenSave } else { Move::HandOver }, ranks));
+    }
+    let ranks = writers::all_writers(state, view);
+    let helps = widens(&ranks) && handover::hold_every_shard(state, view, plan, &ranks);
+    helps.then_some((Move::WidenSave, ranks))
 }
 
-/// Whether a standby was a rank after the first seal of this step, and so has received what it could.
+fn staying(state: &JobState, members: &[Member]) -> Vec<Member> {
+    members.iter().filter(|member| !is_leaving(state, &member.worker.node)).cloned().collect()
+}
+
+/// Whether a notice has come during a resharding, after which the nodes that stay may lack a shard
+/// that they hold now.
+fn gives_shards_away(state: &JobState, view: &View, plan: &Plan) -> bool {
+    let heirs = staying(state, &plan.members);
+    let is_heir = among(heirs.iter().map(|member| &member.worker));
+    let mut answers = (0..).zip(&plan.members).filter_map(|(rank, member)| {
+        Some((rank, view.worker(state, &member.worker)?.sealed.as_ref()?))
+    });
+    handover::has_notice(state, &plan.members)
+        && handover::has_new_leavers(state, plan)
+        && handover::hold_old_layout(state, view, plan, is_heir) == Some(true)
+        && answers.any(|(rank, answer)| answer.shard != state.mesh().shard(rank))
+        && !handover::hold_every_shard(state, view, plan, &heirs)
+}
+
+/// Whether a standby has been a rank of this evacuation, and so has received what it could.
 fn has_had_turn(state: &JobState, view: &View, standby: &Member) -> bool {
     let answer = view.worker(state, &standby.worker).and_then(|report| report.sealed.as_ref());
     let links = state.chain.iter().rev().take_while(|link| link.restore == state.committed);
-    answer.and_then(|answer| answer.lineage) > links.last().map(|link| (link.era, link.generation))
+    let first_save = links.last().map(|link| (link.era, link.generation));
+    answer.and_then(|answer| answer.lineage)
+        > first_save.max(Some((state.era, view.evacuates_after)))
 }
 
 /// A mesh of the `members` and the `newcomers`. If it has no room for all of them, the newcomers

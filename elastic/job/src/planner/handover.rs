@@ -11,8 +11,8 @@ use crate::{
     Generation, NodeId, Step,
     plan::{Member, Plan, Purpose, Restore, Shard, WorkerRef},
     planner::{
-        absence, checkpoints, idle,
-        mesh::{can_save, is_leaving, is_training, ready, savers},
+        absence, checkpoints,
+        mesh::{can_save, is_leaving, is_training, savers},
         view::View,
     },
     report::{WorkerReport, WorkerState},
@@ -64,35 +64,6 @@ pub(super) fn must_save(state: &JobState, view: &View, heirs: &[Member]) -> bool
     }
     plan.members.iter().any(|member| is_leaving(state, &member.worker.node))
         && !hold_every_shard(state, view, plan, heirs)
-        && !is_safer_in_memory(state, view)
-}
-
-/// Whether the nodes that stay hold every shard, and might run out of memory if they resharded it
-/// for a save.
-fn is_safer_in_memory(state: &JobState, view: &View) -> bool {
-    is_handed_over(state, view) && !idle::has_room(state, view, &savers(state, view))
-}
-
-/// Whether the nodes that stay hold every shard, standbys included.
-pub(super) fn is_handed_over(state: &JobState, view: &View) -> bool {
-    let mut staying = ready(state, view);
-    staying.retain(|member| !is_leaving(state, &member.worker.node));
-    report_every_shard(state, view, &staying)
-}
-
-/// Whether the `heirs` save in place of the usual `savers`. They hold every shard, and a resharding
-/// would give some of that back to nodes that are about to vanish.
-pub(super) fn save_without_leavers(
-    state: &JobState,
-    view: &View,
-    heirs: &[Member],
-    savers: &[Member],
-) -> bool {
-    has_notice(state, savers)
-        && savers.iter().map(|member| &member.worker).ne(&state.sealed_members)
-        && heirs.iter().all(|member| state.is_writer(&member.worker.node))
-        && report_every_shard(state, view, heirs)
-        && idle::has_room(state, view, heirs)
 }
 
 /// The ranks that must hand shards over before `heirs` can train alone, leavers included. `None`
@@ -221,7 +192,7 @@ fn is_protected(state: &JobState, view: &View, worker: &WorkerRef, of: Generatio
 }
 
 /// Whether these workers now hold the newest state between them, in any layout.
-fn report_every_shard(state: &JobState, view: &View, members: &[Member]) -> bool {
+pub(super) fn report_every_shard(state: &JobState, view: &View, members: &[Member]) -> bool {
     let Some(link) = state.chain.last() else { return false };
     let mut reports = state.sealed_members.iter().filter_map(|worker| view.worker(state, worker));
     let has_trained =
@@ -235,10 +206,14 @@ fn report_every_shard(state: &JobState, view: &View, members: &[Member]) -> bool
     is_complete(workers.flat_map(|worker| view.shards(state, worker)).copied())
 }
 
-/// Whether a node may hold unsaved steps of a job that a failure has left waiting for nodes.
+/// Whether a node may hold unsaved steps of a job that waits for nodes.
 pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> bool {
-    let Some(plan) = state.plan.as_ref().filter(|plan| plan.failure) else { return false };
     let saved = state.saved_step();
+    // An empty plan without a failure may follow a failed save, which only a deadline keeps from repeating.
+    let is_urgent = state.is_preempted(name) && state.committed > saved;
+    let Some(plan) = state.plan.as_ref().filter(|plan| plan.failure || is_urgent) else {
+        return false;
+    };
     let holds = |report: &WorkerReport| {
         let answer = report.sealed.as_ref().filter(|sealed| sealed.generation == plan.generation);
         report.state == WorkerState::Ready
@@ -250,9 +225,7 @@ pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> boo
         view.worker(state, &WorkerRef { incarnation: incarnation?, ..worker.clone() })
     };
     let workers = state.holders().filter(|of| of.node == *name && state.may_be_alive(of));
-    workers.filter_map(report).any(holds)
-        && can_save(state, view)
-        && !is_safer_in_memory(state, view)
+    workers.filter_map(report).any(holds) && can_save(state, view)
 }
 
 /// Until the generation has restored, its ranks may end up in the old or in the new layout.
@@ -263,27 +236,16 @@ pub(super) fn hold_every_shard(
     heirs: &[Member],
 ) -> bool {
     let heirs: BTreeSet<&WorkerRef> = heirs.iter().map(|heir| &heir.worker).collect();
-    let Some(seal) = &state.seal else {
+    if !state.is_sealed() {
         // The shards are still where the last sealed generation put them.
         let Some(link) = state.chain.last() else { return false };
         let holders = state.sealed_members.iter().filter(|worker| {
             heirs.contains(worker) && is_protected(state, view, worker, link.generation)
         });
         return is_complete(holders.flat_map(|worker| view.shards(state, worker)).copied());
-    };
+    }
     let staying = (0..).zip(&plan.members).filter(|(_, member)| heirs.contains(&member.worker));
-    let report = |member: &Member| view.worker(state, &member.worker);
-    let restored = has_restored(state, view, plan);
-    let old_layout = match &seal.restore {
-        Restore::Live { receivers, .. } if !restored => {
-            let holders = staying.clone().filter(|(rank, _)| !receivers.contains(rank));
-            is_complete(holders.flat_map(|(_, held)| {
-                let own = report(held).and_then(|report| Some(report.sealed.as_ref()?.shard));
-                view.shards(state, &held.worker).iter().copied().chain(own)
-            }))
-        }
-        _ => true,
-    };
+    let old_layout = hold_old_layout(state, view, plan, |worker| heirs.contains(worker));
     let mesh = state.mesh();
     let health = staying.clone().filter_map(|(_, member)| view.health(state, &member.worker));
     // A generation that only saves makes no step, so the copies that it has kept are current.
@@ -291,7 +253,25 @@ pub(super) fn hold_every_shard(
     let protecting =
         health.filter(|health| only_saves || health.tolerance_in(plan.generation).is_some());
     let copies = protecting.flat_map(|health| health.shards.iter().copied());
-    old_layout && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
+    old_layout != Some(false)
+        && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
+}
+
+/// Whether the heirs would hold every shard if the state transfer ended now. `None` without one.
+pub(super) fn hold_old_layout(
+    state: &JobState,
+    view: &View,
+    plan: &Plan,
+    is_heir: impl Fn(&WorkerRef) -> bool,
+) -> Option<bool> {
+    let Restore::Live { receivers, .. } = &state.seal.as_ref()?.restore else { return None };
+    let workers = (0..).zip(plan.members.iter().map(|member| &member.worker));
+    let holders = workers.filter(|(rank, worker)| is_heir(worker) && !receivers.contains(rank));
+    let shards = holders.flat_map(|(_, worker)| {
+        let answer = view.worker(state, worker).and_then(|report| report.sealed.as_ref());
+        view.shards(state, worker).iter().copied().chain(answer.map(|answer| answer.shard))
+    });
+    (!has_restored(state, view, plan)).then(|| is_complete(shards))
 }
 
 pub(crate) fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {

@@ -1,6 +1,6 @@
 //! Who is in the group: deaths by LS-2, arrivals and departures.
 
-use std::{cell::LazyCell, collections::BTreeSet};
+use std::{cell::LazyCell, collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId,
@@ -8,7 +8,7 @@ use crate::{
     failure::FailureKind,
     plan::Timestamp,
     planner::{
-        Limits, absence,
+        Limits, absence, evacuation,
         exclusion::{self, Exclusion, Reason},
         handover::{self, Save},
         idle,
@@ -28,6 +28,7 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     let training: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| workers_of_plan(state).map(|worker| &worker.node).collect());
     let is_transferring = LazyCell::new(|| handover::is_transferring(state, view));
+    let can_save = LazyCell::new(|| !evacuation::savers(state, view).is_empty());
     let awaited: LazyCell<BTreeSet<&NodeId>, _> = LazyCell::new(|| {
         absence::awaited(state, view, limits).into_iter().map(|of| &of.node).collect()
     });
@@ -52,7 +53,8 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
                 limits.suspect.as_millis()
             )
         } else if node.standing == Standing::Leaving
-            && has_left(state, view, &training, name)
+            && !training.contains(name)
+            && has_left(state, view, name, || *can_save)
             && !may_vote(view, node)
             && !*is_transferring
             && !idle::is_gathering(state, view, limits)
@@ -112,18 +114,26 @@ fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
     })
 }
 
-/// A leaving node has left once a sealed (or an empty) plan goes without it.
-fn has_left(state: &JobState, view: &View, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
-    // STOP-3: a newcomer has taken its place, but the first save may yet be the one that arrives.
-    let may_still_write = || {
-        handover::save(state, view) == Some(Save::Pending)
-            && state.holders().any(|holder| holder.node == *name)
+/// Whether the job has no further use for a leaving node that its newest plan goes without.
+/// `can_save` says that the job would save what the node holds.
+fn has_left(state: &JobState, view: &View, name: &NodeId, can_save: impl Fn() -> bool) -> bool {
+    // STORE-5: a node offers the state of an earlier era once it knows the newest plan.
+    let may_offer = view.heartbeat(name).is_some_and(|beat| {
+        beat.report.incarnation.is_none()
+            || (beat.offer.is_some() && beat.generation != state.generation())
+    });
+    let Some(plan) = &state.plan else { return !may_offer };
+    let is_needed = match plan.members.is_empty() {
+        true => handover::holds_unsaved(state, view, name) && can_save(),
+        // STOP-3: its upload may yet be the one that arrives, or it may help with the next one.
+        false => {
+            let may_help = state.is_preempted(name) || state.holders().any(|of| of.node == *name);
+            let may_save = handover::save(state, view) == Some(Save::Pending)
+                || handover::has_notice(state, &plan.members);
+            !state.is_sealed() || (may_help && may_save)
+        }
     };
-    match &state.plan {
-        None => true,
-        Some(plan) if plan.members.is_empty() => !handover::holds_unsaved(state, view, name),
-        Some(_) => state.is_sealed() && !training.contains(name) && !may_still_write(),
-    }
+    !may_offer && !is_needed
 }
 
 /// With a vote, it would take a majority along that other losses have left (CG).
@@ -203,6 +213,12 @@ pub(super) fn wishes(state: &JobState, view: &View) -> Vec<Command> {
 
 /// The state would be lost with the last nodes that can write, so the job saves and stops.
 pub(super) fn nobody_stays(state: &JobState, view: &View) -> Vec<Command> {
-    let all_leave = state.live_nodes().next().is_some() && state.all_writers_leave();
+    // A node that is only too slow for a notice may still carry the job on.
+    let may_write = |(name, node): (&NodeId, &Node)| {
+        node.standing == Standing::Active && view.has_written_for(name, Duration::ZERO)
+    };
+    let all_leave = state.live_nodes().next().is_some()
+        && state.all_writers_leave()
+        && !state.live_nodes().any(may_write);
     Vec::from_iter(all_leave.then_some(Command::StopJob { at: view.clock }))
 }

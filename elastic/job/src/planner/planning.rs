@@ -11,10 +11,11 @@ use crate::{
         Limits, absence,
         agreement::{self, Canary},
         cause::{Because, Cause, cause, node_names},
-        cover, evacuation,
+        cover,
+        evacuation::{self, Move},
         exclusion::{self, Exclusion},
         handover, idle, layout,
-        mesh::{can_save, can_train, distinct_nodes, is_leaving, ready, savers},
+        mesh::{can_save, can_train, distinct_nodes, is_leaving, ready},
         view::View,
         writers,
     },
@@ -34,8 +35,8 @@ pub(super) struct NextMesh {
     pub(super) exclusions: Vec<Exclusion>,
     /// It only copies the shards of non-writers to the other ranks, which then save (STORE-2).
     pub(super) precedes_save: bool,
-    /// It hands over while a save is being written (STOP-3).
-    pub(super) evacuates: bool,
+    /// What it does for the state of leaving nodes (STOP-3).
+    pub(super) evacuation: Option<Move>,
 }
 
 impl NextMesh {
@@ -46,7 +47,7 @@ impl NextMesh {
             enough,
             exclusions: Vec::new(),
             precedes_save: false,
-            evacuates: false,
+            evacuation: None,
         }
     }
 
@@ -168,8 +169,11 @@ fn new_plan(
 }
 
 fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
-    if let Some(ranks) = evacuation::ranks(state, view, limits) {
-        return NextMesh { evacuates: true, ..NextMesh::new(Purpose::SaveAndStop, ranks, true) };
+    if let Some((action, ranks)) = evacuation::next_move(state, view, limits) {
+        let enough = !ranks.is_empty();
+        let trains = action == Move::KeepOldShards && can_train(state, view, &ranks);
+        let purpose = if trains { Purpose::Train } else { Purpose::SaveAndStop };
+        return NextMesh { evacuation: Some(action), ..NextMesh::new(purpose, ranks, enough) };
     }
     let save = |ranks: Vec<Member>, enough| {
         let precedes_save = enough && writers::hand_over_first(state, view, &ranks);
@@ -177,7 +181,7 @@ fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
         NextMesh { precedes_save, ..NextMesh::new(purpose, ranks, enough) }
     };
     if state.phase == Phase::Stopping {
-        let savers = savers(state, view);
+        let savers = evacuation::savers(state, view);
         let enough =
             can_train(state, view, &savers) || (!savers.is_empty() && can_save(state, view));
         return save(savers, enough);
@@ -195,10 +199,7 @@ fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
         || (!enough && idle::must_save(state, view, limits))
         || (!enough && writers::is_intact_handover(state, view))
     {
-        let savers = savers(state, view);
-        if handover::save_without_leavers(state, view, &ranks, &savers) {
-            return save(ranks, true);
-        }
+        let savers = evacuation::savers(state, view);
         if !savers.is_empty() {
             return save(savers, true);
         }

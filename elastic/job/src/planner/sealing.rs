@@ -192,9 +192,10 @@ pub(super) fn hold_newest(state: &JobState, view: &View, members: &[Member]) -> 
     let answers: Vec<&Sealed> = members.iter().map(answer).collect::<Option<_>>()?;
     let Some(link) = state.chain.last() else { return Some(true) };
     let donors = donors(state, view, members, &answers);
-    // Each step needs all ranks, so any rank shows how far its generation got.
+    // Each step needs all ranks, so any rank shows how far its generation got. A save makes none.
     let held_state = among(&state.sealed_members);
-    let has_witness = members.iter().any(|member| held_state(&member.worker));
+    let has_witness =
+        state.sealed_to_save || members.iter().any(|member| held_state(&member.worker));
     let steps = donors.iter().filter_map(|donor| donor.answer.position.step());
     let newest = steps.fold(link.restore, Step::max);
     let live = newest_live(state, &donors, answers.len());

@@ -38,6 +38,8 @@ pub struct View {
     /// The number of nodes with a preemption notice, and when it last rose.
     pub(crate) warned: usize,
     pub(crate) warned_at: Option<Duration>,
+    /// The latest generation that was planned to train, or before the latest notice.
+    pub(crate) evacuates_after: Generation,
     /// Since when a member reports a broken connection in the newest generation.
     pub(crate) accused_since: Option<Duration>,
     /// Nodes that kept ending generations (LS-2).
@@ -117,6 +119,7 @@ impl View {
             failed_check: None,
             warned: 0,
             warned_at: None,
+            evacuates_after: Generation(0),
             diagnosis: None,
             absences: Absences::default(),
             pricing: Pricing::default(),

@@ -16,7 +16,7 @@ use crate::{
     planner::{
         Limits, ending,
         handover::{self, Save},
-        layout,
+        idle, layout,
         mesh::{self, is_training},
         planning::reached,
         sealing,
@@ -25,6 +25,8 @@ use crate::{
     state::{Phase, suspicion::among},
     unstable::{Command, JobState},
 };
+
+const MUCH_SLOWER: &str = "the checkpoint folder answers much more slowly than on other nodes";
 
 /// Updates the list of non-writers.
 pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
@@ -48,6 +50,12 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     for (name, why) in view.failing_alone(limits.seal) {
         if state.nodes.get(name).is_some_and(|node| node.is_live()) {
             nodes.entry(name.clone()).or_insert_with(|| why.clone());
+        }
+    }
+    if state.has_notice() {
+        for name in view.much_slower_to_write(state) {
+            let why = state.non_writers().get(name).map_or(MUCH_SLOWER, String::as_str);
+            nodes.entry(name.clone()).or_insert_with(|| why.to_owned());
         }
     }
     if state.live_nodes().all(|(name, _)| nodes.contains_key(name)) {
@@ -135,9 +143,7 @@ pub(super) fn savers(state: &JobState, view: &View, usual: Vec<Member>) -> Vec<M
         return usual;
     }
     let writers = all_writers(state, view);
-    let can_save = layout::of(state, view, writers.len())
-        .is_some_and(|mesh| is_no_larger(state, mesh) || view.pricing.holds_state(mesh));
-    if can_save && lose_nothing(state, view, &writers) {
+    if idle::has_room(state, view, &writers) && lose_nothing(state, view, &writers) {
         return writers;
     }
     if has_writer(state, &usual) {
@@ -154,37 +160,29 @@ pub(super) fn hand_over_first(state: &JobState, view: &View, savers: &[Member]) 
         let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train);
         plan.is_some_and(|plan| !handover::has_settled(state, view, plan))
     };
-    // STOP-3: non-writers that stay would give up the copies that they have just received.
-    let undoes_evacuation = || {
-        let mut staying = savers.to_vec();
-        staying.retain(|member| !mesh::is_leaving(state, &member.worker.node));
-        state.plan.as_ref().is_some_and(|plan| {
-            plan.purpose == Purpose::SaveAndStop
-                && !state.leavers().is_empty()
-                && !has_writer(state, &staying)
-                && handover::hold_every_shard(state, view, plan, &staying)
-        })
-    };
     !non_writers(state, savers).is_empty()
         && has_writer(state, savers)
-        && !undoes_evacuation()
         && (!state.non_writers_handed_over() || !plan_has_writer(state) || is_copying())
         && has_memory(state, view, savers)
 }
 
-/// STOP-3: whether a save under a notice keeps its non-writers. If their shards have arrived all the
-/// same, the `next` ranks would cancel a good save. If a handover is complete, they might undo it.
-pub(super) fn keeps_save(state: &JobState, view: &View, plan: &Plan, next: &[Member]) -> bool {
+/// Whether the non-writers' shards of the pending save have arrived all the same.
+pub(super) fn have_saved(state: &JobState, view: &View, plan: &Plan) -> bool {
     let has_written = |member: &Member| {
         let mut shards = view.worker(state, &member.worker).into_iter().flat_map(|of| &of.saved);
-        shards.any(|shard| shard.step == state.committed && shard.ranks == plan.width())
+        shards.any(|shard| {
+            shard.step == state.committed && shard.ranks as usize == plan.members.len()
+        })
     };
     let mut failing = plan.members.iter().filter(|member| !state.is_writer(&member.worker.node));
-    let can_complete = view.incomplete_save.is_none() && failing.all(has_written);
-    let undoes_handover = handover::has_notice(state, next)
-        && next.iter().any(|member| !mesh::is_leaving(state, &member.worker.node))
-        && handover::is_handed_over(state, view);
-    handover::has_notice(state, &plan.members) && (can_complete || undoes_handover)
+    view.incomplete_save.is_none() && failing.all(has_written)
+}
+
+/// Whether each rank has either shown that it can write, or is known not to. Nodes that fail
+/// together are listed a moment apart, and a notice may have time for only one resharding.
+pub(super) fn are_all_known(state: &JobState, view: &View, ranks: &[Member]) -> bool {
+    let mut nodes = ranks.iter().map(|member| &member.worker.node);
+    nodes.all(|name| !state.is_writer(name) || view.has_probed_for_save(name))
 }
 
 pub(super) fn plan_has_writer(state: &JobState) -> bool {
@@ -205,7 +203,7 @@ pub(super) fn is_intact_handover(state: &JobState, view: &View) -> bool {
 }
 
 /// The best mesh of the ready workers on nodes that can write, leaving ones included.
-fn all_writers(state: &JobState, view: &View) -> Vec<Member> {
+pub(super) fn all_writers(state: &JobState, view: &View) -> Vec<Member> {
     let mut ready = mesh::ready(state, view);
     ready.retain(|member| state.is_writer(&member.worker.node));
     mesh::best(state, view, ready, true)

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use crate::access::Access;
+use crate::access::{Access, ProbeTime};
 
 /// The requests of one probe.
 const REQUESTS: u32 = 2;
 const SLOW_REQUEST: Duration = Duration::from_secs(3);
+/// An upload may delay the probes beside it, but not for this long.
+const HUNG_PROBE: Duration = Duration::from_secs(30);
 
 /// Whether requests took so much longer than `usual` that there may have been an outage, which
 /// holds up the leader's heartbeats too. A store that is always slow has none.
@@ -27,12 +29,27 @@ pub struct Prober {
     times: [Option<Duration>; 2],
     /// When a probe last failed or stalled.
     troubled_at: Option<Duration>,
+    /// The time of the fastest successful probe since the job began to wait for a save.
+    fastest: Option<Duration>,
 }
 
 impl Prober {
     /// For a heartbeat.
     pub fn report(&self, now: Duration) -> Option<Access> {
         self.latest.as_ref().map(|access| access.relative_to(now))
+    }
+
+    /// For a heartbeat. The measurement starts again whenever the job `awaits_save`.
+    pub fn time(&mut self, awaits_save: bool, now: Duration) -> Option<ProbeTime> {
+        if !awaits_save {
+            self.fastest = None;
+            return None;
+        }
+        let pending = now.saturating_sub(self.running.unwrap_or(now));
+        Some(match self.fastest {
+            Some(fastest) if pending < HUNG_PROBE => ProbeTime::Fastest(fastest),
+            _ => ProbeTime::Pending(pending),
+        })
     }
 
     /// Whether the latest probe has succeeded.
@@ -103,6 +120,7 @@ impl Prober {
         if error.is_none() {
             self.has_worked = true;
             self.times = [Some(took), self.times[0]];
+            self.fastest = Some(took.min(self.fastest.unwrap_or(took)));
         }
         self.is_other_folder = is_other;
         let same = self.latest.as_ref().filter(|latest| latest.error.is_some() == error.is_some());

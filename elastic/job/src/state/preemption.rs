@@ -34,6 +34,11 @@ impl StopCause {
 }
 
 impl JobState {
+    /// Whether a live node has a preemption notice.
+    pub(crate) fn has_notice(&self) -> bool {
+        self.live_nodes().any(|(name, _)| self.is_preempted(name))
+    }
+
     /// Whether the newest process start of this node has had a preemption notice.
     #[must_use]
     pub fn is_preempted(&self, name: &NodeId) -> bool {

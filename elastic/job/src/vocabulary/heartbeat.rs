@@ -5,9 +5,18 @@ use serde::{Deserialize, Serialize};
 #[cfg(doc)]
 use super::FromWorker;
 use crate::{
-    Era, Generation, Step, WorkerId, access::Access, clock::Reading, explosion::NodeRises,
-    failure::FailureKind, health::NodeHealth, hosts::MachineId, measurements::Measurements,
-    probe::Diagnosis, report::NodeReport, state::inheritance::Inheritance, storage::StorageError,
+    Era, Generation, Step, WorkerId,
+    access::{Access, ProbeTime},
+    clock::Reading,
+    explosion::NodeRises,
+    failure::FailureKind,
+    health::NodeHealth,
+    hosts::MachineId,
+    measurements::Measurements,
+    probe::Diagnosis,
+    report::NodeReport,
+    state::inheritance::Inheritance,
+    storage::StorageError,
 };
 
 /// What a node tells the leader in each heartbeat interval. The leader keeps each node's newest
@@ -55,6 +64,7 @@ pub struct Heartbeat {
     pub domain: Option<String>,
     /// Its probes of the checkpoint folder, with ages in place of times.
     pub access: Option<Access>,
+    pub probe_time: Option<ProbeTime>,
     /// The step that its ranks had reached in an earlier era, until the leader has heard of it.
     pub reached_before: Option<(Era, Step)>,
     /// A state from an earlier era that its workers hold, while the job should give way to it.
@@ -100,6 +110,7 @@ impl Heartbeat {
             access: None,
             reached_before: None,
             offer: None,
+            probe_time: None,
         }
     }
 }

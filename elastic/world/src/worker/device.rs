@@ -45,8 +45,9 @@ pub(crate) struct Device {
     parts: VecDeque<Part>,
     pub(crate) aborted: bool,
     pub(super) shards: Shards,
-    /// When its latest write of a checkpoint ends.
+    /// When its latest write of a checkpoint ends, and how long it takes.
     pub(super) writes_until: Micros,
+    pub(super) write_time: Micros,
     /// The staging folders of its cancelled writes.
     pub(super) cancelled: Vec<String>,
     pub(super) background: Option<Background>,
@@ -317,7 +318,9 @@ impl World {
             Operation::Agree(_) => {
                 let agreed = self.agreed(w);
                 // A generation that trains has only agreed on a validation or on its backend.
-                if agreed && !self.workers[w].device.trains {
+                let worker = &self.workers[w];
+                let has_begun = worker.lineage == worker.at.map(|at| (at.era, at.generation));
+                if agreed && !worker.device.trains && !has_begun {
                     self.began(w);
                 }
                 Output::Agreed(agreed)
@@ -361,6 +364,7 @@ impl World {
                 let ranks = self.mesh_of(w).map_or(1, |(mesh, _)| mesh.workers.len() as u64);
                 let after = after + self.volume.map_or(0, |volume| volume.save / ranks);
                 self.workers[w].device.writes_until = self.now + after;
+                self.workers[w].device.write_time = after;
                 self.later(after, Event::Worker(w, write));
                 Output::Done
             }

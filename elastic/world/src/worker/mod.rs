@@ -192,6 +192,9 @@ impl World {
                 if self.sees_peer_leave(w) {
                     self.drive(w, Input::PeerLeft);
                 }
+                let device = &self.workers[w].device;
+                let left = 100 * device.writes_until.saturating_sub(self.now);
+                self.drive(w, Input::Unwritten((left / device.write_time.max(1)) as u32));
                 self.drive(w, Input::Sample(self.sample(w)));
                 let interval = (self.timeouts.beat * BEATS_PER_SAMPLE).as_micros() as Micros;
                 self.later(interval, Event::Worker(w, Happening::Sample));

@@ -3,10 +3,23 @@
 
 use std::{
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 static CANCELLED: Mutex<Option<String>> = Mutex::new(None);
+static UNWRITTEN_PERCENT: AtomicU32 = AtomicU32::new(0);
+
+/// How much of the latest snapshot's write has not begun, and so could be cancelled.
+pub fn unwritten_percent() -> u32 {
+    UNWRITTEN_PERCENT.load(Ordering::Relaxed)
+}
+
+pub(super) fn set_unwritten(bytes: usize, total: usize) {
+    UNWRITTEN_PERCENT.store((100 * bytes / total.max(1)) as u32, Ordering::Relaxed);
+}
 
 /// Makes a snapshot's write into the staging folder of this name fail before its next tensor. Only
 /// the latest call counts.

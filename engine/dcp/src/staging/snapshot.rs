@@ -38,6 +38,7 @@ enum What {
 
 impl Snapshot {
     pub(super) fn new(buffer: MmapMut, pool: Arc<Pool>) -> Self {
+        super::cancel::set_unwritten(1, 1);
         Self { buffer: Some(buffer), pool, used: 0, items: Vec::new() }
     }
 
@@ -113,9 +114,12 @@ impl Snapshot {
     /// As of [`ShardWriter`].
     pub fn write(&self, stage: &Path, rank: u32) -> Result<ShardIndex, crate::Error> {
         let mut writer = ShardWriter::create(stage, rank)?;
-        for item in self.items() {
+        for (item, staged) in self.items().into_iter().zip(&self.items) {
             if super::cancel::is_cancelled(stage) {
                 return Err(crate::writer::request(item.fqn, "the save was cancelled"));
+            }
+            if let What::Tensor { bytes, .. } = &staged.what {
+                super::cancel::set_unwritten(self.used - bytes.end, self.used);
             }
             item.write(&mut writer)?;
         }
