@@ -57,6 +57,12 @@ class Machine:
         for program, text in DOUBLES.items():
             write_program(programs / program, text)
         (programs / "aws").symlink_to(TOOLS / "aws")
+        # Otherwise every machine would compile pip and torch again.
+        bytecode = Path.cwd().with_name("pycache")
+        bytecode.mkdir(exist_ok=True)
+        for folder in (self.home, self.home / "node"):
+            folder.mkdir(exist_ok=True)
+            (folder / "pycache").symlink_to(bytecode)
         lines = [sysconfig.get_path("purelib"), str(self.home), "import local_addresses"]
         (self.home / "test.pth").write_text("\n".join(lines))
         (self.home / "local_addresses.py").write_text(
@@ -93,6 +99,7 @@ class Fleet:
         self.autoscaling = self.aws.client("autoscaling")
         self.machines = {}
         self.gone = []
+        self.emails = []
         # Whether new instances run their user data, and variables for them.
         self.boots = True
         self.variables = {}
@@ -131,6 +138,10 @@ class Fleet:
                 self.scaler = {"__name__": __name__}
                 clock = SimpleNamespace(time=lambda: self.now)
                 boto3.setup_default_session()
+                boto3.DEFAULT_SESSION.events.register(
+                    "provide-client-params.sns.Publish",
+                    lambda params, **_: self.emails.append(params["Message"]),
+                )
                 with patch("time.time", clock.time):
                     exec(function["Code"]["ZipFile"], self.scaler)
                 self.scaler.update(time=clock, ENV=env)
@@ -185,10 +196,10 @@ class Fleet:
             assert self.scaler["read"](f"exits/{name}") == 75, self.logs()
         self.lose(*names)
 
-    def lose(self, *names):
+    def lose(self, *names, replace=False):
         for name in names:
             self.autoscaling.terminate_instance_in_auto_scaling_group(
-                InstanceId=name, ShouldDecrementDesiredCapacity=True
+                InstanceId=name, ShouldDecrementDesiredCapacity=not replace
             )
         self.follow_group()
 

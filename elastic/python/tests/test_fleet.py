@@ -169,7 +169,9 @@ def test_campaign_a_gpu_script_is_planned_on_a_machine_without_gpus(fleet):
 def test_campaign_a_broken_job_file_ends_at_zero(fleet):
     shell("elastic init; sed -i s,text.txt,s3://my-bucket/missing, job.toml")
     up, down = init(fleet, "--job job.toml")
+    fleet.s3.put_object(Bucket="my-bucket", Key="missing")
     shell(up)
+    fleet.s3.delete_object(Bucket="my-bucket", Key="missing")
     fleet.await_zero()
     assert fleet.state()["ended"] == "2 nodes have failed without a new step"
     assert len(fleet.gone) == 2
@@ -179,9 +181,40 @@ def test_campaign_a_broken_job_file_ends_at_zero(fleet):
     assert "removed" in shell(down)
 
 
+def test_campaign_a_launch_keeps_its_parameters_and_replaces_only_older_nodes(fleet):
+    shell("elastic init")
+    fleet.boots = False
+    up, down = init(fleet, "--job job.toml --include s3://my-bucket/data", nodes=2)
+    assert "cannot find s3://my-bucket/data" in shell(up, 2)
+    fleet.s3.put_object(Bucket="my-bucket", Key="data/part")
+    # This launch ends before its secrets are written.
+    write_program(Path("failing/aws"), f'[ "$1" != secretsmanager ] && exec {TOOLS}/aws "$@"')
+    shell(f'PATH="$PWD/failing:$PATH" {up} MaxNodeHours=500', 1)
+    fleet.scale()
+    assert fleet.size() == 0
+    shell(f"{up} MaxStallMinutes=60")
+    fleet.scale()
+    assert fleet.size() == 2 and float(fleet.scaler["ENV"]["MAX_NODE_HOURS"]) == 500
+
+    shell("rm -r 'my fleet'")
+    init(fleet, "--job job.toml", nodes=1)
+    shell(up)
+    for size in (0, 1):
+        fleet.scale()
+        assert fleet.size() == size
+
+    # The group finds a machine in the new zone before the scaler runs.
+    shell(f"{up} Zone=us-east-1b")
+    fleet.lose(fleet.group()["Instances"][0]["InstanceId"], replace=True)
+    [found] = fleet.group()["Instances"]
+    fleet.scale()
+    assert fleet.group()["Instances"] == [found]
+    assert "is removed" in shell(down)
+
+
 def test_campaign_a_fleet_ends_at_its_limits(fleet):
     shell("elastic init")
-    up, _ = init(fleet, "--job job.toml --training.steps 1000000 --max-node-hours 10")
+    up, down = init(fleet, "--job job.toml --training.steps 1000000 --max-node-hours 10")
     shell(up)
     # Five hours without spot capacity raise the alarm, and end nothing.
     fleet.boots = False
@@ -229,8 +262,16 @@ def test_campaign_a_fleet_ends_at_its_limits(fleet):
     fleet.scale()
     fleet.scale(121)
     assert fleet.size() == 1 and "MaxStallMinutes" in fleet.state()["ended"]
-    fleet.scale(21)
-    assert fleet.size() == 0
+    assert "has not saved" in shell(down, 1)
+    # A node that was still saving would get longer.
+    saving = fleet.status()
+    saving["job"]["condition"] = "stopping"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(fleet.scaler, "read_status", lambda: saving)
+        fleet.scale(21)
+    assert fleet.size() == 1
+    fleet.scale()
+    assert fleet.size() == 0 and "late to exit" in fleet.emails[-1]
 
     # A scaler that fails no longer postpones the action that empties the group.
     deadline = int(fleet.now) + 3600
@@ -244,7 +285,7 @@ def test_campaign_a_fleet_ends_at_its_limits(fleet):
 def test_campaign_a_fine_tune_is_exported_although_its_exporter_is_lost(fleet):
     write_model(f"hub/models/{MODEL}")
     shell(f"elastic init --finetune {MODEL}")
-    up, _ = init(fleet, "--job finetune.toml --training.epochs 1", nodes=2)
+    up, down = init(fleet, "--job finetune.toml --training.epochs 1", nodes=2)
     shell(up)
     # The exporting node blocks when it opens this breakpoint.
     os.mkfifo("home/exporting")
@@ -252,6 +293,7 @@ def test_campaign_a_fine_tune_is_exported_although_its_exporter_is_lost(fleet):
     fleet.until(lambda: fleet.gone and fleet.status()["job"]["condition"] == "finished")
     fleet.scale(30)
     assert fleet.size() == 1 and fleet.status()["capacity"]["wanted"] == 0
+    assert "may not be in the bucket" in shell(down, 1)
     fleet.variables = {}
     fleet.lose(*fleet.machines)
     fleet.await_zero()
@@ -278,6 +320,11 @@ def test_campaign_the_guides_trainer_script_leaves_its_model_in_the_bucket(fleet
     shell("aws s3 sync s3://my-bucket/my-tune-fleet/output output")
     assert os.listdir("output") == [ODD]
     assert Path("output", ODD, "model.safetensors").exists()
+    assert "condition is finished. " in fleet.emails[-1]
+    # Like the replacement of a lost node, the next one has no model to upload.
+    shell("bash tune/up.sh")
+    fleet.await_zero()
+    assert "no node of this launch has uploaded" in fleet.emails[-1]
 
 
 def test_campaign_skypilot_loads_the_task_and_its_nodes_train(fleet, monkeypatch):
@@ -292,6 +339,7 @@ def test_campaign_skypilot_loads_the_task_and_its_nodes_train(fleet, monkeypatch
     assert task["place"] == ["AWS", "us-east-1", "us-east-1a", True]
     assert (task["jobs"], task["nodes"], task["bucket"]) == (2, 1, "s3://my-bucket")
     assert task["env"]["ODD"] == ODD
+    assert not task["recovery"].get("recover_on_exit_codes")
 
     Path("home/bucket").mkdir()
     script = f'ln -s "$PWD"/home/{{upload,bucket}} ~ && ({task["setup"]}) && ({task["run"]})'
@@ -300,5 +348,6 @@ def test_campaign_skypilot_loads_the_task_and_its_nodes_train(fleet, monkeypatch
     fleet.machines = {name: Machine(name, script, ELASTIC_NODE_ID=name, **env) for name in "ab"}
     assert result("".join(it.shell.finish() for it in fleet.machines.values()))[0] == 20
     assert os.listdir("home/bucket/Bob's run-fleet/output") == ["model.pt"]
-    shell(down)
+    assert "may not be in the bucket" in shell(down, 1)
+    shell(f"rm home/active/*; {down}")
     assert json.loads(Path("home/cancel.json").read_text()) == [1, 2]

@@ -14,7 +14,7 @@ from inspect import signature
 from io import BytesIO
 from xml.etree import ElementTree
 
-from moto.autoscaling.models import FakeAutoScalingGroup, autoscaling_backends
+from moto.autoscaling.models import FakeAutoScalingGroup, InstanceState, autoscaling_backends
 from moto.awslambda.models import LambdaFunction
 from moto.cloudformation import parsing
 from moto.cloudformation.models import cloudformation_backends
@@ -83,11 +83,19 @@ def update(resources, template, parameters, create=parsing.ResourceMap.update):
             resource.ec2_backend.delete_subnet(resource.id)
         elif isinstance(resource, FakeAutoScalingGroup):
             assert "DesiredCapacity" not in properties
+            # AWS would terminate the excess at once.
+            assert int(properties["MaxSize"]) >= len(resource.instance_states)
             resource._set_azs_and_vpcs([], *properties["VPCZoneIdentifier"], update=True)
             resource.launch_template_version = str(properties["LaunchTemplate"]["Version"])
         elif not isinstance(resource, LambdaFunction):
             parsing.parse_and_update_resource(name, source, resources, ACCOUNT, REGION)
     stack.clear()
+
+
+def launch_template(instance):
+    """The version at an instance's first listing. moto always reports the default version."""
+    version = instance.auto_scaling_group.launch_template_version
+    return {"Version": vars(instance).setdefault("version", str(version))}
 
 
 def deployed():
@@ -156,6 +164,7 @@ stack = {}
 lock = threading.Lock()
 moto = DomainDispatcherApplication(create_backend_app)
 parsing.ResourceMap.update = update
+InstanceState.launch_template = property(launch_template)
 RouteTable.delete = lambda table, *_: table.ec2_backend.route_tables.pop(table.id)
 parsing.ResourceMap.parse_ssm_parameter = lambda *_: "ami-12c6146b"
 logging.getLogger("werkzeug").setLevel(logging.ERROR)

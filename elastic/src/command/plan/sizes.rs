@@ -120,6 +120,9 @@ pub(super) fn text(
             cost: format.prices.cost(&args, &planned, steps, step_seconds),
         });
     }
+    if smallest.is_none() && format.cluster.gpu.is_none() {
+        eprintln!("elastic: note: to plan for another machine's GPUs, pass --gpu");
+    }
     if format.json {
         return Ok(format!("{:#}\n", json!({"steps": steps, "sizes": rows})));
     }

@@ -50,6 +50,9 @@ impl Job {
         if keys.nproc_per_node == 1 {
             eprintln!("elastic: note: each node uses one GPU; set elastic.nproc_per_node for more");
         }
+        if config.metrics.enable_tensorboard || config.profiling.enable_profiling {
+            eprintln!("elastic: warning: TensorBoard files and traces are lost with their nodes");
+        }
         let mut arguments = vec![file.to_owned()];
         let mut overrides = args.overrides.iter();
         while let Some(word) = overrides.next() {
@@ -80,6 +83,12 @@ impl Job {
         let config = self.config.clone();
         if Path::new("requirements.txt").exists() {
             self.add("the file", "requirements.txt")?;
+            let local = ["-r", "-c", "-e .", "--requirement", "--constraint", "--editable .", "."];
+            for line in std::fs::read_to_string("requirements.txt").unwrap_or_default().lines() {
+                if local.iter().any(|start| line.trim_start().starts_with(start)) {
+                    eprintln!("elastic: note: {line:?} in requirements.txt needs an --include");
+                }
+            }
         }
         if let Some(script) = &config.job.script {
             eprintln!(

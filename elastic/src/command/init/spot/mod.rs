@@ -68,8 +68,11 @@ pub(in crate::command) struct SpotArgs {
     #[arg(long, value_name = "MINUTES", value_parser = value_parser!(u32).range(1..))]
     max_stall_minutes: Option<u32>,
     /// Where to send alarms (aws only).
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = email_address)]
     email: Option<String>,
+    /// Refused with advice, because `elastic plan` has this flag.
+    #[arg(long, hide = true)]
+    nodes: Option<String>,
     /// Keys of the configuration, as arguments.
     #[arg(skip)]
     pub(in crate::command) overrides: Vec<String>,
@@ -89,6 +92,11 @@ pub(in crate::command) fn split_keys(mut arguments: Vec<String>) -> (Vec<String>
 
 pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<(), Exit> {
     let usage = |why: String| fail(Exit::Usage, &why);
+    if args.nodes.is_some() {
+        return Err(usage(
+            "instead of --nodes, set --elastic.min_nodes and --elastic.max_nodes".into(),
+        ));
+    }
     let limits = limits(args).map_err(usage)?;
     let job = Job::load(args).map_err(usage)?;
     let files = render::files(args, &job).map_err(usage)?;
@@ -135,10 +143,39 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<String, String> {
     // The plan runs a script on this machine, which may have no GPU.
     arguments.push("--elastic.device=auto".into());
     arguments.push(format!("--nodes={}:{}", keys.min_nodes, keys.max_nodes));
-    arguments.push(format!("--gbit={}", args.gbit.unwrap_or(GBIT)));
+    let gbit = args.gbit.unwrap_or(GBIT);
+    arguments.push(format!("--gbit={gbit}"));
     arguments.extend(args.gpu.iter().map(|gpu| format!("--gpu={gpu}")));
     arguments.extend(args.price.map(|price| format!("--price={price}")));
-    plan::for_arguments(&arguments)
+    let plan = plan::for_arguments(&arguments)?;
+    let mut rows = plan.lines().skip(1).take_while(|line| !line.is_empty());
+    match rows.position(|row| !row.contains("does not fit: ")) {
+        None => return Err(format!("the job fits no size of this fleet:\n{}", plan.trim_end())),
+        Some(0) => {}
+        Some(_) => eprintln!(
+            "elastic: warning: the fleet starts at elastic.min_nodes = {}, where the job does not \
+             fit: raise it",
+            keys.min_nodes
+        ),
+    }
+    if let (Some(cap), Some(hours)) = (args.max_node_hours, fewest_node_hours(&plan))
+        && cap < hours
+    {
+        eprintln!("elastic: warning: --max-node-hours is {cap}, but the job needs about {hours}");
+    }
+    let machine = args.instance_type.as_deref().unwrap_or_default();
+    Ok(format!(
+        "{plan}This assumes that {machine} has those GPUs and {gbit} Gbit/s (--gbit): check both.\n"
+    ))
+}
+
+/// Reads the plan's table, whose columns are aligned to the right.
+fn fewest_node_hours(plan: &str) -> Option<f64> {
+    let end = plan.lines().next()?.find("  GPU hours")?;
+    let rows = plan.lines().take_while(|line| !line.is_empty());
+    rows.filter(|row| !row.contains("does not fit: "))
+        .filter_map(|row| row.get(..end)?.rsplit(' ').next()?.replace(',', "").parse().ok())
+        .reduce(f64::min)
 }
 
 fn shell_words<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
@@ -149,6 +186,10 @@ fn cloud_name(text: &str) -> Result<String, &'static str> {
     let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase())
         && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '-'));
     is_valid.then(|| text.into()).ok_or("expected one name of lowercase letters, digits, . and -")
+}
+
+fn email_address(text: &str) -> Result<String, &'static str> {
+    text.contains('@').then(|| text.into()).ok_or("expected an address, as in me@example.com")
 }
 
 fn variable_name(text: &str) -> Result<String, &'static str> {

@@ -36,6 +36,10 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     let fleet = format!("{checkpoints}-fleet");
     let zone = args.zone.as_deref().unwrap_or_default();
     let region = region_of(zone, job.cloud)?;
+    let machine = args.instance_type.as_deref().unwrap_or_default();
+    if job.cloud == "aws" && !machine.contains('.') {
+        return Err(format!("--instance-type {machine}: expected a type such as p4de.24xlarge"));
+    }
     let source = std::env::current_dir().map_err(|error| format!("the current folder: {error}"))?;
     let job_path = source.join(&job.arguments[0]);
     let wheel_path = source.join(args.wheel.clone().unwrap_or_default());
@@ -67,6 +71,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     // Under `auto`, a machine with a broken driver would train on its CPUs.
     values.set("device", if job.config.elastic.device == Device::Cpu { "cpu" } else { "cuda" });
     values.set("pack", values.fill(include_str!("pack.sh").trim_end()));
+    values.set("save", values.fill(include_str!("save.sh").trim_end()));
 
     let templates = if args.spot == Some(Launcher::Aws) {
         check_lambda_runs(&wheel)?;
@@ -74,6 +79,8 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         values.set("fleet_yaml", json!(fleet));
         values.set("wheel_yaml", json!(wheel));
         values.set("min_nodes", job.config.elastic.min_nodes);
+        values.set("is_script", job.config.is_script());
+        values.set("inputs", shell_words(&job.urls));
         set_permissions(&mut values, &job.urls, checkpoints, &fleet)?;
         set_stack(&mut values, args, region);
         [

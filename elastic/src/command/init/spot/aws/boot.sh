@@ -15,6 +15,7 @@ secret() {
     aws secretsmanager get-secret-value --secret-id "$1" --query SecretString --output text
 }
 upload_log() { tail -c 1M node.log | aws s3 cp - "$fleet/logs/$ELASTIC_NODE_ID.log"; }
+upload_output() { aws s3 cp --recursive --only-show-errors job "$fleet/output"; }
 while sleep 60; do upload_log; done &
 (
     set -e
@@ -30,7 +31,9 @@ while sleep 60; do upload_log; done &
     eval "$variables"
     token=$(secret ${Token})
     ELASTIC_TOKEN=$token bash run.sh
-    aws s3 cp --recursive --only-show-errors job "$fleet/output"
+    [ -n "$(find job -type f)" ] || exit 0
+    upload_output || { sleep 60; upload_output; }
+    echo true | aws s3 cp - "$fleet/exits/output-${Launch}"
 ) >node.log 2>&1
 code=$?
 kill $!

@@ -16,8 +16,9 @@ ENV = os.environ
 BUCKET, PREFIX = ENV["FLEET"].removeprefix("s3://").split("/", 1)
 GROUP = {"AutoScalingGroupName": ENV["GROUP"]}
 LAUNCH = f"{ENV['LAUNCH']} in {ENV['ZONE']}"
-# How long nodes may take to save once they must stop.
-GRACE_SECONDS = 20 * 60
+MAX_NODES = int(ENV["MAX_NODES"])
+# How long nodes may run once they must stop. A save or export gets MaxStallMinutes more.
+GRACE_MINUTES = 20.0
 # The group empties itself this long after the last successful run of this function.
 WATCHDOG_SECONDS = 60 * 60
 # Finished, preempted and stopped.
@@ -59,7 +60,7 @@ def handler(event: object, context: object) -> None:
         if not instance["LifecycleState"].startswith("Terminat")
     }
     status = read_status()
-    if state.launch != LAUNCH and not group["Instances"]:
+    if state.launch != LAUNCH and can_start(group["Instances"]):
         # After a change of zone, rebalancing would terminate nodes before they have saved.
         autoscaling.suspend_processes(**GROUP, ScalingProcesses=["AZRebalance"])
         if status:
@@ -69,26 +70,38 @@ def handler(event: object, context: object) -> None:
 
     record(state, status, exits, group["DesiredCapacity"])
     size = wanted_size(state, status)
-    if size and not state.ended and (limit := reached_limit(state, group["MaxSize"])):
+    if size and not state.ended and (limit := reached_limit(state)):
         state.ended = limit
-        announce_end(limit)
+        announce(f"ends: {limit}")
     if state.ended or state.launch != LAUNCH:
         size = stop(state, status)
     elif group["DesiredCapacity"] and not size:
-        announce_end(f"the job's condition is {status['job']['condition']}")
+        message = f"ends: the job's condition is {status['job']['condition']}"
+        if ENV["IS_SCRIPT"] == "true" and not read(f"exits/output-{ENV['LAUNCH']}"):
+            message += ", but no node of this launch has uploaded the script's output"
+        announce(message)
     s3.put_object(Bucket=BUCKET, Key=f"{PREFIX}/state.json", Body=json.dumps(asdict(state)) + "\n")
 
     for node in exits.keys() - state.nodes:
         autoscaling.terminate_instance_in_auto_scaling_group(
             InstanceId=node, ShouldDecrementDesiredCapacity=True
         )
-    autoscaling.set_desired_capacity(**GROUP, DesiredCapacity=min(size, group["MaxSize"]))
+    autoscaling.set_desired_capacity(**GROUP, DesiredCapacity=size)
     deadline = int(time.time()) + WATCHDOG_SECONDS
     autoscaling.put_scheduled_update_group_action(
         **GROUP, ScheduledActionName="watchdog", StartTime=deadline, DesiredCapacity=0
     )
     metric = {"MetricName": ENV["METRIC"], "Value": state.silent_minutes}
     boto3.client("cloudwatch").put_metric_data(Namespace="elastic", MetricData=[metric])
+
+
+def can_start(instances: list[Any]) -> bool:
+    """Whether up.sh has completed, and the nodes of earlier launches are gone."""
+    return bool(read(f"launches/{ENV['LAUNCH']}/ready")) and all(
+        instance["LaunchTemplate"]["Version"] == ENV["NODE_VERSION"]
+        and instance["AvailabilityZone"] == ENV["ZONE"]
+        for instance in instances
+    )
 
 
 def record(state: State, status: Any, exits: dict[str, int | None], requested: int) -> None:
@@ -99,7 +112,8 @@ def record(state: State, status: Any, exits: dict[str, int | None], requested: i
     state.node_hours += len(exits) * minutes / 60
     # Waiting for spot capacity without any machine is free, so it only raises the alarm.
     state.stalled_minutes += minutes if exits else 0
-    state.silent_minutes = state.silent_minutes + minutes if requested else 0
+    should_train = requested or state.launch != LAUNCH
+    state.silent_minutes = state.silent_minutes + minutes if should_train else 0
     state.failed_nodes += sum(code not in (None, *NORMAL_EXITS) for code in exits.values())
 
     is_finished = bool(status) and status["job"]["condition"] == "finished"
@@ -115,7 +129,7 @@ def record(state: State, status: Any, exits: dict[str, int | None], requested: i
 
 
 def wanted_size(state: State, status: Any) -> int:
-    wanted = int(status["capacity"]["wanted"] if status else ENV["MIN_NODES"])
+    wanted = min(int(status["capacity"]["wanted"] if status else ENV["MIN_NODES"]), MAX_NODES)
     if status and wanted and status["job"]["condition"] == "training":
         return wanted
     if state.needs_final_run and not status["job"]["held"]:
@@ -124,10 +138,10 @@ def wanted_size(state: State, status: Any) -> int:
     return max(wanted, len(state.nodes))
 
 
-def reached_limit(state: State, max_nodes: int) -> str | None:
+def reached_limit(state: State) -> str | None:
     if 0 < float(ENV["MAX_NODE_HOURS"]) <= state.node_hours:
         return f"it has used its {ENV['MAX_NODE_HOURS']} node hours (MaxNodeHours)"
-    if state.failed_nodes >= 2 * max_nodes:
+    if state.failed_nodes >= 2 * MAX_NODES:
         return f"{state.failed_nodes} nodes have failed without a new step"
     if state.stalled_minutes >= float(ENV["MAX_STALL_MINUTES"]):
         return f"nodes ran for {ENV['MAX_STALL_MINUTES']} minutes without a step (MaxStallMinutes)"
@@ -137,15 +151,23 @@ def reached_limit(state: State, max_nodes: int) -> str | None:
 def stop(state: State, status: Any) -> int:
     """Makes the job save. Returns the number of nodes that may still run."""
     state.stopping_since = state.stopping_since or state.updated_at
-    if not status or state.updated_at - state.stopping_since > GRACE_SECONDS:
+    if not status:
+        return 0
+    minutes = GRACE_MINUTES
+    if status["job"]["condition"] in ("stopping", "finished"):
+        minutes += float(ENV["MAX_STALL_MINUTES"])
+    if state.updated_at - state.stopping_since > 60 * minutes:
+        if state.nodes:
+            saved = status["job"]["latest_checkpoint"] or 0
+            announce(f"terminates nodes that are late to exit: {saved} steps are saved")
         return 0
     if not status["job"]["held"]:
         elastic("stop", "--hold")
     return len(state.nodes)
 
 
-def announce_end(reason: str) -> None:
-    message = f"The fleet of {ENV['CHECKPOINTS']} ends: {reason}. See {ENV['FLEET']}/logs."
+def announce(event: str) -> None:
+    message = f"The fleet of {ENV['CHECKPOINTS']} {event}. See {ENV['FLEET']}/logs."
     boto3.client("sns").publish(TopicArn=ENV["TOPIC"], Message=message)
 
 

@@ -117,8 +117,10 @@ Resources:
     UpdatePolicy:
       AutoScalingScheduledAction: { IgnoreUnmodifiedGroupSizeProperties: true }
     Properties:
+      AutoScalingGroupName: !Ref AWS::StackName
       MinSize: "0"
-      MaxSize: "@@max_nodes@@"
+      # The scaler enforces MAX_NODES. Lowering MaxSize would terminate nodes before they have saved.
+      MaxSize: "4000"
       VPCZoneIdentifier: [!Ref Subnet]
       LaunchTemplate: { LaunchTemplateId: !Ref Node, Version: !GetAtt Node.LatestVersionNumber }
       TerminationPolicies: [NewestInstance]
@@ -197,6 +199,9 @@ Resources:
           FLEET: @@fleet_yaml@@
           WHEEL: @@wheel_yaml@@
           MIN_NODES: "@@min_nodes@@"
+          MAX_NODES: "@@max_nodes@@"
+          IS_SCRIPT: "@@is_script@@"
+          NODE_VERSION: !GetAtt Node.LatestVersionNumber
           MAX_NODE_HOURS: !Ref MaxNodeHours
           MAX_STALL_MINUTES: !Ref MaxStallMinutes
           LAUNCH: !Ref Launch

@@ -6,8 +6,8 @@ resources:
   instance_type: @@instance_type@@
   use_spot: true
   disk_size: 500
-  # 77 is an unfit machine. After other errors, the node restarts in place.
-  job_recovery: { max_restarts_on_errors: 0, recover_on_exit_codes: [77] }
+  # This replaces an unfit machine. recover_on_exit_codes would do so without a limit.
+  job_recovery: { max_restarts_on_errors: 2 }
 file_mounts: @@mounts@@
 envs: { AWS_REGION: @@region@@, UPLOAD: null }
 setup: |
@@ -25,6 +25,8 @@ run: |
   bash run.sh || code=$?
   # This outlasts a preemption notice, so that SkyPilot sees a lost machine and not a failed task.
   if [ $code = 75 ]; then sleep 300; fi
+  # SkyPilot must not restart a job that was stopped.
+  if [ $code = 130 ]; then exit 0; fi
   [ $code = 0 ] || exit $code
   output=~/bucket/@@output@@
   mkdir -p "$output" && cp -r job/. "$output"

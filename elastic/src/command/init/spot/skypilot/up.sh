@@ -11,5 +11,8 @@ fi
 answer=$(elastic resume --checkpoint-folder @@checkpoints@@ 2>&1) || [ $? = 4 ] ||
     { echo "$answer" >&2; exit 1; }
 export ELASTIC_TOKEN=${ELASTIC_TOKEN:-$(od -An -N20 -tx1 /dev/urandom | tr -d ' \n')}
-sky jobs launch task.yaml --yes --num-jobs @@max_nodes@@ --output id \
-    --env "UPLOAD=$upload" --secret ELASTIC_TOKEN "${secrets[@]/#/--secret=}" "$@" >job-ids
+# With --num-jobs, the nodes would share one upload, which the first to end deletes.
+for _ in {1..@@max_nodes@@}; do
+    sky jobs launch task.yaml --yes --output id \
+        --env "UPLOAD=$upload" --secret ELASTIC_TOKEN "${secrets[@]/#/--secret=}" "$@" >>job-ids
+done
