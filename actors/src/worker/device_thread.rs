@@ -263,7 +263,12 @@ impl Device {
     }
 
     fn agree(&mut self, flag: bool, deadline: Instant) -> Result<Output, TrainerError> {
-        let flags = connected(self.host.as_mut())?.all_gather_bytes(&[flag.into()], 1, deadline)?;
+        // The backend may have taken the host's connections over.
+        let mesh: &mut dyn Communicator = match &mut self.host {
+            Some(host) => host,
+            None => connected(self.mesh.as_deref_mut())?,
+        };
+        let flags = mesh.all_gather_bytes(&[flag.into()], 1, deadline)?;
         Ok(Output::Agreed(flags.iter().all(|flag| *flag == [1])))
     }
 

@@ -156,3 +156,32 @@ fn store_5_replacements_find_a_survivor_that_has_no_storage() {
     job.exit(&["b", "c", "d"], 0);
     assert_eq!(job.digest("c"), quiet().state);
 }
+
+#[test]
+fn stop_3_a_new_node_shares_a_slow_save() {
+    let flags = "--checkpoint.interval 1000 --elastic.preemption_notice file:notice-";
+    let mut job = Job::fake();
+    job.write("pace", "20000");
+    let mut leaver = job.command("a", "a", &format!("{flags}a"));
+    leaver.env(chaos_tests::fake::SAVE_MICROS, "600000000");
+    job.spawn("a", &mut leaver);
+    job.trains(&["a"]);
+    job.write("notice-a", "600");
+    job.wait("the save", |job| job.history().of("sealed").nth(1).map(drop));
+    job.start(&["b"], "a", &format!("{flags}b"));
+    let wider = |job: &mut Job| {
+        let history = job.history();
+        let mut plans = history.of("planned");
+        plans.find(|plan| plan.to_string().contains("saving with more ranks")).map(drop)
+    };
+    job.wait("a wider mesh", wider);
+    job.wait("the shard of b", |job| {
+        let folders = fs::read_dir(job.path("outputs/checkpoint")).ok()?;
+        folders.flatten().any(|folder| folder.path().join("__1_0.distcp").exists()).then_some(())
+    });
+    job.kill("a");
+    job.exit(&["b"], 75);
+    assert!(job.checkpoints().pop() > Some(0), "{}", job.read("b.out"));
+    job.run(&["b"], &format!("{flags}b"), 0);
+    assert_eq!((job.history().redone(), &job.digest("b")), (0, &quiet().state));
+}

@@ -106,6 +106,8 @@ fn store_4_a_partner_that_can_write_again_takes_part_in_every_save() {
 #[test]
 fn store_5_an_idle_minority_displaces_no_newer_state() {
     check(idle_minority, seeds(0..8));
+    // The network returns during the new group's first step, and the storage only after it.
+    check(idle_minority, [900_447]);
 }
 
 #[test]

@@ -107,7 +107,7 @@ fn saved(job: &Overview) -> String {
     match job.checkpoint {
         Some(saved) if saved >= step => format!("Step {saved} is saved"),
         Some(saved) => format!("It had reached step {step}, and step {saved} is saved"),
-        None if step.0 == 0 => "It had not taken a step".into(),
+        None if step.0 == 0 => "It has saved no step".into(),
         None => format!("It had reached step {step}, and has no checkpoint"),
     }
 }

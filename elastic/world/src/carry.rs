@@ -81,6 +81,11 @@ impl World {
                 let after = self.random.range(5_000, 60_000);
                 self.input_later(after, (node, boot), Input::EraChanged(result));
             }
+            Effect::FindEra(address) => {
+                if let Some(begun) = self.find_era(node, address, &job) {
+                    self.input_later(20_000, (node, boot), Input::EraFound(begun));
+                }
+            }
             Effect::LookUpFate => {
                 self.query((node, boot), move || {
                     Input::Fate(agent::look_up_fate(&*mount, &job, boot))

@@ -368,6 +368,23 @@ impl World {
         Begun { era: state.era, address: address(node).to_string(), ca_pin: String::new() }
     }
 
+    /// The era of the node at `to`, if that is reachable and has the token of the members of `job`.
+    pub(crate) fn find_era(
+        &self,
+        node: usize,
+        to: std::net::SocketAddr,
+        job: &JobState,
+    ) -> Option<Begun> {
+        let peer = (0..self.nodes.len()).find(|peer| address(*peer) == to && self.runs(*peer))?;
+        let next = self.nodes[peer].agent.as_ref()?.core.job();
+        let answers = self.links.pass(node, peer, self.now)
+            && self.links.pass(peer, node, self.now)
+            && next.era.0 == job.era.0 + 1
+            && next.chain.iter().any(|link| link.era < next.era)
+            && next.spec.config_digest == job.spec.config_digest;
+        answers.then(|| Begun { era: next.era, address: to.to_string(), ca_pin: String::new() })
+    }
+
     /// A member of a newer era lets a node in: its founder if it is there, or another
     /// one that left word in the folder.
     pub(crate) fn enter_era(&mut self, node: usize, era: Era, founder: &str) -> bool {

@@ -121,6 +121,7 @@ impl AgentCore {
                 tracing::warn!(why, "this node is in no newer era yet");
                 self.feed(|quorum, host| quorum.on_refused(&why, host.now));
             }
+            Input::EraFound(begun) => self.feed(|quorum, host| quorum.on_era_begun(host, begun)),
             Input::Outage(why) => {
                 self.cx.on_folder(Some(why.clone()));
                 self.on_stalled_request(why, self.cx.timeouts.join);

@@ -79,6 +79,7 @@ pub enum Input {
     Announced,
     /// Answers [`Effect::LookUpFate`].
     Fate(Fate),
+    EraFound(Begun),
     /// `elastic evict`.
     DeclareDead(Vec<NodeId>),
     /// Before each tick: why the Raft store cannot be written, if it cannot.
@@ -144,6 +145,8 @@ pub enum Effect {
     AnnounceSurvivors,
     /// Asks the checkpoint folder what has become of the job.
     LookUpFate,
+    /// Asks a former member whether it is in the next era. If so, [`Input::EraFound`] follows.
+    FindEra(std::net::SocketAddr),
     /// Tests whether this node can write to the folder, and optionally whether that is the job's.
     Probe {
         checks_owner: bool,

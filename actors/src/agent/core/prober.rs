@@ -45,16 +45,16 @@ impl AgentCore {
 
     fn hands_over_for_save(&self) -> bool {
         let job = &self.cx.job;
-        !job.non_writers().is_empty() && !job.leavers().is_empty()
+        !job.non_writers().is_empty()
+            && !job.leavers().is_empty()
+            && job.live_nodes().any(|(name, _)| job.is_preempted(name))
     }
 
     /// Whether neither this node nor its group can show in the folder that the job is alive.
     #[must_use]
     pub fn is_stranded(&self) -> bool {
-        let prober = &self.cx.prober;
-        let is_failing = prober.error().is_some() || prober.is_stalled(self.cx.now());
-        let others_write = self.cx.is_non_writer() && !self.has_lost_quorum();
-        is_failing && !others_write && !prober.is_other_folder()
+        let is_alone = self.has_lost_quorum() || (self.leads() && !self.cx.is_non_writer());
+        self.cx.prober.has_lost_folder(self.cx.now()) && is_alone
     }
 
     pub(super) fn on_probed(&mut self, result: Result<(), ProbeError>) {

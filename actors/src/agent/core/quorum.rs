@@ -158,6 +158,7 @@ impl AgentCore {
             }
             Action::WriteHeartbeat(beat) => cx.emit(Effect::Storage(Task::Pulse(beat.into()))),
             Action::Announce => cx.emit(Effect::AnnounceSurvivors),
+            Action::FindEra(address) => cx.emit(Effect::FindEra(address)),
             Action::LookUpStatus => cx.emit(Effect::LookUpFate),
             Action::TellPeers(Begun { era, address, ca_pin }) => {
                 cx.broadcast(AgentMessage::EraBegun { era, address, ca_pin });

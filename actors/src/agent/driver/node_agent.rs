@@ -393,6 +393,19 @@ impl EraState {
                 let enter = async move { Message::Core(ask.enter(&control).await) };
                 self.forward(myself, tokio::spawn(enter));
             }
+            Effect::FindEra(address) => {
+                let control = self.control.clone();
+                let me = self.core.me().clone();
+                let job = Arc::clone(self.core.job());
+                let limit = self.options.timeouts.seal;
+                let myself = myself.clone();
+                tokio::spawn(async move {
+                    if let Some(begun) = reforming::find(&control, address, &me, &job, limit).await
+                    {
+                        let _ = myself.send_message(Message::Core(Input::EraFound(begun)));
+                    }
+                });
+            }
             Effect::LookUpFate => {
                 let folder = Arc::clone(&self.checkpoints);
                 let job = Arc::clone(self.core.job());

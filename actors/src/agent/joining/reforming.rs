@@ -1,6 +1,6 @@
 //! Creates this node's store in a newer era, as its founder or by joining it (LG-3).
 
-use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use job::{
     NodeId, codec,
@@ -16,7 +16,7 @@ use transport::control::{Authority, Control, Identity, JoinError, JoinToken};
 use super::{home, join};
 use crate::{
     agent::{
-        core::io::Input,
+        core::{self, io::Input},
         folder::{history, ledger, new_era::NewEra},
         options::{Options, discovery},
     },
@@ -57,6 +57,30 @@ pub(crate) fn begin(
         .map_err(|error| text(&error))?;
     identity.save(&home.join(home::IDENTITY)).map_err(|error| text(&error))?;
     Ok(Begun { era: new.era, address: address.to_string(), ca_pin })
+}
+
+/// The era of the node at `address`, if it continues `job`. Only such an era accepts the members' token.
+pub(crate) async fn find(
+    control: &Control,
+    address: SocketAddr,
+    me: &core::Identity,
+    job: &JobState,
+    limit: Duration,
+) -> Option<Begun> {
+    let token = JoinToken::of_members(&job.spec.authority);
+    let joined = control.join(address, &token, me.node.clone(), me.store, Vec::new(), limit);
+    let welcome: Welcome = codec::decode(&joined.await.ok()?.welcome).ok()?;
+    let founding: Founding = codec::decode(&welcome.founding).ok()?;
+    let next = JobState::restore(&founding.state).ok()?;
+    let ca_pin = Authority::from_pem(&next.spec.authority).ok()?.fingerprint().to_string();
+    let is_same =
+        next.spec.job == job.spec.job && next.spec.config_digest == job.spec.config_digest;
+    // An era without a history is a restart, which may have been on a copy of the folder.
+    (is_same && !next.chain.is_empty()).then(|| Begun {
+        era: next.era,
+        address: address.to_string(),
+        ca_pin,
+    })
 }
 
 /// One round of asking to be let into a newer era.

@@ -100,12 +100,14 @@ impl Protocol {
         // SDC-1: a save before a departure has no time for a check, and may have no backend.
         match self.spec.checkpoints {
             true if self.trains() => self.run(Operation::CheckIntegrity),
-            true => {
-                self.cancel_replaced_save();
-                self.state = State::AwaitingWriter(self.now);
-            }
+            true => self.await_writer(),
             false => self.after_save(),
         }
+    }
+
+    fn await_writer(&mut self) {
+        self.cancel_replaced_save();
+        self.state = State::AwaitingWriter(self.now);
     }
 
     /// STOP-3: a save is repeated without a rank that has died or cannot write. The first attempt
@@ -126,8 +128,7 @@ impl Protocol {
     pub(super) fn on_integrity_checked(&mut self) {
         let is_stuck = self.writing && !self.is_last_save();
         if !self.is_leaver() || !(is_stuck || self.committed >= Some(self.held.step)) {
-            self.state = State::AwaitingWriter(self.now);
-            return;
+            return self.await_writer();
         }
         // What follows must be the same as on the ranks that save.
         self.member.iter_mut().for_each(|member| member.saved = Some(self.held.step));

@@ -11,7 +11,7 @@ pub(crate) mod prober;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use crate::{
     Era, NodeId,
@@ -60,6 +60,8 @@ pub enum Action {
     Announce,
     /// Finds out whether the job has ended or was replaced.
     LookUpStatus,
+    /// Asks the former member at this address whether it is in the next era.
+    FindEra(SocketAddr),
     /// Tells the peers of an era, because some may be unable to read the ledger.
     TellPeers(Begun),
     /// Appends an era to the ledger, unless the storage heartbeat has moved on from `last_pulse`.
@@ -123,6 +125,7 @@ pub struct Quorum {
     /// When the next [`Action::Announce`] and [`Action::LookUpStatus`] are due. `None` during one.
     announce_at: Option<Duration>,
     look_up_at: Option<Duration>,
+    find_era_at: Duration,
     actions: Vec<Action>,
 }
 
@@ -142,6 +145,7 @@ impl Quorum {
             has_ended: false,
             announce_at: Some(now),
             look_up_at: Some(now),
+            find_era_at: now,
             actions: Vec::new(),
         }
     }

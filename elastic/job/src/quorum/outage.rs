@@ -11,8 +11,12 @@ use crate::{
     Era, NodeId,
     deadlines::Deadline,
     era::{self, Claim, SealId, Situation, Survivor, Verdict},
+    failure::FailureKind,
     state::preemption::StopCause,
 };
+
+/// How many former members are asked for a newer era.
+const MAX_ASKED: usize = 8;
 
 /// A time during which no leader answers.
 #[derive(Debug)]
@@ -58,6 +62,9 @@ impl Quorum {
             let is_idle = host.job.plan.as_ref().is_some_and(|plan| plan.members.is_empty());
             if leads && is_idle && host.job.era.0 > 0 {
                 self.announce(host);
+            }
+            if leads && host.prober.has_lost_folder(host.now) {
+                self.find_era(host);
             }
             return false;
         }
@@ -186,6 +193,24 @@ impl Quorum {
         if self.announce_at.take_if(|at| host.now >= *at).is_some() {
             self.actions.push(Action::Announce);
         }
+    }
+
+    /// STORE-5: nodes that the group has lost may have begun an era, in a ledger that it cannot read.
+    fn find_era(&mut self, host: &Host<'_>) {
+        if host.now < self.find_era_at || self.is_overtaken() {
+            return;
+        }
+        self.find_era_at = host.now + self.timeouts.lease;
+        let job = host.job;
+        let lost = job.nodes.iter().filter(|(name, node)| {
+            !node.is_live()
+                && !job.is_preempted(name)
+                && job.removal(name) != Some(FailureKind::Left)
+        });
+        let mut lost = Vec::from_iter(lost.map(|(_, node)| (node.incarnation, node.address)));
+        lost.sort();
+        let newest = lost.into_iter().rev().take(MAX_ASKED);
+        self.actions.extend(newest.map(|(_, address)| Action::FindEra(address)));
     }
 
     /// RES-3: a node without the job's folder cannot find a new group.

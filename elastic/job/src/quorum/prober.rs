@@ -91,6 +91,11 @@ impl Prober {
         self.running.is_some_and(|began| self.is_stall(now.saturating_sub(began)))
     }
 
+    /// Whether the job's own folder fails or hangs.
+    pub fn has_lost_folder(&self, now: Duration) -> bool {
+        (self.error().is_some() || self.is_stalled(now)) && !self.is_other_folder
+    }
+
     /// The result of a probe in flight belongs to the previous era, and does not arrive.
     pub fn into_next_era(self) -> Self {
         Self { running: None, ..self }

@@ -27,6 +27,11 @@ while sleep 60; do upload_log; done &
         NEEDRESTART_SUSPEND=1 apt-get -o DPkg::Lock::Timeout=300 install -y python3-venv
         python3 -m venv venv
     fi
+    # up.sh writes this marker after the secrets.
+    for _ in $(seq 60); do
+        aws s3 ls "$fleet/launches/${Launch}/ready" && break
+        sleep 10
+    done
     variables=$(secret ${Variables})
     eval "$variables"
     token=$(secret ${Token})

@@ -41,6 +41,7 @@ class State:
     nodes: list[str] = field(default_factory=list)
     # Whether a finished job still needs a node, to export or to find that it was extended.
     needs_final_run: bool = True
+    lost_node_at_end: bool = False
     # The highest step, and whether the job finished there. The other fields count since then.
     progress: list[int] = field(default_factory=lambda: [0, False])
     stalled_minutes: float = 0
@@ -79,6 +80,8 @@ def handler(event: object, context: object) -> None:
         message = f"ends: the job's condition is {status['job']['condition']}"
         if ENV["IS_SCRIPT"] == "true" and not read(f"exits/output-{ENV['LAUNCH']}"):
             message += ", but no node of this launch has uploaded the script's output"
+        elif ENV["IS_SCRIPT"] == "true" and state.lost_node_at_end:
+            message += ", but a node was lost at the end, so the script's output may be incomplete"
         announce(message)
     s3.put_object(Bucket=BUCKET, Key=f"{PREFIX}/state.json", Body=json.dumps(asdict(state)) + "\n")
 
@@ -123,6 +126,7 @@ def record(state: State, status: Any, exits: dict[str, int | None], requested: i
     # Any node may be the one that exports. A node that starts later completes its work.
     if is_finished and (state.nodes - exits.keys() or any(exits.values())):
         state.needs_final_run = True
+        state.lost_node_at_end = True
     elif not is_finished or (exits and not state.nodes):
         state.needs_final_run = False
     state.nodes = [node for node, code in exits.items() if code is None]
@@ -154,7 +158,7 @@ def stop(state: State, status: Any) -> int:
     if not status:
         return 0
     minutes = GRACE_MINUTES
-    if status["job"]["condition"] in ("stopping", "finished"):
+    if status["job"]["condition"] in ("stopping", "stopped", "finished"):
         minutes += float(ENV["MAX_STALL_MINUTES"])
     if state.updated_at - state.stopping_since > 60 * minutes:
         if state.nodes:
