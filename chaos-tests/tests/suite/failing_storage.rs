@@ -158,30 +158,21 @@ fn store_5_replacements_find_a_survivor_that_has_no_storage() {
 }
 
 #[test]
-fn stop_3_a_new_node_shares_a_slow_save() {
-    let flags = "--checkpoint.interval 1000 --elastic.preemption_notice file:notice-";
-    let mut job = Job::fake();
-    job.write("pace", "20000");
-    let mut leaver = job.command("a", "a", &format!("{flags}a"));
-    leaver.env(chaos_tests::fake::SAVE_MICROS, "600000000");
-    job.spawn("a", &mut leaver);
+fn stop_3_a_new_node_shares_a_save_that_is_stuck() {
+    let flags = "--training.steps 100000 --lr_scheduler.total_steps 100000 \
+                 --checkpoint.interval 100000 --elastic.preemption_notice file:notice-";
+    let mut job = Job::real();
+    job.start(&["a"], "a", &format!("{flags}a"));
     job.trains(&["a"]);
+    // Files take the names of the first save's staging folders, so its shard cannot be written.
+    let checkpoints = job.ledger();
+    for step in 1..5000 {
+        fs::write(checkpoints.stage(&dcp::folder::stage_name(0, 2, step)), "").expect("a file");
+    }
     job.write("notice-a", "600");
-    job.wait("the save", |job| job.history().of("sealed").nth(1).map(drop));
+    let step = job.wait("the save", |job| job.history().of("sealed").nth(1)?["restore"].as_u64());
     job.start(&["b"], "a", &format!("{flags}b"));
-    let wider = |job: &mut Job| {
-        let history = job.history();
-        let mut plans = history.of("planned");
-        plans.find(|plan| plan.to_string().contains("saving with more ranks")).map(drop)
-    };
-    job.wait("a wider mesh", wider);
-    job.wait("the shard of b", |job| {
-        let folders = fs::read_dir(job.path("outputs/checkpoint")).ok()?;
-        folders.flatten().any(|folder| folder.path().join("__1_0.distcp").exists()).then_some(())
-    });
-    job.kill("a");
-    job.exit(&["b"], 75);
-    assert!(job.checkpoints().pop() > Some(0), "{}", job.read("b.out"));
-    job.run(&["b"], &format!("{flags}b"), 0);
-    assert_eq!((job.history().redone(), &job.digest("b")), (0, &quiet().state));
+    assert_says(&job.exit(&["a", "b"], 75), "saving with more ranks");
+    assert_eq!(job.checkpoints().pop(), Some(step));
+    job.output(&format!("ckpt verify outputs/checkpoint/step-{step}"), 0);
 }

@@ -136,6 +136,8 @@ fn stop_3_pinned() {
     check(scenario, [731_179, 732_560, 734_942]);
     // The node that stays has handed its own shards to the only writer.
     check(scenario, [732_791]);
+    // No rank can write, and the layout has no place for the standby that can.
+    check(scenario, [921_605]);
     // OBS-3: two rollbacks in one incident, an era without a log, and two loads without a failure.
     check(scenario, [700_227, 842, 710_340]);
 }

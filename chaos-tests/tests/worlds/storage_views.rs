@@ -286,6 +286,8 @@ fn campaign_store_2_store_3_res_3_thousands_of_views_of_the_storage() {
 #[test]
 fn store_2_store_3_pinned() {
     check(scenario, [331, 445, 860, 1382, 4831, 4897, 6346, 6500, 25_637, 31_232, 38_929, 59_098]);
+    // The only writer stands by and leaves. Shards in another folder complete no save.
+    check(scenario, [920_261, 920_962]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.
@@ -423,7 +425,8 @@ fn store_3_the_steps_of_a_majority_without_storage_are_said_to_be_redone() {
     job.world.split(world::nodes([lone]), job.world.now() + 20 * SECOND);
     job.until(|job| job.world.state().unwrap().era.0 == 1);
     let restored = job.seal();
-    job.wait(20 * SECOND);
+    // The storage returns first. Otherwise the majority would join while it cannot write.
+    job.wait(12 * SECOND);
     majority.iter().for_each(|node| job.world.set_access(*node, Access::Works));
     let reached = job.applied;
     job.until(|job| job.mesh().len() == 4);

@@ -164,7 +164,7 @@ fn has_had_turn(state: &JobState, view: &View, standby: &Member) -> bool {
 /// A mesh of the `members` and the `newcomers`. If it has no room for all of them, the newcomers
 /// replace leavers whose shards the others hold too. If they cannot, further workers fill the mesh
 /// up to a size that has a place for them.
-fn with_newcomers(
+pub(super) fn with_newcomers(
     state: &JobState,
     view: &View,
     members: &[Member],

@@ -14,7 +14,7 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Plan, Purpose},
     planner::{
-        Limits, ending,
+        Limits, ending, evacuation,
         handover::{self, Save},
         idle, layout,
         mesh::{self, is_training},
@@ -150,7 +150,13 @@ pub(super) fn savers(state: &JobState, view: &View, usual: Vec<Member>) -> Vec<M
         return usual;
     }
     let wanted = mesh::wanted(state, view);
-    if has_writer(state, &wanted) && lose_nothing(state, view, &wanted) { wanted } else { usual }
+    if has_writer(state, &wanted) && lose_nothing(state, view, &wanted) {
+        return wanted;
+    }
+    // All writers stand by and leave. They take ranks, so that the others can hand over to them.
+    let ready = mesh::ready(state, view);
+    let nodes = writers.iter().map(|member| &member.worker.node).collect();
+    evacuation::with_newcomers(state, view, &usual, &ready, &nodes).unwrap_or(usual)
 }
 
 /// Whether the `savers` must first copy the shards of non-writers among them, or are doing so.
@@ -174,8 +180,11 @@ pub(super) fn have_saved(state: &JobState, view: &View, plan: &Plan) -> bool {
             shard.step == state.committed && shard.ranks as usize == plan.members.len()
         })
     };
+    // A node whose probes fail may have written into another folder.
+    let is_only_slow = |member: &Member| view.has_written_for(&member.worker.node, Duration::ZERO);
     let mut failing = plan.members.iter().filter(|member| !state.is_writer(&member.worker.node));
-    view.incomplete_save.is_none() && failing.all(has_written)
+    view.incomplete_save.is_none()
+        && failing.all(|member| is_only_slow(member) && has_written(member))
 }
 
 /// Whether each rank has either shown that it can write, or is known not to. Nodes that fail
