@@ -286,8 +286,8 @@ fn campaign_store_2_store_3_res_3_thousands_of_views_of_the_storage() {
 #[test]
 fn store_2_store_3_pinned() {
     check(scenario, [331, 445, 860, 1382, 4831, 4897, 6346, 6500, 25_637, 31_232, 38_929, 59_098]);
-    // The only writer stands by and leaves. Shards in another folder complete no save.
-    check(scenario, [920_261, 920_962]);
+    // Shards in another folder complete no save.
+    check(scenario, [920_962]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.

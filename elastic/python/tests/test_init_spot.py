@@ -56,7 +56,7 @@ def bucket(monkeypatch):
         ("aws", "aws --email me", "expected an address"),
         ("aws", "aws --nodes 1:2", "set --elastic.min_nodes"),
         ("2_28", "2_39", "AWS Lambda needs"),
-        ("0.3.0", "0.0.0", "of `make wheel`"),
+        ("0.3.0", "0.0.0", "that you installed"),
         ("aws", "aws --training.dataset_path /data", "would not exist on the nodes"),
         ("aws", "aws --job.dump_folder out", "remove --job.dump_folder"),
         ("aws", "aws --include missing", 'cannot copy --include "missing"'),

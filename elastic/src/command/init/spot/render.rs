@@ -46,7 +46,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     let wheel = wheel_path.file_name().unwrap_or_default().to_string_lossy();
     if !wheel_path.is_file() || !wheel.starts_with("elastic_train-") || !wheel.ends_with(".whl") {
         let path = wheel_path.display();
-        return Err(format!("--wheel {path}: expected the elastic_train-*.whl of `make wheel`"));
+        return Err(format!("--wheel {path}: expected the elastic_train-*.whl that you installed"));
     }
     let extra = if job.config.is_script() { "" } else { "[engine]" };
     let mut packages = vec![format!("../{wheel}{extra}")];
@@ -175,7 +175,7 @@ fn check_lambda_runs(wheel: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "--wheel {wheel}: AWS Lambda needs manylinux_2_{LAMBDA_GLIBC_MINOR}_x86_64 or older: run \
-         `make wheel` with micromamba or conda installed"
+        "--wheel {wheel}: AWS Lambda needs manylinux_2_{LAMBDA_GLIBC_MINOR}_x86_64 or older: build \
+         the wheel with micromamba or conda installed"
     ))
 }
