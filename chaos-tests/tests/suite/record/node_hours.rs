@@ -83,6 +83,10 @@ fn campaign_node_hours_outlast_the_quorum_and_all_nodes() {
         fleet.job.kill(&name);
     }
     grows_by(&mut fleet, 1);
+    // The record may lag by a minute, and that time would be lost with the last node.
+    fleet
+        .job
+        .wait("the record", |job| (node_seconds(&recorded_status(job))? >= total).then_some(()));
     fleet.job.kill(&fleet.members[0]);
     continue_on_a_new_node(&mut fleet, total);
 }
