@@ -132,7 +132,7 @@ fn store_2_a_node_with_its_own_disk_stands_by_once_two_nodes_can_write() {
 }
 
 #[test]
-fn store_5_a_replacement_finds_a_survivor_that_has_no_storage() {
+fn store_5_replacements_find_a_survivor_that_has_no_storage() {
     let flags = "--min-nodes 2 --checkpoint.interval 1000";
     let mut job = Job::fake();
     job.write("pace", "20000");
@@ -146,14 +146,14 @@ fn store_5_a_replacement_finds_a_survivor_that_has_no_storage() {
     });
     job.write(dcp::fault::FAILING, "");
     job.kill("a");
-    // It knows only the address of a.
-    job.start(&["c"], "a", flags);
-    job.trains(&["c"]);
+    // They know only the address of a.
+    job.start(&["c", "d"], "a", flags);
+    job.trains(&["c", "d"]);
     let first = job.steps("c")[0]["step"].as_u64();
     assert!(first > Some(1), "the job has started over:\n{}", job.read("c.out"));
     fs::remove_file(job.path(dcp::fault::FAILING)).expect("the fault's file");
     job.write("pace", "0");
-    job.exit(&["b", "c"], 0);
+    job.exit(&["b", "c", "d"], 0);
     assert_eq!(job.digest("c"), quiet().state);
 }
 

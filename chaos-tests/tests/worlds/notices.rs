@@ -138,6 +138,8 @@ fn stop_3_pinned() {
     check(scenario, [732_791]);
     // No rank can write, and the layout has no place for the standby that can.
     check(scenario, [921_605]);
+    // A lone survivor is still uploading when the next wave comes.
+    check(scenario, [930_037]);
     // OBS-3: two rollbacks in one incident, an era without a log, and two loads without a failure.
     check(scenario, [700_227, 842, 710_340]);
 }

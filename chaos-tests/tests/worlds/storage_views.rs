@@ -288,6 +288,10 @@ fn store_2_store_3_pinned() {
     check(scenario, [331, 445, 860, 1382, 4831, 4897, 6346, 6500, 25_637, 31_232, 38_929, 59_098]);
     // Shards in another folder complete no save.
     check(scenario, [920_962]);
+    // A node with another folder joins just before the only writer gets a notice.
+    check(scenario, [920_261]);
+    // The nodes that stay are too few to train, and one of them cannot write.
+    check(scenario, [930_410]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.
@@ -309,6 +313,19 @@ fn lose_quorum(job: &mut Script) -> Vec<usize> {
     let mut nodes = by_vote(&job.world);
     nodes.drain(..2).for_each(|node| job.world.vanish(node));
     nodes
+}
+
+#[test]
+fn store_5_replacements_wait_for_a_survivor_that_is_slow_to_enter_their_era() {
+    let settings = Settings { min_nodes: 2, max_nodes: 3, ..endless(2, Sharding::Replicated) };
+    let mut job = training(1, settings, None);
+    job.world.set_access(1, Access::Failing);
+    job.world.vanish(0);
+    job.world.add_node();
+    job.world.add_node();
+    job.until(|job| job.world.agent(1).is_none_or(|agent| agent.is_exiting()));
+    job.world.stop_agent(1, job.world.now() + 20 * SECOND);
+    assert_eq!(job.seal(), job.applied);
 }
 
 /// The requests that something waits for in a row: by how much it takes longer on a slower bucket.

@@ -185,7 +185,7 @@ pub(crate) enum PlannerDeadline {
     /// A member must answer a plan that lets it finish its step.
     SealAfterStep,
     /// The first plan of an era waits for the survivors that are still entering it.
-    Gather,
+    Gather { lacks_state: bool },
     /// A job with too few nodes saves. A crashed worker is often back sooner.
     SaveWhileIdle,
     /// A save before a departure runs alone. One that ends by then needs no handover beside it.
@@ -202,7 +202,8 @@ impl PlannerDeadline {
             Self::ShortWait => limits.lease * 7,
             Self::Grace => limits.suspect * 4,
             Self::SealAfterStep => limits.seal + limits.step,
-            Self::Gather => limits.seal * 2,
+            Self::Gather { lacks_state: false } => limits.seal * 2,
+            Self::Gather { lacks_state: true } => limits.seal * 2 + limits.step,
             Self::SaveWhileIdle => limits.seal * 4,
             Self::Wave => limits.seal.min(Duration::from_millis(1600)),
             Self::SaveAlone => limits.seal / 2,

@@ -130,10 +130,9 @@ impl Protocol {
         if plan.purpose == Purpose::Train || plan.stop != Stop::Now || plan.failure {
             return self.begin();
         }
-        let ranks = plan.members.len() as u32;
-        let is_sooner = self.upload.as_ref().is_none_or(|(save, _)| {
-            save.step == self.held.step && self.unwritten_percent * ranks > 100 * save.ranks
-        });
+        let upload = self.upload.as_ref();
+        let is_sooner =
+            upload.is_none_or(|(save, _)| save.step == self.held.step && self.saves_sooner(save));
         self.run(Operation::Agree(is_sooner));
     }
 

@@ -425,6 +425,11 @@ fn joiners(situation: &Situation) -> Option<Cause> {
     if joiners.is_empty() || !handover::hold_every_shard(state, view, plan, &next.ranks) {
         return None;
     }
+    // STORE-2: the leavers may be the only nodes that can save.
+    let is_unproven = |member: &Member| view.is_unproven_writer(&member.worker.node);
+    if !situation.leaving.is_empty() && next.ranks.iter().all(is_unproven) {
+        return None;
+    }
     if !settled(state, view, limits) {
         return Some(Cause::Settling);
     }

@@ -5,8 +5,8 @@
 //! backend. While that is being written, it hands over to the nodes that stay, and then shares the
 //! save with all other nodes that can write. The job uses what arrives first.
 //!
-//! **Once they hold every shard, nothing puts that at risk:** no resharding gives a part back to a
-//! node with a notice, or needs more device memory than there is.
+//! **Once they hold every shard, only `elastic stop` may put that at risk:** no other resharding gives
+//! a part back to a node with a notice, or needs more device memory than there is.
 
 use std::collections::BTreeSet;
 
@@ -56,13 +56,21 @@ pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
     staying_savers(state, view)
 }
 
-/// The mesh of the nodes that stay, if it can save alone.
+/// The mesh of the nodes that stay, if it can save alone. It has non-writers only if it needs their
+/// shards.
 fn staying_savers(state: &JobState, view: &View) -> Vec<Member> {
-    let heirs = mesh::wanted(state, view);
-    let can_save = writers::non_writers(state, &heirs).is_empty()
-        && handover::report_every_shard(state, view, &heirs)
-        && idle::has_room(state, view, &heirs);
-    if can_save { heirs } else { Vec::new() }
+    let mut meshes = vec![mesh::wanted(state, view)];
+    if !writers::non_writers(state, &meshes[0]).is_empty() {
+        let mut ready = staying(state, &mesh::ready(state, view));
+        ready.retain(|member| state.is_writer(&member.worker.node));
+        meshes.insert(0, mesh::best(state, view, ready, true));
+    }
+    let can_save = |ranks: &Vec<Member>| {
+        writers::has_writer(state, ranks)
+            && handover::report_every_shard(state, view, ranks)
+            && idle::has_room(state, view, ranks)
+    };
+    meshes.into_iter().find(can_save).unwrap_or_default()
 }
 
 /// What the next generation does for the leaving ranks of the sealed one, and with which ranks.
@@ -133,7 +141,7 @@ pub(super) fn next_move(
     helps.then_some((Move::WidenSave, ranks))
 }
 
-fn staying(state: &JobState, members: &[Member]) -> Vec<Member> {
+pub(super) fn staying(state: &JobState, members: &[Member]) -> Vec<Member> {
     members.iter().filter(|member| !is_leaving(state, &member.worker.node)).cloned().collect()
 }
 

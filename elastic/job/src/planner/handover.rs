@@ -11,7 +11,7 @@ use crate::{
     Generation, NodeId, Step,
     plan::{Member, Plan, Purpose, Restore, Shard, WorkerRef},
     planner::{
-        absence, checkpoints,
+        absence, checkpoints, evacuation,
         mesh::{can_save, is_leaving, is_training, savers},
         view::View,
     },
@@ -112,8 +112,7 @@ pub(super) fn is_outdated(state: &JobState, view: &View, plan: &Plan, wanted: &[
         // Notices come a moment apart, and one resharding serves them all.
         return !plan.breaks_mesh();
     }
-    let mut staying = wanted.to_vec();
-    staying.retain(|member| !is_leaving(state, &member.worker.node));
+    let staying = evacuation::staying(state, wanted);
     // The copies that are on their way will probably do, and until then the old ones do.
     let may_wait = !has_settled(state, view, plan) && report_every_shard(state, view, &staying);
     staying.len() < wanted.len() && !may_wait

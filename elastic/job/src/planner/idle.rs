@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Whether the survivors that started this era are still entering it. A plan without them would
-/// cost a second mesh change.
+/// cost a second mesh change, or their unsaved steps if a new node has begun the era (STORE-5).
 pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bool {
     let Some(origin) = &state.origin else { return false };
     let has_entered = |name| {
@@ -18,7 +18,9 @@ pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bo
         state.nodes.contains_key(name)
             && view.heard.get(name).is_some_and(|heard| !heard.workers().iter().any(rejoins))
     };
-    view.now.saturating_sub(view.leader_since) < PlannerDeadline::Gather.of(limits)
+    let lacks_state = state.chain.is_empty() && !origin.unsaved.is_zero();
+    let deadline = PlannerDeadline::Gather { lacks_state };
+    view.now.saturating_sub(view.leader_since) < deadline.of(limits)
         && !origin.members.iter().all(has_entered)
 }
 
