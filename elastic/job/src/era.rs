@@ -103,7 +103,9 @@ impl Survivor {
                     of.lineage == Some(seal) && of.position.step() > Some(job.saved_step())
                 });
             let redo = report.progress.map(|of| time_to_redo(job, of));
-            me.unsaved = me.unsaved.max(redo.unwrap_or_default());
+            // A rank that has only received its state knows no step time.
+            let least = Duration::from_secs((restored > job.saved_step()).into());
+            me.unsaved = me.unsaved.max(redo.unwrap_or_default()).max(least);
             // A new worker may have the name of one from the previous era, but then it has no state.
             let is_rank = if answer.is_some() {
                 is_rank(&name)

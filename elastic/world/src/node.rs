@@ -376,11 +376,12 @@ impl World {
         job: &JobState,
     ) -> Option<Begun> {
         let peer = (0..self.nodes.len()).find(|peer| address(*peer) == to && self.runs(*peer))?;
-        let next = self.nodes[peer].agent.as_ref()?.core.job();
+        let founding = self.nodes[peer].agent.as_ref()?.group.founding();
+        let next = JobState::restore(&founding.state).ok()?;
         let answers = self.links.pass(node, peer, self.now)
             && self.links.pass(peer, node, self.now)
             && next.era.0 == job.era.0 + 1
-            && next.chain.iter().any(|link| link.era < next.era)
+            && !next.chain.is_empty()
             && next.spec.config_digest == job.spec.config_digest;
         answers.then(|| Begun { era: next.era, address: to.to_string(), ca_pin: String::new() })
     }

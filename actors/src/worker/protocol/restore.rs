@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use job::{
     Step,
-    plan::{Purpose, Restore, Seal, Shard, Stop},
+    plan::{Plan, Purpose, Restore, Seal, Shard, Stop},
     unstable::FromWorker,
 };
 
-use super::{Operation, Protocol, io::Effect, save_timer::Kind};
+use super::{Operation, Protocol, SaveId, io::Effect, save_timer::Kind};
 
 impl Protocol {
     /// Ranks connect only now: one of them may have taken minutes to stop for the plan.
@@ -76,7 +76,8 @@ impl Protocol {
         let has_restored = self.held.lineage == Some((member.plan.era, member.plan.generation));
         match member.plan.purpose {
             Purpose::SaveAndStop if has_restored => {
-                if all && let Some((save, _)) = self.upload.take() {
+                if all && let Some(save) = self.replaceable_save() {
+                    self.upload = None;
                     self.effects.push(Effect::CancelWrite(save));
                 }
                 return self.begin();
@@ -126,14 +127,28 @@ impl Protocol {
     /// STOP-3: a wider mesh gives up the running save, if each rank has more left to write of it than
     /// of the new one. The ranks decide together, or the job would have to wait for both.
     pub(super) fn on_transferred(&mut self) {
-        let Some(plan) = self.member.as_ref().map(|member| &member.plan) else { return };
-        if plan.purpose == Purpose::Train || plan.stop != Stop::Now || plan.failure {
+        let Some(member) = &self.member else { return };
+        let widens = widens_save(&member.plan);
+        if member.plan.purpose == Purpose::Train || !(widens || member.leavers.is_empty()) {
             return self.begin();
         }
-        let upload = self.upload.as_ref();
-        let is_sooner =
-            upload.is_none_or(|(save, _)| save.step == self.held.step && self.saves_sooner(save));
+        let ranks = member.plan.members.len() as u32;
+        let is_sooner = match self.replaceable_save() {
+            Some(save) => self.unwritten_percent * ranks > 100 * save.ranks,
+            None => self.upload.is_none() || !widens,
+        };
         self.run(Operation::Agree(is_sooner));
+    }
+
+    /// The running save, if this generation widens it, or if survivors began it at an earlier step.
+    fn replaceable_save(&self) -> Option<SaveId> {
+        let (save, plan) = self.upload.as_ref()?;
+        let is_replaceable = if save.step == self.held.step {
+            widens_save(&self.member.as_ref()?.plan)
+        } else {
+            plan.purpose == Purpose::SaveAndStop
+        };
+        is_replaceable.then_some(*save)
     }
 
     fn begin(&mut self) {
@@ -155,4 +170,9 @@ impl Protocol {
     fn source(&self) -> Option<Arc<Restore>> {
         self.member.as_ref()?.restore.clone()
     }
+}
+
+/// Whether the leader has planned this save to take the place of a running one of the same step.
+fn widens_save(plan: &Plan) -> bool {
+    plan.stop == Stop::Now && !plan.failure
 }

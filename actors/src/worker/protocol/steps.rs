@@ -112,26 +112,15 @@ impl Protocol {
 
     /// STOP-3: a save is repeated without a rank that has died or cannot write. The first attempt
     /// would only hold it up. Ranks that merely make room for a handover still write their shards.
-    ///
-    /// The slow save of a few survivors also gives way to a newer step that a wider mesh saves sooner.
     fn cancel_replaced_save(&mut self) {
         let Some(member) = &self.member else { return };
-        let Some((save, plan)) = &self.upload else { return };
-        let old = BTreeSet::from_iter(&plan.members);
-        let new = BTreeSet::from_iter(&member.plan.members);
-        let makes_room = !member.leavers.is_empty() && !new.is_subset(&old);
-        let has_lost_rank = !old.is_subset(&new) && !makes_room;
-        let is_overtaken =
-            save.step < self.held.step && member.leavers.is_empty() && self.saves_sooner(save);
-        if plan.purpose == Purpose::SaveAndStop && (has_lost_rank || is_overtaken) {
-            self.effects.extend(self.upload.take().map(|(save, _)| Effect::CancelWrite(save)));
-        }
-    }
-
-    /// Whether this rank's shard of a new save is smaller than what is left of the `running` one.
-    pub(super) fn saves_sooner(&self, running: &SaveId) -> bool {
-        let ranks = self.member.as_ref().map_or(0, |member| member.plan.members.len() as u32);
-        self.unwritten_percent * ranks > 100 * running.ranks
+        let replaced = self.upload.take_if(|(_, plan)| {
+            let old = BTreeSet::from_iter(&plan.members);
+            let new = BTreeSet::from_iter(&member.plan.members);
+            let makes_room = !member.leavers.is_empty() && !new.is_subset(&old);
+            plan.purpose == Purpose::SaveAndStop && !old.is_subset(&new) && !makes_room
+        });
+        self.effects.extend(replaced.map(|(save, _)| Effect::CancelWrite(save)));
     }
 
     /// STORE-4: the write of a rank that cannot write may never end. Training does not wait for it,

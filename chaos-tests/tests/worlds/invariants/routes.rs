@@ -93,12 +93,17 @@ fn handover_time(
     layout: &[Shard],
     keepers: &[&Worker],
 ) -> Option<Micros> {
+    // During a transfer, a simulated rank briefly holds more copies than it has room for.
+    let copies = limits.volume.copies(layout.len() as u32);
+    if keepers.len() * (1 + copies as usize) < layout.len() {
+        return None;
+    }
     let held = Vec::from_iter(keepers.iter().map(|worker| trained.shards(worker)));
     if layout.iter().all(|shard| held.iter().any(|shards| shards.contains(shard))) {
         return Some(0);
     }
     // A rank's own shard is on its device. Of its copies, it keeps only those that are needed.
-    let mut room = vec![limits.volume.copies(layout.len() as u32); keepers.len()];
+    let mut room = vec![copies; keepers.len()];
     let mut missing = 0;
     for shard in layout.iter().filter(|shard| held.iter().all(|of| of.first() != Some(shard))) {
         match (0..keepers.len()).find(|keeper| room[*keeper] > 0 && held[*keeper].contains(shard)) {

@@ -21,7 +21,7 @@ pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bo
     let lacks_state = state.chain.is_empty() && !origin.unsaved.is_zero();
     let deadline = PlannerDeadline::Gather { lacks_state };
     view.now.saturating_sub(view.leader_since) < deadline.of(limits)
-        && !origin.members.iter().all(has_entered)
+        && !origin.members.difference(&view.absences.declared).all(has_entered)
 }
 
 /// Whether a job with too few nodes saves now. It does not if the state

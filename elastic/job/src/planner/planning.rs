@@ -171,7 +171,9 @@ fn new_plan(
 fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
     if let Some((action, ranks)) = evacuation::next_move(state, view, limits) {
         let enough = !ranks.is_empty();
-        let trains = action == Move::KeepOldShards && can_train(state, view, &ranks);
+        let trains = action == Move::KeepOldShards
+            && can_train(state, view, &ranks)
+            && (state.non_writers().is_empty() || writers::has_memory(state, view, &ranks));
         let purpose = if trains { Purpose::Train } else { Purpose::SaveAndStop };
         return NextMesh { evacuation: Some(action), ..NextMesh::new(purpose, ranks, enough) };
     }
