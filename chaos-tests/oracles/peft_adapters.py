@@ -1,13 +1,14 @@
 """Compares LoRA with PEFT, on small random models of every family.
 
-Usage: peft_adapters.py ELASTIC SCRATCH_FOLDER FIRST_SEED END_SEED [tied]
+Usage: peft_adapters.py ELASTIC SCRATCH_FOLDER FIRST_SEED END_SEED [tied|resized]
 
 For each seed, PEFT writes an adapter with random settings, elastic merges it, and the result must
 give the logits of the adapter as it was trained. If PEFT gives others after loading it again, a
 warning must say so. Then a line `targets JSON` says which weights PEFT adapts for random
 `target_modules`, for the caller to compare.
 
-With `tied`, the head is the embedding, and the adapters change at least one of the two.
+With `tied`, the head is the embedding, and the adapters change at least one of the two. With
+`resized`, the vocabulary changes its size, and `modules_to_save` has the embedding or the head.
 """
 
 import json
@@ -63,6 +64,7 @@ MODELS: list[Config] = [
 # Their embeddings differ in name, place and scale.
 TIED_MODELS = [MODELS[2], MODELS[0], MODELS[2], DENSE | {"model_type": "llama"}]
 IS_TIED = sys.argv[5:] == ["tied"]
+IS_RESIZED = sys.argv[5:] == ["resized"]
 USUAL = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
 
 
@@ -166,6 +168,11 @@ def write_adapter(folder: Path, draw: random.Random) -> tuple[dict[str, Any], An
     """Writes a trained adapter. Raises where PEFT refuses the settings."""
     model = load(folder / "model")
     settings = (draw_tied_settings if IS_TIED else draw_settings)(model, draw)
+    if IS_RESIZED:
+        embedding = "wte" if model.config.model_type == "gpt2" else "embed_tokens"
+        settings["modules_to_save"] = draw.sample([embedding, "lm_head"], draw.choice([1, 2, 2]))
+        rows = model.get_input_embeddings().num_embeddings + draw.choice([3, 8, -5])
+        model.resize_token_embeddings(rows)
     config = peft.LoraConfig(task_type="CAUSAL_LM", **settings)
     tuned = peft.get_peft_model(model, config)
     for parameter in tuned.parameters():
@@ -198,13 +205,18 @@ def write_earlier_adapter(folder: Path, draw: random.Random) -> tuple[dict[str, 
     return settings | {"earlier": True}, load_adapter(folder)
 
 
-def load_adapter(folder: Path) -> Any:
-    return peft.PeftModel.from_pretrained(load(folder / "model"), folder / "adapter")
+def load_adapter(folder: Path, rows: int | None = None) -> Any:
+    model = load(folder / "model")
+    if IS_RESIZED:
+        model.resize_token_embeddings(rows)
+    return peft.PeftModel.from_pretrained(model, folder / "adapter")
 
 
 def logits(model: Any) -> torch.Tensor:
     with torch.no_grad():
-        found: torch.Tensor = model.eval()(input_ids=IDS, use_cache=False).logits
+        last = model.config.get_text_config().vocab_size - 1
+        ids = torch.cat([IDS, last - IDS[:, :4]], dim=1) if IS_RESIZED else IDS
+        found: torch.Tensor = model.eval()(input_ids=ids, use_cache=False).logits
     return found
 
 
@@ -214,7 +226,7 @@ def compare_merge(folder: Path, draw: random.Random, kind: str) -> str:
     for _ in range(50):
         try:
             settings, tuned = (write_earlier_adapter if is_earlier else write_adapter)(folder, draw)
-            reloaded = logits(load_adapter(folder))
+            reloaded = logits(load_adapter(folder, tuned.config.get_text_config().vocab_size))
             theirs = logits(tuned)
             break
         except (ValueError, TypeError, RuntimeError, AttributeError, KeyError) as error:
@@ -229,7 +241,12 @@ def compare_merge(folder: Path, draw: random.Random, kind: str) -> str:
         return f"refused {settings}"
     assert done.returncode == 0, (settings, done.stderr)
     limit = TOLERANCE * max(1, float(theirs.abs().max()))
-    gap = float((logits(families.load(folder / "merged")) - theirs).abs().max())
+    ours = logits(families.load(folder / "merged"))
+    if "PEFT has not saved their rows" in done.stderr:
+        assert not torch.equal(reloaded, theirs), (settings, done.stderr)
+        # Only the positions before the new tokens can be reproduced.
+        ours, theirs, reloaded = (it[:, : IDS.shape[1]] for it in (ours, theirs, reloaded))
+    gap = float((ours - theirs).abs().max())
     assert gap < limit, (settings, gap)
     is_lost = float((reloaded - theirs).abs().max()) >= limit
     assert is_lost == ("PEFT leaves it out" in done.stderr), (settings, is_lost, done.stderr)

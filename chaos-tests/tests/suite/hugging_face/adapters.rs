@@ -74,7 +74,8 @@ fn check_targets(case: &Targets) {
     }
 }
 
-/// With `kind = "tied"`, all adapters change a tied head or its embedding.
+/// With `kind = "tied"`, all adapters change a tied head or its embedding. With `"resized"`, they
+/// change the size of the vocabulary.
 fn compare(seeds: Range<u64>, kind: &str) {
     let scratch = tempfile::tempdir().expect("a folder");
     let first = seeds.start.to_string();
@@ -98,6 +99,8 @@ fn adapters_and_their_targets_mean_what_they_mean_in_peft() {
     // the first of these, and does not tie the copy of the second.
     compare(14..15, "tied");
     compare(176..177, "tied");
+    // The second adapter has only the head of a vocabulary that has shrunk.
+    compare(9..11, "resized");
 }
 
 #[test]

@@ -8,8 +8,11 @@ use dcp::{
     convert::{Error, Source, Tensor, WeightFiles, experts},
 };
 
-use super::keys::{self, Part};
-use crate::merged::HF_VOCABULARY;
+use super::{
+    is_vocabulary,
+    keys::{self, Part},
+};
+use crate::{left_out, merged::HF_VOCABULARY};
 
 /// What the output head is, unless the adapter has saved one.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,7 +37,17 @@ impl Saved {
             (name, Part::Whole) => Some((keys::unwrapped(name), stored.clone())),
             _ => None,
         };
-        let tensors = file.tensors().into_iter().filter_map(entry).collect();
+        let all = BTreeMap::from_iter(file.tensors().into_iter().filter_map(entry));
+        // Beside the trained weight of a resized module in `modules_to_save`, PEFT saves both
+        // parts of its wrapper: that weight again, and the untrained one.
+        let is_extra = |name: &str| {
+            [".modules_to_save.", ".original_module."].iter().any(|part| {
+                name.split_once(part)
+                    .is_some_and(|(module, _)| all.contains_key(&format!("{module}.weight")))
+            })
+        };
+        let mut tensors = all.clone();
+        tensors.retain(|name, _| !is_extra(name));
         Self { file, tensors }
     }
 }
@@ -56,6 +69,8 @@ pub(super) struct Replaced {
     sources: [Box<dyn Source>; 2],
     /// For each tensor: the stored one that it is, and the index of its source.
     tensors: BTreeMap<String, (Tensor, usize)>,
+    /// The rows of the saved embedding or head.
+    vocab_size: Option<u64>,
 }
 
 impl Replaced {
@@ -97,13 +112,33 @@ impl Replaced {
             Head::Embedding => embedding(&tensors),
         });
         tensors.extend(new_head.map(|found| (head_name.to_owned(), found)));
-        Ok(Box::new(Self { sources: [base, Box::new(saved)], tensors }))
+        let matrices = saved.tensors().into_iter().filter(|it| is_vocabulary(&it.fqn));
+        let vocab_size = matrices.filter_map(|it| it.shape.first().copied()).max();
+        for (name, (stored, _)) in tensors.iter().filter(|(name, _)| is_vocabulary(name)) {
+            if stored.shape.first().copied() < vocab_size {
+                left_out::say_once(format!(
+                    "warning: the adapter has new tokens, but PEFT has not saved their rows of \
+                     {name}, so they get the mean of the others: to keep them, list both the \
+                     embedding and the head in modules_to_save"
+                ));
+            }
+        }
+        Ok(Box::new(Self { sources: [base, Box::new(saved)], tensors, vocab_size }))
     }
 }
 
 impl Source for Replaced {
     fn tensors(&self) -> Vec<Tensor> {
-        self.tensors.iter().map(|(name, (stored, _))| renamed(stored, name)).collect()
+        let all = self.tensors.iter().map(|(name, (stored, _))| renamed(stored, name));
+        let mut all = Vec::from_iter(all);
+        // If the vocabulary has shrunk, PEFT may have saved only one of its two matrices.
+        let limit = self.vocab_size.unwrap_or(u64::MAX);
+        for tensor in all.iter_mut().filter(|it| is_vocabulary(&it.fqn)) {
+            if let Some(rows) = tensor.shape.first_mut() {
+                *rows = limit.min(*rows);
+            }
+        }
+        all
     }
 
     fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
