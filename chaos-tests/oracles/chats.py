@@ -4,7 +4,8 @@ chats.py ELASTIC FIRST..END [MODEL ...]
 
 The templates are those of the installed TRL, or of the named models on the hub. The seeds take them
 in turn. A chat must be one example with transformers' tokens. Only if the template rewrites earlier
-turns may it be several, and then a note must say so. It works in the current folder.
+turns may it be several, and then a note must say so. Each answer must end with a stop token in the
+loss. It works in the current folder.
 """
 
 import json
@@ -30,11 +31,12 @@ FIRST = [
     "phi3",
     "phi4_mini",
     "olmo3_instruct",
-    "olmo3_think",
+    "glm5",
     "llama3_1_v2",
     "gptoss",
     "qwen3",
     "gemma4_v6",
+    "olmo3_think",
     "gemma3",
     "llama3_1",
     "deepseekv3",
@@ -49,6 +51,7 @@ ENDINGS = {
     "llama3_1_v2": ("<|start_header_id|>assistant<|end_header_id|>\n\n", ""),
 }
 SPECIAL = re.compile(r"<[|｜][^<>\s'\"]+>|<[a-z_]+\|>|<(?:start|end)_of_turn>|\[/?[A-Z_]+\]")
+STOP = re.compile(rf"({SPECIAL.pattern}|</assistant>|<end_of_utterance>)\s*$")
 OTHER_ROLES = ["developer", "environment", "ipython", "latest_reminder"]
 SPLIT_NOTE = re.compile(r"the chat template rewrites earlier turns in (\d+) record")
 
@@ -142,6 +145,13 @@ def texts(oracle: Oracle, messages: list[Record], name: str) -> list[Text]:
     return found
 
 
+def with_next_markers(full: str, spans: list[tuple[int | None, int]]) -> Text:
+    """GLM stops at the next role's marker, which TRL's training templates add to each answer."""
+    if spans[-1][1] == len(full):
+        full += "<|observation|>" if full.rstrip().endswith("</tool_call>") else "<|user|>"
+    return full, [(start, full.index("|>", end) + 2) for start, end in spans]
+
+
 def expected_examples(
     oracle: Oracle, messages: list[Record], name: str
 ) -> list[tuple[list[int], list[int | None]]]:
@@ -151,6 +161,8 @@ def expected_examples(
         return [(whole["input_ids"], whole["assistant_masks"])]
     examples = []
     for full, spans in texts(oracle, messages, name):
+        if name.startswith("glm"):
+            full, spans = with_next_markers(full, spans)
         bits: list[int | None] = [0] * len(full)
         for start, end in spans:
             if start is None:
@@ -222,8 +234,11 @@ def check(elastic: str, seed: int, name: str, source: str) -> Counter[str]:
         found[same[0]] -= 1
         bits = zip(mask[1:], same[0][1][1:], strict=True)
         is_right = all(bit in (None, own) for bit, own in bits)
+        trained = re.findall("«(.*?)»", shown(tokenizer, *same[0]), re.S)
+        assert all(STOP.search(answer) for answer in trained), f"no stop token ends {trained}"
         assert is_right, f"\n  found  {shown(tokenizer, *same[0])!r}\n  wanted {wanted!r}"
     notes = next(Path("cache").glob("**/records.txt")).read_text()
+    assert "stop token" not in notes, notes
     noted = sum(map(int, SPLIT_NOTE.findall(notes)))
     assert noted == counts["split"], f"{counts['split']} chats are split, but the notes are {notes}"
     return counts

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-use chaos_tests::harness::{Fault, Random, Run, Setup};
+use chaos_tests::harness::{Fault, Random, Run, Setup, elastic};
 
 use crate::{LIMIT, SHORT_STEP_TIMEOUT, brief, quiet_real};
 
@@ -79,4 +79,9 @@ fn campaign_data_1_the_death_of_everything_skips_and_repeats_no_sample() {
     assert!(history.tiers().contains(&"checkpoint"), "three nodes read what four wrote");
     assert!(history.redone() >= 1, "steps after the checkpoint were lost and redone");
     assert_eq!(&digests, expected);
+}
+
+#[test]
+fn each_text_of_a_record_is_trained_on_or_named() {
+    crate::hugging_face::python("columns.py", &[&elastic(), "0..53".as_ref()]);
 }

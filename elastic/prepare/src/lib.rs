@@ -188,6 +188,10 @@ fn summary(out: &Path, dataset: &Dataset) -> String {
     )
 }
 
+/// Begins a text that [`note`] prints as a warning.
+const WARNING: &str = "warning: ";
+
 fn note(text: &str) {
-    console::err(&format!("elastic: note: {}", examples::escaped(text)));
+    let level = if text.starts_with(WARNING) { "" } else { "note: " };
+    console::err(&format!("elastic: {level}{}", examples::escaped(text)));
 }

@@ -23,13 +23,17 @@ pub enum Reader {
     /// keeps the spaces after the delimiters of a table. From here on, text is read as by
     /// [`Self::Second`].
     Third = 3,
+    /// It trains no stop token that the template leaves out of an answer, and reads the prompt of
+    /// a preference pair as a conversation.
+    Fourth = 4,
     /// That of new jobs.
-    Current = 4,
+    Current = 5,
 }
 
 impl Reader {
     /// The newest first.
-    pub const ALL: [Self; 4] = [Self::Current, Self::Third, Self::Second, Self::Legacy];
+    pub const ALL: [Self; 5] =
+        [Self::Current, Self::Fourth, Self::Third, Self::Second, Self::Legacy];
 
     /// The one that `training.dataset_reader` asks for.
     #[must_use]

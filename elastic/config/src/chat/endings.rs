@@ -44,6 +44,24 @@ impl Prompter<'_> {
         Some(Endings { earlier: earlier.into(), last })
     }
 
+    /// The tokens that end an answer if the template prints nothing after it, as GLM's does. The
+    /// first is the token that begins a user's message, or else EOS. The last begins a tool's result.
+    pub fn implied_stops(&self) -> Option<Vec<u32>> {
+        if !self.last_ending()?.trim().is_empty() {
+            return None;
+        }
+        let marker = |role| {
+            let text = self.probe(&[message("assistant", ANSWER), message(role, QUESTION)])?;
+            let gap = text.rsplit_once(ANSWER)?.1.trim_start();
+            let id = self.tokenizer.control_token(gap.split(QUESTION).next()?)?;
+            gap.starts_with(&self.tokenizer.token(id)?).then_some(id)
+        };
+        let mut stops = Vec::from_iter(marker("user").or(self.tokenizer.eos()));
+        stops.extend(marker("tool").or_else(|| marker("observation")));
+        stops.dedup();
+        Some(stops)
+    }
+
     /// What follows an answer at the end of the conversation.
     pub(super) fn last_ending(&self) -> Option<String> {
         let text = self.probe(&[message("assistant", ANSWER)])?;

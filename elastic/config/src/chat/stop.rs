@@ -60,6 +60,9 @@ impl Prompter<'_> {
         if self.template.is_none() {
             return Stop::eos(self.tokenizer);
         }
+        if let Some(tokens) = self.implied_stops() {
+            return Stop { tokens, text: None };
+        }
         let ending = self.last_ending().unwrap_or_default();
         let end = ending.trim();
         let Some(last) = self.tokenizer.control_token(end) else {
@@ -212,6 +215,7 @@ mod tests {
         for (end, ids, token) in [
             ("<end>\n", json!([1, 3]), "<end>"),
             ("</a><end>", json!([1, 3]), "<end>"),
+            ("{{ '<end>' if not loop.last }}", json!([1, 3]), "<end>"),
             (" </a>", json!([1, 2]), "</a>"),
             ("<end>{{ eos_token }}", json!([1, 3]), "</s>"),
             ("{{ eos_token if loop.last else '<end>' }}", json!([1, 3]), "</s>"),

@@ -1,9 +1,9 @@
 //! The names of a record's fields, and `sft.columns`, which gives them others.
 
-use crate::{Error, records::is_named};
+use crate::{Error, Reader, records::is_named};
 
 /// The fields of a record.
-const FIELDS: [&str; 24] = [
+const FIELDS: [&str; 25] = [
     "instruction",
     "prompt",
     "input",
@@ -28,7 +28,13 @@ const FIELDS: [&str; 24] = [
     "attention_mask",
     "completion_mask",
     "assistant_masks",
+    "loss_mask",
 ];
+
+/// The sides of a preference pair in TRL, Axolotl, LLaMA-Factory and OpenAI's format.
+pub(super) const CHOSEN: &str = "chosen chosen_response chosen_messages preferred_output";
+pub(super) const REJECTED: &str =
+    "rejected rejected_response rejected_messages non_preferred_output";
 
 /// The keys and roles of messages that may have other names, like LLaMA-Factory's `tags`.
 const TAGS: [&str; 6] = ["role", "content", "user", "assistant", "tool", "function_call"];
@@ -69,13 +75,27 @@ impl Columns {
         self.mapped(field).or_else(|| (!is_taken()).then_some(field)).filter(|it| !it.is_empty())
     }
 
+    /// Advice to set `sft.columns` to its present value with these `changes`.
+    pub(super) fn advice(&self, changes: &[(&str, &str)]) -> String {
+        let present = self.0.iter().map(|(field, column)| (*field, column.as_str()));
+        let kept = present.filter(|old| changes.iter().all(|new| new.0 != old.0 && new.1 != old.1));
+        let pairs = kept.chain(changes.iter().copied());
+        let pairs = pairs.map(|(field, column)| format!("{field}={:.60}", column.trim()));
+        format!("set sft.columns to {:?}", Vec::from_iter(pairs).join(","))
+    }
+
     /// The columns that `sft.columns` names.
     pub(super) fn named(&self) -> Vec<&str> {
         FIELDS.iter().filter_map(|field| self.mapped(field)).filter(|it| !it.is_empty()).collect()
     }
 
     /// Every column that is read.
-    pub(super) fn all(&self) -> Vec<&str> {
-        FIELDS.into_iter().filter_map(|field| self.of(field)).collect()
+    pub(super) fn all(&self, reader: Reader) -> Vec<&str> {
+        let mut all = Vec::from_iter(FIELDS.into_iter().filter_map(|field| self.of(field)));
+        if reader > Reader::Fourth {
+            // A table may have nothing but preference pairs.
+            all.extend(CHOSEN.split(' '));
+        }
+        all
     }
 }

@@ -9,6 +9,7 @@ use super::{
     notes::{Remark, Remarks},
     record::{Conversation, Example},
     render::{Chat, prefix},
+    stops::Stops,
 };
 use crate::{Reader, records::UNSUPPORTED};
 
@@ -32,6 +33,7 @@ pub(super) struct Encoder<'a> {
     pub(super) tokenizer: &'a Tokenizer,
     pub(super) prompter: &'a Prompter<'a>,
     pub(super) endings: Option<Endings>,
+    pub(super) stops: Stops<'a>,
     pub(super) reader: Reader,
     /// The token before a plain text.
     pub(super) prefix: Option<u32>,
@@ -98,11 +100,24 @@ impl Encoder<'_> {
         let whole = self.head(&chat.whole.text)?;
         let end = whole.get(self.max_len).map_or(usize::MAX, |(_, bytes)| bytes.end);
         let mut sequences = Vec::new();
-        let is_cut = chat.texts(end, remarks, &mut |text, responses| {
+        let mut stop_remark = None;
+        let is_cut = chat.texts(end, remarks, &mut |text, responses, awaits_tool| {
+            let closed = self.stops.close(text, responses, awaits_tool);
+            let (text, responses) = match self.reader > Reader::Fourth {
+                true => (closed.text.as_str(), closed.responses.as_slice()),
+                false => (text, responses),
+            };
+            if responses != closed.responses {
+                stop_remark = Some(Remark::WithoutStop("set training.dataset_reader to 5"));
+            } else if closed.lacks_stop {
+                let advice = "set sft.chat_template to a template that ends each answer with one";
+                stop_remark = Some(Remark::WithoutStop(advice));
+            }
             let other = (text != chat.whole.text).then(|| self.head(text)).transpose()?;
             sequences.push(marked(other.as_ref().unwrap_or(&whole), responses));
             Ok(())
         })?;
+        remarks.extend(stop_remark);
         if sequences.len() > 1 {
             let is_by_reader = endings.is_none() && self.endings.is_some();
             remarks.insert(if is_by_reader { Remark::SplitByReader } else { Remark::Split });

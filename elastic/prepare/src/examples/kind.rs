@@ -53,7 +53,7 @@ impl Kind {
         let progress = AtomicU64::new(0);
         let scratch = std::env::temp_dir();
         let mut stored = Stored::open(input, &progress)?;
-        let fields = forms.columns.all();
+        let fields = forms.columns.all(forms.reader);
         let first = fields.first().copied().unwrap_or_default();
         let (format, content) = format::detect(stored.content(&scratch)?, input.format, first)?;
         let Format::Records(table) = format else { return Ok(None) };

@@ -12,9 +12,11 @@ mod pack;
 mod record;
 mod render;
 mod show;
+mod stops;
 #[cfg(test)]
 mod tests;
 mod turn;
+mod unread;
 
 use std::{
     collections::BTreeSet,
@@ -47,6 +49,7 @@ use self::{
     notes::{Notes, Remark, Remarks},
     pack::{Layout, Packing, Spool},
     record::Forms,
+    stops::Stops,
 };
 pub use self::{batch::Counts, show::show};
 pub(super) use self::{kind::Kind, show::escaped};
@@ -124,7 +127,7 @@ pub fn prepared(
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
-            "{setting} needs training.dataset_reader = 4, but this job has 1: set that key, and \
+            "{setting} needs training.dataset_reader = 5, but this job has 1: set that key, and \
              add --job.reconfigure or --fresh"
         )));
     }
@@ -182,6 +185,7 @@ pub fn prepared(
                 tokenizer,
                 prompter,
                 endings: prompter.endings(),
+                stops: Stops::new(prompter, tokenizer),
                 reader,
                 prefix: verbatim::prefix(tokenizer),
                 max_len,
@@ -262,7 +266,8 @@ impl Builder<'_> {
     /// Reads a file, and holds out this `fraction` of it.
     fn read(&mut self, input: &Input, fraction: f64) -> Result<Source, Error> {
         let (progress, scratch) = (AtomicU64::new(0), self.staging.path().to_owned());
-        let (mut stored, fields) = (Stored::open(input, &progress)?, self.forms.columns.all());
+        let mut stored = Stored::open(input, &progress)?;
+        let fields = self.forms.columns.all(self.forms.reader);
         let first = fields.first().copied().unwrap_or_default();
         let (format, content) = format::detect(stored.content(&scratch)?, input.format, first)?;
         let Format::Records(table) = format else {

@@ -7,7 +7,7 @@ use std::{
 
 use common::print::counted;
 
-use crate::records::Place;
+use crate::{WARNING, records::Place};
 
 /// Ignored fields that are named.
 const MAX_FIELDS: usize = 40;
@@ -31,6 +31,22 @@ pub(super) enum Remark {
     OtherRole(String),
     /// A prompt and a completion are joined as they are.
     Unformatted,
+    /// No stop token after an answer is in the loss, and what to do about that.
+    WithoutStop(&'static str),
+    /// The record is a preference pair, and how to train on its better side if that is not read.
+    Preference(Option<String>),
+    /// This field is 0, which may or may not mark a bad response.
+    ZeroLabel(&'static str),
+    WithoutPrompt,
+    /// A prompt or response is text that looks like messages.
+    MessagesAsText,
+    /// The example lacks the text of a field.
+    Unread {
+        field: String,
+        advice: String,
+    },
+    /// This field has images, audio or video.
+    Media(String),
     /// This field has no effect.
     Ignored(String),
 }
@@ -53,6 +69,8 @@ impl Notes {
             match remark {
                 Remark::Ignored(_) if self.ignored.len() > MAX_FIELDS => {}
                 Remark::Ignored(name) => _ = self.ignored.insert(name),
+                Remark::Unread { .. } | Remark::Media(_)
+                    if self.remarks.len() > MAX_FIELDS && !self.remarks.contains_key(&remark) => {}
                 remark => {
                     let first = || (0, format!("{place} of {}", path.display()));
                     self.remarks.entry(remark).or_insert_with(first).0 += 1;
@@ -87,7 +105,7 @@ impl Notes {
                 Remark::Rejected(field) => format!("skipped {records} whose {field:?} is false"),
                 Remark::Truncated => format!("truncated {records} to training.seq_len = {seq_len}"),
                 Remark::Dropped(part) => {
-                    format!("the chat template leaves out {part} in {records}")
+                    format!("{WARNING}the chat template leaves out {part} in {records}")
                 }
                 Remark::Split => format!(
                     "the chat template rewrites earlier turns in {records}, so each becomes \
@@ -105,6 +123,35 @@ impl Notes {
                 Remark::Unformatted => format!(
                     "\"prompt\" and \"completion\" are joined as they are in {records}, as in TRL: \
                      prompt the model without a template, or set sft.prompt_style to chat"
+                ),
+                Remark::WithoutStop(advice) => format!(
+                    "{WARNING}an answer has no stop token in the loss in {records}, so the model \
+                     may not learn to stop: {advice}"
+                ),
+                Remark::Preference(None) => format!(
+                    "{WARNING}found preference pairs in {records}: their rejected side is not used"
+                ),
+                Remark::Preference(Some(advice)) => format!(
+                    "{WARNING}found preference pairs in {records}, whose better side is not \
+                     trained on: to train on it, {advice}"
+                ),
+                Remark::ZeroLabel(field) => format!(
+                    "{WARNING}training on {records} whose {field:?} is 0: if this is preference \
+                     data, write false to skip a bad answer, and otherwise add \"{field}=\" to \
+                     sft.columns"
+                ),
+                Remark::Unread { field, advice } => format!(
+                    "{WARNING}the text of \"{field:.60}\" is in neither the prompt nor the answer \
+                     in {records}: {advice}"
+                ),
+                Remark::WithoutPrompt => format!("{WARNING}the prompt is empty in {records}"),
+                Remark::MessagesAsText => format!(
+                    "{WARNING}what looks like messages is trained on as text in {records}: to have \
+                     them read as messages, write the prompt and the answer as valid JSON lists"
+                ),
+                Remark::Media(field) => format!(
+                    "{WARNING}\"{field:.60}\" has images or other media in {records}, but only text \
+                     is trained on: remove the records whose answers depend on them"
                 ),
                 Remark::Ignored(_) => return None,
             };

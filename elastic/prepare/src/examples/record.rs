@@ -1,6 +1,8 @@
 //! Recognizes the example in a record, in the forms of Alpaca, LLaMA-Factory, OpenAI, ShareGPT and
 //! TRL. Each field is either used or reported.
 
+mod report;
+
 use config::{
     chat::{Instruction, Prompter},
     schema::PromptStyle,
@@ -8,14 +10,11 @@ use config::{
 use minijinja::{Value, value::ValueKind};
 
 use super::{
-    columns::Columns,
+    columns::{CHOSEN, Columns, REJECTED},
     notes::{Remark, Remarks},
     turn::{Turn, decoded, entries, field, items, wrapped},
 };
-use crate::{
-    Reader,
-    records::{is_named, position},
-};
+use crate::{Reader, records::position};
 
 pub(super) enum Example {
     /// Nothing to train on.
@@ -57,9 +56,7 @@ impl Forms<'_> {
         let mut record = Record { forms: self, names, values, used: Vec::new() };
         let example = record.example(remarks)?;
         if !matches!(example, Example::Empty) {
-            let is_ignored = |at: &usize| !record.used.contains(at) && !is_blank(&fields[*at].1);
-            let ignored = (0..fields.len()).filter(is_ignored);
-            remarks.extend(ignored.map(|at| Remark::Ignored(fields[at].0.clone())));
+            record.report_unread(&example, remarks)?;
         }
         Ok(example)
     }
@@ -90,6 +87,10 @@ impl Record<'_> {
                 remarks.insert(Remark::Rejected(name));
                 return Ok(Example::Empty);
             }
+            // The label of a plain text is its class.
+            if ["0", "0.0"].contains(&&*label) && (self.has(&RESPONSE) || self.has(&MESSAGES)) {
+                remarks.insert(Remark::ZeroLabel(name));
+            }
             self.used.extend((label == "true").then_some(at));
         }
         if self.forms.reader >= Reader::Third
@@ -112,6 +113,18 @@ impl Record<'_> {
         // CSV has messages as JSON. A response alone that looks like them is text.
         if sides.iter().all(|side| side.as_ref().is_some_and(|side| holds_messages(&side.1))) {
             sides.iter_mut().flatten().for_each(|side| side.1 = decoded(side.1.clone()));
+        }
+        let is_chat = self.side_of_pair(REJECTED).is_some()
+            || sides[0].as_ref().is_some_and(|prompt| holds_messages(&prompt.1));
+        if is_chat && self.forms.reader > Reader::Fourth {
+            for (_, value) in sides.iter_mut().flatten() {
+                if let Some(messages) = written_messages(value) {
+                    *value = messages.into();
+                }
+            }
+        }
+        if sides.iter().flatten().any(|side| looks_like_messages(&side.1)) {
+            remarks.insert(Remark::MessagesAsText);
         }
         let has_messages = sides.iter().flatten().any(|side| as_messages(&side.1).is_some());
         let [prompt, response] = sides;
@@ -136,6 +149,9 @@ impl Record<'_> {
             return Ok(Example::Plain { prompt: instruction, completion: output });
         }
         let input = text(self.take(&INPUT))?;
+        if instruction.is_empty() && input.is_empty() {
+            remarks.insert(Remark::WithoutPrompt);
+        }
         if self.forms.prompter.stamp().is_none() {
             if self.list(&["history"])?.is_some() {
                 let why = "its \"history\" needs a chat template: set sft.chat_template, or leave \
@@ -212,14 +228,11 @@ impl Record<'_> {
 
     /// What to do about a record of an unknown form.
     fn needs(&self) -> String {
-        let is_pair = self.names.iter().any(|name| is_named(name, "rejected"));
+        if let Some(chosen) = self.side_of_pair(CHOSEN) {
+            return self.pair_error(chosen);
+        }
         let filled = self.names.iter().zip(&self.values).filter(|(_, value)| !is_blank(value));
         let names: Vec<_> = filled.take(20).map(|(name, _)| format!("{name:.40}")).collect();
-        if is_pair {
-            return "it is a preference pair: to train on its better side, set sft.columns to \
-                    \"completion=chosen\", or to \"messages=chosen\" if that includes the prompt"
-                .into();
-        }
         format!(
             "it has none of the fields \"messages\", \"instruction\" with \"output\", \"prompt\" \
              with \"completion\", \"input_ids\" or \"text\", only {names:?}: name yours with sft.columns, such as \
@@ -322,10 +335,26 @@ fn as_messages(value: &Value) -> Option<Vec<Value>> {
     items(value).or_else(|| has_role(value).then(|| vec![value.clone()]))
 }
 
+/// The same, if they have roles. They may be written as JSON in a string.
+fn written_messages(value: &Value) -> Option<Vec<Value>> {
+    as_messages(&decoded(value.clone())).filter(|messages| messages.first().is_some_and(has_role))
+}
+
 /// Whether this is a string with a JSON list of messages.
 fn holds_messages(value: &Value) -> bool {
     let list = value.as_str().and_then(|_| items(&decoded(value.clone())));
     list.is_some_and(|list| list.first().is_some_and(has_role))
+}
+
+/// Also as invalid JSON, such as the Python literals that pandas writes into a CSV file.
+fn looks_like_messages(value: &Value) -> bool {
+    let text = value.as_str().unwrap_or_default().trim_start();
+    let has_key =
+        |key| text.contains(&format!("\"{key}\":")) || text.contains(&format!("'{key}':"));
+    text.starts_with(['[', '{'])
+        && [["role", "content"], ["from", "value"]]
+            .into_iter()
+            .any(|keys| keys.into_iter().all(has_key))
 }
 
 fn has_role(value: &Value) -> bool {

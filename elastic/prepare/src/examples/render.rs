@@ -9,6 +9,7 @@ use super::{
     notes::{Remark, Remarks},
     record::Conversation,
     turn::{Spelling, Turn, entries, field, items},
+    unread::{Missing, Search},
 };
 
 /// Messages, fields or arguments of a record that are searched for in its whole text, so that the
@@ -18,8 +19,9 @@ const MAX_SEARCHES: usize = 32;
 /// The index of an assistant message, and its bytes in a text.
 type Span = (usize, Range<usize>);
 
-/// Receives a text to train on, and the sorted ranges of its responses.
-pub(super) type Emit<'a> = &'a mut dyn FnMut(&str, &[Range<usize>]) -> Result<(), String>;
+/// Receives a text to train on, the sorted ranges of its responses, and whether the last of these
+/// calls a tool.
+pub(super) type Emit<'a> = &'a mut dyn FnMut(&str, &[Range<usize>], bool) -> Result<(), String>;
 
 pub(super) struct Chat<'a> {
     prompter: &'a Prompter<'a>,
@@ -96,7 +98,8 @@ impl<'a> Chat<'a> {
             for (index, range) in trained() {
                 check_response(&turns[*index], &text[range.clone()], remarks);
             }
-            emit(text, &trained().map(|(_, range)| range.clone()).collect::<Vec<_>>())
+            let awaits_tool = trained().next_back().is_some_and(|span| self.awaits_tool(span.0));
+            emit(text, &trained().map(|(_, range)| range.clone()).collect::<Vec<_>>(), awaits_tool)
         };
         let mut responses =
             Vec::from_iter((0..turns.len()).filter(|at| turns[*at].role() == "assistant"));
@@ -134,7 +137,16 @@ impl<'a> Chat<'a> {
             is_trained.iter_mut().take(to).skip(from).for_each(|it| *it = false);
         }
         let trained = blocks.iter().zip(is_trained).filter(|it| it.1).map(|it| it.0.clone());
-        emit(&self.whole.text, &trained.collect::<Vec<_>>()).map(|()| false)
+        let awaits_tool = responses.last().is_some_and(|index| self.awaits_tool(*index));
+        emit(&self.whole.text, &trained.collect::<Vec<_>>(), awaits_tool).map(|()| false)
+    }
+
+    fn awaits_tool(&self, response: usize) -> bool {
+        let turns = &self.conversation.turns;
+        turns[response].get("tool_calls").is_some()
+            || turns
+                .get(response + 1)
+                .is_some_and(|next| ["tool", "observation"].contains(&next.role()))
     }
 
     /// Reports the prompts, tools and fields that have no effect on the text.
@@ -169,7 +181,19 @@ impl<'a> Chat<'a> {
         if !keys.is_empty() && !is_ignored(&keys) {
             keys.retain(|key| is_ignored(&[key]));
         }
-        remarks.extend(keys.iter().map(|key| Remark::Ignored(format!("messages.{key}"))));
+        let mut search = Search::new(vec![&self.whole.text]);
+        for key in keys {
+            let name = format!("messages.{key}");
+            let missing = turns.iter().find_map(|turn| search.missing(key, turn.get(key)?));
+            remarks.extend(missing.map(|missing| match missing {
+                Missing::Media => Remark::Media(name.clone()),
+                Missing::Text => Remark::Unread {
+                    field: name.clone(),
+                    advice: "move it to the message's \"content\" or \"reasoning_content\"".into(),
+                },
+            }));
+            remarks.insert(Remark::Ignored(name));
+        }
         let source = self.prompter.stamp().unwrap_or_default();
         for (name, _) in variables.iter().filter_map(entries).flatten().take(MAX_SEARCHES) {
             if !source.contains(&name) {

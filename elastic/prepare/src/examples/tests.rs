@@ -19,6 +19,7 @@ struct Case {
     folder: tempfile::TempDir,
     config: Config,
     reader: Reader,
+    tokenizer: Tokenizer,
 }
 
 impl Case {
@@ -29,7 +30,24 @@ impl Case {
         config.training.dataset_cache_folder = path("cache");
         config.training.seq_len = 512;
         fs::write(folder.path().join("template"), template).unwrap();
-        Self { folder, config, reader: Reader::Current }
+        Self { folder, config, reader: Reader::Current, tokenizer: Tokenizer::Byte }
+    }
+
+    /// With a tokenizer of ASCII, in which `@`, `&` and the EOS token `$` are special.
+    fn with_special_tokens(template: &str) -> Self {
+        let mut case = Self::new(template);
+        let vocab = Value::from_iter((0..128_u8).map(|id| (char::from(id).to_string(), id)));
+        let added = b"$&@".map(|id| {
+            json!({"id": id, "content": char::from(id), "special": true, "single_word": false,
+                "lstrip": false, "rstrip": false, "normalized": false})
+        });
+        let model = json!({"type": "BPE", "vocab": vocab, "merges": []});
+        let tokenizer = json!({"added_tokens": added, "model": model});
+        let folder = case.folder.path();
+        fs::write(folder.join("tokenizer.json"), tokenizer.to_string()).unwrap();
+        fs::write(folder.join("tokenizer_config.json"), r#"{"eos_token": "$"}"#).unwrap();
+        case.tokenizer = Tokenizer::open(folder).unwrap();
+        case
     }
 
     fn prepare(&self, files: &[(&str, String)]) -> Result<PathBuf, String> {
@@ -39,9 +57,9 @@ impl Case {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let prompter = Prompter::new(&self.config, &Tokenizer::Byte).unwrap();
+        let prompter = Prompter::new(&self.config, &self.tokenizer).unwrap();
         let leeway = Leeway { shrinks: true, batch_unit: 2 };
-        prepared(data.path(), &self.config, &Tokenizer::Byte, &prompter, leeway, self.reader)
+        prepared(data.path(), &self.config, &self.tokenizer, &prompter, leeway, self.reader)
             .map_err(|error| error.to_string())
     }
 
@@ -251,11 +269,11 @@ fn what_is_dropped_or_truncated_is_counted() {
             "skipped 1 record whose prompt alone fills training.seq_len = 32 (first: line 6",
             "skipped 1 record whose \"label\" is false (first: line 8",
             "truncated 1 record to training.seq_len = 32 (first: line 5",
-            "the chat template leaves out a tool call or its arguments in 1 record (first: line 3",
-            "the chat template leaves out a tool result in 1 record (first: line 4",
-            "the chat template leaves out the \"tools\" in 1 record (first: line 4",
-            "the chat template leaves out the <think> block of a response in 1 record (first: line 1",
-            "the chat template leaves out the reasoning of a response in 2 records (first: line 2",
+            "warning: the chat template leaves out a tool call or its arguments in 1 record (first: line 3",
+            "warning: the chat template leaves out a tool result in 1 record (first: line 4",
+            "warning: the chat template leaves out the \"tools\" in 1 record (first: line 4",
+            "warning: the chat template leaves out the <think> block of a response in 1 record (first: line 1",
+            "warning: the chat template leaves out the reasoning of a response in 2 records (first: line 2",
         ]
     );
 }
@@ -297,6 +315,70 @@ fn a_closing_token_splits_a_conversation_only_for_earlier_readers() {
     case.reader = Reader::Third;
     let examples = "<user>q.<assistant>a.<user>q.<assistant>«a.#»\n<user>q.<assistant>«a.#»";
     case.check(record, examples, "training.dataset_reader = 4 keeps them together");
+}
+
+#[test]
+fn each_answer_ends_with_a_stop_token_or_gets_a_warning() {
+    let markers = "{% for m in messages %}{{ {'user': '@', 'tool': '&'}.get(m.role, '>') }}\
+        {{ m.content }}{% endfor %}{{ '>' if add_generation_prompt }}";
+    let blocks = "{% for m in messages %}{% if m.role == 'user' %}{{ m.content }}{% else %}\
+        {% generation %}{{ m.content }}{% endgeneration %}{% endif %}${% endfor %}";
+    let chat = |role| {
+        let reply = say("assistant", "a");
+        json!({"messages": [say("user", "q"), reply, say(role, "r"), reply]})
+    };
+    Case::with_special_tokens(blocks).check(chat("user"), "q$«a$»r$«a$»", "");
+    let case = Case::with_special_tokens(&markers.replace('@', "U"));
+    case.check(chat("user"), "Uq>«a»Ur>«a$»", "warning: an answer has no stop token");
+
+    let mut case = Case::with_special_tokens(markers);
+    case.check(chat("user"), "@q>«a@»r>«a@»", "");
+    case.check(chat("tool"), "@q>«a&»r>«a@»", "");
+    case.check(answer(json!({"content": "f", "tool_calls": [{"name": "f"}]})), "@q>«f&»", "");
+    case.check(weighted(), "@q>bad@no>«a@»", "");
+    case.reader = Reader::Fourth;
+    case.check(chat("user"), "@q>«a»@r>«a»", "set training.dataset_reader to 5");
+}
+
+#[test]
+fn the_prompt_of_a_preference_pair_is_a_chat_only_for_earlier_readers() {
+    let mut case = Case::new(CHAT);
+    let messages = [say("user", "q"), say("assistant", "a"), say("user", "r")];
+    let pair = json!({"messages": messages, "chosen": "good", "rejected": "bad"});
+    let advice = "\"prompt=messages,output=chosen\"";
+    case.check(pair.clone(), "", advice);
+    case.reader = Reader::Fourth;
+    case.check(pair, "<user>q.<assistant>«a.»<user>r.", advice);
+}
+
+#[test]
+fn an_unread_field_gets_a_warning_unless_it_repeats_the_example() {
+    let case = Case::new(CHAT);
+    let long = "one two three four five six seven eight";
+    let messages = [say("user", long), say("assistant", "a")];
+    for (record, is_warned) in [
+        (json!({"messages": messages, "prompt": long}), false),
+        (json!({"instruction": long, "output": "a", "text": format!("Q: {long} A: a")}), false),
+        (json!({"instruction": "q", "output": "two", "passage": long}), true),
+        (json!({"instruction": "q", "output": "a", "System Prompt": "s"}), true),
+        (answer(json!({"content": "a", "thought": long})), true),
+        (answer(json!({"content": "a", "images": ["1"]})), true),
+    ] {
+        let (_, notes) = case.read(&[record]);
+        assert!(notes.contains("ignored fields"), "{notes}");
+        assert_eq!(notes.contains("warning: "), is_warned, "{notes}");
+    }
+}
+
+#[test]
+fn a_damaged_prompt_gets_a_warning() {
+    let case = Case::new(CHAT);
+    for (prompt, warning) in
+        [("", "the prompt is empty"), ("[{'role': 'user', 'content': 'q'}]", "looks like messages")]
+    {
+        let example = format!("<user>{prompt}.<assistant>«a.»");
+        case.check(json!({"prompt": prompt, "output": "a"}), &example, warning);
+    }
 }
 
 #[test]

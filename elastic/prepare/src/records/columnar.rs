@@ -4,7 +4,7 @@ use std::{fmt::Display, path::Path};
 
 use arrow_array::{Array, RecordBatch, RecordBatchReader, cast::AsArray};
 use arrow_ipc::reader::{FileReader, StreamReader};
-use arrow_schema::{DataType, Schema, SchemaRef};
+use arrow_schema::{DataType, Field, Schema, SchemaRef};
 use parquet::arrow::{
     ProjectionMask,
     arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder},
@@ -27,7 +27,7 @@ pub(super) fn read(
     sink: Sink,
 ) -> Result<(), Error> {
     let path = content.path;
-    let Opened { batches, .. } = open(table, content, fields)?;
+    let Opened { batches, .. } = open(table, content, fields, false)?;
     let columns = columns(&batches.schema(), fields, path)?;
     for_each_row(batches, path, |place, batch, row| {
         let cell = |column: &Option<usize>| {
@@ -42,26 +42,40 @@ pub(super) fn read_objects(
     table: Table,
     content: Content,
     fields: &[&str],
+    with_texts: bool,
     sink: ObjectSink,
 ) -> Result<(), Error> {
     let path = content.path;
-    let Opened { batches, schema, is_json } = open(table, content, fields)?;
+    let Opened { batches, schema, is_json } = open(table, content, fields, with_texts)?;
     let (wanted, decoded) = (columns(&schema, fields, path)?, names(&batches.schema()));
     let (mut sources, mut is_json) = (Vec::new(), &is_json[..]);
     for (index, field) in schema.fields().iter().enumerate() {
-        let column = position(&decoded, field.name()).filter(|_| wanted.contains(&Some(index)));
-        sources.push((field.name(), column, is_json));
+        let is_wanted = wanted.contains(&Some(index));
+        let is_decoded = is_wanted || with_texts && is_text(field);
+        let column = if is_decoded { position(&decoded, field.name()) } else { None };
+        sources.push((field, column, is_json, is_wanted));
         is_json = is_json.get(nested::count_leaves(field)..).unwrap_or_default();
     }
     for_each_row(batches, path, |place, batch, row| {
         let (mut object, mut bytes) = (Vec::new(), 0);
-        for &(name, column, is_json) in &sources {
-            let cell = |column| nested::value(batch.column(column), row, is_json, &mut bytes);
-            let value = column.map_or(Ok(true.into()), cell);
-            object.push((name.clone(), value.map_err(|what| place.error(path, what))?));
+        // Columns that no example has must not make a record too large, or invalid.
+        let mut other_bytes = 0;
+        for &(field, column, is_json, is_wanted) in &sources {
+            let size = if is_wanted { &mut bytes } else { &mut other_bytes };
+            let value = match column.map(|it| nested::value(batch.column(it), row, is_json, size)) {
+                Some(Ok(value)) => value,
+                Some(Err(what)) if is_wanted => return Err(place.error(path, what)),
+                _ if nested::has_binary(field.data_type()) => nested::BINARY.into(),
+                _ => true.into(),
+            };
+            object.push((field.name().clone(), value));
         }
-        sink(place, object, bytes)
+        sink(place, object, bytes + other_bytes)
     })
+}
+
+fn is_text(field: &Field) -> bool {
+    nested::has_text(field.data_type()) && !nested::has_binary(field.data_type())
 }
 
 struct Opened<'a> {
@@ -73,7 +87,12 @@ struct Opened<'a> {
     is_json: Vec<bool>,
 }
 
-fn open<'a>(table: Table, content: Content<'a>, fields: &[&str]) -> Result<Opened<'a>, Error> {
+fn open<'a>(
+    table: Table,
+    content: Content<'a>,
+    fields: &[&str],
+    with_texts: bool,
+) -> Result<Opened<'a>, Error> {
     let path = content.path;
     if table == Table::Parquet {
         let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
@@ -83,8 +102,10 @@ fn open<'a>(table: Table, content: Content<'a>, fields: &[&str]) -> Result<Opene
         let (schema, leaves) = (builder.schema().clone(), builder.parquet_schema());
         let is_json =
             leaves.columns().iter().map(|it| it.converted_type() == ConvertedType::JSON).collect();
-        let mask =
-            ProjectionMask::roots(leaves, columns(&schema, fields, path)?.into_iter().flatten());
+        let texts =
+            (0..schema.fields().len()).filter(|at| with_texts && is_text(schema.field(*at)));
+        let wanted = columns(&schema, fields, path)?.into_iter().flatten();
+        let mask = ProjectionMask::roots(leaves, wanted.chain(texts));
         let batches = builder.with_projection(mask).with_batch_size(BATCH_ROWS).build();
         return Ok(Opened { batches: Box::new(batches.map_err(damaged(path))?), schema, is_json });
     }

@@ -11,7 +11,11 @@ use std::{fmt, path::Path};
 
 use serde_json::Value;
 
-pub(super) use self::{csv::is_csv, json::parse_value, nested::UNSUPPORTED};
+pub(super) use self::{
+    csv::is_csv,
+    json::parse_value,
+    nested::{BINARY, UNSUPPORTED},
+};
 use super::{Error, Reader, content::Content};
 
 /// The largest record. A few copies of it are in memory at once.
@@ -88,8 +92,8 @@ pub(super) type Object = Vec<(String, minijinja::Value)>;
 /// Receives a record, and about how many bytes it has.
 pub(super) type ObjectSink<'a> = &'a mut dyn FnMut(Place, Object, usize) -> Result<(), Error>;
 
-/// Reads all records in order, with all their fields. Parquet and Arrow decode only `fields`, and
-/// give `true` for other columns.
+/// Reads all records in order, with all their fields. Parquet and Arrow decode only `fields` and,
+/// after [`Reader::Fourth`], columns of text. They give [`BINARY`] or `true` for other columns.
 pub(super) fn read_objects(
     table: Table,
     content: Content,
@@ -100,7 +104,7 @@ pub(super) fn read_objects(
     match table {
         Table::Json => json::read_objects(content, sink),
         Table::Csv => csv::read_objects(content, fields, reader > Reader::Third, sink),
-        _ => columnar::read_objects(table, content, fields, sink),
+        _ => columnar::read_objects(table, content, fields, reader > Reader::Fourth, sink),
     }
 }
 

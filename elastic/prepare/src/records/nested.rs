@@ -10,6 +10,21 @@ use super::{MAX_RECORD_BYTES, NOT_UTF8, json, too_large};
 /// reaches an example, because datasets keep timestamps and the like beside their messages.
 pub(in super::super) const UNSUPPORTED: char = '\u{fdd2}';
 
+/// Stands for the value of a binary column that is not decoded, such as an image.
+pub(in super::super) const BINARY: &str = "\u{fdd2}Binary\u{fdd2}";
+
+pub(super) fn has_binary(kind: &DataType) -> bool {
+    matches!(kind, DataType::Binary | DataType::LargeBinary | DataType::BinaryView)
+        || children(kind).is_some_and(|all| all.iter().any(|it| has_binary(it.data_type())))
+}
+
+pub(super) fn has_text(kind: &DataType) -> bool {
+    matches!(
+        kind,
+        DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View | DataType::Dictionary(..)
+    ) || children(kind).is_some_and(|all| all.iter().any(|it| has_text(it.data_type())))
+}
+
 /// Adds for each leaf of `field`, in depth-first order, whether it has Arrow's JSON extension type.
 pub(super) fn json_leaves(field: &Field, leaves: &mut Vec<bool>) {
     match children(field.data_type()) {

@@ -75,7 +75,7 @@ fn note_legacy() {
     if std::env::var_os(STANDALONE).is_none() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
-             jobs have 4, which honors more fields of records and more names of held-out files; to \
+             jobs have 5, which honors more fields of records and more names of held-out files; to \
              switch, set it and add --job.reconfigure",
         );
     }
