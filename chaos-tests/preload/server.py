@@ -110,6 +110,8 @@ class Request:
         if self.mode and re.match(LOADERS, self.program):
             words += self.arguments + words_of(int(self.status["PPid"]), "cmdline")
             names.add("torch")
+            if any("elastic:finetune" in word for word in words):
+                names.add("transformers")
         elif self.mode == "-c":
             names = imports_of(self.program)
         elif self.program == "pytest":

@@ -468,9 +468,14 @@ impl RunArgs {
     /// See [`Resolved::load_with`].
     pub(crate) fn load_with(
         &self,
-        on_script_failure: impl FnOnce(&config::Config),
+        on_script_failure: impl FnMut(&config::Config),
     ) -> Result<Resolved, ConfigError> {
-        let context = Context { fresh: self.fresh, trains: !self.print_config, ranks: None };
+        let context = Context {
+            fresh: self.fresh,
+            trains: !self.print_config,
+            ranks: None,
+            is_dry_run: self.print_config,
+        };
         Resolved::load_with(self.config.as_deref(), &self.keys(), context, on_script_failure)
     }
 

@@ -99,6 +99,11 @@ fn guides() {
 }
 
 #[test]
+fn finetune() {
+    pytest(&["test_finetune.py"]);
+}
+
+#[test]
 fn manual() {
     pytest(&["test_manual.py"]);
 }

@@ -52,6 +52,7 @@ pub mod startup;
 mod tests;
 mod torchtitan;
 mod torchtitan_file;
+mod trainer_script;
 mod types;
 mod unused;
 pub mod value;
@@ -80,6 +81,7 @@ pub use script::{applies_to_scripts, fold_arguments, python, python_module};
 pub use script_sizes::ScriptSizes;
 pub use source::split_arguments;
 pub use startup::Start;
+pub use trainer_script::Fallback;
 pub use value::Field;
 
 impl Config {

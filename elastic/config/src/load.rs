@@ -1,7 +1,10 @@
 //! Loads a user's configuration, and derives the keys that follow from others. The result is
 //! explicit: its JSON and printed forms mean the same without the files that it came from.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use dcp::{Dir, Folder};
 
@@ -9,6 +12,7 @@ use super::{
     Config, ConfigError, Key, Origin, Problem, Resolved, pretrained, resolve,
     source::{self, Assignment},
     torchtitan_file,
+    trainer_script::{Fallback, SCRIPT},
     value::Value,
 };
 
@@ -21,6 +25,8 @@ pub struct Context {
     pub trains: bool,
     /// The number of ranks, if it is not that of `elastic.min_nodes` nodes.
     pub ranks: Option<u32>,
+    /// The command only prints something about the job.
+    pub is_dry_run: bool,
 }
 
 impl Config {
@@ -47,9 +53,10 @@ impl Resolved {
         file: Option<&Path>,
         overrides: &[String],
         context: Context,
-        on_script_failure: impl FnOnce(&Config),
+        mut on_script_failure: impl FnMut(&Config),
     ) -> Result<Self, ConfigError> {
         let mut arguments = source::arguments(overrides)?;
+        drop_replaced_arguments(&mut arguments);
         let torchtitan = take_config_file(&mut arguments);
         let mut files = file.into_iter().chain(torchtitan.iter().map(PathBuf::as_path));
         let read = |path| super::script::as_file(path).map_or_else(|| source::read(path), Ok);
@@ -68,8 +75,19 @@ impl Resolved {
             None => resolve::assign_all(&layers)?,
         };
         resolved.is_fresh = context.fresh;
-        resolved.apply_script(on_script_failure).map_err(Problem::Conflict)?;
+        // The printed configuration of a user's script identifies its weights. A plan does not.
+        let is_plan = context.is_dry_run && context.ranks.is_some();
+        resolved.apply_script(is_plan, &mut on_script_failure).map_err(Problem::Conflict)?;
         resolved.complete().map_err(Problem::Conflict)?;
+        if let Some(Fallback { reason, .. }) = resolved.fallback.clone() {
+            resolved.apply_script(context.is_dry_run, on_script_failure).map_err(|why| {
+                Problem::Conflict(format!(
+                    "{why}\nThis model needs transformers, because the built-in engine cannot \
+                     train it: {reason}"
+                ))
+            })?;
+            resolved.mark_trainer_keys();
+        }
         let mut resolved = resolve::checked(resolved)?;
         resolved.config.ask_worker(context).map_err(Problem::Conflict)?;
         resolve::checked(resolved)
@@ -120,6 +138,14 @@ impl Resolved {
             self.origins.insert(name.to_owned(), origin);
         }
         Ok(())
+    }
+}
+
+/// A launcher appends the keys of the package's script to the user's, which they replace.
+fn drop_replaced_arguments(arguments: &mut Vec<Assignment>) {
+    if arguments.iter().any(|it| it.key == "job.script" && it.value == Value::Text(SCRIPT.into())) {
+        let last = BTreeMap::from_iter(arguments.drain(..).map(|it| (it.key.clone(), it)));
+        arguments.extend(last.into_values());
     }
 }
 

@@ -190,17 +190,10 @@ fn named(resolved: &mut Resolved, name: &str) -> Result<(), String> {
         Some(folder) => folder,
         None => hub::locate(name, pinned.as_deref().or(asked.as_deref()), Files::Assets)?,
     };
-    let model = hub::read(&folder).map_err(|why| {
-        let files = assets::read(&folder).unwrap_or_default();
-        let config = files.get(CONFIG_FILE).and_then(|file| hub::parse(file).ok());
-        if !config.is_some_and(|it| it["model_type"].is_string()) {
-            return why;
-        }
-        let (config, is_set) = (&resolved.config, |key| resolved.origins.contains_key(key));
-        let data = is_set("training.dataset_path").then_some(&*config.training.dataset_path);
-        let is_random = is_set("checkpoint.initial_load_in_hf") && !config.loads_weights();
-        format!("{why}. {}", trainer_advice(name, data, is_random))
-    })?;
+    let model = match hub::read(&folder) {
+        Ok(model) => model,
+        Err(why) => return without_engine(resolved, name, &folder, why),
+    };
     if let Some(warning) = resolved.config.dropout_warning(&model) {
         return Err(format!("{warning}: add --model.disable_dropout to train without it"));
     }
@@ -236,6 +229,26 @@ fn named(resolved: &mut Resolved, name: &str) -> Result<(), String> {
             job.is_none_or(|job| job.checkpoint.initial_load_in_hf);
     }
     Ok(())
+}
+
+/// Hands a fine-tune to the package's script, or else says `why` the engine lacks the model.
+fn without_engine(
+    resolved: &mut Resolved,
+    name: &str,
+    folder: &Path,
+    why: String,
+) -> Result<(), String> {
+    let files = assets::read(folder).unwrap_or_default();
+    let model = files.get(CONFIG_FILE).and_then(|file| hub::parse(file).ok());
+    let Some(model) = model.filter(|it| it["model_type"].is_string()) else { return Err(why) };
+    let config = &resolved.config;
+    if config.sft.enable && config.elastic.worker_bin.is_none() {
+        return resolved.use_trainer_script(folder, &model, why);
+    }
+    let is_set = |key| resolved.origins.contains_key(key);
+    let data = is_set("training.dataset_path").then_some(&*config.training.dataset_path);
+    let is_random = is_set("checkpoint.initial_load_in_hf") && !config.loads_weights();
+    Err(format!("{why}. {}", trainer_advice(name, data, is_random)))
 }
 
 /// A local folder with the job's copy of the model's assets, if it has one.

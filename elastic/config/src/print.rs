@@ -13,7 +13,16 @@ use super::value::Value;
 /// The keys that may follow from the data.
 const FITTED: [&str; 3] = ["training.seq_len", "training.steps", "training.global_batch_size"];
 
+const HEADING: &str = "# The configuration of this run. It is itself a valid file.\n";
+
 impl Resolved {
+    /// A file with only the keys that are set.
+    pub(super) fn print_set_keys(&self) -> String {
+        let keys = self.origins.keys().filter(|key| self.get(key) != Value::Unset);
+        let lines = keys.map(|key| format!("{key} = {}\n", self.get(key)));
+        format!("{HEADING}{}", String::from_iter(lines))
+    }
+
     /// Every key with value, range, default and where it was set; then the time
     /// limits that follow.
     #[must_use]
@@ -24,12 +33,14 @@ impl Resolved {
     /// [`Self::print`], with the values that a run would take from the data, if they are `fitted`.
     #[must_use]
     pub fn print_beside(&self, fitted: Option<&Config>) -> String {
+        if let Some(fallback) = &self.fallback {
+            return fallback.file.clone();
+        }
         // In the file, the length is set, and would no longer follow the data.
         let mut config = self.config.clone();
         config.sft.fit_seq_len |=
             config.sft.enable && !self.origins.contains_key("training.seq_len");
-        let mut text =
-            String::from("# The configuration of this run. It is itself a valid file.\n");
+        let mut text = String::from(HEADING);
         for (section, about) in SECTIONS {
             let _ = write!(text, "\n# {}\n[{section}]\n", one_line(about));
             for key in KEYS.iter().filter(|key| key.section == *section) {

@@ -8,7 +8,7 @@ use super::schema::{Config, Key, SECTIONS};
 use super::source::{Assignment, nearest};
 use super::torchtitan::{self, Verdict};
 use super::value::{Allowed, Kind, Value};
-use super::{check, schema, startup::Folders};
+use super::{check, schema, startup::Folders, trainer_script::Fallback};
 
 /// Other names of keys.
 const ALIASES: &[(&str, &str)] = &[("debug.seed", "training.seed")];
@@ -26,6 +26,8 @@ pub struct Resolved {
     pub is_fresh: bool,
     /// What [`Self::start`] has read.
     pub folders: Folders,
+    /// Set if a script trains a fine-tune in place of the engine.
+    pub fallback: Option<Fallback>,
 }
 
 /// As if it had come from other processes.
@@ -37,6 +39,7 @@ impl From<Config> for Resolved {
             notes: Vec::new(),
             is_fresh: false,
             folders: Folders::default(),
+            fallback: None,
         }
     }
 }

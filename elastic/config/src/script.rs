@@ -113,8 +113,13 @@ impl Config {
 }
 
 impl Resolved {
-    /// Sets the keys that the script gives and the user left unset.
-    pub(super) fn apply_script(&mut self, on_failure: impl FnOnce(&Config)) -> Result<(), String> {
+    /// Sets the keys that the script gives and the user left unset. In a dry run, the script need
+    /// not load its weights.
+    pub(super) fn apply_script(
+        &mut self,
+        is_dry_run: bool,
+        on_failure: impl FnOnce(&Config),
+    ) -> Result<(), String> {
         let Some(script) = self.config.job.script.clone() else {
             return match self.config.job.script_args.is_empty() {
                 true => Ok(()),
@@ -123,6 +128,9 @@ impl Resolved {
         };
         // A launcher has done all this for its nodes.
         if self.config.job.script_fingerprint.is_some() {
+            if self.config.is_trainer_script() {
+                self.unset_engine_keys();
+            }
             return Ok(());
         }
         let foreign = KEYS.iter().filter(|key| !applies_to_scripts(key)).map(Key::full_name);
@@ -136,7 +144,8 @@ impl Resolved {
                 foreign.join(", ")
             ));
         }
-        let (line, mut keys) = self.describe(&script).inspect_err(|_| on_failure(&self.config))?;
+        let (line, mut keys) =
+            self.describe(&script, is_dry_run).inspect_err(|_| on_failure(&self.config))?;
         let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
         if let Some(key) = unused.filter(|_| !keys.contains_key(SHARDING)) {
             return Err(format!(
@@ -173,15 +182,21 @@ impl Resolved {
     }
 
     /// The line of the call to `fit`, and the keys that follow from it.
-    fn describe(&self, script: &str) -> Result<(usize, BTreeMap<String, String>), String> {
-        std::fs::read(script).map_err(|error| format!("cannot read {script}: {error}"))?;
+    fn describe(
+        &self,
+        script: &str,
+        is_dry_run: bool,
+    ) -> Result<(usize, BTreeMap<String, String>), String> {
+        if !self.config.is_trainer_script() {
+            std::fs::read(script).map_err(|error| format!("cannot read {script}: {error}"))?;
+        }
         let python = python();
         // Not `self.start()`, which would remember a folder that the script may still change.
         let start = Start::read(&self.config, self.is_fresh);
         let stored = start.resumed_job().and_then(|_| self.config.stored_job());
         let request = serde_json::json!([self.config, Vec::from_iter(self.origins.keys()), stored]);
         let mut command = python_module("_elastic.describe");
-        command.arg(request.to_string());
+        command.arg(request.to_string()).args(is_dry_run.then_some("--dry-run"));
         let install = format!("install the Python package elastic-train, or set {PYTHON}");
         let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
         let output = output
@@ -194,6 +209,8 @@ impl Resolved {
                  epochs() of elastic.Accelerator; to run it unchanged, use `elastic torchrun`"
             )),
             b"\n" => Err(format!("{script} failed before training began ({})", output.status)),
+            // The package's own script answers bad input with a message.
+            [b'\n', b'!', message @ ..] => Err(String::from_utf8_lossy(message).trim().into()),
             json => serde_json::from_slice(json).map_err(|error| format!("{script}: {error}")),
         }
     }

@@ -33,6 +33,8 @@ pub struct ScriptSizes {
     /// Whether its micro-batches can share a round. Those of an `Accelerator`'s loop cannot.
     #[serde(default)]
     has_rounds: bool,
+    /// An estimate for one micro-batch. Only the dry run of an `elastic.Pretrained` reports it.
+    pub activations: Option<u64>,
 }
 
 impl ScriptSizes {
@@ -104,6 +106,7 @@ impl ScriptSizes {
             unit: pair(memory.unit),
             head: Some(memory.head),
             has_rounds: true,
+            activations: None,
         }
     }
 }

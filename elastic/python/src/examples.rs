@@ -14,7 +14,7 @@ use pyo3::{
 /// transformers' label of a token that is not in the loss.
 const IGNORED: i64 = -100;
 
-/// A training split. Text is cut into pieces, and packed examples are taken apart.
+/// One split. Text is cut into pieces, and packed examples are taken apart.
 #[pyclass(frozen)]
 pub(crate) struct Examples {
     file: TokenFile,
@@ -26,9 +26,10 @@ pub(crate) struct Examples {
 #[pymethods]
 impl Examples {
     #[new]
-    fn new(py: Python, folder: PathBuf, max_length: u64) -> PyResult<Self> {
+    fn new(py: Python, folder: PathBuf, max_length: u64, held_out: bool) -> PyResult<Self> {
+        let split = if held_out { Split::Validation } else { Split::Train };
         let opened = py.detach(|| {
-            let file = TokenFile::open_split(&folder, Split::Train)?;
+            let file = TokenFile::open_split(&folder, split)?;
             let ranges = file.seq_len().map(|seq_len| packed(&file, seq_len.into(), max_length));
             let ranges = ranges.transpose()?;
             Ok(Self { file, max_length: max_length.max(1), ranges })
@@ -42,6 +43,12 @@ impl Examples {
             // A last piece of one token has nothing to predict.
             None => self.file.header().count.saturating_sub(1).div_ceil(self.max_length) as usize,
         }
+    }
+
+    /// The tokens of the longest example.
+    fn longest(&self) -> u64 {
+        let lengths = self.ranges.iter().flatten().map(|range| range.end - range.start);
+        lengths.max().unwrap_or(self.max_length).min(self.max_length)
     }
 
     /// The token ids of an example, and their labels.

@@ -24,6 +24,20 @@ GEMMA = {
     "vocab_size_per_layer_input": 264,
     "hidden_size_per_layer_input": 8,
 }
+NEMOTRON = {
+    "num_hidden_layers": None,
+    "layers_block_type": ["mamba", "attention", "moe"],
+    "mamba_num_heads": 4,
+    "mamba_head_dim": 16,
+    "n_groups": 1,
+    "ssm_state_size": 8,
+    "chunk_size": 16,
+    "n_routed_experts": 4,
+    "moe_shared_expert_intermediate_size": 16,
+}
+# The last two layers reuse the keys and values of the first two.
+GEMMA4 = GEMMA | {"global_head_dim": 16, "num_hidden_layers": 4, "num_kv_shared_layers": 2}
+GEMMA4 |= {"layer_types": GEMMA["layer_types"] * 2}
 # The model type, and what it needs beyond `TEXT`.
 TEXT_ONLY: dict[str, dict[str, Any]] = {
     "bloom": {},
@@ -38,6 +52,7 @@ TEXT_ONLY: dict[str, dict[str, Any]] = {
     "granitemoehybrid": MAMBA | {"layer_types": ["mamba", "attention"], "num_local_experts": 4},
     "lfm2": {"layer_types": ["conv", "full_attention"]},
     "ministral3": {},
+    "nemotron_h": EXPERTS | NEMOTRON,
     "olmo2": {},
     "olmoe": EXPERTS | {"num_experts": 4},
     "opt": {"ffn_dim": 32, "word_embed_proj_dim": 32},
@@ -53,7 +68,7 @@ QWEN_VISION = {"hidden_size": 16, "intermediate_size": 16, "depth": 1, "num_head
 QWEN_VISION |= {"out_hidden_size": 32}
 # The same for the text model, and the vision model's configuration.
 MULTIMODAL: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
-    "gemma4": (GEMMA | {"global_head_dim": 16}, VISION | {"num_key_value_heads": 2, "head_dim": 8}),
+    "gemma4": (GEMMA4, VISION | {"num_key_value_heads": 2, "head_dim": 8}),
     "llava": ({"model_type": "llama"}, VISION | {"model_type": "clip_vision_model"}),
     "mistral3": ({"model_type": "ministral3"}, VISION | {"model_type": "pixtral", "head_dim": 8}),
     "qwen2_5_vl": (MROPE, QWEN_VISION),
@@ -64,17 +79,17 @@ MULTIMODAL: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
 }
 
 
-def write_other_model(kind: str, folder: str = "model") -> Any:
+def write_other_model(kind: str, folder: str = "model", dtype=torch.float32, **sizes: Any) -> Any:
     torch.manual_seed(0)
     auto: Any = transformers.AutoModelForCausalLM
     if kind in MULTIMODAL:
         text, vision = MULTIMODAL[kind]
-        settings: dict[str, Any] = {"text_config": TEXT | text, "vision_config": dict(vision)}
+        settings = {"text_config": TEXT | text | sizes, "vision_config": dict(vision)}
         auto = transformers.AutoModelForImageTextToText
     else:
-        settings = TEXT | TEXT_ONLY[kind]
+        settings = TEXT | TEXT_ONLY[kind] | sizes
         settings = {key: value for key, value in settings.items() if value is not None}
-    model = auto.from_config(transformers.AutoConfig.for_model(kind, **settings))
+    model = auto.from_config(transformers.AutoConfig.for_model(kind, **settings), dtype=dtype)
     model.save_pretrained(folder)
     write_tokenizer(folder)
     return model.eval()

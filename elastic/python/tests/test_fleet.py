@@ -304,7 +304,7 @@ def test_campaign_a_fine_tune_is_exported_although_its_exporter_is_lost(fleet):
 def test_campaign_the_guides_trainer_script_leaves_its_model_in_the_bucket(fleet, monkeypatch):
     write_model()
     write_records(count=16)
-    script = (ROOT / "elastic/src/command/init/hf_starter.py").read_text()
+    script = (ROOT / "elastic/python/package/_elastic/scripts/finetune.py").read_text()
     script = script.replace("distilbert/distilgpt2", "model")
     Path("train.py").write_text(f"import os\nassert os.environ['ODD'] == {ODD!r}\n{script}")
     Path("requirements.txt").write_text("transformers\n")

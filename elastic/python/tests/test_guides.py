@@ -202,9 +202,7 @@ def test_the_fine_tuning_starter_trains() -> None:
     assert Path("start/outputs/finetune/checkpoint/adapter-6/adapter_config.json").exists()
 
 
-@pytest.mark.parametrize(
-    "line", ["finetune other --data data.jsonl", f"pretrain pythia-14m {TEXT}"]
-)
+@pytest.mark.parametrize("line", ["run --model.pretrained other", f"pretrain pythia-14m {TEXT}"])
 def test_the_script_that_a_refusal_offers_trains_the_model(line: str) -> None:
     before = write_model("other", "gpt_neox")
     command = re.search(r"`elastic (init .*?)`", elastic(line, 2))
@@ -214,7 +212,7 @@ def test_the_script_that_a_refusal_offers_trains_the_model(line: str) -> None:
     assert result(elastic(f"run --standalone 1 {script}"))[0] == 2
     after = AUTO.from_pretrained("out/trainer").get_input_embeddings().weight
     distance = (after - before.get_input_embeddings().weight).abs().max()
-    assert distance > 0.1 if "pretrain" in line else 0 < distance < 0.01
+    assert distance > 0.1 if line.startswith("pretrain") else 0 < distance < 0.01
 
 
 # A mistake, the advice in its error, and the command that follows the advice, in which `{line}` is
@@ -266,7 +264,8 @@ def test_a_hostile_name_stays_text_in_the_advice_and_in_the_script() -> None:
     name = 'it\'s "$(x)" \\ m'
     write_model(name, "gpt_neox")
     shutil.copy("data.jsonl", f"{name}.jsonl")
-    said = elastic(shlex.join(["finetune", name, "--data", f"{name}.jsonl"]), 2)
+    keys = [f"--model.pretrained={name}", f"--training.dataset_path={name}.jsonl"]
+    said = elastic(shlex.join(["run", *keys]), 2)
     elastic(said[said.index("`elastic init") + 9 : said.rindex("`")])
     found: dict[str, str] = {}
     lines = Path("trainer/train.py").read_text().splitlines()

@@ -336,7 +336,7 @@ def test_campaign_the_spot_page_runs_a_trainer_script(page: SpotPage, alerts: li
     write_records("laptop/data.jsonl", 16)
     page.run("secrets")
     shared = Path("shared").absolute()
-    script = (ROOT / "elastic/src/command/init/hf_starter.py").read_text()
+    script = (ROOT / "elastic/python/package/_elastic/scripts/finetune.py").read_text()
     script = script.replace("distilbert/distilgpt2", str(model)).replace("out/trainer", str(shared))
     for machine in "ab":
         Path(machine).mkdir()

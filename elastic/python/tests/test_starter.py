@@ -17,7 +17,7 @@ import pytest
 import tokenizers
 import torch
 import transformers
-from commands import AUTO, TEMPLATE, elastic, hub_double, result, write_records, write_tokenizer
+from commands import TEMPLATE, elastic, hub_double, result, write_records, write_tokenizer
 from harness import ELASTIC, ROOT
 from other_models import MULTIMODAL, TEXT_ONLY, write_other_model
 
@@ -222,15 +222,11 @@ def test_read_examples_takes_a_hub_dataset_and_names_bad_input(
             read_examples("missing.jsonl", tokenizer, **arguments)
 
 
-def follow_the_refusal(kind: str, lora_r: int) -> None:
-    """The script that the refusal offers changes the text model, and nothing else."""
+def train_with_the_script(kind: str, lora_r: int) -> None:
+    """The script changes the text model, and nothing else."""
     before = write_other_model(kind)
-    if type(before.config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
-        before = AUTO.from_pretrained("model")
     write_records()
-    command = re.search(r"`elastic (init .*?)`", elastic("finetune model --data data.jsonl", 2))
-    assert command
-    elastic(command[1])
+    elastic("init trainer --trainer model --data data.jsonl")
     said = elastic(f"run --standalone 1 trainer/train.py -- {STEPS} --lora_r {lora_r}")
     assert result(said)[0] == 2
     if lora_r:
@@ -246,7 +242,7 @@ def follow_the_refusal(kind: str, lora_r: int) -> None:
 
 
 def test_the_script_adapts_the_text_model_of_a_multimodal_checkpoint() -> None:
-    follow_the_refusal("mistral3", lora_r=2)
+    train_with_the_script("mistral3", lora_r=2)
 
 
 @pytest.mark.parametrize("kinds", [TEXT_ONLY, MULTIMODAL], ids=["text", "multimodal"])
@@ -259,7 +255,7 @@ def test_campaign_the_script_trains_popular_models(
         (tmp_path / kind).mkdir()
         monkeypatch.chdir(tmp_path / kind)
         try:
-            follow_the_refusal(kind, lora_r)
+            train_with_the_script(kind, lora_r)
         except AssertionError as error:
             failures[kind] = str(error)[-2000:]
     assert not failures, "\n".join(f"{kind}: {error}" for kind, error in failures.items())

@@ -32,6 +32,9 @@ Flags, as LitGPT spells them:
 LitGPT's defaults differ. For its examples, loss mask, batches and learning rate, add:
   --data.prompt_style alpaca --data.mask_prompt false --sft.no_packing --train.learning_rate 1e-3
 
+transformers' Trainer trains a model that the built-in engine lacks. By default, all linear layers
+then get adapters. Flags that it cannot honor are refused.
+
 Every flag and configuration key of `elastic run` works too, and takes precedence.
 --print-config shows the result, and --print-examples [N] what is trained on.
 

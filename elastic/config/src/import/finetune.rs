@@ -149,6 +149,7 @@ pub fn finetune_keys(
     import.default_to("out_dir", if is_full { "out/finetune/full" } else { "out/finetune/lora" });
     import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
     import.default_to("logger_name", "tensorboard");
+    let names_targets = TARGETS.iter().any(|(switch, ..)| import.peek(switch).is_some());
     litgpt::convert(&mut import)?;
     if let Some(theirs) = &mut in_litgpt {
         theirs.skipped.clear();
@@ -169,6 +170,10 @@ pub fn finetune_keys(
     }
     if counts_examples {
         import.ours.remove("training.global_batch_size");
+    }
+    // The key's default is LitGPT's. A model that the engine lacks may not have those layers.
+    if !names_targets {
+        import.ours.remove("lora.target_modules");
     }
     if Path::new(&model).exists() {
         import.set("model.pretrained", model)?;

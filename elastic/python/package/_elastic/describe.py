@@ -17,6 +17,9 @@ if __name__ == "__main__":
     print(file=answer, flush=True)
     launch = Launch(config, overrides, answer, sys.stderr, overwrites=Overwrites())
     launch.stored = stored and Stored(**stored)
+    launch.is_dry_run = "--dry-run" in sys.argv[2:]
+    if launch.is_dry_run and launch.is_finetune:
+        config["elastic"]["device"] = "cpu"
     stop_at_first_update(launch)
     if run_script(launch):
         sys.exit(1)

@@ -25,6 +25,7 @@ DEFINITIONS = (type, FunctionType, ModuleType)
 # Characters of an exception's message in its summary.
 MAX_MESSAGE = 500
 CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".py", ".gin")
+FINETUNE = os.path.join(os.path.dirname(__file__), "scripts", "finetune.py")
 
 
 @dataclass
@@ -85,6 +86,14 @@ class Launch:
     # The worker's log, while the code after `fit` prints to the terminal, and how that code failed.
     log: int = 2
     failure: str | None = None
+    # Whether the command only prints something about the job. `Pretrained` then loads no weights.
+    is_dry_run: bool = False
+    has_weights: bool = True
+
+    @property
+    def is_finetune(self) -> bool:
+        """Whether the script is the package's own, which `elastic finetune` runs."""
+        return bool(self["job.script"] == "elastic:finetune")
 
     def __getitem__(self, key: str) -> Any:
         section, name = key.split(".")
@@ -142,7 +151,7 @@ def run_script(launch: Launch) -> str | None:
     """Runs it as `python SCRIPT` would. Returns how it failed, after printing that."""
     global current
     current = launch
-    script = launch["job.script"]
+    script = FINETUNE if launch.is_finetune else launch["job.script"]
     sys.argv = [script, *shlex.split(launch["job.script_args"])]
     launch.watch_configurations(sys.argv[1:])
     if not getattr(sys.flags, "safe_path", False):
@@ -162,6 +171,8 @@ def run_script(launch: Launch) -> str | None:
             print(exit.code, file=sys.stderr)
         return f"it called sys.exit({exit.code!r})"
     except BaseException as error:
+        if launch.is_finetune and not launch.worker and isinstance(error, Exception):
+            refuse(launch, error)
         frames = error.__traceback__
         while frames and frames.tb_frame.f_code.co_filename != launch.path:
             frames = frames.tb_next
@@ -197,6 +208,15 @@ def summarize(error: BaseException) -> str:
 def answer(launch: Launch, description: object) -> NoReturn:
     print(json.dumps(description), file=launch.stdout, flush=True)
     end_description(0)
+
+
+def refuse(launch: Launch, error: Exception) -> NoReturn:
+    """Answers with a message instead of a traceback, since the user did not write the script."""
+    message = str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
+    if isinstance(error, ModuleNotFoundError):
+        message += f": run `{shlex.quote(sys.executable)} -m pip install transformers peft`"
+    print(f"!{message} {advice_for(error) or ''}", file=launch.stdout, flush=True)
+    end_description(1)
 
 
 def end_description(code: int) -> NoReturn:

@@ -16,10 +16,12 @@ from ._hf import hf
 from ._hf.arguments import intercept_arguments
 from ._kernels.autotuner import pin_autotuner
 from ._kernels.choices import choose_cublas_workspace
+from ._pretrained import Pretrained
 from ._process import device, prepare_process
 from ._steps import Step, steps
 
 __all__ = [
+    "Pretrained",
     "Step",
     "StepInfo",
     "ValidationInfo",

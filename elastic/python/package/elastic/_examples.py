@@ -2,15 +2,17 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from _elastic import native
+from _elastic import launch, native
 
 # The readers of raw files are in the program, and not in the extension module.
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
@@ -31,20 +33,48 @@ PROBE = "Do:\n\n1. It's  HE'LL\r\n    3 is 1200345.\t(x)/y!\n aB e\u0301 \ufb01 
 class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
     """The `input_ids` and `labels` of each example, read from the cache on demand."""
 
-    def __init__(self, folder: str, max_length: int, chat_template: str | None) -> None:
+    def __init__(
+        self,
+        folder: str,
+        max_length: int,
+        chat_template: str | None,
+        held_out: bool = False,
+        indices: Sequence[int] | None = None,
+    ) -> None:
         self.chat_template = chat_template
+        self._folder = folder
         self._arguments = (folder, max_length, chat_template)
-        self._file = native.Examples(folder, max_length)
+        self._held_out = held_out
+        self._file = native.Examples(folder, max_length, held_out)
+        self._indices = range(len(self._file)) if indices is None else indices
 
     def __len__(self) -> int:
-        return len(self._file)
+        return len(self._indices)
 
     def __getitem__(self, index: int) -> dict[str, list[int]]:
-        ids, labels = self._file.read(range(len(self))[index])
+        ids, labels = self._file.read(self._indices[index])
         return {"input_ids": ids, "labels": labels}
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Examples, self._arguments
+        return Examples, (*self._arguments, self._held_out, self._indices)
+
+    def split(self, fraction: float, limit: int = -1) -> tuple["Examples", "Examples"]:
+        if not 0 <= fraction < 1:
+            raise ValueError(f"the held-out fraction must be from 0 to below 1, not {fraction!r}")
+        training = self
+        held_out = Examples(*self._arguments, held_out=True)
+        if fraction and not held_out:
+            count = min(max(1, round(fraction * len(self))), len(self) - 1)
+            chosen = evenly_spaced(self._indices, count)
+            held_out = Examples(*self._arguments, indices=chosen)
+            training = Examples(*self._arguments, indices=sorted({*self._indices} - {*chosen}))
+        if 0 <= limit < len(held_out):
+            held_out._indices = evenly_spaced(held_out._indices, limit)
+        return training, held_out
+
+
+def evenly_spaced(items: Sequence[int], count: int) -> list[int]:
+    return [items[(2 * index + 1) * len(items) // (2 * count)] for index in range(count)]
 
 
 def read_examples(
@@ -77,11 +107,13 @@ def read_examples(
 
     Returns:
         A PyTorch dataset of dicts with `input_ids` and `labels`. Its attribute `chat_template` is
-        the template that formatted them.
+        the template that formatted them. Its method `split(fraction, limit=-1)` returns a training
+        set, and a validation set of at most `limit` examples. Those come from the held-out files,
+        or else from that fraction of the examples.
 
     Example:
         ```python
-        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=4)
+        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=5)
         collator = transformers.DataCollatorForSeq2Seq(tokenizer)
         batch = collator([examples[0], examples[1]])
         ```
@@ -93,7 +125,8 @@ def read_examples(
             f"tokenizer is a {type(tokenizer).__name__}, but read_examples needs one that has a "
             "tokenizer.json, such as a PreTrainedTokenizerFast"
         )
-    note_other_tokens(tokenizer)
+    if not (launch.current and launch.current.is_finetune):
+        note_other_tokens(tokenizer)
     flags = [f"--data={os.fspath(data)}", f"--max-length={max_length}"]
     flags += [f"--columns={columns}"] if columns else []
     flags += ["--pretraining"] if pretraining else []
@@ -123,7 +156,7 @@ def note_other_tokens(tokenizer: Any) -> None:
     if engine != tokenizer.encode(PROBE, add_special_tokens=False):
         print(
             f"elastic: note: this {type(tokenizer).__name__} splits some texts otherwise than "
-            f"{tokenizer.name_or_path}/tokenizer.json, which `elastic finetune` follows: for those "
+            f"{tokenizer.name_or_path}/tokenizer.json, which the engine follows: for those "
             "tokens, load it with PreTrainedTokenizerFast.from_pretrained",
             file=sys.stderr,
         )
@@ -148,6 +181,9 @@ def prepare(command: list[str]) -> dict[str, Any]:
 
 
 def translated(message: str) -> str:
+    if launch.current and launch.current.is_finetune:
+        # Its keys are the engine's, but it unpacks the examples and holds some out afterwards.
+        return re.sub(r" in \S+ sequences? of .* held out", "", message)
     for key, argument in ARGUMENTS.items():
         message = message.replace(key, argument)
     return message

@@ -28,13 +28,17 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
         raise ValueError(f"the model is on {script.device}: move it to elastic.device()")
     require_determinism(script.model, script.device)
     run = launch.current
-    if not (run and run.worker):
+    if not run or (not run.worker and run.has_weights):
         check_replica(script)
     if run and not run.worker:
         check_is_only_call(sys._getframe())
         keys = {key: value for key, value in keys.items() if key not in run.overrides}
         steps = int(keys.get("training.steps") or run["training.steps"])
-        launch.answer(run, [run.line_of(sys._getframe()), keys | identity(script, run, steps)])
+        keys |= identity(script, run, steps)
+        if not run.has_weights:
+            # The plan may be for another machine.
+            del keys["elastic.device"]
+        launch.answer(run, [run.line_of(sys._getframe()), keys])
     return turns(script, keys)
 
 

@@ -67,6 +67,9 @@ def run_examples_of_trainer() -> None:
     tokenizer = LIBRARY.PreTrainedTokenizerFast.from_pretrained("tokenizer", pad_token="</s>")
     batch = run_example(elastic.read_examples, tokenizer=tokenizer)["batch"]
     assert len(batch["labels"]) == 2
+    source = run_example(elastic.Pretrained)["source"]
+    for method in (source.load, source.lora_targets, source.save_processor):
+        run_example(method, source=source)
     args = LIBRARY.TrainingArguments("trainer", max_steps=1, report_to="none")
     trainer = run_example(elastic.hf, args=args, **language_job())["trainer"]
     assert trainer.state.global_step == 1

@@ -15,6 +15,8 @@ const EXAMPLES: &str = "data.jsonl";
 const FINETUNE_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 const TRAINER_MODEL: &str = "distilbert/distilgpt2";
 
+const TRAINER_SCRIPT: &str = include_str!("../../../python/package/_elastic/scripts/finetune.py");
+
 // Not a part of `Command::Init`, which programs build by literal. clap would take a doc comment here
 // for the description of the command.
 #[derive(Default, Args)]
@@ -100,7 +102,7 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
             "run:\n  elastic run --standalone 1 finetune.toml",
         ),
         (_, Some(model)) => (
-            vec![("train.py", args.filled(include_str!("hf_starter.py"), [TRAINER_MODEL, model]))],
+            vec![("train.py", args.filled(TRAINER_SCRIPT, [TRAINER_MODEL, model]))],
             "run:\n  elastic run --standalone 1 train.py    # needs the Python package, \
              transformers and accelerate\nit trains all weights; for LoRA, add `-- --lora_r 8`",
         ),
@@ -187,6 +189,6 @@ mod tests {
     #[test]
     fn a_new_script_names_the_reader_of_new_jobs() {
         let line = format!("\nREADER = {}\n", prepare::Reader::Current as u32);
-        assert!(include_str!("hf_starter.py").contains(&line));
+        assert!(super::TRAINER_SCRIPT.contains(&line));
     }
 }

@@ -203,8 +203,11 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
 /// Loads the job. Where a flag has its default, `args` gets the job's own size, and the text says so.
 fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String), String> {
     let load = |args: &PlanArgs| {
-        let context =
-            Context { ranks: args.nodes.checked_mul(args.gpus_per_node), ..Context::default() };
+        let context = Context {
+            ranks: args.nodes.checked_mul(args.gpus_per_node),
+            is_dry_run: true,
+            ..Context::default()
+        };
         Resolved::load_for(args.config.as_deref(), &args.overrides, context)
             .map_err(|error| error.to_string())
     };

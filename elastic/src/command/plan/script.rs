@@ -1,10 +1,13 @@
 //! `elastic plan` for a script that calls `elastic.fit`.
 
-use config::Config;
+use config::{Config, ScriptSizes};
 use serde_json::json;
 
 use super::{Planned, Table, notice::NoticeEstimate, size, summary::Verdict};
 use crate::{cli::PlanArgs, command::grouped};
+
+/// An allowance for the host memory of Python, PyTorch, transformers and CUDA's libraries.
+const PROCESS_BYTES: f64 = 3e9;
 
 pub(super) fn figures(
     config: &Config,
@@ -26,6 +29,8 @@ pub(super) fn figures(
         "micro_batches": total,
         "micro_batches_per_round": layout.round,
         "device_bytes_per_rank_without_activations": layout.memory.total() as u64,
+        "estimated_activation_bytes": sizes.activations,
+        "estimated_host_bytes_per_rank": host_bytes(planned, &sizes).map(|bytes| bytes as u64),
         "peer_copy_bytes_per_rank": layout.copy_memory()[0] as u64,
         "sent_bytes_per_step": sent_bytes(planned) as u64,
         "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
@@ -33,6 +38,14 @@ pub(super) fn figures(
         "checkpoint_bytes": planned.checkpoint_bytes() as u64,
         "estimated_notice": NoticeEstimate::of(config, planned),
     }))
+}
+
+/// The host memory beside a GPU. It is known only for an `elastic.Pretrained`, which maps its files.
+fn host_bytes(planned: &Planned, sizes: &ScriptSizes) -> Option<f64> {
+    planned.gpu.and(sizes.activations)?;
+    let layout = &planned.layout;
+    // A checkpoint or a resharding takes the rank's state through host memory.
+    Some(PROCESS_BYTES + layout.memory.optimizer + layout.copy_memory()[0])
 }
 
 fn sent_bytes(planned: &Planned) -> f64 {
@@ -58,6 +71,7 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Resul
     let (all, trained) = (grouped(sizes.parameters), grouped(sizes.trained));
     table.row("model", format!("{all} parameters, {trained} trained"));
     let sharding = match sizes.units {
+        0 if sizes.activations.is_some() => "none".into(),
         0 => "none (pass shard=True in the script)".into(),
         units => format!("{units} units"),
     };
@@ -68,6 +82,12 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Resul
         .row("global batch", format!("{total} micro-batches of {local}, at most {turns} per rank"));
     table.row("memory per rank", format!("{}, plus activations", size(memory)));
     parts.into_iter().for_each(|(name, bytes)| table.part(name, bytes));
+    if let Some(bytes) = sizes.activations {
+        table.row("activations", format!("about {} for the longest example", size(bytes as f64)));
+    }
+    if let Some(bytes) = host_bytes(planned, &sizes) {
+        table.row("host memory per rank", format!("about {}", size(bytes)));
+    }
     if layout.round > 1 {
         let round = layout.round;
         let peak = size(layout.peak.total());

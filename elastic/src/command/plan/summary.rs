@@ -28,7 +28,10 @@ impl Verdict {
     pub(super) fn of(config: &Config, planned: &Planned) -> Self {
         let (layout, needs) = (&planned.layout, planned.layout.memory.total());
         if config.is_script() {
-            return Self::of_bytes(planned, [needs; 2], ", plus the script's activations,");
+            return match config.script_sizes().ok().and_then(|sizes| sizes.activations) {
+                Some(activations) => Self::of_bytes(planned, [needs + activations as f64; 2], ""),
+                None => Self::of_bytes(planned, [needs; 2], ", plus the script's activations,"),
+            };
         }
         let Some(gpu) = planned.gpu else {
             return Self::of_bytes(planned, [needs, layout.peak.total()], "");

@@ -120,7 +120,11 @@ pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
 pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(export) = leave_weights(config) else { return Exit::Failed };
     if let Some(folder) = trainer_model(config) {
-        say(&format!("output_dir has a Hugging Face model: {}", folder.display()));
+        let label = match config.is_trainer_script() {
+            true => "weights",
+            false => "output_dir has a Hugging Face model:",
+        };
+        say(&format!("{label} {}", folder.display()));
     } else if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
         say(&format!("to use the result:\n  {}", uses(config, export.as_deref()).join("\n  ")));
     }

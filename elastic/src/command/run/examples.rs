@@ -4,6 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use common::print::{fail, print_line};
+use config::{Context, Resolved};
 use datasets::mixture;
 
 use super::dataset;
@@ -29,8 +30,14 @@ pub(in crate::command) fn print(args: &RunArgs, count: usize) -> Exit {
 
 fn try_print(args: &RunArgs, count: usize) -> Result<(), (Exit, String)> {
     let usage = |why: &dyn std::fmt::Display| (Exit::Usage, why.to_string());
-    let mut resolved = args.load().map_err(|error| usage(&error))?;
+    let context = Context { fresh: args.fresh, trains: true, ranks: None, is_dry_run: true };
+    let mut resolved = Resolved::load_for(args.config.as_deref(), &args.keys(), context)
+        .map_err(|error| usage(&error))?;
     resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    if resolved.config.is_trainer_script() {
+        let folder = Path::new(&resolved.config.training.dataset_path);
+        return prepare::examples::show(folder, count).map_err(|error| usage(&error));
+    }
     if !resolved.config.sft.enable || resolved.config.is_script() {
         return Err(usage(
             &"--print-examples needs a fine-tuning job: use `elastic finetune`, or set sft.enable",

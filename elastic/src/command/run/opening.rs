@@ -33,7 +33,8 @@ fn model(job: &Config) -> String {
         PRETRAINED => job.model.name.0.clone(),
         flavor => format!("{} {flavor}", job.model.name.0),
     };
-    let name = job.job.script.clone().or(job.model.pretrained.clone()).unwrap_or(built_in);
+    let script = job.trainer_argument("model").or(job.job.script.clone());
+    let name = script.or(job.model.pretrained.clone()).unwrap_or(built_in);
     let Ok((all, trained)) = parameters(job) else { return name };
     let trained = match (trained == all, job.uses_lora()) {
         (_, true) => format!("{} trained in LoRA adapters", grouped(trained)),

@@ -17,7 +17,9 @@ from _elastic import launch, native
 from .._base.patching import patched
 from .._data.sampled import STOCK_ORDER, Sampled, is_indexed, sampler_of
 from .._data.streams import Stream
+from .._examples import Examples
 from .._job import Job, overridden
+from .._model.dry_run import activation_bytes
 from .._model.optimizers import members
 from .._process import derive_seed, device, setting, warn
 from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER, ROUND_KEY, find_units
@@ -89,6 +91,12 @@ class Setup:
         self.script.load_initial = self.load_origin if self.origin.folder else None
         if isinstance(self.data, Sampled) and not (run and run.worker or self.has_stock_order):
             self.data.check()
+        examples = trainer.train_dataset
+        if run and not run.has_weights and isinstance(examples, Examples):
+            activations = activation_bytes(trainer.model, args, examples._file.longest())
+            self.script.estimates["activations"] = activations
+            # For `--print-examples`.
+            self.keys["training.dataset_path"] = examples._folder
 
     def prepare_data(self) -> None:
         trainer, args = self.trainer, self.args
@@ -303,7 +311,7 @@ class Setup:
             found.append("all weights are cast to bfloat16 for compute, and updated in float32")
         elif self.shard and any(p.requires_grad and p.itemsize < 4 for p in model.parameters()):
             found.append("16-bit weights are updated in float32")
-        if found:
+        if found and not (launch.current and launch.current.is_finetune):
             yield f"the loss will differ slightly from the stock Trainer's: {'; '.join(found)}"
         if not (self.saves_optimizer or args.save_only_model or args.save_strategy == "no"):
             yield "checkpoint-N folders get no optimizer.pt: the job's own checkpoints have it"
@@ -312,9 +320,12 @@ class Setup:
         run, devices = launch.current, self.options.devices
         ranks = run["elastic.min_nodes"] * run["elastic.nproc_per_node"] if run else 1
         if ranks > self.micro_batches:
+            advice = f"pass devices={ranks} to elastic.hf, which multiplies the batch"
+            if run and run.is_finetune:
+                advice = "raise sft.examples_per_step"
             yield (
                 f"a step has {self.micro_batches} micro-batches, so only that many of {ranks} "
-                f"ranks train: pass devices={ranks} to elastic.hf, which multiplies the batch"
+                f"ranks train: {advice}"
             )
         modules = self.trainer.model.modules()
         if devices > 1 and any(isinstance(one, nn.SyncBatchNorm) for one in modules):

@@ -10,6 +10,8 @@ import torch
 import transformers
 from torch import nn
 
+from _elastic import launch
+
 from .._base.patching import patched
 from .._inspection.processes import Processes
 from .._inspection.source import names_in
@@ -161,7 +163,10 @@ def subclass(kind: Any, options: Options) -> type[Any]:
                 # They may be older than `import elastic`.
                 take_request(config)
                 config.distributed_state = self._processes.copy(config.distributed_state)
-            super().__init__(*args, **kwargs)
+            # A fine-tune's `output_dir` is in the checkpoint folder, which only the job may create.
+            is_finetune = launch.current and launch.current.is_finetune
+            with patched(config, output_dir=".") if is_finetune else nullcontext():
+                super().__init__(*args, **kwargs)
             if allowed.divides_work(names_in(sys._getframe(1).f_code)):
                 self._processes.show(num_processes=1)
 

@@ -44,7 +44,7 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
         "job.script_fingerprint": script.fingerprint(),
         "elastic.device": script.device.type,
     }
-    if stored and stored.is_legacy:
+    if (stored and stored.is_legacy) or not run.has_weights:
         return keys
     facts = facts_of(script) | {"program": program_of(run)}
     if stored and stored.facts:

@@ -25,6 +25,8 @@ class Replica(Script):
 
     def keys(self) -> dict[str, str]:
         weights = sum(p.nbytes for p in self.model.parameters())
+        quantized = (getattr(p, "quant_state", None) for p in self.model.parameters())
+        weights += sum(state.absmax.nbytes for state in quantized if state)
         gradients = sum(p.nbytes for p in self.parameters)
         # An optimizer's state appears at its first step. Most have as much as Adam.
         moments = sum(

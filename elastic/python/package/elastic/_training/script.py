@@ -133,6 +133,8 @@ class Script:
     callbacks: Callbacks
 
     def __post_init__(self) -> None:
+        # Further fields of `ScriptSizes`.
+        self.estimates: dict[str, object] = {}
         self.device: torch.device = self.state.parameters[0].device
         self.parameters = [p for p in self.state.parameters if p.requires_grad]
         self.differentiable = [p for p in self.model.parameters() if p.requires_grad]
@@ -235,8 +237,10 @@ class Script:
         self, state: int, whole: list[int], units: list[list[int]], **more: object
     ) -> dict[str, str]:
         """See `ScriptSizes`. `whole` and each unit have bytes of weights and of gradients."""
-        sizes = {
-            "parameters": sum(p.numel() for p in self.model.parameters()),
+        # bitsandbytes packs two parameters into an element.
+        shapes = (getattr(p, "quant_state", None) or p for p in self.model.parameters())
+        sizes = self.estimates | {
+            "parameters": sum(one.shape.numel() for one in shapes),
             "trained": sum(p.numel() for p in self.parameters),
             "units": len(units),
             "state": state,

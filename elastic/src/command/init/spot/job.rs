@@ -6,11 +6,14 @@ use std::{
 };
 
 use config::{Config, Resolved};
+use hub::Files;
 
 use super::{Launcher, SpotArgs};
 
 pub(super) struct Job {
     pub(super) config: Config,
+    /// Whether a script trains. That includes the fine-tune of a model that the engine lacks.
+    pub(super) is_script: bool,
     /// `aws` or `gcp`, as SkyPilot and `elastic.preemption_notice` name them.
     pub(super) cloud: &'static str,
     /// The arguments of `elastic run`, without the device. The first is the job file or script.
@@ -71,11 +74,32 @@ impl Job {
                 ));
             }
         }
-        let mut job =
-            Self { config, cloud, arguments, files: BTreeSet::new(), urls: BTreeSet::new() };
+        let mut job = Self {
+            is_script: config.is_script(),
+            config,
+            cloud,
+            arguments,
+            files: BTreeSet::new(),
+            urls: BTreeSet::new(),
+        };
         job.add("--job", file)?;
         args.include.iter().try_for_each(|path| job.add("--include", path))?;
         job.add_inputs()?;
+        if job.config.sft.enable
+            && let Some(name) = &job.config.model.pretrained
+            && let Ok(model) =
+                hub::locate(name, job.config.model.revision.as_deref(), Files::Assets)
+            && model.join(hub::CONFIG_FILE).exists()
+            && let Err(why) = hub::read(&model)
+        {
+            job.is_script = true;
+            if !job.files.contains("./requirements.txt") {
+                return Err(format!(
+                    "{why}. To train it without the built-in engine, the nodes need a \
+                     requirements.txt with transformers, peft and, for QLoRA, bitsandbytes"
+                ));
+            }
+        }
         Ok(job)
     }
 

@@ -48,7 +48,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         let path = wheel_path.display();
         return Err(format!("--wheel {path}: expected the elastic_train-*.whl that you installed"));
     }
-    let extra = if job.config.is_script() { "" } else { "[engine]" };
+    let extra = if job.is_script { "" } else { "[engine]" };
     let mut packages = vec![format!("../{wheel}{extra}")];
     packages.extend(job.files.get("./requirements.txt").map(|file| format!("-r{file}")));
 
@@ -79,7 +79,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         values.set("fleet_yaml", json!(fleet));
         values.set("wheel_yaml", json!(wheel));
         values.set("min_nodes", job.config.elastic.min_nodes);
-        values.set("is_script", job.config.is_script());
+        values.set("is_script", job.is_script);
         values.set("inputs", shell_words(&job.urls));
         set_permissions(&mut values, &job.urls, checkpoints, &fleet)?;
         set_stack(&mut values, args, region);

@@ -1,0 +1,270 @@
+//! Fine-tunes of models that the engine lacks. The Python package's `Trainer` script trains them.
+//!
+//! Each key that is set becomes an argument of that script, applies to any script, or is refused.
+
+use std::path::{Path, PathBuf};
+
+use hub::{is_commit, weights};
+use job::spec::Sharding;
+
+use super::{
+    Config, Key, Origin, Resolved, applies_to_scripts,
+    schema::KEYS,
+    value::{Allowed, Field, Value},
+};
+
+/// The value of `job.script` that names the package's script.
+pub(super) const SCRIPT: &str = "elastic:finetune";
+const SHARDING: &str = "parallelism.sharding";
+/// The batch that `elastic finetune` sets if the user does not.
+const DEFAULT_BATCH: i64 = 16;
+
+/// Keys, and the arguments that take their values.
+const ARGUMENTS: [(&str, &str); 24] = [
+    ("training.dataset_path", "data"),
+    ("training.dataset_cache_folder", "cache_folder"),
+    ("training.dataset_reader", "reader"),
+    ("training.seq_len", "max_seq_length"),
+    ("training.epochs", "epochs"),
+    ("training.local_batch_size", "micro_batch_size"),
+    ("training.mixed_precision_param", "precision"),
+    ("training.seed", "seed"),
+    ("model.pretrained", "model"),
+    ("model.revision", "revision"),
+    ("sft.chat_template", "chat_template"),
+    ("sft.columns", "columns"),
+    ("sft.val_split_fraction", "val_split_fraction"),
+    ("lora.r", "lora_r"),
+    ("lora.alpha", "lora_alpha"),
+    ("lora.dropout", "lora_dropout"),
+    ("quantize.base", "quantize"),
+    ("optimizer.lr", "learning_rate"),
+    ("optimizer.beta1", "adam_beta1"),
+    ("optimizer.beta2", "adam_beta2"),
+    ("optimizer.eps", "adam_epsilon"),
+    ("optimizer.weight_decay", "weight_decay"),
+    ("lr_scheduler.warmup_steps", "warmup_steps"),
+    ("lr_scheduler.decay_type", "lr_scheduler_type"),
+];
+
+/// The same for keys whose default the script chooses.
+const ARGUMENTS_IF_SET: [(&str, &str); 4] = [
+    ("training.steps", "max_steps"),
+    ("validation.steps", "eval_batches"),
+    ("lora.target_modules", "lora_targets"),
+    ("activation_checkpoint.mode", "activation_checkpointing"),
+];
+
+/// Keys of which the script implements only some values.
+const CHOICES: [(&str, &[&str]); 10] = [
+    ("activation_checkpoint.mode", &["none", "full"]),
+    ("checkpoint.last_save_in_hf", &["true"]),
+    ("lora.merge", &["false"]),
+    ("lr_scheduler.decay_type", &["linear", "cosine"]),
+    ("optimizer.name", &["AdamW"]),
+    ("sft.enable", &["true"]),
+    ("sft.mask_prompt", &["true"]),
+    ("sft.packing", &["false"]),
+    ("sft.prompt_style", &["auto"]),
+    ("training.mixed_precision_param", &["float32", "bfloat16"]),
+];
+
+/// A fine-tune that has become a job of the script.
+#[derive(Clone, Debug)]
+pub struct Fallback {
+    /// Why the engine cannot train the model.
+    pub(super) reason: String,
+    /// The user's keys as TOML. Unlike the script's job, they are valid on any machine.
+    pub(super) file: String,
+}
+
+impl Config {
+    /// Whether the package's script trains this fine-tune.
+    #[must_use]
+    pub fn is_trainer_script(&self) -> bool {
+        self.job.script.as_deref() == Some(SCRIPT)
+    }
+
+    /// The value that this job gives one of that script's arguments.
+    #[must_use]
+    pub fn trainer_argument(&self, name: &str) -> Option<String> {
+        if !self.is_trainer_script() {
+            return None;
+        }
+        let words = shlex::split(&self.job.script_args)?;
+        words.iter().find_map(|word| Some(word.strip_prefix(&format!("--{name}="))?.into()))
+    }
+
+    /// The folder in which that script saves its result.
+    fn result_folder(&self) -> PathBuf {
+        let checkpoints = self.checkpoint_folder();
+        match dcp::storage::is_url(&checkpoints) {
+            true => Path::new(&self.job.dump_folder).join("final"),
+            false => checkpoints.join("final"),
+        }
+    }
+}
+
+impl Resolved {
+    /// Hands the fine-tune to the script. `model` is the `config.json` in `folder`.
+    pub(super) fn use_trainer_script(
+        &mut self,
+        folder: &Path,
+        model: &serde_json::Value,
+        reason: String,
+    ) -> Result<(), String> {
+        let refused = Vec::from_iter(self.origins.keys().filter_map(|key| self.refusal(key)));
+        if !refused.is_empty() {
+            return Err(format!(
+                "the built-in engine lacks this model, and the Trainer script that trains it does \
+                 not support:\n  {}",
+                refused.join("\n  ")
+            ));
+        }
+        self.note_unused_keys();
+        self.clone().complete_extensions()?;
+        let file = self.print_set_keys();
+        self.pin_inputs(folder, model);
+        let arguments = self.script_arguments();
+        let arguments = shlex::try_join(arguments.iter().map(String::as_str));
+        self.config.job.script_args = arguments.map_err(|error| error.to_string())?;
+        self.config.job.script = Some(SCRIPT.into());
+        self.notes.push(format!(
+            "transformers' Trainer trains this model, with {} unpacked examples in a step, because \
+             the built-in engine cannot: {reason}",
+            self.examples_per_step()
+        ));
+        let is_quantized = model["quantization_config"]["quant_method"] == "bitsandbytes";
+        if is_quantized || self.text_of("quantize.base") != "none" {
+            self.notes.push("every rank holds the whole quantized model, unsharded".into());
+            self.config.parallelism.sharding = Config::default().parallelism.sharding;
+            self.origins.remove(SHARDING);
+        }
+        // The script derives these from its arguments.
+        for key in ["training.steps", "training.global_batch_size", "validation.steps"] {
+            self.origins.remove(key);
+        }
+        self.unset_engine_keys();
+        self.fallback = Some(Fallback { reason, file });
+        Ok(())
+    }
+
+    /// Resets the keys that have become arguments. The script reports the model's name and flavor.
+    pub(super) fn unset_engine_keys(&mut self) {
+        let default = Config::default();
+        for key in KEYS.iter().filter(|key| !applies_to_scripts(key)) {
+            let name = key.full_name();
+            if !["model.name", "model.flavor"].contains(&name.as_str()) {
+                (key.set)(&mut self.config, &(key.get)(&default));
+                self.origins.remove(&name);
+            }
+        }
+    }
+
+    /// Adds the keys that replace the user's to [`Self::script_keys`].
+    pub(super) fn mark_trainer_keys(&mut self) {
+        for key in ["job.script", "job.script_args", SHARDING] {
+            self.origins.insert(key.into(), Origin::File(SCRIPT.into(), 1));
+        }
+    }
+
+    /// The setting and what to do about it, if the script cannot honor it.
+    fn refusal(&self, key: &str) -> Option<String> {
+        let config = &self.config;
+        let value = self.text_of(key);
+        let is_argument = ARGUMENTS.iter().chain(&ARGUMENTS_IF_SET).any(|(name, _)| *name == key);
+        let batch = config.training.global_batch_size;
+        let micro_batch = i64::from(config.micro_batch_size());
+        let counts_packed = config.sft.packing && ![-1, DEFAULT_BATCH].contains(&batch);
+        let is_mixture = || datasets::mixture::parse(value.as_ref()).is_ok_and(|it| it.len() > 1);
+        let advice = match (key, CHOICES.iter().find(|(name, _)| *name == key)) {
+            ("sft.examples_per_step", _) => return None,
+            // `elastic finetune` turns the export off with the checkpoints, which the engine needs.
+            ("checkpoint.last_save_in_hf", _) if !config.checkpoint.enable => return None,
+            ("training.global_batch_size", _) if counts_packed => {
+                "it counts packed sequences, so set sft.examples_per_step instead".into()
+            }
+            ("training.global_batch_size", _) if batch > 0 && batch % micro_batch != 0 => {
+                format!("use a multiple of the micro-batch size, {micro_batch}")
+            }
+            ("quantize.base", _) if value != "none" && !config.uses_lora() => {
+                "it needs LoRA, so set lora.r".into()
+            }
+            (SHARDING, _) if config.sharding() != Sharding::Zero3 => {
+                "use auto, fsdp or hsdp".into()
+            }
+            ("training.dataset_path", _) if is_mixture() => "give one dataset".into(),
+            (_, Some((_, choices))) if choices.contains(&value.as_str()) => return None,
+            (_, Some((_, choices))) => format!("use {}", choices.join(" or ")),
+            _ if is_argument || Key::find(key).is_some_and(applies_to_scripts) => return None,
+            _ => "leave it unset".into(),
+        };
+        Some(format!("{key} = {value}: {advice}"))
+    }
+
+    /// Sets the model's commit, the reader and the length. A job keeps the first two.
+    fn pin_inputs(&mut self, folder: &Path, model: &serde_json::Value) {
+        let start = self.start();
+        let stored = |name| start.own_job()?.trainer_argument(name);
+        let keys = &mut self.config.model;
+        let commit = weights::revision(folder);
+        let name = keys.pretrained.as_deref().unwrap_or_default();
+        if !is_commit(&commit) || Path::new(name).exists() {
+            let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.into());
+            keys.pretrained = Some(folder.display().to_string());
+            keys.revision = None;
+        } else if !keys.revision.as_deref().is_some_and(is_commit) {
+            keys.revision = match stored("revision") {
+                Some(pinned) if stored("model").as_deref() == Some(name) => Some(pinned),
+                _ => Some(commit),
+            };
+        }
+        let newest = match Key::find("training.dataset_reader").map(|key| key.allowed) {
+            Some(Allowed::Integers(_, newest)) => Some(newest as u32),
+            _ => None,
+        };
+        let training = &mut self.config.training;
+        let reader = stored("reader").and_then(|reader| reader.parse().ok());
+        training.dataset_reader = training.dataset_reader.or(reader).or(newest);
+        if !self.origins.contains_key("training.seq_len")
+            && let Some(context) = model["max_position_embeddings"].as_u64()
+        {
+            training.seq_len = context.min(training.seq_len.into()) as u32;
+        }
+    }
+
+    fn script_arguments(&self) -> Vec<String> {
+        let config = &self.config;
+        let is_set = |key| {
+            self.origins.contains_key(key)
+                || key == "training.steps" && config.training.epochs.is_none()
+        };
+        let keys = ARGUMENTS.iter().chain(ARGUMENTS_IF_SET.iter().filter(|(key, _)| is_set(*key)));
+        let keys = keys.filter(|(key, _)| self.get(key) != Value::Unset);
+        let arguments = keys.map(|(key, name)| format!("--{name}={}", self.text_of(key)));
+        let eval_steps = if config.validation.enable { config.validation.freq } else { 0 };
+        let derived = [
+            format!("--batch_size={}", self.examples_per_step()),
+            format!("--eval_steps={eval_steps}"),
+            format!("--out_dir={}", config.result_folder().display()),
+        ];
+        arguments.chain(derived).collect()
+    }
+
+    fn examples_per_step(&self) -> i64 {
+        match (self.config.sft.examples_per_step, self.config.training.global_batch_size) {
+            (Some(examples), _) => examples.into(),
+            (None, -1) => DEFAULT_BATCH,
+            (None, batch) => batch,
+        }
+    }
+
+    /// A key's value as on a command line.
+    fn text_of(&self, key: &str) -> String {
+        let plain = |value: &Value| String::from_value(value).unwrap_or_else(|| value.to_string());
+        match self.get(key) {
+            Value::List(items) => Vec::from_iter(items.iter().map(plain)).join(","),
+            value => plain(&value),
+        }
+    }
+}

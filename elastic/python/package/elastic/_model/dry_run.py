@@ -1,0 +1,47 @@
+"""A model's sizes without its weights, for `elastic plan`."""
+
+import copy
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import nn
+
+# bitsandbytes keeps one scale for this many weights.
+NF4_BLOCK = 64
+# For each logit: its value in the compute dtype and in float32, its log-softmax, and two gradients.
+LOGIT_BYTES = 18
+# What a layer keeps of each token for its backward pass, in multiples of its matrices' widths.
+KEPT_WIDTHS = 3
+
+
+def empty_model(skeleton: Any, dtype: torch.dtype, quantized: list[str]) -> Any:
+    """Its memory is never written, so the system does not allocate it."""
+    model = copy.deepcopy(skeleton).to(dtype).to_empty(device="cpu")
+    model.tie_weights()
+    for layer in map(model.get_submodule, quantized):
+        shape = layer.weight.shape
+        packed = torch.empty(shape[0], shape[1] // 2, dtype=torch.uint8)
+        layer.weight = nn.Parameter(packed, requires_grad=False)
+        scales = torch.empty(shape.numel() // NF4_BLOCK)
+        layer.weight.quant_state = SimpleNamespace(shape=shape, absmax=scales)
+    return model
+
+
+def activation_bytes(model: Any, args: Any, longest: int) -> int:
+    """An estimate for one micro-batch of a `Trainer` with these `args`."""
+    config = model.config.get_text_config()
+    head = model.get_output_embeddings()
+    experts = getattr(config, "num_experts_per_tok", None) or getattr(config, "top_k_experts", 1)
+    widths = 0
+    for name, weight in model.get_decoder().named_parameters():
+        shape = getattr(weight, "quant_state", weight).shape
+        if len(shape) > 1 and config.vocab_size not in shape and "lora_" not in name:
+            widths += sum(shape[-2:]) * (experts if len(shape) == 3 and "experts" in name else 1)
+    kept = KEPT_WIDTHS * widths
+    is_new = hasattr(model, "is_activation_checkpointing")
+    recomputes = model.is_activation_checkpointing if is_new else model.is_gradient_checkpointing
+    if recomputes or args.gradient_checkpointing:
+        kept = kept // config.num_hidden_layers + config.num_hidden_layers * config.hidden_size
+    per_token = kept * (2 if args.bf16 else 4) + LOGIT_BYTES * len(head.weight)
+    return int(per_token * longest * args.per_device_train_batch_size)

@@ -1,0 +1,259 @@
+"""Loads a language model of transformers for training. It imports transformers only when used."""
+
+import json
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from _elastic import launch
+
+from ._model.converted import map_converted_weights
+from ._model.dry_run import empty_model
+from ._process import device, warn
+
+PROCESSOR_FILES = ("processor", "preprocessor", "video_preprocessor")
+
+
+class Pretrained:
+    """A causal language model of transformers, in the class that it was published as.
+
+    Args:
+        name: A model on the Hugging Face hub, or a folder. Its own code is never run.
+        revision: Its branch, tag or commit.
+        cache_folder: Where weights are kept that transformers converts as it loads them, such as
+            experts. The default is `elastic` under `XDG_CACHE_HOME` or `~/.cache`.
+
+    Attributes:
+        tokenizer: The model's tokenizer, with its chat template and a padding token.
+
+    Example:
+        ```python
+        source = elastic.Pretrained("model")
+        ```
+    """
+
+    def __init__(
+        self, name: str, *, revision: str | None = None, cache_folder: str | None = None
+    ) -> None:
+        import transformers
+
+        library: Any = transformers
+        self._name = name
+        self._revision = revision
+        self._cache_folder = cache_folder
+        options = {"revision": revision, "trust_remote_code": False}
+        stored, _ = library.PretrainedConfig.get_config_dict(name, revision=revision)
+        if (kind := stored.get("model_type")) and kind not in library.CONFIG_MAPPING:
+            raise ValueError(
+                f"transformers {library.__version__} has no model type {kind!r}, and a model's own "
+                "code is never run: try a newer transformers, or write a script with elastic.hf"
+            )
+        self._quantization = (stored.get("quantization_config") or {}).get("quant_method")
+        if self._quantization not in (None, "fp8", "bitsandbytes"):
+            raise ValueError(
+                f"{name} is already quantized with {self._quantization}: give the unquantized model"
+            )
+        self._config = library.AutoConfig.from_pretrained(name, **options)
+        self._class = published_class(self._config, library)
+        with torch.device("meta"):
+            self._skeleton = self._class._from_config(self._config)
+        # The tokenizers of mistral-common have no chat template.
+        tokenizer = library.AutoTokenizer.from_pretrained(name, mistral_format=False, **options)
+        tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+        if not tokenizer.chat_template and (file := self._file("chat_template.json")):
+            tokenizer.chat_template = json.loads(file.read_bytes()).get("chat_template")
+        self.tokenizer = tokenizer
+        files = (self._file(f"{kind}_config.json") for kind in PROCESSOR_FILES)
+        self._processor = {file.name: file.read_bytes() for file in files if file}
+
+    def load(
+        self,
+        *,
+        quantize: str = "none",
+        compute_dtype: torch.dtype = torch.bfloat16,
+        activation_checkpointing: bool | None = None,
+        from_scratch: bool = False,
+    ) -> Any:
+        """Maps the weights in their files' dtype, and freezes all but the text model.
+
+        Under `elastic plan`, it reads no weights, and their values are undefined.
+
+        Args:
+            quantize: `"nf4"` or `"nf4-dq"` quantizes the linear layers with bitsandbytes instead,
+                onto `elastic.device()`. Such a model cannot be sharded.
+            compute_dtype: The dtype in which a quantized model computes.
+            activation_checkpointing: Whether to recompute each layer in the backward pass. By
+                default, a model does if it can.
+            from_scratch: Whether to create random weights in float32 instead.
+
+        Example:
+            ```python
+            model = source.load()
+            ```
+        """
+        options = self._loading_options(quantize, compute_dtype)
+        if from_scratch and quantize != "none":
+            raise ValueError(f"quantize={quantize!r} needs pretrained weights, not random ones")
+        if launch.current and launch.current.is_dry_run:
+            launch.current.has_weights = False
+            quantized = self._default_targets() if "device_map" in options else []
+            model = empty_model(self._skeleton, compute_dtype, quantized)
+        elif from_scratch:
+            model = self._class._from_config(self._config, dtype=torch.float32)
+        else:
+            with map_converted_weights(self._file("config.json"), self._cache_folder):
+                model, report = self._class.from_pretrained(
+                    self._name, revision=self._revision, output_loading_info=True, **options
+                )
+            if missing := report["missing_keys"]:
+                raise ValueError(
+                    f"{self._name} lacks {len(missing)} weights of a {self._class.__name__}, such "
+                    f"as {min(missing)}: check that its config.json belongs to its weight files"
+                )
+        trained = {p for module in text_modules(model).values() for p in module.parameters(False)}
+        for parameter in set(model.parameters()) - trained:
+            parameter.requires_grad_(False)
+        if activation_checkpointing is None:
+            activation_checkpointing = model.supports_gradient_checkpointing
+        if activation_checkpointing:
+            # transformers has renamed it.
+            enable = getattr(model, "activation_checkpointing_enable", None)
+            (enable or model.gradient_checkpointing_enable)({"use_reentrant": False})
+        return model
+
+    def lora_targets(self, names: Iterable[str] = ("all-linear",)) -> list[str]:
+        """Selects linear layers of the text model, for the `target_modules` of PEFT.
+
+        Args:
+            names: The ends of the layers' names. `"all-linear"` leaves out the output head,
+                routers, routed experts, and the layers whose weights Mamba's kernels read directly.
+
+        Example:
+            ```python
+            target_modules = source.lora_targets(["q_proj", "v_proj"])
+            ```
+        """
+        layers = linear_layers(self._skeleton)
+        targets = []
+        for name in names:
+            named = [layer for layer in layers if f".{layer}".endswith(f".{name}")]
+            if name == "all-linear":
+                named = self._default_targets()
+            if not named:
+                choices = ", ".join(sorted({layer.rpartition(".")[2] for layer in layers}))
+                raise ValueError(
+                    f"{self._name} has no layer {name!r} that LoRA can adapt: set the targets "
+                    f"(lora.target_modules) to all-linear, or to some of {choices}"
+                )
+            targets += named
+        return sorted(set(targets))
+
+    def save_processor(self, folder: str | os.PathLike[str]) -> None:
+        """Writes the settings of a multimodal model's processor, which `Trainer` does not save.
+
+        Args:
+            folder: The folder of the trained model.
+
+        Example:
+            ```python
+            source.save_processor("out")
+            ```
+        """
+        os.makedirs(folder, exist_ok=True)
+        for name, content in self._processor.items():
+            Path(folder, name).write_bytes(content)
+
+    def _loading_options(self, quantize: str, compute_dtype: torch.dtype) -> dict[str, Any]:
+        import transformers
+
+        library: Any = transformers
+        if quantize not in ("none", "nf4", "nf4-dq"):
+            raise ValueError(f"quantize must be none, nf4 or nf4-dq, not {quantize!r}")
+        on_device = {"dtype": compute_dtype, "device_map": {"": device()}}
+        if self._quantization and quantize != "none":
+            raise ValueError(
+                f"{self._name} is already quantized with {self._quantization}: leave out quantize"
+            )
+        if self._quantization == "fp8":
+            fp8 = library.FineGrainedFP8Config(dequantize=True)
+            return {"dtype": "auto", "quantization_config": fp8}
+        if self._quantization:
+            return on_device
+        if quantize == "none":
+            return {"dtype": "auto"}
+        quantized = set(self._default_targets())
+        modules = self._skeleton.named_modules()
+        kept = [name for name, module in modules if is_linear(module) and name not in quantized]
+        experts = sum(p.numel() for n, p in self._skeleton.named_parameters() if ".experts." in n)
+        if experts and not (launch.current and launch.current.worker):
+            warn(
+                f"bitsandbytes does not quantize the {experts:,} parameters of routed experts, and "
+                "every rank holds them all: without quantization, they would be sharded"
+            )
+        nf4 = library.BitsAndBytesConfig(
+            load_in_4bit=True,
+            bnb_4bit_quant_type="nf4",
+            bnb_4bit_use_double_quant=quantize == "nf4-dq",
+            bnb_4bit_compute_dtype=compute_dtype,
+            llm_int8_skip_modules=kept,
+        )
+        return on_device | {"quantization_config": nf4}
+
+    def _default_targets(self) -> list[str]:
+        head = self._skeleton.get_output_embeddings()
+        return [name for name, layer in linear_layers(self._skeleton).items() if layer is not head]
+
+    def _file(self, name: str) -> Path | None:
+        from transformers.utils.hub import cached_file
+
+        path = cached_file(
+            self._name,
+            name,
+            revision=self._revision,
+            _raise_exceptions_for_missing_entries=False,
+            _raise_exceptions_for_connection_errors=False,
+        )
+        return Path(path) if path else None
+
+
+def published_class(config: Any, library: Any) -> Any:
+    """`AutoModelForCausalLM` would drop the vision model of some checkpoints."""
+    mappings = library.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, library.MODEL_FOR_CAUSAL_LM_MAPPING
+    classes = [mapping[type(config)] for mapping in mappings if type(config) in mapping]
+    published = [name for name in config.architectures or () if hasattr(library, name)]
+    classes = [one for one in classes if not published or one.__name__ in published]
+    if not classes or config.is_encoder_decoder:
+        raise ValueError(
+            f"{config.name_or_path} is a {(published or [config.model_type])[0]}, which is not a "
+            "causal language model: train it with a script of your own and elastic.hf"
+        )
+    return classes[0]
+
+
+def text_modules(model: Any) -> dict[str, nn.Module]:
+    is_multimodal = model.config.get_text_config() is not model.config
+    roots = [model.get_decoder(), model.get_output_embeddings()] if is_multimodal else [model]
+    wanted = {module for root in roots for module in root.modules()}
+    return {name: module for name, module in model.named_modules() if module in wanted}
+
+
+def is_linear(module: nn.Module) -> bool:
+    return isinstance(module, nn.Linear) or type(module).__name__ == "Conv1D"
+
+
+def linear_layers(model: Any) -> dict[str, nn.Module]:
+    """Those of the text model that an adapter or a quantized layer can replace."""
+    layers = {}
+    for name, module in text_modules(model).items():
+        parent, _, own = name.rpartition(".")
+        is_mamba = all(hasattr(model.get_submodule(parent), weight) for weight in ("A_log", "D"))
+        is_read_directly = is_mamba and own != "in_proj"
+        # Gemma 3n's AltUp clips its layers' weights.
+        is_special = own == "gate" or {"router", "experts", "altup"} & set(name.split("."))
+        if is_linear(module) and not is_read_directly and not is_special:
+            layers[name] = module
+    return layers

@@ -1,0 +1,250 @@
+"""`elastic finetune` with models that the engine lacks."""
+
+import contextlib
+import json
+import re
+import shlex
+import struct
+import tempfile
+from pathlib import Path
+
+import peft
+import pytest
+import safetensors.torch
+import torch
+import transformers
+from commands import elastic, printed, result, write_model, write_records, write_tokenizer
+from harness import ELASTIC, PROGRAMS, PYTHON, SCRIPTS
+from other_models import write_other_model
+from test_gpus import on_gpus
+
+TUNE = "finetune model --data data.jsonl"
+SHORT = f"{TUNE} --train.max_steps 3 --sft.examples_per_step 2 --train.lr_warmup_steps 0"
+SHORT += " --train.learning_rate 1e-2"
+RECIPES = {"lora": "", "qlora": "--quantize bnb.nf4-dq", "full": "--lora_r 0"}
+MODELS = "qwen3_5 qwen3_5_moe qwen3_next qwen3_vl gemma4 mistral3 glm4_moe nemotron_h".split()
+
+
+@pytest.fixture(autouse=True)
+def observed(sandbox, monkeypatch):
+    write_records()
+    python = Path("python").absolute()
+    command = shlex.join([PYTHON, "-u", str(SCRIPTS / "observed.py")])
+    python.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    python.chmod(0o755)
+    monkeypatch.setenv("ELASTIC_PYTHON", str(python))
+
+
+def edit_config(**values):
+    path = Path("model/config.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | values))
+
+
+def check_result(said, published):
+    """The last line's folder loads into the published class, and only the text model differs."""
+    label, folder = said.splitlines()[-1].split(" ", 1)
+    assert label == "weights", said
+    before = published.from_pretrained("model").state_dict()
+    adapter = Path(folder, "adapter_model.safetensors")
+    if adapter.exists():
+        model = peft.PeftModel.from_pretrained(published.from_pretrained("model"), folder)
+        saved = safetensors.torch.load_file(adapter)
+        assert saved.keys() == peft.get_peft_model_state_dict(model).keys()
+        assert not [name for name, weight in saved.items() if not weight.any()]
+        after = model.merge_and_unload()
+    else:
+        after, report = published.from_pretrained(folder, output_loading_info=True)
+        assert not any(report.values()), report
+        assert after.config.architectures == [published.__name__]
+    assert all(new.dtype == before[name].dtype for name, new in after.state_dict().items())
+    changed = [name for name, new in after.state_dict().items() if not new.equal(before[name])]
+    assert len(changed) >= 4, changed
+    assert not any(re.search("vision|visual|audio|projector", name) for name in changed), changed
+    return Path(folder)
+
+
+def through_a_kill(kind, recipe, monkeypatch):
+    published = type(write_other_model(kind, dtype=torch.bfloat16))
+    Path("model/preprocessor_config.json").write_text("{}")
+    line = f"{SHORT} {RECIPES[recipe]} --precision bf16-mixed"
+    quiet = elastic(f"{line} --out_dir quiet --activation_checkpoint.mode none")
+    assert "transformers' Trainer trains this model" in quiet and "validation loss" in quiet, quiet
+    monkeypatch.setenv("KILL_AT", "2")
+    said = elastic(f"{line} --standalone 2 --min-nodes 2")
+    assert Path("killed").exists() and "! lost" in said, said
+    assert result(said) == result(quiet) and result(said)[0] == 3
+    assert (check_result(said, published) / "preprocessor_config.json").exists()
+
+
+def test_qlora_of_a_multimodal_model_goes_through_a_kill(monkeypatch):
+    through_a_kill("qwen3_5", "qlora", monkeypatch)
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_campaign_the_table_of_models_goes_through_a_kill(kind, recipe, monkeypatch):
+    through_a_kill(kind, recipe, monkeypatch)
+
+
+def test_the_same_flags_give_the_losses_of_the_engine():
+    """The engine lacks dynamic RoPE, which changes nothing within the model's context."""
+    write_model()
+    records = [{"instruction": str(n), "output": "yes" * n} for n in range(1, 5)]
+    Path("data.jsonl").write_text("\n".join(map(json.dumps, records)))
+    line = (
+        f"{TUNE} --lora_r 0 --train.epochs 4 --train.max_steps 9 --train.global_batch_size 4 "
+        "--sft.no_packing --data.val_split_fraction 0 --train.learning_rate 1e-2 "
+        "--train.lr_warmup_steps 0 --train.max_norm 0.5 --optimizer.beta1 0.5 "
+        "--optimizer.beta2 0.6 --optimizer.eps 1e-3 --optimizer.weight_decay 0"
+    )
+
+    def losses(said):
+        return [float(loss) for loss in re.findall(r"(?m)^step +\d+/4 +loss +(\S+)", said)]
+
+    wanted = losses(elastic(f"{line} --out_dir engine"))
+    edit_config(rope_parameters={"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4})
+    Path("job.toml").write_text(printed(line))
+    assert not Path("out").exists()
+    said = elastic("run --standalone 1 job.toml")
+    assert "transformers' Trainer" in said
+    assert len(wanted) == 4 and losses(said) == pytest.approx(wanted, abs=1e-4)
+    check_result(said, transformers.LlamaForCausalLM)
+
+
+def test_what_the_script_cannot_honor_is_refused_by_name():
+    write_other_model("gpt_neox")
+    flags = {
+        "--data.mask_prompt": "false",
+        "--train.global_batch_size": "4",
+        "--optimizer.name": "SGD",
+        "--checkpoint.initial_load_in_hf": "false",
+        "--parallelism.tensor_parallel_degree": "2",
+    }
+    said = elastic(f"{TUNE} {' '.join(map('='.join, flags.items()))}", 2)
+    assert all(f"{flag[2:]} = {value}: " in said for flag, value in flags.items()), said
+    said = elastic(f"{TUNE} --lora_query true", 2)
+    assert "no layer 'q_proj'" in said and "query_key_value" in said, said
+
+
+@pytest.mark.parametrize(
+    "config, cause",
+    [
+        ({"model_type": "kimi_k2", "auto_map": {"AutoConfig": "a.B"}}, "no model type 'kimi_k2'"),
+        ({"model_type": "bert", "architectures": ["BertForMaskedLM"]}, "not a causal language"),
+        ({"quantization_config": {"quant_method": "awq"}}, "already quantized with awq"),
+    ],
+)
+def test_a_model_that_neither_path_trains_gets_one_message(config, cause):
+    write_other_model("gpt_neox")
+    edit_config(**config)
+    said = elastic(TUNE, 2)
+    assert cause in said and "built-in engine cannot" in said and said.count("\n") == 2, said
+    assert not re.search("Traceback|trains this model|elastic init", said), said
+
+
+def test_a_plan_and_the_examples_need_no_weights():
+    model = write_other_model("qwen3_5")
+    Path("model/model.safetensors").unlink()
+    Path("job.toml").write_text(printed(f"{TUNE} --quantize bnb.nf4"))
+    plan = planned("job.toml")
+    assert plan["parameters"] - plan["trained_parameters"] == model.num_parameters()
+    assert plan["fits"] and plan["estimated_activation_bytes"] and plan["steps"] == 15
+    assert "loss | yes</s>" in elastic(f"{TUNE} --print-examples 1")
+
+
+def is_mapped(tensor):
+    files = re.findall(r"(?m)^(\w+)-(\w+) .* /", Path("/proc/self/maps").read_text())
+    return any(int(start, 16) <= tensor.data_ptr() < int(end, 16) for start, end in files)
+
+
+def test_stacked_experts_are_mapped_from_files_and_get_no_adapters():
+    from elastic import Pretrained
+
+    # The second model must not get the first one's converted weights.
+    for scale in (0.1, 0.2):
+        sizes = {"initializer_range": scale, "num_hidden_layers": 4}
+        wanted = write_other_model("glm4_moe", dtype=torch.bfloat16, **sizes)
+        model = Pretrained("model", cache_folder="cache").load()
+        for name, weight in model.named_parameters():
+            assert is_mapped(weight) and weight.equal(wanted.get_parameter(name)), name
+    folder = check_result(elastic(f"{SHORT} --lora_alpha 3 --lora_dropout 0.25"), type(model))
+    config = json.loads((folder / "adapter_config.json").read_text())
+    assert [config[key] for key in ("r", "lora_alpha", "lora_dropout")] == [8, 3, 0.25]
+    assert len(config["target_modules"]) == 4 * 7 and not config["target_parameters"]
+
+
+def test_campaign_fp8_weights_are_dequantized():
+    published = type(write_other_model("ministral3", dtype=torch.bfloat16))
+    weights = safetensors.torch.load_file("model/model.safetensors")
+    for name in [name for name in weights if name.endswith("proj.weight")]:
+        weights[name] = (weights[name] * 4).to(torch.float8_e4m3fn)
+        weights[f"{name}_scale_inv"] = torch.full((2, 2), 0.25)
+    safetensors.torch.save_file(weights, "model/model.safetensors")
+    edit_config(quantization_config={"quant_method": "fp8", "weight_block_size": [16, 16]})
+    for recipe in ("lora", "full"):
+        check_result(elastic(f"{SHORT} {RECIPES[recipe]}"), published)
+
+
+def planned(arguments):
+    said = elastic(f"plan {arguments} --gpu H100 --json")
+    return json.loads(said[said.index("{\n") :])
+
+
+def write_27b():
+    """Qwen3.5's architecture with 27 billion parameters, as sparse files of zeros."""
+    text = {"hidden_size": 5120, "intermediate_size": 17408, "num_hidden_layers": 64}
+    text |= {"num_attention_heads": 24, "num_key_value_heads": 4, "linear_num_value_heads": 48}
+    config = transformers.Qwen3_5Config(text_config=text, dtype="bfloat16")
+    config.save_pretrained("model")
+    write_tokenizer("model")
+    with torch.device("meta"):
+        tensors = list(transformers.Qwen3_5ForConditionalGeneration(config).state_dict().items())
+    files = {}
+    for shard in range(11):
+        header, end = {"__metadata__": {"format": "pt"}}, 0
+        for name, tensor in tensors[shard::11]:
+            start, end = end, end + 2 * tensor.numel()
+            header[name] = {"dtype": "BF16", "shape": [*tensor.shape], "data_offsets": [start, end]}
+            files[name] = f"model-{shard}.safetensors"
+        encoded = json.dumps(header).encode()
+        encoded += b" " * (-len(encoded) % 8)
+        with open(f"model/model-{shard}.safetensors", "wb") as file:
+            file.write(struct.pack("<Q", len(encoded)) + encoded)
+            file.truncate(file.tell() + end)
+    index = {"metadata": {}, "weight_map": files}
+    Path("model/model.safetensors.index.json").write_text(json.dumps(index))
+
+
+@pytest.mark.parametrize("recipe, gpus", [("lora", 2), ("qlora", 1), ("full", 8)])
+def test_campaign_a_27b_model_stays_within_its_planned_memory(recipe, gpus):
+    # On a RAM disk, reading the sparse weights would fill it.
+    on_disk = tempfile.TemporaryDirectory(dir=PROGRAMS.parent, ignore_cleanup_errors=True)
+    with on_disk as folder, contextlib.chdir(folder):
+        write_27b()
+        record = json.dumps({"instruction": "q", "output": "a" * 1000})
+        Path("data.jsonl").write_text(f"{record}\n" * 20)
+        line = f"{TUNE} {RECIPES[recipe]} --precision bf16-mixed --devices {gpus}"
+        line += f" --sft.examples_per_step {gpus} --checkpoint.enable=false"
+        Path("job.toml").write_text(printed(line))
+        plan = planned("job.toml")
+        assert plan["fits"] and plan["parameters"] > 27e9, plan
+        needed = plan["device_bytes_per_rank_without_activations"]
+        needed += plan["estimated_activation_bytes"]
+        process = on_gpus(
+            ELASTIC,
+            *line.split(),
+            gpus=",".join(map(str, range(gpus))),
+            MEASURE_AT="2",
+            # With much more room, LoRA would keep the whole model gathered.
+            NULL_CUDA_MEMORY=str(int(1.1 * needed)),
+            XDG_CACHE_HOME=str(Path("cache").absolute()),
+        )
+        process.until(lambda: len(list(Path().glob("peak-*"))) == gpus)
+        process.kill()
+        peaks = [map(int, path.read_text().split()) for path in Path().glob("peak-*")]
+        gpu, host = map(max, zip(*peaks, strict=True))
+        planned_host = plan["estimated_host_bytes_per_rank"]
+        print(f"{recipe}: GPU {gpu:,} of {needed:,} bytes, host {host:,} of {planned_host:,}")
+        assert 0.8 * needed <= gpu <= needed
+        # The plan also has room for a checkpoint. Loading must take far less than a rank's part.
+        assert host <= min(planned_host, 4e9)
