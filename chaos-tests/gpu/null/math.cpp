@@ -63,6 +63,7 @@ LAUNCHES(cublasDgemv_v2)
 LAUNCHES(cublasSdot_v2)
 LAUNCHES(cublasDdot_v2)
 LAUNCHES(cublasDotEx)
+LAUNCHES(cublasStrsmBatched)
 
 DESCRIBES(cublasLtMatmulDescCreate)
 DESCRIBES(cublasLtMatmulPreferenceCreate)

@@ -63,10 +63,14 @@ impl Config {
         }
         if self.is_script() {
             let factor = Rates::H100.matmul / Rates::H100.float32;
+            let advice = match self.is_trainer_script() {
+                true => "set training.mixed_precision_param = \"bfloat16\"",
+                false => "pass dtype=torch.bfloat16",
+            };
             return self.script_sizes().ok()?.is_sharded_in_float32().then(|| {
                 format!(
                     "the sharded model is in float32, whose matmuls take an estimated {factor:.0} \
-                     times as long on H100s without autocast: pass dtype=torch.bfloat16"
+                     times as long on H100s without autocast: {advice}"
                 )
             });
         }

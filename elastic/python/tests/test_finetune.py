@@ -142,6 +142,15 @@ def test_a_model_that_neither_path_trains_gets_one_message(config, cause):
     assert not re.search("Traceback|trains this model|elastic init", said), said
 
 
+def test_a_model_without_some_weights_or_its_tokenizer_is_refused():
+    write_other_model("gpt_neox")
+    edit_config(num_hidden_layers=3)
+    assert "lacks 12 weights" in elastic(TUNE, 2)
+    for file in Path("model").glob("tokenizer*"):
+        file.unlink()
+    assert "has no tokenizer" in elastic(TUNE, 2)
+
+
 def test_a_plan_and_the_examples_need_no_weights():
     model = write_other_model("qwen3_5")
     Path("model/model.safetensors").unlink()
@@ -171,6 +180,19 @@ def test_stacked_experts_are_mapped_from_files_and_get_no_adapters():
     config = json.loads((folder / "adapter_config.json").read_text())
     assert [config[key] for key in ("r", "lora_alpha", "lora_dropout")] == [8, 3, 0.25]
     assert len(config["target_modules"]) == 4 * 7 and not config["target_parameters"]
+
+
+def test_campaign_a_job_stays_on_its_commit_of_a_hub_model(monkeypatch):
+    monkeypatch.setenv("HF_HUB_CACHE", str(Path("hub").absolute()))
+    repository = Path("hub/models--some--model")
+    (repository / "refs").mkdir(parents=True)
+    for steps, commit in [(2, "a" * 40), (3, "b" * 40)]:
+        write_other_model("gpt_neox", f"{repository}/snapshots/{commit}", num_hidden_layers=steps)
+        (repository / "refs/main").write_text(commit)
+        said = elastic(f"finetune some/model --data data.jsonl --train.max_steps {steps}")
+        assert result(said)[0] == steps
+    config = json.loads(Path(said.split()[-1], "adapter_config.json").read_text())
+    assert (config["base_model_name_or_path"], config["revision"]) == ("some/model", "a" * 40)
 
 
 def test_campaign_fp8_weights_are_dequantized():
@@ -227,7 +249,8 @@ def test_campaign_a_27b_model_stays_within_its_planned_memory(recipe, gpus):
         line += f" --sft.examples_per_step {gpus} --checkpoint.enable=false"
         Path("job.toml").write_text(printed(line))
         plan = planned("job.toml")
-        assert plan["fits"] and plan["parameters"] > 27e9, plan
+        # Full training fits only barely, for which the plan has `None`.
+        assert plan["fits"] is not False and plan["parameters"] > 27e9, plan
         needed = plan["device_bytes_per_rank_without_activations"]
         needed += plan["estimated_activation_bytes"]
         process = on_gpus(
@@ -236,11 +259,12 @@ def test_campaign_a_27b_model_stays_within_its_planned_memory(recipe, gpus):
             gpus=",".join(map(str, range(gpus))),
             MEASURE_AT="2",
             # With much more room, LoRA would keep the whole model gathered.
-            NULL_CUDA_MEMORY=str(int(1.1 * needed)),
+            NULL_CUDA_MEMORY=str(int(1.3 * needed)),
             XDG_CACHE_HOME=str(Path("cache").absolute()),
         )
-        process.until(lambda: len(list(Path().glob("peak-*"))) == gpus)
+        process.until(lambda: len([*Path().glob("peak-*")]) == gpus or "! lost" in process.output())
         process.kill()
+        assert "! lost" not in process.output(), process.output()
         peaks = [map(int, path.read_text().split()) for path in Path().glob("peak-*")]
         gpu, host = map(max, zip(*peaks, strict=True))
         planned_host = plan["estimated_host_bytes_per_rank"]

@@ -245,6 +245,18 @@ def test_the_script_adapts_the_text_model_of_a_multimodal_checkpoint() -> None:
     train_with_the_script("mistral3", lora_r=2)
 
 
+def test_campaign_every_default_adapter_gets_a_gradient() -> None:
+    write_records()
+    elastic("init trainer --trainer model")
+    for kind in TEXT_ONLY | MULTIMODAL:
+        write_other_model(kind, kind)
+        for quantize in ("none", "nf4"):
+            model = trainer_arguments(f"--model {kind} --lora_r 2 --quantize {quantize}")["model"]
+            model.train()(input_ids=torch.arange(20)[None]).logits.square().sum().backward()
+            gradients = [it.grad for name, it in model.named_parameters() if "lora_B" in name]
+            assert len(gradients) >= 4 and None not in gradients, (kind, quantize)
+
+
 @pytest.mark.parametrize("kinds", [TEXT_ONLY, MULTIMODAL], ids=["text", "multimodal"])
 @pytest.mark.parametrize("lora_r", [0, 2], ids=["full", "lora"])
 def test_campaign_the_script_trains_popular_models(

@@ -63,6 +63,9 @@ class Pretrained:
             self._skeleton = self._class._from_config(self._config)
         # The tokenizers of mistral-common have no chat template.
         tokenizer = library.AutoTokenizer.from_pretrained(name, mistral_format=False, **options)
+        # Without its files, transformers makes a tokenizer that has no words.
+        if len(tokenizer) <= len(tokenizer.added_tokens_decoder) + 1:
+            raise ValueError(f"{name} has no tokenizer: add the model's tokenizer.json")
         tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
         if not tokenizer.chat_template and (file := self._file("chat_template.json")):
             tokenizer.chat_template = json.loads(file.read_bytes()).get("chat_template")

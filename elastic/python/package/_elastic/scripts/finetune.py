@@ -64,6 +64,8 @@ if args.batch_size % (args.micro_batch_size * args.devices):
     parser.error("--batch_size must be a multiple of --micro_batch_size times --devices")
 if args.quantize != "none" and not args.lora_r:
     parser.error("--quantize needs --lora_r")
+if args.epochs is not None and args.epochs <= 0:
+    parser.error("--epochs must be positive")
 if args.learning_rate is None:
     args.learning_rate = 2e-4 if args.lora_r or FROM_SCRATCH else 2e-5
 if args.val_split_fraction is None:
@@ -74,7 +76,7 @@ targets = source.lora_targets(args.lora_targets.split(",")) if args.lora_r else 
 tokenizer = source.tokenizer
 if args.chat_template:
     tokenizer.chat_template = args.chat_template.read_text(encoding="utf-8-sig")
-examples = elastic.read_examples(
+data = elastic.read_examples(
     args.data,
     tokenizer,
     max_length=args.max_seq_length,
@@ -83,8 +85,10 @@ examples = elastic.read_examples(
     reader=args.reader,
     cache_folder=args.cache_folder,
 )
-tokenizer.chat_template = examples.chat_template
-data, held_out = examples.split(args.val_split_fraction, args.eval_batches * args.micro_batch_size)
+tokenizer.chat_template = data.chat_template
+held_out = None
+if args.eval_steps or args.val_split_fraction:
+    data, held_out = data.split(args.val_split_fraction, args.eval_batches * args.micro_batch_size)
 if args.eval_steps and not held_out:
     raise ValueError("validation needs held-out examples, but val_split_fraction leaves none")
 steps = math.ceil((args.epochs or 3) * math.ceil(len(data) / args.batch_size))
@@ -102,7 +106,7 @@ model = source.load(
 if args.lora_r:
     import peft
 
-    lora = peft.LoraConfig(
+    lora: Any = peft.LoraConfig(
         r=args.lora_r,
         lora_alpha=args.lora_alpha,
         lora_dropout=args.lora_dropout,
@@ -112,7 +116,8 @@ if args.lora_r:
     )
     model = peft.get_peft_model(model, lora, revision=args.revision)
     # PEFT shortens them to suffixes, which would also match routed experts at the next load.
-    model.peft_config["default"].target_modules = targets
+    lora = model.peft_config["default"]
+    lora.target_modules = targets
 
 
 def loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> Any:
@@ -128,7 +133,7 @@ settings = transformers.TrainingArguments(
     max_steps=steps,
     learning_rate=args.learning_rate,
     lr_scheduler_type=args.lr_scheduler_type,
-    warmup_steps=min(args.warmup_steps, steps - 1),
+    warmup_steps=args.warmup_steps,
     weight_decay=args.weight_decay,
     adam_beta1=args.adam_beta1,
     adam_beta2=args.adam_beta2,
@@ -137,6 +142,7 @@ settings = transformers.TrainingArguments(
     eval_steps=args.eval_steps or None,
     label_names=["labels"],
     save_strategy="no",
+    disable_tqdm=True,
     seed=args.seed,
     use_cpu=not has_gpu,
     bf16=dtype == torch.bfloat16,
@@ -146,7 +152,7 @@ sharding: dict[str, Any] = {"dtype": dtype, "fsdp_max_micro_batches": 16}
 if not all(weight.is_floating_point() for weight in model.parameters()):
     # Quantized weights cannot be sharded.
     sharding = {"shard": False}
-trainer = elastic.hf(transformers.Trainer, devices=args.devices, **sharding)(
+trainer: Any = elastic.hf(transformers.Trainer, devices=args.devices, **sharding)(
     model=model,
     args=settings,
     train_dataset=data,
@@ -155,6 +161,11 @@ trainer = elastic.hf(transformers.Trainer, devices=args.devices, **sharding)(
     data_collator=transformers.DataCollatorForSeq2Seq(tokenizer),
     compute_loss_func=loss,
 )
+# A short run has a shorter warmup. That is not in the arguments, so that the job can be extended.
+trainer.create_optimizer()
+warmup = min(args.warmup_steps, steps - 1)
+schedule = args.lr_scheduler_type
+trainer.lr_scheduler = transformers.get_scheduler(schedule, trainer.optimizer, warmup, steps)
 trainer.train()
 source.save_processor(args.out_dir)
 trainer.save_model()
