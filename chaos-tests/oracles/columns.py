@@ -176,6 +176,7 @@ class Outcome:
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode in (0, 2), done.stderr
         self.error = done.stderr if done.returncode else ""
+        self.notes = "\n".join(re.findall("^elastic: note: (.*)", done.stderr, re.M))
         self.warnings = re.findall("^elastic: warning: (.*)", done.stderr, re.M)
         self.loss = "".join(re.findall(r"^loss \| (.*)", done.stdout, re.M))
         self.whole = "".join(re.findall(r"^.... \| (.*)", done.stdout, re.M))
@@ -190,7 +191,7 @@ def check(elastic: str, data: Dataset) -> str:
     found = Outcome(elastic, file, "")
     result = "read"
     if "!" in data.form:
-        said = found.error or found.warning("preference")
+        said = found.error or found.warning("preference") or found.notes
         assert "preference" in said, f"it is not taken for preference data: {said}"
         if advice := ADVICE.search(said):
             found = Outcome(elastic, file, advice[1])

@@ -33,8 +33,10 @@ pub(super) enum Remark {
     Unformatted,
     /// No stop token after an answer is in the loss, and what to do about that.
     WithoutStop(&'static str),
-    /// The record is a preference pair, and how to train on its better side if that is not read.
-    Preference(Option<String>),
+    /// The rejected side of a preference pair is not read.
+    Preference,
+    /// The better side is not read, and how to train on it.
+    UnreadChosen(String),
     /// This field is 0, which may or may not mark a bad response.
     ZeroLabel(&'static str),
     WithoutPrompt,
@@ -128,10 +130,10 @@ impl Notes {
                     "{WARNING}an answer has no stop token in the loss in {records}, so the model \
                      may not learn to stop: {advice}"
                 ),
-                Remark::Preference(None) => format!(
-                    "{WARNING}found preference pairs in {records}: their rejected side is not used"
-                ),
-                Remark::Preference(Some(advice)) => format!(
+                Remark::Preference => {
+                    format!("ignored a preference pair's worse side in {records}")
+                }
+                Remark::UnreadChosen(advice) => format!(
                     "{WARNING}found preference pairs in {records}, whose better side is not \
                      trained on: to train on it, {advice}"
                 ),
@@ -150,8 +152,8 @@ impl Notes {
                      them read as messages, write the prompt and the answer as valid JSON lists"
                 ),
                 Remark::Media(field) => format!(
-                    "{WARNING}\"{field:.60}\" has images or other media in {records}, but only text \
-                     is trained on: remove the records whose answers depend on them"
+                    "{WARNING}\"{field:.60}\" has images or other binary data in {records}, but only \
+                     text is trained on: remove the records whose answers depend on them"
                 ),
                 Remark::Ignored(_) => return None,
             };

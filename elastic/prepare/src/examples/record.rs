@@ -335,7 +335,7 @@ fn as_messages(value: &Value) -> Option<Vec<Value>> {
     items(value).or_else(|| has_role(value).then(|| vec![value.clone()]))
 }
 
-/// The same, if they have roles. They may be written as JSON in a string.
+/// The messages in a value, which may be JSON in a string. The first must have a role.
 fn written_messages(value: &Value) -> Option<Vec<Value>> {
     as_messages(&decoded(value.clone())).filter(|messages| messages.first().is_some_and(has_role))
 }
@@ -346,15 +346,13 @@ fn holds_messages(value: &Value) -> bool {
     list.is_some_and(|list| list.first().is_some_and(has_role))
 }
 
-/// Also as invalid JSON, such as the Python literals that pandas writes into a CSV file.
+/// Whether a text resembles messages, as do the Python literals that pandas writes into CSV files.
 fn looks_like_messages(value: &Value) -> bool {
     let text = value.as_str().unwrap_or_default().trim_start();
     let has_key =
         |key| text.contains(&format!("\"{key}\":")) || text.contains(&format!("'{key}':"));
     text.starts_with(['[', '{'])
-        && [["role", "content"], ["from", "value"]]
-            .into_iter()
-            .any(|keys| keys.into_iter().all(has_key))
+        && (has_key("role") && has_key("content") || has_key("from") && has_key("value"))
 }
 
 fn has_role(value: &Value) -> bool {

@@ -9,7 +9,7 @@ use super::{
     notes::{Remark, Remarks},
     record::Conversation,
     turn::{Spelling, Turn, entries, field, items},
-    unread::{Missing, Search},
+    unread::{Search, has_media},
 };
 
 /// Messages, fields or arguments of a record that are searched for in its whole text, so that the
@@ -184,14 +184,13 @@ impl<'a> Chat<'a> {
         let mut search = Search::new(vec![&self.whole.text]);
         for key in keys {
             let name = format!("messages.{key}");
-            let missing = turns.iter().find_map(|turn| search.missing(key, turn.get(key)?));
-            remarks.extend(missing.map(|missing| match missing {
-                Missing::Media => Remark::Media(name.clone()),
-                Missing::Text => Remark::Unread {
-                    field: name.clone(),
-                    advice: "move it to the message's \"content\" or \"reasoning_content\"".into(),
-                },
-            }));
+            let values = || turns.iter().filter_map(|turn| turn.get(key));
+            if values().any(|value| has_media(key, value)) {
+                remarks.insert(Remark::Media(name.clone()));
+            } else if values().any(|value| search.lacks(key, value)) {
+                let advice = "move it to the message's \"content\" or \"reasoning_content\"".into();
+                remarks.insert(Remark::Unread { field: name.clone(), advice });
+            }
             remarks.insert(Remark::Ignored(name));
         }
         let source = self.prompter.stamp().unwrap_or_default();

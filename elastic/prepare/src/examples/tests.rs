@@ -1,8 +1,11 @@
 //! Prepares records with one token per byte, and compares the examples and the notes.
 
-use std::fs;
+use std::{fs, sync::Arc};
 
+use arrow_array::{ArrayRef, ListArray, RecordBatch, types::Int64Type};
+use arrow_ipc::writer::FileWriter;
 use datasets::TokenFile;
+use parquet::arrow::ArrowWriter;
 use serde_json::{Value, json};
 
 use super::*;
@@ -50,7 +53,7 @@ impl Case {
         case
     }
 
-    fn prepare(&self, files: &[(&str, String)]) -> Result<PathBuf, String> {
+    fn prepare(&self, files: &[(&str, impl AsRef<[u8]>)]) -> Result<PathBuf, String> {
         let data = tempfile::tempdir_in(self.folder.path()).unwrap();
         for (name, text) in files {
             let path = data.path().join(name);
@@ -65,7 +68,9 @@ impl Case {
 
     /// The examples and the notes, or the error.
     fn read(&self, records: &[Value]) -> (String, String) {
-        match self.prepare(&[("a.jsonl", records.iter().map(|it| format!("{it}\n")).collect())]) {
+        match self
+            .prepare(&[("a.jsonl", records.iter().map(|it| format!("{it}\n")).collect::<String>())])
+        {
             Ok(out) => {
                 (text(&out, Split::Train), fs::read_to_string(out.join(NOTES_FILE)).unwrap())
             }
@@ -226,9 +231,8 @@ fn columns_and_roles_can_have_other_names() {
 #[test]
 fn a_typed_table_may_have_spaces_and_short_rows() {
     let mut case = Case::new(CHAT);
-    let read = |case: &Case, table: &str| {
-        text(&case.prepare(&[("a.csv", table.into())]).unwrap(), Split::Train)
-    };
+    let read =
+        |case: &Case, table: &str| text(&case.prepare(&[("a.csv", table)]).unwrap(), Split::Train);
     let plain = "<user>q.<assistant>«a.»";
     assert_eq!(read(&case, "instruction,output, label\nq,a, true\n  \nq,bad, FALSE\n"), plain);
     assert_eq!(read(&case, "instruction,output\nq, a\n"), "<user>q.<assistant>« a.»");
@@ -359,6 +363,11 @@ fn an_unread_field_gets_a_warning_unless_it_repeats_the_example() {
     for (record, is_warned) in [
         (json!({"messages": messages, "prompt": long}), false),
         (json!({"instruction": long, "output": "a", "text": format!("Q: {long} A: a")}), false),
+        (json!({"messages": messages, "prompt": long.replace("one", "One\n")}), false),
+        (json!({"messages": messages, "avatarUrl": "https://example.org/a.png"}), false),
+        (json!({"messages": messages, "chosen": messages, "rejected": "bad"}), false),
+        (json!({"messages": [messages[0], messages[1], messages[0]], "answer": "two"}), true),
+        (json!({"instruction": "one", "output": "eight", "reasoning": long}), true),
         (json!({"instruction": "q", "output": "two", "passage": long}), true),
         (json!({"instruction": "q", "output": "a", "System Prompt": "s"}), true),
         (answer(json!({"content": "a", "thought": long})), true),
@@ -367,6 +376,39 @@ fn an_unread_field_gets_a_warning_unless_it_repeats_the_example() {
         let (_, notes) = case.read(&[record]);
         assert!(notes.contains("ignored fields"), "{notes}");
         assert_eq!(notes.contains("warning: "), is_warned, "{notes}");
+    }
+}
+
+#[test]
+fn the_advice_for_a_preference_pair_keeps_its_prompt() {
+    let case = Case::new(CHAT);
+    let pair = json!({"problem": "q", "chosen": "good", "rejected": "bad"});
+    case.check(pair, "", "\"prompt=COLUMN,output=chosen\"");
+    let pair = json!({
+        "input": {"messages": [say("user", "q")]},
+        "preferred_output": [say("assistant", "good")],
+        "non_preferred_output": [say("assistant", "bad")],
+    });
+    case.check(pair, "", "in a top-level \"messages\" field");
+}
+
+#[test]
+fn loss_mask_is_read_from_parquet_and_arrow_files() {
+    let list = |row: [i64; 4]| -> ArrayRef {
+        Arc::new(ListArray::from_iter_primitive::<Int64Type, _, _>([Some(row.map(Some))]))
+    };
+    let columns = [("input_ids", list([97, 98, 99, 100])), ("loss_mask", list([0, 0, 1, 0]))];
+    let batch = RecordBatch::try_from_iter(columns).unwrap();
+    let mut parquet = ArrowWriter::try_new(Vec::new(), batch.schema(), None).unwrap();
+    parquet.write(&batch).unwrap();
+    let mut arrow = FileWriter::try_new(Vec::new(), &batch.schema()).unwrap();
+    arrow.write(&batch).unwrap();
+
+    let case = Case::new(CHAT);
+    for file in
+        [("a.parquet", parquet.into_inner().unwrap()), ("a.arrow", arrow.into_inner().unwrap())]
+    {
+        assert_eq!(text(&case.prepare(&[file]).unwrap(), Split::Train), "ab«c»d");
     }
 }
 
@@ -468,7 +510,7 @@ fn a_step_holds_the_wanted_examples_whatever_their_lengths() {
         let length = |n: usize| if n == 0 { 512 } else { 2 + n * n * seed * 7 % (40 * seed) };
         let records = (0..100).map(|n| format!("{}\n", json!({"input_ids": vec![97; length(n)]})));
         case.config.sft.examples_per_step = Some(examples as u32);
-        let out = case.prepare(&[("a.jsonl", records.collect())]).unwrap();
+        let out = case.prepare(&[("a.jsonl", String::from_iter(records))]).unwrap();
         let file = TokenFile::open_split(&out, Split::Train).unwrap();
         let batch = Counts::of(&out).unwrap().batch.unwrap();
         let sequences = file.header().count as usize / file.seq_len().unwrap() as usize;

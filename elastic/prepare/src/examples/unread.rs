@@ -1,5 +1,4 @@
-//! Tells an unread field that a model should have seen from metadata, and from a copy of what the
-//! example has already.
+//! Finds the unread fields that matter: those that are neither metadata nor a copy of the example.
 
 use minijinja::Value;
 
@@ -21,12 +20,6 @@ pub(super) const ANSWER_NAMES: &str = "answer completion corrected explanation g
 const MEDIA_NAMES: &str = "audio audios image image_path image_url images video videos";
 const MEDIA_EXTENSIONS: &str = "flac gif jpeg jpg mp3 mp4 png wav webp";
 
-/// What an example lacks of a field.
-pub(super) enum Missing {
-    Text,
-    Media,
-}
-
 /// Looks for the content of fields among the texts of an example.
 pub(super) struct Search<'a> {
     texts: Vec<&'a str>,
@@ -38,52 +31,52 @@ impl<'a> Search<'a> {
         Self { texts, searches: 0 }
     }
 
-    pub(super) fn missing(&mut self, name: &str, value: &Value) -> Option<Missing> {
-        let leaves = leaves(decoded(value.clone()));
-        let texts =
-            || leaves.iter().filter_map(Value::as_str).map(str::trim).filter(|it| !it.is_empty());
-        if texts().any(|text| is_among(name, MEDIA_NAMES) || is_media(text)) {
-            return Some(Missing::Media);
-        }
+    /// Whether the field has text that matters and is not in the example. Token ids have no text
+    /// to compare with.
+    pub(super) fn lacks(&mut self, name: &str, value: &Value) -> bool {
         let is_part =
             [SYSTEM_NAMES, PROMPT_NAMES, ANSWER_NAMES].iter().any(|it| is_among(name, it));
-        let is_missing = |text| (is_part || has_many_words(text)) && !self.finds(text);
-        texts().any(is_missing).then_some(Missing::Text)
+        !self.texts.is_empty()
+            && any_text(&decoded(value.clone()), &mut |text| {
+                (is_part || has_many_words(text)) && !self.finds(name, text)
+            })
     }
 
-    /// Whether the example has this text, or the text is the example in another format, like the
-    /// `text` column of Alpaca. An example of token ids cannot be compared.
-    fn finds(&mut self, text: &str) -> bool {
+    fn finds(&mut self, name: &str, text: &str) -> bool {
         self.searches += 1;
-        self.searches <= MAX_SEARCHES
-            && (self.texts.iter().any(|own| own.contains(text))
-                || self
-                    .texts
-                    .iter()
-                    .flat_map(|own| own.split("\n\n"))
-                    .take(MAX_SEARCHES)
-                    .all(|own| text.contains(own.trim())))
+        if self.searches > MAX_SEARCHES {
+            return false;
+        }
+        // Alpaca's `text` column is the whole example in another format.
+        let mut paragraphs = self.texts.iter().flat_map(|own| own.split("\n\n")).take(MAX_SEARCHES);
+        self.texts.iter().any(|own| own.contains(text) || letters(own).eq(letters(text)))
+            || is_among(name, "text prompt") && paragraphs.all(|own| text.contains(own.trim()))
     }
 }
 
 /// Whether `name` is one of the space-separated `names`, in any letter case and with any separator.
 pub(super) fn is_among(name: &str, names: &str) -> bool {
-    fn letters(name: &str) -> impl Iterator<Item = u8> {
-        name.trim().bytes().filter(|it| !b" _-".contains(it)).map(|it| it.to_ascii_lowercase())
-    }
     names.split(' ').any(|known| letters(known).eq(letters(name)))
 }
 
-/// The values within lists and objects, apart from the roles of messages.
-fn leaves(value: Value) -> Vec<Value> {
-    let contents = entries(&value).map(|entries| {
-        let kept = entries.into_iter().filter(|(key, _)| !is_among(key, "role from type"));
-        kept.map(|(_, value)| value).collect()
-    });
-    match contents.or_else(|| items(&value)) {
-        Some(values) => values.into_iter().flat_map(leaves).collect(),
-        None => vec![value],
+fn letters(text: &str) -> impl Iterator<Item = u8> {
+    text.bytes().filter(|it| !b" \t\r\n_-".contains(it)).map(|it| it.to_ascii_lowercase())
+}
+
+/// Whether a text at any depth passes `test`. The roles of messages are skipped.
+fn any_text(value: &Value, test: &mut dyn FnMut(&str) -> bool) -> bool {
+    if let Some(text) = value.as_str().map(str::trim) {
+        return !text.is_empty() && test(text);
     }
+    let members = entries(value).into_iter().flatten();
+    let contents = members.filter(|(key, _)| !is_among(key, "role from type")).map(|it| it.1);
+    contents.chain(items(value).unwrap_or_default()).any(|it| any_text(&it, test))
+}
+
+/// The user's picture in exports of ShareGPT, such as OpenHermes, is not part of the chat.
+pub(super) fn has_media(name: &str, value: &Value) -> bool {
+    let mut test = |text: &str| is_among(name, MEDIA_NAMES) || is_media(text);
+    name != "avatarUrl" && any_text(&decoded(value.clone()), &mut test)
 }
 
 fn is_media(text: &str) -> bool {

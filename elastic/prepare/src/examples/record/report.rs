@@ -8,8 +8,8 @@ use crate::{
     examples::{
         columns::{CHOSEN, REJECTED},
         notes::{Remark, Remarks},
-        turn::{Turn, decoded},
-        unread::{ANSWER_NAMES, Missing, SYSTEM_NAMES, Search, is_among},
+        turn::{Turn, decoded, field},
+        unread::{ANSWER_NAMES, SYSTEM_NAMES, Search, has_media, is_among},
     },
 };
 
@@ -23,33 +23,28 @@ impl Record<'_> {
         let mut search = Search::new(example.texts());
         let chosen = self.side_of_pair(CHOSEN);
         let rejected = self.side_of_pair(REJECTED);
-        let is_pair = chosen.is_some() && (rejected.is_some() || example.is_unanswered());
+        let is_unanswered = example.is_unanswered();
         for (at, (name, value)) in self.names.iter().zip(&self.values).enumerate() {
             if self.used.contains(&at) || is_blank(value) {
                 continue;
             }
             remarks.insert(Remark::Ignored(name.clone()));
-            if is_pair && chosen == Some(at) {
-                if example.is_unanswered()
-                    && rejected.is_some()
-                    && self.forms.reader > Reader::Fourth
-                {
+            if chosen == Some(at) && (rejected.is_some() || is_unanswered) {
+                if is_unanswered && rejected.is_some() && self.forms.reader > Reader::Fourth {
                     return Err(self.pair_error(at));
                 }
-                let is_missing =
-                    example.is_unanswered() || search.missing("answer", value).is_some();
-                remarks.insert(Remark::Preference(is_missing.then(|| self.pair_advice(at))));
-            } else if is_pair && rejected == Some(at) {
-                // The better side has been reported, or chosen with `sft.columns`.
+                if is_unanswered || search.lacks("answer", value) {
+                    remarks.insert(Remark::UnreadChosen(self.pair_advice(at)));
+                }
             } else if rejected == Some(at) {
-                remarks.insert(Remark::Preference(None));
-            } else if self.forms.columns.mapped(&name.trim().to_lowercase()) != Some("") {
-                remarks.extend(search.missing(name, value).map(|missing| match missing {
-                    Missing::Media => Remark::Media(name.clone()),
-                    Missing::Text => {
-                        Remark::Unread { field: name.clone(), advice: self.advice(at, example) }
-                    }
-                }));
+                remarks.insert(Remark::Preference);
+            } else if self.forms.columns.mapped(&name.trim().to_lowercase()) == Some("") {
+                // The user has turned it off.
+            } else if has_media(name, value) {
+                remarks.insert(Remark::Media(name.clone()));
+            } else if is_unanswered && is_among(name, ANSWER_NAMES) || search.lacks(name, value) {
+                let advice = self.advice(at, example);
+                remarks.insert(Remark::Unread { field: name.clone(), advice });
             }
         }
         Ok(())
@@ -99,10 +94,8 @@ impl Record<'_> {
     }
 
     pub(super) fn pair_error(&self, chosen: usize) -> String {
-        format!(
-            "it is a preference pair: to train on its better side, {}",
-            self.pair_advice(chosen)
-        )
+        let advice = self.pair_advice(chosen);
+        format!("it is a preference pair: to train on its better side, {advice}")
     }
 
     /// The mapping that trains on the better side of a preference pair, after its prompt.
@@ -111,16 +104,23 @@ impl Record<'_> {
         let messages = written_messages(&self.values[chosen]).unwrap_or_default();
         let first = messages.into_iter().next().and_then(|it| Turn::parse(it, self.forms).ok());
         let prompts = [&MESSAGES[..], &PROMPT, &["question"], &INPUT];
-        let changes = match prompts.into_iter().find_map(|fields| self.name_of(fields)) {
+        let columns = &self.forms.columns;
+        let after = |prompt| columns.advice(&[("prompt", prompt), ("output", name)]);
+        match prompts.into_iter().find_map(|fields| self.find(fields)) {
             _ if first.as_ref().is_some_and(|turn| turn.role() != "assistant") => {
-                vec![("messages", name)]
+                columns.advice(&[("messages", name)])
             }
-            Some(prompt) => vec![("prompt", prompt), ("output", name)],
-            None if first.is_some() => vec![("prompt", "COLUMN"), ("output", name)],
-            // Both sides begin with the prompt.
-            None => vec![("text", name)],
-        };
-        self.forms.columns.advice(&changes)
+            // OpenAI's format nests the prompt, where no mapping reaches it.
+            Some((_, at)) if field(&decoded(self.values[at].clone()), "messages").is_true() => {
+                format!("join the prompt's messages and {name:?} in a top-level \"messages\" field")
+            }
+            Some((_, at)) => after(&self.names[at]),
+            None if first.is_some() => after("COLUMN"),
+            None => {
+                let whole = columns.advice(&[("text", name)]);
+                format!("{whole} if that includes the prompt, or else {}", after("COLUMN"))
+            }
+        }
     }
 
     /// The column of [`Self::find`]'s field.
