@@ -140,6 +140,8 @@ fn stop_3_pinned() {
     check(scenario, [921_605]);
     // A lone survivor is still uploading when the next wave comes.
     check(scenario, [930_037]);
+    // The writers already hold the shard of a node whose storage hangs.
+    check(scenario, [962_202]);
     // OBS-3: two rollbacks in one incident, an era without a log, and two loads without a failure.
     check(scenario, [700_227, 842, 710_340]);
 }

@@ -271,7 +271,11 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     }
     let gains_writer = !writers::plan_has_writer(state) && writers::has_writer(state, &next.ranks);
     let has_handed_over = state.non_writers_handed_over() && !gains_writer;
-    if next.precedes_save && (has_handed_over || !state.is_sealed()) {
+    // The copies that the ranks of a save are about to report may make a handover needless.
+    let may_have_copies = is_urgent
+        && handover::restores_from_memory(state)
+        && !handover::have_all_restored(state, view, plan);
+    if next.precedes_save && (has_handed_over || may_have_copies || !state.is_sealed()) {
         return Some(Cause::None);
     }
     if !state.is_sealed() {
