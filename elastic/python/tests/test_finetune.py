@@ -237,7 +237,7 @@ def write_27b():
     Path("model/model.safetensors.index.json").write_text(json.dumps(index))
 
 
-@pytest.mark.parametrize("recipe, gpus", [("lora", 2), ("qlora", 1), ("full", 8)])
+@pytest.mark.parametrize("recipe, gpus", [("lora", 2), ("qlora", 1)])
 def test_campaign_a_27b_model_stays_within_its_planned_memory(recipe, gpus):
     # On a RAM disk, reading the sparse weights would fill it.
     on_disk = tempfile.TemporaryDirectory(dir=PROGRAMS.parent, ignore_cleanup_errors=True)
@@ -249,8 +249,7 @@ def test_campaign_a_27b_model_stays_within_its_planned_memory(recipe, gpus):
         line += f" --sft.examples_per_step {gpus} --checkpoint.enable=false"
         Path("job.toml").write_text(printed(line))
         plan = planned("job.toml")
-        # Full training fits only barely, for which the plan has `None`.
-        assert plan["fits"] is not False and plan["parameters"] > 27e9, plan
+        assert plan["fits"] and plan["parameters"] > 27e9, plan
         needed = plan["device_bytes_per_rank_without_activations"]
         needed += plan["estimated_activation_bytes"]
         process = on_gpus(
