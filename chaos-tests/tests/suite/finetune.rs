@@ -294,8 +294,8 @@ fn a_stored_job_resumes_on_the_examples_that_it_began_with() {
 /// Each job has trained for two steps, with a template that closes a conversation, and on a table
 /// with spaces after its commas. `examples.txt` is what its build printed. The cache is not stored.
 #[test]
-fn jobs_of_readers_3_and_4_keep_their_examples_on_a_new_node() {
-    for reader in [3, 4] {
+fn jobs_of_readers_3_to_5_keep_their_examples_on_a_new_node() {
+    for reader in [3, 4, 5] {
         let user = User::new(0);
         user.unpack(&format!("reader-{reader}.tar.gz"));
         let stored = fs::read_to_string(user.run.folder().join("examples.txt")).unwrap();
@@ -306,7 +306,7 @@ fn jobs_of_readers_3_and_4_keep_their_examples_on_a_new_node() {
         let said = user.train(0, "run job.toml --standalone 1 --training.steps 3");
         assert!(said.contains("from step 2") && user.result().0 == 3, "{said}");
         assert!(is_as_before(""), "reader {reader}");
-        assert_eq!(is_as_before("--fresh"), reader == 4);
+        assert_eq!(is_as_before("--fresh"), reader >= 4);
         user.remove("outputs/checkpoint/ledger");
         assert!(is_as_before(""), "a checkpoint of reader {reader} without its ledger");
     }

@@ -241,6 +241,9 @@ fn without_engine(
     let files = assets::read(folder).unwrap_or_default();
     let model = files.get(CONFIG_FILE).and_then(|file| hub::parse(file).ok());
     let Some(model) = model.filter(|it| it["model_type"].is_string()) else { return Err(why) };
+    if hub::peft::is_adapter(folder) {
+        return Err(format!("{why}. Merge this adapter with PEFT's merge_and_unload() first"));
+    }
     let config = &resolved.config;
     if config.sft.enable && config.elastic.worker_bin.is_none() {
         return resolved.use_trainer_script(folder, &model, why);

@@ -19,7 +19,7 @@ use super::{
 const PYTHON: &str = "ELASTIC_PYTHON";
 
 /// Keys that need `shard=True`: otherwise every rank is a copy of all others.
-const OF_SHARDS: [&str; 8] = [
+pub(super) const OF_SHARDS: [&str; 8] = [
     "elastic.peer_copies",
     "elastic.max_peer_copies",
     "elastic.failure_domain",
@@ -209,8 +209,13 @@ impl Resolved {
                  epochs() of elastic.Accelerator; to run it unchanged, use `elastic torchrun`"
             )),
             b"\n" => Err(format!("{script} failed before training began ({})", output.status)),
-            // The package's own script answers bad input with a message.
-            [b'\n', b'!', message @ ..] => Err(String::from_utf8_lossy(message).trim().into()),
+            // The package's own script answers bad input, or a failed download, with a message.
+            [b'\n', mark @ (b'!' | b'?'), message @ ..] => {
+                if *mark == b'?' {
+                    hub::set_unavailable();
+                }
+                Err(String::from_utf8_lossy(message).trim().into())
+            }
             json => serde_json::from_slice(json).map_err(|error| format!("{script}: {error}")),
         }
     }

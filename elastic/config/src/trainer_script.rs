@@ -10,12 +10,14 @@ use job::spec::Sharding;
 use super::{
     Config, Key, Origin, Resolved, applies_to_scripts,
     schema::KEYS,
+    script::OF_SHARDS,
     value::{Allowed, Field, Value},
 };
 
 /// The value of `job.script` that names the package's script.
 pub(super) const SCRIPT: &str = "elastic:finetune";
 const SHARDING: &str = "parallelism.sharding";
+const EXAMPLES: &str = "sft.examples_per_step";
 /// The batch that `elastic finetune` sets if the user does not.
 const DEFAULT_BATCH: i64 = 16;
 
@@ -95,7 +97,7 @@ impl Config {
         words.iter().find_map(|word| Some(word.strip_prefix(&format!("--{name}="))?.into()))
     }
 
-    /// The folder in which that script saves its result.
+    /// The folder in which that script saves its result. For a bucket, it is then uploaded.
     fn result_folder(&self) -> PathBuf {
         let checkpoints = self.checkpoint_folder();
         match dcp::storage::is_url(&checkpoints) {
@@ -175,23 +177,32 @@ impl Resolved {
         let is_argument = ARGUMENTS.iter().chain(&ARGUMENTS_IF_SET).any(|(name, _)| *name == key);
         let batch = config.training.global_batch_size;
         let micro_batch = i64::from(config.micro_batch_size());
+        let examples = self.examples_per_step();
         let counts_packed = config.sft.packing && ![-1, DEFAULT_BATCH].contains(&batch);
         let is_mixture = || datasets::mixture::parse(value.as_ref()).is_ok_and(|it| it.len() > 1);
         let advice = match (key, CHOICES.iter().find(|(name, _)| *name == key)) {
-            ("sft.examples_per_step", _) => return None,
+            ("training.global_batch_size" | "training.local_batch_size" | EXAMPLES, _)
+                if examples % micro_batch != 0 =>
+            {
+                format!(
+                    "the micro-batch size, {micro_batch}, must divide a step's {examples} examples"
+                )
+            }
+            (EXAMPLES, _) => return None,
             // `elastic finetune` turns the export off with the checkpoints, which the engine needs.
             ("checkpoint.last_save_in_hf", _) if !config.checkpoint.enable => return None,
             ("training.global_batch_size", _) if counts_packed => {
                 "it counts packed sequences, so set sft.examples_per_step instead".into()
-            }
-            ("training.global_batch_size", _) if batch > 0 && batch % micro_batch != 0 => {
-                format!("use a multiple of the micro-batch size, {micro_batch}")
             }
             ("quantize.base", _) if value != "none" && !config.uses_lora() => {
                 "it needs LoRA, so set lora.r".into()
             }
             (SHARDING, _) if config.sharding() != Sharding::Zero3 => {
                 "use auto, fsdp or hsdp".into()
+            }
+            (SHARDING, _) => return None,
+            _ if OF_SHARDS.contains(&key) && self.text_of("quantize.base") != "none" => {
+                "a quantized model is not sharded, so leave it unset".into()
             }
             ("training.dataset_path", _) if is_mixture() => "give one dataset".into(),
             (_, Some((_, choices))) if choices.contains(&value.as_str()) => return None,

@@ -61,6 +61,11 @@ pub fn was_unavailable() -> bool {
     UNAVAILABLE.load(Ordering::Relaxed)
 }
 
+/// Records that a child process has given up on the hub.
+pub fn set_unavailable() {
+    UNAVAILABLE.store(true, Ordering::Relaxed);
+}
+
 /// Whether a revision is a full commit hash, rather than a branch or tag.
 pub fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())

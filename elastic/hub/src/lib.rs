@@ -6,6 +6,7 @@ pub mod assets;
 mod cache_file;
 pub mod datasets;
 mod download;
+pub mod folders;
 pub mod left_out;
 pub mod litgpt;
 pub mod merged;
@@ -29,7 +30,7 @@ use layouts::model::{
 use serde_json::{Value, json};
 
 use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
-pub use download::{Files, is_commit, was_unavailable};
+pub use download::{Files, is_commit, set_unavailable, was_unavailable};
 pub use layouts::unstable::is_tied;
 
 /// The file that describes a model.

@@ -45,6 +45,11 @@ impl Examples {
         }
     }
 
+    /// Identifies all tokens, and where they are truncated.
+    fn fingerprint(&self) -> u64 {
+        self.file.fingerprint(self.max_length)
+    }
+
     /// The tokens of the longest example.
     fn longest(&self) -> u64 {
         let lengths = self.ranges.iter().flatten().map(|range| range.end - range.start);

@@ -24,6 +24,7 @@ mod trainer;
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     process::ExitCode,
     sync::{Mutex, OnceLock, PoisonError, mpsc},
     thread::JoinHandle,
@@ -165,6 +166,13 @@ fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
     transport::collective::unstable::nccl_defaults()
 }
 
+/// Copies a local folder to the folder `name` of a bucket.
+#[pyfunction]
+fn upload(py: Python, source: PathBuf, bucket: PathBuf, name: &str) -> PyResult<()> {
+    let uploaded = py.detach(|| hub::folders::upload(&source, &bucket, name));
+    uploaded.map_err(|error| pyo3::exceptions::PyOSError::new_err(error.to_string()))
+}
+
 #[pymodule]
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("DEFAULT_SEED", Config::default().training.seed)?;
@@ -177,6 +185,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
     module.add_function(wrap_pyfunction!(step::clip_coefficient, module)?)?;
     module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
+    module.add_function(wrap_pyfunction!(upload, module)?)?;
     module.add_class::<examples::Examples>()?;
     module.add_class::<Solo>()?;
     module.add_class::<sharded::Collectives>()?;

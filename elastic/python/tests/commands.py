@@ -86,20 +86,28 @@ def write_records(name: str = "data.jsonl", count: int = 40) -> None:
 
 
 @contextmanager
-def hub_double(root: Path) -> Iterator[str]:
+def hub_double(root: Path, failing: str | None = None) -> Iterator[str]:
     """Serves `root`/models/OWNER/NAME and `root`/datasets/OWNER/NAME. Yields its address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             path, body = unquote(self.path), None
+            status = 401
             if found := re.fullmatch(r"/api/(\w+/[^/]+/[^/]+)/revision/\w+", path):
                 folder = root / found[1]
                 files = [it.relative_to(folder) for it in folder.rglob("*") if it.is_file()]
                 listing = {"sha": COMMIT, "siblings": [{"rfilename": str(it)} for it in files]}
                 body = json.dumps(listing).encode() if files else None
             elif found := re.fullmatch(r"/(datasets/)?([^/]+/[^/]+)/resolve/\w+/(.+)", path):
-                body = (root / (found[1] or "models") / found[2] / found[3]).read_bytes()
-            self.send_response(401 if body is None else 200)
+                file = root / (found[1] or "models") / found[2] / found[3]
+                body = file.read_bytes() if file.exists() and found[3] != failing else None
+                status = 503 if found[3] == failing else 404
+            elif "/tree/" in path:
+                status = 404
+            self.send_response(status if body is None else 200)
+            self.send_header("x-repo-commit", COMMIT)
+            if body is None and status == 404:
+                self.send_header("x-error-code", "EntryNotFound")
             self.send_header("etag", hashlib.sha256(body or b"").hexdigest())
             self.send_header("content-length", str(len(body or b"")))
             self.end_headers()

@@ -4,19 +4,30 @@ import contextlib
 import json
 import re
 import shlex
+import shutil
 import struct
 import tempfile
 from pathlib import Path
 
+import boto3
 import peft
 import pytest
 import safetensors.torch
 import torch
 import transformers
-from commands import elastic, printed, result, write_model, write_records, write_tokenizer
+from commands import (
+    elastic,
+    hub_double,
+    printed,
+    result,
+    write_model,
+    write_records,
+    write_tokenizer,
+)
 from harness import ELASTIC, PROGRAMS, PYTHON, SCRIPTS
 from other_models import write_other_model
 from test_gpus import on_gpus
+from test_spot_page import alerts  # noqa: F401
 
 TUNE = "finetune model --data data.jsonl"
 SHORT = f"{TUNE} --train.max_steps 3 --sft.examples_per_step 2 --train.lr_warmup_steps 0"
@@ -193,6 +204,52 @@ def test_campaign_a_job_stays_on_its_commit_of_a_hub_model(monkeypatch):
         assert result(said)[0] == steps
     config = json.loads(Path(said.split()[-1], "adapter_config.json").read_text())
     assert (config["base_model_name_or_path"], config["revision"]) == ("some/model", "a" * 40)
+
+
+@pytest.mark.usefixtures("alerts")
+def test_the_result_reaches_the_bucket_and_only_the_same_data_resumes(monkeypatch):
+    write_other_model("gpt_neox")
+    monkeypatch.setenv("KILL_UPLOAD", "1")
+    line = f"{SHORT} --checkpoint.folder s3://my-bucket/run"
+    said = elastic(line)
+    assert Path("killed").exists() and said.endswith("weights s3://my-bucket/run/final\n"), said
+    stored = boto3.client("s3").get_object(
+        Bucket="my-bucket", Key="run/final/adapter_model.safetensors"
+    )
+    assert len(safetensors.torch.load(stored["Body"].read())) == 16
+    assert "already finished" in elastic(f"{line} --out_dir elsewhere")
+    records = Path("data.jsonl").read_text().splitlines()
+    records[17] = records[17].replace("yes", "not")
+    Path("data.jsonl").write_text("\n".join(records))
+    assert "script_fingerprint" in elastic(line, 2)
+
+
+def test_campaign_an_adapter_is_refused_and_a_deleted_result_is_an_error():
+    write_other_model("gpt_neox")
+    folder = elastic(SHORT).split()[-1]
+    assert "merge_and_unload" in elastic(f"finetune {folder} --data data.jsonl --out_dir more", 2)
+    shutil.rmtree(folder)
+    assert "final is missing" in elastic(SHORT, 3)
+
+
+def test_campaign_the_routers_auxiliary_loss_is_trained():
+    write_other_model("qwen3_next")
+    losses = []
+    for weight in (0.0, 1.0, 2.0):
+        edit_config(output_router_logits=True, router_aux_loss_coef=weight)
+        said = elastic(f"{SHORT} --out_dir {weight}")
+        losses.append(float(re.search(r"(?m)^step +1/3 +loss +(\S+)", said)[1]))
+    assert losses[1] - losses[0] > 1
+    assert losses[2] - losses[1] == pytest.approx(losses[1] - losses[0], abs=1e-3)
+
+
+def test_campaign_a_failed_download_of_the_weights_can_be_tried_again(monkeypatch):
+    write_other_model("gpt_neox", "hub/models/some/model")
+    monkeypatch.setenv("HF_HUB_CACHE", str(Path("cache").absolute()))
+    monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
+    with hub_double(Path("hub").absolute(), failing="model.safetensors") as address:
+        monkeypatch.setenv("HF_ENDPOINT", address)
+        elastic("finetune some/model --data data.jsonl", 75)
 
 
 def test_campaign_fp8_weights_are_dequantized():

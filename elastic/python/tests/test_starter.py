@@ -107,6 +107,25 @@ def test_campaign_the_script_has_the_examples_of_the_engine() -> None:
     compare_with_the_engine(range(*map(int, seeds.split(".."))))
 
 
+def test_a_script_without_a_reader_keeps_that_of_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    from _elastic import launch
+    from elastic import read_examples
+
+    write_tokenizer("model")
+    write_records()
+    tokenizer = transformers.AutoTokenizer.from_pretrained("model")
+    # Since version 5, such a template's answers get a stop token.
+    tokenizer.chat_template = "{% for m in messages %}{{ m.content }}{% endfor %}"
+    old = read_examples("data.jsonl", tokenizer, reader=4)[0]
+    new = read_examples("data.jsonl", tokenizer)[0]
+    assert old != new
+    for facts, wanted in [(None, new), ("facts; program=1", old), ("facts; reader=5", new)]:
+        run = launch.Launch({"job": {"script": "train.py"}}, [], sys.stdout, sys.stderr)
+        run.stored = facts and launch.Stored("", facts)
+        monkeypatch.setattr(launch, "current", run)
+        assert read_examples("data.jsonl", tokenizer)[0] == wanted, facts
+
+
 def test_a_model_without_a_template_gets_alpacas_prompt(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -16,6 +16,7 @@ from _elastic import launch, native
 
 # The readers of raw files are in the program, and not in the extension module.
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
+NEWEST_READER = 5
 # The program's messages name the engine's keys, which a script cannot set.
 ARGUMENTS = {
     "--text-key or training.dataset_text_key": "columns",
@@ -101,7 +102,7 @@ def read_examples(
         pretraining: Whether to join the `text` of all records and cut it into sequences, instead
             of making one example of each record.
         reader: The version of the rules for reading data, as in `training.dataset_reader`. The
-            default is the newest. Set it, so that an upgrade does not change your job's tokens.
+            default is the newest one when the job was created.
         cache_folder: Where the prepared examples are kept. The default is `elastic/datasets` under
             `XDG_CACHE_HOME` or `~/.cache`.
 
@@ -127,6 +128,12 @@ def read_examples(
         )
     if not (launch.current and launch.current.is_finetune):
         note_other_tokens(tokenizer)
+    if reader is None and (run := launch.current):
+        run.reader = NEWEST_READER
+        if run.stored and run.stored.has_trained:
+            # 0.3.0 did not record it.
+            run.reader = int(run.stored.facts.get("reader", 4))
+        reader = run.reader
     flags = [f"--data={os.fspath(data)}", f"--max-length={max_length}"]
     flags += [f"--columns={columns}"] if columns else []
     flags += ["--pretraining"] if pretraining else []
@@ -176,7 +183,8 @@ def prepare(command: list[str]) -> dict[str, Any]:
         raise RuntimeError(f"the preparation of the data ended with status {program.returncode}")
     answer: dict[str, Any] = json.loads(printed)
     if "error" in answer:
-        raise (ValueError if program.returncode == 2 else OSError)(translated(answer["error"]))
+        kind = {2: ValueError, os.EX_TEMPFAIL: ConnectionError}.get(program.returncode, OSError)
+        raise kind(translated(answer["error"]))
     return answer
 
 

@@ -12,7 +12,7 @@ use dcp::{
     Digest, Dir, Folder,
     convert::{Source, cast, to_dcp},
 };
-use hub::CONFIG_FILE;
+use hub::{CONFIG_FILE, folders::move_aside};
 
 use super::{
     Error, Lines, Selected,
@@ -27,8 +27,6 @@ use crate::{
 
 /// Bytes of a file of weights, as Hugging Face's programs cut them.
 const FILE: u64 = 5_000_000_000;
-/// Bytes of one read when objects are copied.
-const PIECE: u64 = 64 << 20;
 
 /// What a job exports when it has finished.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -177,46 +175,6 @@ fn ensure(
         }
     };
     Ok(result)
-}
-
-/// Moves the folder `name` to `name.old-N`.
-fn move_aside(root: &Dir, name: &str) -> Result<PathBuf, dcp::Error> {
-    if !root.storage().renames() {
-        let aside = copy_aside(root, name)?;
-        return root.remove(name).map(|()| aside);
-    }
-    let aside = unused_name(root, name)?;
-    let failed = |source| dcp::Error::Io { action: "move", path: root.path_of(name), source };
-    root.rename(name, &aside).map(|()| root.path_of(&aside)).map_err(failed)
-}
-
-/// Copies the folder `name` of a bucket to `name.old-N`.
-pub(in crate::command) fn copy_aside(root: &Dir, name: &str) -> Result<PathBuf, dcp::Error> {
-    let aside = root.join(&unused_name(root, name)?);
-    copy(&root.join(name), &aside).map(|()| aside.path())
-}
-
-fn unused_name(root: &Dir, name: &str) -> Result<String, dcp::Error> {
-    let (names, prefix) = (root.list()?, format!("{name}.old-"));
-    let numbers = names.iter().filter_map(|name| name.strip_prefix(&prefix)?.parse::<u32>().ok());
-    Ok(format!("{prefix}{}", u64::from(numbers.max().unwrap_or(0)) + 1))
-}
-
-fn copy(from: &Dir, to: &Dir) -> Result<(), dcp::Error> {
-    for name in from.list()? {
-        if !from.join(&name).list()?.is_empty() {
-            copy(&from.join(&name), &to.join(&name))?;
-            continue;
-        }
-        let (object, mut upload) = (from.open(&name)?, to.create(&name)?);
-        let failed = |source| dcp::Error::Io { action: "copy", path: from.path_of(&name), source };
-        for at in (0..object.len()).step_by(PIECE as usize) {
-            let mut piece = vec![0; PIECE.min(object.len() - at) as usize];
-            object.read_at(at, &mut piece).and_then(|()| upload.write(&piece)).map_err(failed)?;
-        }
-        upload.finish().map_err(failed)?;
-    }
-    Ok(())
 }
 
 /// In a bucket an export is written in place, and each node that starts late attempts it.

@@ -28,7 +28,7 @@ use bar::Bar;
 
 pub(super) use bar::Lines;
 pub(crate) use export::export_patiently;
-pub(super) use export::{copy_aside, locked};
+pub(super) use export::locked;
 pub(super) use rehearsal::rehearse_export;
 pub(super) use saved::newest;
 pub(super) use select::{Selected, is_model};

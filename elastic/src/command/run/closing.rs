@@ -119,12 +119,16 @@ pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
 /// [`leave_weights`] for a job that has ended well, with the commands that use its result.
 pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(export) = leave_weights(config) else { return Exit::Failed };
-    if let Some(folder) = trainer_model(config) {
-        let label = match config.is_trainer_script() {
-            true => "weights",
-            false => "output_dir has a Hugging Face model:",
-        };
-        say(&format!("{label} {}", folder.display()));
+    if config.is_trainer_script() {
+        let folder = config.checkpoint_folder().join("final");
+        let files = dcp::Dir::at(&folder).and_then(|dir| dir.list());
+        if has_checkpoint && files.is_ok_and(|files| files.is_empty()) {
+            let advice = "to write it again, train one more step";
+            return fail(Exit::Failed, &format!("{} is missing: {advice}", folder.display()));
+        }
+        say(&format!("weights {}", folder.display()));
+    } else if let Some(folder) = trainer_model(config) {
+        say(&format!("output_dir has a Hugging Face model: {}", folder.display()));
     } else if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
         say(&format!("to use the result:\n  {}", uses(config, export.as_deref()).join("\n  ")));
     }

@@ -25,7 +25,7 @@ use dcp::{
     Digest, Dir, Folder,
     folder::{Error, Record, next_seq},
 };
-use hub::assets;
+use hub::{assets, folders::copy_aside};
 use job::timeouts::Timeouts;
 use transport::control::unstable::probe;
 
@@ -33,7 +33,7 @@ use super::{
     batch, dataset, frozen,
     initial::{self, text},
 };
-use crate::{command::checkpoint::copy_aside, console};
+use crate::console;
 
 /// So many addresses of `--join` are probed.
 const PROBED: usize = 8;

@@ -122,7 +122,11 @@ if args.lora_r:
 
 def loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> Any:
     """The mean over a step's tokens. Some models' own loss would average the micro-batches."""
-    return ForCausalLMLoss(outputs.logits, labels, outputs.logits.size(-1), num_items_in_batch)
+    total = ForCausalLMLoss(outputs.logits, labels, outputs.logits.size(-1), num_items_in_batch)
+    if model.training and outputs.get("aux_loss") is not None:
+        weight = getattr(model.config.get_text_config(), "router_aux_loss_coef", 0.0)
+        total = total + weight * outputs.aux_loss * args.micro_batch_size / args.batch_size
+    return total
 
 
 settings = transformers.TrainingArguments(

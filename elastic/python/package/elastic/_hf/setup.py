@@ -92,6 +92,11 @@ class Setup:
         if isinstance(self.data, Sampled) and not (run and run.worker or self.has_stock_order):
             self.data.check()
         examples = trainer.train_dataset
+        if run and run.is_finetune:
+            # As in the engine, all tokens belong to the job's identity, and its folder does not.
+            del self.script.facts["output_dir"]
+            tokens = f"tokens {examples._file.fingerprint():x}"
+            self.script.data_fingerprint = f"{tokens} in {self.script.data_fingerprint}"
         if run and not run.has_weights and isinstance(examples, Examples):
             activations = activation_bytes(trainer.model, args, examples._file.longest())
             self.script.estimates["activations"] = activations
@@ -292,7 +297,10 @@ class Setup:
         """From the stock loop's results and files."""
         model, args, devices = self.trainer.model, self.args, self.options.devices
         steps = self.stored.steps if self.stored and self.stored.has_trained else None
-        if steps not in (None, self.steps) and "constant" not in args.lr_scheduler_type:
+        # `identity` reports the change of a schedule that the script has made itself.
+        is_reported = self.stored and "schedule" in self.stored.facts
+        is_constant = "constant" in args.lr_scheduler_type
+        if steps not in (None, self.steps) and not (is_constant or is_reported):
             yield f"the job goes from {steps} to {self.steps} steps, and follows the new schedule"
         if self.is_legacy:
             yield "this job keeps the data order and loss scale of the release that created it"
@@ -319,10 +327,12 @@ class Setup:
     def of_processes(self) -> Iterator[str]:
         run, devices = launch.current, self.options.devices
         ranks = run["elastic.min_nodes"] * run["elastic.nproc_per_node"] if run else 1
+        if run and run.is_finetune and "elastic.max_nodes" in run.overrides:
+            ranks = run["elastic.max_nodes"] * run["elastic.nproc_per_node"]
         if ranks > self.micro_batches:
             advice = f"pass devices={ranks} to elastic.hf, which multiplies the batch"
             if run and run.is_finetune:
-                advice = "raise sft.examples_per_step"
+                advice = "raise sft.examples_per_step, or training.global_batch_size if you set it"
             yield (
                 f"a step has {self.micro_batches} micro-batches, so only that many of {ranks} "
                 f"ranks train: {advice}"

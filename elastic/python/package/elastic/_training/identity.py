@@ -50,6 +50,8 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
     if stored and stored.facts:
         facts, suffix = reconcile(facts, stored, steps, run["job.reconfigure"])
         keys["job.script_fingerprint"] += suffix
+    if run.reader:
+        facts["reader"] = str(run.reader)
     facts.pop(choices.FACT, None)
     if kernels := choices.of_job(script.device.type == "cuda"):
         facts[choices.FACT] = " ".join(kernels)
@@ -105,8 +107,8 @@ def differing(own: dict[str, str], old: dict[str, str]) -> list[str]:
     weights = (float(facts.get("initial_weights", math.nan)) for facts in (own, old))
     # 0.2.0 stored `max_steps`, which only extends a job.
     same = {"program", "max_steps"}
-    # The job decides on its kernels, and the script does not.
-    same.add(choices.FACT)
+    # The job decides on its kernels and its default reader, and the script does not.
+    same |= {choices.FACT, "reader"}
     same |= {"initial_weights"} if math.isclose(*weights, abs_tol=TOLERANCE) else set()
     return sorted(name for name in (own | old).keys() - same if own.get(name) != old.get(name))
 

@@ -79,7 +79,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         values.set("fleet_yaml", json!(fleet));
         values.set("wheel_yaml", json!(wheel));
         values.set("min_nodes", job.config.elastic.min_nodes);
-        values.set("is_script", job.is_script);
+        values.set("is_script", job.config.is_script());
         values.set("inputs", shell_words(&job.urls));
         set_permissions(&mut values, &job.urls, checkpoints, &fleet)?;
         set_stack(&mut values, args, region);

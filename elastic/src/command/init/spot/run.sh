@@ -7,6 +7,5 @@ cd job
 python -m pip install --quiet --no-compile @@packages@@
 touch ../started
 elastic run @@arguments@@ --elastic.device=@@device@@ --restart --dump-folder ../outputs
-[ ! -d ../outputs/final ] || mv ../outputs/final .
 # What remains is the job's output, such as the model that a script has saved.
 find . -type f ! -newer ../started -delete
