@@ -100,8 +100,10 @@ impl Config {
     /// The folder in which that script saves its result. For a bucket, it is then uploaded.
     fn result_folder(&self) -> PathBuf {
         let checkpoints = self.checkpoint_folder();
+        // What a killed job has left of an adapter must not be uploaded with a whole model.
+        let staging = if self.uses_lora() { ".adapter-upload" } else { ".model-upload" };
         match dcp::storage::is_url(&checkpoints) {
-            true => Path::new(&self.job.dump_folder).join("final"),
+            true => Path::new(&self.job.dump_folder).join(staging),
             false => checkpoints.join("final"),
         }
     }
@@ -115,7 +117,10 @@ impl Resolved {
         model: &serde_json::Value,
         reason: String,
     ) -> Result<(), String> {
-        let refused = Vec::from_iter(self.origins.keys().filter_map(|key| self.refusal(key)));
+        let is_quantized = model["quantization_config"]["quant_method"] == "bitsandbytes"
+            || self.text_of("quantize.base") != "none";
+        let refused =
+            Vec::from_iter(self.origins.keys().filter_map(|key| self.refusal(key, is_quantized)));
         if !refused.is_empty() {
             return Err(format!(
                 "the built-in engine lacks this model, and the Trainer script that trains it does \
@@ -136,8 +141,7 @@ impl Resolved {
              the built-in engine cannot: {reason}",
             self.examples_per_step()
         ));
-        let is_quantized = model["quantization_config"]["quant_method"] == "bitsandbytes";
-        if is_quantized || self.text_of("quantize.base") != "none" {
+        if is_quantized {
             self.notes.push("every rank holds the whole quantized model, unsharded".into());
             self.config.parallelism.sharding = Config::default().parallelism.sharding;
             self.origins.remove(SHARDING);
@@ -171,7 +175,7 @@ impl Resolved {
     }
 
     /// The setting and what to do about it, if the script cannot honor it.
-    fn refusal(&self, key: &str) -> Option<String> {
+    fn refusal(&self, key: &str, is_quantized: bool) -> Option<String> {
         let config = &self.config;
         let value = self.text_of(key);
         let is_argument = ARGUMENTS.iter().chain(&ARGUMENTS_IF_SET).any(|(name, _)| *name == key);
@@ -201,7 +205,7 @@ impl Resolved {
                 "use auto, fsdp or hsdp".into()
             }
             (SHARDING, _) => return None,
-            _ if OF_SHARDS.contains(&key) && self.text_of("quantize.base") != "none" => {
+            _ if OF_SHARDS.contains(&key) && is_quantized => {
                 "a quantized model is not sharded, so leave it unset".into()
             }
             ("training.dataset_path", _) if is_mixture() => "give one dataset".into(),

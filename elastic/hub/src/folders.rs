@@ -1,19 +1,45 @@
 //! Copies and moves the folders of models, in a file system or a bucket.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
 
 use dcp::Dir;
 
 /// Bytes of one read when objects are copied.
 const PIECE: u64 = 64 << 20;
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Copies `source` to the folder `name` of a bucket. An earlier one is moved aside.
-pub fn upload(source: &Path, bucket: &Path, name: &str) -> Result<(), dcp::Error> {
+/// Copies `source` to the folder `name` of a bucket, with retries for as long as `timeout`. An
+/// earlier folder is moved aside.
+pub fn upload(
+    source: &Path,
+    bucket: &Path,
+    name: &str,
+    timeout: Duration,
+) -> Result<(), dcp::Error> {
+    let source = Dir::at(source)?;
     let root = Dir::at(bucket)?;
-    if root.exists(name)? {
-        move_aside(&root, name)?;
+    let began = Instant::now();
+    let mut has_started = false;
+    let mut attempt = || {
+        if has_started {
+            root.remove(name)?;
+        } else if root.exists(name)? {
+            move_aside(&root, name)?;
+        }
+        has_started = true;
+        copy(&source, &root.join(name))
+    };
+    while let Err(error) = attempt() {
+        if began.elapsed() >= timeout {
+            return Err(error);
+        }
+        common::console::err(&format!("elastic: {error}; retrying (elastic.storage_timeout_s)"));
+        std::thread::sleep(RETRY_PAUSE);
     }
-    copy(&Dir::at(source)?, &root.join(name))
+    Ok(())
 }
 
 /// Moves the folder `name` to `name.old-N`.
@@ -41,7 +67,7 @@ fn unused_name(root: &Dir, name: &str) -> Result<String, dcp::Error> {
 
 fn copy(from: &Dir, to: &Dir) -> Result<(), dcp::Error> {
     for name in from.list()? {
-        if from.join(&name).list().is_ok_and(|names| !names.is_empty()) {
+        if !from.path_of(&name).is_file() && !from.join(&name).list()?.is_empty() {
             copy(&from.join(&name), &to.join(&name))?;
             continue;
         }

@@ -28,6 +28,7 @@ use std::{
     process::ExitCode,
     sync::{Mutex, OnceLock, PoisonError, mpsc},
     thread::JoinHandle,
+    time::Duration,
 };
 
 use actors::{
@@ -166,10 +167,29 @@ fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
     transport::collective::unstable::nccl_defaults()
 }
 
+/// Fetches a model's weights. Only an outage is an error, since transformers reads more formats.
+#[pyfunction]
+fn download(py: Python, name: &str, revision: Option<&str>) -> PyResult<()> {
+    match py.detach(|| hub::locate(name, revision, hub::Files::All)) {
+        Err(why) if hub::was_unavailable() => {
+            Err(pyo3::exceptions::PyConnectionError::new_err(why))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Copies a local folder to the folder `name` of a bucket.
 #[pyfunction]
-fn upload(py: Python, source: PathBuf, bucket: PathBuf, name: &str) -> PyResult<()> {
-    let uploaded = py.detach(|| hub::folders::upload(&source, &bucket, name));
+fn upload(
+    py: Python,
+    source: PathBuf,
+    bucket: PathBuf,
+    name: &str,
+    seconds: Option<f64>,
+) -> PyResult<()> {
+    let seconds = seconds.unwrap_or(Config::default().elastic.storage_timeout_s);
+    let timeout = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
+    let uploaded = py.detach(|| hub::folders::upload(&source, &bucket, name, timeout));
     uploaded.map_err(|error| pyo3::exceptions::PyOSError::new_err(error.to_string()))
 }
 
@@ -185,6 +205,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
     module.add_function(wrap_pyfunction!(step::clip_coefficient, module)?)?;
     module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
+    module.add_function(wrap_pyfunction!(download, module)?)?;
     module.add_function(wrap_pyfunction!(upload, module)?)?;
     module.add_class::<examples::Examples>()?;
     module.add_class::<Solo>()?;

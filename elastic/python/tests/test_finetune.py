@@ -229,7 +229,7 @@ def test_campaign_an_adapter_is_refused_and_a_deleted_result_is_an_error():
     folder = elastic(SHORT).split()[-1]
     assert "merge_and_unload" in elastic(f"finetune {folder} --data data.jsonl --out_dir more", 2)
     shutil.rmtree(folder)
-    assert "final is missing" in elastic(SHORT, 3)
+    assert "final is missing" in elastic(SHORT, 1)
 
 
 def test_campaign_the_routers_auxiliary_loss_is_trained():

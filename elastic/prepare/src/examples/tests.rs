@@ -366,6 +366,7 @@ fn an_unread_field_gets_a_warning_unless_it_repeats_the_example() {
         (json!({"messages": messages, "prompt": long.replace("one", "One\n")}), false),
         (json!({"messages": messages, "avatarUrl": "https://example.org/a.png"}), false),
         (json!({"messages": messages, "chosen": messages, "rejected": "bad"}), false),
+        (json!({"instruction": "x or y", "output": "y", "chosen": "x", "rejected": "y"}), true),
         (json!({"messages": [messages[0], messages[1], messages[0]], "answer": "two"}), true),
         (json!({"instruction": "one", "output": "eight", "reasoning": long}), true),
         (json!({"instruction": "q", "output": "two", "passage": long}), true),

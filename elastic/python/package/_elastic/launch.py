@@ -167,7 +167,8 @@ def run_script(launch: Launch) -> str | None:
         exec(compile(launch.source, launch.path, "exec", dont_inherit=True), vars(main))
         if launch.is_finetune and launch.checkpoint_folder() is None:
             # The job is not finished yet, so another rank repeats this if the node is lost.
-            native.upload(main.args.out_dir, launch["checkpoint.folder"], "final")
+            seconds = launch.config["elastic"].get("storage_timeout_s")
+            native.upload(main.args.out_dir, launch["checkpoint.folder"], "final", seconds)
             shutil.rmtree(main.args.out_dir)
     except SystemExit as exit:
         if exit.code in (0, None):
@@ -222,18 +223,9 @@ def refuse(launch: Launch, error: Exception) -> NoReturn:
     message = str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
     if isinstance(error, ModuleNotFoundError):
         message += f": run `{shlex.quote(sys.executable)} -m pip install transformers peft`"
-    mark = "?" if is_outage(error) else "!"
+    mark = "?" if isinstance(error, ConnectionError) else "!"
     print(f"{mark}{message} {advice_for(error) or ''}", file=launch.stdout, flush=True)
     end_description(1)
-
-
-def is_outage(error: BaseException) -> bool:
-    """Whether a download has failed in httpx, requests or Xet, and may succeed later."""
-    status = getattr(getattr(error, "response", None), "status_code", 0)
-    kinds = {kind.__name__ for kind in type(error).__mro__}
-    if kinds & {"TransportError", "ConnectionError"} or "CAS service error" in str(error):
-        return True
-    return status == 429 or status >= 500 or bool(error.__cause__ and is_outage(error.__cause__))
 
 
 def end_description(code: int) -> NoReturn:

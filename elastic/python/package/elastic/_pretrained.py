@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from _elastic import launch
+from _elastic import launch, native
 
 from ._model.converted import map_converted_weights
 from ._model.dry_run import empty_model
@@ -108,6 +109,11 @@ class Pretrained:
         elif from_scratch:
             model = self._class._from_config(self._config, dtype=torch.float32)
         else:
+            if launch.current and launch.current.is_finetune and not launch.current.worker:
+                # Python's handler would make Ctrl-C wait for the end of the download.
+                signal.signal(signal.SIGINT, signal.SIG_DFL)
+                # transformers would report an outage of the hub as a missing file.
+                native.download(self._name, self._revision)
             with map_converted_weights(self._file("config.json"), self._cache_folder):
                 model, report = self._class.from_pretrained(
                     self._name, revision=self._revision, output_loading_info=True, **options

@@ -84,6 +84,7 @@ pub(super) fn last_line(ended: &Ended, node: &NodeId) -> Option<String> {
 /// Says why a command trains nothing, and how to train again.
 pub(super) fn already_finished(config: &Config) {
     let length = match config.training.epochs {
+        _ if config.is_trainer_script() => "training.epochs or training.steps",
         _ if config.is_script() => "the script's steps or epochs",
         Some(_) => "training.epochs (and any limit on the steps)",
         None => "training.steps",

@@ -64,7 +64,9 @@ fn batch(node: &Restart, job: &Config, state: &JobState) -> String {
     let Some(micro_batches) = state.micro_batches else {
         return format!("micro-batches of {}; the job's first mesh decides how many", size(1));
     };
-    let origin = if job.is_script() {
+    let origin = if job.is_trainer_script() {
+        "not packed".into()
+    } else if job.is_script() {
         "set by the script".into()
     } else if let Some(examples) = job.sft.examples_per_step {
         format!("packed from {examples} examples on average (sft.examples_per_step)")

@@ -33,7 +33,13 @@ impl Record<'_> {
                 if is_unanswered && rejected.is_some() && self.forms.reader > Reader::Fourth {
                     return Err(self.pair_error(at));
                 }
-                if is_unanswered || search.lacks("answer", value) {
+                // The prompt may quote a short answer.
+                let has_answer = |text: &str| {
+                    let answer = example.turns().last().map(|turn| turn.text("content"));
+                    answer.or(example.texts().pop()).is_some_and(|it| it.contains(text.trim()))
+                };
+                let is_other = decoded(value.clone()).as_str().is_some_and(|it| !has_answer(it));
+                if is_unanswered || is_other || search.lacks("answer", value) {
                     remarks.insert(Remark::UnreadChosen(self.pair_advice(at)));
                 }
             } else if rejected == Some(at) {
