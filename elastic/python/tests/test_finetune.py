@@ -228,6 +228,7 @@ def test_campaign_an_adapter_is_refused_and_a_deleted_result_is_an_error():
     write_other_model("gpt_neox")
     folder = elastic(SHORT).split()[-1]
     assert "merge_and_unload" in elastic(f"finetune {folder} --data data.jsonl --out_dir more", 2)
+    assert "final with transformers" in elastic("generate --ckpt out/finetune/lora --prompt a", 1)
     shutil.rmtree(folder)
     assert "final is missing" in elastic(SHORT, 1)
 

@@ -101,7 +101,8 @@ impl Notes {
                 Remark::WithoutResponse => format!("skipped {records} without a response"),
                 Remark::TooLong => {
                     format!(
-                        "skipped {records} whose prompt alone fills training.seq_len = {seq_len}"
+                        "{WARNING}skipped {records} whose prompt alone fills training.seq_len = \
+                         {seq_len}"
                     )
                 }
                 Remark::Rejected(field) => format!("skipped {records} whose {field:?} is false"),

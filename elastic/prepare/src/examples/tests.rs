@@ -270,7 +270,7 @@ fn what_is_dropped_or_truncated_is_counted() {
         [
             "8 records: 5 kept, 3 dropped, 1 truncated",
             "skipped 1 record without a response (first: line 7",
-            "skipped 1 record whose prompt alone fills training.seq_len = 32 (first: line 6",
+            "warning: skipped 1 record whose prompt alone fills training.seq_len = 32 (first: line 6",
             "skipped 1 record whose \"label\" is false (first: line 8",
             "truncated 1 record to training.seq_len = 32 (first: line 5",
             "warning: the chat template leaves out a tool call or its arguments in 1 record (first: line 3",
