@@ -144,7 +144,7 @@ SHARE = "DATA[accelerator.process_index :: accelerator.num_processes]"
         ({"after_backward": "accelerator.save_state('out')"}, "save_state does nothing"),
         ({"loss": "optimizer.zero_grad() or model(x).mean()"}, "drops all but the last batch"),
         ({"loss": "model.bias.data.add_(1) + model(x).mean()"}, "elastic cannot undo that"),
-        ({"devices": 2, "each_epoch": GATHERED}, "gather returns one rank's values"),
+        ({"devices": 2, "each_epoch": GATHERED}, "gather returns this rank's values"),
         ({"devices": 2, "each_epoch": SHARE}, "Do not divide data or work"),
         ({"devices": 2, "each_epoch": "accelerator.reduce(DATA)"}, "reduce returns this rank's"),
     ],

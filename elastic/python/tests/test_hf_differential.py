@@ -452,6 +452,7 @@ def test_another_rank_is_not_the_main_one_but_finds_its_part(capsys: Any) -> Non
         parts = trainer.accelerator.gather(outputs.detach()).chunk(2)
         torch.distributed.broadcast(torch.zeros(()), src=0)
         assert {index == 0, not index, index in (-1, 0), index < 1, not index != 0} == {is_main}
+        assert {0 == index, 0 == trainer.args.process_index, 1 > index} == {is_main}
         return torch.cat([outputs if at == index else one for at, one in enumerate(parts)]).mean()
 
     assert_same(step_of(partial(loss, False), rank=1), step_of(partial(loss, True)), tolerance=0)

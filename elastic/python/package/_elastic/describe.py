@@ -4,7 +4,7 @@ import json
 import os
 import sys
 
-from _elastic.files import Overwrites
+from _elastic.files import watch_writes
 from _elastic.launch import Launch, Stored, run_script
 from _elastic.unprotected import stop_at_first_update
 
@@ -15,7 +15,8 @@ if __name__ == "__main__":
     # `elastic run` reads until the pipe closes.
     os.register_at_fork(after_in_child=answer.close)
     print(file=answer, flush=True)
-    launch = Launch(config, overrides, answer, sys.stderr, overwrites=Overwrites())
+    launch = Launch(config, overrides, answer, sys.stderr)
+    watch_writes(lambda event, path: launch.overwrites.update({path: event}))
     launch.stored = stored and Stored(**stored)
     launch.is_dry_run = "--dry-run" in sys.argv[2:]
     if launch.is_dry_run and launch.is_finetune:

@@ -4,14 +4,18 @@ import gc
 import io
 import os
 import sys
-import tempfile
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import IO, Any
+
+from _elastic.imports import when_imported
 
 # Their `flush` leaves a complete file. That of a compressed file does not.
 PLAIN = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
 IN_MEMORY = (io.BytesIO, io.StringIO)
+# For each operation that `watch_writes` reports, the index of the path among its arguments.
+PATH_ARGUMENT = {"open": 0, "os.remove": 0, "os.rename": 1, "shutil.rmtree": 0}
+PATH_ARGUMENT |= {"_open_zipfile_writer": 0, "serialize_file": 1}
 
 
 def writable() -> list[IO[Any]]:
@@ -51,27 +55,33 @@ def complete() -> None:
             file.close()
 
 
-class Overwrites:
-    """Records the paths that the script truncates or removes."""
+def watch_writes(report: Callable[[str, Path], object]) -> None:
+    """Reports the audit event and the path before a file is written anew, replaced or removed.
 
-    def __init__(self) -> None:
-        self.paths: dict[str, None] = {}
-        self.home = Path.cwd()
-        sys.addaudithook(self.record)
+    It leaves out hidden folders, such as caches, and what `tempfile` has made.
+    """
+    home = Path.cwd()
+    ignored = {Path("/dev"), Path("/proc"), Path(sys.prefix)}
 
-    def record(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "shutil.rmtree" or (event == "open" and arguments[2] & os.O_TRUNC):
-            if isinstance(arguments[0], str | bytes | os.PathLike) and len(self.paths) < 10_000:
-                self.paths[os.path.abspath(os.fsdecode(arguments[0]))] = None
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in ("tempfile.mkdtemp", "tempfile.mkstemp"):
+            ignored.add(Path(os.fsdecode(arguments[0])))
+        if event not in PATH_ARGUMENT or (event == "open" and not arguments[2] & os.O_TRUNC):
+            return
+        if event == "os.remove" and arguments[1] != -1:
+            return  # Relative to a folder that `rmtree` has opened.
+        if isinstance(name := arguments[PATH_ARGUMENT[event]], str | bytes | os.PathLike):
+            path = Path(os.path.abspath(os.fsdecode(name)))
+            short = path.relative_to(home) if path.is_relative_to(home) else path
+            is_hidden = any(part.startswith((".", "__pycache__")) for part in short.parts)
+            if not is_hidden and ignored.isdisjoint([short, *short.parents]):
+                report(event, path)
 
-    def outputs(self) -> list[str]:
-        """Leaves out caches and temporary files."""
-        elsewhere = ("/dev", "/proc", tempfile.gettempdir(), sys.prefix)
-        found = []
-        for path in filter(Path.exists, map(Path, self.paths)):
-            if path.is_relative_to(self.home):
-                path = path.relative_to(self.home)
-            hidden = any(part.startswith((".", "__pycache__")) for part in path.parts)
-            if not hidden and not any(map(path.is_relative_to, elsewhere)):
-                found.append(str(path))
-        return found
+    def wrap(module: object, name: str) -> None:
+        stock = getattr(module, name)
+        setattr(module, name, lambda *args, **kwargs: hook(name, args) or stock(*args, **kwargs))
+
+    sys.addaudithook(hook)
+    # These write from native code, which raises no audit event.
+    when_imported("torch.serialization", lambda module: wrap(module, "_open_zipfile_writer"))
+    when_imported("safetensors.torch", lambda module: wrap(module, "serialize_file"))

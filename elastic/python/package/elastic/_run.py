@@ -1,13 +1,15 @@
 """Trains a script's job, under `elastic run` or in this process alone."""
 
+import atexit
 import sys
 import threading
 from collections.abc import Generator
 from contextlib import ExitStack, closing
 from functools import partial
 
-from _elastic import launch, native
+from _elastic import files, launch, native
 
+from ._base import rehearsal
 from ._gpus import warn_of_foreign_memory
 from ._inspection.only_call import check_is_only_call
 from ._process import reseed, setting
@@ -45,6 +47,8 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
 def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     run, loop = launch.current, script.loop
     warn_of_foreign_memory()
+    if rehearsal.FOLDER:
+        files.watch_writes(rehearsal.note_write)
     script.data.workers.start(script.forget_host_weights)
     with ExitStack() as cleanup:
         cleanup.enter_context(closing(script.data.workers))
@@ -68,6 +72,8 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
             serve()
     if run:
         launch.print_to_terminal(run)
+    if rehearsal.FOLDER:
+        atexit.register(rehearsal.write_digests, {})
     reseed("after fit")
     if script.exits:
         sys.exit(0)

@@ -18,6 +18,7 @@ from .._data.sampled import is_indexed
 from .._inspection.leaving import Iteration, site_of, untraced
 from .._inspection.processes import Processes
 from .._inspection.source import place_of
+from .._inspection.wrapped import assume_wrapper
 from .._job import integer
 from .._process import device, warn
 from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER
@@ -110,7 +111,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._is_accumulating = self._has_trackers = False
         self.gradient_state: Flags = Flags()
         self.gradient_state.on_read = self._on_flag_read
-        self.processes.on_collective = self._counts.note_collective
+        self.processes.on_collective = self._counts.note
         if self.scaler:
             # The script's gradient is unscaled already.
             self.scaler.unscale_ = self.unscale_gradients
@@ -239,7 +240,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """As in Accelerate, but a model that will be sharded is not moved to the device."""
         if self.shard and not self._driver and any(p.requires_grad for p in model.parameters()):
             device_placement = False
-        return super().prepare_model(model, device_placement, *more, **kw)
+        prepared = super().prepare_model(model, device_placement, *more, **kw)
+        if self.processes.devices > 1:
+            assume_wrapper(prepared)
+        return prepared
 
     def prepare_optimizer(self, optimizer: Any, device_placement: Any = None) -> Any:
         self._check_not_started("prepare an optimizer")

@@ -25,14 +25,6 @@ class ProcessCounts:
         self.stretch: object = None
         self.places: dict[str, str] = {}
 
-    def note_collective(self, name: str, caller: FrameType, is_sum: bool) -> None:
-        self.note(name, caller)
-        if is_sum:
-            self.accelerator.processes.warn_once(
-                f"{place_of(caller)}: reduce returns this rank's value. That is the total of an "
-                "evaluation, which every rank makes in full, but not of a training step"
-            )
-
     def note(self, name: str, caller: FrameType) -> None:
         processes, driver = self.accelerator.processes, self.accelerator._driver
         if processes.size() == 1 or processes.tape or is_library(caller):

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from .._base.patching import patched
 from .._data.batches import Generators, to_device
 from .._inspection.source import place_of
 from .._process import device, reseed
@@ -151,7 +150,7 @@ class Iterations:
         self.phase = Phase.FORWARD
         self.show_round(iteration.round)
         accelerator.sync_gradients = iteration.round == 0
-        self.contexts.enter_context(accelerator.processes.micro_batch(*accelerator._models))
+        self.contexts.enter_context(accelerator.processes.micro_batch())
         return batch
 
     def begin_extra_pass(self) -> Any:
@@ -264,7 +263,7 @@ class Iterations:
         attach(self.script.parameters, resolve)
         self.contexts.callback(self.script.drop_gradients)
         if self.sharded:
-            self.contexts.enter_context(patched(self.sharded.access, reads_zeros=True))
+            self.contexts.enter_context(self.sharded.access.reading_zeros(self.warn))
         self.writes = self.contexts.enter_context(self.rewind.dropping_writes())
 
     def partial_gradient(self, parameter: Tensor, operation: str) -> Tensor:

@@ -1,17 +1,30 @@
-"""Tells a process that is starting whether others train its job already.
+"""Decides whether a starting process runs the set-up that the script keeps for the main process.
+
+Any process may become the main one, so each does. But one that joins a running job must not destroy
+that job's files, so it skips a set-up that is known to overwrite any.
 
 Each rank locks one byte of a file in the job's shared folder, and its exit releases the lock.
+The file is empty, or says why joining processes skip the set-up.
 """
 
+import atexit
 import os
 import secrets
+import sys
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
+from traceback import walk_stack
 
-from _elastic import launch
+from _elastic import files, launch
+
+from .._process import warn
+from . import rehearsal
 
 # The descriptor that holds this process's lock.
 held: int | None = None
+# What this process has done in its set-up that a joining process must not repeat.
+hazards: list[str] = []
 
 
 def lock_file(run: launch.Launch) -> Path:
@@ -22,6 +35,7 @@ def announce() -> None:
     global held
     if launch.current and held is None:
         held = -1
+        publish_hazard(launch.current)
         # Without locks, every process counts as the first.
         with suppress(OSError):
             held = os.open(lock_file(launch.current), os.O_CREAT | os.O_RDWR, 0o666)
@@ -29,12 +43,68 @@ def announce() -> None:
             os.lockf(held, os.F_TLOCK, 1)
 
 
-def is_late() -> bool:
-    """Whether this process has yet to train, and another one does."""
-    if launch.current and held is None:
-        with suppress(OSError), open(lock_file(launch.current), "r+b") as file:
-            try:
-                os.lockf(file.fileno(), os.F_TEST, 0)
-            except (BlockingIOError, PermissionError):
-                return True
+def publish_hazard(run: launch.Launch) -> None:
+    with suppress(OSError), open(lock_file(run), "a") as file:
+        if hazards and not file.tell():
+            file.write(ascii(hazards[0]))
+            warn(
+                f"the script {hazards[0]} before training, so a process that joins later skips the "
+                "code under is_main_process there, and lacks what that sets up when it becomes the "
+                "main one. Do that outside the script, or set up the rest in every process"
+            )
+
+
+def is_late(run: launch.Launch) -> bool:
+    """Whether another process trains the job already."""
+    with suppress(OSError), open(lock_file(run), "r+b") as file:
+        try:
+            os.lockf(file.fileno(), os.F_TEST, 0)
+        except (BlockingIOError, PermissionError):
+            return True
+        return rehearsal.is_late()
     return False
+
+
+@cache
+def skips_setup() -> bool:
+    run = launch.current
+    if run is None:
+        return False
+    is_joining = is_late(run)
+    if is_joining and (not run.worker or lock_file(run).stat().st_size):
+        return True
+    if run.worker:
+        guard_setup(run, is_joining)
+    else:
+        # The script may have changed since the job last ran.
+        with suppress(OSError):
+            os.truncate(lock_file(run), 0)
+    return False
+
+
+def guard_setup(run: launch.Launch, is_joining: bool) -> None:
+    """A joining worker exits before a hazard takes effect, and its successor skips the set-up."""
+    created = set[Path]()
+
+    def note(hazard: str) -> None:
+        if run.replica is None:
+            hazards.append(hazard)
+            if is_joining:
+                publish_hazard(run)
+                os._exit(1)
+
+    def on_write(event: str, path: Path) -> None:
+        if run.replica is None and path not in created and not path.is_symlink():
+            if event == "shutil.rmtree" or (path.is_file() and path.stat().st_size):
+                note(f"overwrites or removes {path}")
+            created.add(path)
+
+    def on_command(event: str, _: object) -> None:
+        if event in ("os.system", "subprocess.Popen"):
+            modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(sys._getframe(1)))
+            if next((name for name in modules if name != "subprocess"), None) == "__main__":
+                note("runs a command that may overwrite files")
+
+    files.watch_writes(on_write)
+    sys.addaudithook(on_command)
+    atexit.register(note, "has failed in a joining process")

@@ -15,7 +15,7 @@ from _elastic import launch
 from .._base.patching import patched
 from .._inspection.processes import Processes
 from .._inspection.source import names_in
-from .._inspection.wrapped import as_wrappers
+from .._inspection.wrapped import assume_wrapper
 from .._model.device_map import STRATEGIES, remove_device_map
 from .._process import device, warn
 from .._sharding.trained import move_whole
@@ -85,11 +85,12 @@ class Base(Parent):  # type: ignore[misc]
             warn("a second train() of a sharded model starts with a new optimizer state")
         self._used_optimizer = self.optimizer
         training = Training(setup, given["ignore_keys_for_eval"])
-        with as_wrappers(self.model) if self._options.devices > 1 else nullcontext():
-            with patched(self, _training=training):
-                training.run()
-            checkpoints.find_best(setup)
-            return self._finalize_training(None, setup.samples, training.progress.started)
+        if self._options.devices > 1:
+            assume_wrapper(self.model)
+        with patched(self, _training=training):
+            training.run()
+        checkpoints.find_best(setup)
+        return self._finalize_training(None, setup.samples, training.progress.started)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         if self._training is None:

@@ -25,7 +25,7 @@ from torch.distributed import distributed_c10d as c10d
 from .._base.patching import patched
 from .._process import device
 from .dependence import Source, Tape
-from .source import LIBRARIES, conditions, expects_error, is_library
+from .source import LIBRARIES, conditions, expects_error, is_library, script_frame
 
 
 class World(Protocol):
@@ -37,6 +37,7 @@ class World(Protocol):
     def size(self) -> int: ...
     def index(self) -> int: ...
     def note(self, caller: FrameType, name: str) -> str: ...
+    def between_steps(self, name: str, caller: FrameType, result: Any, reduction: Any) -> Any: ...
     def note_rank(self, caller: FrameType) -> None: ...
     def has_group(self, caller: FrameType) -> bool: ...
 
@@ -229,19 +230,17 @@ def is_probe(caller: FrameType) -> bool:
 def noted(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(stock)
     def call(*args: Any, **kwargs: Any) -> Any:
-        if current and current.world.tape and not is_library(sys._getframe(1)):
-            current.world.note(sys._getframe(1), name)
-        return stock(*args, **kwargs)
+        caller = sys._getframe(1)
+        result = stock(*args, **kwargs)
+        if current is None or is_library(caller):
+            return result
+        if current.world.tape:
+            current.world.note(caller, name)
+            return result
+        reduction = kwargs.get("reduction", [*args[1:], "mean"][0]) if "reduce" in name else None
+        return current.world.between_steps(name, caller, result, reduction)
 
     return call
-
-
-def script_frame() -> FrameType:
-    """The innermost caller that is no library, or the outermost one."""
-    frame = sys._getframe(1)
-    while is_library(frame) and frame.f_back:
-        frame = frame.f_back
-    return frame
 
 
 @contextmanager

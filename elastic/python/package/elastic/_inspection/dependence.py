@@ -94,6 +94,8 @@ class Tape:
         self.devices, self.warn = devices, warn
         # By `id`: each tensor that is marked, and the collective that it comes from.
         self.marked: dict[int, tuple[Tensor, str]] = {}
+        # The warnings that are due at the end of the micro-batch, each with the gathered value.
+        self.pending: dict[str, Tensor] = {}
 
     def __enter__(self) -> "Tape":
         self.patch = patched(Received, tape=self)
@@ -105,6 +107,8 @@ class Tape:
     def __exit__(self, *_: object) -> None:
         for tensor, _site in self.marked.values():
             tensor.__class__ = Tensor
+        for warning in self.pending:
+            self.warn(warning)
         self.marked.clear()
         self.entries.clear()
         self.patch.__exit__(None, None, None)

@@ -9,13 +9,14 @@ import operator
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import wraps
+from functools import partial, wraps
 from types import FrameType
 from typing import Any, TypeVar
 
 import torch
+from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.state import AcceleratorState, PartialState
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, DistributedSampler
 from torch.utils.weak import WeakIdKeyDictionary
@@ -27,13 +28,14 @@ from .._data.sampled import sampler_of
 from .._process import device, warn
 from .collectives import answer_for, asking, own_slots
 from .dependence import Dependent, Source, Tape
+from .gathered import mark
 from .source import compares_with_literal, is_library, names_in, place_of
-from .wrapped import as_wrappers
 
 State = TypeVar("State")
 Result = TypeVar("Result")
 
 COLLECTIVES = ["gather", "gather_for_metrics", "reduce"]
+BEGIN_LOADER = DataLoaderStateMixin.begin
 
 
 def set_shared(**values: object) -> None:
@@ -90,8 +92,7 @@ class OtherRank(NotMain):
 
 
 def mark_if_late() -> None:
-    """A process that joins a running job must not repeat what the main one does at the start."""
-    if presence.is_late():
+    if presence.skips_setup():
         set_shared(process_index=NOT_MAIN)
 
 
@@ -119,11 +120,18 @@ class Processes:
         self.has_judged = False
         # The answer to that question.
         self.finds_group = False
-        # Learns of the accelerator's collectives outside a micro-batch, and whether one is a sum.
-        self.on_collective: Callable[[str, FrameType, bool], None] = lambda *_: None
+        # Learns of the accelerator's collectives in and after an evaluation.
+        self.on_collective: Callable[[str, FrameType], None] = lambda *_: None
+        # Whether the script has started a prepared loader since the last micro-batch.
+        self.has_evaluated = False
         self.activate()
 
     def activate(self) -> None:
+        def begin(loader: object) -> None:
+            self.has_evaluated = True
+            BEGIN_LOADER(loader)
+
+        DataLoaderStateMixin.begin = begin
         answer_for(self if self.devices > 1 else None)
         batches.script_view = self.alone if self.devices > 1 else nullcontext
 
@@ -141,7 +149,7 @@ class Processes:
         if device().type == "cuda":
             torch.cuda.set_device(device())
         accelerator.state = self.copy(accelerator.state)
-        self.show(process_index=NOT_MAIN if presence.is_late() else 0)
+        self.show(process_index=NOT_MAIN if presence.held is None and presence.skips_setup() else 0)
         accelerator.prepare_data_loader = self.for_one(accelerator.prepare_data_loader)
         for name in COLLECTIVES if self.devices > 1 else ():
             setattr(accelerator, name, self.checked(name, getattr(accelerator, name)))
@@ -230,9 +238,8 @@ class Processes:
                 return result
             reduction = kwargs.get("reduction", [*args[1:], "sum"][0]) if name == "reduce" else None
             if tape is None:
-                self.on_collective(name, caller, reduction == "sum")
-                return result
-            site = self.note(caller, f"accelerator.{name}")
+                return self.between_steps(name, caller, result, reduction)
+            site = self.note(caller, f"accelerator.{name}", result)
             # It gives no copies, because elastic adds up TRL's metrics of all micro-batches.
             is_incomplete = name == "gather_for_metrics"
             is_own = own_slots(self, self.size()) if name == "gather" else [False]
@@ -257,15 +264,39 @@ class Processes:
             self.warnings.add(message)
             warn(message)
 
-    def note(self, caller: FrameType, name: str) -> str:
+    def between_steps(self, name: str, caller: FrameType, result: Any, reduction: object) -> Any:
+        """Outside a micro-batch, Accelerate's collectives return their argument."""
+        if self.size() == 1:
+            return result
+        warn = partial(
+            self.warn_once,
+            f"{place_of(caller)}: {name} returns this rank's values, and not those of "
+            f"{self.devices} devices. That is the total of an evaluation, which every rank makes "
+            "in full, but not of a training step. There, take a mean, multiply by num_processes, "
+            "or count with count_items= of elastic.Accelerator",
+        )
+        if reduction == "sum":
+            warn()
+        elif self.has_evaluated:
+            self.on_collective(name, caller)
+        elif reduction is None:
+            if isinstance(result, list) and len(result) == 1 and not isinstance(result[0], Tensor):
+                warn()
+            return tree_map_only(Tensor, lambda tensor: mark(tensor, warn), result)
+        return result
+
+    def note(self, caller: FrameType, name: str, value: object = None) -> str:
         """Warns of each place that calls a collective, and returns its description."""
         site = f"{name} at {place_of(caller)}"
-        if self.size() > 1:
-            own = "micro-batch" if self.tape else "rank's values"
-            self.warn_once(
-                f"{site} sees only its own {own}, and not those of {self.devices} devices: use "
-                "its result only for logging, or for what is the same on all devices"
-            )
+        own = "micro-batch" if self.tape else "rank's values"
+        warning = (
+            f"{site} sees only its own {own}, and not those of {self.devices} devices: use "
+            "its result only for logging, or for what is the same on all devices"
+        )
+        if self.tape and isinstance(value, Tensor) and warning not in self.warnings:
+            self.tape.pending[warning] = value.detach()
+        elif self.size() > 1:
+            self.warn_once(warning)
         if self.tape and ".broadcast" in name:
             self.warn_once(
                 f"{site} sends nothing. Compute its value on every rank, and not only if "
@@ -361,10 +392,14 @@ class Processes:
 
     def check_loss(self, loss: Tensor) -> None:
         if self.tape:
+            # A script that only logs the gathered loss needs no warning.
+            for warning, value in self.tape.pending.items():
+                if type(loss) is Tensor and (value == loss.item()).all():
+                    self.warnings.add(warning)
             self.tape.check(loss)
 
     @contextmanager
-    def micro_batch(self, *models: nn.Module) -> Iterator[None]:
+    def micro_batch(self) -> Iterator[None]:
         """Its code is that of the first device, on any rank."""
         with ExitStack() as stack:
             if self.devices > 1:
@@ -374,5 +409,5 @@ class Processes:
                 tape = stack.enter_context(Tape(self.kept, self.size(), self.warn_once))
                 stack.enter_context(patched(self, tape=tape))
                 stack.enter_context(asking(self))
-                stack.enter_context(as_wrappers(*models))
             yield
+        self.has_evaluated = False

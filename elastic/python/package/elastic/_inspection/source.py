@@ -4,9 +4,9 @@ import ast
 import dis
 import inspect
 import linecache
+import sys
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import pairwise
 from types import CodeType, FrameType, FunctionType
 
 # Packages whose use of processes and of training state is known.
@@ -21,6 +21,16 @@ def package(definition: object) -> str:
 
 def is_library(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).partition(".")[0] in LIBRARIES
+
+
+def script_frame() -> FrameType:
+    """The innermost caller that is no library, or the outermost one."""
+    frame = sys._getframe(1)
+    while frame.f_back and (
+        is_library(frame) or frame.f_globals.get("__package__") == "safetensors"
+    ):
+        frame = frame.f_back
+    return frame
 
 
 def place_of(frame: FrameType) -> str:
@@ -85,13 +95,21 @@ def compares_with_literal(frame: FrameType) -> bool:
 
 @lru_cache(256)
 def literal_comparisons(code: CodeType) -> set[int]:
-    """The offsets of the comparisons whose right operand is a literal."""
-    return {
-        second.offset
-        for first, second in pairwise(dis.get_instructions(code))
-        if first.opname in ("LOAD_CONST", "LOAD_SMALL_INT")
-        and second.opname in ("COMPARE_OP", "CONTAINS_OP")
-    }
+    """The offsets of the comparisons that have a literal on either side."""
+    found = set()
+    # For each depth of the stack, whether the value there is a literal.
+    is_literal: dict[int, bool] = {}
+    depth = 0
+    for one in dis.get_instructions(code):
+        if one.opname in ("COMPARE_OP", "CONTAINS_OP"):
+            if is_literal.get(depth) or is_literal.get(depth - 1):
+                found.add(one.offset)
+        effect = dis.stack_effect(one.opcode, one.arg, jump=False)
+        depth += effect
+        if one.opname != "EXTENDED_ARG":
+            written = range(depth - max(effect, 1) + 1, depth + 1)
+            is_literal |= dict.fromkeys(written, one.opname in ("LOAD_CONST", "LOAD_SMALL_INT"))
+    return found
 
 
 def in_scope(node: ast.AST) -> Iterator[ast.AST]:

@@ -7,30 +7,31 @@ There is no wrapper here, and names of parameters have no prefix. A script that 
 import ast
 import dis
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import nullcontext
 from types import FrameType
 from typing import Any
 
 from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
 
-from .._base.patching import patched
 from .source import enclosing, expects_error, in_scope, is_library
+
+# The models that DDP would have wrapped, each with the attributes that it lacks.
+wrapped = WeakIdKeyDictionary()
 
 
 class Assumed:
-    """An attribute of some models. Other objects of their class lack it."""
+    """An attribute of those models. Other objects of their class lack it."""
 
-    def __init__(self, name: str, values: dict[int, object]) -> None:
-        """`values` go by the `id` of a model."""
-        self.name, self.values = name, values
+    def __init__(self, name: str) -> None:
+        self.name = name
 
     def __get__(self, owner: object, kind: object = None) -> Any:
         if owner is None:
             return self
-        if id(owner) not in self.values or is_question(sys._getframe(1)):
+        if self.name not in wrapped.get(owner, ()) or is_question(sys._getframe(1)):
             raise AttributeError(f"{type(owner).__name__!r} object has no attribute {self.name!r}")
-        return self.values[id(owner)]
+        return owner if self.name == "module" else nullcontext
 
 
 def is_question(caller: FrameType) -> bool:
@@ -61,24 +62,13 @@ def is_question(caller: FrameType) -> bool:
     return not has_tested_size and not any(isinstance(one, ast.IfExp) for one in here)
 
 
-@contextmanager
-def as_wrappers(*models: nn.Module) -> Iterator[None]:
-    attributes: dict[str, dict[int, object]] = {
-        "module": {id(model): model for model in models},
-        "no_sync": {id(model): nullcontext for model in models},
-    }
-    with ExitStack() as stack:
-        for model in models:
-            kind = type(model)
-            added: dict[str, object] = {
-                name: Assumed(name, values)
-                for name, values in attributes.items()
-                if not hasattr(model, name)
-            }
-            stack.enter_context(patched(kind, **added, __dir__=without(added, kind.__dir__)))
-        yield
-
-
-def without(hidden: Container[str], stock: Callable[[Any], Iterable[str]]) -> object:
-    """A script may call `getattr` for each name in `dir(model)`."""
-    return lambda model: [name for name in stock(model) if name not in hidden]
+def assume_wrapper(model: nn.Module) -> None:
+    kind: Any = type(model)
+    missing = [name for name in ("module", "no_sync") if not hasattr(model, name)]
+    wrapped[model] = missing
+    if added := [name for name in missing if not hasattr(kind, name)]:
+        for name in added:
+            setattr(kind, name, Assumed(name))
+        # A script may call `getattr` for each name in `dir(model)`.
+        stock = kind.__dir__
+        kind.__dir__ = lambda one: [name for name in stock(one) if name not in added]

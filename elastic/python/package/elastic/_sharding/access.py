@@ -20,6 +20,7 @@ from _elastic.native import OPTIMIZER_STATE
 
 from .._base.patching import patched
 from .._base.tensors import tensors_in
+from .._inspection.source import place_of, script_frame
 from .._model.absent import (
     ABSENT,
     READ_ONLY,
@@ -38,6 +39,7 @@ from .._model.units import Weight
 from .._training.loop import Pause
 from .copying import Copying
 from .passes import hook
+from .placeholders import Placeholders
 from .sources import move_buffers
 
 if TYPE_CHECKING:
@@ -121,7 +123,9 @@ class Access:
         self.thread, self.copying = threading.get_ident(), Copying(self.lend)
         self.is_serving = self.is_differentiating = False
         # For code whose effects are dropped, and that runs while no weights can be gathered.
-        self.reads_zeros = False
+        self.placeholders: Placeholders | None = None
+        # The error that ends this step, unless its body saves the true weights over the zeros.
+        self.saved_zeros: str | None = None
         # Whole tensors on the CPU, by part and weight.
         self.copies: dict[Key, Tensor] = {}
         self.final: dict[Key, Tensor] = {}
@@ -201,6 +205,20 @@ class Access:
                 self.copies.clear()
                 self.forget_reads()
 
+    @contextmanager
+    def reading_zeros(self, warn: Callable[[str], None]) -> Iterator[None]:
+        def on_escape(is_export: bool) -> None:
+            message = (
+                f"{place_of(script_frame())}: the loop reads sharded weights in an iteration that "
+                "ends no step, and gets zeros: read them under `if accelerator.sync_gradients:`"
+            )
+            warn(message)
+            if is_export:
+                self.saved_zeros = message
+
+        with Placeholders(on_escape) as mode, patched(self, placeholders=mode):
+            yield
+
     def forget_reads(self) -> None:
         self.recent.clear()
         self.pinned.clear()
@@ -248,9 +266,10 @@ class Access:
         passes, parameter = self.passes, weight.parameter
         if not (passes.handles or isinstance(parameter, StandIn)):
             return parameter.data.to(dtype).contiguous()
-        if self.reads_zeros:
+        if self.placeholders:
             where = "cpu" if on_host else self.owner.device
-            return torch.zeros(weight.shape, dtype=dtype, device=where)
+            return self.placeholders.add(torch.zeros(weight.shape, dtype=dtype, device=where))
+        self.saved_zeros = None
         if self.is_differentiating and isinstance(parameter, StandIn):
             raise RuntimeError(
                 f"{weight.name} is used outside its unit. A sharded weight can be trained only "

@@ -397,6 +397,11 @@ class Sharded(Script):
         """Other ranks expect one backward pass for the micro-batch, so this has none."""
         super().rehearse(backward)
 
+    def check_body(self) -> None:
+        super().check_body()
+        if self.access.saved_zeros and self.loop and self.loop.turn.is_due:
+            raise RuntimeError(self.access.saved_zeros)
+
     def drop_pass(self) -> None:
         super().drop_pass()
         self.passes.reset()

@@ -3,6 +3,7 @@
 import io
 import os
 import pickle
+import tempfile
 from collections.abc import Sized
 from typing import Any, cast
 
@@ -104,7 +105,13 @@ def check_script(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int |
             f"torch.manual_seed({manual}) does not change the order of samples or dropout: "
             f"pass seed={manual} to fit"
         )
-    if run and run.overwrites and (paths := run.overwrites.outputs()):
+    paths = [
+        str(path).removeprefix(run.home + os.sep)
+        for path, event in (run.overwrites.items() if run else ())
+        if run and event in ("open", "shutil.rmtree") and path.exists()
+        if path.is_relative_to(run.home) or not path.is_relative_to(tempfile.gettempdir())
+    ]
+    if paths:
         warn(
             f"the script overwrites {listing(paths)} before fit. Every worker runs that code, also "
             "one that starts in the middle of the job: open logs in on_start, and write results "

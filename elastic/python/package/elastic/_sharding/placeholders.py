@@ -1,0 +1,50 @@
+"""In an iteration that ends no step, no rank serves weights, and they read as zeros.
+
+That is harmless while the results stay in tensors, since such an iteration is undone. This module
+follows the zeros, to see whether they leave as a number or go into a file.
+"""
+
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from .._base.tensors import tensors_in
+from .._model.absent import METADATA, POINTERS, StandIn
+
+EXPORTS = POINTERS | {"numpy", "__array__", "tolist", "__reduce_ex__", "__dlpack__"}
+NUMBERS = set("item __float__ __int__ __bool__ __format__ __repr__ equal allclose".split())
+
+
+class Placeholders(TorchFunctionMode):
+    def __init__(self, on_escape: Callable[[bool], None]) -> None:
+        """`on_escape` learns whether a whole tensor has left."""
+        super().__init__()
+        self.on_escape = on_escape
+        self.storages = WeakSet[torch.UntypedStorage]()
+        self.reads = 0
+
+    def add(self, zeros: torch.Tensor) -> torch.Tensor:
+        self.reads += 1
+        self.storages.update(storages_of(zeros))
+        return zeros
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = getattr(func, "__name__", "")
+        reads = self.reads
+        result = func(*args, **(kwargs or {}))
+        if not self.reads or name in METADATA:
+            return result
+        if self.reads > reads or any(one in self.storages for one in storages_of((args, kwargs))):
+            if name in EXPORTS | NUMBERS:
+                self.on_escape(name in EXPORTS)
+            self.storages.update(storages_of(args[0] if result is None else result))
+        return result
+
+
+def storages_of(value: object) -> list[torch.UntypedStorage]:
+    with torch._C.DisableTorchFunction():
+        tensors = (one for one in tensors_in(value) if not isinstance(one, StandIn))
+        return [one.untyped_storage() for one in tensors if one.layout == torch.strided]
