@@ -84,6 +84,11 @@ fn generated_loops() {
 }
 
 #[test]
+fn script_state() {
+    pytest(&["test_state.py"]);
+}
+
+#[test]
 fn accelerator() {
     pytest(&["test_accelerator.py"]);
 }

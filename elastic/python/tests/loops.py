@@ -38,9 +38,66 @@ IF_SHARDED = {
     "gradient": {"scale": "drop", "read late": None},
     "epoch_start": {"weights": "teacher"},
 }
+# The commonest habits of the programs in state_survey.tsv, with their code for each place.
+HABITS = {
+    "flag": {
+        "setup": "@has_penalty = False",
+        "epoch_start": "if epoch == 1:\n    @has_penalty = True",
+        "loss": "if @has_penalty:\n    loss = loss + output.square().mean() / 5",
+    },
+    "None at first": {
+        "setup": "@baseline = None",
+        "loss": "loss = loss / (1 + (@baseline or 0) / 9)",
+        "step": "if @baseline is None:\n    @baseline = 1 / @step",
+    },
+    "arguments": {
+        "setup": "@args = argparse.Namespace(step=0, phase='warmup')",
+        "loss": "loss = loss * (0.5 if @args.phase == 'warmup' else 1)",
+        "step": "@args.step += 1\nif @args.step == 2:\n    @args.phase = 'decay'",
+    },
+    "meter": {
+        "setup": "@meter = Meter()",
+        "step": "@meter.update(loss.item())",
+        "epoch_end": "@records.append([@meter.total, *@meter.recent])",
+    },
+    "history": {
+        "setup": "@history = {'losses': []}",
+        "step": "@history['losses'].append(loss.item())",
+        "epoch_end": "@records.append(list(@history['losses']))",
+    },
+    "temperature": {
+        "setup": "@net.temperature = 1.0",
+        "loss": "loss = loss * @net.temperature",
+        "step": "@accelerator.unwrap_model(@model).temperature *= 0.95",
+    },
+    "rate for each batch": {
+        "batch_start": "for group in @optimizers[-1].param_groups:\n"
+        "    group['lr'] = 0.1 / (1 + @step)",
+    },
+    "timer": {
+        "setup": "@clock = time.time()\n@elapsed = 0.0",
+        "batch_start": "waited = time.time() - @clock",
+        "step": "@elapsed += time.time() - @clock",
+        "batch_end": "@clock = time.time()",
+    },
+    "progress bar": {
+        "setup": "@bar = tqdm(file=open('bar.log', 'a'), disable=not @accelerator.is_main_process)",
+        "step": "@bar.update(1)",
+        "batch_end": "logs = {'loss': loss.item()}\n@bar.set_postfix(**logs)",
+    },
+    "evaluation": {
+        "epoch_start": "@model.train()",
+        "epoch_end": "@model.eval()\nwith torch.no_grad():\n"
+        "    scores = [@model(torch.ones(2, 4)).mean().item()]\n@records.append(scores)",
+    },
+    "report": {
+        "epoch_end": "if @accelerator.is_main_process:\n    path = f'epoch-{epoch}.txt'\n"
+        "    with open(path, 'w') as file:\n        print(@step, file=file)",
+    },
+}
 
 PRELUDE = """
-import os, subprocess, sys, time
+import argparse, collections, os, subprocess, sys, time
 from types import SimpleNamespace
 import torch
 IS_STOCK = sys.argv[1:] == ["stock"]
@@ -49,6 +106,7 @@ if not IS_STOCK:
 import accelerate
 from torch import nn
 from torch.utils.data import DataLoader
+from tqdm import tqdm
 
 def make_net(seed, has_norm=False):
     torch.manual_seed(seed)
@@ -85,6 +143,15 @@ def place(accelerator, loader):
     flags = accelerator.sync_gradients + 2 * bool(accelerator.optimizer_step_was_skipped)
     return flags + 4 * ends + 0.5 * accelerator.step + 0.1 * len(loader) * accelerator.num_processes
 
+class Meter:
+    def __init__(self):
+        self.total = 0.0
+        self.recent = collections.deque(maxlen=3)
+
+    def update(self, value):
+        self.total += value
+        self.recent.append(value)
+
 class Records(list):
     def state_dict(self):
         return {"lines": list(self)}
@@ -113,7 +180,14 @@ def choose(seed: int, shard: bool) -> SimpleNamespace:
     steps = EPOCHS * -(-chosen["rows"] // (4 * chosen["accumulation"]))
     stop = rng.randrange(2, steps - 2)
     faults = [{rng.randrange(1, stop): "kill", stop: "stop"}, {rng.randrange(stop, steps): "kill"}]
-    return SimpleNamespace(**chosen, shard=shard, faults=faults)
+    habits = [name for name in HABITS if rng.random() < 0.4]
+    if chosen["rate"] and "rate for each batch" in habits:
+        habits.remove("rate for each batch")
+    return SimpleNamespace(**chosen, shard=shard, faults=faults, habits=habits)
+
+
+def habits_at(place: str, program: SimpleNamespace) -> list[str]:
+    return [HABITS[name][place] for name in program.habits if place in HABITS[name]]
 
 
 def indent(*parts: str) -> str:
@@ -158,7 +232,7 @@ def setup(program: SimpleNamespace) -> str:
     if program.rate in ("prepared", "unprepared"):
         lines.append("@schedule = torch.optim.lr_scheduler.ExponentialLR(plain[0], 0.95)")
         lines += ["@schedule = @accelerator.prepare(@schedule)"] * (program.rate == "prepared")
-    return "\n".join(lines)
+    return "\n".join(lines + habits_at("setup", program))
 
 
 def forward(program: SimpleNamespace, late: str) -> str:
@@ -178,6 +252,7 @@ def forward(program: SimpleNamespace, late: str) -> str:
     if program.second:
         term = "loss = loss + (output * other[:, :1]).mean()"
         lines.append(when(late, draws.get(program.second, ""), term))
+    lines += habits_at("loss", program)
     if program.reads:
         lines.append("loss = loss * (1 + (at_top + 2 * place(@accelerator, @loader)) / 99)")
     if program.tokens:
@@ -223,6 +298,7 @@ def after_step(program: SimpleNamespace, late: str) -> list[str]:
         if copies
         else "@step += 1",
         "total += loss.detach()",
+        *habits_at("step", program),
         f"@records.append([epoch, @step, loss.item(), float(norm), {rate}, {reads}])",
         when(late, pairs + averages[program.average]) if program.teacher else "",
         when(late, "@schedule.step()") * (program.rate == "unprepared"),
@@ -249,10 +325,12 @@ def one_epoch(program: SimpleNamespace) -> str:
         "@schedule.step()" * (program.rate == "prepared"),
         "for optimizer in @optimizers:\n    optimizer.zero_grad()",
     ]
+    top = ["at_top = place(@accelerator, @loader)"] * program.reads
     body = [
-        "at_top = place(@accelerator, @loader)" * program.reads,
+        "\n".join(top + habits_at("batch_start", program)),
         f"with @accelerator.accumulate(@model):\n{indent(*inside)}",
         guarded(*after_step(program, late)),
+        *habits_at("batch_end", program),
     ]
     starts = {
         "teacher": "@teacher[0].load_state_dict(@net[0].state_dict())" * bool(program.teacher),
@@ -268,12 +346,14 @@ def one_epoch(program: SimpleNamespace) -> str:
     body[1] = body[1].replace("norm = 0.0", "norm = 0.0\n" + indent(disturb) * is_early(program))
     return "\n".join(
         [
+            *habits_at("epoch_start", program),
             when(late, starts.get(program.epoch_start, "")),
             "counts = IS_STOCK and tokens_of_steps(@accelerator, @loader, epoch)" * program.tokens,
             "total = 0",
             f"{header}\n{indent(*body, '' if is_early(program) else disturb)}",
             "@best = min(@best, float(total))",
             "@records.append([epoch, float(total), @best])",
+            *habits_at("epoch_end", program),
         ]
     )
 
