@@ -78,8 +78,12 @@ def watch_writes(report: Callable[[str, Path], object]) -> None:
                 report(event, path)
 
     def wrap(module: object, name: str) -> None:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            hook(name, args)
+            return stock(*args, **kwargs)
+
         stock = getattr(module, name)
-        setattr(module, name, lambda *args, **kwargs: hook(name, args) or stock(*args, **kwargs))
+        setattr(module, name, call)
 
     sys.addaudithook(hook)
     # These write from native code, which raises no audit event.

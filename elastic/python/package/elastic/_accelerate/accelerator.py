@@ -293,6 +293,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 f"gradient_accumulation_steps={self.gradient_accumulation_steps} needs "
                 "`with accelerator.accumulate(model):` around backward and optimizer.step"
             )
+        self.processes.allow_gathering(loss)
         with untraced():
             self._driver.iterations.backward(loss, **options)
 

@@ -390,12 +390,14 @@ class Processes:
             "no doubt, test num_processes > 1 instead of asking for a group"
         )
 
+    def allow_gathering(self, loss: Tensor) -> None:
+        """A script that gathers its loss only to log it needs no warning."""
+        for warning, value in self.tape.pending.items() if self.tape else ():
+            if type(loss) is Tensor and (value == loss.sum().item()).all():
+                self.warnings.add(warning)
+
     def check_loss(self, loss: Tensor) -> None:
         if self.tape:
-            # A script that only logs the gathered loss needs no warning.
-            for warning, value in self.tape.pending.items():
-                if type(loss) is Tensor and (value == loss.item()).all():
-                    self.warnings.add(warning)
             self.tape.check(loss)
 
     @contextmanager

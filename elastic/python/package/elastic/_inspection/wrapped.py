@@ -17,7 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from .source import enclosing, expects_error, in_scope, is_library
 
 # The models that DDP would have wrapped, each with the attributes that it lacks.
-wrapped = WeakIdKeyDictionary()
+wrapped: Any = WeakIdKeyDictionary()
 
 
 class Assumed:
