@@ -60,6 +60,7 @@ pub(crate) struct Pause {
     raised: Option<Raised>,
     save: bool,
     validation: Option<f64>,
+    changed_slots: u32,
 }
 
 #[derive(Default)]
@@ -81,6 +82,8 @@ pub(crate) struct Body {
     value: Vec<u8>,
     gathers: u64,
     gathered: Vec<u8>,
+    /// A checksum of the names of the script's variables that this step's body has changed.
+    changed_slots: Option<u32>,
     /// The signature of the last exception that cost a worker.
     suspect: Option<(String, Instant)>,
 }
@@ -93,6 +96,7 @@ struct Status {
     loaded: bool,
     seniority: u64,
     gathers: u64,
+    changed_slots: Option<u32>,
     stops: bool,
     save: bool,
     validation: Option<f64>,
@@ -203,6 +207,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             loaded,
             seniority,
             gathers,
+            changed_slots: self.body.changed_slots,
             stops: progress.stop.is_some(),
             save: progress.save,
             validation: progress.validated,
@@ -263,12 +268,35 @@ impl<S: Strategy> ScriptTrainer<S> {
                 self.replicate(mesh, &receivers, deadline)?;
             }
             Action::End => {
+                self.share_main_changes(all, mesh, deadline)?;
                 self.body.settled = true;
                 // A stop brings its own save.
                 self.body.saves = all.iter().any(|of| of.save) && !all.iter().any(|of| of.stops);
                 let validation = all.iter().find_map(|of| of.validation);
                 self.progress.iter_mut().for_each(|progress| progress.validated = validation);
             }
+        }
+        Ok(())
+    }
+
+    /// Tells all ranks what only the main one has changed, since any of them may replace it.
+    fn share_main_changes(
+        &mut self,
+        all: &[Status],
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        let mut checksums = all.iter().filter_map(|status| status.changed_slots);
+        let first = checksums.next();
+        let are_equal = checksums.all(|checksum| Some(checksum) == first);
+        if are_equal || all.iter().any(|status| status.finished) {
+            return Ok(());
+        }
+        let has_run = self.body.changed_slots.is_some();
+        let own = if has_run { self.replica.changes()? } else { Vec::new() };
+        let gathered = mesh.all_gather_bytes(&own, GATHER_LIMIT, deadline)?;
+        if let Some(changes) = gathered.into_iter().find(|changes| !changes.is_empty()) {
+            self.replica.inherit(changes)?;
         }
         Ok(())
     }
@@ -296,6 +324,9 @@ impl<S: Strategy> ScriptTrainer<S> {
         let pause = self.replica.hand_over(Some(self.patience())).pause()?;
         progress.body = if pause.ended || !is_due { Stage::Done } else { Stage::Due };
         if pause.ended {
+            if is_due {
+                self.body.changed_slots = Some(pause.changed_slots);
+            }
             progress.save |= pause.save;
             progress.validated = pause.validation.or(progress.validated);
         }

@@ -154,6 +154,8 @@ calls! {
             is_validated: bool,
         ) -> bool;
         fn deliver(values: Vec<u8>);
+        fn changes() -> Vec<u8>;
+        fn inherit(changes: Vec<u8>);
         fn abandon() -> bool;
     }
 

@@ -319,15 +319,14 @@ def test_a_load_gives_counters_their_saved_or_initial_values() -> None:
     scale, bad_steps, saved = 1.0, 0, []
     for _ in accelerator.epochs(1):
         scale /= 2
-        counters = accelerator._driver.position.counters
+        tracker = accelerator._driver.script.tracker
         for x in loader:
             accelerator.backward(model(x).mean())
             optimizer.step()
-            saved.append(counters.state_dict())
+            saved.append(tracker.state_dict())
             bad_steps += 1
         scale = 7.0
-        counters.load_state_dict(saved[0])
-        counters.revert()
+        tracker.load_state_dict(saved[0])
     assert (scale, bad_steps) == (0.5, 0)
 
 

@@ -1,5 +1,6 @@
 """Every ordinary way to leave the loop over `elastic.steps` ends training at that step."""
 
+import re
 import runpy
 from contextlib import closing
 from itertools import islice
@@ -154,10 +155,12 @@ import logging, sys, torch, elastic
 logging.basicConfig()
 model, total, losses, cyclic = torch.nn.Linear(1, 1), 0, [], {}
 cyclic["self"] = cyclic
+bank = torch.zeros(100_000)
 job = model, torch.optim.SGD(model.parameters()), torch.ones(8, 1), lambda model, x: model(x).mean()
 for step in elastic.steps(*job, steps=9, global_batch_size=2, local_batch_size=1):
     total += len(cyclic)
     losses.append(step.loss)
+    bank[step.step] = total
     if step.step == 5:
         logging.warning("it is over")
         sys.exit(0)
@@ -169,4 +172,4 @@ def test_an_exit_finishes_the_job_and_variables_that_a_joiner_lacks_are_named() 
     output = run(2, "--min-nodes=2", "exits.py").finish()
     assert "finished: step 5" in output and "no failures" in output, output
     assert output.count("it is over") == 1
-    assert "carries total from" in output and "carries losses from" in output
+    assert re.findall(r"warning: training changes (.*?), which", output) == ["bank"], output

@@ -49,7 +49,7 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     warn_of_foreign_memory()
     if rehearsal.FOLDER:
         files.watch_writes(rehearsal.note_write)
-    script.data.workers.start(script.forget_host_weights)
+    script.start()
     with ExitStack() as cleanup:
         cleanup.enter_context(closing(script.data.workers))
         if run:
@@ -73,7 +73,7 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     if run:
         launch.print_to_terminal(run)
     if rehearsal.FOLDER:
-        atexit.register(rehearsal.write_digests, {})
+        atexit.register(rehearsal.write_digests, script.tracker.digests())
     reseed("after fit")
     if script.exits:
         sys.exit(0)

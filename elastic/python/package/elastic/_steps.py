@@ -5,7 +5,6 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
 from dataclasses import asdict, dataclass, field
-from types import FrameType
 from typing import Any, TypeVar
 
 import torch
@@ -14,8 +13,7 @@ from torch import nn
 from ._callbacks import StepInfo
 from ._data.batches import Samples, to_device
 from ._data.streams import Stream
-from ._inspection.leaving import Iteration, Site, site_of, untraced
-from ._inspection.variables import Variables
+from ._inspection.leaving import Iteration, Site, consumer, site_of, untraced
 from ._job import Job
 from ._run import train
 from ._training.loop import Loop
@@ -37,8 +35,8 @@ def steps(
     """Trains as `fit` does, and runs the body of your `for` loop on every rank after each step.
 
     Leaving the loop on any rank ends training. One rank then runs the code after the loop. A rank
-    that joins later enters the loop at the current step, with its variables as they were before
-    the loop, so keep those that matter in `step.state`.
+    that joins later enters the loop at the current step, and receives the variables that the loop
+    has changed. A warning names those that are too large, or are not plain data.
 
     Args:
         model: The module to train, as in `fit`.
@@ -201,8 +199,8 @@ class Stepping:
     def run(self, job: Job, step_zero: bool) -> Generator[Step, None, None]:
         script, keys = job.build()
         self.loop = loop = script.add_loop()
-        advice = "If that matters, use step.state, or pass an object in state="
-        self.variables = Variables(script, advice, [job.optimizer, job.scheduler])
+        script.tracker.reports.body = "in the body of the loop"
+        script.tracker.add_variables(consumer())
         with closing(train(script, keys)) as turns:
             for turn in turns:
                 if turn.is_due and (loop.info.step or step_zero):
@@ -214,6 +212,3 @@ class Stepping:
 
     def abort(self) -> None:
         self.items.close()
-
-    def observe(self, frame: FrameType) -> None:
-        self.variables.observe(frame)

@@ -8,8 +8,7 @@ from typing import Any
 
 import torch
 
-from .._inspection.source import LOOPS, enclosing, in_scope, variables
-from .._inspection.variables import carried_variables
+from .._inspection.source import LOOPS, enclosing, variables
 
 
 def settings_of(optimizer: Any) -> list[dict[str, Any]]:
@@ -70,9 +69,3 @@ def used_index(loop: ast.AST) -> str | None:
         is_used = any(index in variables(statement) for statement in loop.body)
         return index if is_used and "enumerate(" in ast.unparse(loop.iter) else None
     return None
-
-
-def carried_names(loop: ast.AST) -> set[str]:
-    """Its variables and attributes that depend on their value in the iteration before."""
-    sums = (node.target for node in in_scope(loop) if isinstance(node, ast.AugAssign))
-    return {*carried_variables(loop)[0], *(ast.unparse(one).rpartition(".")[2] for one in sums)}

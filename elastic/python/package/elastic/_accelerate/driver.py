@@ -10,7 +10,6 @@ import os
 import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, nullcontext, suppress
-from types import FrameType, GeneratorType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -23,7 +22,6 @@ from .._base.patching import patched
 from .._data.batches import Generators
 from .._data.sampled import sampler_of
 from .._inspection.leaving import consumer
-from .._inspection.variables import Variables
 from .._process import device, warn
 from .._run import train
 from .._sharding.sharded import Sharded
@@ -33,10 +31,11 @@ from .._training.scaler import Scaler
 from .._training.script import Accumulating, Backward, Committed, Scaling
 from . import setup
 from .iterations import GUARD, Iterations
-from .loaders import Loader, OtherLoader
+from .loaders import Loader
 from .parts import SMALL_STATE
 from .phases import Metrics, MicroBatch, Phase
 from .position import Ending, Position
+from .scopes import Scopes
 from .update import Update
 
 if TYPE_CHECKING:
@@ -131,6 +130,8 @@ class Driver(Accumulating):
                 "only some ranks have left the loop over the training loader. Decide alike on all, "
                 "as with accelerator.set_trigger() and check_trigger()"
             )
+        changes = [one.changes for one in results]
+        self.iterations.warn_of_sums(changes, must_all_change=self.iterations.rounds() == 1)
         if results:
             self.position.loss = results[(len(results) - 1) // self.devices * self.devices].loss
         update = Update(self.script, committed, self.accelerator.max_norm)
@@ -167,17 +168,12 @@ class Driver(Accumulating):
         if run and "training.steps" in run.overrides and run["training.steps"] > steps:
             self.count_of_epochs = -(-run["training.steps"] // self.data.steps)
         self.sharded = self.script if isinstance(self.script, Sharded) else None
-        self.loop = self.script.add_loop({"project": accelerator.project_configuration})
+        self.loop = self.script.add_loop()
         self.loop.restores_modes = False
         self.script.state.needs_copies = self.needs_copies
         self.iterations.attach()
         for part in (*accelerator._optimizers, *accelerator._other_loaders):
             part.iterations = self.iterations
-        parts = self.script.state.parts.values()
-        known = [*accelerator._optimizers, *accelerator._schedulers, *accelerator._models]
-        known += [accelerator, *(getattr(part, "scheduler", None) for part in parts)]
-        advice = "Keep it in an object of accelerator.register_for_checkpointing"
-        self.variables = Variables(self.script, advice, known, self.is_kept)
         self.has_stock_order = (
             type(sampler_of(self.data.loader)).__name__ == "SeedableRandomSampler"
         )
@@ -216,14 +212,12 @@ class Driver(Accumulating):
         if self.epoch is not None and self.wanted_epoch() != self.epoch:
             restart("the job is in another epoch")
         if self.message.is_loaded:
-            self.position.counters.revert()
-            self.script.state.pin()
             if any(companion.is_stale for companion in self.iterations.rewind.companions):
                 restart("the job has gone back to the initial values of a prepared model")
 
     def epochs(self) -> Generator[int, None, None]:
         keys = self.build()
-        self.position.counters.watch(consumer().f_code)
+        self.scopes = Scopes(self.script.tracker, consumer())
         turns = train(self.script, keys)
         self.trainer = Coroutine(lambda: self.serve(turns))
         self.advance()
@@ -233,11 +227,12 @@ class Driver(Accumulating):
         while (epoch := self.wanted_epoch()) is not None:
             self.epoch = self.position.epoch = epoch
             self.has_passed = self.is_exhausted = False
-            self.data.set_epoch(epoch)
+            with nullcontext() if self.is_replaying else self.script.tracker.ignoring():
+                self.data.set_epoch(epoch)
             yield epoch
             if self.iterations.phase is Phase.UPDATE:
                 self.iterations.end_update(Ending.LEAVING)
-            self.position.counters.forget_returned()
+            self.scopes.end_epoch()
             self.check_order(epoch, was_cut_short)
             was_cut_short = not self.is_exhausted
             if self.message is None:
@@ -361,15 +356,6 @@ class Driver(Accumulating):
         # A rank that is alone repeats the work, and then fails the job. Any other is restarted.
         os._exit(1)
 
-    def is_kept(self, name: str, value: object) -> bool:
-        """Whether a rank that joins gets a variable, or has no need to."""
-        if isinstance(value, GeneratorType):
-            return value.gi_code is OtherLoader.batches.__code__
-        return self.position.counters.keeps(name, value)
-
-    def observe(self, frame: FrameType) -> None:
-        self.variables.observe(frame)
-
     # These run the loop over the training loader.
 
     def batches(self) -> Iterator[Any]:
@@ -387,9 +373,10 @@ class Driver(Accumulating):
     def micro_batches(self) -> Iterator[Any]:
         flags = self.accelerator.gradient_state
         frame = consumer()
-        self.position.counters.start(frame.f_code)
+        self.script.tracker.add_variables(frame)
         self.replay.close()
         self.iterations.begin_epoch(frame)
+        self.scopes.begin_epoch()
         flags._add_dataloader(self.loader)
         try:
             while self.message is not None:

@@ -18,8 +18,10 @@ from .._data.batches import Generators, to_device
 from .._inspection.source import place_of
 from .._process import device, reseed
 from .._sharding.passes import Interrupted
+from .._state.nodes import is_number
 from .._training.loop import Turn
 from . import checks
+from .effects import Digests, Effects
 from .loaders import Loader
 from .parts import Optimizer
 from .phases import Iteration, Metrics, MicroBatch, Phase, Purpose
@@ -53,8 +55,8 @@ class Iterations:
         self.writes: DroppingWrites | None = None
         # Whether `rewind` has the state that this step started from.
         self.is_marked = False
-        # This step's iterations that have counted, and the optimizers that have yet to step.
-        self.counted = 0
+        # What this step's counted iterations have changed, and the optimizers yet to step.
+        self.counted: list[Digests] = []
         self.waiting: list[Optimizer] = []
         # For each epoch, how often the script has looked at a batch and begun again.
         self.looks = Counter[int]()
@@ -67,6 +69,8 @@ class Iterations:
         self.loop = self.driver.loop
         self.position = self.driver.position
         self.rewind = Rewind(self.script)
+        self.tracker = self.script.tracker
+        self.effects = Effects(self.tracker)
 
     @property
     def message(self) -> MicroBatch | Update | Turn | None:
@@ -74,7 +78,7 @@ class Iterations:
 
     def forget_step(self) -> None:
         self.is_marked = False
-        self.counted = 0
+        self.counted = []
 
     def end_look(self) -> None:
         """The script starts the training loader, of which it may have taken a batch to look at."""
@@ -86,6 +90,7 @@ class Iterations:
                 "before the loop over the epochs, or under torch.no_grad()"
             )
             self.contexts.close()
+            self.rewind.unwatch_rates()
             # The trainer has begun a micro-batch, and would undo a `model.train()` with it.
             self.script.isolation.keep_attributes()
             self.phase = Phase.BODY
@@ -98,7 +103,7 @@ class Iterations:
         if look <= self.position.last_look:
             # This rank has joined, and the state has the effects of that code already.
             self.rewind.undo()
-            self.position.counters.write(self.before)
+            self.tracker.apply(self.tracker.saved)
             for loader, saved in zip(self.position.loaders, loaders, strict=True):
                 loader.load_state_dict(saved)
         self.position.last_look = max(look, self.position.last_look)
@@ -110,9 +115,7 @@ class Iterations:
             self.loaders_at_look = None
         self.forget_step()
         self.place = place_of(frame)
-        loop = checks.loader_loop(frame)
-        self.carried = checks.carried_names(loop)
-        if index := checks.used_index(loop):
+        if index := checks.used_index(checks.loader_loop(frame)):
             self.warn_on_main(
                 f"{self.place}: {index} counts the iterations of one rank, which depend on the "
                 "number of nodes. Use accelerator.completed_steps"
@@ -137,16 +140,18 @@ class Iterations:
     def begin_iteration(self) -> Any:
         message, accelerator = self.message, self.accelerator
         self.mark()
-        self.before = self.position.counters.read(releases=True)
         if isinstance(message, MicroBatch):
             batch = message.batch
             message.generators.restore()
         else:
             batch = self.begin_extra_pass()
         self.iteration = iteration = self.next_iteration(batch)
+        self.effects.begin()
+        if self.accumulation > 1:
+            self.rewind.watch_rates()
         if iteration.purpose is Purpose.REACH_BODY:
             # It then takes the same branches as the iteration that it repeats.
-            self.position.counters.write(self.position.before_step)
+            self.effects.write(self.position.before_step)
         self.phase = Phase.FORWARD
         self.show_round(iteration.round)
         accelerator.sync_gradients = iteration.round == 0
@@ -214,13 +219,14 @@ class Iterations:
                 "Batches that it has kept, as itertools.cycle does, depend on the number of nodes: "
                 "call iter(loader) again"
             )
-        if iteration.purpose is not Purpose.REACH_BODY:
-            self.warn_of_sums(lambda value: not isinstance(value, int))
         self.driver.has_passed = True
         answer = self.differentiate(iteration, loss, options)
         self.phase = Phase.SURPLUS
+        if not isinstance(answer, Metrics):
+            self.effects.look()
         if isinstance(self.message, MicroBatch):
             self.driver.advance(answer)
+            self.effects.after_loading()
         is_committed = isinstance(self.message, Update) and iteration.purpose is not Purpose.TRIAL
         if iteration.purpose is Purpose.REACH_BODY or (is_committed and iteration.can_end_step):
             self.begin_update(iteration, loss)
@@ -243,7 +249,9 @@ class Iterations:
                 )
             except Interrupted:
                 return Interrupted()
-        return Metrics(loss.item(), self.driver.data.skipped, dict(iteration.draws))
+        iteration.loss = loss.item()
+        changes = self.effects.digests(iteration.loss)
+        return Metrics(iteration.loss, self.driver.data.skipped, dict(iteration.draws), changes)
 
     def begin_surplus(self, iteration: Iteration) -> None:
         self.phase = Phase.SURPLUS
@@ -251,11 +259,11 @@ class Iterations:
         if not self.is_marked:
             # The state has been replaced.
             iteration.is_counted = False
+            self.rewind.unwatch_rates()
             self.mark()
-            self.before = self.position.counters.read(releases=True)
+            self.effects.begin()
         elif iteration.purpose is Purpose.TRAIN and not iteration.has_run_step_code:
-            iteration.is_counted = self.counted < iteration.rounds - 1
-            self.counted += iteration.is_counted
+            iteration.is_counted = len(self.counted) < iteration.rounds - 1
         self.contexts.enter_context(self.script.isolation.restoring())
         self.drop_effects(self.partial_gradient)
 
@@ -276,6 +284,7 @@ class Iterations:
 
     def begin_update(self, iteration: Iteration, loss: Tensor) -> None:
         self.phase = Phase.UPDATE
+        self.rewind.unwatch_rates()
         self.accelerator.sync_gradients = True
         self.show_accumulated(iteration.rounds - 1)
         self.waiting = list(self.accelerator._optimizers)
@@ -285,7 +294,7 @@ class Iterations:
             self.loop.info = dataclasses.replace(info, step=step, loss=mean, grad_norm=grad_norm)
             for optimizer in self.waiting:
                 optimizer._is_overflow = bool(self.driver.scaler.inner) and not applies
-            self.loop.attributes.start()
+            self.tracker.begin_step()
             self.message.offer()
         else:
             self.contexts.enter_context(self.script.isolation.restoring())
@@ -374,8 +383,8 @@ class Iterations:
             if ending is Ending.LEAVING:
                 self.message.leave_out([one.optimizer for one in self.waiting])
             self.position.ending = ending
-            self.position.before_step = self.before
-            self.loop.attributes.record()
+            self.position.before_step = self.effects.scalars_at_start()
+            self.effects.earlier = self.counted
             self.driver.advance()
         else:
             self.end_repeated_update(ending)
@@ -407,7 +416,9 @@ class Iterations:
     def end_repeated_update(self, ending: Ending) -> None:
         self.contexts.close()
         self.rewind.undo()
-        self.position.counters.write(self.before)
+        # The script may go on to use the tensors and other objects that this pass has made.
+        self.effects.start.restore(keeps=lambda old, _: not is_number(old))
+        self.tracker.apply(self.tracker.saved)
         if ending is not self.position.ending:
             self.warn(
                 f"{self.place}: step {self.loop.info.step} went on until "
@@ -435,6 +446,10 @@ class Iterations:
             self.end_update(Ending.LEAVING)
         if self.phase is Phase.SURPLUS:
             self.end_surplus(self.iteration)
+        elif any(earlier := self.effects.earlier):
+            last = self.effects.digests(self.position.loss, self.effects.after_backward)
+            self.warn_of_sums([*earlier, last])
+        self.effects.earlier = []
         self.phase = Phase.BODY
         self.waiting = []
 
@@ -449,23 +464,19 @@ class Iterations:
                 f"after optimizer.step(), under {GUARD}"
             )
         if not iteration.is_counted:
-            return self.position.counters.write(self.before)
+            return self.effects.undo()
         places = dict.fromkeys(changed, self.place) | self.writes.places
         for name, place in places.items():
             self.warn(
                 f"{place}: the loop changes {name} for each batch, but that takes effect only "
                 f"once for each step of {self.accumulation} batches: put it under {GUARD}"
             )
-        self.warn_of_sums(lambda _: True)
+        self.counted.append(self.effects.digests(iteration.loss))
 
-    def warn_of_sums(self, is_wanted: Callable[[object], bool]) -> None:
-        """Names the numbers that this iteration has changed, and that depend on the one before."""
-        keys = [key for key in self.before if key[1] in self.carried]
-        now = self.position.counters.read(releases=True) if keys else {}
-        for key in keys:
-            if key in now and self.before[key] != now[key] and is_wanted(now[key]):
-                self.warn_on_main(
-                    f"{self.place}: {key[1]} depends on the batches of one rank, which vary with "
-                    f"the number of nodes. Count under {GUARD}, after optimizer.step(). For a mean "
-                    "loss, add up accelerator.step_loss there, and divide by the number of steps"
-                )
+    def warn_of_sums(self, changes: list[Digests], must_all_change: bool = False) -> None:
+        if names := self.effects.differing(changes, must_all_change):
+            self.warn_on_main(
+                f"{self.place}: {', '.join(names)} depends on the batches of one rank, which vary "
+                f"with the number of nodes. Count under {GUARD}, after optimizer.step(). For a "
+                "mean loss, add up accelerator.step_loss there, and divide by the number of steps"
+            )

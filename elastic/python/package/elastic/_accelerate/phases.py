@@ -41,6 +41,7 @@ class Iteration:
     rounds: int
     # Of the whole step, as `count_items` counts them.
     items: int = 0
+    loss: float | None = None
     has_read_flag: bool = False
     # Whether the script's variables and logs keep its effects, although it ends no step.
     is_counted: bool = False
@@ -76,3 +77,5 @@ class Metrics(NamedTuple):
     loss: float
     skipped: int
     draws: dict[int, int]
+    # See `Effects.digests`.
+    changes: dict[str, object]

@@ -5,7 +5,9 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from .._base.wire import decode, encode
-from .counters import NUMBERS, Counters, Key
+from .._process import device
+from .._state.tracker import Tracker
+from .._state.walk import Path
 from .loaders import Padded
 
 if TYPE_CHECKING:
@@ -21,10 +23,12 @@ class Ending(Enum):
 
 
 class Position:
+    # Set once the job exists.
+    tracker: Tracker
+
     def __init__(self, accelerator: "Accelerator", data: Padded) -> None:
         self.accelerator = accelerator
         self.data = data
-        self.counters = Counters()
         self.loaders = list(accelerator._other_loaders)
         self.trackers = encode_call(accelerator._tracker_arguments)
         # The last epoch whose start the script has run. Older jobs did not store it.
@@ -34,13 +38,10 @@ class Position:
         # Of the last step: the loss of the first device's last micro-batch.
         self.loss = 0.0
         self.ending = Ending.STEP
-        # The script's numbers at the start of the iteration that ended that step.
-        self.before_step: dict[Key, Any] = {}
+        # The script's scalars at the start of the iteration that ended that step.
+        self.before_step: dict[Path, Any] = {}
 
     def state_dict(self) -> dict[str, Any]:
-        counters = self.counters.state_dict()
-        before = {key: value for key, value in self.before_step.items() if key in counters}
-        plain = {key: value for key, value in before.items() if type(value) in NUMBERS}
         return {
             "skipped": self.data.skipped,
             "loss": self.loss,
@@ -48,8 +49,7 @@ class Position:
             "epoch": self.epoch,
             "last_look": self.last_look,
             "ending": self.ending.name,
-            "counters": encode(counters),
-            "before_step": encode(plain),
+            "before_step": encode(self.before_step),
             "loaders": {one.number: one.state_dict() for one in self.loaders},
         }
 
@@ -59,7 +59,8 @@ class Position:
         self.epoch = state.get("epoch")
         self.last_look = state.get("last_look", [])
         self.ending = Ending[state.get("ending", Ending.STEP.name)]
-        self.counters.load_state_dict(decode(state["counters"]) if "counters" in state else {})
+        for path, (value, on_gpu) in decode(state.get("counters", encode({}))).items():
+            self.tracker.migrate({path: value.to(device()) if on_gpu else value})
         self.before_step = decode(state["before_step"]) if "before_step" in state else {}
         for loader in self.loaders:
             loader.load_state_dict(state.get("loaders", {}).get(loader.number, []))

@@ -4,7 +4,7 @@ Each rank makes another number of iterations, so only the one that all make may 
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from traceback import walk_stack
 from typing import Any, NamedTuple
@@ -19,6 +19,7 @@ from .._model.absent import storage_id, unguarded
 from .._model.isolation import restore
 from .._model.state import LOOP, Snapshot, Stateful, map_leaves
 from .._sharding.sharded import Sharded
+from .._state.tracker import SLOTS
 from .._training.script import Script
 from .checks import settings_of
 from .parts import POSITION, SMALL_STATE, Companion
@@ -57,6 +58,24 @@ class DroppingWrites(TorchDispatchMode):
                 results = written[: len(schema.returns)]
                 return tuple(results) if len(results) > 1 else next(iter(results), None)
         return func(*args, **kwargs)
+
+
+def noting(operation: Callable[[float, Any], Any]) -> Any:
+    def method(rate: "Rate", other: object) -> Any:
+        rate.is_used = True
+        return operation(rate, other)
+
+    return method
+
+
+class Rate(float):
+    """A setting of the optimizer, which notes whether the script computes another from it."""
+
+    is_used = False
+    __add__ = __radd__ = noting(float.__add__)
+    __mul__ = __rmul__ = noting(float.__mul__)
+    __sub__ = noting(float.__sub__)
+    __truediv__ = noting(float.__truediv__)
 
 
 class Summary(NamedTuple):
@@ -117,10 +136,23 @@ class Rewind:
         self.weights: list[Tensor] = (
             [] if isinstance(script, Sharded) else list(script.model.parameters())
         )
-        others = {"", "optimizer", LOOP, POSITION}
+        others = {"", "optimizer", LOOP, POSITION, SLOTS}
         parts = {key: part for key, part in self.state.parts.items() if key not in others}
         self.companions = [part for part in parts.values() if isinstance(part, Companion)]
         self.parts = {key: part for key, part in parts.items() if not isinstance(part, Companion)}
+        # The settings that an undone iteration has changed, by their group and name.
+        self.rates: dict[tuple[int, str], Rate] = {}
+
+    def watch_rates(self) -> None:
+        """To set a rate for each batch is harmless, unless it depends on the one before."""
+        for index, name in self.rates:
+            group = self.state.optimizer.param_groups[index]
+            group[name] = self.rates[index, name] = Rate(group[name])
+
+    def unwatch_rates(self) -> None:
+        for (index, name), rate in self.rates.items():
+            if (group := self.state.optimizer.param_groups[index])[name] is rate:
+                group[name] = float(rate)
 
     def mark(self) -> Snapshot:
         """`undo` returns to the current state."""
@@ -170,8 +202,15 @@ class Rewind:
             changed += [model.name] if has_changed else []
             lost += [model.name] if is_lost else []
         optimizer = self.state.optimizer
-        if settings_of(optimizer) != self.settings:
-            changed.append("the learning rate or another setting of the optimizer")
+        self.unwatch_rates()
+        if (settings := settings_of(optimizer)) != self.settings:
+            for index, (new, old) in enumerate(zip(settings, self.snapshot.groups, strict=False)):
+                for name in old:
+                    if new.get(name) == old[name]:
+                        continue
+                    is_float = isinstance(old[name], float)
+                    if not is_float or self.rates.setdefault((index, name), Rate()).is_used:
+                        changed.append("the learning rate or another setting of the optimizer")
             for group, saved in zip(optimizer.param_groups, self.snapshot.groups, strict=False):
                 group.update(map_leaves(saved, "", clone))
         for key, part in self.parts.items():

@@ -14,6 +14,7 @@ from .._data.sampled import STOCK_ORDER, sampler_of
 from .._job import Job, overridden
 from .._model.state import OPTIONAL
 from .._process import device, manual_seed, warn
+from .._state.reports import STATEFUL
 from .._training.identity import schedule_of
 from .._training.script import Script
 from . import checks
@@ -76,6 +77,14 @@ def build(driver: "Driver", epochs: int) -> tuple[Script, dict[str, str]]:
     for at, companion in enumerate(companions):
         companion.state = script.state
         script.state.parts[f"{OPTIONAL}model_{at}"] = companion
+        script.tracker.add_model(f"model_{at}", companion.model)
+    tracker = driver.position.tracker = script.tracker
+    tracker.add_settings("project", accelerator.project_configuration)
+    tracker.exclude(accelerator, accelerator.scaler, *schedulers)
+    tracker.exclude(*(inner for one in schedulers for inner in getattr(one, "_schedulers", ())))
+    tracker.keeps_numbers = True
+    tracker.reports.advice = f"{STATEFUL}, and add accelerator.register_for_checkpointing(that)"
+    tracker.reports.body = "after optimizer.step(), under `if accelerator.sync_gradients:`"
     script.facts = schedule_of(schedulers) | {"precision": accelerator.mixed_precision}
     run = launch.current
     if not (run and run.worker):

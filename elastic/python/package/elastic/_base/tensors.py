@@ -2,9 +2,7 @@
 
 import dataclasses
 import hashlib
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
@@ -44,23 +42,6 @@ def tensors_in(value: object) -> Iterator[torch.Tensor]:
     elif dataclasses.is_dataclass(value):
         for field in dataclasses.fields(value):
             yield from tensors_in(getattr(value, field.name, None))
-
-
-def survey(value: object, budget: int) -> tuple[list[torch.Tensor], bool]:
-    """The tensors in plain containers, and whether those have at most `budget` items in all.
-
-    The value may be any of the script's: large, lazy or cyclic.
-    """
-    found, waiting = [], deque([value])
-    while waiting:
-        item = waiting.popleft()
-        if isinstance(item, torch.Tensor):
-            found.append(item)
-        elif isinstance(item, dict | list | tuple | set | deque):
-            inner = dict.values(item) if isinstance(item, dict) else item
-            waiting.extend(islice(inner, max(budget, 0)))
-            budget -= len(inner)
-    return found, budget >= 0
 
 
 def digest(value: object) -> str:

@@ -15,13 +15,13 @@ from .._process import warn
 
 PR_SET_PDEATHSIG = 1
 
-# In a loader worker, what it runs.
-work: Callable[..., object]
+# In a loader worker, its copy of the object that has started it.
+inherited: "Workers"
 
 
-def begin(function: Callable[..., object], parent: int, free_memory: Callable[[], None]) -> None:
-    global work
-    work = function
+def begin(workers: "Workers", parent: int, free_memory: Callable[[], None]) -> None:
+    global inherited
+    inherited = workers
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(0)
@@ -35,10 +35,16 @@ def begin(function: Callable[..., object], parent: int, free_memory: Callable[[]
 
 def run(*arguments: object) -> bytes:
     # The pickler of multiprocessing would put each tensor into shared memory, which may be small.
-    return pickle.dumps(work(*arguments), pickle.HIGHEST_PROTOCOL)
+    return pickle.dumps(inherited.function(*arguments), pickle.HIGHEST_PROTOCOL)
+
+
+def receive_change(change: bytes) -> None:
+    inherited.on_change(change)
 
 
 class Workers:
+    on_change: Callable[[bytes], None]
+
     def __init__(self, count: int, function: Callable[..., object]) -> None:
         self.count, self.function = count, function
         self.pools: list[ProcessPoolExecutor] = []
@@ -50,7 +56,7 @@ class Workers:
         Each child first calls `free_memory`, to drop what it has inherited and does not need.
         """
         context = multiprocessing.get_context("fork")
-        arguments = (self.function, os.getpid(), free_memory)
+        arguments = (self, os.getpid(), free_memory)
         for _ in range(self.count):
             self.pools.append(ProcessPoolExecutor(1, context, begin, arguments))
             self.pools[-1].submit(int).result()
@@ -62,6 +68,11 @@ class Workers:
             failed: Future[bytes] = Future()
             failed.set_exception(error)
             return failed
+
+    def send_change(self, change: bytes) -> None:
+        """Calls `on_change` in each worker."""
+        for future in [pool.submit(receive_change, change) for pool in self.pools]:
+            future.result()
 
     def result(self, future: Future[bytes] | None, *arguments: object) -> Any:
         """Of the submitted call, or else of the same call in this process."""

@@ -8,7 +8,7 @@ from typing import Any
 import transformers
 from transformers import TrainerCallback, TrainingArguments
 
-from .._inspection.source import names_in, names_of, names_used, own_methods, package
+from .._inspection.source import names_in, names_of, names_used, package
 
 # Of transformers. The tests run both.
 OLDEST, NEWEST = (4, 51), (5, 27)
@@ -206,10 +206,5 @@ def notes(trainer: Any, devices: int) -> Iterator[str]:
             yield f"{name} is overridden, but elastic's loop may never call it"
     for callback in trainer.callback_handler.callbacks:
         name = type(callback).__name__
-        if own_methods(callback):
-            yield (
-                f"{name} runs on every rank, as under DDP: write files and logs only if "
-                "state.is_world_process_zero"
-            )
         if devices > 1 and divides_work(names_of(callback)):
             yield f"{name} divides work among processes, so it sees one process, and not {devices}"

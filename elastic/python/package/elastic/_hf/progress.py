@@ -12,7 +12,7 @@ from transformers.trainer_callback import ExportableState
 from .._base.wire import decode, encode
 from .._data.sampled import Sampled
 from .._process import warn
-from .owners import Owners
+from .._state.tracker import Tracker
 from .step import TrainingStep
 
 OF_TRAINER = """
@@ -41,7 +41,7 @@ def encode_logs(entries: list[dict[str, Any]]) -> bytes:
 
 class Progress:
     # Set once the job exists.
-    owners: Owners | None = None
+    tracker: Tracker
 
     def __init__(self, trainer: Any, step: TrainingStep, data: object) -> None:
         self.trainer, self.step = trainer, step
@@ -84,7 +84,6 @@ class Progress:
             "state": {k: v for k, v in vars(trainer.state).items() if k not in NOT_SAVED},
             "control": vars(trainer.control),
             "callbacks": {name: self.attributes_of(name, one) for name, one in self.exportable()},
-            "attributes": self.owners.state_dict() if self.owners else {},
             "loss": trainer._tr_loss.item(),
             "trl": trainer._metrics if hasattr(trainer, "_total_train_tokens") else {},
             "seconds": time.time() - self.started,
@@ -108,8 +107,8 @@ class Progress:
         vars(trainer.control).update(values["control"])
         for name, callback in self.exportable():
             vars(callback).update(values["callbacks"].get(name, {}))
-        if self.owners:
-            self.owners.load_state_dict(values.get("attributes", {}))
+        for owner, saved in values.get("attributes", {}).items():
+            self.tracker.migrate({(owner, name): decode(one) for name, one in saved.items()})
         for mode, metrics in values["trl"].items():
             trainer._metrics[mode] = defaultdict(list, metrics)
         trainer._tr_loss.fill_(values["loss"])

@@ -85,7 +85,8 @@ class Setup:
             for note in (*self.notes, *self.differences(), *self.of_processes()):
                 warn(note)
         self.script, self.keys = self.job().build()
-        self.owners = self.progress.owners = Owners(trainer, self.script)
+        self.progress.tracker = self.script.tracker
+        self.owners = Owners(trainer, self.script.tracker)
         self.keys |= {key: json.dumps(value) for key, value in self.further_keys()}
         self.script.facts, self.script.state.first_step = self.facts(), self.origin.step
         self.script.load_initial = self.load_origin if self.origin.folder else None

@@ -12,21 +12,21 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from .._base.patching import patched
+from .._data.batches import Generators
 from .._inspection.processes import Processes
-from .._inspection.snapshot import Snapshot
 from .._inspection.source import LIBRARIES, names_of, own_methods, package
 from .._model.isolation import restore
 from .._model.units import is_compiled
 from .._process import device
 from .._sharding.passes import graph_of
+from .._state.nodes import MAX_COPIED_BYTES, MODULE_FIELDS
+from .._state.walk import Bounds, Walk
 from .._training.scaler import Scaler
 from .._training.script import Accumulating, Backward, Restart, Scaling
 from . import allowed
-from .owners import InSteps
 
 # Attributes of a trainer that are large, and that no loss changes.
 CONSTANT = ("train_dataset", "eval_dataset", "ref_model")
-OF_MODULE = set(vars(torch.nn.Module()))
 
 
 @contextmanager
@@ -85,7 +85,7 @@ class TrainingStep(Accumulating):
 
     def __post_init__(self) -> None:
         trainer = self.trainer
-        self.scaler, self.in_steps = Scaler(trainer.accelerator.scaler), InSteps(trainer)
+        self.scaler = Scaler(trainer.accelerator.scaler)
         has_own_step = any(allowed.overrides(trainer, "training_step"))
         uses = names_of(trainer) if has_own_step else ()
         self.has_own_backward = self.is_sharded and "backward" in uses
@@ -148,12 +148,18 @@ class TrainingStep(Accumulating):
         roots += own_methods(trainer)
         for module in modules:
             if package(type(module)) not in LIBRARIES:
-                roots += [value for name, value in vars(module).items() if name not in OF_MODULE]
-        held = Snapshot(roots, [trainer, *modules, *model.parameters(), *model.buffers()])
+                roots += [one for name, one in vars(module).items() if name not in MODULE_FIELDS]
+        of_job = [trainer.optimizer, trainer.state, *model.parameters(), *model.buffers()]
+        excluded = {id(one): one for one in (trainer, *modules, *of_job)}
+        bounds = Bounds(excluded, max_tensor_bytes=MAX_COPIED_BYTES, has_checksums=False)
+        wanted = (one for one in roots if id(one) not in excluded)
+        held = Walk({("trainer", at): one for at, one in enumerate(wanted)}, bounds)
+        generators = Generators.save()
 
         def undo() -> None:
             restore([vars(trainer)], [attributes])
             held.restore()
+            generators.restore()
 
         return undo
 
@@ -197,7 +203,6 @@ class TrainingStep(Accumulating):
             counted(loss if is_trial else self.scaler.scale(loss), **options)
 
         per_device = len(counts) / devices if len(counts) % devices else len(counts) // devices
-        before = self.in_steps.summary()
         with ExitStack() as stack:
             stack.enter_context(patched(trainer, current_gradient_accumulation_steps=per_device))
             stack.enter_context(patched(trainer.accelerator, backward=own_backward))
@@ -213,7 +218,6 @@ class TrainingStep(Accumulating):
             note_loss(loss)
             if all(p.grad is None for p in trainer.model.parameters()):
                 raise RuntimeError("training_step must call self.accelerator.backward(loss)")
-        self.in_steps.compare(before)
         with patched(trainer.state, num_input_tokens_seen=0):
             trainer._track_num_input_tokens(batch)
             tokens = trainer.state.num_input_tokens_seen

@@ -10,11 +10,9 @@ from .._base import presence
 from .._base.patching import patched
 from .._base.wire import decode
 from .._callbacks import stop
-from .._data.batches import Batches
 from .._data.sampled import Sampled
 from .._data.streams import Streams
 from .._inspection.source import names_of
-from .._model.attributes import SCALARS
 from .._model.isolation import restore
 from .._process import reseed, warn
 from .._run import train
@@ -30,31 +28,18 @@ FIXED = {
 }
 
 
-def summarize(owner: object) -> list[object]:
-    """It changes when one of the object's attributes is assigned."""
-    values = getattr(owner, "__dict__", {}).values()
-    return [repr(value) if type(value) in SCALARS else id(value) for value in values]
-
-
 class Training:
     def __init__(self, setup: Setup, ignore_keys: list[str] | None) -> None:
         self.setup, self.ignore_keys = setup, ignore_keys
         self.trainer, self.args = setup.trainer, setup.args
         self.script, self.progress = setup.script, setup.progress
-        watched = {
-            "trainer": self.trainer,
-            "args": self.args,
-            "collator": self.trainer.data_collator,
-        }
-        self.loop = self.script.add_loop(watched, can_abandon=True)
-        # Steps change it too, and `Progress` has it.
-        self.loop.attributes.ignored.add(("trainer", "current_flos"))
+        self.loop = self.script.add_loop(can_abandon=True)
+        self.tracker = self.script.tracker
         self.fixed = {
             (of, name): getattr(getattr(self, of), name) for of in FIXED for name in FIXED[of]
         }
         # Whether this process has sent `on_train_begin`, and has done so as the main one.
         self.has_started = self.has_started_as_main = False
-        self.has_changed_dataset = False
         # The entries of `log_history` that all ranks agree on.
         self.logged = 0
         callbacks = self.trainer.callback_handler.callbacks
@@ -101,26 +86,13 @@ class Training:
         """The main rank changes only between two events."""
         if self.loop.is_inside:
             self.set_rank(self.loop.rank)
-        dataset, collator = self.setup.loader.dataset, self.trainer.data_collator
-        of_dataset, of_collator = summarize(dataset), summarize(collator)
         everyone, processes = self.trainer.callback_handler.callbacks, self.setup.processes
         # Also inside an evaluation, which itself sees one process.
         with processes.showing(num_processes=processes.devices), ExitStack() as patches:
             for callback in (one for one in everyone if type(one) in self.dividing):
                 method = processes.as_one()(getattr(callback, args[0]))
                 patches.enter_context(patched(callback, **{args[0]: method}))
-            control = stock(*args, **kwargs)
-        if of_dataset != summarize(dataset) and not self.has_changed_dataset:
-            self.has_changed_dataset = True
-            warn(
-                "a callback changed train_dataset, which a joining rank does not inherit: "
-                "compute its settings from `state`, in on_epoch_begin or on_step_begin"
-            )
-        is_changed = self.has_changed_dataset or of_collator != summarize(collator)
-        is_changed |= any(owner == "collator" for owner, _ in self.loop.attributes.changed)
-        if is_changed and isinstance(self.script.data, Batches):
-            self.script.data.bypass_workers()
-        return control
+            return stock(*args, **kwargs)
 
     def set_rank(self, rank: int) -> None:
         trainer = self.trainer
@@ -135,14 +107,18 @@ class Training:
             self.has_started_as_main = True
             with self.loop.replaying():
                 self.fire("on_train_begin")
-                self.setup.owners.begin()
             restore(self.script.isolation.hooks, hooks)
 
     def start_callbacks(self) -> None:
         if not self.has_started:
             self.has_started, self.has_started_as_main = True, self.loop.rank == 0
             self.fire("on_train_begin")
-            self.setup.owners.begin()
+            self.tracker.is_waiting = False
+            if self.loop.is_alone:
+                self.tracker.record(lambda change: not self.tracker.is_setting(change))
+                self.tracker.apply(self.tracker.saved)
+            else:
+                self.tracker.record(self.setup.owners.is_local)
 
     def begin_training(self) -> None:
         setup = self.setup
@@ -194,7 +170,8 @@ class Training:
         if not progress.has_begun:
             progress.epoch, progress.micro_batches = self.position(self.loop.turn.batches[1])[0], 0
             self.fire("on_epoch_begin")
-            self.set_epoch()
+            with self.tracker.ignoring():
+                self.set_epoch()
         progress.has_begun = True
         reseed(self.loop.info.step, "begin")
         self.fire("on_step_begin")
@@ -207,14 +184,13 @@ class Training:
         count = setup.micro_batches
         if isinstance(data, Sampled):
             count = min(count, data.remaining(self.loop.turn.batches[1]))
-        self.loop.attributes.record()
-        before = dict(self.loop.attributes.changed)
+        self.tracker.record()
         for _ in range(1, -(-count // setup.options.devices)):
             self.fire("on_substep_end")
             if trainer.control.should_epoch_stop or trainer.control.should_training_stop:
                 break
-        self.loop.attributes.record()
-        for owner, name in dict(self.loop.attributes.changed.items() - before.items()):
+        for change in filter(self.tracker.is_setting, self.tracker.record()):
+            owner, name = change.path
             raise RuntimeError(
                 f"on_substep_end changed {owner.rstrip('.')}.{name}, but the micro-batches of a "
                 "step run side by side: change it in on_step_begin"

@@ -38,9 +38,6 @@ class Training(Protocol[Item]):
     def abort(self) -> None:
         """An error has left the loop, so this process takes no further part."""
 
-    def observe(self, frame: FrameType) -> None:
-        """Is told of the loop's frame before each item."""
-
 
 def site_of(frame: FrameType) -> Site:
     return id(frame), frame.f_lineno
@@ -68,7 +65,6 @@ class Iteration(Iterator[Item]):
         self.is_open = False
         item = next(self.training.items)
         self.is_open, self.error = True, None
-        self.training.observe(frame)
         if self.lines is None:
             self.find_loop(frame)
         # A debugger keeps its own trace function.

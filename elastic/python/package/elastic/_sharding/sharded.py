@@ -468,6 +468,7 @@ class Sharded(Script):
         self, step: int, scale: float | None, micro_batches: int
     ) -> tuple[float, int, tuple[int, int] | None]:
         """Follows Rust's optimizer step. Returns learning rate, data time and memory."""
+        self.check_micro_batches()
         reseed(step, "update")
         self.trial = None
         lr = float(self.state.optimizer.param_groups[0]["lr"])

@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import astuple
 from pathlib import Path
@@ -16,8 +16,8 @@ from _elastic import files, launch, native
 from .. import _callbacks
 from .._base.wire import decode, decode_all, describe, encode, rebuild
 from .._callbacks import StepInfo
-from .._model.attributes import Attributes
 from .._process import reseed, warn
+from .._state.tracker import Filter
 
 if TYPE_CHECKING:
     from .._base.exceptions import Raised
@@ -54,6 +54,8 @@ class Pause(NamedTuple):
     raised: "Raised | None" = None
     save: bool = False
     validation: float | None = None
+    # See `Tracker.summary`.
+    changed_slots: int = 0
 
 
 class Abandoned(BaseException):
@@ -64,9 +66,9 @@ class Loop:
     # Runs Rust's calls until the script has control again.
     serve: Callable[[], None]
 
-    def __init__(self, script: "Script", watched: Mapping[str, object], can_abandon: bool) -> None:
+    def __init__(self, script: "Script", can_abandon: bool) -> None:
         self.script, self.can_abandon = script, can_abandon
-        self.attributes = Attributes(script.model, watched)
+        self.tracker = script.tracker
         self.info = StepInfo(0, float("nan"), float("nan"), float("nan"), 0, 0)
         self.user_state: dict[str, Any] = {}
         # As the body began, and the one that the script has yet to take.
@@ -82,16 +84,16 @@ class Loop:
         self.gathered = b""
 
     def state_dict(self) -> dict[str, bytes]:
-        return {"encoded": encode((astuple(self.info), self.attributes.changed, self.user_state))}
+        return {"encoded": encode((astuple(self.info), {}, self.user_state))}
 
     def load_state_dict(self, state_dict: dict[str, bytes], /) -> None:
         info, attributes, user_state = decode(state_dict["encoded"])
         self.info = StepInfo(*info)
-        self.attributes.load(attributes)
+        self.tracker.migrate(attributes)
         self.user_state.clear()
         self.user_state.update(user_state)
 
-    # Rust calls the next four methods.
+    # Rust calls the next six methods.
 
     def resume(self, *turn: Any) -> bool:
         if not self.is_closed:
@@ -104,6 +106,12 @@ class Loop:
     def deliver(self, values: bytes) -> None:
         self.gathered = values
 
+    def changes(self) -> bytes:
+        return encode(self.tracker.recent) if self.rank == 0 else b""
+
+    def inherit(self, changes: bytes) -> None:
+        self.tracker.inherit(changes)
+
     def abandon(self) -> bool:
         self.is_abandoned = self.can_abandon and not self.is_closed
         return self.is_abandoned
@@ -111,7 +119,9 @@ class Loop:
     def enter(self) -> None:
         self.turn, self.calls, self.outcome = self.offered.pop(), 0, Pause(ended=True)
         self.is_inside, _callbacks.running = True, self.script.callbacks
-        self.attributes.start()
+        if not self.info.step:
+            # Trial passes have run, and so has whatever made the initial state.
+            self.tracker.look()
         self.script.state.pin()
         self.modes = {module: module.training for module in self.script.model.modules()}
         self.contexts.enter_context(self.script.between_steps())
@@ -123,7 +133,12 @@ class Loop:
         if self.restores_modes and not self.script.model.training:
             for module, mode in self.modes.items():
                 module.training = mode
-        self.attributes.record()
+        # A flag that has ended the loop would also end a run that continues the job.
+        is_ending = self.script.callbacks.stop is not None
+        self.tracker.record(
+            lambda change: is_ending and change.new is True and not self.tracker.is_setting(change)
+        )
+        self.outcome = self.outcome._replace(changed_slots=self.tracker.summary())
         self.script.drop_gradients()
         self.script.check_body()
         if (size := len(encode(self.user_state, is_exact=True))) > MAX_STATE_BYTES:
@@ -172,7 +187,9 @@ class Loop:
         if is_new or rank != self.rank:
             self.rank = rank
             self.console.close()
+            self.tracker.reports.is_main = rank == 0
             if rank == 0:
+                self.tracker.become_main()
                 self.console.enter_context(_callbacks.console())
 
     def request(self, pause: Pause) -> None:
@@ -266,13 +283,13 @@ class Loop:
         finally:
             self.is_alone, self.calls = before
 
-    def mark(self) -> Callable[[], None]:
+    def mark(self, is_kept: Filter = lambda _: False) -> Callable[[], None]:
         """Returns a function that undoes later changes to the state, except to its tensors."""
-        self.attributes.record()
+        self.tracker.record()
         before, calls = self.script.state.snapshot(), self.calls
 
         def undo() -> None:
-            self.attributes.record()
+            self.tracker.record(is_kept)
             self.script.state.restore(before)
             self.calls = calls
 
@@ -280,8 +297,8 @@ class Loop:
 
     @contextmanager
     def replaying(self) -> Iterator[None]:
-        """For code whose effects the training state already has."""
-        undo = self.mark()
+        """For code whose effects the training state already has. What else it sets up stays."""
+        undo = self.mark(lambda change: not self.tracker.is_setting(change))
         with self.alone():
             yield
         undo()

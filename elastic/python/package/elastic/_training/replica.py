@@ -110,6 +110,7 @@ class Replica(Script):
         self, step: int, scale: float | None, micro_batches: int
     ) -> tuple[float, int, tuple[int, int] | None]:
         """Applies the sum, unless `scale` is None. Returns learning rate, data time and memory."""
+        self.check_micro_batches()
         reseed(step, "update")
         optimizer, total = self.state.optimizer, self.sums.stack[0]
         lr = float(optimizer.param_groups[0].get("lr") or 0.0)

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -26,10 +26,13 @@ from .._data.streams import Streams
 from .._kernels import choices
 from .._model import blocks
 from .._model.isolation import Isolation
+from .._model.optimizers import members
 from .._model.state import LOOP, Entry, State
 from .._model.trainable import Trainable
 from .._model.units import Weight
 from .._process import reseed, seed_label, setting
+from .._state.loaders import LoaderState
+from .._state.tracker import SLOTS, Tracker
 from .determinism import allows_nondeterminism
 from .identity import check_experiment
 from .loop import Loop
@@ -156,9 +159,28 @@ class Script:
         self.metrics: dict[int, object] = {}
         # Of the micro-batch that runs.
         self.index = 0
+        self.checked_step = 0
+        self.tracker = Tracker(self.model, self.state)
+        self.tracker.roots |= {"loss": self.loss} if callable(self.loss) else {}
+        self.tracker.roots |= {k: one for k, one in vars(self.callbacks).items() if callable(one)}
+        self.tracker.roots["collate_fn"] = self.data.collate
+        if isinstance(self.data, Batches):
+            self.tracker.roots["dataset"] = self.data.data
+        else:
+            self.tracker.exclude(self.data.source)
+        self.tracker.exclude(*members(self.state.optimizer), *members(self.state.scheduler))
+        self.loader_state: LoaderState | None = None
 
-    def add_loop(self, watched: Mapping[str, object] = {}, can_abandon: bool = False) -> Loop:
-        self.loop = self.state.parts[LOOP] = Loop(self, watched, can_abandon)
+    def start(self) -> None:
+        """From here on, the script's changes are training state."""
+        self.state.parts[SLOTS] = self.tracker
+        self.tracker.look()
+        if isinstance(self.data, Batches) and self.data.num_workers:
+            self.loader_state = LoaderState(self.data, self.tracker)
+        self.data.workers.start(self.forget_host_weights)
+
+    def add_loop(self, can_abandon: bool = False) -> Loop:
+        self.loop = self.state.parts[LOOP] = Loop(self, can_abandon)
         return self.loop
 
     def has_loop(self) -> bool:
@@ -278,7 +300,12 @@ class Script:
         return [self.state.open(name) for name in names]
 
     def end_load(self, step: int) -> None:
+        assert self.state.loading
+        if is_older := SLOTS not in self.state.loading["trees"]:
+            self.tracker.load({})
         self.state.end_load(step)
+        if is_older:
+            self.tracker.apply(self.tracker.saved)
 
     @cached_property
     def data_fingerprint(self) -> str:
@@ -311,6 +338,8 @@ class Script:
         return self.data.order()
 
     def prefetch(self, upcoming: list[tuple[int, int, list[int]]]) -> None:
+        if self.loader_state:
+            self.loader_state.send()
         self.data.prefetch(upcoming)
 
     def stream_positions(self, indices: list[int]) -> list[tuple[int, tuple[int, bool, bytes]]]:
@@ -380,11 +409,24 @@ class Script:
                 result = self.loss.run(batch, counts, backward)
             loss, weight, self.metrics[index] = result
             self.trainable.check()
+            self.check_layers(step)
             return loss, weight
         mean, weight = self.weigh(batch, size)
+        self.check_layers(step)
         if weight:
             backward(mean.float() * weight)
         return (mean.detach() if weight else 0.0), weight
+
+    def check_layers(self, step: int) -> None:
+        if step and self.checked_step != step and not self.isolation.copies[0].is_current():
+            self.tracker.check_layers()
+        self.checked_step = step
+
+    def check_micro_batches(self) -> None:
+        """Precedes the update. An `Accelerator` checks each iteration instead."""
+        if not self.steps_optimizer():
+            self.tracker.begin_step()
+            self.tracker.check()
 
     def rehearse(self, backward: Callable[..., None] = torch.autograd.backward) -> None:
         assert isinstance(self.loss, Accumulating)
@@ -442,6 +484,8 @@ class Script:
             self.data.held.clear()
         if applied:
             self.callbacks.call(self.callbacks.after_update, step)
+        if self.loop or self.callbacks.after_update:
+            self.tracker.record()
         self.trainable.check()
         seconds, self.data_seconds = self.data_seconds, 0.0
         return int(seconds * 1e6)
@@ -454,15 +498,22 @@ class Script:
         return stop
 
     def after_validation(self, step: int, loss: float) -> None:
+        self.tracker.check()
         reseed(step, "after validation")
         self.callbacks.call(self.callbacks.after_validation, ValidationInfo(step, loss))
+        self.tracker.record()
         self.trainable.check()
 
     def report(self, steps: int, callback: Callable[[Any], object] | None, info: object) -> None:
         if callback is not None or self.callbacks.on_start is not None:
             # A logger may watch the model from `on_start` on.
-            with self.isolation.restoring(keeps_hooks=self.callbacks.logs is None):
+            is_first = self.callbacks.logs is None
+            with self.isolation.restoring(keeps_hooks=is_first):
                 self.callbacks.report(steps, callback, info)
+                if not (is_first or self.isolation.copies[0].is_current()):
+                    self.tracker.check_layers()
+            if is_first and self.callbacks.on_start:
+                self.tracker.look()
             self.drop_gradients()
             self.trainable.check()
 

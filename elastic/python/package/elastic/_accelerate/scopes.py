@@ -1,0 +1,47 @@
+"""The variables that last for all epochs, and those that each epoch's start assigns anew."""
+
+from types import FrameType
+
+from .._state.nodes import ABSENT
+from .._state.tracker import Tracker
+from .._state.views import Locals, Variables
+from .._state.walk import Change
+
+
+class Scopes:
+    def __init__(self, tracker: Tracker, frame: FrameType) -> None:
+        """`frame` iterates over the epochs."""
+        self.tracker = tracker
+        tracker.add_variables(frame)
+        roots = tracker.roots.items()
+        self.lasting = {name: root.live for name, root in roots if isinstance(root, Variables)}
+
+    def begin_epoch(self) -> None:
+        """Precedes the first batch."""
+        tracker = self.tracker
+        known = tracker.walk.paths
+
+        def is_recomputed(change: Change) -> bool:
+            """A rank that joins runs the epoch's start too, but with later weights."""
+            root, *names = change.path
+            is_variable = isinstance(tracker.roots[root], Variables) and len(names) == 1
+            if (
+                not is_variable
+                or change.old is not ABSENT
+                or names[0] in self.lasting.get(root, ())
+            ):
+                return False
+            if type(change.new) is float:
+                return False
+            return id(change.new) in known or not tracker.walk.has_tensors(change.new)
+
+        tracker.next_check = 0.0
+        tracker.record(is_recomputed)
+
+    def end_epoch(self) -> None:
+        for name, root in list(self.tracker.roots.items()):
+            if isinstance(root, Locals) and root.frame() is None:
+                del self.tracker.roots[name]
+                self.tracker.forget((name,))
+            elif name in self.lasting and isinstance(root, Variables):
+                root.live = self.lasting[name]

@@ -1,0 +1,1 @@
+"""The state that a script keeps outside its model and optimizer."""

@@ -1,0 +1,89 @@
+"""Recognizes values that belong to one process: timers, caches, and flags for its resources."""
+
+import logging
+import math
+import sys
+import time
+from collections import Counter
+from functools import cache
+
+from .nodes import ABSENT, SCALARS, is_number
+from .walk import Change, is_handle
+
+STARTED = time.monotonic()
+# How long a process may have run before it imported this module.
+STARTUP_SECONDS = 600
+FOLDER = "os.mkdir"
+# Audit events whose effects last, and which another process would lack.
+EVENTS = {
+    FOLDER,
+    "tempfile.mkdtemp",
+    "tempfile.mkstemp",
+    "socket.connect",
+    "subprocess.Popen",
+    "os.putenv",
+}
+
+
+@cache
+def event_counts() -> Counter[str]:
+    counts = Counter[str]()
+
+    def count(event: str, _: object) -> None:
+        if event in EVENTS:
+            counts[event] += 1
+
+    sys.addaudithook(count)
+    return counts
+
+
+def resources() -> Counter[str]:
+    """Counts what this process has set up so far."""
+    return Counter(event_counts(), handlers=len(logging._handlerList))  # type: ignore[attr-defined]
+
+
+def is_reading(value: object, since: float) -> bool:
+    """Whether a clock has shown this value after `since`, a monotonic time."""
+    if type(value) is not float and type(value) is not int:
+        return False
+    seconds = value / 1e9 if type(value) is int else value
+    now = time.monotonic()
+    is_recent = max(since, 1) <= seconds <= now or 0 <= time.time() - seconds <= now - since + 1
+    return is_recent and seconds != round(seconds, 2)
+
+
+def is_clock(change: Change, since: float) -> bool:
+    return is_reading(change.new, since) and is_reading(change.old, STARTED - STARTUP_SECONDS)
+
+
+def increase(change: Change) -> float:
+    are_numbers = type(change.new) is float and type(change.old) in (int, float)
+    return change.new - change.old if are_numbers else 0.0  # type: ignore[no-any-return]
+
+
+def is_duration(seconds: object, since: float) -> bool:
+    """Whether it can be the difference of two readings, which is a whole number of ticks."""
+    if type(seconds) is not float or not 0 < seconds <= time.monotonic() - since:
+        return False
+    if not seconds % math.ulp(time.time()):
+        return bool(seconds * 256 % 1)
+    tolerance = 4 * math.ulp(time.monotonic())
+    # A constant of the script has few digits.
+    is_constant = math.isclose(seconds, float(f"{seconds:.2g}"), rel_tol=1e-10)
+    return abs(math.remainder(seconds, 1e-9)) <= tolerance and not is_constant
+
+
+def is_timer(change: Change, since: float) -> bool:
+    """Whether it stores a clock's reading, stores a duration or adds one."""
+    durations = (change.new, increase(change))
+    return is_reading(change.new, since) or any(is_duration(one, since) for one in durations)
+
+
+def is_opened(change: Change) -> bool:
+    return is_handle(change.new) and not is_handle(change.old)
+
+
+def is_cache(change: Change) -> bool:
+    """Whether it fills an empty slot with an object, as a cache does."""
+    is_empty = change.old is ABSENT or change.old is None
+    return is_empty and type(change.new) not in SCALARS and not is_number(change.new)

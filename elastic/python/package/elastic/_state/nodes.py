@@ -1,0 +1,445 @@
+"""Reads, compares and writes each kind of mutable object. This file has all limits of a walk."""
+
+import pickle
+import random
+import sys
+import sysconfig
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cache, lru_cache
+from operator import is_
+from types import MemberDescriptorType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from .._base.tensors import sample
+from .._inspection.source import LIBRARIES
+from .liveness import globals_of
+
+MAX_OBJECTS = 200_000
+# The items of a container that is copied, and of one whose items are walked too.
+MAX_ITEMS = 10_000
+MAX_ENTERED = 256
+# The bytes of one saved value, and of all of them.
+MAX_VALUE_BYTES = 256 << 10
+MAX_SAVED_BYTES = 8 << 20
+# The bytes of tensors that one walk copies. A module with more than its share is not entered.
+MAX_COPIED_BYTES = 64 << 20
+MAX_MODULE_BYTES = 16 << 20
+# The bytes that one checksum reads.
+MAX_CHECKED_BYTES = 256 << 20
+
+NUMBERS = {int, float, np.int32, np.int64, np.float32, np.float64}
+SCALARS = {*NUMBERS, type(None), bool, np.bool_, str, bytes}
+INSTALLED = (sysconfig.get_path("stdlib"), "site-packages", "dist-packages")
+MODULE_FIELDS = vars(nn.Module()).keys() - {"training"}
+# The value of a slot that does not exist.
+ABSENT = object()
+
+# Installed packages that contain the training loop or the loss.
+own_packages: set[str] = set()
+
+
+@cache
+def is_installed(module: str) -> bool:
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
+    if file is None:
+        return module != "__main__" and module.partition(".")[0] in sys.modules
+    return any(part in file for part in INSTALLED)
+
+
+def is_own(module: object) -> bool:
+    """Whether the module with this name is the script's code, and not a library's."""
+    package = str(module).partition(".")[0]
+    return package not in LIBRARIES and (package in own_packages or not is_installed(str(module)))
+
+
+def is_number(value: Any) -> bool:
+    if type(value) is Tensor:
+        return value.ndim == 0 and not value.requires_grad and not value.is_meta
+    return type(value) in NUMBERS
+
+
+def has_values(tensor: Tensor) -> bool:
+    """False for a sharded weight, and for a view that has outlived the weight's memory."""
+    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout != torch.strided:
+        return False
+    is_plain = not (tensor.is_meta or tensor.is_nested or tensor.is_quantized)
+    return is_plain and (tensor.numel() == 0 or tensor.untyped_storage().nbytes() > 0)
+
+
+def attributes_of(value: object) -> dict[str, Any]:
+    """Like `vars`, but it runs none of the object's code."""
+    try:
+        return object.__getattribute__(value, "__dict__")  # type: ignore[no-any-return]
+    except AttributeError:
+        return {}
+
+
+class Checksum(pickle.Pickler):
+    """Summarizes a value that is too large to copy. Tensors on a GPU, or too many, are sampled."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self.crc = 0
+        self.tensors: list[Tensor] = []
+        super().__init__(self, pickle.HIGHEST_PROTOCOL)
+
+    @classmethod
+    def of(cls, value: object, is_tree: bool = False) -> tuple[int, int] | None:
+        """The bytes read and their CRC, or `None` if there are too many.
+
+        With `is_tree` it does not depend on which objects are shared, and a cycle gives `None`.
+        """
+        checksum = cls()
+        checksum.fast = is_tree
+        try:
+            checksum.dump(value)
+        except (OverflowError, RuntimeError, ValueError):
+            return None
+        chosen = checksum.tensors[:: len(checksum.tensors) // MAX_ENTERED + 1]
+        return checksum.size, zlib.crc32(sample(chosen), checksum.crc)
+
+    def write(self, data: Any) -> None:
+        self.size += memoryview(data).nbytes
+        if self.size > MAX_CHECKED_BYTES:
+            raise OverflowError
+        self.crc = zlib.crc32(data, self.crc)
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        summary: object = kind.__name__
+        if value is int:
+            return NotImplemented
+        if issubclass(kind, Tensor):
+            if not has_values(value):
+                return int, ()
+            if value.is_cpu and self.size + value.nbytes < MAX_CHECKED_BYTES // 2:
+                flat = value.detach().resolve_conj().contiguous()
+                self.write(flat.as_strided([flat.numel()], [1]).view(torch.uint8).numpy().data)
+            else:
+                self.tensors.append(value)
+        elif issubclass(kind, np.ndarray | np.generic):
+            if value.nbytes > MAX_CHECKED_BYTES:
+                raise OverflowError
+            summary = zlib.crc32(value.tobytes())
+            self.size += value.nbytes
+        elif issubclass(kind, nn.Module):
+            fields = vars(value).values() if is_own(kind.__module__) else ()
+            numbers = [field for field in fields if type(field) in NUMBERS]
+            summary = value._parameters, value._modules, numbers
+        elif issubclass(kind, dict):
+            summary = list(dict.items(value))
+        elif issubclass(kind, list | tuple | deque):
+            summary = list(value)
+        elif is_own(kind.__module__):
+            summary = dict(attributes_of(value))
+        return int, (), summary
+
+
+class Node:
+    """A shallow copy of one object."""
+
+    # Whether the object is compared by a checksum, because the walk does not enter it.
+    is_summarized = False
+    checksum: tuple[int, int] | None = None
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        self.contents = self.read()
+        self.children = [
+            (id(item), name, item) for name, item in self.slots() if type(item) not in SCALARS
+        ]
+        if type(self) in (Items, Entries) and len(self.children) > MAX_ENTERED:
+            self.is_summarized = True
+            self.children = []
+
+    def read(self) -> Any:
+        raise NotImplementedError
+
+    def write(self, contents: Any) -> None:
+        """Changes the object in place."""
+
+    def slots(self) -> Iterable[tuple[Any, Any]]:
+        return ()
+
+    def is_current(self) -> bool:
+        return bool(self.read() == self.contents)
+
+
+class Large(Node):
+    """It can be neither restored nor saved."""
+
+    is_summarized = True
+
+    def read(self) -> object:
+        if isinstance(self.value, Tensor):
+            return None if self.value.is_inference() else self.value._version
+        return None if isinstance(self.value, nn.Module | np.ndarray) else len(self.value)
+
+
+class Items(Node):
+    """A list, tuple, deque, set or bytearray."""
+
+    def read(self) -> list[Any]:
+        return list(self.value)
+
+    def write(self, contents: list[Any]) -> None:
+        self.value.clear()
+        add = self.value.update if isinstance(self.value, set) else self.value.extend
+        add(contents)
+
+    def slots(self) -> Iterable[tuple[Any, Any]]:
+        return () if isinstance(self.value, set) else enumerate(self.contents)
+
+    def is_current(self) -> bool:
+        if isinstance(self.value, set):
+            return self.value == set(self.contents)
+        return len(self.value) == len(self.contents) and all(map(is_, self.value, self.contents))
+
+
+class Values(Node):
+    """A tensor."""
+
+    def read(self) -> Tensor:
+        return self.value.detach().clone()  # type: ignore[no-any-return]
+
+    def write(self, contents: Tensor) -> None:
+        with torch.inference_mode(self.value.is_inference()):
+            if (self.value.shape, self.value.dtype) == (contents.shape, contents.dtype):
+                # An expanded view cannot be written. Its base has a node of its own.
+                with suppress(RuntimeError):
+                    self.value.data.copy_(contents)
+            else:
+                self.value.data = contents.to(self.value.device, copy=True)
+
+    def is_current(self) -> bool:
+        if not has_values(self.value):
+            return True
+        now = self.value.detach().to(self.contents.device)
+        if (now.shape, now.dtype) != (self.contents.shape, self.contents.dtype):
+            return False
+        return torch.equal(now, self.contents) or now.allclose(self.contents, 0, 0, equal_nan=True)
+
+
+class Array(Node):
+    def read(self) -> Any:
+        return self.value.copy()
+
+    def write(self, contents: Any) -> None:
+        if self.value.shape == contents.shape:
+            self.value[...] = contents
+
+    def is_current(self) -> bool:
+        return bool(self.value.tobytes() == self.contents.tobytes())
+
+
+class SharedValue(Node):
+    def read(self) -> Any:
+        return self.value.value
+
+    def write(self, contents: Any) -> None:
+        self.value.value = contents
+
+
+class RandomState(Node):
+    """A random generator of Python, NumPy or PyTorch."""
+
+    def read(self) -> Any:
+        if isinstance(self.value, np.random.Generator):
+            return self.value.bit_generator.state
+        is_python = isinstance(self.value, random.Random)
+        return self.value.getstate() if is_python else self.value.get_state()
+
+    def write(self, contents: Any) -> None:
+        if isinstance(self.value, np.random.Generator):
+            self.value.bit_generator.state = contents
+        elif isinstance(self.value, random.Random):
+            self.value.setstate(contents)
+        else:
+            self.value.set_state(contents)
+
+    def is_current(self) -> bool:
+        if isinstance(self.contents, Tensor):
+            return torch.equal(self.read(), self.contents)
+        return pickle.dumps(self.read()) == pickle.dumps(self.contents)
+
+
+class Table(Node):
+    """An object whose slots have names."""
+
+    def put(self, name: Any, value: object) -> None:
+        """Assigns a slot, or deletes it if the value is `ABSENT`."""
+        raise NotImplementedError
+
+    def slots(self) -> Iterable[tuple[Any, Any]]:
+        return self.contents.items()  # type: ignore[no-any-return]
+
+    def is_current(self) -> bool:
+        now = self.value if type(self.value) is dict else self.read()
+        old = self.contents
+        return all(map(is_, now.values(), old.values())) and list(now) == list(old)
+
+
+def assign(table: dict[Any, Any], name: Any, value: object) -> None:
+    if value is ABSENT:
+        table.pop(name, None)
+    else:
+        table[name] = value
+
+
+class Entries(Table):
+    """A dict."""
+
+    def read(self) -> dict[Any, Any]:
+        return dict(self.value.items())
+
+    def put(self, name: Any, value: object) -> None:
+        assign(self.value, name, value)
+
+    def write(self, contents: dict[Any, Any]) -> None:
+        self.value.clear()
+        for name, value in contents.items():
+            self.value[name] = value
+
+
+@lru_cache(1024)
+def members_of(kind: type) -> dict[str, MemberDescriptorType]:
+    """The descriptors of its `__slots__`."""
+    bases = (vars(base) for base in kind.__mro__ if "__slots__" in vars(base))
+    members = (member for base in bases for member in base.values())
+    return {one.__name__: one for one in members if type(one) is MemberDescriptorType}
+
+
+class Attributes(Table):
+    """An instance. The private attributes of a library's class are left out."""
+
+    def read(self) -> dict[str, Any]:
+        found = dict(attributes_of(self.value))
+        for name, member in members_of(self.value.__class__).items():
+            with suppress(AttributeError):
+                found[name] = member.__get__(self.value)
+        return found
+
+    def put(self, name: str, value: object) -> None:
+        member = members_of(self.value.__class__).get(name)
+        if member is None:
+            assign(attributes_of(self.value), name, value)
+        elif value is not ABSENT:
+            member.__set__(self.value, value)
+
+    def slots(self) -> Iterator[tuple[Any, Any]]:
+        kind = type(self.value)
+        if is_visible := is_own(kind.__module__):
+            yield "__class__", kind
+        for name, value in self.contents.items():
+            if name not in MODULE_FIELDS and (is_visible or not str(name).startswith("_")):
+                yield name, value
+
+
+class Layer(Attributes):
+    """A module of one of the job's models, whose tensors are training state already."""
+
+    def read(self) -> dict[str, Any]:
+        fields = vars(self.value)
+        found: dict[str, Any] = fields.copy()
+        if fields["_forward_hooks"] or fields["_forward_pre_hooks"]:
+            hooks = (*fields["_forward_hooks"].values(), *fields["_forward_pre_hooks"].values())
+            own = (hook for hook in hooks if is_own(getattr(hook, "__module__", "torch")))
+            found |= {f"<hook {index}>": hook for index, hook in enumerate(own)}
+        if fields["_non_persistent_buffers_set"] and is_own(type(self.value).__module__):
+            for name in sorted(fields["_non_persistent_buffers_set"]):
+                found[name] = fields["_buffers"].get(name)
+        return found
+
+    def put(self, name: str, value: object) -> None:
+        tables = (self.value._buffers, self.value._parameters, self.value._modules)
+        if not name.startswith("<"):
+            assign(next((one for one in tables if name in one), vars(self.value)), name, value)
+
+
+class Module(Layer):
+    """Any other module."""
+
+    def read(self) -> dict[str, Any]:
+        module = self.value
+        return {**super().read(), **module._parameters, **module._buffers, **module._modules}
+
+
+class Namespace(Table):
+    """One of the script's classes or Python modules."""
+
+    def read(self) -> dict[str, Any]:
+        return dict(vars(self.value))
+
+    def put(self, name: str, value: object) -> None:
+        if value is not ABSENT:
+            setattr(self.value, name, value)
+
+    def slots(self) -> Iterator[tuple[Any, Any]]:
+        for name, value in self.contents.items():
+            if not name.startswith("__") or callable(value):
+                yield name, value
+        if not isinstance(self.value, ModuleType):
+            yield from ((f"__{base.__name__}__", base) for base in self.value.__bases__)
+
+
+class Function(Table):
+    """The globals, enclosed variables, defaults and attributes of one of the script's functions."""
+
+    def cells(self) -> dict[str, Any]:
+        return dict(zip(self.value.__code__.co_freevars, self.value.__closure__ or (), strict=True))
+
+    def read(self) -> dict[str, Any]:
+        function = self.value
+        scope = function.__globals__
+        found = {name: scope[name] for name in globals_of(function.__code__) if name in scope}
+        for name, cell in self.cells().items() if function.__closure__ else ():
+            with suppress(ValueError):
+                found[name] = cell.cell_contents
+        found["__code__"] = function.__code__
+        found["__defaults__"] = function.__defaults__
+        return found | vars(function)
+
+    def put(self, name: str, value: object) -> None:
+        if name in self.cells():
+            if value is not ABSENT:
+                self.cells()[name].cell_contents = value
+        elif name in globals_of(self.value.__code__):
+            assign(self.value.__globals__, name, value)
+        elif value is not ABSENT:
+            setattr(self.value, name, value)
+
+
+class Wrapper(Node):
+    """A bound method, a property, a partial or a library's decorator."""
+
+    def read(self) -> None:
+        return None
+
+    def slots(self) -> Iterable[tuple[Any, Any]]:
+        names = ("__self__", "__func__", "__wrapped__", "fget", "func", "args", "keywords")
+        return [(name, getattr(self.value, name, None)) for name in names]
+
+
+class View:
+    """Presents slots that are not the attributes of one object, as a root of the walk."""
+
+    def read(self) -> dict[str, Any]:
+        raise NotImplementedError
+
+    def put(self, name: str, value: object) -> None:
+        raise NotImplementedError
+
+
+class Viewed(Table):
+    def read(self) -> Any:
+        return self.value.read()
+
+    def put(self, name: str, value: object) -> None:
+        self.value.put(name, value)

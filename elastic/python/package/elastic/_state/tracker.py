@@ -1,0 +1,342 @@
+"""Keeps every slot that the script changes as training state, or names it in a warning."""
+
+import inspect
+import time
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+from torch import Tensor, nn
+
+from .._base.tensors import tensors_in
+from .._base.wire import decode, encode
+from .._model.absent import storage_id, unguarded
+from .._model.state import OPTIONAL, State, uncompiled
+from . import entries, local, nodes
+from .entries import Entry
+from .liveness import live_variables
+from .nodes import ABSENT, SCALARS, Node
+from .reports import Reason, Reports
+from .views import Locals, RequiresGrad, SomeAttributes, Variables
+from .walk import Bounds, Change, Path, Walk, differences, is_handle
+
+SLOTS = f"{OPTIONAL}slots"
+# Large values are compared in full so rarely that it takes at most this share of the time.
+CHECKING_SHARE = 0.01
+
+Filter = Callable[[Change], bool]
+
+
+def is_public_scalar(name: str, value: object) -> bool:
+    return type(value) in SCALARS and not name.startswith("_")
+
+
+class Tracker:
+    def __init__(self, model: nn.Module, state: State) -> None:
+        self.state = state
+        self.reports = Reports()
+        # The names of the roots are part of the stored state.
+        self.roots: dict[str, object] = {"": RequiresGrad(model)}
+        self.bounds = Bounds()
+        # The roots whose scalars are settings of the job, and never belong to one process.
+        self.settings = {""}
+        self.add_model("model", model)
+        self.add_settings("config", getattr(model, "config", None))
+        # Whether numbers are saved even if they change along with a resource, or in a micro-batch.
+        self.keeps_numbers = False
+        self.walk = Walk({}, self.bounds)
+        self.resources = local.resources()
+        self.steps = 0
+        self.next_check = 0.0
+        self.saved: dict[Path, Entry] = {}
+        # What each changed slot was at first, for a rollback.
+        self.originals: dict[Path, tuple[Any, Node | None]] = {}
+        # The changed slots that are not saved, and the containers that micro-batches fill.
+        self.lost: set[Path] = set()
+        self.caches: set[Path] = set()
+        # What this rank has changed in this step, and what only the main rank has changed.
+        self.recent: dict[Path, Entry] = {}
+        self.inherited: set[Path] = set()
+        # While this is set, a load changes only settings.
+        self.is_waiting = False
+
+    def add_model(self, name: str, model: nn.Module) -> None:
+        """For a model whose tensors are training state."""
+        modules = {uncompiled(f"{name}.{path}."): one for path, one in model.named_modules()}
+        self.roots |= modules
+        self.settings |= modules.keys()
+        self.bounds.layers |= set(map(id, modules.values()))
+        self.exclude(*model.parameters())
+        with unguarded():
+            for module in modules.values():
+                names = module._buffers.keys() - module._non_persistent_buffers_set
+                tensors = [module._parameters, *(module._buffers[name] for name in names)]
+                self.bounds.storages |= {storage_id(one): one for one in tensors_in(tensors)}
+
+    def add_settings(
+        self, name: str, owner: object, is_wanted: Callable[[str, Any], bool] = is_public_scalar
+    ) -> None:
+        self.roots[name] = SomeAttributes(owner, f"{name}.", is_wanted)
+        self.settings.add(name)
+
+    def add_variables(self, frame: FrameType) -> None:
+        """Those that the loop in this frame carries from one of its iterations to the next."""
+        module = frame.f_globals.get("__name__", "")
+        nodes.own_packages.add(module.partition(".")[0])
+        scopes: dict[str, Variables] = {module: Variables(frame.f_globals)}
+        if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+            scopes[f"{frame.f_code.co_name}()"] = Locals(frame)
+            owner = frame.f_locals.get("self")
+            if owner is not None:
+                self.roots[type(owner).__name__] = owner
+        for name, new in scopes.items():
+            scope = self.roots.setdefault(name, new)
+            if isinstance(scope, Variables):
+                scope.live |= live_variables(frame.f_code, frame.f_lasti)
+
+    def exclude(self, *objects: object) -> None:
+        self.bounds.excluded |= {id(one): one for one in objects}
+
+    def is_setting(self, change: Change) -> bool:
+        root, *names = change.path
+        return root in self.settings and len(names) == 1 and is_public_scalar(names[0], change.new)
+
+    def is_temporary(self, path: Path) -> bool:
+        root = self.roots.get(path[0])
+        return isinstance(root, Variables) and path[1] not in root.live
+
+    def begin_step(self) -> None:
+        self.steps += 1
+        self.recent = {}
+        if self.steps.bit_count() == 1:
+            self.next_check = 0.0
+
+    def look(self) -> Walk:
+        """Walks anew, and returns the previous walk. By itself, it ignores what has changed."""
+        previous = self.walk
+        self.exclude(*self.state.parts.values(), *self.state.optimizer.param_groups)
+        is_due = time.monotonic() >= self.next_check
+        limit = nodes.MAX_CHECKED_BYTES if is_due else nodes.MAX_VALUE_BYTES
+        self.walk = Walk(self.roots, self.bounds, previous.nodes, limit)
+        self.resources = local.resources()
+        if is_due:
+            self.next_check = self.walk.time + (time.monotonic() - self.walk.time) / CHECKING_SHARE
+        return previous
+
+    def expand(self, changes: Iterable[Change], previous: Walk) -> Iterator[Change]:
+        """A new object in the place of one of its class counts by the attributes that differ."""
+        waiting = list(changes)
+        for change in waiting:
+            old = previous.nodes.get(id(change.old))
+            new = self.walk.nodes.get(id(change.new))
+            is_new = self.walk.paths.get(id(change.new)) == change.path
+            is_new = is_new and id(change.new) not in previous.paths
+            is_object = isinstance(new, nodes.Attributes | nodes.Function)
+            if is_new and new and is_object and type(old) is type(new):
+                if type(change.old) is type(change.new):
+                    inner = differences(old, new)
+                    waiting += [Change((*change.path, name), *both) for name, *both in inner]
+                    continue
+            yield change
+
+    def record(self, is_ignored: Filter = lambda _: False) -> list[Change]:
+        """Saves what has changed since the last walk, and names what cannot be saved."""
+        before = self.resources
+        previous = self.look()
+        acquired = set(self.resources - before)
+        found: list[tuple[Change, Entry]] = []
+        for change in self.expand(self.walk.changes_since(previous), previous):
+            path = change.path
+            if change.new is ABSENT and isinstance(self.roots[path[0]], Variables) and not path[2:]:
+                self.forget(path)
+            elif is_ignored(change):
+                continue
+            elif is_handle(change.new):
+                acquired |= {"handle"} if local.is_opened(change) else set()
+            elif path in self.saved or not local.is_clock(change, previous.time):
+                was_replaced = path in self.saved and self.saved[path].is_replaced
+                if entry := entries.entry_of(self.walk, change, was_replaced):
+                    found.append((change, entry))
+                elif self.lose(change, Reason.NOT_SAVED):
+                    acquired.add("object")
+        room = nodes.MAX_SAVED_BYTES - sum(len(one.data) for one in self.saved.values())
+        for change, entry in found:
+            room -= len(entry.data) - len(self.saved.get(change.path, entries.DELETED).data)
+            if room < 0 and type(change.new) not in SCALARS:
+                self.lose(change, Reason.NOT_SAVED)
+            elif self.may_stand_for(change, acquired):
+                self.lose(change, Reason.LOCAL)
+            else:
+                self.save(change, entry, previous)
+        for value in self.walk.uninspected:
+            if id(value) in self.walk.paths:
+                self.lose(Change(self.walk.paths[id(value)], value, value), Reason.NOT_INSPECTED)
+        self.reports.flush()
+        return [change for change, _ in found]
+
+    def can_save(self, change: Change) -> bool:
+        return entries.entry_of(self.walk, change) is not None
+
+    def may_stand_for(self, change: Change, resources: set[str]) -> bool:
+        """Whether it may say that this process has set those up, so that another would skip it."""
+        kind = type(change.new)
+        if change.path in self.saved or self.is_setting(change) or self.is_temporary(change.path):
+            return False
+        if kind is bool:
+            return bool(resources)
+        is_counter = kind is int and not self.keeps_numbers
+        is_object = change.new is not change.old and nodes.is_own(kind.__module__)
+        if change.path in self.lost and is_counter:
+            return True
+        return bool(resources - {local.FOLDER}) and (kind is str or is_counter or is_object)
+
+    def save(self, change: Change, entry: Entry, previous: Walk) -> None:
+        path = change.path
+        self.originals.setdefault(path, (change.old, previous.nodes.get(id(change.old))))
+        if type(change.old) not in SCALARS:
+            self.forget(path)
+        self.saved[path] = entry
+        self.inherited.discard(path)
+        if not (self.is_setting(change) or self.is_temporary(path)):
+            self.recent[path] = entry
+
+    def forget(self, prefix: Path) -> None:
+        length = len(prefix)
+        self.saved = {path: one for path, one in self.saved.items() if path[:length] != prefix}
+
+    def lose(self, change: Change, reason: Reason) -> bool:
+        """Names a slot, unless a registered object has it. Returns whether that is news."""
+        if type(self.walk.nodes.get(id(change.new))) is nodes.Large and change.new is change.old:
+            # It would be read in full after each change.
+            self.bounds.unchecked.add(id(change.new))
+        if change.path in self.lost or len(self.lost) > nodes.MAX_ITEMS:
+            return False
+        self.forget(change.path)
+        self.lost.add(change.path)
+        is_cache = not self.caches.isdisjoint([change.path, change.path[:-1]])
+        if is_cache or self.is_registered(change.new):
+            return False
+        self.reports.add(reason, self.walk, change.path)
+        return True
+
+    def is_registered(self, value: object) -> bool:
+        parts = [part for key, part in self.state.parts.items() if ".user." in key]
+        held = (one for part in parts for one in nodes.attributes_of(part).values())
+        if type(value) in SCALARS or any(value is one for one in held):
+            return type(value) not in SCALARS
+        tensors = value.parameters() if isinstance(value, nn.Module) else [value]
+        with unguarded():
+            own = {storage_id(one) for one in tensors if isinstance(one, Tensor)}
+            states = (tensors_in(part.state_dict()) for part in parts if own)
+            return any(storage_id(one) in own for state in states for one in state)
+
+    def is_unshared(self, change: Change, walk: Walk, since: float) -> bool:
+        """Whether a change matters that only some ranks make. Those of caches and timers do not."""
+        if isinstance(change.new, dict) and change.new is change.old:
+            if change.path in self.caches and len(change.new) > nodes.MAX_ENTERED:
+                self.exclude(change.new)
+            change = Change((*change.path, ""), ABSENT, next(reversed(change.new.values()), 0))
+        if local.is_cache(change):
+            is_item = isinstance(entries.get(walk, change.path[:-1]), dict)
+            self.caches.add(change.path[:-1] if is_item else change.path)
+            return False
+        is_activation = isinstance(change.new, Tensor) and change.new.grad_fn is not None
+        is_harmless = is_activation or is_handle(change.new) or self.is_temporary(change.path)
+        return not (is_harmless or local.is_timer(change, since))
+
+    def check(self) -> None:
+        """Follows a step's micro-batches, and names what they have changed."""
+        since = self.walk.time
+
+        def is_ignored(change: Change) -> bool:
+            if not self.is_unshared(change, self.walk, since):
+                return True
+            self.reports.add(Reason.UNSHARED, self.walk, change.path)
+            return not self.keeps_numbers or isinstance(change.new, bool | str)
+
+        self.record(is_ignored)
+
+    def check_layers(self) -> None:
+        """Names the attributes of the model that this micro-batch has set, which are undone."""
+        for key in self.bounds.layers & self.walk.nodes.keys():
+            node = self.walk.nodes[key]
+            module = type(node.value).__module__
+            if (nodes.is_own(module) or module.startswith("torch.nn")) and not node.is_current():
+                for name, old, new in differences(node, nodes.Layer(node.value)):
+                    change = Change((*self.walk.paths[key], name), old, new)
+                    if name != "training" and self.is_unshared(change, self.walk, self.walk.time):
+                        self.reports.add(Reason.UNDONE, self.walk, change.path)
+
+    @contextmanager
+    def ignoring(self) -> Iterator[None]:
+        """For the start of an epoch in the data loader, which every process runs for itself."""
+        self.next_check = 0.0
+        self.record()
+        yield
+        self.look()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"entries": encode(self.saved)}
+
+    def load_state_dict(self, state: Mapping[str, Any], /) -> None:
+        self.load({path: Entry(*one) for path, one in decode(state["entries"]).items()})
+
+    def load(self, saved: dict[Path, Entry]) -> None:
+        """The slots that had not changed yet in that state get their first values back."""
+        for path in reversed(self.saved):
+            if path not in saved and path in self.originals:
+                value, node = self.originals[path]
+                entries.put(self.walk, path, value)
+                if node and not node.is_current():
+                    node.write(node.contents)
+        self.saved = saved
+        self.inherited = set()
+        self.apply(saved)
+
+    def migrate(self, values: Mapping[Path, Any]) -> None:
+        """Takes slots from the parts of the state that had them up to 0.3.0."""
+        for path, value in values.items():
+            is_shared = type(value) in (list, dict, set) or getattr(value, "ndim", 0) > 0
+            into = type(value).__name__ if is_shared else None
+            if data := entries.encode(self.walk, value):
+                self.saved[path] = Entry(data, into, not into)
+
+    def apply(self, paths: Iterable[Path]) -> None:
+        """Gives these slots their saved values."""
+        self.look()
+        for path in sorted(paths, key=len):
+            if path in self.saved and (path[0] in self.settings or not self.is_waiting):
+                old = entries.get(self.walk, path)
+                self.originals.setdefault(path, (old, self.walk.nodes.get(id(old))))
+                entries.apply(self.walk, path, self.saved[path])
+        self.look()
+
+    def summary(self) -> int:
+        """Equal on ranks that have changed the same slots in this step."""
+        return zlib.crc32(repr(sorted(map(repr, self.recent))).encode())
+
+    def inherit(self, changes: bytes) -> None:
+        """Keeps what only the main rank has changed, until this rank becomes the main one."""
+        for path, entry in sorted(decode(changes).items(), key=lambda item: len(item[0])):
+            if path not in self.recent:
+                self.forget(path)
+                self.saved[path] = Entry(*entry)
+                self.inherited.add(path)
+
+    def become_main(self) -> None:
+        if self.inherited:
+            self.record()
+            self.apply(self.inherited)
+            self.inherited = set()
+
+    def digests(self) -> dict[str, str]:
+        """Of each slot that training has changed, by its name."""
+        paths = sorted({*self.saved, *self.lost}, key=repr)
+        values = {path: entries.get(self.walk, path) for path in paths}
+        return {
+            self.walk.label(path): repr(self.walk.checksum(value))
+            for path, value in values.items()
+            if not self.is_temporary(path)
+        }
