@@ -85,12 +85,12 @@ fn generated_loops() {
 
 #[test]
 fn script_state() {
-    pytest(&["test_state.py"]);
+    pytest(&["test_state.py", "test_slots.py"]);
 }
 
 #[test]
 fn accelerator() {
-    pytest(&["test_accelerator.py"]);
+    pytest(&["test_accelerator.py", "test_processes.py"]);
 }
 
 #[test]

@@ -15,8 +15,8 @@ use crate::{
     Check, Verdict, checks, goodput,
     injector::Injector,
     local_job::LocalJob,
-    lost_steps, pauses,
-    unstable::{Injected, Scenario},
+    lost_steps, outputs, pauses,
+    unstable::{Injected, Kind, Scenario},
 };
 
 /// A job to test.
@@ -110,6 +110,7 @@ pub fn run(
     let nodes = (scenario.nodes, scenario.capacity());
     let mut job = LocalJob::new(experiment, folder.join("run"), nodes, proxied)?;
     job.bucket = bucket.map(|url| format!("{url}/run"));
+    job.is_rehearsal = experiment.exact && kinds().any(|kind| kind == Kind::Stop);
     if kinds().any(|kind| kind.is_disk()) {
         job.intercept_disk()?;
     }
@@ -124,7 +125,7 @@ pub fn run(
         // An outage is to blame only if the job starts without it.
         Err(Error::Job(why)) if job.outage_at.is_some() => {
             job.kill();
-            experiment.reference(folder, bucket, 1)?;
+            experiment.reference(folder, bucket, "reference", 1, false)?;
             Err(Error::Job(why))
         }
         other => Ok(other?),
@@ -180,11 +181,14 @@ impl Experiment {
         let leftovers = if has_finished { checks::leftovers(job)? } else { skipped() };
         job.kill();
         let mut has_gaps = false;
+        let mut outputs = None;
         let [finished, digests, samples, checkpoints] = match survived {
             Err(why) => [(Verdict::Fail, why), skipped(), skipped(), skipped()],
             Ok(()) => {
                 let steps = job.result.as_ref().map_or(0, |report| report.step.0);
-                let reference = self.reference(folder, bucket, steps)?;
+                let run = |name| self.reference(folder, bucket, name, steps, job.is_rehearsal);
+                let reference = run("reference")?;
+                outputs = outputs::check(job, &reference, || run("second-reference"))?;
                 let samples;
                 (samples, has_gaps) = checks::samples(job, &reference);
                 [
@@ -203,6 +207,7 @@ impl Experiment {
             check("CKPT-1", "checkpoints verify", checkpoints),
             check("LIVE-2", "no leftover process", leftovers),
         ];
+        checks.extend(outputs.map(|found| check("OUTPUTS", "equal files and variables", found)));
         if faults.iter().any(|fault| fault.kind.is_storage()) {
             checks.push(check(
                 "STORE-1",
@@ -230,12 +235,15 @@ impl Experiment {
         &self,
         folder: &Path,
         bucket: Option<&str>,
+        name: &str,
         steps: u64,
+        is_rehearsal: bool,
     ) -> Result<LocalJob<'_>, Error> {
-        (self.log)(&format!("running the reference to step {steps}"));
+        (self.log)(&format!("running the {} to step {steps}", name.replace('-', " ")));
         let nodes = self.reference_nodes;
-        let mut job = LocalJob::new(self, folder.join("reference"), (nodes, nodes), false)?;
-        job.bucket = bucket.map(|url| format!("{url}/reference"));
+        let mut job = LocalJob::new(self, folder.join(name), (nodes, nodes), false)?;
+        job.bucket = bucket.map(|url| format!("{url}/{name}"));
+        job.is_rehearsal = is_rehearsal;
         job.launch(vec![
             format!("--training.steps={steps}"),
             format!("--checkpoint.interval={}", steps.max(1)),

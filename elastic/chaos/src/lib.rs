@@ -18,6 +18,7 @@ mod injector;
 mod local_job;
 mod lost_steps;
 mod nodes;
+mod outputs;
 mod pauses;
 mod process;
 pub mod proxy;

@@ -20,6 +20,7 @@ use crate::{
     cluster::OUTPUT,
     disk::Disk,
     nodes::{node_index, node_name},
+    outputs,
     pauses::{self, Conditions},
     proxy::Network,
     subnet::Subnet,
@@ -86,6 +87,8 @@ pub(crate) struct LocalJob<'a> {
     /// The URL of the checkpoint folder, unless that is in the dump folder.
     pub(crate) bucket: Option<String>,
     pub(crate) conditions: Conditions,
+    /// Whether a script records its [`outputs`].
+    pub(crate) is_rehearsal: bool,
     nodes: Option<Nodes>,
     machines: Vec<Machine>,
     /// How often each machine was replaced.
@@ -138,6 +141,7 @@ impl<'a> LocalJob<'a> {
             disk: None,
             bucket: None,
             conditions: Conditions::default(),
+            is_rehearsal: false,
             nodes: None,
             machines,
             replacements: (0..capacity).map(|_| AtomicU32::new(0)).collect(),
@@ -163,6 +167,7 @@ impl<'a> LocalJob<'a> {
         };
         let (base, cluster) = (Arc::clone(&self.experiment.command), self.cluster.clone());
         let (replacements, notices) = (Arc::clone(&self.replacements), self.experiment.notices);
+        let script_folder = self.is_rehearsal.then(|| self.script_folder());
         let command = move |node| {
             let (mut command, folder) = (base(node), cluster.folder());
             let faults = fault_folder(folder, node);
@@ -174,6 +179,7 @@ impl<'a> LocalJob<'a> {
                 .args(Place::arguments(&places, node))
                 .args(&arguments)
                 .arg(format!("--job.dump_folder={}", folder.display()))
+                .envs(script_folder.iter().map(|folder| (outputs::VARIABLE, folder)))
                 .env(dcp::fault::VARIABLE, &faults)
                 .env("ELASTIC_FAULT_FLIP_GRADIENT", faults.join(FLIP))
                 .env(actors::breakpoint::VARIABLE, faults);
@@ -430,6 +436,11 @@ impl<'a> LocalJob<'a> {
     /// The file that switches a fault on for a node.
     pub(crate) fn switch(&self, node: usize, name: &str) -> PathBuf {
         fault_folder(self.cluster.folder(), node).join(name)
+    }
+
+    /// The folder that is shared with a script's processes. Disk faults do not affect it.
+    pub(crate) fn script_folder(&self) -> PathBuf {
+        self.cluster.folder().join(FAULTS)
     }
 
     /// What only the processes of this node have in their environment.

@@ -106,7 +106,8 @@ accelerator = elastic.Accelerator(devices=2)
 model = torch.nn.Linear(1, 1)
 data = torch.utils.data.DataLoader(torch.ones({rows}, 1))
 model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), data)
-average = torch.zeros(1)
+# Too large to be saved without registering it.
+average = torch.zeros(1 << 20)
 folder = "."
 if accelerator.is_main_process:
     {setup}

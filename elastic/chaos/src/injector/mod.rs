@@ -15,6 +15,7 @@ use job::unstable::Event;
 use crate::{
     Random,
     local_job::LocalJob,
+    outputs,
     scenario::Node,
     unstable::{Fault, Kind, Phase, Scenario},
 };
@@ -240,6 +241,9 @@ impl<'a> Injector<'a> {
             Kind::AddNode => node.or_else(|| job.all().find(|node| !job.is_present(*node))),
             _ => node.or(order.first().copied()).filter(|_| fault.kind.has_node()),
         };
+        if job.is_rehearsal && fault.kind == Kind::Preempt {
+            outputs::treat_new_processes_as_late(job)?;
+        }
         let (now, at_s) = (actors::clock::timestamp().0, self.elapsed().as_secs_f64());
         let result = &mut self.results[index];
         (result.node, result.step) = (node.map(Node), Some(job.latest.step));
