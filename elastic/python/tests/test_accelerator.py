@@ -369,16 +369,16 @@ accelerator = elastic.Accelerator(devices=2)
 model = torch.nn.Linear(1, 1)
 parts = model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(torch.ones(200, 1))
 model, optimizer, loader = accelerator.prepare(*parts)
-# No check sees into a list of constant length.
-hidden = [1]
+# The position in a file is not training state.
+hidden = os.open(__file__, os.O_RDONLY)
 for epoch in accelerator.epochs(1):
     for index, x in enumerate(loader):
         assert index >= 0
-        factor = hidden[0] if os.getenv("HIDDEN") else 1
+        factor = 1 + os.lseek(hidden, 0, os.SEEK_CUR) if os.getenv("HIDDEN") else 1
         accelerator.backward(model(x).mean() * factor)
         optimizer.step()
         if accelerator.sync_gradients:
-            hidden[0] += 1
+            os.read(hidden, 1)
             time.sleep(0.05)
 """
 

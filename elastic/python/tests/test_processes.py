@@ -136,7 +136,8 @@ def through_kills(setup: str) -> str:
 
 
 def test_a_late_main_process_has_the_set_up() -> None:
-    assert "warning: the script" not in through_kills("pass")
+    own_files = "import tempfile; tempfile.tempdir = None; tempfile.TemporaryDirectory().cleanup()"
+    assert "warning: the script" not in through_kills(own_files)
     assert Path("out/final.pt").exists()
 
 

@@ -16,7 +16,8 @@ if __name__ == "__main__":
     os.register_at_fork(after_in_child=answer.close)
     print(file=answer, flush=True)
     launch = Launch(config, overrides, answer, sys.stderr)
-    watch_writes(lambda event, path: launch.overwrites.update({path: event}))
+    seen = launch.overwrites
+    watch_writes(lambda event, path: len(seen) < 10_000 and seen.setdefault(path, event))
     launch.stored = stored and Stored(**stored)
     launch.is_dry_run = "--dry-run" in sys.argv[2:]
     if launch.is_dry_run and launch.is_finetune:

@@ -69,7 +69,7 @@ class Launch:
     stderr: TextIO
     # None while the script is only asked to describe its job.
     worker: native.Worker | None = None
-    # The paths that the script has written or removed before training, with the last audit event.
+    # The paths that the script has written or removed before training, with the first audit event.
     overwrites: dict[Path, str] = field(default_factory=dict)
     # The script may change the working directory.
     path: str = ""
