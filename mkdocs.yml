@@ -93,6 +93,7 @@ nav:
       - Python scripts:
           - reference/python.md
           - reference/python-sharding.md
+          - reference/script-state.md
           - reference/trainer.md
           - reference/accelerator.md
       - Operations:

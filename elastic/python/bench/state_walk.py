@@ -21,7 +21,11 @@ MICRO_BATCHES = 4
 
 def main() -> None:
     config = transformers.LlamaConfig(
-        vocab_size=8, hidden_size=8, intermediate_size=8, num_hidden_layers=80, num_attention_heads=1
+        vocab_size=8,
+        hidden_size=8,
+        intermediate_size=8,
+        num_hidden_layers=80,
+        num_attention_heads=1,
     )
     model: Any = transformers.AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
     if "lora" in sys.argv:

@@ -14,10 +14,10 @@ from torch import Tensor
 from _elastic import launch
 
 from .._base.patching import patched
+from .._base.source import place_of
 from .._data.sampled import is_indexed
 from .._inspection.leaving import Iteration, site_of, untraced
 from .._inspection.processes import Processes
-from .._inspection.source import place_of
 from .._inspection.wrapped import assume_wrapper
 from .._job import integer
 from .._process import device, warn

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from .._inspection.source import LOOPS, enclosing, variables
+from .._base.source import LOOPS, enclosing, variables
 
 
 def settings_of(optimizer: Any) -> list[dict[str, Any]]:

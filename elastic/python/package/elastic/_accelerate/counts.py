@@ -9,8 +9,8 @@ import re
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from .._base.source import is_library, place_of
 from .._inspection.processes import COLLECTIVES
-from .._inspection.source import is_library, place_of
 
 if TYPE_CHECKING:
     from .accelerator import Accelerator

@@ -27,6 +27,8 @@ class Effects:
         self.base: Walk | None = None
         # The changes of the last step's counted iterations, to compare with its last iteration.
         self.earlier: list[Digests] = []
+        # When the previous and the current iteration began.
+        self.began = [local.STARTED, local.STARTED]
         self.named: set[str] = set()
 
     def look(self) -> Walk:
@@ -46,7 +48,7 @@ class Effects:
             excluded = tracker.bounds.excluded | dict.fromkeys(tracker.bounds.layers)
             self.bounds = replace(tracker.bounds, excluded=excluded)
         previous = self.walk
-        self.walk = Walk(self.roots, self.bounds, previous.nodes)
+        self.walk = Walk(self.roots, self.bounds, previous)
         return previous
 
     def check_loading(self) -> dict[int, nodes.Node]:
@@ -62,6 +64,7 @@ class Effects:
     def begin(self) -> None:
         self.check_loading()
         self.start = self.walk
+        self.began = [self.began[1], self.start.time]
         self.resources = local.resources()
         for root in self.roots.values():
             if isinstance(root, Locals):
@@ -80,7 +83,7 @@ class Effects:
         for change in self.walk.changes_since(previous):
             # A loss of 2.5 may look like the seconds of an iteration.
             is_loss = loss is not None and math.isclose(local.increase(change), loss)
-            if self.tracker.is_unshared(change, base, self.walk.time if is_loss else local.STARTED):
+            if self.tracker.is_unshared(change, base, self.walk.time if is_loss else self.began[0]):
                 found[base.label(change.path)] = self.walk.checksum(change.new)
         return found
 

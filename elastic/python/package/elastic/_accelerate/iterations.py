@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from .._base.source import place_of
 from .._data.batches import Generators, to_device
-from .._inspection.source import place_of
 from .._process import device, reseed
 from .._sharding.passes import Interrupted
 from .._state.nodes import is_number

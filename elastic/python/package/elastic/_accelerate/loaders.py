@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from accelerate.data_loader import BatchSamplerShard
 
+from .._base.source import enclosing, place_of
 from .._data.batches import Generators, fetch, loading, to_device
 from .._data.sampled import Sampled, is_indexed, list_batches
 from .._inspection.leaving import consumer, is_generator
-from .._inspection.source import enclosing, place_of
 from .._process import device
 from .phases import Iteration, Phase, Purpose
 

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from .._base.source import is_library, place_of
 from .._base.tensors import NUMBERS, sample, tensors_in
-from .._inspection.source import is_library, place_of
 from .._model.absent import storage_id, unguarded
 from .._model.isolation import restore
 from .._model.state import LOOP, Snapshot, Stateful, map_leaves
@@ -141,6 +141,8 @@ class Rewind:
         self.companions = [part for part in parts.values() if isinstance(part, Companion)]
         self.parts = {key: part for key, part in parts.items() if not isinstance(part, Companion)}
         # The settings that an undone iteration has changed, by their group and name.
+        self.suspected: set[tuple[int, str]] = set()
+        # Those that are watched, until one is set without regard to its old value.
         self.rates: dict[tuple[int, str], Rate] = {}
 
     def watch_rates(self) -> None:
@@ -208,9 +210,14 @@ class Rewind:
                 for name in old:
                     if new.get(name) == old[name]:
                         continue
-                    is_float = isinstance(old[name], float)
-                    if not is_float or self.rates.setdefault((index, name), Rate()).is_used:
+                    rate = self.rates.get((index, name))
+                    if isinstance(old[name], float) and (index, name) not in self.suspected:
+                        self.suspected.add((index, name))
+                        self.rates[index, name] = Rate()
+                    elif not isinstance(old[name], float) or (rate is not None and rate.is_used):
                         changed.append("the learning rate or another setting of the optimizer")
+                    else:
+                        self.rates.pop((index, name), None)
             for group, saved in zip(optimizer.param_groups, self.snapshot.groups, strict=False):
                 group.update(map_leaves(saved, "", clone))
         for key, part in self.parts.items():

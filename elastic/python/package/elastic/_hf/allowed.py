@@ -8,7 +8,7 @@ from typing import Any
 import transformers
 from transformers import TrainerCallback, TrainingArguments
 
-from .._inspection.source import names_in, names_of, names_used, package
+from .._base.source import names_in, names_of, names_used, package
 
 # Of transformers. The tests run both.
 OLDEST, NEWEST = (4, 51), (5, 27)

@@ -6,7 +6,7 @@ from typing import Any
 
 from transformers.trainer_callback import ExportableState
 
-from .._inspection.source import LIBRARIES, names_in, names_of, package
+from .._base.source import LIBRARIES, names_in, names_of, package
 from .._state import nodes
 from .._state.tracker import Tracker, is_public_scalar
 from .._state.views import SomeAttributes

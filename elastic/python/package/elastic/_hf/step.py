@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from .._base.patching import patched
+from .._base.source import LIBRARIES, names_of, own_methods, package
 from .._data.batches import Generators
 from .._inspection.processes import Processes
-from .._inspection.source import LIBRARIES, names_of, own_methods, package
 from .._model.isolation import restore
 from .._model.units import is_compiled
 from .._process import device

@@ -13,8 +13,8 @@ from torch import nn
 from _elastic import launch
 
 from .._base.patching import patched
+from .._base.source import names_in
 from .._inspection.processes import Processes
-from .._inspection.source import names_in
 from .._inspection.wrapped import assume_wrapper
 from .._model.device_map import STRATEGIES, remove_device_map
 from .._process import device, warn

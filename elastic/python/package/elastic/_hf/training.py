@@ -8,11 +8,11 @@ from typing import Any
 
 from .._base import presence
 from .._base.patching import patched
+from .._base.source import names_of
 from .._base.wire import decode
 from .._callbacks import stop
 from .._data.sampled import Sampled
 from .._data.streams import Streams
-from .._inspection.source import names_of
 from .._model.isolation import restore
 from .._process import reseed, warn
 from .._run import train

@@ -23,9 +23,9 @@ from torch import Tensor
 from torch.distributed import distributed_c10d as c10d
 
 from .._base.patching import patched
+from .._base.source import LIBRARIES, conditions, expects_error, is_library, script_frame
 from .._process import device
 from .dependence import Source, Tape
-from .source import LIBRARIES, conditions, expects_error, is_library, script_frame
 
 
 class World(Protocol):

@@ -19,7 +19,7 @@ from typing import Any, Protocol, TypeVar
 
 from _elastic import files
 
-from .source import LOOPS, enclosing, in_scope, variables
+from .._base.source import LOOPS, enclosing, in_scope, variables
 
 Item = TypeVar("Item", covariant=True)
 # A line of one run of a function.

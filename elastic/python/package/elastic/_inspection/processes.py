@@ -23,13 +23,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from .._base import presence
 from .._base.patching import patched
+from .._base.source import compares_with_literal, is_library, names_in, place_of
 from .._data import batches
 from .._data.sampled import sampler_of
 from .._process import device, warn
 from .collectives import answer_for, asking, own_slots
 from .dependence import Dependent, Source, Tape
 from .gathered import mark
-from .source import compares_with_literal, is_library, names_in, place_of
 
 State = TypeVar("State")
 Result = TypeVar("Result")

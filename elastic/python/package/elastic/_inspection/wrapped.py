@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .source import enclosing, expects_error, in_scope, is_library
+from .._base.source import enclosing, expects_error, in_scope, is_library
 
 # The models that DDP would have wrapped, each with the attributes that it lacks.
 wrapped: Any = WeakIdKeyDictionary()

@@ -19,8 +19,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 from _elastic.native import OPTIMIZER_STATE
 
 from .._base.patching import patched
+from .._base.source import place_of, script_frame
 from .._base.tensors import tensors_in
-from .._inspection.source import place_of, script_frame
 from .._model.absent import (
     ABSENT,
     READ_ONLY,

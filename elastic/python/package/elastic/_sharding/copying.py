@@ -12,8 +12,8 @@ from torch._C import ScriptFunction
 from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
 
 from .._base.patching import patched
+from .._base.source import is_library
 from .._base.tensors import tensors_in
-from .._inspection.source import is_library
 from .._model.absent import Alias, StandIn, call, unguarded
 from .._process import warn
 

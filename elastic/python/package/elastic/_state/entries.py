@@ -3,10 +3,12 @@
 import copy
 import io
 import sys
+from collections import Counter, OrderedDict, deque
 from enum import Enum
 from pathlib import PosixPath
 from typing import Any, NamedTuple
 
+import numpy as np
 from torch import Tensor, nn
 
 from .._base import wire
@@ -22,6 +24,8 @@ class Entry(NamedTuple):
     into: str | None = None
     # The script has replaced that object, so others that refer to it must not see the contents.
     is_replaced: bool = False
+    # If set, the slot has the same object as this other one.
+    alias: Path | None = None
 
 
 DELETED = Entry(b"")
@@ -49,9 +53,9 @@ class Encoder(wire.Encoder):
     def persistent_id(self, value: Any) -> object:
         kind = type(value)
         is_array = kind.__name__ in ("Tensor", "ndarray")
-        self.room -= value.nbytes if is_array else 1
-        if self.room < 0:
-            raise TypeError("too large")
+        self.room -= value.nbytes + nodes.TENSOR_BYTES if is_array else 1
+        if self.room < 0 or (issubclass(kind, np.ndarray | np.generic) and value.dtype.names):
+            raise TypeError("too large, or a structured array")
         if kind in wire.PLAIN:
             return None
         if issubclass(kind, Tensor):
@@ -60,6 +64,10 @@ class Encoder(wire.Encoder):
             if is_trained or self.walk.bounds.is_of_job(value):
                 raise TypeError("a weight")
             return ("gpu", value.detach().cpu()) if value.is_cuda else super().persistent_id(value)
+        if kind in (Counter, OrderedDict):
+            return kind.__name__, dict(value)
+        if kind is deque:
+            return "deque", list(value), value.maxlen
         if kind is PosixPath:
             return "path", str(value)
         if nodes.is_own(kind.__module__) and find_class(kind.__module__, kind.__name__) is kind:
@@ -73,6 +81,12 @@ class Decoder(wire.Decoder):
         match encoded:
             case "gpu", tensor:
                 return tensor.to(device())
+            case "Counter", items:
+                return Counter(items)
+            case "OrderedDict", items:
+                return OrderedDict(items)
+            case "deque", items, length:
+                return deque(items, length)
             case "path", text:
                 return PosixPath(text)
             case "object", module, name, str(member):
@@ -97,11 +111,13 @@ def encode(walk: Walk, value: object) -> bytes | None:
 
 def entry_of(walk: Walk, change: Change, was_replaced: bool = False) -> Entry | None:
     """`None` if the slot's new value is too large, or is not data."""
-    _, old, new = change
+    path, old, new = change
     node = walk.nodes.get(id(new))
     if new is ABSENT:
         return DELETED
-    if type(node) is nodes.Large:
+    if node and not isinstance(new, tuple) and walk.paths[id(new)] != path:
+        return Entry(b"", alias=walk.paths[id(new)])
+    if type(node) in (nodes.Large, nodes.Opaque):
         return None
     is_replaced = was_replaced or (new is not old and type(new) is not nn.Parameter)
     if is_replaced and (data := encode(walk, new)):
@@ -132,6 +148,8 @@ def put(walk: Walk, path: Path, value: object) -> None:
 def apply(walk: Walk, path: Path, entry: Entry) -> None:
     """Does nothing if the script has yet to make the slot's holder."""
     value = Decoder(io.BytesIO(entry.data)).load() if entry.data else ABSENT
+    if entry.alias and (value := get(walk, entry.alias)) is ABSENT:
+        return
     if entry.into:
         target = get(walk, path)
         if type(target).__name__ == entry.into:
@@ -139,6 +157,8 @@ def apply(walk: Walk, path: Path, entry: Entry) -> None:
             if node := walk.node_of(target):
                 node.write(value)
                 value = target
+            if not entry.is_replaced:
+                return
         elif type(value).__name__ != entry.into:
             return
     put(walk, path, value)

@@ -13,16 +13,23 @@ class LoaderState:
         """Precedes the start of the workers, which copy this process."""
         self.data = data
         self.tracker = tracker
-        roots = {"dataset": data.data, "collator": data.collate}
-        layers = dict.fromkeys(tracker.bounds.layers)
-        self.walk = Walk(roots, Bounds(tracker.bounds.excluded | layers), tracker.walk.nodes)
+        roots = {name: tracker.roots.get(name) for name in ("dataset", "collate_fn", "collator")}
+        excluded = dict.fromkeys([*tracker.bounds.layers, id(tracker.state.optimizer)])
+        bounds = Bounds(excluded, storages=tracker.bounds.storages)
+        self.walk = Walk(roots, bounds, self.known({}))
         data.workers.on_change = self.receive
+
+    def known(self, own: dict[int, nodes.Node]) -> Walk:
+        """Has the tracker's nodes, whose checksums are verified, but none of its paths."""
+        walk = Walk({}, Bounds())
+        walk.nodes = own | self.tracker.walk.nodes
+        return walk
 
     def send(self) -> None:
         if not self.data.num_workers:
             return
         previous = self.walk
-        self.walk = Walk(previous.roots, previous.bounds, previous.nodes | self.tracker.walk.nodes)
+        self.walk = Walk(previous.roots, previous.bounds, self.known(previous.nodes))
         changes = []
         for path, old, new in self.walk.changes_since(previous):
             if new is old and (len(path) == 1 or self.walk.nodes[id(new)].is_summarized):

@@ -2,21 +2,28 @@
 
 import logging
 import math
+import os
 import sys
+import threading
 import time
 from collections import Counter
 from functools import cache
+from typing import Any
 
-from .nodes import ABSENT, SCALARS, is_number
+from torch import nn
+
+from .._model.absent import unguarded
+from .nodes import ABSENT, SCALARS, is_number, is_own
 from .walk import Change, is_handle
 
 STARTED = time.monotonic()
 # How long a process may have run before it imported this module.
 STARTUP_SECONDS = 600
-FOLDER = "os.mkdir"
+# A resource that a flag may stand for, but not a name or a count. Any save makes a folder.
+MINOR = "os.mkdir"
 # Audit events whose effects last, and which another process would lack.
 EVENTS = {
-    FOLDER,
+    MINOR,
     "tempfile.mkdtemp",
     "tempfile.mkstemp",
     "socket.connect",
@@ -28,10 +35,11 @@ EVENTS = {
 @cache
 def event_counts() -> Counter[str]:
     counts = Counter[str]()
+    thread = threading.get_ident()
 
-    def count(event: str, _: object) -> None:
-        if event in EVENTS:
-            counts[event] += 1
+    def count(event: str, arguments: tuple[Any, ...]) -> None:
+        if event in EVENTS and threading.get_ident() == thread:
+            counts[event] += event != MINOR or not os.path.exists(arguments[0])
 
     sys.addaudithook(count)
     return counts
@@ -40,6 +48,14 @@ def event_counts() -> Counter[str]:
 def resources() -> Counter[str]:
     """Counts what this process has set up so far."""
     return Counter(event_counts(), handlers=len(logging._handlerList))  # type: ignore[attr-defined]
+
+
+def backward_hooks(model: nn.Module) -> int:
+    """Counts those of the script."""
+    with unguarded():
+        tables = [one._backward_hooks or {} for one in (*model.modules(), *model.parameters())]
+    hooks = (getattr(hook, "func", hook) for table in tables for hook in table.values())
+    return sum(is_own(getattr(hook, "__module__", "torch")) for hook in hooks)
 
 
 def is_reading(value: object, since: float) -> bool:

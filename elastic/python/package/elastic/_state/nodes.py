@@ -17,8 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from .._base.source import LIBRARIES
 from .._base.tensors import sample
-from .._inspection.source import LIBRARIES
 from .liveness import globals_of
 
 MAX_OBJECTS = 200_000
@@ -33,6 +33,8 @@ MAX_COPIED_BYTES = 64 << 20
 MAX_MODULE_BYTES = 16 << 20
 # The bytes that one checksum reads.
 MAX_CHECKED_BYTES = 256 << 20
+# What each tensor adds to these counts, since even a small one is slow to read.
+TENSOR_BYTES = 256
 
 NUMBERS = {int, float, np.int32, np.int64, np.float32, np.float64}
 SCALARS = {*NUMBERS, type(None), bool, np.bool_, str, bytes}
@@ -119,6 +121,7 @@ class Checksum(pickle.Pickler):
         if issubclass(kind, Tensor):
             if not has_values(value):
                 return int, ()
+            self.size += TENSOR_BYTES
             if value.is_cpu and self.size + value.nbytes < MAX_CHECKED_BYTES // 2:
                 flat = value.detach().resolve_conj().contiguous()
                 self.write(flat.as_strided([flat.numel()], [1]).view(torch.uint8).numpy().data)
@@ -127,7 +130,7 @@ class Checksum(pickle.Pickler):
         elif issubclass(kind, np.ndarray | np.generic):
             if value.nbytes > MAX_CHECKED_BYTES:
                 raise OverflowError
-            summary = zlib.crc32(value.tobytes())
+            summary = value.tolist() if value.dtype.hasobject else zlib.crc32(value.tobytes())
             self.size += value.nbytes
         elif issubclass(kind, nn.Module):
             fields = vars(value).values() if is_own(kind.__module__) else ()
@@ -148,6 +151,8 @@ class Node:
     # Whether the object is compared by a checksum, because the walk does not enter it.
     is_summarized = False
     checksum: tuple[int, int] | None = None
+    # A large object that has been named is not compared again.
+    is_abandoned = False
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -155,9 +160,15 @@ class Node:
         self.children = [
             (id(item), name, item) for name, item in self.slots() if type(item) not in SCALARS
         ]
-        if type(self) in (Items, Entries) and len(self.children) > MAX_ENTERED:
+        if type(self) in (Items, Entries) and self.is_wide():
             self.is_summarized = True
             self.children = []
+
+    def is_wide(self) -> bool:
+        """Whether it holds many objects, or dozens of long containers, as a dataset does."""
+        lengths = [len(item) for _, _, item in self.children if type(item) in (list, tuple, dict)]
+        is_table = len(lengths) > MAX_ENTERED // 8 and sum(lengths) > MAX_ITEMS // 4
+        return is_table or len(self.children) > MAX_ENTERED
 
     def read(self) -> Any:
         raise NotImplementedError
@@ -180,7 +191,23 @@ class Large(Node):
     def read(self) -> object:
         if isinstance(self.value, Tensor):
             return None if self.value.is_inference() else self.value._version
-        return None if isinstance(self.value, nn.Module | np.ndarray) else len(self.value)
+        if isinstance(self.value, nn.Module | np.ndarray):
+            return None
+        # A Hugging Face dataset has a fingerprint, which also covers its transform.
+        return attributes_of(self.value).get("_fingerprint") or len(self.value)
+
+
+class Opaque(Node):
+    """A library's object. Its changes are no slots, but a flag of the script may stand for them."""
+
+    def read(self) -> list[int]:
+        return list(map(id, list(attributes_of(self.value).values())))
+
+
+def own_attributes(container: object) -> list[tuple[str, object]]:
+    """Those of the script's subclass of a container."""
+    has_any = is_own(type(container).__module__) and type(container).__dictoffset__
+    return [("__dict__", attributes_of(container))] if has_any else []
 
 
 class Items(Node):
@@ -195,7 +222,8 @@ class Items(Node):
         add(contents)
 
     def slots(self) -> Iterable[tuple[Any, Any]]:
-        return () if isinstance(self.value, set) else enumerate(self.contents)
+        yield from () if isinstance(self.value, set) else enumerate(self.contents)
+        yield from own_attributes(self.value)
 
     def is_current(self) -> bool:
         if isinstance(self.value, set):
@@ -283,7 +311,8 @@ class Table(Node):
     def is_current(self) -> bool:
         now = self.value if type(self.value) is dict else self.read()
         old = self.contents
-        return all(map(is_, now.values(), old.values())) and list(now) == list(old)
+        is_same = len(now) == len(old) and all(map(is_, now.values(), old.values()))
+        return is_same and all(map(is_, now, old))
 
 
 def assign(table: dict[Any, Any], name: Any, value: object) -> None:
@@ -298,6 +327,11 @@ class Entries(Table):
 
     def read(self) -> dict[Any, Any]:
         return dict(self.value.items())
+
+    def slots(self) -> Iterable[tuple[Any, Any]]:
+        for index, (key, value) in enumerate(self.contents.items()):
+            yield key if type(key) in (str, int) else ("item", index), value
+        yield from own_attributes(self.value)
 
     def put(self, name: Any, value: object) -> None:
         assign(self.value, name, value)
@@ -351,7 +385,7 @@ class Layer(Attributes):
         if fields["_forward_hooks"] or fields["_forward_pre_hooks"]:
             hooks = (*fields["_forward_hooks"].values(), *fields["_forward_pre_hooks"].values())
             own = (hook for hook in hooks if is_own(getattr(hook, "__module__", "torch")))
-            found |= {f"<hook {index}>": hook for index, hook in enumerate(own)}
+            found |= {sys.intern(f"<hook {index}>"): hook for index, hook in enumerate(own)}
         if fields["_non_persistent_buffers_set"] and is_own(type(self.value).__module__):
             for name in sorted(fields["_non_persistent_buffers_set"]):
                 found[name] = fields["_buffers"].get(name)

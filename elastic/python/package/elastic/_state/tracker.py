@@ -17,7 +17,7 @@ from .._model.state import OPTIONAL, State, uncompiled
 from . import entries, local, nodes
 from .entries import Entry
 from .liveness import live_variables
-from .nodes import ABSENT, SCALARS, Node
+from .nodes import ABSENT, SCALARS
 from .reports import Reason, Reports
 from .views import Locals, RequiresGrad, SomeAttributes, Variables
 from .walk import Bounds, Change, Path, Walk, differences, is_handle
@@ -35,7 +35,9 @@ def is_public_scalar(name: str, value: object) -> bool:
 
 class Tracker:
     def __init__(self, model: nn.Module, state: State) -> None:
+        self.model = model
         self.state = state
+        self.hooks = local.backward_hooks(model)
         self.reports = Reports()
         # The names of the roots are part of the stored state.
         self.roots: dict[str, object] = {"": RequiresGrad(model)}
@@ -52,7 +54,7 @@ class Tracker:
         self.next_check = 0.0
         self.saved: dict[Path, Entry] = {}
         # What each changed slot was at first, for a rollback.
-        self.originals: dict[Path, tuple[Any, Node | None]] = {}
+        self.originals: dict[Path, Entry | None] = {}
         # The changed slots that are not saved, and the containers that micro-batches fill.
         self.lost: set[Path] = set()
         self.caches: set[Path] = set()
@@ -119,7 +121,7 @@ class Tracker:
         self.exclude(*self.state.parts.values(), *self.state.optimizer.param_groups)
         is_due = time.monotonic() >= self.next_check
         limit = nodes.MAX_CHECKED_BYTES if is_due else nodes.MAX_VALUE_BYTES
-        self.walk = Walk(self.roots, self.bounds, previous.nodes, limit)
+        self.walk = Walk(self.roots, self.bounds, previous, limit)
         self.resources = local.resources()
         if is_due:
             self.next_check = self.walk.time + (time.monotonic() - self.walk.time) / CHECKING_SHARE
@@ -128,11 +130,21 @@ class Tracker:
     def expand(self, changes: Iterable[Change], previous: Walk) -> Iterator[Change]:
         """A new object in the place of one of its class counts by the attributes that differ."""
         waiting = list(changes)
+        changed = {change.path for change in waiting}
+        targets = {entry.alias or path for path, entry in self.saved.items() if self.walk.moved}
+        homes = {path[:end] for path in targets for end in range(2, len(path) + 1)}
+        # An object whose changes were saved under its old path is saved anew under the next.
+        for key, path in self.walk.moved.items():
+            if previous.paths[key] in homes and path not in changed and key in self.walk.nodes:
+                if all(path[:end] not in changed for end in range(len(path))):
+                    waiting.append(Change(path, None, self.walk.nodes[key].value))
+                    changed.add(path)
         for change in waiting:
             old = previous.nodes.get(id(change.old))
             new = self.walk.nodes.get(id(change.new))
             is_new = self.walk.paths.get(id(change.new)) == change.path
             is_new = is_new and id(change.new) not in previous.paths
+            is_new = is_new and id(change.old) not in self.walk.paths
             is_object = isinstance(new, nodes.Attributes | nodes.Function)
             if is_new and new and is_object and type(old) is type(new):
                 if type(change.old) is type(change.new):
@@ -161,6 +173,9 @@ class Tracker:
                     found.append((change, entry))
                 elif self.lose(change, Reason.NOT_SAVED):
                     acquired.add("object")
+        flags = (one for one, _ in found if type(one.new) is bool and one.path not in self.saved)
+        if any(flags) and self.has_hidden_effects(previous):
+            acquired.add(local.MINOR)
         room = nodes.MAX_SAVED_BYTES - sum(len(one.data) for one in self.saved.values())
         for change, entry in found:
             room -= len(entry.data) - len(self.saved.get(change.path, entries.DELETED).data)
@@ -171,13 +186,21 @@ class Tracker:
             else:
                 self.save(change, entry, previous)
         for value in self.walk.uninspected:
-            if id(value) in self.walk.paths:
+            if self.walk.paths[id(value)] not in self.lost:
                 self.lose(Change(self.walk.paths[id(value)], value, value), Reason.NOT_INSPECTED)
         self.reports.flush()
         return [change for change, _ in found]
 
     def can_save(self, change: Change) -> bool:
         return entries.entry_of(self.walk, change) is not None
+
+    def has_hidden_effects(self, previous: Walk) -> bool:
+        """Whether the script has added a hook for gradients, or changed a library's object."""
+        hooks = self.hooks
+        self.hooks = local.backward_hooks(self.model)
+        opaque = (item for item in self.walk.nodes.items() if type(item[1]) is nodes.Opaque)
+        has_changed = any(previous.nodes.get(key, node) is not node for key, node in opaque)
+        return has_changed or hooks != self.hooks
 
     def may_stand_for(self, change: Change, resources: set[str]) -> bool:
         """Whether it may say that this process has set those up, so that another would skip it."""
@@ -190,30 +213,32 @@ class Tracker:
         is_object = change.new is not change.old and nodes.is_own(kind.__module__)
         if change.path in self.lost and is_counter:
             return True
-        return bool(resources - {local.FOLDER}) and (kind is str or is_counter or is_object)
+        return bool(resources - {local.MINOR}) and (kind is str or is_counter or is_object)
 
     def save(self, change: Change, entry: Entry, previous: Walk) -> None:
         path = change.path
-        self.originals.setdefault(path, (change.old, previous.nodes.get(id(change.old))))
-        if type(change.old) not in SCALARS:
-            self.forget(path)
+        if path not in self.originals:
+            self.originals[path] = entries.entry_of(previous, Change(path, change.new, change.old))
         self.saved[path] = entry
+        if id(change.old) in previous.nodes:
+            self.forget(path, keeps_prefix=True)
         self.inherited.discard(path)
         if not (self.is_setting(change) or self.is_temporary(path)):
             self.recent[path] = entry
 
-    def forget(self, prefix: Path) -> None:
-        length = len(prefix)
-        self.saved = {path: one for path, one in self.saved.items() if path[:length] != prefix}
+    def forget(self, prefix: Path, keeps_prefix: bool = False) -> None:
+        for path in [path for path in self.saved if path[: len(prefix)] == prefix]:
+            if not (keeps_prefix and path == prefix):
+                del self.saved[path]
 
     def lose(self, change: Change, reason: Reason) -> bool:
         """Names a slot, unless a registered object has it. Returns whether that is news."""
-        if type(self.walk.nodes.get(id(change.new))) is nodes.Large and change.new is change.old:
-            # It would be read in full after each change.
-            self.bounds.unchecked.add(id(change.new))
+        node = self.walk.nodes.get(id(change.new))
+        if node and node.is_summarized and reason is Reason.NOT_SAVED:
+            node.is_abandoned = True
+        self.forget(change.path)
         if change.path in self.lost or len(self.lost) > nodes.MAX_ITEMS:
             return False
-        self.forget(change.path)
         self.lost.add(change.path)
         is_cache = not self.caches.isdisjoint([change.path, change.path[:-1]])
         if is_cache or self.is_registered(change.new):
@@ -285,12 +310,14 @@ class Tracker:
 
     def load(self, saved: dict[Path, Entry]) -> None:
         """The slots that had not changed yet in that state get their first values back."""
-        for path in reversed(self.saved):
-            if path not in saved and path in self.originals:
-                value, node = self.originals[path]
-                entries.put(self.walk, path, value)
-                if node and not node.is_current():
-                    node.write(node.contents)
+        later = self.saved.keys() - saved.keys()
+        reverted = [
+            (path, original)
+            for path, original in reversed(self.originals.items())
+            if original and any(path[: end + 1] in later for end in range(len(path)))
+        ]
+        for path, original in sorted(reverted, key=lambda item: bool(item[1].alias)):
+            entries.apply(self.walk, path, original)
         self.saved = saved
         self.inherited = set()
         self.apply(saved)
@@ -306,11 +333,17 @@ class Tracker:
     def apply(self, paths: Iterable[Path]) -> None:
         """Gives these slots their saved values."""
         self.look()
-        for path in sorted(paths, key=len):
-            if path in self.saved and (path[0] in self.settings or not self.is_waiting):
+        wanted = {path for path in paths if path[0] in self.settings or not self.is_waiting}
+        chosen = [(path, entry) for path, entry in self.saved.items() if path in wanted]
+        for path, entry in chosen:
+            if path not in self.originals:
                 old = entries.get(self.walk, path)
-                self.originals.setdefault(path, (old, self.walk.nodes.get(id(old))))
-                entries.apply(self.walk, path, self.saved[path])
+                is_replaced = entry.is_replaced or not entry.into
+                self.originals[path] = entries.entry_of(
+                    self.walk, Change(path, old, old), is_replaced
+                )
+        for path, entry in sorted(chosen, key=lambda item: (bool(item[1].alias), len(item[0]))):
+            entries.apply(self.walk, path, entry)
         self.look()
 
     def summary(self) -> int:
@@ -321,7 +354,7 @@ class Tracker:
         """Keeps what only the main rank has changed, until this rank becomes the main one."""
         for path, entry in sorted(decode(changes).items(), key=lambda item: len(item[0])):
             if path not in self.recent:
-                self.forget(path)
+                self.forget(path, keeps_prefix=True)
                 self.saved[path] = Entry(*entry)
                 self.inherited.add(path)
 

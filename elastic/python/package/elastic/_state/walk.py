@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from .._inspection.source import package
+from .._base.source import package
 from .._model.absent import storage_id, unguarded
 from . import nodes
 from .nodes import ABSENT, SCALARS, Node, Table, is_own
@@ -43,7 +43,8 @@ def is_handle(value: object, depth: int = 4) -> bool:
     if package(kind) in ("elastic", "accelerate", "logging", "threading", "concurrent", "datetime"):
         return True
     if hasattr(kind, "__exit__") or (hasattr(kind, "close") and not hasattr(kind, "__next__")):
-        return not is_own(kind.__module__) and not issubclass(kind, PurePath | Synchronized)
+        is_data = issubclass(kind, PurePath | Synchronized) or package(kind) == "datasets"
+        return not (is_data or is_own(kind.__module__))
     if depth and hasattr(kind, "__next__") and not is_own(kind.__module__):
         frame = getattr(value, "gi_frame", None)
         sources = list(frame.f_locals.values()) if frame else gc.get_referents(value)
@@ -59,8 +60,6 @@ class Bounds:
     # The modules of the job's models, and their tensors by storage.
     layers: set[int] = field(default_factory=set)
     storages: dict[int, Tensor] = field(default_factory=dict)
-    # Large objects whose known node stands in for any later one.
-    unchecked: set[int] = field(default_factory=set)
     max_tensor_bytes: int = nodes.MAX_VALUE_BYTES
     # A walk that only undoes has no need of them.
     has_checksums: bool = True
@@ -101,10 +100,10 @@ class Walk:
         self,
         roots: Mapping[Any, object],
         bounds: Bounds,
-        known: Mapping[int, Node] = {},
+        earlier: "Walk | None" = None,
         checked_bytes: int = 0,
     ) -> None:
-        """Reuses the `known` nodes that are current, and verifies checksums of up to that size."""
+        """Reuses the `earlier` nodes that are current. Verifies checksums of up to that size."""
         self.roots = dict(roots)
         self.bounds = bounds
         self.time = time.monotonic()
@@ -112,8 +111,9 @@ class Walk:
         self.nodes: dict[int, Node] = {}
         # The values that it cannot look into, although they may change.
         self.uninspected: list[object] = []
-        # The shortest path to each object.
+        # An object keeps its earlier path while that leads to it, or else gets the shortest.
         self.paths: dict[int, Path] = {}
+        self.moved: dict[int, Path] = {}
         keys = list(map(id, roots.values()))
         for key, name in zip(keys, roots, strict=True):
             self.paths.setdefault(key, name if type(name) is tuple else (name,))
@@ -122,16 +122,24 @@ class Walk:
             worker = getattr(getattr(thread, "_target", None), "__self__", thread)
             self.paths |= {id(one): () for one in (worker, thread) if id(one) not in self.paths}
         with torch._C.DisableTorchFunction():
-            self.visit(keys, known, checked_bytes)
+            moved = self.visit(keys, list(roots.values()), earlier or self, checked_bytes)
+            for key, value, path in moved:
+                if self.paths.setdefault(key, path) is path:
+                    self.moved[key] = path
+                    moved += self.visit([key], [value], earlier or self, checked_bytes)
 
-    def visit(self, keys: list[int], known: Mapping[int, Node], limit: int) -> None:
+    def visit(
+        self, keys: list[int], values: list[Any], earlier: "Walk", limit: int
+    ) -> list[tuple[int, object, Path]]:
+        """Returns, without visiting them, the objects that it has met on a new path."""
+        moved: list[tuple[int, object, Path]] = []
         # Two lists, because so many pairs would cause full garbage collections.
-        values = list(self.roots.values())
         for key, value in zip(keys, values, strict=True):
             if len(self.nodes) == nodes.MAX_OBJECTS:
-                return self.uninspected.append(value)
-            node = known.get(key)
-            if node and key in self.bounds.unchecked:
+                self.uninspected.append(value)
+                return []
+            node = earlier.nodes.get(key)
+            if node and node.is_abandoned:
                 self.nodes[key] = node
                 continue
             if node and node.checksum and node.checksum[0] <= limit:
@@ -147,10 +155,16 @@ class Walk:
                 self.uninspected.append(value)
             self.nodes[key] = node
             for child_key, name, child in node.children:
-                if child_key not in self.paths and child_key not in self.bounds.excluded:
-                    self.paths[child_key] = (*self.paths[key], name)
+                if child_key in self.paths or child_key in self.bounds.excluded:
+                    continue
+                path = (*self.paths[key], name)
+                if earlier.paths.get(child_key, path) == path:
+                    self.paths[child_key] = path
                     keys.append(child_key)
                     values.append(child)
+                else:
+                    moved.append((child_key, child, path))
+        return moved
 
     def kind_of(self, value: Any) -> type[Node] | None:
         """`None` for an object that is only compared by its identity."""
@@ -175,7 +189,10 @@ class Walk:
                 return None
             return nodes.Values if self.reserve(value.nbytes) else nodes.Large
         if kind is np.ndarray and value.flags.writeable:
-            return nodes.Array if self.reserve(value.nbytes) else nodes.Large
+            is_copied = not value.dtype.hasobject and self.reserve(value.nbytes)
+            return nodes.Array if is_copied else nodes.Large
+        if package(kind) == "datasets" and nodes.attributes_of(value).get("_fingerprint"):
+            return nodes.Large
         if issubclass(kind, GENERATORS) and kind is not random.SystemRandom:
             return nodes.RandomState
         if issubclass(kind, nn.Module) and not issubclass(kind, torch.jit.ScriptModule):
@@ -186,7 +203,9 @@ class Walk:
             return nodes.SharedValue
         if issubclass(kind, nodes.View):
             return nodes.Viewed
-        if issubclass(kind, Enum | PurePath) or (is_handle(value) and not is_root):
+        if issubclass(kind, Enum | PurePath | frozenset | np.generic) or (
+            is_handle(value) and not is_root
+        ):
             return None
         if is_root or is_own(kind.__module__) or issubclass(kind, HOLDERS):
             return nodes.Attributes
@@ -194,7 +213,7 @@ class Walk:
             return self.uninspected.append(value)
         fields = nodes.attributes_of(value).values()
         is_data = bool(fields) and all(issubclass(type(one), DATA) for one in fields)
-        return nodes.Attributes if is_data or hasattr(kind, "load_state_dict") else None
+        return nodes.Attributes if is_data or hasattr(kind, "load_state_dict") else nodes.Opaque
 
     def reserve(self, size: int) -> bool:
         fits = size <= min(self.room, self.bounds.max_tensor_bytes)
@@ -217,14 +236,14 @@ class Walk:
             if old is None or has_separate_slots(old, node):
                 for name, before, after in differences(old, node):
                     yield Change((*path, name), before, after)
-            else:
+            elif type(node) is not nodes.Opaque:
                 yield Change(path, node.value, node.value)
 
     def restore(self, keeps: Callable[[Any, Any], bool] = lambda old, new: False) -> None:
         """Undoes all changes since this walk, except the assignments that `keeps` chooses."""
         with torch._C.DisableTorchFunction():
             for node in self.nodes.values():
-                if node.is_current():
+                if node.is_abandoned or node.is_current():
                     continue
                 if isinstance(node, Table) and has_separate_slots(
                     node, now := type(node)(node.value)
@@ -284,4 +303,5 @@ def has_separate_slots(old: Node, new: Node) -> bool:
         return True
     keys = list(new.contents)
     is_plain = len(keys) <= nodes.MAX_ENTERED and {str, int}.issuperset(map(type, keys))
+    is_plain = is_plain and {str, int}.issuperset(map(type, old.contents))
     return is_plain and keys[: len(old.contents)] == list(old.contents)
