@@ -38,8 +38,8 @@ const TRUNCATED: &str = "truncated";
 /// send these types to each other, so raise `transport::control::PROTOCOL` in both cases.
 pub(super) const FORMAT: u32 = 1;
 
-/// A log of some hundred entries needs no more; the default is 1 GiB.
-const CACHE_BYTES: usize = 8 << 20;
+/// The log is read only at the start, and a cache fills up to its limit. The default is 1 GiB.
+const CACHE_BYTES: usize = 256 << 10;
 
 /// A killed agent keeps its lock until its last thread has exited, which a restart may not wait for.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,11 +1,20 @@
 //! Tests whether this node can write to its job's checkpoint folder (STORE-2). Blocking.
 
-use std::io::ErrorKind;
+use std::{
+    io::ErrorKind,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use dcp::Folder;
-use job::unstable::JobState;
+use job::unstable::{BUCKET_INTERVAL, JobState};
 
 use super::{ledger, sidecar};
+use crate::clock;
+
+/// The names of this process's earlier probes, and when each may be used again. A versioned bucket
+/// keeps a delete marker for every name, and some stores throttle frequent writes to the same one.
+static NAMES: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
 
 /// Why a probe has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +43,7 @@ impl ProbeError {
 /// two requests.
 pub fn probe(folder: &Folder, job: &JobState, checks_owner: bool) -> Result<(), ProbeError> {
     let root = folder.root().display();
-    // Without the file's name, which is new each time.
+    // Without the file's name, which may change.
     let failed = |error: dcp::Error| match error {
         dcp::Error::Io { source, .. } => {
             ProbeError::Failed(format!("cannot write to {root}: {source}"))
@@ -60,7 +69,36 @@ pub fn probe(folder: &Folder, job: &JobState, checks_owner: bool) -> Result<(), 
 
 pub(crate) fn write(folder: &Folder) -> Result<(), dcp::Error> {
     let dir = sidecar::dir(folder);
-    let name = format!(".draft-{}", uuid::Uuid::new_v4());
+    let names = || NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let now = clock::now();
+    let reused = names().extract_if(.., |(_, free_at)| now >= *free_at).next();
+    let name = reused.map_or_else(|| format!(".draft-{}", uuid::Uuid::new_v4()), |(name, _)| name);
     dir.claim(&name, b"probe")?;
-    dir.remove_file(&name)
+    dir.remove_file(&name)?;
+    names().push((name, clock::now() + BUCKET_INTERVAL));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::inotify::{self, CreateFlags, Reader, WatchFlags};
+
+    use super::*;
+
+    #[test]
+    fn a_probe_reuses_the_name_of_an_earlier_one() {
+        let home = tempfile::tempdir().unwrap();
+        let folder = Folder::open(home.path()).unwrap();
+        let watch = inotify::init(CreateFlags::NONBLOCK).unwrap();
+        inotify::add_watch(&watch, sidecar::dir(&folder).path(), WatchFlags::DELETE).unwrap();
+        let probe_name = || {
+            write(&folder).unwrap();
+            let mut buffer = [std::mem::MaybeUninit::uninit(); 1024];
+            let mut events = Reader::new(&watch, &mut buffer);
+            std::iter::from_fn(|| Some(events.next().ok()?.file_name()?.to_owned())).last().unwrap()
+        };
+        let first = probe_name();
+        std::thread::sleep(BUCKET_INTERVAL);
+        assert_eq!(probe_name(), first);
+    }
 }
