@@ -15,8 +15,8 @@ use crate::{
     vote::{Ballot, Error},
 };
 
-/// The losses in a leg. Each takes at most about 110 bytes, with its digest and its framing.
-const LEG: u64 = 4096;
+/// The losses and norms in a leg. Each takes at most about 110 bytes, with its digest and its framing.
+const LEG: u64 = 1792;
 
 /// The legs of a vote. They are the same on all ranks.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +34,8 @@ impl Relay {
     #[must_use]
     pub fn new(step: Step, leaves: (u32, u32), blocks: u32, ranks: usize) -> Option<Self> {
         let (micro_batches, parts) = leaves;
-        let legs = (u64::from(micro_batches) * u64::from(parts)).div_ceil(LEG) as usize;
+        let losses = u64::from(micro_batches) * u64::from(parts);
+        let legs = (losses + ranks as u64).div_ceil(LEG) as usize;
         (legs > 1 && ranks > 1).then_some(Self { step, micro_batches, blocks, ranks, legs })
     }
 

@@ -109,15 +109,15 @@ impl Router {
         Self::new(rank, size, [(EVERYONE, own)].into_iter())
     }
 
-    /// The start of an all-to-all. Empty parts do not travel.
+    /// The start of an all-to-all.
     pub(crate) fn to_each(rank: usize, size: usize, parts: &[Vec<u8>]) -> Self {
-        let parts = parts.iter().map(Vec::as_slice).enumerate();
-        Self::new(rank, size, parts.filter(|(_, part)| !part.is_empty()))
+        Self::new(rank, size, parts.iter().map(Vec::as_slice).enumerate())
     }
 
+    /// Empty parts do not travel.
     fn new<'a>(rank: usize, size: usize, parts: impl Iterator<Item = (usize, &'a [u8])>) -> Self {
         let mut held = Vec::new();
-        for (to, part) in parts {
+        for (to, part) in parts.filter(|(_, part)| !part.is_empty()) {
             let label = [rank, to, part.len()].map(|word| (word as u32).to_le_bytes());
             held.extend_from_slice(label.as_flattened());
             held.extend_from_slice(part);

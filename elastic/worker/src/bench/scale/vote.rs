@@ -127,12 +127,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_brings_a_rank_at_most_600_kb() {
+    fn a_vote_brings_a_rank_at_most_256_kb() {
         for (ranks, key, most, collectives) in [
             (64, "training.global_batch_size=-1", 64_000, 2),
-            (1024, "training.global_batch_size=-1", 256_000, 2),
-            (1024, "parallelism.tensor_parallel_degree=8", 300_000, 2),
-            (4096, "parallelism.fsdp_max_micro_batches=1", 600_000, 18),
+            (1024, "training.global_batch_size=-1", 128_000, 4),
+            (1024, "parallelism.tensor_parallel_degree=8", 160_000, 4),
+            (4096, "parallelism.fsdp_max_micro_batches=1", 256_000, 41),
         ] {
             let cost = measure(&Scale::new(ranks, &[format!("--{key}")]).unwrap()).unwrap();
             assert!(cost.bytes.is_some_and(|bytes| bytes <= most), "{ranks} ranks: {cost:?}");
