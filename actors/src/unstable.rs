@@ -81,3 +81,9 @@ pub mod agent {
 pub mod worker {
     pub use crate::worker::protocol::io::{Effect, Input};
 }
+
+/// The CPU time that this thread has used.
+#[must_use]
+pub fn thread_cpu_time() -> std::time::Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}

@@ -358,6 +358,10 @@ fn released(effect: LiveEffect) -> Option<AnyEffect> {
             let previous = released_state(&previous);
             Effect::BeginEra(NewEra { era, members, last_pulse, previous })
         }
+        LiveEffect::Search(search) => {
+            search.run();
+            Effect::Flush
+        }
         LiveEffect::Exit(ended) => Effect::Exit(ended.map(Into::into)),
         LiveEffect::Send(to, message) =>
             return Some(Envelope::Ext(EffectExt::Send(to, message.try_into().ok()?))),

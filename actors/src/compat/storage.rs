@@ -176,7 +176,9 @@ pub(super) fn live_result(result: TaskResult) -> LiveTaskResult {
         [Written(kind, result), Looked { sight, peers }, Pulsed(result), FilesChecked { intact }]
         TaskResult::Leader(result) => LiveTaskResult::Leader(map_variants!(
             result, LeaderResult => LiveLeaderResult,
-            [Published(step, published), Examined(step, result, predecessor)]
+            [Examined(step, result, predecessor)]
+            LeaderResult::Published(step, ok) =>
+                LiveLeaderResult::Published(step, (!ok).then(Vec::new)),
             LeaderResult::Assembled(step, generation, Ok(command)) =>
                 LiveLeaderResult::Assembled(step, generation, Ok(command.map(Into::into))),
             LeaderResult::Assembled(step, generation, Err(why)) =>
@@ -190,7 +192,9 @@ fn released_result(result: LiveTaskResult) -> TaskResult {
         [Written(kind, result), Looked { sight, peers }, Pulsed(result), FilesChecked { intact }]
         LiveTaskResult::Leader(result) => TaskResult::Leader(map_variants!(
             result, LiveLeaderResult => LeaderResult,
-            [Published(step, published), Examined(step, result, predecessor)]
+            [Examined(step, result, predecessor)]
+            LiveLeaderResult::Published(step, files) =>
+                LeaderResult::Published(step, files.is_none_or(|list| !list.is_empty())),
             LiveLeaderResult::Assembled(step, generation, result) =>
                 LeaderResult::Assembled(step, generation, released_assembly(result)),
         )),

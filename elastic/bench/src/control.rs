@@ -8,7 +8,10 @@ use common::{
     print::{fail, print},
 };
 use serde::Serialize;
-use world::scale::{self, Figures, LINK, Traffic};
+use world::{
+    scale::{Figures, LINK, Traffic},
+    unstable::{gpus_per_node, measure_with_search},
+};
 
 use super::failed;
 use crate::ControlArgs;
@@ -36,6 +39,7 @@ pub fn control(args: &ControlArgs) -> Exit {
 #[derive(Serialize)]
 struct Row {
     nodes: usize,
+    ranks: usize,
     lost: usize,
     planned_ms: f64,
     sealed_ms: f64,
@@ -47,6 +51,7 @@ struct Row {
     planner_ms: f64,
     planner_longest_ms: f64,
     planner_decisions: u32,
+    search_ms: f64,
 }
 
 fn measure(args: &ControlArgs) -> Result<Vec<Row>, String> {
@@ -56,19 +61,20 @@ fn measure(args: &ControlArgs) -> Result<Vec<Row>, String> {
         losses.retain(|lost| *lost <= nodes / 3);
         losses.dedup();
         for lost in losses {
-            rows.push(Row::of(&scale::measure(*nodes as usize, lost as usize)?));
+            rows.push(Row::of(measure_with_search(*nodes as usize, lost as usize)?));
         }
     }
     Ok(rows)
 }
 
 impl Row {
-    fn of(figures: &Figures) -> Self {
+    fn of((figures, search): (Figures, std::time::Duration)) -> Self {
         let ms = |spent: std::time::Duration| (spent.as_secs_f64() * 1e4).round() / 10.0;
         let Traffic { messages: node_messages, bytes: node_bytes } = figures.node;
         let Traffic { messages: leader_messages, bytes: leader_bytes } = figures.leader;
         Self {
             nodes: figures.nodes,
+            ranks: figures.nodes * gpus_per_node(figures.nodes) as usize,
             lost: figures.lost,
             planned_ms: ms(figures.planned),
             sealed_ms: ms(figures.sealed),
@@ -80,6 +86,7 @@ impl Row {
             planner_ms: ms(figures.planner),
             planner_longest_ms: ms(figures.longest),
             planner_decisions: figures.decisions,
+            search_ms: ms(search),
         }
     }
 }
@@ -87,13 +94,13 @@ impl Row {
 fn text(rows: &[Row]) -> String {
     let mut text = format!(
         "Time from killing nodes to the sealed plan without them, simulated on links of {} \
-         Gbit/s;\nmessages and bytes until every node has that plan; and the planner's real time \
-         on one core.\n\n",
+         Gbit/s;\nmessages and bytes until every node has that plan; and the planner's CPU time.\n\
+         The search for a layout runs on another thread, and adds to the simulated times.\n\n",
         LINK * 8 / 1_000_000_000
     );
     let _ = writeln!(
         text,
-        "{:>6}{:>7}{:>10}{:>9}{:>10}{:>11}{:>9}{:>13}{:>9}{:>12}{:>9}",
+        "{:>6}{:>7}{:>10}{:>9}{:>10}{:>11}{:>9}{:>13}{:>9}{:>12}{:>9}{:>11}{:>7}",
         "nodes",
         "lost",
         "plan ms",
@@ -104,12 +111,14 @@ fn text(rows: &[Row]) -> String {
         "msgs/leader",
         "MiB",
         "planner ms",
-        "longest"
+        "longest",
+        "search ms",
+        "ranks"
     );
     for row in rows {
         let _ = writeln!(
             text,
-            "{:>6}{:>7}{:>10}{:>9}{:>10}{:>11}{:>9.1}{:>13}{:>9.1}{:>12}{:>9}",
+            "{:>6}{:>7}{:>10}{:>9}{:>10}{:>11}{:>9.1}{:>13}{:>9.1}{:>12}{:>9}{:>11}{:>7}",
             row.nodes,
             row.lost,
             row.planned_ms,
@@ -121,6 +130,8 @@ fn text(rows: &[Row]) -> String {
             row.leader_bytes as f64 / f64::from(1 << 20),
             row.planner_ms,
             row.planner_longest_ms,
+            row.search_ms,
+            row.ranks,
         );
     }
     text

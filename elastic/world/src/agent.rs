@@ -2,7 +2,7 @@
 
 use std::{
     task::{Context, Poll, Waker},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actors::{
@@ -12,6 +12,7 @@ use actors::{
         VirtualDisk,
     },
     unstable::agent::{AgentCore, Effect, Input, Setup},
+    unstable::thread_cpu_time,
 };
 use job::{Step, leader::Moment, timeouts::Timeouts};
 use tokio::sync::watch;
@@ -32,12 +33,14 @@ pub(crate) enum Do {
     Facts(u64, Vec<Facts>),
 }
 
-/// Real time that the inputs took which led to a decision.
+/// The CPU time of the inputs that led to a decision or a search.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Planning {
     pub(crate) decisions: u32,
     pub(crate) spent: Duration,
     pub(crate) longest: Duration,
+    /// Of the searches, which a real agent runs on another thread.
+    pub(crate) searching: Duration,
 }
 
 pub(crate) struct Agent {
@@ -93,10 +96,14 @@ impl Agent {
     }
 
     pub(crate) fn handle(&mut self, input: Input, at: Moment, todo: &mut Vec<Do>) {
-        let (decisions, began) = (self.core.decisions(), self.fixed_members.then(Instant::now));
+        let decisions = self.core.decisions();
+        let began = self.fixed_members.then(thread_cpu_time);
         let effects = self.core.on_input(input, at);
-        if let Some(began) = began.filter(|_| self.core.decisions() > decisions) {
-            let spent = began.elapsed();
+        let searches = effects.iter().any(|effect| matches!(effect, Effect::Search(_)));
+        if let Some(began) = began
+            && (searches || self.core.decisions() > decisions)
+        {
+            let spent = thread_cpu_time() - began;
             self.planning.decisions += 1;
             self.planning.spent += spent;
             self.planning.longest = self.planning.longest.max(spent);
@@ -111,6 +118,12 @@ impl Agent {
                 }
                 Effect::Notice(_) if self.fixed_members => {}
                 Effect::Record(_) => {}
+                Effect::Search(search) => {
+                    let began = thread_cpu_time();
+                    search.run();
+                    self.planning.searching += thread_cpu_time() - began;
+                    todo.push(Do::Effect(Box::new(Effect::Flush)));
+                }
                 effect => todo.push(Do::Effect(Box::new(effect))),
             }
         }

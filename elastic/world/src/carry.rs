@@ -157,7 +157,7 @@ impl World {
                 self.seen.push(Seen::Announced { event, message })
             }
             Effect::Notice(notice) => self.trace(Process::Agent(node), "->", &notice),
-            Effect::Raft(_) | Effect::Reply(..) | Effect::Record(_) => {}
+            Effect::Raft(_) | Effect::Search(_) | Effect::Reply(..) | Effect::Record(_) => {}
         }
     }
 

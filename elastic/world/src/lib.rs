@@ -54,6 +54,7 @@ pub mod unstable {
     };
 
     pub use crate::replay::unstable::{Pause, replay_goodput, run_replay};
+    pub use crate::scale::cluster::{gpus_per_node, measure_with_search};
     pub use crate::views::{Access, Latency};
     pub use crate::volume::Volume;
     pub use crate::worker_errors::{ErrorScope, WorkerError};

@@ -1,11 +1,13 @@
 //! How the control plane of a job grows with its nodes: from a loss to the plan and the
-//! seal that go on without it, in virtual time, with the traffic and the real time that
+//! seal that go on without it, in virtual time, with the traffic and the CPU time that
 //! planning takes.
 //!
 //! The voters are whole nodes with the real Raft core, planner and state. The others
 //! beat, stop for plans and follow seals, with the reports that real nodes send. Their
 //! copies of the log are those of a voter that follows: its traffic counts for each,
 //! and the leader sends one copy after the other over a link of [`LINK`].
+
+pub(crate) mod cluster;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,19 +19,16 @@ use actors::{
 use job::{
     Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec,
     leader::Moment,
-    plan::{Member, Plan, Purpose, Restore, Seal, Shard, Stop, Timestamp, WorkerRef},
+    plan::{Member, Plan, Purpose, Restore, Seal, Stop, Timestamp, WorkerRef},
     replicated::StateMachine,
-    report::{Digests, NodeReport, Position, Progress, ResumeTiming, Sealed, Usage, WorkerReport},
+    report::{Digests, ResumeTiming},
     shares::Shares,
     spec::{JobSpec, Sharding},
-    supervised::Supervised,
     timeouts::Timeouts,
-    unstable::{
-        AgentMessage, Command, Event, FromWorker, Heartbeat, JobState, ToWorker,
-        supervised::record_message,
-    },
+    unstable::{AgentMessage, Command, Event, FromWorker, Heartbeat, JobState, NewPlan, ToWorker},
 };
 
+use self::cluster::Cluster;
 use crate::{
     agent::{Agent, Do, Planning},
     queue::{Micros, Queue},
@@ -42,7 +41,6 @@ use crate::{
 pub const LINK: u64 = 25_000_000_000 / 8;
 
 const VOTERS: usize = 5;
-/// The voter whose traffic stands for that of all who follow.
 const STEP: Step = Step(100);
 const FIRST: Generation = Generation(1);
 
@@ -74,7 +72,7 @@ pub struct Figures {
     pub leader: Traffic,
     /// Decisions of the planner.
     pub decisions: u32,
-    /// Real time that they took on one core.
+    /// The CPU time that they took in the agent's loop.
     pub planner: Duration,
     /// And the longest of them.
     pub longest: Duration,
@@ -103,7 +101,8 @@ struct Scale {
     agents: Vec<Agent>,
     disks: Vec<VirtualDisk>,
     turns: Vec<Option<Micros>>,
-    workers: Vec<WorkerReport>,
+    cluster: Cluster,
+    heartbeats: Vec<Heartbeat>,
     alive: Vec<bool>,
     by_raft: BTreeMap<u64, usize>,
     leader: Option<usize>,
@@ -126,7 +125,10 @@ struct Scale {
 /// # Errors
 /// When no plan comes of it within a minute.
 pub fn measure(nodes: usize, lost: usize) -> Result<Figures, String> {
-    let mut scale = Scale::new(nodes)?;
+    cluster::measure_with_search(nodes, lost).map(|(figures, _)| figures)
+}
+
+fn run(scale: &mut Scale, nodes: usize, lost: usize) -> Result<Figures, String> {
     while scale.leader.is_none() {
         scale.step()?;
     }
@@ -140,7 +142,7 @@ pub fn measure(nodes: usize, lost: usize) -> Result<Figures, String> {
     (scale.log, scale.beats) = (Traffic::default(), Traffic::default());
     scale.lose(lost);
     let began = scale.now;
-    while scale.sealed == 0 || scale.heard < scale.sealed || scale.now < scale.heard {
+    while scale.sealed == 0 || scale.heard == 0 || scale.now < scale.heard {
         scale.step()?;
         if scale.now > began + 60_000_000 {
             return Err(format!(
@@ -148,7 +150,7 @@ pub fn measure(nodes: usize, lost: usize) -> Result<Figures, String> {
             ));
         }
     }
-    let Planning { decisions, spent, longest } = scale.agents[leader].planning;
+    let Planning { decisions, spent, longest, .. } = scale.agents[leader].planning;
     let left = (nodes - lost) as u64;
     let since = |at: Micros| Duration::from_micros(at - began);
     let (log, beats) = (scale.log, scale.beats);
@@ -157,7 +159,7 @@ pub fn measure(nodes: usize, lost: usize) -> Result<Figures, String> {
         lost,
         planned: since(scale.planned),
         sealed: since(scale.sealed),
-        heard: since(scale.heard),
+        heard: since(scale.heard.max(scale.sealed)),
         node: Traffic {
             messages: log.messages + beats.messages / left,
             bytes: log.bytes + beats.bytes / left,
@@ -177,8 +179,10 @@ impl Scale {
         let mut random = Random::new(nodes as u64);
         let step = Duration::from_secs(60);
         let timeouts = Timeouts::derive(Duration::from_millis(1200), step);
-        let members: Vec<Identity> = (0..nodes).map(|node| identity(node, &mut random)).collect();
-        let state = training(&members);
+        let cluster = Cluster::new(nodes).ok_or("the model has no layout")?;
+        let members =
+            Vec::from_iter((0..nodes).map(|node| identity(node, cluster.gpus, &mut random)));
+        let state = training(&members, cluster.mesh);
         let voters: Vec<u64> =
             members.iter().take(VOTERS).map(|member| member.store.raft_id()).collect();
         let founding = Founding {
@@ -195,7 +199,8 @@ impl Scale {
             agents: Vec::new(),
             disks: Vec::new(),
             turns: vec![None; VOTERS],
-            workers: (0..nodes).map(|node| worker(node, FIRST)).collect(),
+            heartbeats: (0..nodes).map(|node| cluster.heartbeat(node, &members[node])).collect(),
+            cluster,
             alive: vec![true; nodes],
             by_raft: members.iter().enumerate().map(|(n, m)| (m.store.raft_id(), n)).collect(),
             members,
@@ -269,8 +274,9 @@ impl Scale {
                 self.ask_turn(node, 0);
             }
             Happens::Tick(node) => {
-                let beat = WorkerEvent::Message(FromWorker::Beat);
-                self.input(node, Input::Worker(WorkerId(1), beat));
+                for worker in (1..=self.cluster.gpus.into()).map(WorkerId) {
+                    self.input(node, Input::Worker(worker, WorkerEvent::Message(FromWorker::Beat)));
+                }
                 self.input(node, Input::Tick);
                 self.later(BEAT, Happens::Tick(node));
             }
@@ -355,7 +361,8 @@ impl Scale {
                 }
             }
             Effect::Tell(worker, ToWorker::Plan(assignment)) => {
-                let message = FromWorker::Sealed(sealed(assignment.plan.generation));
+                let sealed = self.cluster.sealed(node, worker, assignment.plan.generation);
+                let message = FromWorker::Sealed(sealed);
                 let after = self.random.range(100, 2_000);
                 self.later(after, Happens::Worker { node, worker, message });
             }
@@ -367,19 +374,9 @@ impl Scale {
                     node,
                     Input::Worker(worker, WorkerEvent::Spawned { pid: 1, log: String::new() }),
                 );
-                let (address, digests) = (address(node), DIGESTS);
-                self.later(
-                    1,
-                    Happens::Worker {
-                        node,
-                        worker,
-                        message: FromWorker::Ready { address, digests },
-                    },
-                );
-                self.later(
-                    2,
-                    Happens::Worker { node, worker, message: FromWorker::Step(progress(FIRST)) },
-                );
+                for message in self.cluster.messages(node, &self.members[node], worker) {
+                    self.later(1, Happens::Worker { node, worker, message });
+                }
             }
             _ => {}
         }
@@ -408,12 +405,13 @@ impl Scale {
     }
 
     fn fact(&mut self, node: usize, event: &Event, state: &Arc<JobState>) {
-        let without = state.plan.as_ref().is_some_and(|plan| plan.members.len() == self.wanted);
         let (generation, sealed) = match event {
             Event::Planned { generation, .. } => (*generation, false),
             Event::Sealed { generation, .. } => (*generation, true),
             _ => return,
         };
+        let mut members = state.plan.iter().flat_map(|plan| &plan.members);
+        let without = members.all(|member| self.alive[member.worker.incarnation.0 as usize - 1]);
         if Some(node) == self.leader && without && self.wanted < self.alive.len() {
             let at = if sealed { &mut self.sealed } else { &mut self.planned };
             *at = self.now;
@@ -441,7 +439,9 @@ impl Scale {
             return;
         }
         if !is_seal {
-            self.workers[node].sealed = Some(sealed(generation));
+            for report in &mut self.heartbeats[node].report.workers {
+                report.sealed = Some(self.cluster.sealed(node, report.worker, generation));
+            }
             let after = self.random.range(100, 2_000);
             self.later(after, Happens::Beat { node, again: false });
         }
@@ -455,23 +455,7 @@ impl Scale {
             self.later(BEAT, Happens::Beat { node, again });
         }
         let Some(to) = self.leader else { return };
-        let Identity { node: name, store, boot, address, .. } = self.members[node].clone();
-        let report = NodeReport {
-            node: name,
-            store,
-            boot,
-            incarnation: Some(Incarnation(node as u64 + 1)),
-            address,
-            slots: 1,
-            pid: 1,
-            leaving: false,
-            stop_job: false,
-            recorded: STEP,
-            shared: None,
-            dead_peers: Vec::new(),
-            workers: vec![self.workers[node].clone()],
-        };
-        let message = Heartbeat::new(self.now, report).into();
+        let message = Heartbeat { sent_micros: self.now, ..self.heartbeats[node].clone() }.into();
         self.count_beat(&message);
         let after = self.latency();
         self.later(after, Happens::Told { to, from: node, message });
@@ -483,52 +467,20 @@ const BEAT: Micros = 100_000;
 
 const DIGESTS: Digests = Digests { dataset: [1; 32], arithmetic: [2; 32] };
 
-fn identity(node: usize, random: &mut Random) -> Identity {
+fn identity(node: usize, slots: u32, random: &mut Random) -> Identity {
     let name = NodeId::new(format!("node-{node:05}"));
     Identity {
         node: name.unwrap_or_else(|error| unreachable!("{error}")),
         store: StoreId(uuid::Uuid::from_u64_pair(random.next(), random.next())),
         boot: random.next() >> 1,
         address: address(node),
-        slots: 1,
+        slots,
         pid: 1,
     }
 }
 
-fn progress(generation: Generation) -> Progress {
-    Progress {
-        generation,
-        step: STEP,
-        loss: 1.0,
-        max_loss: 1.0,
-        grad_norm: 1.0,
-        learning_rate: 1.0,
-        tokens: 1,
-        micros: 1,
-        communication_micros: 0,
-        usage: Usage::default(),
-    }
-}
-
-fn sealed(generation: Generation) -> Sealed {
-    Sealed {
-        generation,
-        position: Position::Open(STEP),
-        lineage: Some((Era(0), FIRST)),
-        verdict: Some(vec![0; 16]),
-        shard: Shard::WHOLE,
-    }
-}
-
-fn worker(node: usize, generation: Generation) -> WorkerReport {
-    let mut known = Supervised::new(WorkerId(1), 0, 1);
-    record_message(&mut known, FromWorker::Ready { address: address(node), digests: DIGESTS });
-    record_message(&mut known, FromWorker::Step(progress(generation)));
-    known.report
-}
-
 /// A job of which every node trains.
-fn training(members: &[Identity]) -> JobState {
+fn training(members: &[Identity], mesh: job::mesh::Mesh) -> JobState {
     let nodes = members.len() as u32;
     let spec = JobSpec {
         job: JobId(uuid::Uuid::nil()),
@@ -536,9 +488,9 @@ fn training(members: &[Identity]) -> JobState {
         config_digest: [0; 32],
         min_nodes: 1,
         max_nodes: nodes,
-        micro_batches: Some(nodes),
+        micro_batches: Some(cluster::TURNS * mesh.ranks()),
         total_steps: Step(1_000_000),
-        sharding: Sharding::Replicated,
+        sharding: Sharding::Zero3,
         parallel: job::mesh::Parallel::default(),
         max_failures: 10,
         max_preemptions: 10,
@@ -555,7 +507,7 @@ fn training(members: &[Identity]) -> JobState {
         era: Era(0),
         generation: FIRST,
         members: Vec::new(),
-        shares: Some(Shares::even(nodes, nodes)),
+        shares: Some(Shares::even(cluster::TURNS * mesh.ranks(), mesh.ranks())),
         key: [0; 32],
         stop: Stop::Now,
         purpose: Purpose::Train,
@@ -567,17 +519,19 @@ fn training(members: &[Identity]) -> JobState {
         at,
     };
     for (number, member) in (1..).zip(members) {
-        let Identity { node, store, boot, address, .. } = member.clone();
+        let Identity { node, store, boot, address, slots, .. } = member.clone();
         let incarnation = Incarnation(number);
-        let worker = WorkerRef { node: node.clone(), incarnation, worker: WorkerId(1) };
-        plan.members.push(Member { worker, slot: 0, pid: 1, address });
-        state.execute(Command::Admit { node, store, boot, address, slots: 1, pid: 1, at });
+        for (slot, worker) in (0..slots).zip((1..).map(WorkerId)) {
+            let worker = WorkerRef { node: node.clone(), incarnation, worker };
+            plan.members.push(Member { worker, slot, pid: 1, address });
+        }
+        state.execute(Command::Admit { node, store, boot, address, slots, pid: 1, at });
     }
     let timing = ResumeTiming { generation: FIRST, ..ResumeTiming::default() };
     let (restore, reason) = (Restore::Initial, String::new());
     for command in [
         Command::RecordDigests { digests: DIGESTS, at },
-        Command::Plan(plan.into()),
+        Command::Plan(NewPlan { shards: Some(mesh.shards), ..plan.into() }),
         Command::Seal(Seal { generation: FIRST, restore, reason, at }),
         Command::Resume { generation: FIRST, step: STEP, timing, at },
     ] {

@@ -11,7 +11,7 @@ use job::{
     replicated::StateMachine,
     report::Progress,
     timeouts::Timeouts,
-    unstable::{AgentMessage, Event, FromWorker, JobState, ToWorker},
+    unstable::{AgentMessage, Event, FromWorker, JobState, ToWorker, cost::Search},
     voters::Change,
 };
 
@@ -151,6 +151,8 @@ pub enum Effect {
     Probe {
         checks_owner: bool,
     },
+    /// Prices layouts on another thread, and then asks for [`Input::Flushed`].
+    Search(Search),
     Reply(u64, Result<(), &'static str>),
     Notice(Notice),
     Record(Record),

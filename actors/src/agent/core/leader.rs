@@ -356,8 +356,8 @@ impl Leadership {
                 };
                 self.commits.on_assembled(cx, (step, generation), command);
             }
-            LeaderResult::Published(step, published) => {
-                self.verifications.on_published(cx, step, published)
+            LeaderResult::Published(step, files) => {
+                self.verifications.on_published(cx, step, files)
             }
             LeaderResult::Examined(step, result, predecessor) => {
                 self.fallback = predecessor.map(|(step, record)| Command::CommitCheckpoint {
@@ -490,7 +490,7 @@ impl Leadership {
         }
         let decision = self.planner.decide(&cx.job, &limits, cx.at, entropy);
         let Some(mut decision) = decision else {
-            return;
+            return cx.effects.extend(self.planner.take_search().map(Effect::Search));
         };
         self.decisions += 1;
         if let Some(at) = decision.commands.iter().position(|of| matches!(of, Command::Seal(_)))

@@ -116,10 +116,11 @@ impl Verifications {
         });
     }
 
-    pub(super) fn on_published(&mut self, cx: &mut Context, step: Step, published: bool) {
+    pub(super) fn on_published(&mut self, cx: &mut Context, step: Step, files: Option<Vec<u8>>) {
         let Some(round) = self.rounds.get_mut(&step) else { return };
-        let files: Vec<FileDigest> = codec::decode(&round.record.files).unwrap_or_default();
-        if !published || files.is_empty() {
+        let files = files.as_ref().unwrap_or(&round.record.files);
+        let files: Vec<FileDigest> = codec::decode(files).unwrap_or_default();
+        if files.is_empty() {
             return round.examine(cx, step);
         }
         // The files are listed in rank order.

@@ -23,6 +23,8 @@ const MAX_REPORTED: usize = 1024;
 
 pub(super) struct Links {
     linked: BTreeMap<StoreId, SocketAddr>,
+    /// When each link was last used or needed. An entry outlasts its link, as the TCP watch does.
+    needed_at: BTreeMap<StoreId, Duration>,
     /// Dialed while there is no link at all.
     seeds: Vec<String>,
     /// Addresses from the checkpoint folder, or from the node that admitted this one.
@@ -35,14 +37,14 @@ pub(super) struct Links {
 
 impl Links {
     pub(super) fn new(seeds: Vec<String>, hints: Vec<SocketAddr>) -> Self {
-        let (linked, dialed, other_releases) = Default::default();
         Self {
-            linked,
+            linked: BTreeMap::new(),
+            needed_at: BTreeMap::new(),
             seeds,
             hints,
-            dialed,
+            dialed: BTreeMap::new(),
             next_discovery: clock::now() + discovery::PAUSE,
-            other_releases,
+            other_releases: BTreeSet::new(),
         }
     }
 
@@ -56,6 +58,7 @@ impl Links {
                 tracing::debug!(peer = %peer.node, "link up");
                 self.other_releases.remove(&peer.addr);
                 self.linked.insert(peer.store, peer.addr);
+                self.needed_at.insert(peer.store, clock::now());
                 return Some(Input::LinkUp(peer.store, peer.node));
             }
             LinkEvent::Down { peer, reason } => {
@@ -65,7 +68,10 @@ impl Links {
             }
             LinkEvent::Reset { peer, boot } => return Some(Input::PeerDied(peer, boot)),
             LinkEvent::Frame { from, bytes, .. } => match codec::decode(&bytes) {
-                Ok(message) => return Some(Input::Peer(from, message)),
+                Ok(message) => {
+                    self.needed_at.insert(from, clock::now());
+                    return Some(Input::Peer(from, message));
+                }
                 Err(error) => tracing::warn!(%error, "a peer's message is malformed"),
             },
             LinkEvent::Refused { addr, reason } => {
@@ -84,12 +90,32 @@ impl Links {
         None
     }
 
+    /// Closes the links between non-voters once the quorum has been back for `idle`. A peer that
+    /// still lacks it keeps sending, and so keeps its link.
+    pub(super) fn close_unneeded(&mut self, agent: &AgentCore, control: &Control, idle: Duration) {
+        let now = clock::now();
+        let votes = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
+        let needs_all = !agent.has_quorum() || votes(agent.me().store);
+        self.needed_at.retain(|store, needed_at| {
+            if needs_all || votes(*store) {
+                *needed_at = now;
+                return self.linked.contains_key(store);
+            }
+            let is_idle = now >= *needed_at + idle;
+            if is_idle {
+                control.disconnect(*store, "neither node is a voter");
+                control.unwatch(*store);
+            }
+            !is_idle
+        });
+    }
+
     /// Dials each missing link at most once in `pause`. Voters link to all nodes and the others
     /// only to voters, so links do not grow quadratically. Without a quorum all nodes link.
     pub(super) fn dial(&mut self, agent: &AgentCore, control: &Control, pause: Duration) {
         let (me, now) = (agent.me(), clock::now());
         let votes = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
-        let everybody = !agent.has_quorum() || votes(me.store);
+        let everybody = agent.has_lost_quorum() || votes(me.store);
         let nodes = agent.job().live_nodes().map(|(_, node)| node);
         let members = nodes
             .filter(|node| node.store != me.store && !self.linked.contains_key(&node.store))
@@ -97,8 +123,12 @@ impl Links {
             .map(|node| (node.address.to_string(), Some(node.store)));
         let linked: BTreeSet<&SocketAddr> = self.linked.values().collect();
         let seeds = self.seeds.iter().filter(|_| linked.is_empty()).cloned();
-        let hints =
-            self.hints.iter().filter(|hint| !linked.contains(hint)).map(SocketAddr::to_string);
+        // The folder lists every member, also during a mere election.
+        let known = BTreeSet::from_iter(agent.job().live_nodes().map(|(_, node)| &node.address));
+        let is_wanted = |hint: &&SocketAddr| {
+            !linked.contains(hint) && (everybody || linked.is_empty() || !known.contains(hint))
+        };
+        let hints = self.hints.iter().filter(is_wanted).map(SocketAddr::to_string);
         self.dialed.retain(|_, due| now < *due);
         for (name, store) in members.chain(seeds.chain(hints).map(|name| (name, None))) {
             if self.dialed.contains_key(&name) {

@@ -430,6 +430,10 @@ impl EraState {
                     Message::Core(Input::Announced)
                 });
             }
+            Effect::Search(search) => self.offload(myself, move || {
+                search.run();
+                Message::Core(Input::Flushed)
+            }),
             Effect::Reply(id, result) => self.replies.answer(id, result),
             Effect::Notice(notice) => {
                 if let Notice::Validated { step, loss } = notice {
@@ -477,6 +481,8 @@ impl EraState {
         if let Some(vitals) = self.sampler.sample(&self.core) {
             let _ = self.notices.try_send(Notice::Vitals(vitals.into()));
         }
+        let idle = Deadline::QuorumLost.of(&self.options.timeouts);
+        self.links.close_unneeded(&self.core, &self.control, idle);
         self.links.dial(&self.core, &self.control, Deadline::Redial.of(&self.options.timeouts));
         if let Some(script) =
             self.options.discovery.clone().filter(|_| self.links.begin_discovery())

@@ -16,13 +16,32 @@ use super::ledger::{Marks, append_once, append_unless, overtaken};
 pub use crate::compat::storage::assemble;
 
 /// A committed checkpoint as the ledger has it.
-pub(super) fn commit_of(step: Step, record: &CheckpointRecord) -> Result<Commit, String> {
+pub(super) fn commit_of(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+) -> Result<Commit, Doubt> {
+    let files = if record.files.is_empty() {
+        let history = folder.history()?;
+        let is_staged = folder.stage_dir(&record.stage).exists("").map_err(FolderError::from)?;
+        match dcp::folder::live(&history).get(&step.0) {
+            None if history.is_empty() => {
+                return Err(Doubt::Unread("the ledger is missing".into()));
+            }
+            // A commit that was rebuilt from its files has another staging name (LG-4).
+            Some(commit) if commit.stage == record.stage || !is_staged => commit.files.clone(),
+            // The ledger has been failing since before this checkpoint.
+            _ => folder.staged_files(&record.stage).map_err(FolderError::from)?,
+        }
+    } else {
+        codec::decode(&record.files).map_err(|error| Doubt::Damaged(error.to_string()))?
+    };
     Ok(Commit {
         step: step.0,
         stage: record.stage.clone(),
         era: record.era.0,
         generation: record.generation.0,
-        files: codec::decode(&record.files).map_err(|error| error.to_string())?,
+        files,
         micro_batches: record.micro_batches,
     })
 }
@@ -62,7 +81,7 @@ fn record_one(
     record: &CheckpointRecord,
     marks: Option<&Marks>,
 ) -> Result<PathBuf, String> {
-    let commit = commit_of(step, record)?;
+    let commit = commit_of(folder, step, record).map_err(Doubt::why)?;
     // A node that was paused may name a checkpoint that has long been deleted.
     let staged = folder.stage_dir(&commit.stage).exists("").map_err(|error| error.to_string())?;
     if staged || folder.holds(&commit).map_err(|error| error.to_string())? {
@@ -160,6 +179,13 @@ pub enum Doubt {
     Unread(String),
 }
 
+impl Doubt {
+    pub(super) fn why(self) -> String {
+        let (Self::Damaged(why) | Self::Unread(why)) = self;
+        why
+    }
+}
+
 impl From<FolderError> for Doubt {
     fn from(error: FolderError) -> Self {
         let is_damage = match &error {
@@ -178,13 +204,13 @@ pub(super) fn ensure_published(
     step: Step,
     record: &CheckpointRecord,
     marks: Option<&Marks>,
-) -> Result<(), Doubt> {
-    let commit = commit_of(step, record).map_err(Doubt::Damaged)?;
+) -> Result<Commit, Doubt> {
+    let commit = commit_of(folder, step, record)?;
     if !folder.holds(&commit)? {
         write_record(folder, record.era, &commit, marks).map_err(Doubt::Unread)?;
         folder.publish(&commit)?;
     }
-    Ok(())
+    Ok(commit)
 }
 
 /// Compares the record's files with their digests, and returns their number.
@@ -193,7 +219,7 @@ pub(super) fn check_files(
     step: Step,
     record: &CheckpointRecord,
 ) -> Result<usize, String> {
-    let commit = commit_of(step, record)?;
+    let commit = commit_of(folder, step, record).map_err(Doubt::why)?;
     folder.check_files(&commit).map(|()| commit.files.len()).map_err(|error| error.to_string())
 }
 
@@ -224,8 +250,7 @@ pub(crate) fn quarantine(
     step: Step,
     record: &CheckpointRecord,
 ) -> Result<(), Doubt> {
-    ensure_published(folder, step, record, None)?;
-    folder.quarantine(&commit_of(step, record).map_err(Doubt::Damaged)?)?;
+    folder.quarantine(&ensure_published(folder, step, record, None)?)?;
     Ok(())
 }
 
@@ -290,6 +315,47 @@ mod tests {
     use dcp::folder::Genesis;
 
     use super::*;
+
+    #[test]
+    fn the_state_stays_small_with_many_large_checkpoints_and_the_folder_has_their_files() {
+        use dcp::{FileDigest, digest::Digest};
+        use job::{plan::Timestamp, replicated::StateMachine};
+
+        use crate::agent::folder::ledger::tests::{genesis, spec};
+
+        let commit = |step| {
+            let xxh128 = Digest::of(b"");
+            let file =
+                |rank| FileDigest { name: format!("__{rank}_0.distcp"), bytes: step, xxh128 };
+            let files = (0..4096).map(file).collect();
+            let stage = stage_name(0, 1, step);
+            Commit { step, stage, era: 0, generation: 1, files, micro_batches: None }
+        };
+        let checkpoints = recorded((1..=100).map(commit).collect());
+        let job = JobState::found(spec(), Era(1), Timestamp(0)).going_on(checkpoints);
+        assert!(job.snapshot().len() < 1_100_000);
+
+        let home = tempfile::tempdir().unwrap();
+        let folder = Folder::open(home.path()).unwrap();
+        folder.append(0, &Record::Genesis(genesis())).unwrap();
+        folder.append(1, &Record::Commit(commit(1))).unwrap();
+        let look_up = |step| commit_of(&folder, Step(step), &job.checkpoints[&Step(step)]);
+        assert!(look_up(1) == Ok(commit(1)) && look_up(100) == Ok(commit(100)));
+        assert!(matches!(look_up(2), Err(Doubt::Damaged(_))), "{:?}", look_up(2));
+
+        let stage = folder.stage(&stage_name(0, 1, 2));
+        std::fs::create_dir(&stage).unwrap();
+        std::fs::write(stage.join(".metadata"), "").unwrap();
+        std::fs::write(stage.join("XXH128SUMS"), format!("{}  .metadata\n", Digest::of(b"")))
+            .unwrap();
+        assert_eq!(look_up(2).unwrap().files[0].name, ".metadata");
+
+        // An empty mount point says nothing about a checkpoint (CKPT-1).
+        let empty = tempfile::tempdir().unwrap();
+        let unread =
+            verify(&Folder::open(empty.path()).unwrap(), Step(1), &job.checkpoints[&Step(1)]);
+        assert!(matches!(unread, Err(Doubt::Unread(_))), "{unread:?}");
+    }
 
     #[test]
     fn ckpt_1_a_folder_that_is_not_there_now_says_nothing_about_its_checkpoints() {

@@ -123,7 +123,8 @@ pub enum TaskResult {
 /// A result that only a leader needs.
 pub enum LeaderResult {
     Assembled(Step, Generation, Result<Option<Command>, AssemblyError>),
-    Published(Step, bool),
+    /// The encoded file list, which is empty after a failure. `None` stands for that of the task.
+    Published(Step, Option<Vec<u8>>),
     /// Also the checkpoint before it in the folder.
     Examined(Step, Result<(), Doubt>, Option<(Step, CheckpointRecord)>),
 }
@@ -164,8 +165,9 @@ impl Task {
                 // Older checkpoints go first. `Write::Publish` reports their errors.
                 let marks = Some(&Marks::of(&job));
                 let _ = checkpoints::record_pending(folder, &job.checkpoints, marks);
-                let published = checkpoints::ensure_published(folder, step, &record, marks).is_ok();
-                TaskResult::Leader(LeaderResult::Published(step, published))
+                let published = checkpoints::ensure_published(folder, step, &record, marks);
+                let files = published.map(|commit| job::codec::encode(&commit.files));
+                TaskResult::Leader(LeaderResult::Published(step, Some(files.unwrap_or_default())))
             }
             Self::CheckFiles(step, record) => {
                 let checked = checkpoints::check_files(folder, step, &record);

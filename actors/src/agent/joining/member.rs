@@ -1,6 +1,6 @@
 //! Starts a node's member of the control group, and the tasks that connect it to the endpoint.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use job::{
     StoreId, codec,
@@ -149,10 +149,15 @@ async fn carry(
     control: Control,
     group: Group<ReplicatedJob>,
 ) {
+    let mut stores = HashMap::new();
     while let Some(message) = outbox.recv().await {
-        let peer = control.peers().into_iter().find(|peer| peer.store.raft_id() == message.to);
+        // Listing the links for each message would be quadratic in the nodes.
+        if !stores.contains_key(&message.to) {
+            stores = control.peers().iter().map(|it| (it.store.raft_id(), it.store)).collect();
+        }
+        let peer = stores.get(&message.to);
         let lane = if message.snapshot { Lane::Bulk } else { Lane::Raft };
-        let sent = peer.is_some_and(|peer| control.send(peer.store, lane, message.bytes).is_ok());
+        let sent = peer.is_some_and(|peer| control.send(*peer, lane, message.bytes).is_ok());
         if message.snapshot {
             group.snapshot_sent(message.to, sent);
         } else if !sent {

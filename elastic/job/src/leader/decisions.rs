@@ -7,11 +7,11 @@ use crate::{
     Generation, NodeId, WorkerId, explosion,
     plan::Purpose,
     planner::{self, Limits, absence, layout},
-    unstable::{Decision, JobState, Standby},
+    unstable::{Decision, JobState, Standby, View, cost::Search},
 };
 
 impl Leader {
-    /// Asks the planner. None while a proposal is under way; what is decided is
+    /// Asks the planner. None while a proposal or a search is under way; what is decided is
     /// to be proposed, and each effect to be carried out once.
     pub fn decide(
         &mut self,
@@ -39,11 +39,24 @@ impl Leader {
         if let Some(rise) = &rise {
             next.to_mut().execute(rise.clone());
         }
-        let mut decision = planner::next_decision(&next, &self.view, limits, entropy);
+        let mut decision =
+            self.priced(|view| planner::next_decision(&next, view, limits, entropy))?;
         decision.commands.splice(..0, rise);
         self.proposing = !decision.commands.is_empty();
         self.retain_new(&mut decision.effects);
         Some(decision)
+    }
+
+    /// The search that decisions wait for, once. The host runs it on another thread.
+    pub fn take_search(&mut self) -> Option<Search> {
+        self.view.pricing.known()?.0.take_search()
+    }
+
+    /// The answer to a question, unless a price for it is missing.
+    fn priced<T>(&self, ask: impl FnOnce(&View) -> T) -> Option<T> {
+        let waits = || self.view.pricing.known().is_some_and(|(costs, _)| costs.awaits_search());
+        let answer = (!waits()).then(|| ask(&self.view))?;
+        (!waits()).then_some(answer)
     }
 
     /// Whether a decision's proposal has yet to end.
@@ -78,13 +91,13 @@ impl Leader {
     /// The unresponsive workers whose state the job does not need (GRAY-1).
     #[must_use]
     pub fn unneeded(&self, state: &JobState, limits: &Limits) -> Vec<(NodeId, WorkerId)> {
-        absence::unneeded(state, &self.view, limits)
+        self.priced(|view| absence::unneeded(state, view, limits)).unwrap_or_default()
     }
 
     /// The nodes without a rank, each with its reason.
     #[must_use]
     pub fn standbys(&self, state: &JobState) -> Vec<Standby> {
-        planner::standbys::standbys(state, &self.view)
+        self.priced(|view| planner::standbys::standbys(state, view)).unwrap_or_default()
     }
 
     /// What is new to say about the layout, after a decision that changed nothing.
@@ -93,13 +106,10 @@ impl Leader {
         if self.noted == subject || !state.is_going() {
             return Vec::new();
         }
-        let Some((standby, mut hints)) = layout::notes(state, &self.view) else {
-            return Vec::new();
-        };
+        let notes = self.priced(|view| layout::notes(state, view, !self.has_hinted));
+        let Some((standby, hints)) = notes.flatten() else { return Vec::new() };
         self.noted = subject;
-        if !hints.is_empty() && std::mem::replace(&mut self.has_hinted, true) {
-            hints.clear();
-        }
+        self.has_hinted |= !hints.is_empty();
         standby.into_iter().chain(hints).collect()
     }
 

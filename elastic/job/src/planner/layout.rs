@@ -142,7 +142,11 @@ pub(super) fn improves(state: &JobState, view: &View, plan: &Plan, wanted: &[Mem
 
 /// For the console, once the current mesh is measured: why ranks stand by, and which keys
 /// would make it much faster.
-pub(crate) fn notes(state: &JobState, view: &View) -> Option<(Option<String>, Vec<String>)> {
+pub(crate) fn notes(
+    state: &JobState,
+    view: &View,
+    with_hints: bool,
+) -> Option<(Option<String>, Vec<String>)> {
     let is_measured = view.pricing.step_seconds(state.generation()).is_some();
     let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
     let (now, on_node) = (state.mesh(), costs.machine.ranks);
@@ -159,5 +163,5 @@ pub(crate) fn notes(state: &JobState, view: &View) -> Option<(Option<String>, Ve
         )
     });
     let least = state.spec.min_nodes.max(2).saturating_mul(on_node);
-    Some((standby, costs.hints(now, least..=most, given)))
+    Some((standby, if with_hints { costs.hints(now, least..=most, given) } else { Vec::new() }))
 }

@@ -46,8 +46,10 @@ impl Pricing {
                 && of.model == Model { turn: of.model.turn, ..model.clone() }
         };
         let costs = old.map(|(costs, _)| costs).filter(is_current);
-        let costs =
+        let mut costs =
             costs.unwrap_or_else(|| Costs::new(model.clone(), machine, state.spec.parallel, total));
+        costs.defers = true;
+        costs.poll_search();
         let mut given = Conditions::new(costs.assumed_speeds());
         // The rank that computes longest waits least for the others.
         let timings = all().filter_map(|node| node.timing);
@@ -127,7 +129,7 @@ impl Pricing {
     }
 
     /// The model, with assumed speeds until there are measurements.
-    pub(super) fn known(&self) -> Option<&(Costs, Conditions)> {
+    pub(crate) fn known(&self) -> Option<&(Costs, Conditions)> {
         self.known.as_ref()
     }
 

@@ -9,7 +9,22 @@ use crate::{
     unstable::{Event, JobState},
 };
 
+/// The bytes of file lists that the state holds. One list of 4,096 ranks has about 220 kB.
+const MAX_LIST_BYTES: usize = 1 << 20;
+
 impl JobState {
+    /// Leaves the file lists of older checkpoints to the ledger, because every joining node gets
+    /// the state in one message. The newest two always keep theirs.
+    pub(super) fn trim_file_lists(&mut self) {
+        let mut bytes = 0;
+        for (age, record) in self.checkpoints.values_mut().rev().enumerate() {
+            bytes += record.files.len();
+            if age >= 2 && bytes > MAX_LIST_BYTES {
+                record.files = Vec::new();
+            }
+        }
+    }
+
     /// The step of the newest checkpoint, or 0.
     pub(crate) fn saved_step(&self) -> Step {
         self.checkpoints.keys().next_back().copied().unwrap_or_default()
@@ -48,6 +63,7 @@ impl JobState {
         self.incidents.stall(at, stall_micros);
         let stage = record.stage.clone();
         self.checkpoints.insert(step, record);
+        self.trim_file_lists();
         self.saved = Some((step, at));
         if is_recovery {
             self.mark_for_recovery(&stage);

@@ -180,6 +180,7 @@ impl JobState {
         let frozen = checkpoints.values().next_back().and_then(|newest| newest.micro_batches);
         self.micro_batches = self.micro_batches.or(frozen);
         self.checkpoints = checkpoints;
+        self.trim_file_lists();
         self
     }
 

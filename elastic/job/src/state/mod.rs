@@ -92,7 +92,7 @@ pub struct CheckpointRecord {
     pub generation: Generation,
     /// Its stage folder's name before it was published.
     pub stage: String,
-    /// Digests of its files, opaque here.
+    /// Digests of its files, opaque here. Empty if only the checkpoint folder has them.
     pub files: Vec<u8>,
     /// Micro-batches of a step, frozen before it (DATA-2); none in older records.
     pub micro_batches: Option<u32>,

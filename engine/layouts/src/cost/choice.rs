@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use super::{Costs, PER_GBIT, Speeds, USABLE_HOST};
+use super::{Costs, PER_GBIT, Speeds, USABLE_HOST, lock};
 use crate::{estimate::Rates, mesh::Mesh};
 
 /// Estimates that differ by less than this share count as equal.
@@ -52,6 +52,9 @@ impl Costs {
     #[must_use]
     pub fn choose(&self, ranks: RangeInclusive<u32>, given: &Conditions) -> Option<Mesh> {
         let all = self.fit(*ranks.end())?;
+        if self.awaits_search() {
+            return Some(all);
+        }
         let fastest = |base: Mesh| {
             let fitting = self.layouts(base).filter(|mesh| self.fits(*mesh, given));
             fitting.map(|mesh| (self.score(mesh, given), mesh)).min_by(|a, b| a.0.total_cmp(&b.0))
@@ -69,6 +72,9 @@ impl Costs {
             let is_better =
                 |(new, _): &(f64, Mesh)| best.is_none_or(|(old, _)| saves(old, *new, TIE));
             best = fastest(base).filter(is_better).or(best);
+        }
+        if let Some(search) = lock(&self.deferred).as_mut().and_then(|it| it.search.as_mut()) {
+            search.choice = Some((ranks, *given));
         }
         Some(best.map_or(all, |(_, mesh)| mesh))
     }

@@ -13,12 +13,13 @@ mod order;
 #[cfg(test)]
 mod properties;
 mod script;
+mod search;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use job_types::NodeId;
@@ -30,6 +31,7 @@ pub use self::{
     gpus::{GPUS, GpuModel},
     model::{Experts, Frozen, Model, Muon},
     order::{Candidate, order},
+    search::Search,
 };
 pub use crate::estimate::{
     estimator::Estimator,
@@ -95,17 +97,21 @@ pub struct Speeds {
 }
 
 /// The shape of a mesh, and the ranks of each of its nodes unless those are typical.
-type PriceKey = ([usize; 5], Vec<u32>);
+/// The rest are the settings that hints vary.
+type PriceKey = ([usize; 5], Vec<u32>, (bool, bool, u32, Option<u32>));
 
-/// Evaluates the layouts of one job.
-#[derive(Debug)]
+/// Evaluates the layouts of one job. Clones share their cache.
+#[derive(Clone, Debug)]
 pub struct Costs {
     pub model: Model,
     pub machine: Machine,
     pub parallel: Parallel,
     /// `None` until the first mesh fixes the batch.
     pub micro_batches: Option<u32>,
-    prices: Mutex<BTreeMap<PriceKey, Arc<Evaluation>>>,
+    prices: Arc<Mutex<BTreeMap<PriceKey, Arc<Evaluation>>>>,
+    /// Whether large meshes are left to a [`Search`].
+    pub defers: bool,
+    deferred: Arc<Mutex<Option<search::Deferred>>>,
 }
 
 impl Machine {
@@ -181,7 +187,9 @@ impl Costs {
         parallel: Parallel,
         micro_batches: Option<u32>,
     ) -> Self {
-        Self { model, machine, parallel, micro_batches, prices: Mutex::default() }
+        let prices = Arc::default();
+        let deferred = Arc::default();
+        Self { model, machine, parallel, micro_batches, prices, defers: false, deferred }
     }
 
     /// The same job with `sharding = "auto"`.
@@ -190,7 +198,7 @@ impl Costs {
         let mut model = Model { auto: true, ..self.model.clone() };
         model.runs_mut().for_each(|run| run.sharding = Sharding::Zero3);
         let parallel = Parallel { shards: 0, replicas: 0, ..self.parallel };
-        Self::new(model, self.machine, parallel, self.micro_batches)
+        Self { model, parallel, ..self.clone() }
     }
 
     /// The same job with its gradients summed in bfloat16.
@@ -198,7 +206,7 @@ impl Costs {
     pub fn with_bfloat16_sums(&self) -> Self {
         let mut model = self.model.clone();
         model.run.bfloat16_sums = true;
-        Self::new(model, self.machine, self.parallel, self.micro_batches)
+        Self { model, ..self.clone() }
     }
 
     /// The speeds before any measurement: 100 Gbit/s. If the compute is unknown, only bytes count.
@@ -210,8 +218,7 @@ impl Costs {
     /// The evaluation of `mesh` on typical nodes.
     #[must_use]
     pub fn price(&self, mesh: Mesh) -> Arc<Evaluation> {
-        let evaluate = || self.evaluate(mesh, &self.machine.nodes(mesh.ranks()));
-        self.cached((mesh.shape(), Vec::new()), evaluate)
+        self.cached(mesh, Vec::new())
     }
 
     /// The evaluation of `mesh` on typical nodes that have so many of its ranks each, in rank order.
@@ -221,24 +228,37 @@ impl Costs {
         if is_typical || sizes.iter().sum::<u32>() != mesh.ranks() {
             return self.price(mesh);
         }
-        self.cached((mesh.shape(), sizes.clone()), || {
+        self.cached(mesh, sizes)
+    }
+
+    /// `sizes` is empty for typical nodes.
+    fn cached(&self, mesh: Mesh, sizes: Vec<u32>) -> Arc<Evaluation> {
+        let Model { auto, run, max_round, .. } = &self.model;
+        let settings = (*auto, run.bfloat16_sums, *max_round, self.micro_batches);
+        let key = (mesh.shape(), sizes.clone(), settings);
+        if let Some(price) = lock(&self.prices).get(&key) {
+            return Arc::clone(price);
+        }
+        if self.defers && mesh.ranks() > search::MAX_INLINE_RANKS {
+            return self.defer_price(mesh, sizes);
+        }
+        let price = if sizes.is_empty() {
+            self.evaluate(mesh, &self.machine.nodes(mesh.ranks()))
+        } else {
             let mut nodes = self.machine.nodes(sizes.len() as u32 * self.machine.ranks);
             nodes.iter_mut().zip(sizes).for_each(|(node, ranks)| node.ranks = ranks);
             self.evaluate_in_order(mesh, &nodes)
-        })
-    }
-
-    fn cached(&self, key: PriceKey, evaluate: impl FnOnce() -> Evaluation) -> Arc<Evaluation> {
-        let mut prices = self.prices.lock().unwrap_or_else(PoisonError::into_inner);
-        if prices.len() >= MAX_CACHED {
-            prices.clear();
-        }
-        Arc::clone(prices.entry(key).or_insert_with(|| Arc::new(evaluate())))
+        };
+        Arc::clone(lock(&self.prices).entry(key).or_insert(Arc::new(price)))
     }
 
     fn micro_batches_on(&self, mesh: Mesh) -> u32 {
         self.micro_batches.unwrap_or(self.parallel.micro_batches(mesh))
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Useful over available node time. Each of the `steps` that were not rolled back is worth the

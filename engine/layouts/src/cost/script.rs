@@ -37,7 +37,7 @@ impl Costs {
         if self.model.max_round <= 1 && script.max_round > 1 {
             let size = turns.min(MOST_MICRO_BATCHES).next_power_of_two();
             let model = Model { max_round: size, ..self.model.clone() };
-            let other = Self::new(model, self.machine, self.parallel, Some(total));
+            let other = Self { model, micro_batches: Some(total), ..self.clone() };
             hints.extend(gain(&other, given.speeds).map(|gain| {
                 format!(
                     "with parallelism.fsdp_max_micro_batches = {size}, {gain}, if the activations \
@@ -57,7 +57,7 @@ impl Costs {
         };
         if let Some(factor) = [4, 2].into_iter().find(fits).filter(|_| now.round == 1) {
             let model = Model { max_round: 1, ..self.model.clone() };
-            let other = Self::new(model, self.machine, self.parallel, Some(total / factor));
+            let other = Self { model, micro_batches: Some(total / factor), ..self.clone() };
             let speeds = Speeds { turn: f64::from(factor) * given.speeds.turn, ..given.speeds };
             let condition = if measured.is_some() { "" } else { ", if their activations fit" };
             hints.extend(gain(&other, speeds).map(|gain| {

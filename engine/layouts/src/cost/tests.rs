@@ -180,3 +180,22 @@ fn measured_steps_correct_the_speeds_but_waiting_is_not_blamed_on_a_fast_link() 
     let found = cpus.calibrate(mesh, [10_000.0, 8.0], 40e9);
     assert!(near(found.turn, 1.0) && near(found.link, 20e9), "{found:?}");
 }
+
+#[test]
+fn deferring_costs_evaluate_no_large_mesh_and_choose_the_same_after_one_search() {
+    let given = at(25.0);
+    let deferring = Costs { defers: true, ..costs(llama(), 75, 512) };
+    let _ = deferring.choose(72..=248, &given);
+    assert!(deferring.awaits_search());
+    assert_eq!(lock(&deferring.prices).len(), 0);
+
+    let search = deferring.take_search().unwrap();
+    assert!(deferring.take_search().is_none());
+    deferring.poll_search();
+    assert!(deferring.awaits_search());
+    search.run();
+    deferring.poll_search();
+    let expected = costs(llama(), 75, 512).choose(72..=248, &given);
+    assert_eq!(deferring.choose(72..=248, &given), expected);
+    assert!(!deferring.awaits_search());
+}

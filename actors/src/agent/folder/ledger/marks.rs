@@ -12,6 +12,7 @@ use job::unstable::JobState;
 use serde::{Deserialize, Serialize};
 
 use super::append_unless;
+use crate::agent::folder::checkpoints::{Doubt, commit_of};
 
 /// The note on a commit record.
 #[derive(Serialize, Deserialize)]
@@ -48,7 +49,7 @@ pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
 pub(crate) fn record_promotion(folder: &Folder, job: &JobState) -> Result<(), String> {
     let newest = job.checkpoints.last_key_value();
     let Some((&step, saved)) = newest.filter(|_| !job.is_going()) else { return Ok(()) };
-    let record = Record::Commit(crate::agent::folder::checkpoints::commit_of(step, saved)?);
+    let record = Record::Commit(commit_of(folder, step, saved).map_err(Doubt::why)?);
     append_unless(folder, job.era, &record, Some(&Marks::of(job)), |records| {
         let is_stale = latest_commit(records).is_none_or(|(_, last)| last.stage != saved.stage)
             || !live(records).contains_key(&step.0);

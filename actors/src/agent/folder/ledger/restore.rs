@@ -72,6 +72,6 @@ pub(crate) fn is_of_job(folder: &Folder, job: &JobState) -> Result<bool, Error> 
 /// Tells the job's own folder from an empty mount point, and from a mistyped path.
 fn holds_checkpoint(folder: &Folder, job: &JobState) -> bool {
     let mut commits =
-        job.checkpoints.iter().rev().flat_map(|(step, record)| commit_of(*step, record));
+        job.checkpoints.iter().rev().flat_map(|(step, record)| commit_of(folder, *step, record));
     commits.any(|commit| folder.has_index_of(&commit))
 }

@@ -50,8 +50,6 @@ pub(super) const FLUSH: Duration = Duration::from_secs(10);
 const LAST_FLUSH: Duration = Duration::from_secs(60);
 /// The time to kill a command that is still running then.
 const GRACE: Duration = Duration::from_millis(200);
-/// A node that joins gets the records of all kept checkpoints in one message.
-const MAX_RECORD_BYTES: usize = transport::control::MAX_WELCOME / 2;
 
 /// How long a node may take to exit after the job has finished, beyond the usual.
 pub(crate) fn time_to_finish(config: &Config) -> Duration {
@@ -83,7 +81,6 @@ struct Destinations {
     run: Option<Arc<Run>>,
     /// The job's clock at the latest step.
     now: Timestamp,
-    warned_of_records: bool,
     has_finished: bool,
     time_to_finish: Duration,
 }
@@ -121,7 +118,6 @@ impl Watch {
             name,
             run: None,
             now: Timestamp(0),
-            warned_of_records: false,
             has_finished: false,
             time_to_finish: time_to_finish(config),
         }))))
@@ -164,15 +160,11 @@ impl Watch {
     pub(super) fn on_event(&self, event: &Event, state: &JobState, leads: bool) {
         let to = &mut *self.lock();
         to.alerts.iter().for_each(|alerts| alerts.on_event(event, state, leads));
-        match event {
-            Event::Sealed { .. } => {
-                let first = state.plan.as_ref().and_then(|plan| plan.members.first());
-                if first.is_some_and(|first| first.worker.node != to.node) {
-                    to.end(End::Moved);
-                }
+        if matches!(event, Event::Sealed { .. }) {
+            let first = state.plan.as_ref().and_then(|plan| plan.members.first());
+            if first.is_some_and(|first| first.worker.node != to.node) {
+                to.end(End::Moved);
             }
-            Event::CheckpointCommitted { .. } if leads => to.check_records(state),
-            _ => {}
         }
     }
 
@@ -248,17 +240,6 @@ impl Destinations {
     fn track(&self, entry: Entry) {
         self.wandb.iter().for_each(|wandb| wandb.push(entry.clone()));
         self.mlflow.iter().for_each(|mlflow| mlflow.push(entry.clone()));
-    }
-
-    fn check_records(&mut self, state: &JobState) {
-        let bytes: usize = state.checkpoints.values().map(|record| record.files.len()).sum();
-        if bytes > MAX_RECORD_BYTES && !std::mem::replace(&mut self.warned_of_records, true) {
-            warn(&format!(
-                "the job keeps {} checkpoints. With twice as many of this size, nodes cannot join \
-                 after a restart: raise checkpoint.permanent_interval, or lower keep_latest_k",
-                state.checkpoints.len()
-            ));
-        }
     }
 
     /// Each with the time for which an exit waits.

@@ -1,0 +1,175 @@
+//! What the nodes of the measured job report: Llama 70B on H100s, under `sharding = "auto"`.
+
+use std::time::Duration;
+
+use actors::agent::core::Identity;
+use job::{
+    Era, Generation, Incarnation, Step, WorkerId,
+    estimate::{GpuOptions, Run},
+    health::Health,
+    mesh::{Mesh, Parallel},
+    model::{Footprint, find},
+    peers::{Partners, Policy},
+    recompute::Recompute,
+    report::{NodeReport, Position, Progress, Sealed, Usage},
+    spec::Sharding,
+    supervised::Supervised,
+    unstable::{
+        FromWorker, Heartbeat,
+        cost::{Conditions, Costs, Machine, Meter, Model},
+        supervised::record_message,
+    },
+};
+
+use super::{DIGESTS, FIRST, Figures, STEP, Scale};
+use crate::hardware::Hardware;
+
+/// The micro-batches of a rank in a step.
+pub(super) const TURNS: u32 = 4;
+
+/// Eight, and fewer beyond 1,024 nodes, so that the largest jobs can still be simulated.
+#[must_use]
+pub fn gpus_per_node(nodes: usize) -> u32 {
+    (8192 / nodes.max(1)).clamp(1, 8) as u32
+}
+
+/// [`measure`](super::measure), with the CPU time of the leader's searches for a layout.
+pub fn measure_with_search(nodes: usize, lost: usize) -> Result<(Figures, Duration), String> {
+    let mut scale = Scale::new(nodes)?;
+    let figures = super::run(&mut scale, nodes, lost)?;
+    Ok((figures, scale.agents[scale.leader.unwrap_or_default()].planning.searching))
+}
+
+pub(super) struct Cluster {
+    pub(super) gpus: u32,
+    pub(super) mesh: Mesh,
+    hardware: Hardware,
+    partners: Partners,
+}
+
+impl Cluster {
+    pub(super) fn new(nodes: usize) -> Option<Self> {
+        let gpus = gpus_per_node(nodes);
+        let ranks = nodes as u32 * gpus;
+        let run = Run {
+            model: Footprint::of(&find("llama3", "70B").ok()?.outline().ok()?),
+            seq_len: 8192,
+            local_batch: 1,
+            micro_batches: 1,
+            compute_bytes: 2,
+            sharding: Sharding::Zero3,
+            schedule: Default::default(),
+            chunks: 1,
+            deal: Default::default(),
+            recompute: Recompute::Every(1),
+            reshards: true,
+            node: gpus,
+        };
+        let gpu = Some(GpuOptions::default());
+        let model = Model { gpu, auto: true, turn: Some(10.0), ..Model::new(run.into()) };
+        let machine = Machine::new(gpus, Some(78 << 30), 250 << 30);
+        let costs = Costs::new(model, machine, Parallel::default(), Some(TURNS * ranks));
+        let speeds = costs.assumed_speeds();
+        let mesh = costs.choose(ranks..=ranks, &Conditions::new(speeds))?;
+        let hosts = machine.nodes(ranks).into_iter().map(|node| node.host(u32::MAX));
+        let hosts = Vec::from_iter(hosts.flat_map(|host| vec![host; gpus as usize]));
+        let partners = Partners::place(mesh, &hosts, &Policy::default());
+        Some(Self { gpus, mesh, hardware: Hardware { costs, speeds }, partners })
+    }
+
+    /// What a worker has told its agent, once it has trained for long enough to time a step.
+    pub(super) fn messages(&self, node: usize, me: &Identity, worker: WorkerId) -> Vec<FromWorker> {
+        let price = self.hardware.costs.price(self.mesh);
+        let progress = |step| Progress {
+            generation: FIRST,
+            step: Step(step),
+            loss: 1.0,
+            max_loss: 1.0,
+            grad_norm: 1.0,
+            learning_rate: 1.0,
+            tokens: 1,
+            micros: (price.seconds(self.hardware.speeds) * 1e6) as u64,
+            communication_micros: 0,
+            usage: Usage::default(),
+        };
+        let mut health = Health::default();
+        health.shards.extend(self.partners.shards(self.mesh, self.rank(node, worker)));
+        health.protection = Some((FIRST, price.tolerance));
+        let mut messages = self.hardware.reports(&me.node, None);
+        messages.push(FromWorker::Ready { address: me.address, digests: DIGESTS });
+        messages.push(FromWorker::Health(health));
+        messages.extend((STEP.0 - 2..=STEP.0).map(progress).map(FromWorker::Step));
+        messages
+    }
+
+    /// What an agent makes of those messages.
+    pub(super) fn heartbeat(&self, node: usize, me: &Identity) -> Heartbeat {
+        let report = NodeReport {
+            node: me.node.clone(),
+            store: me.store,
+            boot: me.boot,
+            incarnation: Some(Incarnation(node as u64 + 1)),
+            address: me.address,
+            slots: me.slots,
+            pid: 1,
+            leaving: false,
+            stop_job: false,
+            recorded: STEP,
+            shared: None,
+            dead_peers: Vec::new(),
+            workers: Vec::new(),
+        };
+        let mut heartbeat = Heartbeat::new(0, report);
+        let mut meter = Meter::default();
+        for (slot, worker) in (0..me.slots).zip((1..).map(WorkerId)) {
+            let mut known = Supervised::new(worker, slot, 1);
+            for message in self.messages(node, me, worker) {
+                match message.clone() {
+                    FromWorker::Profile(profile) => meter.on_profile(slot, *profile),
+                    FromWorker::LinkRate(rate) => meter.on_link(rate),
+                    FromWorker::Step(progress) => meter.on_step(self.mesh, progress),
+                    FromWorker::Health(health) => heartbeat.health.push((worker, health)),
+                    _ => {}
+                }
+                record_message(&mut known, message);
+            }
+            heartbeat.report.workers.push(known.report);
+        }
+        Heartbeat { measurements: meter.latest, ..heartbeat }
+    }
+
+    /// A worker's answer to a plan.
+    pub(super) fn sealed(&self, node: usize, worker: WorkerId, generation: Generation) -> Sealed {
+        Sealed {
+            generation,
+            position: Position::Open(STEP),
+            lineage: Some((Era(0), FIRST)),
+            verdict: Some(vec![0; 16]),
+            shard: self.mesh.shard(self.rank(node, worker)),
+        }
+    }
+
+    fn rank(&self, node: usize, worker: WorkerId) -> u32 {
+        node as u32 * self.gpus + worker.0 as u32 - 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use job::plan::Restore;
+
+    use super::*;
+
+    #[test]
+    fn the_leader_of_512_ranks_searches_outside_its_loop_and_recovers_from_memory() {
+        let mut scale = Scale::new(64).unwrap();
+        let figures = crate::scale::run(&mut scale, 64, 1).unwrap();
+        let leader = &scale.agents[scale.leader.unwrap()];
+        assert!(!leader.planning.searching.is_zero(), "no search was handed to the driver");
+        let job = leader.core.job();
+        assert_eq!(job.generation(), FIRST.next());
+        assert!(job.mesh().replicas > 1, "a placeholder has chosen {}", job.mesh());
+        assert!(matches!(job.seal.as_ref().unwrap().restore, Restore::Live { step: STEP, .. }));
+        assert!(figures.decisions <= 20 && figures.node.bytes < 64_000, "{figures:?}");
+    }
+}
