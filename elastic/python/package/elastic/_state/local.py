@@ -47,13 +47,14 @@ def event_counts() -> Counter[str]:
 
 def resources() -> Counter[str]:
     """Counts what this process has set up so far."""
-    return Counter(event_counts(), handlers=len(logging._handlerList))  # type: ignore[attr-defined]
+    return event_counts() + Counter(handlers=len(logging._handlerList))  # type: ignore[attr-defined]
 
 
 def backward_hooks(model: nn.Module) -> int:
     """Counts those of the script."""
+    owners: list[Any] = [*model.modules(), *model.parameters()]
     with unguarded():
-        tables = [one._backward_hooks or {} for one in (*model.modules(), *model.parameters())]
+        tables = [owner._backward_hooks or {} for owner in owners]
     hooks = (getattr(hook, "func", hook) for table in tables for hook in table.values())
     return sum(is_own(getattr(hook, "__module__", "torch")) for hook in hooks)
 
@@ -74,7 +75,7 @@ def is_clock(change: Change, since: float) -> bool:
 
 def increase(change: Change) -> float:
     are_numbers = type(change.new) is float and type(change.old) in (int, float)
-    return change.new - change.old if are_numbers else 0.0  # type: ignore[no-any-return]
+    return change.new - change.old if are_numbers else 0.0
 
 
 def is_duration(seconds: object, since: float) -> bool:

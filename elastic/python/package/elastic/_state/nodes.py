@@ -438,7 +438,7 @@ class Function(Table):
                 found[name] = cell.cell_contents
         found["__code__"] = function.__code__
         found["__defaults__"] = function.__defaults__
-        return found | vars(function)
+        return {**found, **vars(function)}
 
     def put(self, name: str, value: object) -> None:
         if name in self.cells():

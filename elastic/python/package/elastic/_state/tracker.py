@@ -177,9 +177,10 @@ class Tracker:
         if any(flags) and self.has_hidden_effects(previous):
             acquired.add(local.MINOR)
         room = nodes.MAX_SAVED_BYTES - sum(len(one.data) for one in self.saved.values())
-        for change, entry in found:
+        for change, entry in sorted(found, key=lambda pair: bool(pair[1].alias)):
             room -= len(entry.data) - len(self.saved.get(change.path, entries.DELETED).data)
-            if room < 0 and type(change.new) not in SCALARS:
+            is_dangling = entry.alias in self.lost and entry.alias not in self.saved
+            if is_dangling or (room < 0 and type(change.new) not in SCALARS):
                 self.lose(change, Reason.NOT_SAVED)
             elif self.may_stand_for(change, acquired):
                 self.lose(change, Reason.LOCAL)
@@ -283,8 +284,8 @@ class Tracker:
 
         self.record(is_ignored)
 
-    def check_layers(self) -> None:
-        """Names the attributes of the model that this micro-batch has set, which are undone."""
+    def check_layers(self, reason: Reason) -> None:
+        """Names the attributes of the model that were set since the last walk."""
         for key in self.bounds.layers & self.walk.nodes.keys():
             node = self.walk.nodes[key]
             module = type(node.value).__module__
@@ -292,7 +293,7 @@ class Tracker:
                 for name, old, new in differences(node, nodes.Layer(node.value)):
                     change = Change((*self.walk.paths[key], name), old, new)
                     if name != "training" and self.is_unshared(change, self.walk, self.walk.time):
-                        self.reports.add(Reason.UNDONE, self.walk, change.path)
+                        self.reports.add(reason, self.walk, change.path)
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:

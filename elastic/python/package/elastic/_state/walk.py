@@ -210,7 +210,8 @@ class Walk:
         if is_root or is_own(kind.__module__) or issubclass(kind, HOLDERS):
             return nodes.Attributes
         if hasattr(kind, "__next__"):
-            return self.uninspected.append(value)
+            self.uninspected.append(value)
+            return None
         fields = nodes.attributes_of(value).values()
         is_data = bool(fields) and all(issubclass(type(one), DATA) for one in fields)
         return nodes.Attributes if is_data or hasattr(kind, "load_state_dict") else nodes.Opaque

@@ -32,6 +32,7 @@ from .._model.trainable import Trainable
 from .._model.units import Weight
 from .._process import reseed, seed_label, setting
 from .._state.loaders import LoaderState
+from .._state.reports import Reason
 from .._state.tracker import SLOTS, Tracker
 from .determinism import allows_nondeterminism
 from .identity import check_experiment
@@ -374,6 +375,8 @@ class Script:
         assert isinstance(self.loss, Accumulating)
         self.counts = [None if items < 0 else int(items) for items, size in counts if size]
         self.metrics = {}
+        # Counting has loaded the micro-batches.
+        self.check_layers(Reason.UNSHARED)
         return self.loss.scaling(self.counts)
 
     def take_metrics(self) -> bytes:
@@ -409,18 +412,22 @@ class Script:
                 result = self.loss.run(batch, counts, backward)
             loss, weight, self.metrics[index] = result
             self.trainable.check()
-            self.check_layers(step)
+            self.check_first_pass(step)
             return loss, weight
         mean, weight = self.weigh(batch, size)
-        self.check_layers(step)
+        self.check_first_pass(step)
         if weight:
             backward(mean.float() * weight)
         return (mean.detach() if weight else 0.0), weight
 
-    def check_layers(self, step: int) -> None:
-        if step and self.checked_step != step and not self.isolation.copies[0].is_current():
-            self.tracker.check_layers()
-        self.checked_step = step
+    def check_layers(self, reason: Reason) -> None:
+        if not self.isolation.copies[0].is_current():
+            self.tracker.check_layers(reason)
+
+    def check_first_pass(self, step: int) -> None:
+        if step and self.checked_step != step:
+            self.checked_step = step
+            self.check_layers(Reason.UNDONE)
 
     def check_micro_batches(self) -> None:
         """Precedes the update. An `Accelerator` checks each iteration instead."""
@@ -510,8 +517,8 @@ class Script:
             is_first = self.callbacks.logs is None
             with self.isolation.restoring(keeps_hooks=is_first):
                 self.callbacks.report(steps, callback, info)
-                if not (is_first or self.isolation.copies[0].is_current()):
-                    self.tracker.check_layers()
+                if not is_first:
+                    self.check_layers(Reason.UNDONE)
             if is_first and self.callbacks.on_start:
                 self.tracker.look()
             self.drop_gradients()
