@@ -1,5 +1,7 @@
 //! Nothing grows with the nodes that have come and gone.
 
+mod months;
+
 use std::{
     fs,
     time::{Duration, Instant},
