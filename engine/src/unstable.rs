@@ -4,7 +4,7 @@ use job_types::finish::FinalDigests;
 pub use shards::transfer::all_gather;
 pub use shards::unstable::{
     OutOfMemory,
-    digests::{Request, TASK},
+    digests::{PartialHash, Request, TASK},
     policy,
 };
 
@@ -29,11 +29,12 @@ pub mod bench {
 pub fn final_digests(
     engine: &mut Engine,
     request: &Request,
+    partial: &mut PartialHash,
     cx: &mut policy::Context,
 ) -> Result<FinalDigests, Error> {
     let (mesh, progress) = engine.settled(cx.comm)?;
     let (store, place) = (&engine.state.store, (mesh, progress.step));
-    Ok(shards::unstable::digests::compute(store, place, None, request, cx)?)
+    Ok(shards::unstable::digests::compute(store, place, None, request, partial, cx)?)
 }
 
 /// The GPU of `device`, for communicators that allocate outside libtorch's cache.

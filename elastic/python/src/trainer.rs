@@ -27,6 +27,7 @@ use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
     unstable::{
+        digests::PartialHash,
         is_device_full,
         policy::{self, Context, Diverged, Protection},
     },
@@ -126,6 +127,7 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) checked: Checked,
     /// See [`Trainer::final_checksums`].
     checksums: Option<[String; 2]>,
+    pub(crate) partial_hash: PartialHash,
     pub(crate) peers: peers::Policy,
     /// The bytes of this rank's device that it has never used.
     pub(crate) spare_memory: u64,
@@ -173,6 +175,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             protection: protection::configure(&config),
             checked: Checked::default(),
             checksums: None,
+            partial_hash: PartialHash::default(),
             peers: config.peer_policy(),
             spare_memory: 0,
             parallel: Parallel::default(),

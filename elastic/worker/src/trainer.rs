@@ -17,8 +17,8 @@ use dcp::staging::Buffers;
 use engine::{
     Device, Engine,
     unstable::{
-        Request, TASK, all_gather, all_reduce_in_one_hop, final_digests, flip_gradient_bits,
-        gpu_without_cache, keep_weights_gathered, last_loss,
+        PartialHash, Request, TASK, all_gather, all_reduce_in_one_hop, final_digests,
+        flip_gradient_bits, gpu_without_cache, keep_weights_gathered, last_loss,
         policy::{self, Context, Diverged},
         wide_attention_falls_back,
     },
@@ -80,6 +80,9 @@ pub(crate) struct EngineTrainer {
     monitor: Option<Monitor>,
     /// See [`Trainer::final_checksums`].
     checksums: Option<[String; 2]>,
+    partial_hash: PartialHash,
+    /// The checksum of the final weights and their validation loss, for later generations.
+    final_validation: Option<(u64, f64)>,
     node: NodeId,
     mesh: Mesh,
     rank: usize,
@@ -141,6 +144,8 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         profiler,
         monitor: None,
         checksums: None,
+        partial_hash: PartialHash::default(),
+        final_validation: None,
         node: start.node.clone(),
         mesh: Mesh::SOLO,
         rank: 0,
@@ -586,20 +591,32 @@ impl Trainer for EngineTrainer {
         deadline: Instant,
     ) -> Result<FinalReport, TrainerError> {
         let batches = self.validation_batches();
+        let mut validated = self.final_validation;
+        let mut partial = self.partial_hash.clone();
         let validate =
             self.config.validation.enable.then_some(|of: &mut Engine, cx: &mut Context| {
-                of.evaluate(cx.comm, batches, cx.abort, cx.deadline)
+                let weights = of.checksums(cx.comm, cx.abort, cx.deadline)?.weights;
+                let mut known = all_gather(cx.comm, &validated, cx.deadline)?.into_iter().flatten();
+                let loss = match known.find(|(checksum, _)| *checksum == weights) {
+                    Some((_, loss)) => loss,
+                    None => of.evaluate(cx.comm, batches, cx.abort, cx.deadline)?,
+                };
+                validated = Some((weights, loss));
+                Ok(loss)
             });
         let (monitor, kind) = (self.monitor.clone(), self.config.elastic.final_digest);
         let checksums = kind.is_checksum(self.engine()?.layout().parameter_count());
         let progress =
             |done, total| monitor.iter().for_each(|of| of.task_progress(TASK, done, total));
         let request = Request::new(kind.has_sha256(), checksums, &progress);
-        let digests = |of: &mut Engine, cx: &mut Context| final_digests(of, &request, cx);
+        let digests =
+            |of: &mut Engine, cx: &mut Context| final_digests(of, &request, &mut partial, cx);
         let loss = last_loss(self.engine()?).unwrap_or(f32::NAN);
         let cx = &mut Context { comm: mesh, abort, deadline };
-        let finished = self.call(|engine| policy::finish(engine, loss, validate, digests, cx))?;
-        let (mut report, checksums) = finished.map_err(|diverged| self.diverged(diverged))?;
+        let finished = self.call(|engine| policy::finish(engine, loss, validate, digests, cx));
+        self.final_validation = validated;
+        self.partial_hash = partial;
+        let (mut report, checksums) = finished?.map_err(|diverged| self.diverged(diverged))?;
         self.checksums = checksums;
         if !self.config.sft.enable && self.engine()?.parameter_count() <= SAMPLE_PARAMETERS {
             // Text needs the whole model.

@@ -12,30 +12,10 @@
 //!   state, so that it survives restarts.
 
 use job_types::Step;
-use ring::digest::{Context, SHA256};
+use trajectory::unstable::Hasher;
 pub use trajectory::{LossChain, ParseChainError};
 
 use crate::layout::{Layout, Param};
-
-/// ring's SHA-256, which unlike the `sha2` crate's has vector code for CPUs without SHA
-/// instructions. One thread has to hash 16 bytes for each parameter.
-pub(crate) struct Sha256(Context);
-
-impl Sha256 {
-    pub(crate) fn new() -> Self {
-        Self(Context::new(&SHA256))
-    }
-
-    pub(crate) fn update(&mut self, bytes: impl AsRef<[u8]>) {
-        self.0.update(bytes.as_ref());
-    }
-
-    pub(crate) fn finalize(self) -> [u8; 32] {
-        let mut digest = [0; 32];
-        digest.copy_from_slice(self.0.finish().as_ref());
-        digest
-    }
-}
 
 /// `weights_sha256` of a flat buffer of weights.
 ///
@@ -61,13 +41,13 @@ pub fn state_sha256(
     finish_state(hash_params(layout, &[weights, exp_avg, exp_avg_sq]), step)
 }
 
-pub(crate) fn finish_state(mut hash: Sha256, step: Step) -> [u8; 32] {
+pub(crate) fn finish_state(mut hash: Hasher, step: Step) -> [u8; 32] {
     hash.update((step.0 as i64).to_le_bytes());
     hash.finalize()
 }
 
 /// Adds f32 values to a hash as little-endian bytes.
-pub(crate) fn update_f32(hash: &mut Sha256, values: &[f32]) {
+pub(crate) fn update_f32(hash: &mut Hasher, values: &[f32]) {
     let mut bytes = [0; 4096];
     for part in values.chunks(bytes.len() / 4) {
         for (to, value) in bytes.chunks_exact_mut(4).zip(part) {
@@ -85,7 +65,7 @@ pub(crate) fn hash_order(layout: &Layout) -> Vec<(usize, &Param)> {
     params
 }
 
-pub(crate) fn update_header(hash: &mut Sha256, param: &Param) {
+pub(crate) fn update_header(hash: &mut Hasher, param: &Param) {
     hash.update(param.name.as_bytes());
     for size in &param.declared_shape() {
         hash.update((*size as i64).to_le_bytes());
@@ -94,18 +74,18 @@ pub(crate) fn update_header(hash: &mut Sha256, param: &Param) {
 
 /// What sets the elements of one of a parameter's tensors apart in a [checksum](crate::checksum).
 pub(crate) fn key(param: &Param, tensor: u8) -> u64 {
-    let mut hash = Sha256::new();
+    let mut hash = Hasher::default();
     update_header(&mut hash, param);
     hash.update([tensor]);
     let digest = hash.finalize();
     u64::from_le_bytes(std::array::from_fn(|at| digest[at]))
 }
 
-fn hash_params(layout: &Layout, buffers: &[&[f32]]) -> Sha256 {
+fn hash_params(layout: &Layout, buffers: &[&[f32]]) -> Hasher {
     for buffer in buffers {
         assert_eq!(buffer.len(), layout.elements(), "a buffer of the layout");
     }
-    let mut hash = Sha256::new();
+    let mut hash = Hasher::default();
     for (index, param) in hash_order(layout) {
         update_header(&mut hash, param);
         for buffer in buffers {

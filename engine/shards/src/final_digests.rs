@@ -1,16 +1,17 @@
 //! The digests of the final state, computed with bounded memory.
+//!
+//! SHA-256 is sequential, and a large state takes longer than a mesh of spot nodes lasts. So after
+//! each chunk, rank 0 gives all ranks its [`PartialHash`], from which any later mesh continues.
 
-use std::ops::Range;
+use std::{ops::Range, thread};
 
 use job_types::{Step, finish::FinalDigests, shard::Shard};
 use layouts::mesh::Mesh;
+use serde::{Deserialize, Serialize};
+use trajectory::unstable::Hasher;
 
 use crate::policy::Context;
-use crate::{
-    Buffer, CHUNK, Error, Result, Store,
-    digest::{self, Sha256},
-    placement::Portion,
-};
+use crate::{Buffer, CHUNK, Error, Result, Sharded, Store, digest, placement::Portion};
 
 /// What the console calls the computation of SHA-256 digests.
 pub const TASK: &str = "computing sha256";
@@ -38,27 +39,41 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The digests of `store` at `step`, for rank 0. All ranks call it together. `rest` is the SHA-256
+/// How far the SHA-256 digests have come. A trainer keeps it across generations.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct PartialHash {
+    /// The checksum of the state that is being hashed. A rollback may lead to another state.
+    checksum: u64,
+    /// The bytes that are hashed. Chunks end at the same bytes on every mesh.
+    done: usize,
+    /// For the weights, and for the state.
+    hashers: [Hasher; 2],
+}
+
+/// The digests of `store` at `step`. All ranks call it together. `rest` is the SHA-256
 /// of any state outside the store.
 pub fn compute<B: Buffer, P: Copy>(
     store: &Store<B, P>,
     place: (Mesh, Step),
     rest: Option<[u8; 32]>,
     request: &Request,
+    partial: &mut PartialHash,
     cx: &mut Context,
 ) -> Result<FinalDigests> {
     let mut digests = FinalDigests::default();
+    let sums = store.checksums(cx.comm, place, cx.abort, cx.deadline)?;
     if request.checksums {
-        let sums = store.checksums(cx.comm, place, cx.abort, cx.deadline)?;
         let rest = rest.map_or(0, |rest| u64::from_le_bytes(std::array::from_fn(|at| rest[at])));
         let sums = [sums.weights, sums.state.wrapping_add(rest)];
         digests.checksums = Some(sums.map(|sum| format!("{sum:016x}")));
     }
-    // As a replica, rank 0 needs no other rank.
-    if request.sha256 && (cx.comm.rank() == 0 || store.shard != Shard::WHOLE) {
-        let [weights, mut state] = sha256(store, place, request, cx)?;
+    if request.sha256 {
+        if partial.checksum != sums.state {
+            *partial = PartialHash { checksum: sums.state, ..PartialHash::default() };
+        }
+        let [weights, mut state] = sha256(store, place, request, Some(partial), cx)?;
         if let Some(rest) = rest {
-            let mut hash = Sha256::new();
+            let mut hash = Hasher::default();
             hash.update([state, rest].concat());
             state = hash.finalize();
         }
@@ -67,51 +82,88 @@ pub fn compute<B: Buffer, P: Copy>(
     Ok(digests)
 }
 
-/// See [`Store::digests`].
+/// See [`Store::digests`]. With `partial`, replicas work together too.
 pub(crate) fn sha256<B: Buffer, P: Copy>(
     store: &Store<B, P>,
     (mesh, step): (Mesh, Step),
     &Request { checksums, chunk, progress, .. }: &Request,
+    mut partial: Option<&mut PartialHash>,
     cx: &mut Context,
 ) -> Result<[[u8; 32]; 2]> {
     // NCCL connects rank 0 to all others now, outside the allocator's cache.
     B::release_cached_memory(store.compute)?;
+    let is_replica = store.shard == Shard::WHOLE;
+    let is_alone = is_replica && partial.is_none();
+    let is_hasher = is_alone || cx.comm.rank() == 0;
     let mut gather = store.start_gather(cx.comm, mesh, false, cx.deadline);
-    let (layout, is_replica) = (store.placement.layout(), store.shard == Shard::WHOLE);
+    let layout = store.placement.layout();
     let params = digest::hash_order(layout);
     let elements: usize =
         params.iter().map(|(_, param)| param.declared_shape().iter().product::<usize>()).sum();
-    let (mut done, total) = (0, elements * store.tensors.all().count() * size_of::<f32>());
-    let (mut weights, mut state) = (Sha256::new(), Sha256::new());
+    let total = elements * store.tensors.all().count() * size_of::<f32>();
+    let mut resumed = PartialHash::default();
+    if let Some(own) = partial.as_deref_mut() {
+        let all = gather.transfer.all_gather(&*own)?;
+        resumed = all.into_iter().max_by_key(|other| other.done).unwrap_or_default();
+        own.clone_from(&resumed);
+    }
+    let [mut weights, mut state] = resumed.hashers;
+    let mut done = 0;
     for (index, param) in params {
-        digest::update_header(&mut weights, param);
-        digest::update_header(&mut state, param);
+        if done >= resumed.done {
+            digest::update_header(&mut weights, param);
+            digest::update_header(&mut state, param);
+        }
         let chunks = chunks(layout.whole(index), chunk);
         for (number, tensor) in store.tensors.all().enumerate() {
             for runs in &chunks {
+                done += runs.iter().map(Range::len).sum::<usize>() * size_of::<f32>();
+                if done <= resumed.done {
+                    continue;
+                }
                 Error::poll(cx.abort)?;
                 let gathered =
                     if is_replica { None } else { gather.run(tensor, &union(runs), 1, B::HOST)? };
-                let Some(source) = gathered.as_ref().or(is_replica.then_some(tensor)) else {
-                    continue;
-                };
-                for run in runs {
-                    let run = source.at(run)?.to_device(B::HOST)?;
-                    let values = run.view()?.typed()?;
-                    digest::update_f32(&mut state, values);
-                    if number == 0 {
-                        digest::update_f32(&mut weights, values);
-                    }
-                    done += size_of_val(values);
+                if is_hasher {
+                    let source = gathered.as_ref().unwrap_or(tensor);
+                    hash_chunk(source, runs, &mut state, (number == 0).then_some(&mut weights))?;
                 }
-                if checksums || total as u64 >= SHOWN_BYTES {
+                if let Some(partial) = &mut partial {
+                    let own = is_hasher.then(|| [weights.clone(), state.clone()]);
+                    if let Some(hashers) = gather.transfer.all_gather(&own)?.swap_remove(0) {
+                        partial.hashers = hashers;
+                        partial.done = done;
+                    }
+                }
+                if is_hasher && (checksums || total as u64 >= SHOWN_BYTES) {
                     progress(done as u64, total as u64);
                 }
             }
         }
     }
     let digests = [weights.finalize(), digest::finish_state(state, step)];
-    Ok(if is_replica { digests } else { gather.transfer.all_gather(&digests)?[0] })
+    Ok(if is_alone { digests } else { gather.transfer.all_gather(&digests)?[0] })
+}
+
+/// Adds the `runs` of `source` to `state`, and on a second thread to `weights`.
+fn hash_chunk<B: Buffer>(
+    source: &Sharded<B>,
+    runs: &[Range<usize>],
+    state: &mut Hasher,
+    weights: Option<&mut Hasher>,
+) -> Result<()> {
+    let buffers = runs.iter().map(|run| source.at(run)?.to_device(B::HOST));
+    let buffers: Vec<B> = buffers.collect::<Result<_>>()?;
+    let values = buffers.iter().map(|buffer| Ok(buffer.view()?.typed()?));
+    let values: Vec<&[f32]> = values.collect::<Result<_>>()?;
+    let update = |hash: &mut Hasher| values.iter().for_each(|run| digest::update_f32(hash, run));
+    thread::scope(|scope| {
+        if let Some(weights) = weights {
+            scope.spawn(|| update(weights));
+        }
+        update(state);
+    });
+    Ok(())
 }
 
 /// Splits and groups `runs`, in order, into chunks of at most `limit` elements.

@@ -28,7 +28,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         deadline: Instant,
     ) -> Result<[[u8; 32]; 2]> {
         let request = Request::new(true, false, &|_, _| ());
-        sha256(self, (mesh, step), &request, &mut Context { comm, abort, deadline })
+        sha256(self, (mesh, step), &request, None, &mut Context { comm, abort, deadline })
     }
 
     /// Prepares to gather trained tensors, or the `frozen` weights. All ranks call it together.

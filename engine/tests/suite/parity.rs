@@ -3,7 +3,7 @@
 //! `ELASTIC_TEST_PYTHON`, as `make venv` and `make test` arrange.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     ffi::OsStr,
     fs,
     path::{Path, PathBuf},
@@ -21,7 +21,7 @@ use engine::{
     model::{Boundary, Chain, MicroBatch, Recompute, Shape, registry},
     optimizer::{AdamW, Schedule, Update, schedule::Options},
     tree::Counter,
-    unstable::{Request, final_digests, policy::Context},
+    unstable::{PartialHash, Request, final_digests, policy::Context},
 };
 use job_types::{Step, tokens::TRAIN_FILE};
 use serde::Deserialize;
@@ -363,7 +363,7 @@ fn check_streaming(
     };
     let request = Request { chunk: 1001, ..Request::new(true, true, &progress) };
     let cx = &mut Context { comm, abort: &|| false, deadline: deadline() };
-    let found = final_digests(engine, &request, cx).unwrap();
+    let found = final_digests(engine, &request, &mut PartialHash::default(), cx).unwrap();
     assert_eq!(found.checksums, Some([sums.weights, sums.state].map(|sum| format!("{sum:016x}"))));
     let reports = reports.into_inner();
     if rank > 0 {
@@ -410,4 +410,55 @@ fn pytorch_finds_our_digests_in_our_checkpoints() {
     // TRAJ-1, CKPT-2
     check_digests(Parallel::default());
     check_digests(Parallel { stages: 2, context: 2, tensor: 2, layers: 4, ..Parallel::default() });
+}
+
+/// Only the last rank of each mesh survives, and the next mesh has another layout.
+#[test]
+fn st_4_a_new_mesh_continues_the_hash_of_the_same_state() {
+    let folder = tempfile::tempdir().unwrap();
+    dataset(folder.path(), 60_000);
+    // Returns the survivor's hash and rank 0's reports. The mesh ends after so many `chunks`.
+    let attempt = |mesh: Parallel, steps: u32, kept: &PartialHash, chunks: usize| {
+        let mut config = config(folder.path(), 4);
+        config.parallelism.mesh = mesh;
+        let mut ranks = loopback::mesh(token(1), 2, |comm| {
+            let mut engine = enter(&config, comm);
+            engine.initialize();
+            for _ in 0..steps {
+                step(&mut engine, comm);
+            }
+            let expected = engine.digests(comm, deadline()).unwrap();
+            let polls = Cell::new(0_usize);
+            let count = || {
+                polls.set(polls.get() + 1);
+                false
+            };
+            engine.checksums(comm, &count, deadline()).unwrap();
+            let limit = polls.take().saturating_add(chunks);
+            let abort = || count() || polls.get() > limit;
+            let mut partial = if comm.rank() == 1 { kept.clone() } else { PartialHash::default() };
+            let reports = RefCell::new(Vec::new());
+            let progress = |done, _| reports.borrow_mut().push(done);
+            let request = Request { chunk: 10_001, ..Request::new(true, true, &progress) };
+            let cx = &mut Context { comm, abort: &abort, deadline: deadline() };
+            let found = final_digests(&mut engine, &request, &mut partial, cx).ok();
+            let expected = [expected.weights_sha256, expected.state_sha256].map(hex::encode);
+            let expected = (chunks == usize::MAX).then_some(expected);
+            assert_eq!(found.and_then(|found| found.sha256), expected);
+            (partial, reports.into_inner())
+        });
+        (ranks.remove(1).0, ranks.remove(0).1)
+    };
+    let replicas = Parallel::default();
+    let columns = Parallel { tensor: 2, layers: 4, ..replicas };
+    let stages = Parallel { stages: 2, layers: 4, ..replicas };
+    let mut kept = PartialHash::default();
+    let mut hashed = Vec::new();
+    for (mesh, chunks) in [(replicas, 1), (columns, 11), (stages, 6), (replicas, usize::MAX)] {
+        let (partial, reports) = attempt(mesh, 0, &kept, chunks);
+        kept = partial;
+        hashed.extend(reports);
+    }
+    let (_, all_chunks) = attempt(replicas, 1, &kept, usize::MAX);
+    assert_eq!(hashed, all_chunks, "each chunk is hashed once, and another state starts over");
 }

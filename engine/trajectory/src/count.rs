@@ -18,7 +18,20 @@ pub struct Count {
 /// An unfinished SHA-256, which another rank can continue.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(into = "Vec<u8>", try_from = "Vec<u8>")]
-pub(crate) struct Hasher(pub(crate) Sha256);
+pub struct Hasher(pub(crate) Sha256);
+
+impl Hasher {
+    /// Appends bytes to the input.
+    pub fn update(&mut self, bytes: impl AsRef<[u8]>) {
+        self.0.update(bytes);
+    }
+
+    /// The digest.
+    #[must_use]
+    pub fn finalize(self) -> [u8; 32] {
+        self.0.finalize().into()
+    }
+}
 
 impl Count {
     /// What a rank votes with after a relay, given the count that it is left with.

@@ -268,7 +268,8 @@ impl Strategy for Shards {
         shards.settle()?;
         let checksums = kind.is_checksum(shards.store.placement().layout().parameter_count());
         let request = Request::new(kind.has_sha256(), checksums, &progress);
-        digests::compute(&shards.store, place, Some(state), &request, cx).map_err(failed)
+        let partial = &mut trainer.partial_hash;
+        digests::compute(&shards.store, place, Some(state), &request, partial, cx).map_err(failed)
     }
 
     fn export(
