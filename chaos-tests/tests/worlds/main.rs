@@ -16,6 +16,7 @@ mod alerts;
 mod background;
 mod broken_rules;
 mod chronicle;
+mod churn;
 mod commands;
 mod endings;
 mod failing_storage;

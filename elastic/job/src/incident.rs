@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Generation, NodeId, Step, plan::Timestamp, report::ResumeTiming};
 
+mod churn;
 mod history;
 pub(crate) mod pause;
 mod redone;

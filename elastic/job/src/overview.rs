@@ -62,7 +62,7 @@ pub struct Overview {
     pub capacity: Capacity,
     /// The node time that it has used, in node microseconds, if that is known.
     pub node_micros: Option<u64>,
-    /// The nodes that it wants whenever it wants any.
+    /// The nodes that it wants whenever it has steps to take.
     usable: u32,
     /// It has failed, and a rollback or `--restart` is expected to start it again.
     awaits_restart: bool,
@@ -180,10 +180,11 @@ impl Overview {
         let stays = |name: &NodeId| !job.stays_out(name);
         let active = job.nodes.iter().filter(|(_, node)| node.standing == Standing::Active);
         let active = active.filter(|(name, _)| stays(name)).count() as u32;
+        let usable = usable_nodes(job, active);
         let capacity = Capacity {
             present: seen.reachable.unwrap_or(active),
             needed: job.spec.min_nodes,
-            wanted: usable_nodes(job, active),
+            wanted: nodes_to_finish(job).map_or(usable, |nodes| nodes.min(usable)),
         };
         let step = current_step(job, seen.last_step.max(job.incidents.last_step()));
         let has_ranks = job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
@@ -197,7 +198,7 @@ impl Overview {
             saved_at: job.saved_at(),
             loss_explosion: job.loss_explosion(),
             capacity,
-            usable: capacity.wanted,
+            usable,
             mesh: has_ranks.then(|| job.mesh()),
             ..Self::default()
         };
@@ -224,7 +225,7 @@ impl Overview {
                 Some(stop_reason(job.stop_cause()).to_owned())
             }
             (_, Condition::Recovering) if seen.reachable.is_none() => {
-                open.map(|open| without_layout(&open.cause))
+                job.churn_warning(seen.now).or(open.map(|open| without_layout(&open.cause)))
             }
             // Its incident is the stop, which is over.
             _ if job.stop_cause().is_some() => seen.waiting,
@@ -449,6 +450,15 @@ fn usable_nodes(job: &JobState, active: u32) -> u32 {
     let members = job.plan.iter().flat_map(|plan| &plan.members);
     let training = BTreeSet::from_iter(members.map(|member| &member.worker.node));
     usable.max(training.len() as u32).max(spec.min_nodes)
+}
+
+/// Once the last step is saved, more nodes do not speed up the final digests. The state fits on
+/// `min_nodes`, and with one more node a loss costs neither a wait nor the unfinished hash.
+fn nodes_to_finish(job: &JobState) -> Option<u32> {
+    let spec = &job.spec;
+    let ranks = spec.parallel.stages().saturating_mul(spec.parallel.team());
+    let fewest = ranks.div_ceil(typical_slots(job)).max(spec.min_nodes);
+    job.checkpoints.contains_key(&spec.total_steps).then_some(fewest.saturating_add(1))
 }
 
 /// The workers that one more node is expected to bring: the median of the live nodes.

@@ -17,10 +17,15 @@ impl Protocol {
         if member.plan.generation != seal.generation || member.restore.is_some() {
             return;
         }
+        let is_last_step = seal.restore.step() >= self.spec.total_steps;
         member.restore = Some(Arc::new(seal.restore));
         member.leavers = leavers;
         member.mark = self.now;
         let (plan, rank) = (Arc::clone(&member.plan), member.rank);
+        if is_last_step {
+            // A new rank must know in time whether that step is saved.
+            self.report(FromWorker::AskOutlook);
+        }
         self.run(Operation::Connect { plan, rank, timeout: settings.connect });
     }
 

@@ -124,10 +124,14 @@ impl Protocol {
     }
 
     /// STORE-4: the write of a rank that cannot write may never end. Training does not wait for it,
-    /// and neither does the end of a job that the writers have saved.
+    /// and neither does the end of a job that the writers have saved. No rank repeats a last
+    /// checkpoint that is committed (ST-4).
     pub(super) fn on_integrity_checked(&mut self) {
         let is_stuck = self.writing && !self.is_last_save();
-        if !self.is_leaver() || !(is_stuck || self.committed >= Some(self.held.step)) {
+        let is_saved = self.committed >= Some(self.held.step);
+        // A job without a checkpoint reports step 0.
+        let is_repeated = is_saved && self.is_last_save() && self.held.step > Step(0);
+        if !(is_repeated || self.is_leaver() && (is_stuck || is_saved)) {
             return self.await_writer();
         }
         // What follows must be the same as on the ranks that save.

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Accounting, Doing, Incident, Incidents, pause::Pause, timeline::Timeline};
+use super::{
+    Accounting, Doing, Incident, Incidents, churn::Churn, pause::Pause, timeline::Timeline,
+};
 use crate::{
     Era, Generation, Incarnation, JobId, Step,
     failure::worker_errors::WorkerErrors,
@@ -96,6 +98,8 @@ pub(crate) struct Totals {
     /// See [`Pause::steps_redone_is_lower_bound`]. This is the value of the open incident.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) steps_redone_is_lower_bound: bool,
+    #[serde(skip_serializing_if = "Churn::is_empty")]
+    pub(crate) churn: Churn,
 }
 
 /// How many incidents of the job had begun and ended by the end of an era.

@@ -81,6 +81,7 @@ impl Timeline {
         }
         self.mark = Some(self.mark.map_or(at, |mark| mark.max(at)));
         self.doing = Doing::Startup;
+        self.totals.churn.meshes = 0;
     }
 
     /// Whether no step was committed since the job was created or started again.

@@ -119,6 +119,7 @@ impl Leader {
         if news == News::Other && changes_ready_workers(before, &heard) {
             self.view.quiet_since = at.now;
         }
+        heard.first_heard = before.map_or(at.now, |before| before.first_heard);
         let starting_since = before.and_then(|before| before.starting_since);
         if heard.workers().iter().any(|worker| worker.state == WorkerState::Starting) {
             heard.starting_since = starting_since.or(Some(at.now));

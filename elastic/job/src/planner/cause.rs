@@ -70,6 +70,7 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     more_notices_may_follow,
     members_cannot_write,
     incomplete_save,
+    damaged_last_checkpoint,
     save_instead_of_resharding,
     new_leavers,
     enough_nodes_during_save,
@@ -316,6 +317,14 @@ fn incomplete_save(&Situation { state, view, plan, next, .. }: &Situation) -> Op
     (is_awaited && next.enough && !state.checkpoints.contains_key(&step)).then(|| {
         after_step(format!("the checkpoint of step {step} lacks shards, and is saved again"))
     })
+}
+
+/// ST-4: a mesh that began at the last step has relied on its checkpoint.
+fn damaged_last_checkpoint(&Situation { state, view, next, .. }: &Situation) -> Option<Cause> {
+    let step = state.seal.as_ref()?.restore.step();
+    let is_damaged = view.verified.get(&step)?.is_err() && !state.checkpoints.contains_key(&step);
+    (is_damaged && step == state.spec.total_steps && next.can_train())
+        .then(|| now(format!("the checkpoint of step {step} is damaged, and is saved again")))
 }
 
 /// STOP-1: signals reach nodes a moment apart, so the first leaver may already be planned out when

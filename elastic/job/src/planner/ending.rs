@@ -21,6 +21,9 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     let is_recent = |of: &Excused| u128::from(at.0.saturating_sub(of.since.0)) < patience;
     let excused = state.excused.filter(is_recent).map_or(0, |of| of.count);
     let excused = excused.saturating_add(worker_errors::of_one_node(state, view));
+    // The limit ends a job that itself brings machines down.
+    let lost_machines = state.incidents.totals.churn.failures.min(state.spec.max_preemptions);
+    let excused = excused.saturating_add(lost_machines);
     // Another node's failure lowers that number. The plan that follows it has the cause to print.
     let has_cause =
         state.most_failing_node().is_none() || state.plan.as_ref().is_none_or(|plan| plan.failure);

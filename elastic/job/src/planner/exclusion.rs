@@ -40,6 +40,8 @@ pub(super) enum Reason {
     BrokenLinks,
     /// It keeps being lost soon after it joins (LS-2).
     Unstable { stays: u32, pause: Duration },
+    /// It is new, and a storm of preemptions has kept the job from training.
+    Unproven,
     /// A worker needs this percentage of the median compute time (SLOW-1).
     Straggler { percent: u32 },
     /// All its links carry only so many bytes per second (SLOW-1).
@@ -90,6 +92,8 @@ pub(super) fn eligible(state: &JobState, view: &View) -> Pool {
 pub(super) fn fastest(state: &JobState, view: &View) -> Pool {
     let pool =
         eligible(state, view).exclude_non_writers(state, view).exclude(state, view, slow(view));
+    let unproven = unproven(state, view, &pool.workers);
+    let pool = pool.exclude(state, view, unproven);
     let incomplete = incomplete(state, view, &pool.workers);
     // Those that train and the others are each judged alone, and then together.
     let (members, others) =
@@ -250,6 +254,24 @@ fn unstable(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion>
     view.trust.iter().filter_map(exclusion).collect()
 }
 
+/// In a storm, each further node is a further way to lose the mesh. The newest ones stand by, but
+/// at most half of all, because a smaller mesh also has longer steps.
+fn unproven(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion> {
+    let Some(probation) = state.incidents.totals.churn.probation(view.clock) else {
+        return Vec::new();
+    };
+    let ranks = state.holders().chain(mesh::workers_of_plan(state));
+    let members: BTreeSet<&NodeId> = ranks.map(|worker| &worker.node).collect();
+    let mut nodes = Vec::from_iter(by_node(state, workers));
+    nodes.retain(|(name, ..)| !mesh::is_leaving(state, name));
+    let spare = nodes.len().saturating_sub(state.spec.min_nodes as usize).min(nodes.len() / 2);
+    let age = |name| view.heard.get(name).map(|heard| view.now.saturating_sub(heard.first_heard));
+    nodes.retain(|(name, ..)| !members.contains(name) && age(*name) < Some(probation));
+    nodes.sort_by_key(|(_, node, _)| node.incarnation);
+    let newest = nodes.into_iter().rev().take(spare);
+    newest.map(|(name, ..)| Exclusion { node: name.clone(), reason: Reason::Unproven }).collect()
+}
+
 fn non_writers(state: &JobState, workers: &[Member]) -> Vec<Exclusion> {
     if state.non_writers().is_empty() {
         return Vec::new();
@@ -292,7 +314,7 @@ impl Reason {
         match self {
             Self::BrokenLinks => Condition::Always,
             Self::CannotWrite { .. } => Condition::IfOthersTrain,
-            Self::Unstable { .. } => Condition::IfPossible,
+            Self::Unstable { .. } | Self::Unproven => Condition::IfPossible,
             Self::Straggler { .. } | Self::SlowLink { .. } | Self::Incomplete { .. } => {
                 Condition::IfFaster
             }
@@ -312,7 +334,7 @@ impl Reason {
     pub(super) fn cause(&self) -> &'static str {
         match self {
             Self::BrokenLinks => "broken_links",
-            Self::Unstable { .. } => "held_back",
+            Self::Unstable { .. } | Self::Unproven => "held_back",
             Self::Straggler { .. } => "straggler",
             Self::SlowLink { .. } => "slow_link",
             Self::Incomplete { .. } => "incomplete",
@@ -331,6 +353,7 @@ impl fmt::Display for Reason {
                 "was lost soon after joining {stays} times, and is held back for {:.0} s",
                 pause.as_secs_f64()
             ),
+            Self::Unproven => f.write_str("is new, and is held back after a storm of preemptions"),
             Self::Straggler { percent } => {
                 write!(f, "is slow ({percent} % of the median compute time)")
             }

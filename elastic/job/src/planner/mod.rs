@@ -163,6 +163,7 @@ pub(crate) fn next_decision(
         }
         let kept = checkpoints::decide(&next, view);
         decision.add(&mut next, kept);
+        decision.waiting = decision.waiting.or_else(|| next.churn_warning(view.clock));
     }
     decision
 }

@@ -22,7 +22,7 @@ use crate::{
     report::WorkerState,
     shares::Shares,
     state::Phase,
-    unstable::{Command, Decision, JobState, NewPlan},
+    unstable::{Command, Decision, JobState, NewPlan, PlanCause},
 };
 
 /// What a new generation would be, if one began now.
@@ -165,7 +165,8 @@ fn new_plan(
     let is_excused = because.suspected && state.counts_as_failure(&plan);
     let is_auto = view.pricing.auto().is_some() || state.sealed_mesh.is_some();
     let shards = if is_auto { mesh.map(|mesh| mesh.shards) } else { None };
-    NewPlan { plan, shards, cause: because.kind, is_excused }
+    let cause = because.kind.or(state.lost_machine(&plan).map(|_| PlanCause::LostMachine));
+    NewPlan { plan, shards, cause, is_excused }
 }
 
 fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {

@@ -83,6 +83,8 @@ pub(crate) struct Heard {
     /// The newest one. Its shard indexes are in [`Self::indexes`], and its measurements in
     /// [`View::pricing`], because both outlast it.
     pub(crate) heartbeat: Heartbeat,
+    /// When this leader first heard the node.
+    pub(crate) first_heard: Duration,
     /// When the heartbeat arrived.
     pub(crate) arrived: Duration,
     /// The start of the node's silence: that arrival, or a later pause of the leader (LS-2).
@@ -221,6 +223,7 @@ impl Heard {
     pub(crate) fn new(heartbeat: Heartbeat, now: Duration) -> Self {
         Self {
             heartbeat,
+            first_heard: now,
             arrived: now,
             at: now,
             indexes: Indexes::new(),

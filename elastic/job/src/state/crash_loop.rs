@@ -6,7 +6,7 @@
 use crate::{
     Step,
     plan::{Plan, Restore},
-    unstable::JobState,
+    unstable::{JobState, PlanCause},
 };
 
 impl JobState {
@@ -30,10 +30,15 @@ impl JobState {
         let lost_nothing = self.incidents().last().is_some_and(|incident| {
             incident.failure && incident.to == self.generation() && step > incident.committed
         });
+        let churn = &mut self.incidents.totals.churn;
+        churn.meshes = 0;
         if step > self.furthest {
             self.failures_in_a_row = 0;
         } else if is_live && lost_nothing {
             self.failures_in_a_row = self.failures_in_a_row.saturating_sub(1);
+            if self.plan_cause == Some(PlanCause::LostMachine) {
+                churn.failures = churn.failures.saturating_sub(1);
+            }
         }
         self.trim_excused();
     }

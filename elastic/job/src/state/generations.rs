@@ -6,7 +6,7 @@ use crate::{
     plan::{Plan, Purpose, Restore, Seal, Timestamp},
     report::ResumeTiming,
     shares::Shares,
-    unstable::{Event, JobState, NewPlan},
+    unstable::{Event, JobState, NewPlan, PlanCause},
 };
 
 /// How many links of the official history are kept: as many as any message or
@@ -39,6 +39,9 @@ impl JobState {
         self.micro_batches = self.micro_batches.or(plan.shares.as_ref().map(Shares::total));
         self.committed = self.committed.max(plan.reached);
         self.count_failure(&plan);
+        if cause == Some(PlanCause::LostMachine) {
+            self.count_lost_machine(&plan);
+        }
         self.incidents.plan(&plan, self.committed);
         if plan.members.is_empty() {
             self.record_wait();

@@ -15,6 +15,8 @@ pub enum PlanCause {
     BrokenCollective,
     /// Only the layout changes. Such plans are rate-limited.
     FasterLayout,
+    /// A rank's machine was preempted or has vanished, which is not the job's failure.
+    LostMachine,
 }
 
 impl JobState {

@@ -52,8 +52,9 @@ impl JobState {
 
     /// Undoes such an eviction.
     pub(crate) fn reinstate(&mut self, name: NodeId, at: Timestamp) -> Option<Event> {
-        let Node { incarnation, address, .. } =
+        let Node { incarnation, address, boot, .. } =
             *self.nodes.get(&name).filter(|_| self.may_return(&name))?;
+        self.incidents.totals.churn.on_return(boot);
         let leaves = self.evicted_leavers.remove(&incarnation);
         self.nodes.get_mut(&name)?.standing =
             if leaves { Standing::Leaving } else { Standing::Active };
@@ -121,6 +122,8 @@ impl JobState {
 
     /// Call it whenever `failures_in_a_row` may have fallen.
     pub(crate) fn trim_excused(&mut self) {
+        let churn = &mut self.incidents.totals.churn;
+        churn.failures = churn.failures.min(self.failures_in_a_row);
         if let Some(excused) = &mut self.excused {
             excused.count = excused.count.min(self.failures_in_a_row);
         }

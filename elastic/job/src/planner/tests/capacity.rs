@@ -124,3 +124,20 @@ fn a_first_step_that_is_reported_during_a_stop_leaves_its_cause() {
     assert!(state.execute(resume).is_some_and(|events| !events.is_empty()));
     assert!(Overview::of(&state).is_stop_requested());
 }
+
+#[test]
+fn a_job_whose_last_step_is_saved_wants_one_node_more_than_it_needs() {
+    for (min_nodes, stages, expected) in [(1, 1, 2), (4, 1, 5), (1, 2, 3), (8, 1, 8)] {
+        let mut world = World::training(8, |spec| {
+            spec.min_nodes = min_nodes;
+            spec.max_nodes = 8;
+            spec.parallel.stages = stages;
+            spec.parallel.layers = 4;
+        });
+        world.checkpoint(LAST - 1);
+        world.step(LAST);
+        assert_eq!(Overview::of(&world.state).capacity.wanted, 8);
+        world.checkpoint(LAST);
+        assert_eq!(Overview::of(&world.state).capacity.wanted, expected);
+    }
+}

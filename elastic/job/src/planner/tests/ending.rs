@@ -588,3 +588,19 @@ fn lg_2_a_failed_save_is_discarded_when_nobody_writes_any_more() {
         ],
     );
 }
+
+#[test]
+fn st_4_a_last_checkpoint_that_turns_out_damaged_after_a_loss_is_saved_again() {
+    let mut world = World::training(2, |spec| spec.keep_latest_k = 1);
+    world.checkpoint(10);
+    world.step(LAST);
+    world.checkpoint(LAST);
+    world.kill_worker(2);
+    world.follow();
+    world.seal_members(|_| Position::Open(Step(LAST)));
+    world.follow();
+    world.view.verified.insert(Step(LAST), Err("a flipped bit".into()));
+    check(&mut world, &["distrust 100: a flipped bit"]);
+    let plan = "plan 3 [n1] now: the checkpoint of step 100 is damaged, and is saved again";
+    check(&mut world, &[plan]);
+}

@@ -28,6 +28,7 @@ use crate::{
 mod absence;
 mod agreement;
 mod capacity;
+mod churn;
 mod ending;
 mod exclusion;
 mod failures;
@@ -371,7 +372,9 @@ fn details(command: &Command) -> Vec<String> {
     let Command::Plan(new) = command else { return Vec::new() };
     let layout = new.shards.map(|shards| format!("shard over {shards}"));
     let excuse = new.is_excused.then(|| "excuse".to_owned());
-    let cause = new.cause.map(|cause| format!("{cause:?}"));
+    // The reason of a plan already names a lost machine.
+    let cause = new.cause.filter(|cause| *cause != live::PlanCause::LostMachine);
+    let cause = cause.map(|cause| format!("{cause:?}"));
     [layout, excuse, cause].into_iter().flatten().collect()
 }
 
