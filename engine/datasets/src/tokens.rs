@@ -10,7 +10,10 @@ use std::{
     io::{self, ErrorKind, Write},
     panic::{RefUnwindSafe, UnwindSafe},
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use dcp::storage::Object;
@@ -25,6 +28,10 @@ use crate::{
 
 /// Bytes per read of a whole shard.
 const CHUNK_BYTES: u64 = 8 << 20;
+/// With more shards, most samples come from one that the process has not read before.
+const MANY_SHARDS: usize = 1024;
+/// In a bucket, only one in so many of those checks the shard's header, which takes two requests.
+const HEADER_INTERVAL: u64 = 32;
 
 /// Why tokens cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +99,7 @@ impl Error {
 }
 
 /// An open token file or sharded split. Each file's header and length are checked before its
-/// tokens are read.
+/// tokens are read. Of over 1,024 shards in a bucket, the headers are only spot-checked.
 pub struct TokenFile {
     path: PathBuf,
     header: Header,
@@ -101,9 +108,10 @@ pub struct TokenFile {
     pub(crate) shards: Vec<Shard>,
     /// The folder of a [`crate::Cache`] that may have the shards.
     pub(crate) cache: OnceLock<PathBuf>,
+    reads_of_new_shards: AtomicU64,
 }
 
-// Reads change it only through `OnceLock`s, which a panic leaves unset.
+// Reads change it only through a counter and `OnceLock`s, which a panic leaves unset.
 impl UnwindSafe for TokenFile {}
 impl RefUnwindSafe for TokenFile {}
 
@@ -172,6 +180,7 @@ impl TokenFile {
             folder,
             shards,
             cache: OnceLock::new(),
+            reads_of_new_shards: AtomicU64::new(0),
         })
     }
 
@@ -185,6 +194,7 @@ impl TokenFile {
             folder,
             shards,
             cache: OnceLock::new(),
+            reads_of_new_shards: AtomicU64::new(0),
         })
     }
 
@@ -349,6 +359,16 @@ impl TokenFile {
         {
             return Ok(());
         }
+        if self.is_remote() && self.shards.len() > MANY_SHARDS && shard.object.get().is_none() {
+            let count = self.reads_of_new_shards.fetch_add(1, Ordering::Relaxed);
+            // After a failure or a wrong length, opening the shard finds the cause.
+            if !count.is_multiple_of(HEADER_INTERVAL)
+                && let Ok(length) = self.folder.storage().read_range(&shard.name, at, into)
+                && length == shard.header.file_bytes() as u64
+            {
+                return Ok(());
+            }
+        }
         let read = self.open_shard(shard)?.read_at(at, into);
         read.map_err(|source| Error::Io { path: self.folder.path(&shard.name), source })
     }
@@ -450,6 +470,29 @@ pub(crate) mod tests {
         check(Width::Two, 65_536, &[0, 65_535, 256, 4], Ok(()));
         check(Width::Four, 1 << 32, &[u32::MAX, 0, 70_000], Ok(()));
         check(Width::One, 200, &[3, 201, 4], Err("token 201 at position 1 is not below"));
+    }
+
+    #[test]
+    fn of_many_shards_in_a_bucket_all_lengths_and_few_headers_are_checked() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = |index| folder.path().join(Split::Train.shard_file(index));
+        (0..66).for_each(|index| write(&path(index), Width::One, 256, &[7]));
+        let header = *TokenFile::open(&path(0)).expect("a shard").header();
+        let manifest = Manifest::new(vec![header; MANY_SHARDS + 1], vec![header]);
+        let json = serde_json::to_vec(&manifest).expect("JSON");
+        std::fs::write(folder.path().join(MANIFEST_FILE), json).expect("writable");
+        let bucket = dcp::storage::Metered::new(folder.path());
+        let mut file = TokenFile::open_split(folder.path(), Split::Train).expect("a split");
+        file.folder = Folder { storage: Arc::new(bucket.clone()), is_remote: true };
+        (0..64).for_each(|at| assert_eq!(file.read_bytes(at, 1).expect("a token"), [7]));
+        assert_eq!(bucket.take().bytes, 64 + 2 * HEADER_BYTES as u64);
+
+        write(&path(64), Width::One, 256, &[8]);
+        write(&path(65), Width::One, 256, &[7, 7]);
+        for at in [64, 65] {
+            let error = file.read_bytes(at, 1).expect_err("another shard").to_string();
+            assert!(error.contains(&format!("{at}.tok: this is not the shard")), "{error}");
+        }
     }
 
     #[test]

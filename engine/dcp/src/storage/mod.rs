@@ -112,6 +112,14 @@ pub trait Storage: fmt::Debug + Send + Sync {
         Ok(None)
     }
 
+    /// Fills `into` from a file that is not open, and returns the file's length. In a bucket,
+    /// that is one request.
+    #[doc(hidden)]
+    fn read_range(&self, key: &str, at: u64, into: &mut [u8]) -> io::Result<u64> {
+        let object = self.open(key)?;
+        object.read_at(at, into).map(|()| object.len())
+    }
+
     /// Requests that are worth making at the same time.
     fn parallelism(&self) -> usize {
         crate::threads::cores()

@@ -9,12 +9,14 @@ mod retry;
 mod tests;
 mod upload;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt};
+use object_store::list::{PaginatedListOptions, PaginatedListResult};
 use object_store::path::Path;
 use object_store::{
     Attribute, Attributes, Error, GetOptions, GetResult, ObjectStoreExt, PutMode, PutOptions,
@@ -111,12 +113,16 @@ impl Storage for Remote {
         Ok(bytes.inspect(|bytes| super::count_transfer(bytes.len())).map(Vec::from))
     }
 
+    fn read_range(&self, key: &str, at: u64, into: &mut [u8]) -> io::Result<u64> {
+        let (bytes, len) = Pending::start(self.object(key)?.get(at, into.len(), None))?.wait()?;
+        super::count_transfer(bytes.len());
+        io::Read::read_exact(&mut &bytes[..], into).map(|()| len)
+    }
+
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let list = |key: Key| async move { key.store.list_with_delimiter(Some(&key.path)).await };
         let folder = self.object(folder)?;
-        let found = folder.request(LISTING, list)?;
-        let objects = found.objects.into_iter().map(|object| object.location);
-        let paths = found.common_prefixes.into_iter().chain(objects);
+        let (objects, folders) = folder.list(Some("/"))?;
+        let paths = folders.into_iter().chain(objects);
         // Web consoles create an empty object that stands for the folder itself.
         let paths = paths.filter(|path| *path != folder.path);
         let mut names: Vec<String> =
@@ -178,9 +184,7 @@ impl Storage for Remote {
 
     fn remove(&self, key: &str) -> io::Result<()> {
         let key = self.object(key)?;
-        let below: Vec<Path> = key.request(LISTING, |key| {
-            key.store.list(Some(&key.path)).map_ok(|object| object.location).try_collect()
-        })?;
+        let (below, _) = key.list(None)?;
         let (indexes, rest): (Vec<_>, Vec<_>) =
             below.into_iter().partition(|path| path.filename() == Some(METADATA));
         for batch in indexes.chunks(REQUESTS).chain(rest.chunks(REQUESTS)) {
@@ -245,6 +249,61 @@ impl Key {
         self.start(limit, attempt)?.wait()
     }
 
+    /// A range of the object, and the object's length.
+    fn get(
+        &self,
+        at: u64,
+        len: usize,
+        if_match: Option<String>,
+    ) -> impl Future<Output = io::Result<(bytes::Bytes, u64)>> + use<> {
+        let range = Some((at..at + len as u64).into());
+        let options = GetOptions { range, if_match, ..GetOptions::default() };
+        self.retried(Limit::of_download(len), move |key| {
+            let options = options.clone();
+            async move {
+                let found = key.store.get_opts(&key.path, options).await?;
+                let size = found.meta.size;
+                Ok((found.bytes().await?, size))
+            }
+        })
+    }
+
+    /// The objects below the prefix, and with a delimiter the folders. Each page is retried alone.
+    fn list(&self, delimiter: Option<&'static str>) -> io::Result<(Vec<Path>, BTreeSet<Path>)> {
+        let mut objects = Vec::new();
+        let mut folders = BTreeSet::new();
+        let mut tokens = BTreeSet::new();
+        let mut token = None;
+        while tokens.insert(token.clone()) {
+            let page = self.request(LISTING, move |key| key.page(delimiter, token.clone()))?;
+            objects.extend(page.result.objects.into_iter().map(|object| object.location));
+            folders.extend(page.result.common_prefixes);
+            token = page.page_token.filter(|token| !token.is_empty());
+            if token.is_none() {
+                return Ok((objects, folders));
+            }
+        }
+        Err(io::Error::other("the object store repeats a page of the listing"))
+    }
+
+    async fn page(
+        self,
+        delimiter: Option<&'static str>,
+        page_token: Option<String>,
+    ) -> Result<PaginatedListResult, Error> {
+        if let Some(store) = self.store.paginated() {
+            let prefix = (!self.path.as_ref().is_empty()).then(|| format!("{}/", self.path));
+            let delimiter = delimiter.map(Into::into);
+            let options = PaginatedListOptions { delimiter, page_token, ..Default::default() };
+            return store.list_paginated(prefix.as_deref(), options).await;
+        }
+        let mut result = self.store.list_with_delimiter(Some(&self.path)).await?;
+        if delimiter.is_none() {
+            result.objects = self.store.list(Some(&self.path)).try_collect().await?;
+        }
+        Ok(PaginatedListResult { result, page_token: None })
+    }
+
     /// One attempt to get the metadata. A response to HEAD has no body, so the reason for a refusal
     /// takes a GET.
     async fn head(&self) -> Result<GetResult, Error> {
@@ -290,9 +349,7 @@ impl Key {
     /// only a listing with a delimiter shows them.
     fn delete_emptied(&self) -> io::Result<()> {
         if self.client.may_have_directories {
-            let list =
-                |key: Self| async move { key.store.list_with_delimiter(Some(&key.path)).await };
-            for path in self.request(LISTING, list)?.common_prefixes {
+            for path in self.list(Some("/"))?.1 {
                 if path != self.path {
                     Self { path, ..self.clone() }.delete_emptied()?;
                 }
@@ -318,17 +375,6 @@ struct Opened {
     e_tag: Option<String>,
 }
 
-impl Opened {
-    fn get(&self, at: u64, len: usize) -> impl Future<Output = io::Result<bytes::Bytes>> + use<> {
-        let (range, if_match) = (Some((at..at + len as u64).into()), self.e_tag.clone());
-        let options = GetOptions { range, if_match, ..GetOptions::default() };
-        self.key.retried(Limit::of_download(len), move |key| {
-            let options = options.clone();
-            async move { key.store.get_opts(&key.path, options).await?.bytes().await }
-        })
-    }
-}
-
 impl Object for Opened {
     fn len(&self) -> u64 {
         self.len
@@ -347,9 +393,10 @@ impl Object for Opened {
         let mut window = Window::new();
         loop {
             for index in unsent.by_ref().take(RANGES_IN_FLIGHT - window.len()) {
-                window.start(index, self.get(at + (index * RANGE) as u64, ranges[index].len()))?;
+                let start = at + (index * RANGE) as u64;
+                window.start(index, self.key.get(start, ranges[index].len(), self.version()))?;
             }
-            let Some((index, bytes)) = window.next_result()? else { return Ok(()) };
+            let Some((index, (bytes, _))) = window.next_result()? else { return Ok(()) };
             if bytes.len() != ranges[index].len() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

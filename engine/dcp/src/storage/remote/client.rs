@@ -5,9 +5,10 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::azure::{MicrosoftAzure, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};
+use object_store::list::PaginatedListStore;
 use object_store::memory::InMemory;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
@@ -19,9 +20,25 @@ use super::environment::{self, Options, invalid};
 use super::limit::Timings;
 use super::retry::{Connector, to_io};
 
-pub(super) trait Store: ObjectStore + MultipartStore {}
+pub(super) trait Store: ObjectStore + MultipartStore {
+    /// `None` for the store in memory, which has no pages.
+    fn paginated(&self) -> Option<&dyn PaginatedListStore> {
+        None
+    }
+}
 
-impl<T: ObjectStore + MultipartStore> Store for T {}
+macro_rules! impl_store {
+    ($($store:ty),*) => {$(
+        impl Store for $store {
+            fn paginated(&self) -> Option<&dyn PaginatedListStore> {
+                Some(self)
+            }
+        }
+    )*};
+}
+
+impl_store!(AmazonS3, GoogleCloudStorage, MicrosoftAzure);
+impl Store for InMemory {}
 
 /// How often the thread that renews credentials looks whether they are due.
 const TICK: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// For a request that transfers next to nothing.
 pub(super) const SHORT: Limit = Limit::of_download(0);
-/// For a listing, which may have many pages.
+/// For a page of a listing.
 pub(super) const LISTING: Limit = Limit {
     shortest: Duration::from_secs(5),
     longest: Duration::from_secs(120),

@@ -316,3 +316,49 @@ fn azure_directories_are_deleted_deepest_first_despite_throttling() {
     remote.unwrap().remove("a").unwrap();
     assert_eq!(*names.lock().unwrap(), ["run/kept".to_owned()].into());
 }
+
+fn open_double(answer: impl FnMut(&str) -> (String, String) + Send + 'static) -> Remote {
+    let endpoint = serve(answer);
+    let variables = [
+        ("AWS_ENDPOINT_URL", endpoint.as_str()),
+        ("AWS_ACCESS_KEY_ID", "key"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+    ];
+    open("s3://bucket/run", &variables).unwrap()
+}
+
+#[test]
+fn a_listing_repeats_only_the_page_that_failed() {
+    let (log, pages) = std::sync::mpsc::channel();
+    let mut failure = Some("503 ".to_owned());
+    let remote = open_double(move |request| {
+        let page: u32 = between(request, "continuation-token=", "&").parse().unwrap_or(0);
+        log.send(page).unwrap();
+        let next = match page {
+            2 if request.contains("endless") => "1".to_owned(),
+            2 => String::new(),
+            _ => (page + 1).to_string(),
+        };
+        let body = format!(
+            "<ListBucketResult><CommonPrefixes><Prefix>run/{page}/</Prefix></CommonPrefixes>\
+             <NextContinuationToken>{next}</NextContinuationToken></ListBucketResult>"
+        );
+        (failure.take_if(|_| page == 2).unwrap_or(STORED.into()), body)
+    });
+    assert_eq!(remote.list("").unwrap(), ["0", "1", "2"]);
+    assert_eq!(Vec::from_iter(pages.try_iter()), [0, 1, 2, 2]);
+    assert!(remote.list("endless").unwrap_err().to_string().contains("repeats a page"));
+}
+
+#[test]
+fn a_range_and_the_length_of_its_object_take_one_request() {
+    let (log, ranges) = std::sync::mpsc::channel();
+    let remote = open_double(move |request| {
+        log.send(between(request, "range: ", "\r").to_owned()).unwrap();
+        ("206 \r\netag: \"1\"\r\ncontent-range: bytes 2-4/26".into(), "cde".into())
+    });
+    let mut bytes = [0; 3];
+    assert_eq!(remote.read_range("alphabet", 2, &mut bytes).unwrap(), 26);
+    assert_eq!(&bytes, b"cde");
+    assert_eq!(Vec::from_iter(ranges.try_iter()), ["bytes=2-4"]);
+}
