@@ -13,10 +13,11 @@ use shards::{
     checksum::sums,
     load::pieces,
     save::{regions, shape, state_key},
-    unstable::needs::Needs,
+    unstable::needs::{Needs, keys},
 };
 use tch::{Device, Kind};
 
+pub use crate::state::save::saved_scalars;
 use crate::{Engine, Error, device::Flat};
 
 /// What the holder of a shard reads of a checkpoint.
@@ -50,11 +51,21 @@ pub fn saved_boxes(engine: &Engine, mesh: Mesh, rank: u32) -> Vec<(String, Vec<u
         for (_, region) in regions(param, slice.rows) {
             let slots = engine.state.store.slots().iter();
             let keys = slots.map(|slot| state_key(&param.name, slot).0);
-            let keys = keys.chain([param.name.clone()]);
+            let keys = [param.name.clone()].into_iter().chain(keys);
             boxes.extend(keys.map(|fqn| (fqn, shape(param), region.clone())));
         }
     }
     boxes
+}
+
+/// The reads that fill the weights and the optimizer's state of a shard.
+#[must_use]
+pub fn state_reads(engine: &Engine, shard: Shard) -> Vec<(String, Region)> {
+    let mut reads = Vec::new();
+    for (param, _, region) in pieces(&engine.layout, &engine.placement.portion(shard)) {
+        reads.extend(keys(param, engine.state.store.slots()).map(|fqn| (fqn, region.clone())));
+    }
+    reads
 }
 
 /// The reads that fill the weights of a shard.

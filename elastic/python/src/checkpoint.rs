@@ -137,10 +137,13 @@ impl<S: Strategy> ScriptTrainer<S> {
         let abort = self.replica.abort_poll();
         S::load(self, &checkpoint, path, progress.step)?;
         self.replace_state(progress, skeleton, |entries, blocks| {
-            for (entry, mut block) in entries.iter().zip(blocks) {
+            let reads = entries.iter().map(|it| (it.name.as_str(), Region::whole(&it.shape)));
+            let mut prefetch = dcp::unstable::Prefetch::new(&checkpoint, reads);
+            for (number, (entry, mut block)) in entries.iter().zip(blocks).enumerate() {
                 if abort() {
                     return Err(TrainerError::Aborted);
                 }
+                prefetch.advance_to(number).map_err(classify)?;
                 let mut host = match block.device() {
                     None => block.clone(),
                     Some(_) => Block::empty(block.len(), block.kind(), None).map_err(failed)?,

@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::dtype::Dtype;
 use crate::error::{Error, SliceError};
-use crate::index::{Form, Index, Place, TensorEntry};
+use crate::index::{self, Form, Index, Place, TensorEntry};
 use crate::item::{Edges, Item, Slice};
-use crate::partial::{open_part, open_part_in};
+use crate::load::prefetch::Fetched;
+use crate::partial;
 use crate::payload;
 use crate::region::Region;
 use crate::storage::{Dir, Object, is_url};
@@ -49,6 +50,8 @@ pub struct Checkpoint {
     files: Vec<Mutex<Option<Arc<dyn Object>>>>,
     /// Whoever reads one has taken it out.
     streams: Mutex<VecDeque<(Place, Box<Edges<Stream>>)>>,
+    /// The current batch of a [`Prefetch`](crate::load::prefetch::Prefetch).
+    pub(crate) fetched: Mutex<Vec<Arc<Fetched>>>,
 }
 
 /// A tensor of a checkpoint.
@@ -70,7 +73,7 @@ impl Checkpoint {
     /// # Errors
     /// When there is no index, or a damaged one.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        open_part(path, &|_, _| true)
+        partial::open(path, None)
     }
 
     /// Opens a folder of a storage.
@@ -78,14 +81,14 @@ impl Checkpoint {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_in(dir: Dir) -> Result<Self, Error> {
-        open_part_in(dir, &|_, _| true)
+        index::find(&dir, None).map(|index| Self::of(dir, index))
     }
 
     pub(crate) fn of(dir: Dir, index: Index) -> Self {
         // An open object holds no descriptor.
         let kept = index.files.len().min(if is_url(&dir.path()) { usize::MAX } else { OPEN_FILES });
         let files = std::iter::repeat_with(Mutex::default).take(kept).collect();
-        Self { dir, index, files, streams: Mutex::default() }
+        Self { dir, index, files, streams: Mutex::default(), fetched: Mutex::default() }
     }
 
     /// The folder.
@@ -218,7 +221,9 @@ impl Checkpoint {
             return Err(self.bad_slice(fqn, place, SliceError::Short(file.len())));
         }
         let (offset, length, read) = (place.offset, place.length, AtomicU64::new(0));
-        Ok(Slice { file, offset, length, read })
+        let batch = self.fetched.lock().unwrap_or_else(PoisonError::into_inner);
+        let fetched = batch.iter().filter(|range| range.file == place.file).cloned().collect();
+        Ok(Slice { file, fetched, offset, length, read })
     }
 
     pub(crate) fn bad_slice(&self, fqn: &str, place: Place, source: SliceError) -> Error {
@@ -245,7 +250,7 @@ impl Checkpoint {
     }
 
     /// An open data file.
-    fn file(&self, number: u32) -> Result<Arc<dyn Object>, Error> {
+    pub(crate) fn file(&self, number: u32) -> Result<Arc<dyn Object>, Error> {
         let open = || self.dir.open(&self.index.files[number as usize]).map(Arc::from);
         let Some(cell) = self.files.get(number as usize) else { return open() };
         match &mut *cell.lock().unwrap_or_else(PoisonError::into_inner) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::SliceError;
+use crate::load::prefetch::Fetched;
 use crate::storage::Object;
 use crate::stream::Stream;
 use crate::zip;
@@ -30,6 +31,8 @@ pub(crate) enum Item {
 /// A slice of a data file; known to lie in it.
 pub(crate) struct Slice {
     pub(crate) file: Arc<dyn Object>,
+    /// Ranges of the file that are in memory.
+    pub(crate) fetched: Vec<Arc<Fetched>>,
     pub(crate) offset: u64,
     pub(crate) length: u64,
     /// Bytes that were read of it.
@@ -85,7 +88,12 @@ impl Object for Slice {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.read.fetch_add(into.len() as u64, Ordering::Relaxed);
-        self.file.read_at(self.offset + at, into)
+        let at = self.offset + at;
+        let mut ranges = self.fetched.iter().filter(|range| range.start <= at);
+        if ranges.any(|range| range.bytes.read_at(at - range.start, into).is_ok()) {
+            return Ok(());
+        }
+        self.file.read_at(at, into)
     }
 
     fn request_cost(&self) -> u64 {

@@ -10,7 +10,12 @@ use crate::storage::Dir;
 /// [`Checkpoint::open`] for a reader of only the `wanted` shards. If we wrote the index, it holds
 /// no others but whole tensors, and reading them is an error.
 pub fn open_part(path: &Path, wanted: Wanted<'_>) -> Result<Checkpoint, Error> {
-    let opened = open_part_in(Dir::at(path)?, wanted);
+    open(path, Some(wanted))
+}
+
+pub(crate) fn open(path: &Path, wanted: Option<Wanted<'_>>) -> Result<Checkpoint, Error> {
+    let dir = Dir::at(path)?;
+    let opened = index::find(&dir, wanted).map(|index| Checkpoint::of(dir, index));
     if matches!(opened, Err(Error::NoIndex(_)))
         && path.extension().is_some_and(|end| end == "safetensors")
         && let Some((dir, name)) = Dir::above(path)?
@@ -23,7 +28,7 @@ pub fn open_part(path: &Path, wanted: Wanted<'_>) -> Result<Checkpoint, Error> {
 
 /// [`open_part`] for a folder of a storage.
 pub fn open_part_in(dir: Dir, wanted: Wanted<'_>) -> Result<Checkpoint, Error> {
-    let index = index::find(&dir, wanted)?;
+    let index = index::find(&dir, Some(wanted))?;
     Ok(Checkpoint::of(dir, index))
 }
 

@@ -106,7 +106,7 @@ impl Region {
                 .all(|d| self.offsets[d].max(other.offsets[d]) < self.end(d).min(other.end(d)))
     }
 
-    fn end(&self, d: usize) -> u64 {
+    pub(crate) fn end(&self, d: usize) -> u64 {
         self.offsets[d].saturating_add(self.sizes[d])
     }
 }

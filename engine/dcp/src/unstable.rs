@@ -2,8 +2,10 @@
 
 use crate::convert::hugging_face::{Family, Row};
 
-pub use crate::convert::omitted::omitted;
+pub use crate::convert::{omitted::omitted, reader::read_merged};
 pub use crate::folder::history::known_history;
+pub use crate::index::parts::INDEX_PARTS;
+pub use crate::load::prefetch::Prefetch;
 pub use crate::partial::{index_bytes, open_part, open_part_in};
 pub use crate::staging::cancel::{cancel_write, unwritten_percent};
 

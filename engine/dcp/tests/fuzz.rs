@@ -157,6 +157,9 @@ fn check_index_memory(ranks: u64) {
     };
     let index = dcp::write_index(&dir, &Vec::from_iter((0..ranks).map(shard))).unwrap();
 
+    // As in a checkpoint of version 0.3.
+    dir.remove(dcp::unstable::INDEX_PARTS).unwrap();
+
     MEMORY.reset_peak_usage();
     let (before, own) = (MEMORY.current_usage(), rows(ranks / 3));
     let part = dcp::unstable::open_part(scratch.path(), &|_, saved| *saved == own).unwrap();

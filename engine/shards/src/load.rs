@@ -8,11 +8,12 @@ use dcp::{
 };
 
 use crate::{
-    Buffer, Error, Result, Sharded, Tensors,
+    Buffer, Error, Result, Tensors,
     layout::{Layout, Param},
+    needs::keys,
     placement::Portion,
     row_chunks,
-    save::{regions, shape, state_key},
+    save::{regions, shape},
 };
 
 /// Elements of one read. A rank has at most 16 of them in host memory.
@@ -40,9 +41,7 @@ impl<'a> Saved<'a> {
     /// Every parameter is there with these `slots`, in float32 and of its shape.
     pub fn check(&self, layout: &Layout, slots: &[String]) -> Result<()> {
         for param in layout.lane(0).iter().filter(|param| !param.is_copy()) {
-            let slots = slots.iter().filter(|_| param.balance_step.is_none());
-            let keys = slots.map(|slot| state_key(&param.name, slot).0);
-            for fqn in [param.name.clone()].into_iter().chain(keys) {
+            for fqn in keys(param, slots) {
                 self.check_tensor(&fqn, Dtype::F32, &shape(param))?;
             }
         }
@@ -79,28 +78,11 @@ impl<'a> Saved<'a> {
         slots: &[String],
         out: &mut Tensors<B>,
     ) -> Result<()> {
-        self.read_one(layout, None, &out.weights)?;
-        slots
-            .iter()
-            .zip(&out.slots)
-            .try_for_each(|(name, out)| self.read_one(layout, Some(name), out))
-    }
-
-    fn read_one<B: Buffer>(
-        &self,
-        layout: &Layout,
-        slot: Option<&str>,
-        out: &Sharded<B>,
-    ) -> Result<()> {
         let mut reads = Vec::new();
-        for (param, elements, region) in pieces(layout, out.portion()) {
-            let fqn = match slot {
-                // torchtitan has no optimizer state for it.
-                Some(_) if param.balance_step.is_some() => continue,
-                Some(slot) => state_key(param.key(), slot).0,
-                None => param.key().to_owned(),
-            };
-            reads.push((fqn, region, out.at(&elements)?));
+        for (param, elements, region) in pieces(layout, out.weights.portion()) {
+            for (fqn, tensor) in keys(param, slots).zip(out.all()) {
+                reads.push((fqn, region.clone(), tensor.at(&elements)?));
+            }
         }
         self.fill(reads)
     }
@@ -112,16 +94,13 @@ impl<'a> Saved<'a> {
             reads.push((self.tensor(&fqn)?, region));
             places.push(place);
         }
-        convert::read_ahead(self.source, reads.into_iter(), |stream| {
-            for (mut place, bytes) in places.into_iter().zip(stream) {
-                Error::poll(self.abort)?;
-                let bytes = bytes.map_err(|error| match error {
-                    convert::Error::Checkpoint(error) => Error::Checkpoint(error),
-                    error => mismatch(self.folder, format!("cannot be read: {error}")),
-                })?;
-                place.upload(&bytes)?;
-            }
-            Ok(())
+        dcp::unstable::read_merged(self.source, &reads, |number, bytes| {
+            Error::poll(self.abort)?;
+            let bytes = bytes.map_err(|error| match error {
+                convert::Error::Checkpoint(error) => Error::Checkpoint(error),
+                error => mismatch(self.folder, format!("cannot be read: {error}")),
+            })?;
+            places[number].upload(&bytes)
         })
     }
 

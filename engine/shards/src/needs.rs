@@ -4,7 +4,12 @@ use std::collections::HashMap;
 
 use dcp::Region;
 
-use crate::{layout::Layout, load::pieces, placement::Portion, save::state_key};
+use crate::{
+    layout::{Layout, Param},
+    load::pieces,
+    placement::Portion,
+    save::state_key,
+};
 
 /// The boxes that a rank reads, by key. It may read all of any other tensor.
 #[derive(Debug, Default)]
@@ -33,4 +38,12 @@ impl Needs {
     pub fn meets(&self, fqn: &str, shard: &Region) -> bool {
         self.0.get(fqn).is_none_or(|own| own.iter().any(|own| own.intersect(shard).is_some()))
     }
+}
+
+/// The keys that are read for a parameter, in the order of saving: its own, then its slots'.
+pub fn keys(param: &Param, slots: &[String]) -> impl Iterator<Item = String> {
+    // torchtitan has no optimizer state for a balancing bias.
+    let slots = if param.balance_step.is_some() { &[] } else { slots };
+    let slots = slots.iter().map(|slot| state_key(param.key(), slot).0);
+    std::iter::once(param.key().to_owned()).chain(slots)
 }

@@ -126,6 +126,17 @@ impl Engine {
     }
 }
 
+/// The counters and the optimizer's options that rank 0 saves at step 0.
+pub fn saved_scalars(engine: &Engine) -> Result<Snapshot, Error> {
+    let params = engine.layout.lane(0).iter().enumerate();
+    let params = Vec::from_iter(params.filter(|(_, param)| !param.is_copy()));
+    let scalars = Scalars { config: &engine.config, optimizers: &engine.optimizers, factor: 1.0 };
+    let write = |copy: &mut Snapshot| scalars.write(&params, &Progress::default(), copy);
+    let room = params.len() * save::room(size_of::<f32>());
+    let options = (tch::Device::Cpu, false);
+    Ok(save::stage::<Flat, _>(Vec::new(), room, &mut None, options, write)?.0.wait()?)
+}
+
 impl Scalars<'_> {
     fn write(
         &self,

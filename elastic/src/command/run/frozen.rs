@@ -187,6 +187,7 @@ fn write(
     let is_partial = is_lost(config, folder);
     let is_ours = |name: &String| {
         name.ends_with(".distcp")
+            || name == dcp::unstable::INDEX_PARTS
             || is_partial && [".metadata", "XXH128SUMS"].contains(&name.as_str())
     };
     if !names.iter().any(|name| name == SOURCE_FILE) && !names.iter().all(is_ours) {

@@ -41,7 +41,7 @@ pub mod hugging_face;
 pub mod litgpt;
 pub(crate) mod omitted;
 mod pieces;
-mod reader;
+pub(crate) mod reader;
 mod safetensors;
 mod torch;
 mod views;

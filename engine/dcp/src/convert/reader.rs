@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Error, Source, Tensor};
 use crate::checkpoint::Checkpoint;
-use crate::load::session::Session;
+use crate::load::{prefetch::Prefetch, session::Session};
 use crate::region::Region;
 use crate::threads::in_order;
 
@@ -19,6 +19,8 @@ pub struct Reader<'a> {
     read: Box<ReadFn<'a>>,
     threads: usize,
     sessions: Vec<Arc<Session<'a>>>,
+    /// Set if the tensors are this checkpoint's own, unchanged.
+    checkpoint: Option<&'a Checkpoint>,
 }
 
 impl<'a> Reader<'a> {
@@ -26,7 +28,7 @@ impl<'a> Reader<'a> {
         threads: usize,
         read: impl Fn(&Tensor, &Region, &mut [u8]) -> Result<(), Error> + Sync + 'a,
     ) -> Self {
-        Self { read: Box::new(read), threads, sessions: Vec::new() }
+        Self { read: Box::new(read), threads, sessions: Vec::new(), checkpoint: None }
     }
 
     pub(super) fn of(checkpoint: &'a Checkpoint) -> Self {
@@ -35,7 +37,7 @@ impl<'a> Reader<'a> {
         let reader = Self::new(threads, move |tensor, region, into| {
             Ok(session.read(&tensor.fqn, region, into)?)
         });
-        Self { sessions: kept, ..reader }
+        Self { sessions: kept, checkpoint: Some(checkpoint), ..reader }
     }
 
     /// The reader of a source that is computed from this one. `read` gets this one's function.
@@ -44,7 +46,7 @@ impl<'a> Reader<'a> {
         self,
         read: impl Fn(&ReadFn<'_>, &Tensor, &Region, &mut [u8]) -> Result<(), Error> + Sync + 'a,
     ) -> Self {
-        let Self { read: inner, threads, sessions } = self;
+        let Self { read: inner, threads, sessions, .. } = self;
         let reader =
             Self::new(threads, move |tensor, region, into| read(&*inner, tensor, region, into));
         Self { sessions, ..reader }
@@ -78,6 +80,30 @@ pub fn read_ahead<'t, R>(
     consume: impl FnOnce(Stream<'_>) -> R,
 ) -> R {
     stream(source, source.reader().as_ref(), pieces, consume)
+}
+
+/// [`read_ahead`] with a [`Prefetch`], if the source is a checkpoint. `consume` gets the number of
+/// each piece and its elements, or an error, which it returns.
+pub fn read_merged<E>(
+    source: &dyn Source,
+    pieces: &[(&Tensor, Region)],
+    mut consume: impl FnMut(usize, Result<Vec<u8>, Error>) -> Result<(), E>,
+) -> Result<(), E> {
+    let reader = source.reader();
+    let reads = pieces.iter().map(|(tensor, region)| (tensor.fqn.as_str(), region.clone()));
+    let mut prefetch = reader.as_ref().and_then(|it| Some(Prefetch::new(it.checkpoint?, reads)));
+    let mut start = 0;
+    while start < pieces.len() {
+        let end = match prefetch.as_mut().map_or(Ok(pieces.len()), |it| it.advance_to(start)) {
+            Ok(end) => end,
+            Err(error) => return consume(start, Err(error.into())),
+        };
+        stream(source, reader.as_ref(), pieces[start..end].iter().cloned(), |batch| {
+            (start..).zip(batch).try_for_each(|(number, bytes)| consume(number, bytes))
+        })?;
+        start = end;
+    }
+    Ok(())
 }
 
 /// [`read_ahead`], which then also checks the shards that the pieces cover in part.

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::parts::{self, INDEX_PARTS};
 use super::scan::scan;
 use super::{Index, METADATA, Place, TensorEntry, Wanted, check_total, read, safetensors};
 use crate::error::Error;
@@ -13,8 +14,8 @@ const INDEX_LIMIT: u64 = 1 << 30;
 const PIECE: u64 = 4 << 20;
 
 /// Reads the index of a folder, whatever form it has. It may lack shards that are not `wanted`.
-pub(crate) fn find(dir: &Dir, wanted: Wanted<'_>) -> Result<Index, Error> {
-    let mut index = any(dir, wanted)?;
+pub(crate) fn find(dir: &Dir, wanted: Option<Wanted<'_>>) -> Result<Index, Error> {
+    let mut index = wanted.map_or_else(|| any(dir, &|_, _| true), |wanted| part(dir, wanted))?;
     check_bytes(dir, &index)?;
     check_objects(dir, &index)?;
     safetensors::locate(dir, &mut index)?;
@@ -66,6 +67,16 @@ fn large(dir: &Dir, wanted: Wanted<'_>) -> Result<Index, Error> {
     }
 }
 
+/// Prefers the copy in parts to the whole index.
+fn part(dir: &Dir, wanted: Wanted<'_>) -> Result<Index, Error> {
+    let Ok(file) = dir.open(INDEX_PARTS) else { return any(dir, wanted) };
+    parts::read(dir, &*file, wanted).or_else(|error| {
+        let path = dir.path_of(INDEX_PARTS);
+        tracing::warn!(%error, "cannot use {}; reading the whole index", path.display());
+        any(dir, wanted)
+    })
+}
+
 fn any(dir: &Dir, wanted: Wanted<'_>) -> Result<Index, Error> {
     match dir.read(METADATA, PIECE) {
         Err(error) if error.is_not_found() => {}
@@ -106,7 +117,10 @@ fn rank(name: &str) -> Option<u64> {
 
 /// Each rank's index tells its own shards, and what it holds like all others:
 /// of an item that several ranks saved, that of the lowest rank counts.
-fn merge(dir: &Dir, indices: impl Iterator<Item = Result<Index, Error>>) -> Result<Index, Error> {
+pub(super) fn merge(
+    dir: &Dir,
+    indices: impl Iterator<Item = Result<Index, Error>>,
+) -> Result<Index, Error> {
     let mut all = Index::default();
     let mut numbers: HashMap<String, u32> = HashMap::new();
     for index in indices {

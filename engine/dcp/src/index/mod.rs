@@ -3,6 +3,7 @@
 //! headers of safetensors files make an index of the same kind.
 
 mod find;
+pub(crate) mod parts;
 pub(crate) mod read;
 pub(crate) mod safetensors;
 mod scan;
@@ -23,7 +24,7 @@ pub(crate) const METADATA: &str = ".metadata";
 const TYPES: &str = "torch.distributed.checkpoint.metadata";
 const FILES: &str = "torch.distributed.checkpoint.filesystem";
 
-/// Whether a reader needs this shard of the tensor of this key.
+/// Whether a reader needs any element of this region of the tensor of this key.
 pub(crate) type Wanted<'a> = &'a dyn Fn(&str, &Region) -> bool;
 
 /// An index in memory. Every shard is known to lie in its tensor.

@@ -8,6 +8,7 @@
 pub mod convert;
 mod copy;
 mod plan;
+pub(crate) mod prefetch;
 pub(crate) mod session;
 
 use std::sync::atomic::{AtomicU64, Ordering};

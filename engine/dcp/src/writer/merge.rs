@@ -8,6 +8,7 @@ use std::path::Path;
 use crate::digest::{Digest, Digester, FileDigest, SUMS, check_sizes, to_sums};
 use crate::dtype::Dtype;
 use crate::error::Error;
+use crate::index::parts::{self, INDEX_PARTS, SMALL_INDEX};
 use crate::index::{self, Chunk, Form, Index, METADATA, Place, TensorEntry, check_name};
 use crate::region::Region;
 use crate::storage::Dir;
@@ -40,6 +41,11 @@ pub fn write_index(stage: &Dir, shards: &[ShardIndex]) -> Result<FileDigest, Err
     };
     let mut files: Vec<FileDigest> = shards.iter().map(|shard| shard.file.clone()).collect();
     files.push(metadata.clone());
+    if bytes.len() > SMALL_INDEX && shards.len() > 1 {
+        let path = stage.path_of(INDEX_PARTS);
+        let failed = |source| Error::Io { action: "write", path, source };
+        stage.replace(INDEX_PARTS, &parts::encode(index, &bytes).map_err(failed)?)?;
+    }
     stage.replace(SUMS, to_sums(&files).as_bytes())?;
     stage.replace(METADATA, &bytes)?;
     sync(stage)?;

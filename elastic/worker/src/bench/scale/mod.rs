@@ -6,7 +6,7 @@
 mod digest;
 mod experts;
 mod import;
-mod index;
+mod load;
 mod reduce_scatter;
 mod reshard;
 mod start;
@@ -39,8 +39,8 @@ const PHASES: &[Phase] = &[
     ("start", start::measure),
     ("experts", experts::measure),
     ("import", import::import),
-    ("index", index::measure),
-    ("load", import::load),
+    ("index", load::index),
+    ("load", load::load),
     // It takes a step.
     ("vote", vote::measure),
     ("reduce-scatter", reduce_scatter::measure),
@@ -52,7 +52,7 @@ const PHASES: &[Phase] = &[
 ];
 
 /// These are measured again on the mesh that is left after the loss of a node.
-const STEP_PHASES: [&str; 3] = ["vote", "reduce-scatter", "waves"];
+const AFTER_LOSS: [&str; 5] = ["index", "load", "vote", "reduce-scatter", "waves"];
 
 /// Micro-batches for each data-parallel rank, and the most that a step may have.
 const TURNS: u32 = 16;
@@ -95,6 +95,8 @@ pub(crate) struct Arguments {
 struct Scale {
     config: Config,
     mesh: Mesh,
+    /// The mesh before any loss, which saved the checkpoint.
+    first_mesh: Mesh,
 }
 
 /// What a phase costs one rank. `None` where the phase does not count it.
@@ -145,7 +147,7 @@ impl Scale {
         };
         config.training.global_batch_size =
             i64::from(micro_batches) * i64::from(config.micro_batch_size());
-        Ok(Self { config, mesh })
+        Ok(Self { config, mesh, first_mesh: mesh })
     }
 
     /// The same job and batch on one node less.
@@ -153,7 +155,7 @@ impl Scale {
         let config = self.config.clone();
         let ranks = self.mesh.ranks().saturating_sub(config.elastic.nproc_per_node);
         let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches())?;
-        Some(Self { config, mesh })
+        Some(Self { config, mesh, first_mesh: self.mesh })
     }
 
     /// Those of rank 0.
@@ -194,7 +196,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
             eprintln!("elastic: note: the phase experts does not use {}", overrides.join(" "));
         }
         let whole = scales.iter().map(|scale| (scale, 0));
-        let smaller = smaller.iter().filter(|_| STEP_PHASES.contains(&phase));
+        let smaller = smaller.iter().filter(|_| AFTER_LOSS.contains(&phase));
         for (scale, lost_nodes) in whole.chain(smaller.map(|scale| (scale, 1))) {
             let ranks = scale.mesh.ranks();
             let cost = measure(scale).map_err(|why| format!("{phase}, {ranks} ranks: {why}"))?;

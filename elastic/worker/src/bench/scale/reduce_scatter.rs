@@ -25,7 +25,7 @@ pub(super) fn waves(scale: &Scale) -> Result<Cost, String> {
 /// Plans a rank's routes, and counts what the engine does when it follows them for each unit.
 /// The bytes are those from other nodes, and the sockets are the peers.
 fn count(scale: &Scale, plan: impl FnOnce(Teams) -> Vec<Route>) -> Result<Cost, String> {
-    let Scale { config, mesh } = scale;
+    let Scale { config, mesh, .. } = scale;
     let run = config.trained_cost(*mesh)?;
     if !run.sharding.cuts_gradients() {
         return Ok(Cost::default());

@@ -37,7 +37,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
 }
 
 /// By rank, its own shard and those that it copies, on hosts with enough memory.
-fn shards(&Scale { ref config, mesh }: &Scale) -> Result<Vec<Vec<Shard>>, String> {
+fn shards(&Scale { ref config, mesh, .. }: &Scale) -> Result<Vec<Vec<Shard>>, String> {
     let capacity = if config.elastic.peer_copies == PeerCopies::Off { 0 } else { u32::MAX };
     let host = |rank| {
         let machine = format!("n{:05}", rank / config.elastic.nproc_per_node);
