@@ -425,11 +425,12 @@ def test_a_script_that_trains_without_elastic_is_stopped_at_its_first_update() -
     assert not Path("checkpoint.pt").exists()
 
 
-@pytest.mark.parametrize("name", ["accelerator", "accelerator-teacher"])
+@pytest.mark.parametrize("name", ["accelerator", "accelerator-teacher", "accelerator-slots"])
 def test_a_stored_job_resumes_in_its_epoch(name: str) -> None:
     """Each fixture was stopped in its second epoch. Never record one again.
 
-    The second also has a teacher, counters and the position of another loader.
+    The second also has a teacher, counters and the position of another loader. The third has
+    each form of a saved variable.
     """
     shutil.unpack_archive(ROOT / f"chaos-tests/released/{name}.tar.gz")
     output = run(1, "loop.py").finish()

@@ -146,6 +146,10 @@ def test_a_late_process_does_not_overwrite_the_job_s_files() -> None:
     assert "out/1.pt before training, so a process that joins later skips" in output
 
 
+def test_a_late_process_does_not_move_the_job_s_files() -> None:
+    assert "joins later skips" in through_kills("if os.path.exists('out/1.pt'): os.rename('out', 'old')")
+
+
 def test_a_set_up_that_joiners_must_skip_is_named_at_the_start() -> None:
     setup = "shutil.rmtree('logs', ignore_errors=True)"
     Path("train.py").write_text(SCRIPT.format(rows=2, setup=setup, body="print('in the loop')"))
@@ -167,3 +171,11 @@ def test_campaign_a_rehearsal_compares_files_and_variables() -> None:
     assert rehearse("pass", right, 0).endswith("without faults too: file clock")
     wrong = rehearse("shutil.rmtree('logs', True)", "average.lerp_(model.bias.data, 0.1)", 1)
     assert "file out/final.pt" in wrong and "average" in wrong
+
+
+def test_an_integer_that_a_joiner_computes_otherwise_is_named() -> None:
+    body = f"gathered.append(accelerator.gather(x + first))\n            {KILLS}"
+    script = SCRIPT.format(rows=8, setup="gathered = []", body=body)
+    start = "    first = accelerator.completed_steps\n    for x in loader"
+    Path("train.py").write_text(script.replace("    for x in loader", start) + "assert len(gathered) == 4")
+    assert "first was 0 at the start of this epoch" in run(2, "--min-nodes=2", "train.py").finish()

@@ -15,7 +15,7 @@ PLAIN = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
 IN_MEMORY = (io.BytesIO, io.StringIO)
 # For each operation that `watch_writes` reports, the index of the path among its arguments.
 PATH_ARGUMENT = {"create": 0, "open": 0, "os.remove": 0, "os.rename": 1, "shutil.rmtree": 0}
-PATH_ARGUMENT |= {"_open_zipfile_writer": 0, "serialize_file": 1}
+PATH_ARGUMENT |= {"_open_zipfile_writer": 0, "serialize_file": 1, "move": 0, "os.truncate": 0}
 
 
 def writable() -> list[IO[Any]]:
@@ -66,6 +66,8 @@ def watch_writes(report: Callable[[str, Path], object]) -> None:
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
         if event in ("tempfile.mkdtemp", "tempfile.mkstemp"):
             ignored.add(Path(os.fsdecode(arguments[0])))
+        if event == "os.rename":
+            hook("move", arguments)
         if event == "os.mkdir" or (event == "open" and arguments[2] & os.O_EXCL):
             event = "" if os.path.exists(arguments[0]) else "create"
         if event not in PATH_ARGUMENT or (event == "open" and not arguments[2] & os.O_TRUNC):

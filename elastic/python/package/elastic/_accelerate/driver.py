@@ -374,6 +374,10 @@ class Driver(Accumulating):
         flags = self.accelerator.gradient_state
         frame = consumer()
         self.script.tracker.add_variables(frame)
+        if self.is_replaying:
+            self.scopes.compare(self.position.at_epoch_start)
+        else:
+            self.position.at_epoch_start = self.scopes.integers()
         self.replay.close()
         self.iterations.begin_epoch(frame)
         self.scopes.begin_epoch()

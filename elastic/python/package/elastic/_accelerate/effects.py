@@ -29,7 +29,7 @@ class Effects:
         self.earlier: list[Digests] = []
         # When the previous and the current iteration began.
         self.began = [local.STARTED, local.STARTED]
-        self.named: set[str] = set()
+        self.named = tracker.reports.of_one_rank
 
     def look(self) -> Walk:
         """Walks without the model's layers, which `Isolation` restores. Returns the last walk."""

@@ -454,6 +454,7 @@ class Iterations:
         self.waiting = []
 
     def end_surplus(self, iteration: Iteration) -> None:
+        zeros_read = self.sharded.access.placeholders if self.sharded else None
         self.contexts.close()
         assert self.writes
         changed, lost = self.rewind.undo()
@@ -472,6 +473,8 @@ class Iterations:
                 f"once for each step of {self.accumulation} batches: put it under {GUARD}"
             )
         self.counted.append(self.effects.digests(iteration.loss))
+        if zeros_read and zeros_read.reads:
+            zeros_read.check_kept(node.value for node in self.effects.walk.nodes.values())
 
     def warn_of_sums(self, changes: list[Digests], must_all_change: bool = False) -> None:
         if names := self.effects.differing(changes, must_all_change):

@@ -40,6 +40,8 @@ class Position:
         self.ending = Ending.STEP
         # The script's scalars at the start of the iteration that ended that step.
         self.before_step: dict[Path, Any] = {}
+        # See `Scopes.integers`.
+        self.at_epoch_start: dict[Path, int] = {}
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -50,6 +52,7 @@ class Position:
             "last_look": self.last_look,
             "ending": self.ending.name,
             "before_step": encode(self.before_step),
+            "at_epoch_start": encode(self.at_epoch_start),
             "loaders": {one.number: one.state_dict() for one in self.loaders},
         }
 
@@ -62,6 +65,7 @@ class Position:
         for path, (value, on_gpu) in decode(state.get("counters", encode({}))).items():
             self.tracker.migrate({path: value.to(device()) if on_gpu else value})
         self.before_step = decode(state["before_step"]) if "before_step" in state else {}
+        self.at_epoch_start = decode(state.get("at_epoch_start", encode({})))
         for loader in self.loaders:
             loader.load_state_dict(state.get("loaders", {}).get(loader.number, []))
         # A script may call `init_trackers` only in a process that starts as the main one.

@@ -2,10 +2,11 @@
 
 from types import FrameType
 
+from .._process import warn
 from .._state.nodes import ABSENT
 from .._state.tracker import Tracker
 from .._state.views import Locals, Variables
-from .._state.walk import Change
+from .._state.walk import Change, Path
 
 
 class Scopes:
@@ -15,6 +16,27 @@ class Scopes:
         tracker.add_variables(frame)
         roots = tracker.roots.items()
         self.lasting = {name: root.live for name, root in roots if isinstance(root, Variables)}
+
+    def integers(self) -> dict[Path, int]:
+        """The integers and flags that this epoch's start has assigned, and that its loop reads."""
+        return {
+            (scope, name): value
+            for scope, root in self.tracker.roots.items()
+            if isinstance(root, Variables)
+            for name, value in root.read().items()
+            if type(value) in (int, bool) and name in root.live
+            if name not in self.lasting.get(scope, ())
+        }
+
+    def compare(self, first: dict[Path, int]) -> None:
+        """They are not sent, because they may come from the rank or from a new argument."""
+        for path, value in self.integers().items():
+            if first.get(path, value) != value and path not in self.tracker.saved:
+                warn(
+                    f"{path[1]} was {first[path]} at the start of this epoch, and is {value} in a "
+                    "rank that has joined or restarted. If it should be kept, make it an attribute "
+                    "of an object that exists before the loop"
+                )
 
     def begin_epoch(self) -> None:
         """Precedes the first batch."""
@@ -42,6 +64,6 @@ class Scopes:
         for name, root in list(self.tracker.roots.items()):
             if isinstance(root, Locals) and root.frame() is None:
                 del self.tracker.roots[name]
-                self.tracker.forget((name,))
+                self.tracker.end_scope((name,))
             elif name in self.lasting and isinstance(root, Variables):
                 root.live = self.lasting[name]

@@ -10,6 +10,7 @@ The file is empty, or says why joining processes skip the set-up.
 import atexit
 import os
 import secrets
+import subprocess
 import sys
 from contextlib import suppress
 from functools import cache
@@ -20,6 +21,7 @@ from _elastic import files, launch
 
 from .._process import warn
 from . import rehearsal
+from .source import INSTALLED
 
 # The descriptor that holds this process's lock.
 held: int | None = None
@@ -89,20 +91,21 @@ def guard_setup(run: launch.Launch, is_joining: bool) -> None:
     def note(hazard: str) -> None:
         if run.replica is None:
             hazards.append(hazard)
-            if is_joining:
+            if is_joining or is_late(run):
                 publish_hazard(run)
                 os._exit(1)
 
     def on_write(event: str, path: Path) -> None:
         if run.replica is None and path not in created and not path.is_symlink():
-            if event == "shutil.rmtree" or (path.is_file() and path.stat().st_size):
+            if event in ("shutil.rmtree", "move") or (path.is_file() and path.stat().st_size):
                 note(f"overwrites or removes {path}")
             created.add(path)
 
     def on_command(event: str, _: object) -> None:
         if event in ("os.system", "subprocess.Popen"):
-            modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(sys._getframe(1)))
-            if next((name for name in modules if name != "subprocess"), None) == "__main__":
+            callers = (frame.f_code.co_filename for frame, _ in walk_stack(sys._getframe(1)))
+            caller = next((name for name in callers if name != subprocess.__file__), "")
+            if not any(part in caller for part in INSTALLED):
                 note("runs a command that may overwrite files")
 
     files.watch_writes(on_write)

@@ -5,12 +5,15 @@ import dis
 import inspect
 import linecache
 import sys
+import sysconfig
 from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType, FrameType, FunctionType
 
 # Packages whose use of processes and of training state is known.
 LIBRARIES = {"elastic", "_elastic", "torch", "transformers", "trl", "accelerate", "peft"}
+# The path of an installed module contains one of these.
+INSTALLED = (sysconfig.get_path("stdlib"), "site-packages", "dist-packages")
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 LOOPS = (ast.For, ast.While)
 

@@ -9,11 +9,13 @@ from torch import Size, Tensor
 
 from .._base.tensors import tensors_in
 from .._model.absent import unguarded
+from .._state.nodes import TENSORS
 
 # Operations whose result does not grow with the number of devices.
 AVERAGES = {"mean", "nanmean", "median", "item", "__float__", "__format__", "__repr__", "__hash__"}
 # Operations whose result still has one device's values.
 CONVERSIONS = set("detach clone cpu to float double view reshape flatten cat stack __get__".split())
+CONVERSIONS |= {"squeeze", "unsqueeze", "contiguous", "concat"}
 
 
 class Gathered(Tensor):
@@ -37,6 +39,9 @@ class Gathered(Tensor):
                 return mark(result, operands[0].warn)
             operands[0].warn()
         return result
+
+
+TENSORS.add(Gathered)
 
 
 def mark(value: Any, warn: Callable[[], None]) -> Any:

@@ -392,9 +392,10 @@ class Processes:
 
     def allow_gathering(self, loss: Tensor) -> None:
         """A script that gathers its loss only to log it needs no warning."""
-        for warning, value in self.tape.pending.items() if self.tape else ():
-            if type(loss) is Tensor and (value == loss.sum().item()).all():
-                self.warnings.add(warning)
+        pending = self.tape.pending if self.tape and type(loss) is Tensor else {}
+        for warning, value in list(pending.items()):
+            if ((value == loss.sum().item()) | value.isnan()).all():
+                del pending[warning]
 
     def check_loss(self, loss: Tensor) -> None:
         if self.tape:

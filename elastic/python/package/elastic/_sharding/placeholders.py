@@ -1,10 +1,10 @@
 """In an iteration that ends no step, no rank serves weights, and they read as zeros.
 
-That is harmless while the results stay in tensors, since such an iteration is undone. This module
-follows the zeros, to see whether they leave as a number or go into a file.
+That is harmless while the results stay in tensors that are dropped or undone. This module
+follows the zeros, to see whether they leave as a number, go into a file or stay in a variable.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 from weakref import WeakSet
 
@@ -30,6 +30,12 @@ class Placeholders(TorchFunctionMode):
         self.reads += 1
         self.storages.update(storages_of(zeros))
         return zeros
+
+    def check_kept(self, values: Iterable[object]) -> None:
+        """Of an iteration whose changes to the script's variables are not undone."""
+        tensors = [value for value in values if type(value) is torch.Tensor]
+        if any(storage in self.storages for storage in storages_of(tensors)):
+            self.on_escape(False)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(func, "__name__", "")

@@ -52,7 +52,7 @@ class Encoder(wire.Encoder):
 
     def persistent_id(self, value: Any) -> object:
         kind = type(value)
-        is_array = kind.__name__ in ("Tensor", "ndarray")
+        is_array = kind in (*nodes.TENSORS, np.ndarray)
         self.room -= value.nbytes + nodes.TENSOR_BYTES if is_array else 1
         if self.room < 0 or (issubclass(kind, np.ndarray | np.generic) and value.dtype.names):
             raise TypeError("too large, or a structured array")
@@ -60,7 +60,7 @@ class Encoder(wire.Encoder):
             return None
         if issubclass(kind, Tensor):
             # A copy of a weight would not follow it.
-            is_trained = kind is not Tensor or (value.requires_grad and value.is_leaf)
+            is_trained = kind not in nodes.TENSORS or (value.requires_grad and value.is_leaf)
             if is_trained or self.walk.bounds.is_of_job(value):
                 raise TypeError("a weight")
             return ("gpu", value.detach().cpu()) if value.is_cuda else super().persistent_id(value)

@@ -3,7 +3,6 @@
 import pickle
 import random
 import sys
-import sysconfig
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -17,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from .._base.source import LIBRARIES
+from .._base.source import INSTALLED, LIBRARIES
 from .._base.tensors import sample
 from .liveness import globals_of
 
@@ -38,7 +37,8 @@ TENSOR_BYTES = 256
 
 NUMBERS = {int, float, np.int32, np.int64, np.float32, np.float64}
 SCALARS = {*NUMBERS, type(None), bool, np.bool_, str, bytes}
-INSTALLED = (sysconfig.get_path("stdlib"), "site-packages", "dist-packages")
+# The classes that are saved as ordinary tensors.
+TENSORS: set[type] = {Tensor}
 MODULE_FIELDS = vars(nn.Module()).keys() - {"training"}
 # The value of a slot that does not exist.
 ABSENT = object()
@@ -62,14 +62,14 @@ def is_own(module: object) -> bool:
 
 
 def is_number(value: Any) -> bool:
-    if type(value) is Tensor:
+    if type(value) in TENSORS:
         return value.ndim == 0 and not value.requires_grad and not value.is_meta
     return type(value) in NUMBERS
 
 
 def has_values(tensor: Tensor) -> bool:
     """False for a sharded weight, and for a view that has outlived the weight's memory."""
-    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout != torch.strided:
+    if type(tensor) not in (*TENSORS, nn.Parameter) or tensor.layout != torch.strided:
         return False
     is_plain = not (tensor.is_meta or tensor.is_nested or tensor.is_quantized)
     return is_plain and (tensor.numel() == 0 or tensor.untyped_storage().nbytes() > 0)

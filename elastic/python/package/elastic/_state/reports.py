@@ -32,6 +32,10 @@ class Reason(Enum):
         "loader, so it depends on the number of nodes and on failures. Unless it is only for "
         "logging, change it {body}"
     )
+    MAIN_LOST = (
+        "the main rank was lost between two steps, so {names} may lack its last change. Only that "
+        "rank makes it. To lose none, change it on every rank"
+    )
     UNDONE = (
         "elastic undoes the change of {names}, because only some ranks make it. To keep it, use a "
         "buffer (register_buffer), or set it {body}"
@@ -46,12 +50,15 @@ class Reports:
         run = launch.current
         self.is_main = not (run and run.worker and run.worker.slot)
         self.named: set[str] = set()
+        # Those that were said to depend on the rank, which a script may accept for its logs.
+        self.of_one_rank: set[str] = set()
         self.pending = defaultdict[Reason, list[str]](list)
 
     def add(self, reason: Reason, walk: Walk, path: Path) -> None:
         name = walk.label(path)
         if name not in self.named and len(self.named) < nodes.MAX_ITEMS:
             self.named.add(name)
+            self.of_one_rank |= {name} if reason is Reason.UNSHARED else set()
             self.pending[reason].append(name)
 
     def flush(self) -> None:

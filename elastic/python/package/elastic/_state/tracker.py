@@ -2,7 +2,6 @@
 
 import inspect
 import time
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import FrameType
@@ -162,7 +161,7 @@ class Tracker:
         for change in self.expand(self.walk.changes_since(previous), previous):
             path = change.path
             if change.new is ABSENT and isinstance(self.roots[path[0]], Variables) and not path[2:]:
-                self.forget(path)
+                self.end_scope(path)
             elif is_ignored(change):
                 continue
             elif is_handle(change.new):
@@ -224,13 +223,19 @@ class Tracker:
         if id(change.old) in previous.nodes:
             self.forget(path, keeps_prefix=True)
         self.inherited.discard(path)
-        if not (self.is_setting(change) or self.is_temporary(path)):
+        if not self.is_temporary(path):
             self.recent[path] = entry
 
     def forget(self, prefix: Path, keeps_prefix: bool = False) -> None:
         for path in [path for path in self.saved if path[: len(prefix)] == prefix]:
             if not (keeps_prefix and path == prefix):
                 del self.saved[path]
+
+    def end_scope(self, prefix: Path) -> None:
+        """The next variables with these names are new ones."""
+        self.forget(prefix)
+        for path in [path for path in self.originals if path[: len(prefix)] == prefix]:
+            del self.originals[path]
 
     def lose(self, change: Change, reason: Reason) -> bool:
         """Names a slot, unless a registered object has it. Returns whether that is news."""
@@ -337,7 +342,9 @@ class Tracker:
         wanted = {path for path in paths if path[0] in self.settings or not self.is_waiting}
         chosen = [(path, entry) for path, entry in self.saved.items() if path in wanted]
         for path, entry in chosen:
-            if path not in self.originals:
+            root = self.roots.get(path[0])
+            is_pending = root is None or isinstance(root, Variables) and path[1] not in root.read()
+            if path not in self.originals and not is_pending:
                 old = entries.get(self.walk, path)
                 is_replaced = entry.is_replaced or not entry.into
                 self.originals[path] = entries.entry_of(
@@ -347,24 +354,6 @@ class Tracker:
             entries.apply(self.walk, path, entry)
         self.look()
 
-    def summary(self) -> int:
-        """Equal on ranks that have changed the same slots in this step."""
-        return zlib.crc32(repr(sorted(map(repr, self.recent))).encode())
-
-    def inherit(self, changes: bytes) -> None:
-        """Keeps what only the main rank has changed, until this rank becomes the main one."""
-        for path, entry in sorted(decode(changes).items(), key=lambda item: len(item[0])):
-            if path not in self.recent:
-                self.forget(path, keeps_prefix=True)
-                self.saved[path] = Entry(*entry)
-                self.inherited.add(path)
-
-    def become_main(self) -> None:
-        if self.inherited:
-            self.record()
-            self.apply(self.inherited)
-            self.inherited = set()
-
     def digests(self) -> dict[str, str]:
         """Of each slot that training has changed, by its name."""
         paths = sorted({*self.saved, *self.lost}, key=repr)
@@ -372,5 +361,5 @@ class Tracker:
         return {
             self.walk.label(path): repr(self.walk.checksum(value))
             for path, value in values.items()
-            if not self.is_temporary(path)
+            if not (self.is_temporary(path) or self.walk.label(path) in self.reports.of_one_rank)
         }

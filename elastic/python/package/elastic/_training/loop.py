@@ -17,6 +17,7 @@ from .. import _callbacks
 from .._base.wire import decode, decode_all, describe, encode, rebuild
 from .._callbacks import StepInfo
 from .._process import reseed, warn
+from .._state.succession import Succession
 from .._state.tracker import Filter
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class Pause(NamedTuple):
     raised: "Raised | None" = None
     save: bool = False
     validation: float | None = None
-    # See `Tracker.summary`.
+    # See `Succession.summary`.
     changed_slots: int = 0
 
 
@@ -69,6 +70,7 @@ class Loop:
     def __init__(self, script: "Script", can_abandon: bool) -> None:
         self.script, self.can_abandon = script, can_abandon
         self.tracker = script.tracker
+        self.succession = Succession(self.tracker)
         self.info = StepInfo(0, float("nan"), float("nan"), float("nan"), 0, 0)
         self.user_state: dict[str, Any] = {}
         # As the body began, and the one that the script has yet to take.
@@ -107,10 +109,10 @@ class Loop:
         self.gathered = values
 
     def changes(self) -> bytes:
-        return encode(self.tracker.recent) if self.rank == 0 else b""
+        return self.succession.report() if self.rank == 0 else b""
 
     def inherit(self, changes: bytes) -> None:
-        self.tracker.inherit(changes)
+        self.succession.receive(changes)
 
     def abandon(self) -> bool:
         self.is_abandoned = self.can_abandon and not self.is_closed
@@ -126,6 +128,7 @@ class Loop:
         self.modes = {module: module.training for module in self.script.model.modules()}
         self.contexts.enter_context(self.script.between_steps())
         self.set_rank(self.turn.rank, is_new=True)
+        self.succession.has_report = False
         reseed(self.info.step, "loop")
 
     def leave(self) -> None:
@@ -138,7 +141,7 @@ class Loop:
         self.tracker.record(
             lambda change: is_ending and change.new is True and not self.tracker.is_setting(change)
         )
-        self.outcome = self.outcome._replace(changed_slots=self.tracker.summary())
+        self.outcome = self.outcome._replace(changed_slots=self.succession.summary(self.rank == 0))
         self.script.drop_gradients()
         self.script.check_body()
         if (size := len(encode(self.user_state, is_exact=True))) > MAX_STATE_BYTES:
@@ -189,7 +192,7 @@ class Loop:
             self.console.close()
             self.tracker.reports.is_main = rank == 0
             if rank == 0:
-                self.tracker.become_main()
+                self.succession.become_main()
                 self.console.enter_context(_callbacks.console())
 
     def request(self, pause: Pause) -> None:

@@ -295,6 +295,9 @@ class Script:
         self.state.warn_if_changed()
 
     def begin_load(self, skeleton: bytes) -> list[Entry]:
+        if self.steps_optimizer() and self.tracker.steps:
+            # The step's earlier iterations may have changed slots that the new state lacks.
+            self.tracker.record()
         return self.state.begin_load(skeleton)
 
     def open_tensors(self, names: list[str]) -> list[Memory]:
