@@ -13,6 +13,7 @@ mod history;
 mod hostile;
 mod load;
 mod merge;
+mod parts;
 mod power;
 mod purge;
 mod reshard;
