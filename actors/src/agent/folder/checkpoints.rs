@@ -69,25 +69,20 @@ pub fn recorded(commits: Vec<Commit>) -> BTreeMap<Step, CheckpointRecord> {
 /// When a newer era was begun, or the folder cannot be read or written.
 #[deprecated(note = "use `roll_forward`, which keeps older unpublished checkpoints")]
 pub fn publish(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<PathBuf, String> {
-    let path = record_one(folder, step, record, None)?;
+    let commit = commit_of(folder, step, record).map_err(Doubt::why)?;
+    let path = record_one(folder, &commit, None)?;
     // Saves of earlier steps that somebody did not live to complete.
     folder.recover().map_err(|error| error.to_string())?;
     Ok(path)
 }
 
-fn record_one(
-    folder: &Folder,
-    step: Step,
-    record: &CheckpointRecord,
-    marks: Option<&Marks>,
-) -> Result<PathBuf, String> {
-    let commit = commit_of(folder, step, record).map_err(Doubt::why)?;
+fn record_one(folder: &Folder, commit: &Commit, marks: Option<&Marks>) -> Result<PathBuf, String> {
     // A node that was paused may name a checkpoint that has long been deleted.
     let staged = folder.stage_dir(&commit.stage).exists("").map_err(|error| error.to_string())?;
-    if staged || folder.holds(&commit).map_err(|error| error.to_string())? {
-        write_record(folder, record.era, &commit, marks)?;
+    if staged || folder.holds(commit).map_err(|error| error.to_string())? {
+        write_record(folder, Era(commit.era), commit, marks)?;
     }
-    folder.publish(&commit).map_err(|error| error.to_string())
+    folder.publish(commit).map_err(|error| error.to_string())
 }
 
 fn write_record(
@@ -143,17 +138,43 @@ pub(crate) fn roll_job_forward(folder: &Folder, job: &JobState) -> Result<(), St
 }
 
 /// Oldest first, because an unrecorded save behind a recorded one is removed as abandoned.
-pub(super) fn record_pending(
+fn record_pending(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
     marks: Option<&Marks>,
 ) -> Result<(), String> {
     // An old checkpoint that is gone must not keep a newer one from being published.
     let mut published = Ok(());
-    for (step, record) in records.iter().skip(records.len() - count_pending(folder, records)?) {
-        published = record_one(folder, *step, record, marks).and(published);
+    for commit in pending_commits(folder, records)? {
+        published = commit.and_then(|commit| record_one(folder, &commit, marks)).and(published);
     }
     published
+}
+
+/// Precedes the publishing of one checkpoint. Only a folder that cannot be read is an error here,
+/// and `Write::Publish` reports the others.
+pub(super) fn record_older(folder: &Folder, job: &JobState) -> Result<(), Doubt> {
+    let marks = Marks::of(job);
+    let pending = pending_commits(folder, &job.checkpoints).map_err(Doubt::Unread)?;
+    for commit in pending.into_iter().flatten() {
+        let _ = record_one(folder, &commit, Some(&marks));
+    }
+    Ok(())
+}
+
+/// Fails as a whole while a file list cannot be read, because recording a newer checkpoint would
+/// abandon that one.
+fn pending_commits(
+    folder: &Folder,
+    records: &BTreeMap<Step, CheckpointRecord>,
+) -> Result<Vec<Result<Commit, String>>, String> {
+    let pending = records.iter().skip(records.len() - count_pending(folder, records)?);
+    pending
+        .map(|(step, record)| match commit_of(folder, *step, record) {
+            Err(Doubt::Unread(why)) => Err(why),
+            found => Ok(found.map_err(Doubt::why)),
+        })
+        .collect()
 }
 
 /// The number of checkpoints that follow the last one that the ledger has.
@@ -355,6 +376,12 @@ mod tests {
         let unread =
             verify(&Folder::open(empty.path()).unwrap(), Step(1), &job.checkpoints[&Step(1)]);
         assert!(matches!(unread, Err(Doubt::Unread(_))), "{unread:?}");
+
+        // The newest must wait until a lost ledger is restored with the older ones (LG-4).
+        let lost = Folder::open(empty.path()).unwrap();
+        std::fs::create_dir(lost.stage(&stage_name(0, 1, 100))).unwrap();
+        assert!(matches!(record_older(&lost, &job), Err(Doubt::Unread(_))));
+        assert!(lost.history().unwrap().is_empty());
     }
 
     #[test]

@@ -162,10 +162,9 @@ impl Task {
                 TaskResult::Leader(LeaderResult::Assembled(step, generation, result))
             }
             Self::EnsurePublished(job, step, record) => {
-                // Older checkpoints go first. `Write::Publish` reports their errors.
                 let marks = Some(&Marks::of(&job));
-                let _ = checkpoints::record_pending(folder, &job.checkpoints, marks);
-                let published = checkpoints::ensure_published(folder, step, &record, marks);
+                let published = checkpoints::record_older(folder, &job)
+                    .and_then(|()| checkpoints::ensure_published(folder, step, &record, marks));
                 let files = published.map(|commit| job::codec::encode(&commit.files));
                 TaskResult::Leader(LeaderResult::Published(step, Some(files.unwrap_or_default())))
             }
@@ -184,11 +183,11 @@ impl Task {
                 TaskResult::FilesChecked { intact: checked.is_ok() }
             }
             Self::Quarantine(job, step, record, why) => {
-                let _ =
-                    checkpoints::record_pending(folder, &job.checkpoints, Some(&Marks::of(&job)));
+                let quarantined = checkpoints::record_older(folder, &job)
+                    .and_then(|()| checkpoints::quarantine(folder, step, &record));
                 TaskResult::Leader(LeaderResult::Examined(
                     step,
-                    checkpoints::quarantine(folder, step, &record).and(Err(Doubt::Damaged(why))),
+                    quarantined.and(Err(Doubt::Damaged(why))),
                     checkpoints::predecessor(folder, step),
                 ))
             }
