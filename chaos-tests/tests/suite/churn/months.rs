@@ -164,6 +164,8 @@ impl Job {
             let addresses = names.iter().filter(|name| name.starts_with(".node-")).count();
             (addresses <= 1 + super::SPARE_ADDRESSES).then_some(names)
         });
+        // The agent returns its free memory every ten seconds.
+        sleep(Duration::from_secs(12));
         let is_record = |name: &&String| name.trim_end_matches(".json").parse::<u64>().is_ok();
         let ledger_records = names.iter().filter(is_record).count();
         let stores = files(&folder.join("nodes/n1")).into_iter().filter(|it| it.0.contains("redb"));
@@ -239,8 +241,7 @@ fn campaign_2000_mesh_changes_and_50_eras_leave_nothing_behind() {
     assert!(job.mesh_changes >= 2000);
     for (before, after) in [(young, old), (early, late)] {
         assert_eq!(after.agent.grown(&before.agent, 8), [""; 0]);
-        // Resident memory includes what malloc's arenas have freed but keep.
-        assert!(after.agent.kib < before.agent.kib + (8 << 10), "memory");
+        assert!(after.agent.kib < before.agent.kib + (4 << 10), "memory");
         assert!((1..8 << 20).contains(&after.store_bytes), "Raft store");
         assert!(after.welcome_bytes < 512 << 10, "join message");
         assert!(after.other_files < 64, "files");

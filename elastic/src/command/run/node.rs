@@ -130,4 +130,15 @@ pub(super) fn runtime() -> std::io::Result<Runtime> {
         .thread_name("agent")
         .enable_all()
         .build()
+        .inspect(|runtime| drop(runtime.spawn(release_free_memory())))
+}
+
+/// A node without a quorum dials all others again and again. glibc would keep that peak for good.
+async fn release_free_memory() {
+    loop {
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        #[cfg(target_env = "gnu")]
+        // SAFETY: malloc_trim(3) touches only free memory.
+        let _ = tokio::task::spawn_blocking(|| unsafe { nix::libc::malloc_trim(0) }).await;
+    }
 }
