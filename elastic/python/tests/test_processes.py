@@ -147,7 +147,9 @@ def test_a_late_process_does_not_overwrite_the_job_s_files() -> None:
 
 
 def test_a_late_process_does_not_move_the_job_s_files() -> None:
-    assert "joins later skips" in through_kills("if os.path.exists('out/1.pt'): os.rename('out', 'old')")
+    assert "joins later skips" in through_kills(
+        "if os.path.exists('out/1.pt'): os.rename('out', 'old')"
+    )
 
 
 def test_a_set_up_that_joiners_must_skip_is_named_at_the_start() -> None:
@@ -177,5 +179,12 @@ def test_an_integer_that_a_joiner_computes_otherwise_is_named() -> None:
     body = f"gathered.append(accelerator.gather(x + first))\n            {KILLS}"
     script = SCRIPT.format(rows=8, setup="gathered = []", body=body)
     start = "    first = accelerator.completed_steps\n    for x in loader"
-    Path("train.py").write_text(script.replace("    for x in loader", start) + "assert len(gathered) == 4")
+    Path("train.py").write_text(
+        script.replace("    for x in loader", start) + "assert len(gathered) == 4"
+    )
     assert "first was 0 at the start of this epoch" in run(2, "--min-nodes=2", "train.py").finish()
+
+
+def test_an_exception_after_a_sharded_step_is_the_script_s_own() -> None:
+    with pytest.raises(ZeroDivisionError):
+        train("accelerator.sync_gradients and 1 / 0", shard=True)

@@ -327,7 +327,9 @@ class Driver(Accumulating):
             return
         with suppress(RuntimeError):
             self.close_contexts()
-        self.loop.close()
+        # A sharded body's mode was entered on the trainer's thread, and cannot be left on this one.
+        with suppress(RuntimeError):
+            self.loop.close()
         if launch.current is None:
             with suppress(Closed):
                 self.trainer.resume(Closed())

@@ -3,6 +3,7 @@
 from types import FrameType
 
 from .._process import warn
+from .._state.local import is_reading
 from .._state.nodes import ABSENT
 from .._state.tracker import Tracker
 from .._state.views import Locals, Variables
@@ -41,6 +42,7 @@ class Scopes:
     def begin_epoch(self) -> None:
         """Precedes the first batch."""
         tracker = self.tracker
+        began = tracker.walk.time
         known = tracker.walk.paths
 
         def is_recomputed(change: Change) -> bool:
@@ -54,7 +56,7 @@ class Scopes:
             ):
                 return False
             if type(change.new) is float:
-                return False
+                return is_reading(change.new, began)
             return id(change.new) in known or not tracker.walk.has_tensors(change.new)
 
         tracker.next_check = 0.0

@@ -33,8 +33,8 @@ class Reason(Enum):
         "logging, change it {body}"
     )
     MAIN_LOST = (
-        "the main rank was lost between two steps, so {names} may lack its last change. Only that "
-        "rank makes it. To lose none, change it on every rank"
+        "the main rank was lost, so {names} may lack a change, unless that code is repeated. Only "
+        "that rank changes it. To lose none, change it on every rank"
     )
     UNDONE = (
         "elastic undoes the change of {names}, because only some ranks make it. To keep it, use a "

@@ -163,8 +163,8 @@ class Loop:
     def close(self) -> None:
         """The script will not run the body again."""
         self.is_closed, _callbacks.running = True, None
-        self.contexts.close()
         self.console.close()
+        self.contexts.close()
 
     def depart(self) -> None:
         """Ends this body, and training with it."""
