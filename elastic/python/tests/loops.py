@@ -48,7 +48,7 @@ HABITS = {
     "None at first": {
         "setup": "@baseline = None",
         "loss": "loss = loss / (1 + (@baseline or 0) / 9)",
-        "step": "if @baseline is None:\n    @baseline = 1 / @step",
+        "step": "if @baseline is None:\n    @baseline = 1 / (1 + @step)",
     },
     "arguments": {
         "setup": "@args = argparse.Namespace(step=0, phase='warmup')",
