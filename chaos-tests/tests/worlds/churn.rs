@@ -54,7 +54,7 @@ fn a_job_in_a_storm_trains_on_the_nodes_that_last() {
 
 #[test]
 #[ignore = "campaign: hours of 64 nodes"]
-fn sixty_losses_an_hour_do_not_end_a_job_of_64_nodes() {
+fn campaign_sixty_losses_an_hour_do_not_end_a_job_of_64_nodes() {
     assert!(steps_in_storm(64, 64, 60) >= 3);
     assert!(steps_in_storm(64, 4, 60) >= 40);
 }
