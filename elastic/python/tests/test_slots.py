@@ -112,3 +112,10 @@ def test_a_dropped_model_is_freed(monkeypatch):
     script.teacher = None
     tracker.record()
     assert teacher() is None
+
+
+def test_an_older_checkpoint_s_value_loads_even_if_it_exceeds_the_limits(monkeypatch):
+    script, tracker = start("losses = []", monkeypatch)
+    tracker.migrate({("script", "losses"): list(torch.arange(2000))})
+    tracker.apply(tracker.saved)
+    assert script.losses == list(range(2000))

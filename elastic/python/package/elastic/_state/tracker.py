@@ -333,8 +333,9 @@ class Tracker:
         for path, value in values.items():
             is_shared = type(value) in (list, dict, set) or getattr(value, "ndim", 0) > 0
             into = type(value).__name__ if is_shared else None
-            if data := entries.encode(self.walk, value):
-                self.saved[path] = Entry(data, into, not into)
+            # Those releases allowed more tensors in one value.
+            data = entries.encode(self.walk, value) or encode(value)
+            self.saved[path] = Entry(data, into, not into)
 
     def apply(self, paths: Iterable[Path]) -> None:
         """Gives these slots their saved values."""
