@@ -63,6 +63,7 @@ nav:
       - guides/finetune.md
       - guides/pretrain.md
       - guides/trainer.md
+      - guides/grpo.md
       - guides/accelerate.md
       - guides/own-loop.md
       - guides/torchrun.md

@@ -74,6 +74,16 @@ fn trainer_against_stock() {
 }
 
 #[test]
+fn trl_against_stock() {
+    pytest(&["test_trl_differential.py"]);
+}
+
+#[test]
+fn rollouts() {
+    pytest(&["test_rollouts.py"]);
+}
+
+#[test]
 fn generated_programs() {
     pytest(&["test_generated.py"]);
 }

@@ -115,8 +115,10 @@ mod tests {
             health_timeout: Duration::from_secs(9),
             uses_gpus: true,
             rotate_mib: Some(3),
+            rollout_batches: 6,
         };
         config.job.script = Some("train.py".into());
+        config.job.script_facts = Some("facts; rollout_batches=6".into());
         let Config { checkpoint, elastic, metrics, .. } = &mut config;
         (checkpoint.folder, checkpoint.interval_minutes) = ("s3://b/c".into(), Some(1.5));
         (checkpoint.permanent_interval, checkpoint.recovery) = (Some(1000), expected.recovery);

@@ -42,6 +42,8 @@ pub struct JobSettings {
     pub uses_gpus: bool,
     /// `metrics.rotate_mib`
     pub rotate_mib: Option<u64>,
+    /// The parts in which a step generates its samples, from `job.script_facts`; 0 if it does not.
+    pub rollout_batches: u32,
 }
 
 impl JobSettings {
@@ -60,6 +62,7 @@ impl JobSettings {
         health_timeout: Duration::from_secs(300),
         uses_gpus: false,
         rotate_mib: None,
+        rollout_batches: 0,
     };
 
     /// A missing key has its default. The `config` crate has already checked the values.
@@ -69,6 +72,7 @@ impl JobSettings {
             (serde_json::from_str(config).unwrap_or(Value::Null), Self::DEFAULT);
         let (checkpoint, elastic) = (&config["checkpoint"], &config["elastic"]);
         let time = |value: &Value, unit| Duration::try_from_secs_f64(value.as_f64()? * unit).ok();
+        let mut facts = config["job"]["script_facts"].as_str().unwrap_or_default().split("; ");
         Self {
             is_script: config["job"]["script"].is_string(),
             checkpoint_folder: checkpoint["folder"].as_str().unwrap_or_default().into(),
@@ -98,6 +102,9 @@ impl JobSettings {
                 .unwrap_or(default.health_timeout),
             uses_gpus: elastic["device"] == "cuda",
             rotate_mib: config["metrics"]["rotate_mib"].as_u64().or(default.rotate_mib),
+            rollout_batches: facts
+                .find_map(|fact| fact.strip_prefix("rollout_batches=")?.parse().ok())
+                .unwrap_or(default.rollout_batches),
         }
     }
 }

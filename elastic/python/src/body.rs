@@ -4,6 +4,10 @@
 //! ranks, and then waits with a [`Request`] while its thread serves the trainer's calls. In each
 //! round the ranks exchange their [`Status`] and all take the same [`Action`], so a new generation
 //! continues wherever the last one ended.
+//!
+//! A trainer that generates its own samples gets a second turn, the rollout. It pauses in the same
+//! way, but belongs to the next step: it counts as step time, and the training state has its result
+//! only once that step is committed.
 
 use std::{
     cmp::Reverse,
@@ -12,7 +16,7 @@ use std::{
 
 use actors::worker::TrainerError;
 use job::{Step, failure::FailureKind, report::SCRIPT_FAILED};
-use pyo3::{FromPyObject, pybacked::PyBackedBytes};
+use pyo3::{FromPyObject, IntoPyObject, pybacked::PyBackedBytes};
 use serde::{Deserialize, Serialize};
 use shards::transfer::all_gather;
 use transport::collective::Communicator;
@@ -51,6 +55,18 @@ enum Request {
     Raised(Raised),
 }
 
+/// The fields of Python's `Turn`.
+#[derive(IntoPyObject)]
+pub(crate) struct TurnFields {
+    rank: usize,
+    is_due: bool,
+    is_loaded: bool,
+    batches: (u64, u64),
+    is_last: bool,
+    is_validated: bool,
+    is_rollout: bool,
+}
+
 /// Python's `Pause`.
 #[derive(FromPyObject)]
 pub(crate) struct Pause {
@@ -61,6 +77,24 @@ pub(crate) struct Pause {
     save: bool,
     validation: Option<f64>,
     changed_slots: u32,
+    needs_rollout: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Rollout {
+    /// This rank has the samples of the next step.
+    #[default]
+    NotNeeded,
+    Needed,
+    /// It has made no gather yet, so other ranks can still take part.
+    Starting,
+    Running,
+}
+
+impl Rollout {
+    fn has_begun(self) -> bool {
+        matches!(self, Self::Starting | Self::Running)
+    }
 }
 
 #[derive(Default)]
@@ -84,6 +118,9 @@ pub(crate) struct Body {
     gathered: Vec<u8>,
     /// A checksum of the names of the script's variables that this step's body has changed.
     changed_slots: Option<u32>,
+    rollout: Rollout,
+    /// If the body has settled and some rank needs a rollout, the count of gathers to begin it with.
+    next_rollout: Option<u64>,
     /// The signature of the last exception that cost a worker.
     suspect: Option<(String, Instant)>,
 }
@@ -97,6 +134,7 @@ struct Status {
     seniority: u64,
     gathers: u64,
     changed_slots: Option<u32>,
+    rollout: Rollout,
     stops: bool,
     save: bool,
     validation: Option<f64>,
@@ -109,6 +147,8 @@ struct Status {
 enum Action {
     /// They are too far behind to take part.
     Skip(Vec<usize>),
+    /// They join a rollout that others began, at this count of gathers, just as a mesh ended.
+    BeginRollout(Vec<usize>, u64),
     Run(Vec<usize>),
     Export(usize, Vec<(usize, usize)>),
     /// They lack the result of the last gather, which the other rank has.
@@ -141,8 +181,17 @@ fn next_action(all: &[Status]) -> Action {
     });
     let runs =
         |of: &Status| all_missed || is_due(of) || matches!(of.request, Some(Request::Continue));
+    let is_behind = |of: &Status| {
+        let rolls_out = of.rollout.has_begun() && !of.has_raised();
+        is_due(of) && lag(of) > 0 || (gathers(of) || rolls_out) && lag(of) > 1
+    };
+    let joins_rollout = |of: &Status| {
+        let is_idle = of.stage == Stage::Done && of.request.is_none() && !of.loaded;
+        is_idle && all[ahead].rollout == Rollout::Starting && !all[ahead].has_raised()
+    };
     (all.iter().any(|of| of.finished).then_some(Action::End))
-        .or(ranks(&|of| is_due(of) && lag(of) > 0 || gathers(of) && lag(of) > 1).map(Action::Skip))
+        .or(ranks(&is_behind).map(Action::Skip))
+        .or(ranks(&joins_rollout).map(|ranks| Action::BeginRollout(ranks, all[ahead].gathers)))
         .or(ranks(&runs).map(Action::Run))
         .or(export)
         .or(ranks(&|of| gathers(of) && lag(of) == 1).map(|to| Action::Resend(to, ahead)))
@@ -159,6 +208,15 @@ impl Body {
         let (seniority, suspect) = (self.runs(), self.suspect.take());
         *self = Self { exists: self.exists, seniority, suspect, ..Self::default() };
         if self.exists { Stage::Due } else { Stage::Done }
+    }
+
+    /// After a join, the ranks that already have the samples only pass them on.
+    fn begin_rollout(&mut self, gathers: u64) {
+        self.rollout = Rollout::Starting;
+        self.request = Some(Request::Continue);
+        self.gathers = gathers;
+        self.changed_slots = None;
+        self.settled = false;
     }
 
     /// The bodies that this process has begun.
@@ -180,6 +238,32 @@ impl<S: Strategy> ScriptTrainer<S> {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<()> {
+        // A rollout that a mesh change has interrupted continues in its step.
+        self.drive_body(|status| status.rollout.has_begun(), mesh, abort, deadline)
+    }
+
+    /// Gives every rank the samples of the next step, if the trainer generates them.
+    pub(crate) fn run_rollout(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<()> {
+        loop {
+            self.drive_body(|_| false, mesh, abort, deadline)?;
+            let Some(gathers) = self.body.next_rollout else { return Ok(()) };
+            self.body.begin_rollout(gathers);
+        }
+    }
+
+    /// Runs until the body has settled, or until `yields_to` is true of some rank.
+    fn drive_body(
+        &mut self,
+        yields_to: fn(&Status) -> bool,
+        mesh: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<()> {
         while self.body.exists && !self.body.settled {
             if abort() {
                 return Err(TrainerError::Aborted);
@@ -189,6 +273,10 @@ impl<S: Strategy> ScriptTrainer<S> {
             }
             let all = all_gather(mesh, &self.body_status(), deadline).map_err(failed)?;
             match all.into_iter().collect::<Option<Vec<_>>>() {
+                Some(all) if all.iter().any(yields_to) => {
+                    self.body.saves = false;
+                    break;
+                }
                 Some(all) => self.act(&all, mesh, deadline)?,
                 None => self.settle(mesh, deadline)?,
             }
@@ -208,6 +296,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             seniority,
             gathers,
             changed_slots: self.body.changed_slots,
+            rollout: self.body.rollout,
             stops: progress.stop.is_some(),
             save: progress.save,
             validation: progress.validated,
@@ -225,9 +314,14 @@ impl<S: Strategy> ScriptTrainer<S> {
         match next_action(all) {
             Action::Skip(ranks) if ranks.contains(&rank) => {
                 self.abandon_body()?;
-                self.progress.iter_mut().for_each(|progress| progress.body = Stage::Missed);
+                if !all[rank].rollout.has_begun() {
+                    self.progress.iter_mut().for_each(|progress| progress.body = Stage::Missed);
+                }
             }
-            Action::Skip(_) => {}
+            Action::BeginRollout(ranks, gathers) if ranks.contains(&rank) => {
+                self.body.begin_rollout(gathers);
+            }
+            Action::Skip(_) | Action::BeginRollout(..) => {}
             Action::Run(ranks) => {
                 let is_first = all.iter().all(|of| of.stage == Stage::Due && !of.ran);
                 if is_first && self.progress().step == Step(0) {
@@ -270,8 +364,13 @@ impl<S: Strategy> ScriptTrainer<S> {
             Action::End => {
                 self.share_main_changes(all, mesh, deadline)?;
                 self.body.settled = true;
+                let stops = all.iter().any(|of| of.stops);
                 // A stop brings its own save.
-                self.body.saves = all.iter().any(|of| of.save) && !all.iter().any(|of| of.stops);
+                self.body.saves = all.iter().any(|of| of.save) && !stops;
+                let is_needed = all.iter().any(|of| of.rollout == Rollout::Needed) && !stops;
+                let gathers = all.iter().map(|of| of.gathers).max().unwrap_or(0);
+                // The gap makes a rank that returns from an earlier turn skip this one.
+                self.body.next_rollout = is_needed.then_some(gathers + 2);
                 let validation = all.iter().find_map(|of| of.validation);
                 self.progress.iter_mut().for_each(|progress| progress.validated = validation);
             }
@@ -306,6 +405,9 @@ impl<S: Strategy> ScriptTrainer<S> {
         let body = &mut self.body;
         (body.gathered, body.gathers) = (values, body.gathers + 1);
         (body.request, body.value) = (Some(Request::Continue), Vec::new());
+        if body.rollout == Rollout::Starting {
+            body.rollout = Rollout::Running;
+        }
         Ok(())
     }
 
@@ -317,8 +419,22 @@ impl<S: Strategy> ScriptTrainer<S> {
         let batches = (progress.samples / self.global_batch(), self.cursor() / self.global_batch());
         let is_last = progress.stop.is_some() || progress.step.0 >= self.config.training.steps;
         let is_validated = progress.validated.is_some();
-        if !self.replica.resume(index, is_due, loaded, batches, is_last, is_validated)? {
-            return if is_due { restart("the script has left its loop") } else { Ok(()) };
+        let is_rollout = self.body.rollout.has_begun();
+        let turn = TurnFields {
+            rank: index,
+            is_due,
+            is_loaded: loaded,
+            batches,
+            is_last,
+            is_validated,
+            is_rollout,
+        };
+        if !self.replica.resume(turn)? {
+            return if is_due || is_rollout {
+                restart("the script has left its loop")
+            } else {
+                Ok(())
+            };
         }
         (self.body.ran, self.modified) = (self.body.ran || is_due, true);
         let pause = self.replica.hand_over(Some(self.patience())).pause()?;
@@ -327,6 +443,8 @@ impl<S: Strategy> ScriptTrainer<S> {
             if is_due {
                 self.body.changed_slots = Some(pause.changed_slots);
             }
+            self.body.rollout =
+                if pause.needs_rollout { Rollout::Needed } else { Rollout::NotNeeded };
             progress.save |= pause.save;
             progress.validated = pause.validation.or(progress.validated);
         }
@@ -424,7 +542,18 @@ mod tests {
         let ended = |gathers| Status { ran: true, gathers, ..outside(Stage::Done) };
         let loaded = || Status { loaded: true, ..outside(Stage::Done) };
         let raised = || inside(Request::Raised(Raised::default()), 0);
+        let rollout = |rollout, request, gathers| Status {
+            rollout,
+            request: Some(request),
+            ..ended(gathers)
+        };
+        let starts = |gathers| rollout(Rollout::Starting, Request::Continue, gathers);
+        let generates = |gathers| rollout(Rollout::Running, Request::Gather, gathers);
         for (all, expected) in [
+            ([starts(4), ended(2)], Action::BeginRollout(vec![1], 4)),
+            ([starts(4), waits(1)], Action::Skip(vec![1])),
+            ([starts(4), generates(6)], Action::Skip(vec![0])),
+            ([loaded(), generates(6)], Action::Gather(vec![1])),
             ([waits(0), outside(Stage::Due)], Action::Run(vec![1])),
             ([waits(1), outside(Stage::Due)], Action::Skip(vec![1])),
             ([waits(1), waits(3)], Action::Skip(vec![0])),

@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 
 use crate::{
     block::{Block, Blocks, Memory},
-    body::Pause,
+    body::{Pause, TurnFields},
     data::{Order, Position},
     exceptions::Wave,
     replica::{Entry, HandOver, Raised, Replica, Target},
@@ -145,14 +145,7 @@ calls! {
     }
 
     LoopCalls: impl Replica, on Target::Loop, fails with Raised {
-        fn resume(
-            rank: usize,
-            is_due: bool,
-            is_loaded: bool,
-            batches: (u64, u64),
-            is_last: bool,
-            is_validated: bool,
-        ) -> bool;
+        fn resume(turn: TurnFields) -> bool;
         fn deliver(values: Vec<u8>);
         fn changes() -> Vec<u8>;
         fn inherit(changes: Vec<u8>);

@@ -203,6 +203,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("OUT_OF_MEMORY", exceptions::OUT_OF_MEMORY)?;
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;
     module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
+    module.add_function(wrap_pyfunction!(replica::expect_progress, module)?)?;
+    module.add_function(wrap_pyfunction!(replica::is_aborted, module)?)?;
     module.add_function(wrap_pyfunction!(step::clip_coefficient, module)?)?;
     module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
     module.add_function(wrap_pyfunction!(download, module)?)?;

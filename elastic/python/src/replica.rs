@@ -24,11 +24,25 @@ type Call = Box<dyn FnOnce(&Bound<'_, PyAny>) -> PyResult<()> + Send>;
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 
 static HAS_PROGRESSED: AtomicBool = AtomicBool::new(false);
+static EXPECTS_PROGRESS: AtomicBool = AtomicBool::new(false);
+static IS_ABORTED: AtomicBool = AtomicBool::new(false);
 
 /// Python calls it while the script's own code is at work.
 #[pyfunction]
 pub(crate) fn report_progress() {
     HAS_PROGRESSED.store(true, Ordering::Relaxed);
+}
+
+/// While this is on, the script gets the step timeout and no further patience.
+#[pyfunction]
+pub(crate) fn expect_progress(is_on: bool) {
+    EXPECTS_PROGRESS.store(is_on, Ordering::Relaxed);
+}
+
+/// Whether the generation has ended since the script was handed control.
+#[pyfunction]
+pub(crate) fn is_aborted() -> bool {
+    IS_ABORTED.load(Ordering::Relaxed)
 }
 
 /// `None` hands control to the script.
@@ -187,14 +201,19 @@ impl HandOver<'_> {
     where
         R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
     {
+        IS_ABORTED.store(false, Ordering::Relaxed);
         let _ = self.replica.calls.send(None);
         let answer = self.replica.send(method, ());
         let mut idle = Duration::ZERO;
         self.replica.wait(&answer, || {
             let has_progressed = HAS_PROGRESSED.swap(false, Ordering::Relaxed);
             idle = if has_progressed { Duration::ZERO } else { idle + POLL };
-            if self.patience.is_none_or(|patience| idle < patience) {
-                self.replica.monitor.iter().for_each(Monitor::progress);
+            let Some(monitor) = &self.replica.monitor else { return };
+            IS_ABORTED.store(monitor.is_aborted(), Ordering::Relaxed);
+            let is_strict = EXPECTS_PROGRESS.load(Ordering::Relaxed);
+            let patience = if is_strict { Some(POLL) } else { self.patience };
+            if patience.is_none_or(|patience| idle < patience) {
+                monitor.progress();
             }
         })
     }

@@ -419,6 +419,10 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             self.copy_initial_state(mesh, deadline)?;
         }
         self.run_body(mesh, abort, deadline)?;
+        // A run that has diverged ends below, and may be unable to sample.
+        if self.progress().non_finite < self.config.training.max_non_finite_steps.into() {
+            self.run_rollout(mesh, abort, deadline)?;
+        }
         self.is_new_mesh = false;
         if self.steps_optimizer && self.progress().step.next().0 == self.config.training.steps {
             policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })?;

@@ -160,8 +160,8 @@ def test_trl_gives_its_own_weights_and_metrics(name: str) -> None:
         parts = {"train_dataset": data, "eval_dataset": data, "processing_class": tokenizer}
         found.append(outcome(kind(model="base", args=args, **parts)))
     assert_same(*found)
-    with pytest.raises(TypeError, match="GRPOTrainer is not supported.*elastic torchrun"):
-        ours(type("GRPOTrainer", (api.Trainer,), {"__module__": "trl.trainer"}))
+    with pytest.raises(TypeError, match="AsyncGRPOTrainer is not supported.*elastic torchrun"):
+        ours(type("AsyncGRPOTrainer", (api.Trainer,), {"__module__": "trl.trainer"}))
 
 
 class Shuffled(list[int]):

@@ -162,6 +162,20 @@ def test_campaign_trainer_guide() -> None:
         assert Path("out/adapter_config.json").exists()
 
 
+def test_campaign_grpo_guide() -> None:
+    write_model(SMALL_MODEL)
+    example = (ROOT / "examples/python/grpo.py").read_text()
+    with Page("docs/guides/grpo.md", {"examples/python/grpo.py": "train.py"}) as page:
+        page.skip("pip install")
+        added = [line[1:] for line in page.take("+import").splitlines() if line[0] == "+"]
+        assert set(added) <= set(example.splitlines())
+        # A random model never gives the sum.
+        example = example.replace("for answer, value in", "+ len(answer) for answer, value in")
+        longer = example.replace("max_steps=20", "max_steps=60").replace("g_steps=5", "g_steps=15")
+        Path("train.py").write_text(longer)
+        check_script_guide(page)
+
+
 def test_campaign_accelerate_guide() -> None:
     with Page("docs/guides/accelerate.md", {"(40)": "(2)"}) as page:
         page.skip("pip install")

@@ -59,6 +59,11 @@ pub(super) fn grows(
     let Some(next) = next.filter(|next| next.stages == now.stages) else {
         return worth(plan.members.len(), joiners);
     };
+    let rollout_turns = |mesh: Mesh| view.settings.rollout_batches.div_ceil(mesh.degree());
+    if rollout_turns(next) < rollout_turns(now) {
+        // The rollout takes most of such a step.
+        return pays(state, view, rollout_turns(now).into(), rollout_turns(next).into());
+    }
     let [before, after] = [now, next].map(|mesh| step_time(state, view, mesh));
     if after < (1.0 - view.pricing.calibrated().map_or(0.0, |_| MIN_GAIN)) * before {
         return pays(state, view, before, after);
@@ -88,6 +93,10 @@ pub(super) fn is_too_small(state: &JobState, view: &View, wanted: usize) -> bool
 /// Whether to abandon the step that is under way, because the `wanted` ranks would finish it much
 /// sooner. They include all ranks that compute it, so no state is lost.
 pub(super) fn abandons_step(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
+    // Joiners take no part in a rollout that has begun.
+    if view.settings.rollout_batches > 0 {
+        return false;
+    }
     let is_under_way = state.is_sealed() || plan.stop == Stop::AtStepBoundary;
     let grows =
         wanted.len() > state.sealed_members.len() && !is_too_small(state, view, wanted.len());

@@ -85,6 +85,8 @@ pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usiz
         nodes.len() > enough
     });
     let fastest = |least: usize| {
+        // The costs leave out a rollout, which needs a rank for each of its parts.
+        let least = least.max(most.min(view.settings.rollout_batches as usize));
         let ranks = least.max(fewest.unwrap_or(most)) as u32..=most as u32;
         costs.choose(ranks, given).map_or(most, |mesh| mesh.ranks() as usize)
     };

@@ -1,6 +1,7 @@
 """Every call that Rust makes into Python. `calls.rs` has the same lists, and a test compares them.
 
-Rust calls the functions of `BlockCalls` on any thread, and all others on the main thread.
+Rust calls the functions of `BlockCalls` on any thread, and all others on the main thread,
+unless that is busy with a long part (`Distribution.serving`).
 """
 
 from os import PathLike
@@ -16,7 +17,7 @@ from ._model.state import Entry
 from ._sharding.round_trial import RoundTrial
 from ._sharding.sharded import Change, Outline, Sharded
 from ._sharding.updates import Plan
-from ._training.loop import Loop, Pause
+from ._training.loop import Loop, Pause, TurnFields
 from ._training.replica import Replica
 from ._training.script import Scaling, Sizes
 
@@ -143,16 +144,7 @@ class ShardedCalls(ScriptCalls, Protocol):
 class LoopCalls(Protocol):
     """Of the `loop` of a script that `has_loop`."""
 
-    def resume(
-        self,
-        rank: int,
-        is_due: bool,
-        is_loaded: bool,
-        batches: tuple[int, int],
-        is_last: bool,
-        is_validated: bool,
-        /,
-    ) -> bool: ...
+    def resume(self, turn: TurnFields, /) -> bool: ...
     def pause(self) -> Pause: ...
     def deliver(self, values: bytes) -> None: ...
     def changes(self) -> bytes: ...

@@ -350,6 +350,22 @@ fn joiners_that_save_no_turn_wait_for_more() {
     }
 }
 
+/// GR: six rollout batches take two turns on four or five ranks, and one on six.
+#[test]
+fn joiners_that_save_a_turn_of_the_rollout_are_taken() {
+    let config = r#"{"job": {"script_facts": "facts; beta=0.1; rollout_batches=6"}}"#;
+    let mut world = World::training(4, |spec| spec.config = config.into());
+    for (number, ranks) in [(5, 4), (6, 6)] {
+        for member in 1..=4 {
+            world.worker(member).progress.as_mut().expect("a step").micros = 300_000_000;
+        }
+        world.join(number);
+        world.pass(5_000);
+        world.follow();
+        assert_eq!(world.members().len(), ranks, "with node {number}");
+    }
+}
+
 /// GR: a failure every 4 s and pauses of 1.5 s; a third rank is worth 1/3.
 #[test]
 fn growth_has_to_be_worth_its_pause() {

@@ -13,7 +13,7 @@ from accelerate.data_loader import BatchSamplerShard
 
 from .._base.source import enclosing, place_of
 from .._data.batches import Generators, fetch, loading, to_device
-from .._data.sampled import Sampled, is_indexed, list_batches
+from .._data.sampled import Sampled, is_indexed, list_batches, seed_sampler
 from .._inspection.leaving import consumer, is_generator
 from .._process import device
 from .phases import Iteration, Phase, Purpose
@@ -221,7 +221,8 @@ class OtherLoader:
             # Ranks get here in different micro-batches, whose random numbers must not depend on it.
             generators, first_epoch = Generators.save(), whole.iteration
             whole.set_epoch(first_epoch + epoch)
-            listing = list_batches(whole, "loader", self.number, *key)
+            seed_sampler(whole, "loader", self.number, *key)
+            listing = list_batches(whole)
             self.listing = key, pad(listing, whole.batch_sampler, self.devices)
             whole.iteration = first_epoch
             generators.restore()

@@ -27,12 +27,15 @@ def sampler_of(loader: Any) -> Any:
     return getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
 
 
-@loading()
-def list_batches(loader: Any, *purpose: object) -> tuple["array[int]", "array[int]"]:
-    """All indices, and where each batch starts, followed by their count."""
+def seed_sampler(loader: Any, *purpose: object) -> None:
     reseed("sampler", *purpose)
     if isinstance(generator := getattr(sampler_of(loader), "generator", None), torch.Generator):
         generator.manual_seed(derive_seed("sampler", *purpose))
+
+
+@loading()
+def list_batches(loader: Any) -> tuple["array[int]", "array[int]"]:
+    """All indices, and where each batch starts, followed by their count."""
     indices, starts = array("q"), array("q", [0])
     for batch in loader.batch_sampler:
         indices.extend(iter(batch))
@@ -41,13 +44,19 @@ def list_batches(loader: Any, *purpose: object) -> tuple["array[int]", "array[in
 
 
 class Sampled(Batches):
-    def __init__(self, loader: Any, size: int, micro_batches: int, batches: int) -> None:
+    def __init__(
+        self,
+        loader: Any,
+        size: int,
+        micro_batches: int,
+        batches: int,
+        num_workers: int | None = None,
+    ) -> None:
         """An epoch has the loader's first `batches`."""
         self.loader, self.micro_batches, self.batches = loader, micro_batches, batches
         self.steps = -(-batches // micro_batches)
-        super().__init__(
-            loader.dataset, loader.collate_fn, size, loader.num_workers, True, self.steps
-        )
+        workers = loader.num_workers if num_workers is None else num_workers
+        super().__init__(loader.dataset, loader.collate_fn, size, workers, True, self.steps)
         # Global batches that the job has not counted: those before it, and of epochs cut short.
         self.skipped = 0
         self.epoch: int | None = None
@@ -76,7 +85,8 @@ class Sampled(Batches):
         self.shared_epoch.fill_(epoch)
 
     def list_epoch(self, epoch: int) -> tuple["array[int]", "array[int]"]:
-        return list_batches(self.loader, epoch)
+        seed_sampler(self.loader, epoch)
+        return list_batches(self.loader)
 
     def position(self, batches: int) -> tuple[int, int]:
         """The epoch after so many global batches, and its steps so far."""

@@ -33,12 +33,13 @@ def hf(
     dtype: torch.dtype | None = None,
     units: Iterable[nn.Module] | None = None,
     fsdp_max_micro_batches: int | None = None,
+    rollout_batches: int | None = None,
 ) -> type[Trainer]:
     """Makes a subclass of a transformers `Trainer` whose `train()` survives failures and resizes.
 
     Args:
-        trainer: The class `Trainer` or `Seq2SeqTrainer`, TRL's `SFTTrainer`, `DPOTrainer` or
-            `RewardTrainer`, or a subclass of one of them.
+        trainer: The class `Trainer` or `Seq2SeqTrainer`, a supported trainer of TRL such as
+            `SFTTrainer`, `DPOTrainer` or `GRPOTrainer`, or a subclass of one of them.
         devices: The number of GPUs that the arguments were written for. The script sees it as
             `world_size`. On any number of nodes, the global batch is `devices` times
             `per_device_train_batch_size` times `gradient_accumulation_steps`.
@@ -50,6 +51,9 @@ def hf(
         units: The modules of a sharded model whose weights are gathered together, as in `fit`.
         fsdp_max_micro_batches: If the model is sharded, the most micro-batches that share each
             all-gather. The flag `--parallelism.fsdp_max_micro_batches` overrides it.
+        rollout_batches: For a trainer that generates, such as `GRPOTrainer`: the number of parts
+            into which each generation batch is cut. One rank generates each part, so set it to the
+            fewest ranks that the job usually has. It affects which completions are sampled.
 
     Returns:
         A class whose constructor takes the same arguments as that of `trainer`.
@@ -61,7 +65,8 @@ def hf(
         trainer.train()
         ```
     """
-    from .allowed import check_class
+    from .allowed import FOR_ONE_DEVICE, WITH_ROLLOUTS, check_class, trl_trainer
+    from .rollouts.support import check_hooks, check_options
 
     check_class(trainer)
     if not isinstance(devices, int) or devices < 1:
@@ -71,8 +76,22 @@ def hf(
         raise ValueError(
             f"fsdp_max_micro_batches must be an integer from 1 to {MAX_ROUND}, not {most!r}"
         )
+    name = trl_trainer(trainer)
+    if devices > 1 and name in FOR_ONE_DEVICE:
+        raise ValueError(
+            f"devices={devices}: {name} needs devices=1, and still trains on all ranks. For the "
+            f"same batch size, multiply gradient_accumulation_steps (and any steps_per_generation) "
+            f"by {devices}"
+        )
+    if name in WITH_ROLLOUTS:
+        sharding = {"shard": shard, "dtype": dtype, "units": units, "fsdp_max_micro_batches": most}
+        check_options(name, rollout_batches, sharding)
+        check_hooks(trainer)
+        shard = False
+    elif rollout_batches is not None:
+        raise ValueError(f"{trainer.__name__} generates no samples: remove rollout_batches")
     from .setup import Options
     from .trainer import subclass
 
     layers = None if units is None else [*units]
-    return subclass(trainer, Options(devices, shard, dtype, layers, most))
+    return subclass(trainer, Options(devices, shard, dtype, layers, most, rollout_batches))

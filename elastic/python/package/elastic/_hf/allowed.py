@@ -18,7 +18,11 @@ COUNTS_MICRO_BATCHES = "current_gradient_accumulation_steps" in names_in(
     transformers.Trainer.training_step.__code__
 )
 
-TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "RewardTrainer")
+# They generate their own samples.
+WITH_ROLLOUTS = ("GRPOTrainer", "RLOOTrainer", "GMPOTrainer", "DistillationTrainer")
+# Their batches or their losses depend on the number of processes.
+FOR_ONE_DEVICE = ("KTOTrainer", *WITH_ROLLOUTS)
+TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "RewardTrainer", *FOR_ONE_DEVICE)
 TRL_CALLBACKS = ("RichProgressCallback", "LogCompletionsCallback", "WeaveCallback")
 
 ARGUMENTS = """
@@ -124,6 +128,11 @@ def divides_work(names: set[str]) -> bool:
     return bool(names & COUNTS and names.intersection([*DIVIDING, *INDICES]))
 
 
+def trl_trainer(kind: type) -> str | None:
+    """The name of the nearest base class that is TRL's."""
+    return next((base.__name__ for base in kind.__mro__ if package(base) == "trl"), None)
+
+
 def check_class(kind: object) -> None:
     if VERSION < OLDEST:
         needed = ".".join(map(str, OLDEST))
@@ -133,10 +142,10 @@ def check_class(kind: object) -> None:
         )
     if not (isinstance(kind, type) and issubclass(kind, transformers.Trainer)):
         raise TypeError(f"elastic.hf takes the class Trainer or a subclass, not {kind!r}")
-    of_trl = [base.__name__ for base in kind.__mro__ if package(base) == "trl"]
-    if of_trl and of_trl[0] not in TRL_TRAINERS:
+    of_trl = trl_trainer(kind)
+    if of_trl and of_trl not in TRL_TRAINERS:
         raise TypeError(
-            f"{of_trl[0]} is not supported: of TRL's trainers, only {', '.join(TRL_TRAINERS)} "
+            f"{of_trl} is not supported: of TRL's trainers, only {', '.join(TRL_TRAINERS)} "
             "are. Run the unchanged script with `elastic torchrun`"
         )
 

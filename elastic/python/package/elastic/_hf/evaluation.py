@@ -9,10 +9,12 @@ from transformers.trainer_pt_utils import find_batch_size
 
 from .._base.patching import patched
 from .._data.batches import fetch, to_device
-from .._data.sampled import is_indexed, list_batches
+from .._data.sampled import is_indexed, list_batches, seed_sampler
 from .._process import device
-from .._training.loop import Pause
-from .step import add_trl_metrics, trl_metrics
+from .rollouts.data import seed_as_stock
+from .rollouts.parts import watched
+from .rollouts.support import GENERATE
+from .trl_logs import add_trl_metrics, trl_metrics
 
 if TYPE_CHECKING:
     from .training import Training
@@ -64,20 +66,27 @@ def run(
     def predict(model: Any, inputs: Any, *_: object, **__: object) -> Any:
         if not is_indexed(loader):
             # A stop or a recovery need not wait for the end of the stream.
-            training.loop.request(Pause())
+            training.loop.await_mesh()
         with training.script.evaluating():
             return prediction_step(model, inputs, prediction_loss_only, ignore_keys=ignore_keys)
 
     if not is_indexed(loader):
         with patched(trainer, prediction_step=predict):
             return stock(loader, description, *arguments)
-    indices, starts = list_batches(loader, "evaluation")
+    generates = training.rollouts is not None
+    hooks = {}
+    if generates:
+        hooks[GENERATE] = watched(training.loop)(getattr(trainer, GENERATE))
+        seed_as_stock(loader, 0)
+    else:
+        seed_sampler(loader, "evaluation")
+    indices, starts = list_batches(loader)
 
     def compute(index: int) -> object:
         rows = fetch(loader.dataset, indices[starts[index] : starts[index + 1]].tolist())
         inputs = to_device(loader.collate_fn(rows), device())
         size = find_batch_size(inputs)  # type: ignore[no-untyped-call]
-        with trl_metrics(trainer) as of_trl:
+        with trl_metrics(trainer) as of_trl, patched(trainer, **hooks):
             loss, logits, labels = predict(trainer.model, inputs)
         if logits is not None and preprocess is not None:
             logits = preprocess(logits, labels)
@@ -86,7 +95,8 @@ def run(
         return inputs, (loss, logits, labels), of_trl
 
     count = len(starts) - 1
-    results = training.loop.distribute(f"{description.lower()} of {count} batches", compute, count)
+    purpose = f"{description.lower()} of {count} batches"
+    results = training.loop.distribute(purpose, compute, count, has_long_parts=generates)
     with closing(Replay(trainer, loader, results, count)) as replay:
         with patched(
             trainer,

@@ -50,9 +50,11 @@ class Progress:
         # callbacks have begun the next step.
         self.epoch, self.micro_batches, self.has_begun = 0, 0, False
         self.is_migrated = False
+        # An evaluation leaves the model so, until the next step.
+        self.is_in_eval_mode = False
         self.arguments = {name: one.state().get("args", {}) for name, one in self.exportable()}
         self.fields: list[tuple[object, list[str]]] = [
-            (self, ["epoch", "micro_batches", "has_begun"]),
+            (self, ["epoch", "micro_batches", "has_begun", "is_in_eval_mode"]),
             (trainer, OF_TRAINER),
             (step, ["learning_rate", "micro_batches"]),
             (data, ["skipped"] if isinstance(data, Sampled) else []),

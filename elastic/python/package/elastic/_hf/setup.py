@@ -29,6 +29,9 @@ from .arguments import Request
 from .checkpoints import find_origin
 from .owners import Owners
 from .progress import Progress
+from .rollouts import support
+from .rollouts.data import Prompts, is_repeat_sampler
+from .rollouts.step import RolloutStep
 from .step import TrainingStep
 
 # Arguments that change the result, and that the optimizer's state and the job's keys do not show.
@@ -46,13 +49,18 @@ class Options(NamedTuple):
     dtype: torch.dtype | None
     units: list[nn.Module] | None
     max_round: int | None
+    # Set for a trainer that generates its samples.
+    rollout_batches: int | None
 
 
 class Setup:
     def __init__(self, trainer: Any, options: Options, resume: Any) -> None:
         run, args, devices = launch.current, trainer.args, options.devices
         request, self.processes = Request(args), trainer._processes
-        if refused := [*allowed.refusals(trainer, devices), *request.refusals(devices)]:
+        refused = [*allowed.refusals(trainer, devices), *request.refusals(devices)]
+        if options.rollout_batches:
+            refused += support.refusals(trainer, options.rollout_batches, bool(request.shards()))
+        if refused:
             raise ValueError("elastic.hf cannot honor " + "\n  and ".join(refused))
         request.apply(trainer.model)
         is_open = options.shard is None and options.dtype is None and options.units is None
@@ -78,7 +86,7 @@ class Setup:
         self.shard = self.choose_sharding()
         trained = sum(p.numel() for p in trainer.model.parameters() if p.requires_grad)
         self.saves_optimizer = not self.shard or trained <= MAX_PARAMETERS_WITH_OPTIMIZER
-        self.step = TrainingStep(trainer, self.processes, self.is_legacy, self.shard)
+        self.step = self.make_step()
         self.progress = Progress(trainer, self.step, self.data)
         self.progress.reset_loss()
         if not (run and run.worker):
@@ -104,6 +112,12 @@ class Setup:
             # For `--print-examples`.
             self.keys["training.dataset_path"] = examples._folder
 
+    def make_step(self) -> TrainingStep:
+        common = (self.trainer, self.processes, self.is_legacy, self.shard)
+        if count := self.options.rollout_batches:
+            return RolloutStep(*common, data=self.data, rollout_batches=count)
+        return TrainingStep(*common)
+
     def prepare_data(self) -> None:
         trainer, args = self.trainer, self.args
         if setting("training.seed", native.DEFAULT_SEED) != native.DEFAULT_SEED:
@@ -121,7 +135,11 @@ class Setup:
                 raise ValueError(
                     f"the {len(loader.dataset)} samples of train_dataset give no batch"
                 )
-            if not self.is_legacy:
+            if self.options.rollout_batches:
+                self.has_stock_order = is_repeat_sampler(sampler_of(loader))
+                self.data = Prompts(loader, args)
+                self.data.skipped = self.origin.step
+            elif not self.is_legacy:
                 self.data = Sampled(loader, self.size, self.micro_batches, self.batches)
                 self.data.skipped = self.origin.step
         elif not (isinstance(self.data, IterableDataset) and isinstance(self.data, Stream)):
@@ -217,7 +235,7 @@ class Setup:
             self.args.eval_strategy, self.trainer.state.eval_steps = "steps", run["validation.freq"]
 
     def choose_sharding(self) -> bool:
-        model, (_, shard, dtype, units, _) = self.trainer.model, self.options
+        model, (_, shard, dtype, units, *_) = self.trainer.model, self.options
         self.dtype = dtype or (torch.bfloat16 if self.args.bf16 else None)
         if shard is not False:
             try:
@@ -266,6 +284,11 @@ class Setup:
     def further_keys(self) -> Iterator[tuple[str, object]]:
         if self.shard and self.options.max_round:
             yield ROUND_KEY, self.options.max_round
+        if isinstance(self.data, Prompts):
+            # A policy's loss stays near zero, so a rise says nothing about divergence.
+            yield "training.max_high_loss_steps", 0
+            # The speed in each log line then covers one rollout and its steps.
+            yield "metrics.log_freq", self.data.period // self.micro_batches
         if self.interval("eval"):
             yield from [("validation.enable", True), ("validation.freq", self.interval("eval"))]
         if self.origin.step:
@@ -287,10 +310,15 @@ class Setup:
             facts |= schedule_of(members(self.script.state.scheduler))
         if self.origin.folder:
             facts |= {"resumed_from": self.origin.folder, "resumed_step": self.origin.step}
+        experiment = EXPERIMENT
+        if self.options.rollout_batches:
+            experiment = EXPERIMENT + support.EXPERIMENT
+            facts["rollout_batches"] = self.options.rollout_batches
+            facts["reward_funcs"] = getattr(self.trainer, "reward_func_names", [])
         for name, value in allowed.changed(self.args).items():
             is_own = name not in TrainingArguments.__dataclass_fields__
             # A subclass's other arguments may be paths or process counts.
-            if name in EXPERIMENT or (is_own and type(value) is float):
+            if name in experiment or (is_own and type(value) is float):
                 facts[name] = value
         return facts
 
@@ -332,12 +360,16 @@ class Setup:
             ranks = run["elastic.max_nodes"] * run["elastic.nproc_per_node"]
         if ranks > self.micro_batches:
             advice = f"pass devices={ranks} to elastic.hf, which multiplies the batch"
-            if run and run.is_finetune:
+            if allowed.trl_trainer(type(self.trainer)) in allowed.FOR_ONE_DEVICE:
+                advice = "raise gradient_accumulation_steps"
+            elif run and run.is_finetune:
                 advice = "raise sft.examples_per_step, or training.global_batch_size if you set it"
             yield (
                 f"a step has {self.micro_batches} micro-batches, so only that many of {ranks} "
                 f"ranks train: {advice}"
             )
+        if self.options.rollout_batches:
+            yield from support.notes(self.options.rollout_batches, ranks)
         modules = self.trainer.model.modules()
         if devices > 1 and any(isinstance(one, nn.SyncBatchNorm) for one in modules):
             yield f"SyncBatchNorm normalizes each micro-batch alone, and not over {devices} devices"

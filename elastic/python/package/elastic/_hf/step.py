@@ -1,8 +1,7 @@
 """The trainer's `training_step` as a micro-batch."""
 
-from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -24,32 +23,10 @@ from .._state.walk import Bounds, Walk
 from .._training.scaler import Scaler
 from .._training.script import Accumulating, Backward, Restart, Scaling
 from . import allowed
+from .trl_logs import add_trl_metrics, trl_metrics
 
 # Attributes of a trainer that are large, and that no loss changes.
 CONSTANT = ("train_dataset", "eval_dataset", "ref_model")
-
-
-@contextmanager
-def trl_metrics(trainer: Any) -> Iterator[dict[str, Any]]:
-    """Collects what TRL records for one batch, so that all ranks can add it in one order."""
-    found: dict[str, Any] = {}
-    if not hasattr(trainer, "_total_train_tokens"):
-        yield found
-        return
-    own: dict[str, Any] = {mode: defaultdict(list) for mode in trainer._metrics}
-    with patched(trainer, _metrics=own, _total_train_tokens=0):
-        yield found
-        found.update(values=own, tokens=trainer._total_train_tokens)
-
-
-def add_trl_metrics(trainer: Any, found: dict[str, Any]) -> None:
-    if found:
-        trainer._total_train_tokens += found["tokens"]
-        for mode, metrics in found["values"].items():
-            for name, values in metrics.items():
-                trainer._metrics[mode][name] += values
-            if "num_tokens" in metrics:
-                trainer._metrics[mode]["num_tokens"] = [trainer._total_train_tokens]
 
 
 class OwnBackward(TorchFunctionMode):
@@ -213,7 +190,7 @@ class TrainingStep(Accumulating):
             if self.has_own_backward:
                 stack.enter_context(OwnBackward(trainer.model, counted))
             of_trl = stack.enter_context(trl_metrics(trainer))
-            loss = trainer.training_step(trainer.model, batch, items)
+            loss = self.training_step(batch, items)
         if self.first_loss is None:
             note_loss(loss)
             if all(p.grad is None for p in trainer.model.parameters()):
@@ -224,6 +201,10 @@ class TrainingStep(Accumulating):
         with patched(trainer.model, **self.cached_counts):
             metrics = float(trainer.floating_point_ops(batch)), tokens, of_trl
         return loss.item() * (scale / self.weight(own)), self.weight(own), metrics
+
+    def training_step(self, batch: Any, items: Any) -> Tensor:
+        loss: Tensor = self.trainer.training_step(self.trainer.model, batch, items)
+        return loss
 
     def before_run(self, rehearse: Callable[[], None]) -> None:
         if self.processes.asking_names is None:

@@ -22,6 +22,7 @@ from .._sharding.trained import move_whole
 from . import allowed, checkpoints, evaluation
 from .arguments import take_request
 from .older import Older
+from .rollouts.support import check_arguments
 from .setup import Options, Setup
 from .training import Training
 
@@ -151,6 +152,8 @@ def subclass(kind: Any, options: Options) -> type[Any]:
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             given = inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments
             config: Any = given.get("args")
+            if options.rollout_batches:
+                check_arguments(given | kwargs)
             if hasattr(config, "model_init_kwargs") and isinstance(given.get("model"), str):
                 # TRL's default is "auto". As under a launcher, the model stays on the CPU instead.
                 config.model_init_kwargs = dict(config.model_init_kwargs or {})

@@ -19,6 +19,7 @@ from .._run import train
 from .._training.loop import Abandoned, Turn
 from . import allowed, checkpoints
 from .progress import encode_logs
+from .rollouts.step import RolloutStep
 from .setup import Setup
 
 # The job is built from these, so a callback cannot change them.
@@ -35,6 +36,9 @@ class Training:
         self.script, self.progress = setup.script, setup.progress
         self.loop = self.script.add_loop(can_abandon=True)
         self.tracker = self.script.tracker
+        self.rollouts = setup.step if isinstance(setup.step, RolloutStep) else None
+        if self.rollouts:
+            self.rollouts.attach(self.loop)
         self.fixed = {
             (of, name): getattr(getattr(self, of), name) for of in FIXED for name in FIXED[of]
         }
@@ -61,18 +65,26 @@ class Training:
                 with suppress(Abandoned):
                     self.body(turn)
         self.set_rank(0)
+        if self.progress.is_in_eval_mode:
+            self.trainer.model.eval()
 
     def body(self, turn: Turn) -> None:
         presence.announce()
         self.progress.trim_history()
         self.logged = len(self.trainer.state.log_history)
-        if turn.is_due and self.loop.info.step == 0:
+        if self.rollouts and turn.is_rollout:
+            self.rollouts.roll_out()
+        elif turn.is_due and self.loop.info.step == 0:
             self.begin_training()
         else:
             if turn.is_loaded:
                 self.catch_up(turn)
             if turn.is_due:
                 self.end_step(turn)
+                self.progress.is_in_eval_mode = not self.trainer.model.training
+        if self.rollouts and self.progress.has_begun:
+            needs_rollout = self.rollouts.needs_rollout()
+            self.loop.outcome = self.loop.outcome._replace(needs_rollout=needs_rollout)
         for (owner, name), value in self.fixed.items():
             if getattr(getattr(self, owner), name) != value:
                 raise RuntimeError(f"a callback changed {owner}.{name}, which is fixed for a job")

@@ -28,9 +28,9 @@ class Reason(Enum):
         "that up again. {advice}"
     )
     UNSHARED = (
-        "{names} changes in code that only some ranks run, such as a micro-batch or the data "
-        "loader, so it depends on the number of nodes and on failures. Unless it is only for "
-        "logging, change it {body}"
+        "{names} changes in code that only some ranks run, such as a micro-batch, a reward "
+        "function or the data loader, so it depends on the number of nodes and on failures. Unless "
+        "it is only for logging, change it {body}"
     )
     MAIN_LOST = (
         "the main rank was lost, so {names} may lack a change, unless that code is repeated. Only "

@@ -289,6 +289,17 @@ class Tracker:
 
         self.record(is_ignored)
 
+    @contextmanager
+    def checking(self, roots: dict[str, object]) -> Iterator[None]:
+        """Names what these objects change in a part of a loop body that only some ranks run."""
+        roots = {name: one for name, one in roots.items() if id(one) not in self.bounds.excluded}
+        before = Walk(roots, self.bounds, None, nodes.MAX_VALUE_BYTES)
+        yield
+        after = Walk(roots, self.bounds, before, nodes.MAX_VALUE_BYTES)
+        for change in after.changes_since(before):
+            if self.is_unshared(change, after, before.time):
+                self.reports.add(Reason.UNSHARED, after, change.path)
+
     def check_layers(self, reason: Reason) -> None:
         """Names the attributes of the model that were set since the last walk."""
         for key in self.bounds.layers & self.walk.nodes.keys():

@@ -14,21 +14,21 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from _elastic import files, launch, native
 
 from .. import _callbacks
-from .._base.wire import decode, decode_all, describe, encode, rebuild
+from .._base.wire import decode, decode_all, encode
 from .._callbacks import StepInfo
 from .._process import reseed, warn
 from .._state.succession import Succession
 from .._state.tracker import Filter
+from .distribution import Distribution
 
 if TYPE_CHECKING:
     from .._base.exceptions import Raised
     from .script import Script
 
-# Ranks exchange the results of `distribute` after this many seconds or bytes.
-ROUND_SECONDS = 2.0
-ROUND_BYTES = 16 << 20
 # `step.state` is part of the header of each state transfer.
 MAX_STATE_BYTES = 8 << 20
+
+TurnFields = dict[str, Any]
 
 
 class Turn(NamedTuple):
@@ -44,6 +44,8 @@ class Turn(NamedTuple):
     batches: tuple[int, int] = (0, 0)
     is_last: bool = False
     is_validated: bool = False
+    # The body has ended, and this turn makes the samples of the next step.
+    is_rollout: bool = False
 
 
 class Pause(NamedTuple):
@@ -57,6 +59,7 @@ class Pause(NamedTuple):
     validation: float | None = None
     # See `Succession.summary`.
     changed_slots: int = 0
+    needs_rollout: bool = False
 
 
 class Abandoned(BaseException):
@@ -97,9 +100,9 @@ class Loop:
 
     # Rust calls the next six methods.
 
-    def resume(self, *turn: Any) -> bool:
+    def resume(self, turn: TurnFields) -> bool:
         if not self.is_closed:
-            self.offered.append(Turn(*turn))
+            self.offered.append(Turn(**turn))
         return not self.is_closed
 
     def pause(self) -> Pause:
@@ -124,11 +127,12 @@ class Loop:
         if not self.info.step:
             # Trial passes have run, and so has whatever made the initial state.
             self.tracker.look()
-        self.script.state.pin()
+        if not (self.turn.is_rollout and self.script.state.pinned):
+            self.script.state.pin()
         self.modes = {module: module.training for module in self.script.model.modules()}
         self.contexts.enter_context(self.script.between_steps())
         self.set_rank(self.turn.rank, is_new=True)
-        self.succession.has_report = False
+        self.succession.has_report &= self.turn.is_rollout
         reseed(self.info.step, "loop")
 
     def leave(self) -> None:
@@ -156,7 +160,10 @@ class Loop:
         if self.is_abandoned:
             self.script.take_stop()
         self.console.close()
-        self.script.state.pinned, _callbacks.running = None, None
+        _callbacks.running = None
+        # Copies and checkpoints leave a rollout out until its step is committed.
+        if not self.turn.is_rollout:
+            self.script.state.pinned = None
         self.paused, self.is_inside, self.is_abandoned = self.outcome, False, False
         self.is_closed |= self.has_departed
 
@@ -207,10 +214,14 @@ class Loop:
         if not self.is_alone:
             self.set_rank(rank)
 
+    def await_mesh(self) -> None:
+        self.request(Pause())
+
     def gather(self, purpose: str, value: object = None) -> dict[bytes, Any]:
         """The values of the ranks that are in the body, by their `id` and the main rank's first."""
-        if self.is_alone:
-            return {self.id: value}
+        return {self.id: value} if self.is_alone else self.gather_from_all(purpose, value)
+
+    def gather_from_all(self, purpose: str, value: object = None) -> dict[bytes, Any]:
         own = encode((self.rank, self.id, purpose, value))
         if len(own) > native.GATHER_LIMIT:
             raise ValueError(
@@ -226,48 +237,17 @@ class Loop:
             )
         return {sender: value for _, sender, _, value in sorted(everyone)}
 
-    def distribute(self, purpose: str, compute: Callable[[int], Any], count: int) -> Iterator[Any]:
+    def distribute(
+        self, purpose: str, compute: Callable[[int], Any], count: int, has_long_parts: bool = False
+    ) -> Iterator[Any]:
         """Yields `compute(index)` for each index.
 
         Other ranks take over from one that dies, and other nodes from one that raises. If a second
-        node raises, or there is none, all ranks do.
+        node raises, or there is none, all ranks do. With `has_long_parts`, a stop or a mesh change
+        does not wait for `compute`, which must then leave the training state as it is.
         """
         self.calls += 1
-        label, results, first = (self.info.step, "loop", self.calls), dict[int, bytes](), 0
-        nodes = self.gather(purpose, str(self.script.folder))
-        if len(set(nodes.values())) == 1:
-            # Without another node, another rank has to do.
-            nodes = {member: member.hex() for member in nodes}
-        members, failed, error = list(nodes), dict[str | None, Any](), None
-        while first < count:
-            members = [member for member in members if nodes.get(member) not in failed]
-            if len(failed) > 1 or not members:
-                raise error or rebuild(*failed.popitem()[1])
-            missing = [index for index in range(first, count) if index not in results]
-            share = missing[members.index(self.id) :: len(members)] if self.id in members else []
-            own, size, deadline = {}, 0, time.monotonic() + ROUND_SECONDS
-            for index in share:
-                reseed(*label, index)
-                try:
-                    with self.alone():
-                        own[index] = encode(compute(index))
-                except Exception as raised:
-                    error = raised
-                    break
-                size += len(own[index])
-                if size > ROUND_BYTES or time.monotonic() > deadline:
-                    break
-            shares = self.gather(f"the results of {purpose}", (own, error and describe(error)))
-            members = list(shares)
-            for member, (part, failure) in shares.items():
-                results |= part
-                failed |= {nodes.get(member): failure} if failure else {}
-            while first in results:
-                reseed(*label, first, "result")
-                yield decode(results.pop(first))
-                first += 1
-        if error:
-            warn(f"another node took over {purpose} after {launch.summarize(error)}")
+        yield from Distribution(self, purpose, compute, has_long_parts).run(count)
 
     def once(self, purpose: str, function: Callable[[], Any]) -> Any:
         def compute(_: int) -> Any:

@@ -1,0 +1,180 @@
+"""A step that begins with a rollout, unless it reuses the completions of an earlier one."""
+
+import json
+import time
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..._base.patching import patched
+from ..._base.wire import decode, encode
+from ..._model.state import OPTIONAL
+from ..._process import reseed
+from ..._state.tracker import SLOTS
+from ..._state.views import SomeAttributes
+from ..._training.loop import Abandoned, Loop
+from ..step import TrainingStep
+from ..trl_logs import add_trl_metrics, extend_table, table_of, trl_metrics
+from .data import Prompts, copy_to_host
+from .parts import Parts
+from .support import unsupported
+
+ROLLOUT = f"{OPTIONAL}rollout"
+# The parts of the training state that a rollout changes.
+CHANGED = (ROLLOUT, "train_state.user.trainer", SLOTS)
+# What callbacks may change, apart from the trainer's numbers.
+SCHEDULED = ("reward_funcs", "reward_weights", "generation_kwargs")
+PIECE_BYTES = 64 << 20
+
+
+@dataclass
+class RolloutStep(TrainingStep):
+    data: Prompts = field(kw_only=True)
+    rollout_batches: int = field(kw_only=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        # The epoch of the next step, and the number of its generation batch in that epoch.
+        self.position = (0, 0)
+        # Identifies `data.generated`. See `wanted`.
+        self.held = ""
+        # The rollout's rows for `log_completions`, as JSON.
+        self.table = as_tensor("{}")
+        self.began = time.monotonic()
+
+    def attach(self, loop: Loop) -> None:
+        self.loop = loop
+        loop.script.state.parts[ROLLOUT] = self
+        trainer = self.trainer
+        loop.tracker.add_settings("generation_config", trainer.generation_config)
+        loop.tracker.roots["rollouts"] = SomeAttributes(
+            trainer, "trainer.", lambda name, _: name in SCHEDULED
+        )
+        functions = getattr(trainer, "reward_funcs", ())
+        loop.tracker.exclude(*(one for one in functions if isinstance(one, torch.nn.Module)))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "held": self.held,
+            "batches": self.data.generated,
+            "trial": self.data.trial,
+            "table": self.table,
+        }
+
+    def load_state_dict(self, state: dict[str, Any], /) -> None:
+        self.held = state["held"]
+        self.data.generated = state["batches"]
+        self.data.trial = state["trial"]
+        table = table_of(self.trainer)
+        if table and state["table"] is not self.table:
+            extend_table(table, json.loads(state["table"].numpy().tobytes()))
+        self.table = state["table"]
+
+    def wanted(self) -> str:
+        """A reconfigured job may need other batches, or the reference model's scores in them."""
+        data = self.data
+        has_kl = bool(self.trainer.args.beta)
+        shape = (data.batch_size, data.micro_batches, data.per_generation, data.iterations, has_kl)
+        return repr((self.position, shape))
+
+    def needs_rollout(self) -> bool:
+        """Ends each turn of the loop, which knows where the next step is in the data."""
+        data = self.data
+        epoch, steps = data.position(self.loop.turn.batches[1])
+        number, data.offset = divmod(steps * data.micro_batches, data.period)
+        self.position = (epoch, number)
+        if not self.loop.turn.is_rollout:
+            self.began = time.monotonic()
+        return self.held != self.wanted()
+
+    def roll_out(self) -> None:
+        state = self.loop.script.state
+        try:
+            everyone = self.loop.gather("a rollout", self.held == self.wanted())
+            if holders := [member for member, has_it in everyone.items() if has_it]:
+                self.copy_from(holders[0])
+            else:
+                self.generate()
+        except Abandoned:
+            assert state.pinned
+            state.restore(state.pinned)
+            raise
+
+    def generate(self) -> None:
+        trainer = self.trainer
+        seed = ("rollout", *self.position)
+        self.data.set_epoch(self.position[0])
+        with (
+            self.processes.as_one(),
+            self.loop.script.isolation.restoring(),
+            patched(trainer, _buffered_inputs=None, _step=self.micro_batches_before()),
+            trl_metrics(trainer) as logged,
+            Parts(trainer, self.loop, self.rollout_batches, seed).dividing(),
+        ):
+            trainer.model.train()
+            reseed(*seed)
+            trainer._prepare_inputs(self.data.prompts(self.position[1]))
+            batches = trainer._buffered_inputs
+        if not isinstance(batches, list) or len(batches) != self.data.per_generation:
+            raise unsupported("_buffered_inputs is not the list of its micro-batches")
+        self.data.generated = [copy_to_host(batch) for batch in batches]
+        add_trl_metrics(trainer, logged)
+        self.table = as_tensor(logged["table"])
+        self.held = self.wanted()
+
+    def copy_from(self, sender: bytes) -> None:
+        """For the ranks that have joined since the rollout began (RL-4)."""
+        parts = [self.loop.script.state.parts[key] for key in CHANGED]
+        data = encode([part.state_dict() for part in parts]) if sender == self.loop.id else b""
+        received = bytearray()
+        while True:
+            own = data[len(received) : len(received) + PIECE_BYTES]
+            piece = self.loop.gather("the copy of a rollout", own).get(sender)
+            if piece is None:
+                # The sender was lost. Another turn follows.
+                return
+            if not piece:
+                break
+            received += piece
+        if self.held != self.wanted():
+            for part, state in zip(parts, decode(bytes(received)), strict=True):
+                part.load_state_dict(state)
+
+    def micro_batches_before(self) -> int:
+        return int(self.trainer.state.global_step * self.data.micro_batches)
+
+    def can_run(self) -> bool:
+        return bool(self.data.trial or self.data.generated)
+
+    def samples(self, batch: Any, target: torch.device) -> Any:
+        return [batch], int(batch["prompt_mask"].sum() + batch["completion_mask"].sum())
+
+    def weight(self, items: int | None) -> int:
+        """The tokens count only for the job's speed, since TRL scales the loss itself."""
+        return items or 1
+
+    def training_step(self, batch: Any, items: Any) -> Tensor:
+        trainer = self.trainer
+        step = self.micro_batches_before() + self.loop.script.index
+        with patched(trainer, _prepare_inputs=lambda inputs: inputs, _step=step):
+            loss = super().training_step(batch, None)
+        # TRL has timed only this rank's micro-batches.
+        trainer._metrics["train"].pop("step_time", None)
+        return loss
+
+    def commit(self, metrics: list[Any], applied: bool) -> bool:
+        data = self.data
+        self.loop.script.state.pinned = None
+        data.trial = copy_to_host(data.generated[0])
+        if data.offset + data.micro_batches >= data.period:
+            data.generated = []
+            self.held = ""
+        self.trainer._metrics["train"]["step_time"].append(time.monotonic() - self.began)
+        return super().commit(metrics, applied)
+
+
+def as_tensor(text: str) -> Tensor:
+    """It may be too large for the part of the state that is not tensors."""
+    return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
