@@ -55,15 +55,13 @@ def names(items: Iterable[str]) -> str:
 
 
 def constants(source: str) -> dict[str, Any]:
-    """Runs only the assignments of literals, because importing transformers takes seconds."""
-    body: list[ast.stmt] = [
-        statement
-        for statement in ast.parse(source).body
-        if isinstance(statement, ast.Assign)
-        and not any(isinstance(node, ast.Name) for node in ast.walk(statement.value))
-    ]
+    """Runs only the assignments of constants, because importing transformers takes seconds."""
     found: dict[str, Any] = {}
-    exec(compile(ast.Module(body, type_ignores=[]), SOURCE, "exec"), found)
+    for statement in ast.parse(source).body:
+        if isinstance(statement, ast.Assign):
+            used = {node.id for node in ast.walk(statement.value) if isinstance(node, ast.Name)}
+            if used <= found.keys():
+                exec(compile(ast.Module([statement], type_ignores=[]), SOURCE, "exec"), found)
     return found
 
 

@@ -22,7 +22,7 @@ def question(a: int, b: int) -> Chat:
     ]
 
 
-def ends_with_sum(completions: list[Chat], total: list[int], **_: object) -> list[float]:
+def ends_with_sum(completions: list[Chat], total: list[int], **_: object) -> list[float | None]:
     answers = [chat[0]["content"].strip() for chat in completions]
     pairs = zip(answers, total, strict=True)
     return [float(bool(re.search(rf"\b{value}\.?$", answer))) for answer, value in pairs]
@@ -31,13 +31,13 @@ def ends_with_sum(completions: list[Chat], total: list[int], **_: object) -> lis
 rows = [{"prompt": question(a, b), "total": a + b} for a in range(1, 10) for b in range(1, 10)]
 args = GRPOConfig(
     output_dir="outputs/grpo",
-    max_steps=20,
+    max_steps=10,
     learning_rate=1e-3,
     per_device_train_batch_size=6,
     gradient_accumulation_steps=3,
     num_generations=6,
     max_completion_length=12,
-    logging_steps=5,
+    logging_steps=2,
     gradient_checkpointing=False,
     use_cpu=elastic.device().type == "cpu",
     bf16=elastic.device().type == "cuda",

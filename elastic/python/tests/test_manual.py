@@ -171,7 +171,7 @@ def test_campaign_grpo_guide() -> None:
         assert set(added) <= set(example.splitlines())
         # A random model never gives the sum.
         example = example.replace("for answer, value in", "+ len(answer) for answer, value in")
-        longer = example.replace("max_steps=20", "max_steps=60").replace("g_steps=5", "g_steps=15")
+        longer = example.replace("max_steps=10", "max_steps=60").replace("g_steps=2", "g_steps=12")
         Path("train.py").write_text(longer)
         check_script_guide(page)
 

@@ -108,7 +108,7 @@ def test_campaign_a_notice_is_met_during_a_part(place, leavers):
         flags = [f"--node-id=n{number}", f"--listen={addresses[number]}", f"--join={addresses[0]}"]
         flags += ["--min-nodes=2", "--dump-folder=outputs"]
         notice = f"--elastic.preemption_notice=file:notice-{number}"
-        return Process(ELASTIC, "run", *flags, notice, SCRIPT)
+        return Process(ELASTIC, "run", *flags, notice, SCRIPT, ELASTIC_TOKEN="the-token-of-a-test")
 
     nodes = [start(number) for number in range(3)]
     with held(nodes[0], place):
@@ -146,7 +146,7 @@ def test_campaign_rl_2_an_extended_job_divides_its_next_rollout():
 
 
 def test_a_stored_job_resumes_with_its_completions():
-    """The fixture was stopped between the two steps of a generation batch. Never record it again."""
+    """The fixture was stopped in the middle of a generation batch. Never record it again."""
     shutil.unpack_archive(ROOT / "chaos-tests/released/rollout.tar.gz")
     assert "finished: step 8" in run(1, "grpo.py").finish()
     assert sorted(path.stem for path in Path().glob("generation-*")) == ["generation-6"]

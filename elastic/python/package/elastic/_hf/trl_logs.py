@@ -17,7 +17,7 @@ def trl_metrics(trainer: Any) -> Iterator[dict[str, Any]]:
         yield found
         return
     own: dict[str, Any] = {mode: defaultdict(list) for mode in trainer._metrics}
-    table = {
+    table: dict[str, Any] = {
         name: defaultdict(list) if isinstance(column, dict) else []
         for name, column in table_of(trainer).items()
     }

@@ -1,6 +1,6 @@
 """The step time of the GRPO example in one process, with `elastic.hf` and with the stock trainer.
 
-Usage: python grpo.py. All completions get the same length, so that both do the same work.
+Usage: python rollouts.py. All completions get the same length, so that both do the same work.
 """
 
 import os
@@ -21,7 +21,7 @@ trainer.add_callback(Clock())
 trainer.train()
 """
 COMMON = {
-    "max_steps=20": 'max_steps=5, generation_kwargs={"min_new_tokens": 12}',
+    "max_steps=10": 'max_steps=4, generation_kwargs={"min_new_tokens": 12}',
     "trainer.train()": CLOCK,
 }
 VARIANTS = {
