@@ -54,6 +54,7 @@ NEEDS = {
 # The variables that choose a campaign's seeds, by a part of its name.
 SEEDS = {"spot_job_keeps": "ELASTIC_SPOT_SEEDS", "test_generated.py": "ELASTIC_PROGRAMS"}
 SEEDS |= dict.fromkeys(["campaign_chats", "examples_of_the_engine"], "ELASTIC_CHAT_SEEDS")
+SEEDS |= dict.fromkeys(["more_configurations", "another_trl"], "ELASTIC_TRL_SEEDS")
 # These need many gigabytes of memory and files, so they run one at a time, and write to a disk.
 LARGE = re.compile(
     "100m_parameters|published_model|SmolLM2|debug_flavors|another_torch|llama_8b_runs_a_round"

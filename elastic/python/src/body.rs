@@ -15,7 +15,7 @@ use std::{
 };
 
 use actors::worker::TrainerError;
-use job::{Step, failure::FailureKind, report::SCRIPT_FAILED};
+use job::{Era, Generation, Step, failure::FailureKind, report::SCRIPT_FAILED};
 use pyo3::{FromPyObject, IntoPyObject, pybacked::PyBackedBytes};
 use serde::{Deserialize, Serialize};
 use shards::transfer::all_gather;
@@ -112,6 +112,10 @@ pub(crate) struct Body {
     /// This step's body has begun in this process.
     ran: bool,
     request: Option<Request>,
+    /// The script has paused in a turn. A rollout has a request even before it is entered.
+    is_inside: bool,
+    /// The generation in which this rank last took part in an action.
+    acted_in: (Era, Generation),
     /// This rank's value for the next gather, the gathers so far, and the result of the last.
     value: Vec<u8>,
     gathers: u64,
@@ -135,6 +139,7 @@ struct Status {
     gathers: u64,
     changed_slots: Option<u32>,
     rollout: Rollout,
+    acted_in: (Era, Generation),
     stops: bool,
     save: bool,
     validation: Option<f64>,
@@ -181,9 +186,11 @@ fn next_action(all: &[Status]) -> Action {
     });
     let runs =
         |of: &Status| all_missed || is_due(of) || matches!(of.request, Some(Request::Continue));
+    let latest = all.iter().map(|of| of.acted_in).max().unwrap_or_default();
     let is_behind = |of: &Status| {
-        let rolls_out = of.rollout.has_begun() && !of.has_raised();
-        is_due(of) && lag(of) > 0 || (gathers(of) || rolls_out) && lag(of) > 1
+        // Its parts have gone to other ranks, and its last gather may not be theirs.
+        let left_rollout = of.rollout.has_begun() && !of.has_raised() && of.acted_in < latest;
+        is_due(of) && lag(of) > 0 || gathers(of) && lag(of) > 1 || left_rollout
     };
     let joins_rollout = |of: &Status| {
         let is_idle = of.stage == Stage::Done && of.request.is_none() && !of.loaded;
@@ -297,6 +304,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             gathers,
             changed_slots: self.body.changed_slots,
             rollout: self.body.rollout,
+            acted_in: self.body.acted_in,
             stops: progress.stop.is_some(),
             save: progress.save,
             validation: progress.validated,
@@ -311,6 +319,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         deadline: Instant,
     ) -> Result<()> {
         let rank = self.rank;
+        self.body.acted_in = self.generation;
         match next_action(all) {
             Action::Skip(ranks) if ranks.contains(&rank) => {
                 self.abandon_body()?;
@@ -438,6 +447,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         (self.body.ran, self.modified) = (self.body.ran || is_due, true);
         let pause = self.replica.hand_over(Some(self.patience())).pause()?;
+        self.body.is_inside = !pause.ended;
         progress.body = if pause.ended || !is_due { Stage::Done } else { Stage::Due };
         if pause.ended {
             if is_due {
@@ -477,7 +487,7 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     /// Prepares for another state. Only a loop of our own can leave its body halfway.
     pub(crate) fn abandon_body(&mut self) -> Result<()> {
-        if self.body.request.is_some() {
+        if self.body.is_inside {
             let has_left = self.replica.abandon()?
                 && self.replica.hand_over(Some(self.patience())).pause()?.ended;
             if !has_left {
@@ -549,10 +559,12 @@ mod tests {
         };
         let starts = |gathers| rollout(Rollout::Starting, Request::Continue, gathers);
         let generates = |gathers| rollout(Rollout::Running, Request::Gather, gathers);
+        let later = |status| Status { acted_in: (Era(0), Generation(2)), ..status };
         for (all, expected) in [
             ([starts(4), ended(2)], Action::BeginRollout(vec![1], 4)),
             ([starts(4), waits(1)], Action::Skip(vec![1])),
-            ([starts(4), generates(6)], Action::Skip(vec![0])),
+            ([starts(4), later(generates(5))], Action::Skip(vec![0])),
+            ([generates(6), later(generates(6))], Action::Skip(vec![0])),
             ([loaded(), generates(6)], Action::Gather(vec![1])),
             ([waits(0), outside(Stage::Due)], Action::Run(vec![1])),
             ([waits(1), outside(Stage::Due)], Action::Skip(vec![1])),

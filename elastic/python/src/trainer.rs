@@ -11,7 +11,7 @@ use actors::worker::{
 };
 use config::Config;
 use job::{
-    Step, Token,
+    Era, Generation, Step, Token,
     explosion::Rise,
     failure::FailureKind,
     health::Health,
@@ -100,6 +100,7 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) scaling: Scaling,
     /// This generation has not begun a step.
     is_new_mesh: bool,
+    pub(crate) generation: (Era, Generation),
     pub(crate) node: String,
     pub(crate) rank: usize,
     pub(crate) shares: Shares,
@@ -168,6 +169,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(Self {
             body,
             is_new_mesh: true,
+            generation: Default::default(),
             scaling: Scaling::default(),
             accumulates: replica.accumulates()?,
             steps_optimizer: replica.steps_optimizer()?,
@@ -321,6 +323,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         (self.rank, self.shares, self.staging) = (rank as usize, shares.clone(), None);
         self.mesh = self.parallel.of(self.config.sharding(), width, shares);
         (self.protection.cluster, self.body.settled, self.is_new_mesh) = (None, false, true);
+        self.generation = (token.era, token.generation);
         self.strategy.enter(self.mesh, self.rank);
         self.forget_failed_pass();
         if let Some(ledger) = &mut self.ledger {

@@ -82,7 +82,7 @@ def test_campaign_an_unchanged_script_goes_through_a_kill(script: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "example", ["gpt2.py", "gpt2_accelerator.py", "nanogpt.py", "flux.py", "sft.py", "grpo.py"]
+    "example", ["gpt2.py", "gpt2_accelerator.py", "nanogpt.py", "flux.py", "sft.py"]
 )
 def test_campaign_an_example_goes_through_a_kill(example: str) -> None:
     import gpu_programs

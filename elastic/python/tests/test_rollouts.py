@@ -137,12 +137,38 @@ def test_campaign_a_frozen_rank_returns_to_a_later_step(cold):
     assert result(job.finish()) == quiet()
 
 
+@pytest.mark.parametrize("place", ["generation-2", "evaluation-7"])
+def test_campaign_a_frozen_rank_returns_to_a_part_that_was_given_away(cold, place):
+    hold(place)
+    job = run(3, "--min-nodes=2", SCRIPT)
+    with held(job, place) as (frozen, other):
+        os.kill(frozen, signal.SIGSTOP)
+        job.until(lambda: len(callers(place)) == 3)
+        with suppress(ProcessLookupError):
+            os.kill(frozen, signal.SIGCONT)
+        time.sleep(3)
+        # A join alone would wait for the end of the step.
+        os.kill(other, signal.SIGKILL)
+        time.sleep(5)
+    assert result(job.finish()) == quiet()
+
+
 def test_campaign_rl_2_an_extended_job_divides_its_next_rollout():
-    Path("short.py").write_text(SCRIPT.read_text().replace("max_steps=8", "max_steps=2"))
+    """It also gains a KL term, which the stored micro-batches have no scores for."""
+    source = SCRIPT.read_text().replace("beta=0.04", "beta=0.0")
+    Path("short.py").write_text(source.replace("max_steps=8", "max_steps=3"))
     run(2, "--min-nodes=2", "short.py").finish()
     shutil.copy(SCRIPT, "short.py")
-    assert "finished: step 8" in run(2, "--min-nodes=2", "short.py").finish()
-    assert len(callers("rewards-2")) == 2
+    assert "finished: step 8" in run(2, "--min-nodes=2", "--job.reconfigure", "short.py").finish()
+    assert len(callers("generation-3")) == 2
+
+
+def test_campaign_ranks_that_make_different_batches_fail_the_job():
+    change = "trainer.reward_weights *= os.getpid(); trainer.scale_rewards = 'none'"
+    source = SCRIPT.read_text().replace("trainer.add_callback(Cooling())", change)
+    Path("train.py").write_text(source)
+    assert "ranks made different batches" in run(2, "--min-nodes=2", "train.py").finish(1)
+    assert not callers("training-0")
 
 
 def test_a_stored_job_resumes_with_its_completions():
@@ -190,6 +216,12 @@ class OwnGeneration(trl.GRPOTrainer):
         return super()._generate(prompts)
 
 
+class OwnConfig(trl.GRPOTrainer):
+    def __init__(self, args, **others):
+        args.use_adaptive_entropy = True
+        super().__init__(args=args, **others)
+
+
 ROWS = datasets.Dataset.from_dict({"prompt": ["1 2"] * 8})
 
 
@@ -203,6 +235,7 @@ ROWS = datasets.Dataset.from_dict({"prompt": ["1 2"] * 8})
         ({"kind": trl.SFTTrainer}, "generates no samples: remove rollout_batches"),
         ({"kind": OwnInputs}, "OwnInputs._prepare_inputs"),
         ({"kind": OwnGeneration}, "without calling _generate_single_turn"),
+        ({"kind": OwnConfig}, "use_adaptive_entropy"),
         ({"fsdp": "full_shard"}, "fsdp or deepspeed"),
         ({"use_vllm": True}, "use_vllm.*elastic torchrun"),
         ({"use_transformers_continuous_batching": True}, "continuous_batching"),

@@ -169,6 +169,8 @@ def refusals(trainer: Any, devices: int) -> Iterator[str]:
     """The arguments of a subclass are left to its own code."""
     args = trainer.args
     check_class(type(trainer))
+    if trl_trainer(type(trainer)) == "KTOTrainer" and hasattr(trainer, "_stored_metrics"):
+        yield "this old KTOTrainer: it would log only one rank's metrics, so upgrade TRL"
     for name, value in changed(args).items():
         if name in ADVICE:
             yield f"{name}={value!r}: {ADVICE[name]}"

@@ -147,6 +147,8 @@ class Script:
         self.data_seconds = 0.0
         # Nodes whose canaries differ are refused.
         self.has_model_canary = self.can_run() and not allows_nondeterminism(self.device)
+        # What else the canary covers.
+        self.also_equal: list[object] = []
         # Whether `fit` ends with `sys.exit(0)`.
         self.exits = False
         self.loop: Loop | None = None
@@ -336,7 +338,9 @@ class Script:
             name: getattr(sys.modules.get(name), "__version__", "") for name in packages | {"torch"}
         }
         kernels = sorted(choices.in_effect)
-        return digest((source, versions, torch.get_num_threads(), self.probe(0), *kernels))
+        return digest(
+            (source, versions, torch.get_num_threads(), self.probe(0), *kernels, *self.also_equal)
+        )
 
     def order(self) -> Order:
         return self.data.order()

@@ -8,7 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from _elastic import launch
+
 from ..._base.patching import patched
+from ..._base.tensors import digest, sample
 from ..._base.wire import decode, encode
 from ..._model.state import OPTIONAL
 from ..._process import reseed
@@ -19,7 +22,7 @@ from ..step import TrainingStep
 from ..trl_logs import add_trl_metrics, extend_table, table_of, trl_metrics
 from .data import Prompts, copy_to_host
 from .parts import Parts
-from .support import unsupported
+from .support import trl_version, unsupported
 
 ROLLOUT = f"{OPTIONAL}rollout"
 # The parts of the training state that a rollout changes.
@@ -38,8 +41,12 @@ class RolloutStep(TrainingStep):
         super().__post_init__()
         # The epoch of the next step, and the number of its generation batch in that epoch.
         self.position = (0, 0)
-        # Identifies `data.generated`. See `wanted`.
-        self.held = ""
+        # The position of `data.generated`.
+        self.held: tuple[int, int] | None = None
+        # A job that is reconfigured in one of these cannot use its stored micro-batches.
+        data = self.data
+        has_kl = bool(self.trainer.args.beta)
+        self.shape = (data.batch_size, data.micro_batches, data.per_generation, data.period, has_kl)
         # The rollout's rows for `log_completions`, as JSON.
         self.table = as_tensor("{}")
         self.began = time.monotonic()
@@ -52,11 +59,16 @@ class RolloutStep(TrainingStep):
         loop.tracker.roots["rollouts"] = SomeAttributes(
             trainer, "trainer.", lambda name, _: name in SCHEDULED
         )
-        functions = getattr(trainer, "reward_funcs", ())
-        loop.tracker.exclude(*(one for one in functions if isinstance(one, torch.nn.Module)))
+        scorers = [getattr(trainer, "ref_model", None), *getattr(trainer, "reward_funcs", ())]
+        scorers += getattr(trainer, "teacher_models", {}).values()
+        models = [one for one in scorers if isinstance(one, torch.nn.Module)]
+        loop.tracker.exclude(*models)
+        if launch.current and launch.current.worker:
+            loop.script.also_equal = [trl_version(), *(sample(one.parameters()) for one in models)]
 
     def state_dict(self) -> dict[str, Any]:
         return {
+            "shape": self.shape,
             "held": self.held,
             "batches": self.data.generated,
             "trial": self.data.trial,
@@ -64,20 +76,14 @@ class RolloutStep(TrainingStep):
         }
 
     def load_state_dict(self, state: dict[str, Any], /) -> None:
-        self.held = state["held"]
-        self.data.generated = state["batches"]
-        self.data.trial = state["trial"]
+        is_usable = state["shape"] == self.shape
+        self.held = state["held"] if is_usable else None
+        self.data.generated = state["batches"] if is_usable else []
+        self.data.trial = state["trial"] if is_usable else {}
         table = table_of(self.trainer)
         if table and state["table"] is not self.table:
             extend_table(table, json.loads(state["table"].numpy().tobytes()))
         self.table = state["table"]
-
-    def wanted(self) -> str:
-        """A reconfigured job may need other batches, or the reference model's scores in them."""
-        data = self.data
-        has_kl = bool(self.trainer.args.beta)
-        shape = (data.batch_size, data.micro_batches, data.per_generation, data.iterations, has_kl)
-        return repr((self.position, shape))
 
     def needs_rollout(self) -> bool:
         """Ends each turn of the loop, which knows where the next step is in the data."""
@@ -87,12 +93,12 @@ class RolloutStep(TrainingStep):
         self.position = (epoch, number)
         if not self.loop.turn.is_rollout:
             self.began = time.monotonic()
-        return self.held != self.wanted()
+        return self.held != self.position
 
     def roll_out(self) -> None:
         state = self.loop.script.state
         try:
-            everyone = self.loop.gather("a rollout", self.held == self.wanted())
+            everyone = self.loop.gather("a rollout", self.held == self.position)
             if holders := [member for member, has_it in everyone.items() if has_it]:
                 self.copy_from(holders[0])
             else:
@@ -120,9 +126,16 @@ class RolloutStep(TrainingStep):
         if not isinstance(batches, list) or len(batches) != self.data.per_generation:
             raise unsupported("_buffered_inputs is not the list of its micro-batches")
         self.data.generated = [copy_to_host(batch) for batch in batches]
+        digests = self.loop.gather("the end of a rollout", digest(self.data.generated))
+        if len(set(digests.values())) > 1:
+            raise RuntimeError(
+                "the ranks made different batches of the same completions. The dataset, the chat "
+                "template and the trainer's overrides must not depend on the process, the clock or "
+                "a random generator of their own"
+            )
         add_trl_metrics(trainer, logged)
         self.table = as_tensor(logged["table"])
-        self.held = self.wanted()
+        self.held = self.position
 
     def copy_from(self, sender: bytes) -> None:
         """For the ranks that have joined since the rollout began (RL-4)."""
@@ -138,7 +151,7 @@ class RolloutStep(TrainingStep):
             if not piece:
                 break
             received += piece
-        if self.held != self.wanted():
+        if self.held != self.position:
             for part, state in zip(parts, decode(bytes(received)), strict=True):
                 part.load_state_dict(state)
 
@@ -170,7 +183,7 @@ class RolloutStep(TrainingStep):
         data.trial = copy_to_host(data.generated[0])
         if data.offset + data.micro_batches >= data.period:
             data.generated = []
-            self.held = ""
+            self.held = None
         self.trainer._metrics["train"]["step_time"].append(time.monotonic() - self.began)
         return super().commit(metrics, applied)
 

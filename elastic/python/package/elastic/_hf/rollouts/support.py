@@ -44,7 +44,9 @@ IMAGES = "images in the prompts: run the script with `elastic torchrun`"
 EXPERIMENT = """
     num_generations num_iterations steps_per_generation max_completion_length scale_rewards top_k
     importance_sampling_level reward_weights multi_objective_aggregation mask_truncated_completions
-    shuffle_dataset use_bias_correction_kl generation_kwargs chat_template_kwargs
+    shuffle_dataset use_bias_correction_kl generation_kwargs chat_template_kwargs beta temperature
+    normalize_advantages reward_clip_range disable_dropout cast_lm_head_to_fp32
+    teacher_model_name_or_path teacher_model_revision
 """.split()
 
 
@@ -101,6 +103,10 @@ def check_arguments(given: dict[str, Any]) -> None:
 
 def refusals(trainer: Any, rollout_batches: int, wants_shards: bool) -> Iterator[str]:
     args = trainer.args
+    # A subclass may have added them in its constructor.
+    check_arguments(
+        vars(trainer) | {"environment_factory": vars(trainer).get("environment_factories")}
+    )
     if wants_shards:
         yield f"fsdp or deepspeed: {WHOLE_MODEL}"
     for name, _ in overrides(trainer, "_prepare_inputs"):
