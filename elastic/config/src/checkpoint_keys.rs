@@ -116,9 +116,10 @@ mod tests {
             uses_gpus: true,
             rotate_mib: Some(3),
             rollout_batches: 6,
+            rollout_steps: 2,
         };
         config.job.script = Some("train.py".into());
-        config.job.script_facts = Some("facts; rollout_batches=6".into());
+        config.job.script_sizes = Some(r#"{"rollout_batches":6,"rollout_steps":2}"#.into());
         let Config { checkpoint, elastic, metrics, .. } = &mut config;
         (checkpoint.folder, checkpoint.interval_minutes) = ("s3://b/c".into(), Some(1.5));
         (checkpoint.permanent_interval, checkpoint.recovery) = (Some(1000), expected.recovery);

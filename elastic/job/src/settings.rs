@@ -42,8 +42,10 @@ pub struct JobSettings {
     pub uses_gpus: bool,
     /// `metrics.rotate_mib`
     pub rotate_mib: Option<u64>,
-    /// The parts in which a step generates its samples, from `job.script_facts`; 0 if it does not.
+    /// The parts in which a step generates its samples, from `job.script_sizes`; 0 if it does not.
     pub rollout_batches: u32,
+    /// The steps that train on those samples; 0 likewise.
+    pub rollout_steps: u32,
 }
 
 impl JobSettings {
@@ -63,6 +65,7 @@ impl JobSettings {
         uses_gpus: false,
         rotate_mib: None,
         rollout_batches: 0,
+        rollout_steps: 0,
     };
 
     /// A missing key has its default. The `config` crate has already checked the values.
@@ -72,7 +75,8 @@ impl JobSettings {
             (serde_json::from_str(config).unwrap_or(Value::Null), Self::DEFAULT);
         let (checkpoint, elastic) = (&config["checkpoint"], &config["elastic"]);
         let time = |value: &Value, unit| Duration::try_from_secs_f64(value.as_f64()? * unit).ok();
-        let mut facts = config["job"]["script_facts"].as_str().unwrap_or_default().split("; ");
+        let sizes = config["job"]["script_sizes"].as_str().unwrap_or_default();
+        let sizes = serde_json::from_str(sizes).unwrap_or(Value::Null);
         Self {
             is_script: config["job"]["script"].is_string(),
             checkpoint_folder: checkpoint["folder"].as_str().unwrap_or_default().into(),
@@ -102,9 +106,8 @@ impl JobSettings {
                 .unwrap_or(default.health_timeout),
             uses_gpus: elastic["device"] == "cuda",
             rotate_mib: config["metrics"]["rotate_mib"].as_u64().or(default.rotate_mib),
-            rollout_batches: facts
-                .find_map(|fact| fact.strip_prefix("rollout_batches=")?.parse().ok())
-                .unwrap_or(default.rollout_batches),
+            rollout_batches: sizes["rollout_batches"].as_u64().unwrap_or(0) as u32,
+            rollout_steps: sizes["rollout_steps"].as_u64().unwrap_or(0) as u32,
         }
     }
 }

@@ -14,6 +14,8 @@ import datasets
 import pytest
 import trl
 from harness import ELASTIC, PYTHON, ROOT, SCRIPTS, Process, failures, free_port, run, weights
+from test_gpus import job as gpu_job
+from test_gpus import used_gpus
 
 SCRIPT = SCRIPTS / "grpo.py"
 
@@ -73,7 +75,8 @@ def test_rl_3_a_mesh_change_and_a_stop_do_not_wait_for_a_part():
     # RL-4: the standby has joined during the rollout, and trains on a copy of it.
     assert len(set(callers("training-4"))) == 3
     assert len(callers("rewards-4")) == 2
-    assert steps()[3]["micros"] >= 2e6
+    # Both steps of a generation batch share the time of its rollout.
+    assert min(steps()[step]["micros"] for step in (3, 4)) >= 1e6
     assert "idle for 33%" in output and output.count("elastic: warning") == 1, output
 
     digest, logs = result(run(1, "--nodes=1:1", SCRIPT).finish())
@@ -126,7 +129,7 @@ def test_campaign_a_notice_is_met_during_a_part(place, leavers):
     assert len(callers("generation-0")) == 2
 
 
-def test_campaign_a_frozen_rank_returns_to_a_later_step(cold):
+def test_campaign_a_frozen_rank_returns_to_a_later_step():
     hold("generation-2", "training-5")
     job = run(3, "--min-nodes=2", SCRIPT)
     with held(job, "generation-2") as processes:
@@ -138,7 +141,7 @@ def test_campaign_a_frozen_rank_returns_to_a_later_step(cold):
 
 
 @pytest.mark.parametrize("place", ["generation-2", "evaluation-7"])
-def test_campaign_a_frozen_rank_returns_to_a_part_that_was_given_away(cold, place):
+def test_campaign_a_frozen_rank_returns_to_a_part_that_was_given_away(place):
     hold(place)
     job = run(3, "--min-nodes=2", SCRIPT)
     with held(job, place) as (frozen, other):
@@ -167,16 +170,52 @@ def test_campaign_ranks_that_make_different_batches_fail_the_job():
     change = "trainer.reward_weights *= os.getpid(); trainer.scale_rewards = 'none'"
     source = SCRIPT.read_text().replace("trainer.add_callback(Cooling())", change)
     Path("train.py").write_text(source)
-    assert "ranks made different batches" in run(2, "--min-nodes=2", "train.py").finish(1)
+    assert "ranks made different batches" in run(2, "--min-nodes=2", "train.py").finish(3)
     assert not callers("training-0")
+
+
+# On the null runtime, `generate` never learns that it has finished, and masks count no tokens.
+GENERATION_DOUBLE = """
+def generate(self, prompt_ids, images, *_):
+    reach("generation", self.state.global_step)
+    return [[5, 6, 1]] * len(prompt_ids), None, None
+
+from elastic._hf.rollouts.step import RolloutStep
+trl.GRPOTrainer._generate_single_turn = generate
+RolloutStep.samples = lambda self, batch, target: ([batch], 1)
+"""
+
+
+def test_campaign_a_rollout_on_null_gpus_outlasts_its_nccl_mesh():
+    source = SCRIPT.read_text().replace("class Cooling", f"{GENERATION_DOUBLE}\nclass Cooling")
+    Path("train.py").write_text(source.replace('eval_strategy="steps"', 'loss_type="sapo"'))
+    hold("generation-2")
+    job = gpu_job("train.py")
+    with held(job, "generation-2") as processes:
+        os.kill(processes[0], signal.SIGKILL)
+        events = Path("outputs/nodes/n1/events.jsonl")
+        job.until(lambda: events.read_text().count('"sealed"') > 1)
+    assert "finished: step 8" in job.finish()
+    assert len(callers("generation-2")) == 3 and callers("training-7")
+    assert used_gpus() == {"0", "1"}
 
 
 def test_a_stored_job_resumes_with_its_completions():
     """The fixture was stopped in the middle of a generation batch. Never record it again."""
     shutil.unpack_archive(ROOT / "chaos-tests/released/rollout.tar.gz")
+    source = Path("grpo.py").read_text()
+    Path("grpo.py").write_text(source.replace('"rollout_batches": 2', '"rollout_batches": 1'))
+    assert re.search("(?s)rollout_batches=1.*--job.reconfigure", run(1, "grpo.py").finish(2))
+    Path("grpo.py").write_text(source)
     assert "finished: step 8" in run(1, "grpo.py").finish()
     assert sorted(path.stem for path in Path().glob("generation-*")) == ["generation-6"]
     assert callers("training-5") and not callers("training-4")
+
+
+def test_a_plan_counts_the_samples_and_advises_no_sharding():
+    output = Process(ELASTIC, "plan", "--nodes=2", SCRIPT).finish()
+    assert "16 samples each" in output and "shard=True" not in output, output
+    assert re.search("not included +generation", output), output
 
 
 def test_a_reward_function_with_state_is_named():

@@ -26,6 +26,12 @@ pub(super) fn rate_unit(config: &Config) -> &'static str {
     if config.sft.enable && config.sft.mask_prompt { "tok/s (responses)" } else { "tok/s" }
 }
 
+/// The steps that train on each rollout, or 0 if the job generates no samples.
+pub(super) fn rollout_steps(config: &Config) -> u32 {
+    let json = serde_json::to_string(config).unwrap_or_default();
+    job::unstable::JobSettings::parse(&json).rollout_steps
+}
+
 /// For a machine with more GPUs than workers.
 pub(super) fn unused_gpus(machine: &str, gpus: usize, workers: usize) -> Option<String> {
     (gpus > workers).then(|| {

@@ -9,6 +9,7 @@ pub(crate) mod io;
 mod operation;
 mod restore;
 mod save_timer;
+mod step_times;
 mod steps;
 
 use std::{sync::Arc, time::Duration};
@@ -127,6 +128,7 @@ pub struct Protocol {
     save_timer: save_timer::SaveTimer,
     /// Of the save that training has stopped for.
     save_kind: save_timer::Kind,
+    step_times: step_times::StepTimes,
     operations: u64,
     now: Duration,
     effects: Vec<io::Effect>,
@@ -157,6 +159,7 @@ impl Protocol {
             background: background::Background::default(),
             save_timer: save_timer::SaveTimer::new(&job, spec.checkpoints),
             save_kind: save_timer::Kind::Regular,
+            step_times: step_times::StepTimes::new(job.rollout_steps),
             spec,
             job,
             settings: None,

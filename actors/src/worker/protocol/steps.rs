@@ -10,7 +10,9 @@ use job::{
     unstable::FromWorker,
 };
 
-use super::{Operation, Protocol, SaveId, State, io::Effect, save_timer::Kind};
+use super::{
+    Operation, Protocol, SaveId, State, io::Effect, save_timer::Kind, step_times::StepTime,
+};
 use crate::{clock::micros, worker::Applied};
 
 /// The longest pause between two attempts at a save that the job waits for.
@@ -67,10 +69,13 @@ impl Protocol {
     pub(super) fn on_applied(&mut self, applied: &Applied, communication: Duration) {
         let (Some(member), Some(settings)) = (&mut self.member, self.settings) else { return };
         let timing = ResumeTiming { step_micros: member.lap(self.now), ..member.timing };
-        if !std::mem::replace(&mut member.has_stepped, true) {
+        let is_first = !std::mem::replace(&mut member.has_stepped, true);
+        if is_first {
             self.report(FromWorker::Resumed(timing));
         }
         let Applied { step, loss, max_loss, grad_norm, learning_rate, tokens, usage } = *applied;
+        let time = StepTime { total: timing.step_micros, communication: micros(communication) };
+        let time = self.step_times.record(step, time, is_first);
         self.report(FromWorker::Step(Progress {
             generation: timing.generation,
             step,
@@ -79,13 +84,13 @@ impl Protocol {
             grad_norm,
             learning_rate,
             tokens,
-            micros: timing.step_micros,
-            communication_micros: micros(communication),
+            micros: time.total,
+            communication_micros: time.communication,
             usage,
         }));
         let scheduled = (settings.checkpoint_first && step == Step(1))
             || self.is_due(settings.checkpoint_interval);
-        let step_time = Duration::from_micros(timing.step_micros);
+        let step_time = Duration::from_micros(time.total);
         match self.save_timer.saves(scheduled, step_time) {
             _ if step == self.spec.total_steps => self.save(Kind::Regular),
             Some(kind) => self.save(kind),

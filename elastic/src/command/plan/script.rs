@@ -70,8 +70,9 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Resul
     let mut table = Table::default();
     let (all, trained) = (grouped(sizes.parameters), grouped(sizes.trained));
     table.row("model", format!("{all} parameters, {trained} trained"));
+    let generates = crate::command::usage::rollout_steps(config) > 0;
     let sharding = match sizes.units {
-        0 if sizes.activations.is_some() => "none".into(),
+        0 if generates || sizes.activations.is_some() => "none".into(),
         0 => "none (pass shard=True in the script)".into(),
         units => format!("{units} units"),
     };
@@ -84,6 +85,9 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Resul
     parts.into_iter().for_each(|(name, bytes)| table.part(name, bytes));
     if let Some(bytes) = sizes.activations {
         table.row("activations", format!("about {} for the longest example", size(bytes as f64)));
+    }
+    if generates {
+        table.row("not included", "generation, and any reference, reward or teacher model");
     }
     if let Some(bytes) = host_bytes(planned, &sizes) {
         table.row("host memory per rank", format!("about {}", size(bytes)));

@@ -96,7 +96,7 @@ pub(super) fn text(
     table.row("cluster", format!("{} × {devices}{origin}", counted(args.nodes as usize, "node")));
     let answer = verdict.fits.map_or("barely, if at all", |fits| if fits { "yes" } else { "no" });
     table.row("fits", format!("{answer}: {}", verdict.text));
-    let batch = u64::from(run.micro_batches) * u64::from(run.local_batch);
+    let batch = u64::from(run.micro_batches) * u64::from(config.training.local_batch_size);
     let each = match config.is_script() {
         true => format!("{} samples", grouped(batch)),
         false => format!("{} tokens", grouped(planned.tokens_per_step().round() as u64)),

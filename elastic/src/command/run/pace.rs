@@ -13,6 +13,8 @@ use super::{lengths::Lengths, progress::clock};
 /// Measures from one line to the next.
 pub(super) struct Pace {
     log_freq: u64,
+    /// Only a multiple of so many steps has its share of rollouts.
+    period: u64,
     steps: u64,
     rate_unit: &'static str,
     /// Of forward and backward, for each token that the job counts.
@@ -64,7 +66,17 @@ impl Pace {
         };
         let (log_freq, steps) = (config.metrics.log_freq, config.training.steps);
         let rate_unit = crate::command::usage::rate_unit(config);
-        Self { log_freq, steps, rate_unit, flops_per_token, since: None, previous: 0, mesh: None }
+        let period = crate::command::usage::rollout_steps(config).max(1).into();
+        Self {
+            log_freq,
+            period,
+            steps,
+            rate_unit,
+            flops_per_token,
+            since: None,
+            previous: 0,
+            mesh: None,
+        }
     }
 
     /// The next generation may be planned even before this one's first step.
@@ -97,16 +109,18 @@ impl Pace {
             return None;
         }
         self.since = Some(fresh);
-        let (tokens, spent, [data_micros, communication_micros], count) =
-            if step > since.step && now > since.at {
-                let count = (step - since.step) as f64;
-                let micros = [data_micros, communication_micros];
-                (tokens, (now - since.at).as_secs_f64(), micros, count)
-            } else {
-                let spent = progress.micros.max(1) as f64 / 1e6;
-                let micros = [progress.usage.data_micros, progress.communication_micros];
-                (progress.tokens, spent, micros, 1.0)
-            };
+        let (tokens, spent, [data_micros, communication_micros], count) = if step > since.step
+            && now > since.at
+            && (step - since.step).is_multiple_of(self.period)
+        {
+            let count = (step - since.step) as f64;
+            let micros = [data_micros, communication_micros];
+            (tokens, (now - since.at).as_secs_f64(), micros, count)
+        } else {
+            let spent = progress.micros.max(1) as f64 / 1e6;
+            let micros = [progress.usage.data_micros, progress.communication_micros];
+            (progress.tokens, spent, micros, 1.0)
+        };
         let tokens_per_s = tokens as f64 / spent;
         Some(Measured {
             progress: *progress,

@@ -353,7 +353,7 @@ fn joiners_that_save_no_turn_wait_for_more() {
 /// GR: six rollout batches take two turns on four or five ranks, and one on six.
 #[test]
 fn joiners_that_save_a_turn_of_the_rollout_are_taken() {
-    let config = r#"{"job": {"script_facts": "facts; beta=0.1; rollout_batches=6"}}"#;
+    let config = r#"{"job": {"script_sizes": "{\"rollout_batches\": 6}"}}"#;
     let mut world = World::training(4, |spec| spec.config = config.into());
     for (number, ranks) in [(5, 4), (6, 6)] {
         for member in 1..=4 {

@@ -100,6 +100,10 @@ class Setup:
         self.script.load_initial = self.load_origin if self.origin.folder else None
         if isinstance(self.data, Sampled) and not (run and run.worker or self.has_stock_order):
             self.data.check()
+        if isinstance(self.data, Prompts):
+            self.script.data_fingerprint += f", rollout_batches={options.rollout_batches}"
+            self.script.estimates["rollout_batches"] = options.rollout_batches
+            self.script.estimates["rollout_steps"] = self.data.period // self.micro_batches
         examples = trainer.train_dataset
         if run and run.is_finetune:
             # As in the engine, all tokens belong to the job's identity, and its folder does not.
@@ -313,7 +317,6 @@ class Setup:
         experiment = EXPERIMENT
         if self.options.rollout_batches:
             experiment = EXPERIMENT + support.EXPERIMENT
-            facts["rollout_batches"] = self.options.rollout_batches
             facts["reward_funcs"] = getattr(self.trainer, "reward_func_names", [])
         for name, value in allowed.changed(self.args).items():
             is_own = name not in TrainingArguments.__dataclass_fields__
