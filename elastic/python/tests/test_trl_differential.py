@@ -184,9 +184,9 @@ def test_kills_a_resize_and_a_restart_change_no_bit():
 
 
 @pytest.mark.parametrize(
-    ("seed", "name"), [(6, "RLOO"), (12, "GMPO"), (20, "Distillation"), (17, "KTO")]
+    ("seed", "name"), [(6, "RLOO"), (12, "GMPO"), (20, "Distillation"), (17, "KTO"), (2049, "GRPO")]
 )
-def test_campaign_other_trainers(seed, name):
+def test_campaign_each_trainer(seed, name):
     check_fidelity(seed, name)
     check_bits(seed, name)
 

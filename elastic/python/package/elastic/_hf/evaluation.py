@@ -104,6 +104,8 @@ def run(
             preprocess_logits_for_metrics=None,
         ):
             output = stock(replay, description, *arguments)
+    if training.rollouts:
+        training.rollouts.after_evaluation()
     # If the main rank has died meanwhile, the next one logs the metrics.
     training.loop.gather(f"the end of {description.lower()}")
     return output

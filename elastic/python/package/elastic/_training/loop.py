@@ -122,6 +122,10 @@ class Loop:
         return self.is_abandoned
 
     def enter(self) -> None:
+        state = self.script.state
+        if self.turn.is_rollout and self.offered[-1].is_loaded and state.pinned:
+            # This rank has dropped out of its rollout, and no other state has replaced it.
+            state.restore(state.pinned)
         self.turn, self.calls, self.outcome = self.offered.pop(), 0, Pause(ended=True)
         self.is_inside, _callbacks.running = True, self.script.callbacks
         if not self.info.step:

@@ -2,6 +2,7 @@
 
 import json
 import time
+import zlib
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,9 +18,9 @@ from ..._model.state import OPTIONAL
 from ..._process import reseed
 from ..._state.tracker import SLOTS
 from ..._state.views import SomeAttributes
-from ..._training.loop import Abandoned, Loop
+from ..._training.loop import Loop
 from ..step import TrainingStep
-from ..trl_logs import add_trl_metrics, extend_table, table_of, trl_metrics
+from ..trl_logs import add_trl_metrics, dump_table, extend_table, table_of, trl_metrics
 from .data import Prompts, copy_to_host
 from .parts import Parts
 from .support import trl_version, unsupported
@@ -30,6 +31,8 @@ CHANGED = (ROLLOUT, "train_state.user.trainer", SLOTS)
 # What callbacks may change, apart from the trainer's numbers.
 SCHEDULED = ("reward_funcs", "reward_weights", "generation_kwargs")
 PIECE_BYTES = 64 << 20
+# It is part of the header of each state transfer.
+MAX_EVALUATED_BYTES = 8 << 20
 
 
 @dataclass
@@ -49,6 +52,8 @@ class RolloutStep(TrainingStep):
         self.shape = (data.batch_size, data.micro_batches, data.per_generation, data.period, has_kl)
         # The rollout's rows for `log_completions`, as JSON.
         self.table = as_tensor("{}")
+        # The same after an evaluation, compressed: a loop body must not resize a saved tensor.
+        self.evaluated = b""
         self.began = time.monotonic()
 
     def attach(self, loop: Loop) -> None:
@@ -73,6 +78,7 @@ class RolloutStep(TrainingStep):
             "batches": self.data.generated,
             "trial": self.data.trial,
             "table": self.table,
+            "evaluated": self.evaluated,
         }
 
     def load_state_dict(self, state: dict[str, Any], /) -> None:
@@ -80,10 +86,21 @@ class RolloutStep(TrainingStep):
         self.held = state["held"] if is_usable else None
         self.data.generated = state["batches"] if is_usable else []
         self.data.trial = state["trial"] if is_usable else {}
-        table = table_of(self.trainer)
-        if table and state["table"] is not self.table:
-            extend_table(table, json.loads(state["table"].numpy().tobytes()))
         self.table = state["table"]
+        self.evaluated = state.get("evaluated", b"")
+        if table := table_of(self.trainer):
+            for column in table.values():
+                column.clear()
+            rows = (
+                zlib.decompress(self.evaluated) if self.evaluated else self.table.numpy().tobytes()
+            )
+            extend_table(table, json.loads(rows))
+
+    def after_evaluation(self) -> None:
+        """TRL logs an evaluation's rows in place of the oldest ones, until the next rollout."""
+        if table := table_of(self.trainer):
+            rows = zlib.compress(dump_table(table).encode())
+            self.evaluated = rows if len(rows) <= MAX_EVALUATED_BYTES else b""
 
     def needs_rollout(self) -> bool:
         """Ends each turn of the loop, which knows where the next step is in the data."""
@@ -96,17 +113,11 @@ class RolloutStep(TrainingStep):
         return self.held != self.position
 
     def roll_out(self) -> None:
-        state = self.loop.script.state
-        try:
-            everyone = self.loop.gather("a rollout", self.held == self.position)
-            if holders := [member for member, has_it in everyone.items() if has_it]:
-                self.copy_from(holders[0])
-            else:
-                self.generate()
-        except Abandoned:
-            assert state.pinned
-            state.restore(state.pinned)
-            raise
+        everyone = self.loop.gather("a rollout", self.held == self.position)
+        if holders := [member for member, has_it in everyone.items() if has_it]:
+            self.copy_from(holders[0])
+        else:
+            self.generate()
 
     def generate(self) -> None:
         trainer = self.trainer
@@ -135,6 +146,7 @@ class RolloutStep(TrainingStep):
             )
         add_trl_metrics(trainer, logged)
         self.table = as_tensor(logged["table"])
+        self.evaluated = b""
         self.held = self.position
 
     def copy_from(self, sender: bytes) -> None:
