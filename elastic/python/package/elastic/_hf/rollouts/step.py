@@ -53,7 +53,7 @@ class RolloutStep(TrainingStep):
         # The rollout's rows for `log_completions`, as JSON.
         self.table = as_tensor("{}")
         # The same after an evaluation, compressed: a loop body must not resize a saved tensor.
-        self.evaluated = b""
+        self.evaluated: bytes | None = None
         self.began = time.monotonic()
 
     def attach(self, loop: Loop) -> None:
@@ -87,7 +87,7 @@ class RolloutStep(TrainingStep):
         self.data.generated = state["batches"] if is_usable else []
         self.data.trial = state["trial"] if is_usable else {}
         self.table = state["table"]
-        self.evaluated = state.get("evaluated", b"")
+        self.evaluated = state.get("evaluated")
         if table := table_of(self.trainer):
             for column in table.values():
                 column.clear()
@@ -100,7 +100,7 @@ class RolloutStep(TrainingStep):
         """TRL logs an evaluation's rows in place of the oldest ones, until the next rollout."""
         if table := table_of(self.trainer):
             rows = zlib.compress(dump_table(table).encode())
-            self.evaluated = rows if len(rows) <= MAX_EVALUATED_BYTES else b""
+            self.evaluated = rows if len(rows) <= MAX_EVALUATED_BYTES else None
 
     def needs_rollout(self) -> bool:
         """Ends each turn of the loop, which knows where the next step is in the data."""
@@ -146,7 +146,7 @@ class RolloutStep(TrainingStep):
             )
         add_trl_metrics(trainer, logged)
         self.table = as_tensor(logged["table"])
-        self.evaluated = b""
+        self.evaluated = None
         self.held = self.position
 
     def copy_from(self, sender: bytes) -> None:
