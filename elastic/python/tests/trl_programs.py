@@ -206,7 +206,10 @@ class Program:
         torch.manual_seed(0)
         for name in ("policy", "teacher", "judge"):
             head = "SequenceClassification" if name == "judge" else "CausalLM"
-            getattr(transformers, f"AutoModelFor{head}").from_config(config).save_pretrained(name)
+            model = getattr(transformers, f"AutoModelFor{head}").from_config(config)
+            # In float32, a score's last bit depends on its batch, and TRL counts exact ties.
+            is_exact = name == "judge" and not self.has_experts
+            (model.double() if is_exact else model).save_pretrained(name)
             tokenizer.save_pretrained(name)
 
     def trl_class(self, suffix):
