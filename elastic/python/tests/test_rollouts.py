@@ -11,6 +11,7 @@ from contextlib import chdir, contextmanager, suppress
 from pathlib import Path
 
 import datasets
+import pyarrow.parquet
 import pytest
 import trl
 from harness import ELASTIC, PYTHON, ROOT, SCRIPTS, Process, failures, free_port, run, weights
@@ -174,6 +175,42 @@ def test_campaign_ranks_that_make_different_batches_fail_the_job():
     assert not callers("training-0")
 
 
+LOGGING_REWARD = """
+def logging_reward(prompts, log_extra, log_metric, **_):
+    step = trainer.state.global_step
+    log_extra("first" if step == 0 else "step", [step] * len(prompts))
+    log_metric("seen_step", step)
+    if step == 7 and trainer.is_world_process_zero() and Path("fault").exists():
+        fault = Path("fault").read_text()
+        Path("fault").unlink()
+        exec(fault)
+    return [0.0] * len(prompts)
+"""
+
+
+@pytest.mark.parametrize(
+    ("nodes", "fault"),
+    [(2, "os.kill(os.getpid(), 9)"), (2, "raise TimeoutError"), (1, "os.kill(os.getpid(), 9)")],
+    ids=["kill", "error", "reload"],
+)
+def test_campaign_a_fault_of_the_main_rank_in_an_evaluation_changes_no_log(nodes, fault):
+    arguments = "max_steps=9, log_completions=True, save_strategy='steps', save_steps=5"
+    arguments += ", given={'reward_funcs': [reward, logging_reward]}"
+    source = SCRIPT.read_text().replace("class Cooling", f"{LOGGING_REWARD}\nclass Cooling")
+    source = source.replace("= build()", f"= build({arguments})").replace('"kl"', '"seen_step"')
+    Path("train.py").write_text(source)
+
+    def tables():
+        paths = sorted(Path("out/completions").iterdir())
+        return [pyarrow.parquet.read_table(path).to_pydict() for path in paths]
+
+    expected = result(Process(PYTHON, "train.py").finish()), tables()
+    shutil.rmtree("out")
+    Path("fault").write_text(fault)
+    assert (result(run(nodes, f"--min-nodes={nodes}", "train.py").finish()), tables()) == expected
+    assert not Path("fault").exists()
+
+
 # On the null runtime, `generate` never learns that it has finished, and masks count no tokens.
 GENERATION_DOUBLE = """
 def generate(self, prompt_ids, images, *_):
@@ -242,6 +279,11 @@ def test_an_epoch_lists_each_generation_batch_once(build, monkeypatch):
     )
     build(max_steps=1, eval_strategy="no").train()
     assert len(drawn) == 12 * 4
+
+
+def test_loader_workers_are_named_as_unused(build, capsys):
+    build(max_steps=1, eval_strategy="no", dataloader_num_workers=2).train()
+    assert "dataloader_num_workers=2 has no effect" in capsys.readouterr().err
 
 
 class OwnInputs(trl.GRPOTrainer):

@@ -36,11 +36,15 @@ class Replay:
             # From this, Accelerate knows the last batch and its size.
             self.loader.begin()
             self.is_open = True
+        logged = []
         for index, (inputs, outputs, of_trl) in enumerate(self.results):
             self.loader.end_of_dataloader = index == self.count - 1
             self.outputs = to_device(outputs, device())
-            add_trl_metrics(self.trainer, of_trl)
+            logged.append(of_trl)
             yield to_device(inputs, device())
+        # A rank that becomes the main one between two batches restores its table of completions.
+        for of_trl in logged:
+            add_trl_metrics(self.trainer, of_trl)
         self.close()
 
     def close(self) -> None:

@@ -372,7 +372,7 @@ class Setup:
                 f"ranks train: {advice}"
             )
         if self.options.rollout_batches:
-            yield from support.notes(self.options.rollout_batches, ranks)
+            yield from support.notes(self.trainer.args, self.options.rollout_batches, ranks)
         modules = self.trainer.model.modules()
         if devices > 1 and any(isinstance(one, nn.SyncBatchNorm) for one in modules):
             yield f"SyncBatchNorm normalizes each micro-batch alone, and not over {devices} devices"

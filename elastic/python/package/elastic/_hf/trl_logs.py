@@ -8,6 +8,9 @@ from typing import Any
 
 from .._base.patching import patched
 
+# Where TRL collects what the reward functions log.
+PENDING = ("_pending_metrics", "_pending_extra_logs")
+
 
 @contextmanager
 def trl_metrics(trainer: Any) -> Iterator[dict[str, Any]]:
@@ -21,8 +24,10 @@ def trl_metrics(trainer: Any) -> Iterator[dict[str, Any]]:
         name: defaultdict(list) if isinstance(column, dict) else []
         for name, column in table_of(trainer).items()
     }
+    # TRL clears these only if the batch succeeds.
+    pending = {name: defaultdict[str, Any](list) for name in PENDING if hasattr(trainer, name)}
     with (
-        patched(trainer, _metrics=own, _total_train_tokens=0),
+        patched(trainer, _metrics=own, _total_train_tokens=0, **pending),
         patched(trainer, _logs=table) if table else nullcontext(),
     ):
         yield found

@@ -91,3 +91,5 @@ class Prompts(Sampled):
         else:
             batch = self.trial or self.generated[0]
         return copy_to_host(batch), len(samples)
+
+    peek = get

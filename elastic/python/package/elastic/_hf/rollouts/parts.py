@@ -2,7 +2,6 @@
 
 import inspect
 import json
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partialmethod
@@ -106,10 +105,7 @@ class Parts:
         trainer = self.trainer
 
         def compute(rows: slice) -> object:
-            metrics = defaultdict[str, list[float]](list)
-            columns = defaultdict[str, list[object]](list)
-            with patched(trainer, _pending_metrics=metrics, _pending_extra_logs=columns):
-                return call.run(rows), metrics, dump_table(columns)
+            return call.run(rows), trainer._pending_metrics, dump_table(trainer._pending_extra_logs)
 
         # A reward function may compare the completions of a prompt, so groups stay whole.
         size = trainer.num_generations

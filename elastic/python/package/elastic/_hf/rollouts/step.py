@@ -50,7 +50,7 @@ class RolloutStep(TrainingStep):
         data = self.data
         has_kl = bool(self.trainer.args.beta)
         self.shape = (data.batch_size, data.micro_batches, data.per_generation, data.period, has_kl)
-        # The rollout's rows for `log_completions`, as JSON.
+        # The table of `log_completions` after the latest rollout, as JSON.
         self.table = as_tensor("{}")
         # The same after an evaluation, compressed: a loop body must not resize a saved tensor.
         self.evaluated: bytes | None = None
@@ -145,7 +145,7 @@ class RolloutStep(TrainingStep):
                 "a random generator of their own"
             )
         add_trl_metrics(trainer, logged)
-        self.table = as_tensor(logged["table"])
+        self.table = as_tensor(dump_table(table_of(trainer)))
         self.evaluated = None
         self.held = self.position
 

@@ -10,6 +10,7 @@ from torch.utils.data import IterableDataset
 from ..._base.source import names_in, package
 from ..._job import overridden
 from ..allowed import TORCHRUN, overrides
+from ..trl_logs import PENDING
 from .data import num_iterations, steps_per_generation
 
 TESTED = ("1.20", "1.21")
@@ -26,7 +27,7 @@ HOOKS = {
 }
 # The private attributes that its constructor must set.
 ATTRIBUTES = ["_buffered_inputs", "_step", "_metrics", "_total_train_tokens", "_logs"]
-OF_REWARDS = [SCORE, REWARD, "_pending_metrics", "_pending_extra_logs"]
+OF_REWARDS = [SCORE, REWARD, *PENDING]
 
 # Arguments of the configuration or of the trainer.
 REFUSED = {
@@ -134,10 +135,12 @@ def refusals(trainer: Any, rollout_batches: int, wants_shards: bool) -> Iterator
         yield IMAGES
 
 
-def notes(rollout_batches: int, ranks: int) -> Iterator[str]:
+def notes(args: Any, rollout_batches: int, ranks: int) -> Iterator[str]:
     """`ranks` is the size of the smallest mesh."""
     if ".".join(trl_version().split(".")[:2]) not in TESTED:
         yield f"rollouts are tested with TRL {' and '.join(TESTED)}, not {trl_version()}"
+    if workers := args.dataloader_num_workers:
+        yield f"dataloader_num_workers={workers} has no effect: each rank loads the prompts itself"
     if rollout_batches % ranks:
         turns = -(-rollout_batches // ranks)
         idle = 1 - rollout_batches / (turns * ranks)
