@@ -1,5 +1,6 @@
 """Rollouts that outlast a mesh, and refusals. test_trl_differential.py compares with stock TRL."""
 
+import copy
 import json
 import os
 import re
@@ -13,6 +14,7 @@ from pathlib import Path
 import datasets
 import pyarrow.parquet
 import pytest
+import transformers
 import trl
 from harness import ELASTIC, PYTHON, ROOT, SCRIPTS, Process, failures, free_port, run, weights
 from test_gpus import job as gpu_job
@@ -58,6 +60,11 @@ def steps():
     files = Path("outputs").rglob("metrics.jsonl")
     lines = [json.loads(line) for path in files for line in path.read_text().splitlines()]
     return {line["step"]: line for line in lines if "micros" in line}
+
+
+def table(step):
+    path = f"out/completions/completions_{step:05}.parquet"
+    return pyarrow.parquet.read_table(path).drop_columns("step").to_pydict()
 
 
 def test_rl_3_a_mesh_change_and_a_stop_do_not_wait_for_a_part():
@@ -201,8 +208,7 @@ def test_campaign_a_fault_of_the_main_rank_in_an_evaluation_changes_no_log(nodes
     Path("train.py").write_text(source)
 
     def tables():
-        paths = sorted(Path("out/completions").iterdir())
-        return [pyarrow.parquet.read_table(path).to_pydict() for path in paths]
+        return [table(step) for step in range(1, 10)]
 
     expected = result(Process(PYTHON, "train.py").finish()), tables()
     shutil.rmtree("out")
@@ -247,6 +253,47 @@ def test_a_stored_job_resumes_with_its_completions():
     assert "finished: step 8" in run(1, "grpo.py").finish()
     assert sorted(path.stem for path in Path().glob("generation-*")) == ["generation-6"]
     assert callers("training-5") and not callers("training-4")
+
+
+def test_campaign_a_stored_job_resumes_with_the_rows_of_its_evaluation():
+    """The fixture was stopped one step after an evaluation. Never record it again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/rollout-evaluated.tar.gz")
+    assert "finished: step 8" in run(1, "grpo.py").finish()
+    assert table(6) == table(4) and not callers("evaluation-4")
+
+
+RENAMED = "given={'reward_funcs': lambda **columns: reward(**columns)}"
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["temperature=0.7", RENAMED, f"{RENAMED}, eval_steps=1, num_generations_eval=2", "delta=4"],
+    ids=["temperature", "reward", "evaluation", "delta"],
+)
+def test_campaign_a_reconfigured_job_keeps_only_completions_that_still_apply(change):
+    def train(arguments, *flags):
+        call = f"= build(log_completions=True, {arguments})"
+        Path("train.py").write_text(SCRIPT.read_text().replace("= build()", call))
+        return run(1, *flags, "train.py")
+
+    train("max_steps=1").finish()
+    assert "--job.reconfigure" in train(f"max_steps=2, {change}").finish(2)
+    train(f"max_steps=2, {change}", "--job.reconfigure").finish()
+    assert bool(callers("generation-1")) == (change != "delta=4")
+    assert len(table(2)) == len(table(1)) == 4
+
+
+def test_rl_1_a_part_leaves_no_trace_in_a_reward_model(build):
+    policy = build()
+    config = copy.deepcopy(policy.model.config)
+    # Dynamic RoPE keeps the frequencies of the longest sequence so far.
+    config.rope_parameters |= {"rope_type": "dynamic", "factor": 2.0}
+    config.update({"max_position_embeddings": 1, "num_labels": 1})
+    judge = transformers.LlamaForSequenceClassification(config)
+    before = judge.model.rotary_emb.inv_freq.tolist()
+    given = {"reward_funcs": judge, "reward_processing_classes": policy.processing_class}
+    build(max_steps=1, eval_steps=1, given=given).train()
+    assert judge.model.rotary_emb.inv_freq.tolist() == before
 
 
 def test_a_plan_counts_the_samples_and_advises_no_sharding():

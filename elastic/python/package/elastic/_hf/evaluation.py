@@ -79,7 +79,8 @@ def run(
             return stock(loader, description, *arguments)
     generates = training.rollouts is not None
     hooks = {}
-    if generates:
+    if training.rollouts:
+        training.rollouts.drop_outdated_table()
         hooks[GENERATE] = watched(training.loop)(getattr(trainer, GENERATE))
         seed_as_stock(loader, 0)
     else:

@@ -5,6 +5,7 @@ import json
 import math
 import os
 from collections.abc import Iterator
+from dataclasses import fields
 from typing import Any, NamedTuple
 
 import torch
@@ -318,10 +319,14 @@ class Setup:
         if self.options.rollout_batches:
             experiment = EXPERIMENT + support.EXPERIMENT
             facts["reward_funcs"] = getattr(self.trainer, "reward_func_names", [])
+        # A float may be written as an integer. Stored jobs of other trainers did not record those.
+        floats = []
+        if allowed.trl_trainer(type(self.trainer)) in allowed.FOR_ONE_DEVICE:
+            floats = [one.name for one in fields(self.args) if one.type in (float, float | None)]
         for name, value in allowed.changed(self.args).items():
             is_own = name not in TrainingArguments.__dataclass_fields__
             # A subclass's other arguments may be paths or process counts.
-            if name in experiment or (is_own and type(value) is float):
+            if name in experiment or (is_own and (type(value) is float or name in floats)):
                 facts[name] = value
         return facts
 

@@ -69,9 +69,9 @@ class Isolation:
     def __init__(self, *models: nn.Module) -> None:
         modules = [module for model in models for module in model.modules()]
         self.modules = modules
-        self.namespaces: list[dict[str, Any]] = [vars(module) for module in modules]
-        self.namespaces += [module._buffers for module in modules]
-        self.hooks = [getattr(module, name) for module in modules for name in HOOKS]
+        self.namespaces: list[dict[str, Any]] = []
+        self.hooks: list[dict[Any, Any]] = []
+        self.add_attributes(modules)
         # Of the namespaces and of the hooks, when `restoring` last began.
         self.copies = [Copies(self.namespaces), Copies(self.hooks)]
         persistent = {
@@ -85,6 +85,12 @@ class Isolation:
         self.rewind: Callable[[], None] = lambda: None
         # Exempts the changes of attributes and hooks so far from it.
         self.keep_attributes: Callable[[], None] = lambda: None
+
+    def add_attributes(self, modules: list[nn.Module]) -> None:
+        """Also restores the attributes and hooks of these modules."""
+        self.namespaces += [vars(module) for module in modules]
+        self.namespaces += [module._buffers for module in modules]
+        self.hooks += [getattr(module, name) for module in modules for name in HOOKS]
 
     def buffers(self) -> list[Tensor]:
         return [getattr(module, name).data for module, name in self.owners]

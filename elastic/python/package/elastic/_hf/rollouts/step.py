@@ -46,10 +46,15 @@ class RolloutStep(TrainingStep):
         self.position = (0, 0)
         # The position of `data.generated`.
         self.held: tuple[int, int] | None = None
-        # A job that is reconfigured in one of these cannot use its stored micro-batches.
         data = self.data
-        has_kl = bool(self.trainer.args.beta)
-        self.shape = (data.batch_size, data.micro_batches, data.per_generation, data.period, has_kl)
+        args = self.trainer.args
+        sizes = (data.batch_size, data.micro_batches, data.per_generation, data.period)
+        # A job that is reconfigured in one of these cannot use its stored rollout.
+        self.settings = {
+            "shape": (*sizes, bool(args.beta)),
+            "scoring": (args.temperature, *getattr(self.trainer, "reward_func_names", ())),
+        }
+        self.stored_settings = self.settings
         # The table of `log_completions` after the latest rollout, as JSON.
         self.table = as_tensor("{}")
         # The same after an evaluation, compressed: a loop body must not resize a saved tensor.
@@ -68,12 +73,14 @@ class RolloutStep(TrainingStep):
         scorers += getattr(trainer, "teacher_models", {}).values()
         models = [one for one in scorers if isinstance(one, torch.nn.Module)]
         loop.tracker.exclude(*models)
+        for model in models:
+            loop.script.isolation.add_attributes(list(model.modules()))
         if launch.current and launch.current.worker:
             loop.script.also_equal = [trl_version(), *(sample(one.parameters()) for one in models)]
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "shape": self.shape,
+            **self.stored_settings,
             "held": self.held,
             "batches": self.data.generated,
             "trial": self.data.trial,
@@ -82,12 +89,16 @@ class RolloutStep(TrainingStep):
         }
 
     def load_state_dict(self, state: dict[str, Any], /) -> None:
-        is_usable = state["shape"] == self.shape
+        self.stored_settings = {key: state.get(key, own) for key, own in self.settings.items()}
+        is_usable = self.stored_settings == self.settings
         self.held = state["held"] if is_usable else None
         self.data.generated = state["batches"] if is_usable else []
         self.data.trial = state["trial"] if is_usable else {}
         self.table = state["table"]
         self.evaluated = state.get("evaluated")
+        self.restore_table()
+
+    def restore_table(self) -> None:
         if table := table_of(self.trainer):
             for column in table.values():
                 column.clear()
@@ -95,6 +106,13 @@ class RolloutStep(TrainingStep):
                 zlib.decompress(self.evaluated) if self.evaluated else self.table.numpy().tobytes()
             )
             extend_table(table, json.loads(rows))
+
+    def drop_outdated_table(self) -> None:
+        """Precedes new rows, which may have other columns. Until then, TRL may log the old ones."""
+        if self.stored_settings != self.settings:
+            self.stored_settings = self.settings
+            self.evaluated = zlib.compress(b"{}")
+            self.restore_table()
 
     def after_evaluation(self) -> None:
         """TRL logs an evaluation's rows in place of the oldest ones, until the next rollout."""
@@ -144,6 +162,7 @@ class RolloutStep(TrainingStep):
                 "template and the trainer's overrides must not depend on the process, the clock or "
                 "a random generator of their own"
             )
+        self.drop_outdated_table()
         add_trl_metrics(trainer, logged)
         self.table = as_tensor(dump_table(table_of(trainer)))
         self.evaluated = None
