@@ -104,7 +104,8 @@ fn interrupt_stop(nodes: &[&str], killed: &[&str]) -> Job {
 fn res_1_the_same_command_trains_after_a_stop_that_no_node_outlived() {
     let nodes = ["a", "b", "c"];
     let mut job = interrupt_stop(&nodes, &nodes);
-    job.run(&nodes, "--checkpoint.interval 1000", 0);
+    // Alone, the first node could finish before the others have joined.
+    job.run(&nodes, "--checkpoint.interval 1000 --min-nodes 3", 0);
     assert_eq!(job.digest("a"), quiet().state);
 }
 

@@ -291,7 +291,9 @@ fn sec_1_a_stranger_is_given_little_memory() {
         (Kind::HalfHandshake, control, &knows, QUIC),
     ];
     // What the first ones make a node allocate once is nobody's.
-    kinds.iter().for_each(|(kind, door, who, _)| drop(come(*kind, *door, who)));
+    let first =
+        Vec::from_iter(kinds.iter().flat_map(|(kind, door, who, _)| come(*kind, *door, who)));
+    first.into_iter().for_each(|stranger| drop(runtime.block_on(stranger)));
     sleep(FORGOTTEN);
     for (kind, door, who, most) in kinds {
         let before = held();

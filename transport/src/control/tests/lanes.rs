@@ -25,6 +25,8 @@ async fn frames_arrive_in_order_on_every_lane() {
 
 #[tokio::test]
 async fn frames_of_every_size() {
+    // Filling it blocks the runtime, during which an open connection could time out.
+    let pattern = Bytes::from_iter((0..64 << 20).map(|i: usize| ((i * 7) >> 3) as u8));
     let (mut a, mut b) = pair(&authority()).await;
     for (lane, size) in [
         (Lane::Control, 0),
@@ -33,7 +35,7 @@ async fn frames_of_every_size() {
         (Lane::Control, 8 << 20),
         (Lane::Bulk, 64 << 20),
     ] {
-        let sent = Bytes::from((0..size).map(|i: usize| ((i * 7) >> 3) as u8).collect::<Vec<_>>());
+        let sent = pattern.slice(..size);
         b.control.send(a.store, lane, sent.clone()).expect("queued");
         let (got, bytes) = a.frame().await;
         assert!(got == lane && bytes == sent, "{size} bytes on {lane:?}");
