@@ -283,6 +283,29 @@ def test_campaign_a_reconfigured_job_keeps_only_completions_that_still_apply(cha
     assert len(table(2)) == len(table(1)) == 4
 
 
+DOWNLOADED_JUDGE = """
+    judge = transformers.LlamaForSequenceClassification(
+        transformers.LlamaConfig(vocab_size=12, num_labels=1, **sizes)
+    )
+    judge.config._name_or_path = f"download-{os.getpid()}"
+    given = dict(reward_funcs=judge, reward_processing_classes=tokenizer)
+    arguments = dict(log_completions=True)
+"""
+
+
+def test_campaign_a_reward_model_may_have_a_folder_for_each_process():
+    source = SCRIPT.read_text().replace("    data = ", f"{DOWNLOADED_JUDGE}    data = ")
+    Path("train.py").write_text(source)
+    hold("generation-2")
+    job = run(3, "--nodes=2:2", "train.py")
+    with held(job, "generation-2") as processes:
+        os.kill(processes[0], signal.SIGKILL)
+        time.sleep(5)
+    output = job.finish()
+    assert len(table(8)) == 4 and len(set(callers("training-7"))) == 2
+    assert result(output) == result(Process(PYTHON, "train.py").finish())
+
+
 def test_rl_1_a_part_leaves_no_trace_in_a_reward_model(build):
     policy = build()
     config = copy.deepcopy(policy.model.config)

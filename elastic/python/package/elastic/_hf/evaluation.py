@@ -14,7 +14,7 @@ from .._process import device
 from .rollouts.data import seed_as_stock
 from .rollouts.parts import watched
 from .rollouts.support import GENERATE
-from .trl_logs import add_trl_metrics, trl_metrics
+from .trl_logs import add_trl_metrics, table_of, trl_metrics
 
 if TYPE_CHECKING:
     from .training import Training
@@ -36,14 +36,17 @@ class Replay:
             # From this, Accelerate knows the last batch and its size.
             self.loader.begin()
             self.is_open = True
-        logged = []
+        deferred = []
         for index, (inputs, outputs, of_trl) in enumerate(self.results):
             self.loader.end_of_dataloader = index == self.count - 1
             self.outputs = to_device(outputs, device())
-            logged.append(of_trl)
+            if table_of(self.trainer):
+                # A rank that becomes the main one between two batches restores its table.
+                deferred.append(of_trl)
+            else:
+                add_trl_metrics(self.trainer, of_trl)
             yield to_device(inputs, device())
-        # A rank that becomes the main one between two batches restores its table of completions.
-        for of_trl in logged:
+        for of_trl in deferred:
             add_trl_metrics(self.trainer, of_trl)
         self.close()
 

@@ -75,6 +75,8 @@ class Setup:
             output_dir = self.stored.facts.get("output_dir", args.output_dir)
             if os.path.normpath(output_dir) != os.path.normpath(args.output_dir):
                 args.output_dir = output_dir
+            if names := self.stored.facts.get("reward_funcs"):
+                support.name_reward_models(trainer, names)
         self.origin = find_origin(resume, args.output_dir)
         self.notes = [*allowed.notes(trainer, devices), *request.notes(devices)]
         size = args.per_device_train_batch_size

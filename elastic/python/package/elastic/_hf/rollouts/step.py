@@ -118,7 +118,8 @@ class RolloutStep(TrainingStep):
         """TRL logs an evaluation's rows in place of the oldest ones, until the next rollout."""
         if table := table_of(self.trainer):
             rows = zlib.compress(dump_table(table).encode())
-            self.evaluated = rows if len(rows) <= MAX_EVALUATED_BYTES else None
+            if len(rows) <= MAX_EVALUATED_BYTES:
+                self.evaluated = rows
 
     def needs_rollout(self) -> bool:
         """Ends each turn of the loop, which knows where the next step is in the data."""
@@ -185,6 +186,11 @@ class RolloutStep(TrainingStep):
         if self.held != self.position:
             for part, state in zip(parts, decode(bytes(received)), strict=True):
                 part.load_state_dict(state)
+        if self.stored_settings != self.settings:
+            raise RuntimeError(
+                f"this rank's rollouts have {self.settings}, but the job's have "
+                f"{self.stored_settings}: pass the same arguments and rewards in every process"
+            )
 
     def micro_batches_before(self) -> int:
         return int(self.trainer.state.global_step * self.data.micro_batches)

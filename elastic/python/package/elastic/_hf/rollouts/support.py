@@ -1,10 +1,12 @@
 """The versions of TRL and the arguments with which rollouts work. All others are named."""
 
+import ast
 import inspect
 import sys
 from collections.abc import Iterator
 from typing import Any
 
+from torch import nn
 from torch.utils.data import IterableDataset
 
 from ..._base.source import names_in, package
@@ -133,6 +135,14 @@ def refusals(trainer: Any, rollout_batches: int, wants_shards: bool) -> Iterator
         yield "a streamed dataset of prompts: load it without streaming=True"
     elif any(trainer.train_dataset[0].get(name) for name in ("image", "images")):
         yield IMAGES
+
+
+def name_reward_models(trainer: Any, job_names: str) -> None:
+    """TRL's logs name them after their folders, which may differ between processes."""
+    rewards = zip(getattr(trainer, "reward_funcs", ()), ast.literal_eval(job_names), strict=False)
+    for index, (reward, name) in enumerate(rewards):
+        if isinstance(reward, nn.Module):
+            trainer.reward_func_names[index] = name
 
 
 def notes(args: Any, rollout_batches: int, ranks: int) -> Iterator[str]:
