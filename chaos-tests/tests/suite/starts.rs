@@ -104,8 +104,11 @@ fn interrupt_stop(nodes: &[&str], killed: &[&str]) -> Job {
 fn res_1_the_same_command_trains_after_a_stop_that_no_node_outlived() {
     let nodes = ["a", "b", "c"];
     let mut job = interrupt_stop(&nodes, &nodes);
-    // Alone, the first node could finish before the others have joined.
-    job.run(&nodes, "--checkpoint.interval 1000 --min-nodes 3", 0);
+    job.start(&nodes, "a", "--checkpoint.interval 1000");
+    // At full speed, the first node could finish before the others have joined.
+    job.trains(&nodes);
+    job.write("pace", "0");
+    job.exit(&nodes, 0);
     assert_eq!(job.digest("a"), quiet().state);
 }
 

@@ -293,7 +293,7 @@ fn sec_1_a_stranger_is_given_little_memory() {
     // What the first ones make a node allocate once is nobody's.
     let first =
         Vec::from_iter(kinds.iter().flat_map(|(kind, door, who, _)| come(*kind, *door, who)));
-    first.into_iter().for_each(|stranger| drop(runtime.block_on(stranger)));
+    first.into_iter().for_each(|task| drop(runtime.block_on(task)));
     sleep(FORGOTTEN);
     for (kind, door, who, most) in kinds {
         let before = held();

@@ -185,7 +185,7 @@ def test_campaign_ranks_that_make_different_batches_fail_the_job():
 LOGGING_REWARD = """
 def logging_reward(prompts, log_extra, log_metric, **_):
     step = trainer.state.global_step
-    log_extra("first" if step == 0 else "step", [step] * len(prompts))
+    log_extra("first" if step == 0 else "later", [step] * len(prompts))
     log_metric("seen_step", step)
     if step == 7 and trainer.is_world_process_zero() and Path("fault").exists():
         fault = Path("fault").read_text()
