@@ -4,6 +4,7 @@
 //! This crate is internal. The `elastic` crate re-exports its stable items.
 
 pub mod console;
+pub mod error;
 pub mod exit;
 pub mod log;
 pub mod print;
