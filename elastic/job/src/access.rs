@@ -15,20 +15,20 @@ use crate::{
     unstable::JobState,
 };
 
-/// The unit of the waits for a node's storage. It does not grow with long steps.
+/// The base of the timeouts for a node's storage: the step timeout, but at most a minute.
 #[must_use]
 pub fn patience(step_timeout: Duration) -> Duration {
     step_timeout.min(Duration::from_secs(60))
 }
 
-/// A node's latest probes, which all had the same result.
+/// A node's current run of successful probes, or of failed ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
-    /// Why the latest one failed.
+    /// The error of the latest probe, if the run is one of failures.
     pub error: Option<String>,
-    /// When the first one ended.
+    /// When the run's first probe ended.
     pub since: Duration,
-    /// When the latest one began.
+    /// When its latest probe began.
     pub began: Duration,
 }
 
@@ -62,7 +62,7 @@ pub enum ProbeTime {
 #[derive(Clone, Copy, Debug)]
 struct Success {
     began: Duration,
-    /// It had ended by then.
+    /// When the leader noted the success. The probe had ended by then.
     heard: Duration,
 }
 
@@ -70,7 +70,7 @@ struct Success {
 #[derive(Debug)]
 pub(crate) struct Probes {
     access: Access,
-    /// If they fail: another node's success from after the first failure.
+    /// While this node fails: another node's successful probe that began after the first failure.
     other_success: Option<Success>,
 }
 
@@ -118,9 +118,9 @@ impl View {
         })
     }
 
-    /// The nodes that have failed for this `time`, both before and after another node's success, and
-    /// why. An outage of the whole storage never looks like that, in whatever order the nodes notice
-    /// its start and its end.
+    /// The nodes whose probes have failed for this `time`, both before and after another node's
+    /// success, with their errors. An outage of the whole storage never looks like that, in
+    /// whatever order the nodes notice its start and its end.
     pub(crate) fn failing_alone(&self, time: Duration) -> impl Iterator<Item = (&NodeId, &String)> {
         self.probes().filter_map(move |(name, Probes { access, other_success })| {
             let is_alone =
@@ -163,7 +163,7 @@ impl View {
 #[serde(default)]
 pub(crate) struct NonWriters {
     nodes: BTreeMap<NodeId, String>,
-    /// A generation that copies their shards to other nodes has been planned, and none has failed since.
+    /// A plan copies the non-writers' shards to other nodes, and no generation has failed since.
     handed_over: bool,
 }
 
@@ -198,7 +198,7 @@ impl JobState {
         self.non_writers.handed_over
     }
 
-    /// Returns whether that changes anything.
+    /// Replaces the list, and returns whether it has changed.
     pub(crate) fn set_non_writers(&mut self, nodes: BTreeMap<NodeId, String>) -> bool {
         let is_new = nodes != *self.non_writers();
         if is_new {

@@ -17,7 +17,7 @@ const STALE_STEP: u64 = 1_000_000;
 /// Peers whose wall clocks count when no node has the job's time.
 const MAX_PEERS: usize = 8;
 
-/// What a node says about its [`JobClock`].
+/// A snapshot of a node's [`JobClock`], which the node sends to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reading {
     time: Timestamp,
@@ -33,9 +33,9 @@ pub struct JobClock {
     offset: i128,
     /// The monotonic time at which this process started.
     started: Duration,
-    /// Whether the time is that of a running job.
+    /// Whether the time comes from a running job, and not only from wall clocks.
     is_synced: bool,
-    /// Until then, the offsets of peers that are not synced either.
+    /// The offsets of other unsynced nodes. Until it is synced, the clock follows the median.
     peers: BTreeMap<StoreId, i128>,
     last_step: Option<LastStep>,
     #[doc(hidden)]
@@ -46,12 +46,11 @@ impl JobClock {
     /// Starts at this host's wall time.
     #[must_use]
     pub fn new(Moment { now, clock }: Moment) -> Self {
-        let (offset, peers) = (offset(clock, now), BTreeMap::new());
         Self {
-            offset,
+            offset: offset(clock, now),
             started: now,
             is_synced: false,
-            peers,
+            peers: BTreeMap::new(),
             last_step: None,
             node_time: NodeTime::default(),
         }
@@ -64,7 +63,7 @@ impl JobClock {
         Timestamp(u64::try_from(micros).unwrap_or_default())
     }
 
-    /// For a heartbeat, or the answer to one.
+    /// The snapshot to send in a heartbeat, or in the answer to one.
     #[must_use]
     pub fn reading(&self, now: Duration) -> Reading {
         Reading {
@@ -92,7 +91,7 @@ impl JobClock {
         self.offset = self.offset.max(offset(past, now));
     }
 
-    /// Takes note of a step. One from the future was stamped by a wrong clock.
+    /// Keeps the latest step. A step from the future was stamped by a wrong clock, and is dropped.
     pub fn on_step(&mut self, step: Option<LastStep>, now: Duration) {
         let limit = self.time(now).0.saturating_add(2 * TOLERANCE);
         let steps = [self.last_step, step].into_iter().flatten();
@@ -128,10 +127,10 @@ impl JobClock {
         }
         self.on_step(theirs.last_step, now);
         self.node_time.merge(theirs.node_micros);
-        let [own, other] =
-            [self.last_step, theirs.last_step].map(|last| last.map_or(0, |l| l.at.0));
+        let own_step_at = self.last_step.map_or(0, |step| step.at.0);
+        let their_step_at = theirs.last_step.map_or(0, |step| step.at.0);
         self.time(now).0.abs_diff(theirs.time.0) > TOLERANCE
-            || own > other.saturating_add(STALE_STEP)
+            || own_step_at > their_step_at.saturating_add(STALE_STEP)
             || self.node_time.is_ahead_of(theirs.node_micros)
     }
 

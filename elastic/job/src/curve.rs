@@ -68,13 +68,13 @@ impl Point {
 }
 
 impl Curve {
-    /// By step.
+    /// The training steps, in ascending order.
     #[must_use]
     pub fn points(&self) -> &[Point] {
         &self.points
     }
 
-    /// By step.
+    /// The validation losses, in the order of their steps.
     #[must_use]
     pub fn validations(&self) -> &[Validation] {
         &self.validations

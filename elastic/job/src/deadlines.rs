@@ -1,4 +1,5 @@
-//! The waits that derive from [`Timeouts`].
+//! Names each wait of an agent or of the planner, and derives its length from [`Timeouts`]. A
+//! *survivor* is a node without a quorum, and a *storage heartbeat* a leader's write to the folder.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ pub enum Deadline {
     SilentHolder { unsaved: Duration },
     /// The job's silence after which a survivor claims an era. `turn` survivors try before it.
     Claim { claim: Claim, turn: u32, unsaved: Duration },
-    /// The same on slow storage, where a live leader's heartbeat shows later.
+    /// The `wait` of a claim, extended for slow storage, where a leader's heartbeat shows later.
     ClaimOnStorage { wait: Duration, is_bucket: bool, latency: Duration },
     /// After its verdict has changed, a survivor gives those before it this long to claim.
     Turn { turn: u32 },
@@ -74,9 +75,9 @@ pub enum Deadline {
     SampleGap { beats: u32 },
     /// A slow worker stands by this long the first time (SLOW-1).
     FirstStandby,
-    /// A time without a step that is worth a line (ALERT-1).
+    /// A time without a step after which the user is told (ALERT-1).
     Stall,
-    /// The same while ranks are at work, as in a load or an evaluation.
+    /// Replaces [`Self::Stall`] while ranks are at work, as in a load or an evaluation.
     BusyStall,
 }
 
@@ -143,7 +144,7 @@ impl Deadline {
 }
 
 impl Claim {
-    /// How long it waits once the job has been silent for [`Timeouts::reform`].
+    /// How long a node with this claim waits after the job's silence of [`Timeouts::reform`].
     #[must_use]
     pub fn delay(self, timeouts: &Timeouts) -> Duration {
         match self {
@@ -157,7 +158,6 @@ impl Claim {
 }
 
 impl From<&Timeouts> for Limits {
-    /// The limits of decisions, out of the one budget.
     fn from(timeouts: &Timeouts) -> Self {
         Self {
             suspect: timeouts.suspect,
@@ -178,7 +178,7 @@ pub(crate) enum PlannerDeadline {
     ProbeReport,
     /// A node is halfway to becoming a suspect.
     NodeLags,
-    /// A smaller cost is not worth a wait, and a silent node gets no longer. It never stretches.
+    /// The least cost worth waiting to avoid, and a cap for silent nodes. It never stretches.
     ShortWait,
     /// The least wait for a silent member, if the measured cost is not the whole cost (GRAY-3).
     Grace,
@@ -188,7 +188,7 @@ pub(crate) enum PlannerDeadline {
     Gather { lacks_state: bool },
     /// A job with too few nodes saves. A crashed worker is often back sooner.
     SaveWhileIdle,
-    /// A save before a departure runs alone. One that ends by then needs no handover beside it.
+    /// The head start of a save before a departure. If it ends by then, no handover is needed.
     SaveAlone,
     /// Nodes poll once a second, so the notices of one wave reach the leader within this time.
     Wave,

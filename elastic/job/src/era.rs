@@ -43,7 +43,7 @@ pub enum Claim {
     },
 }
 
-/// What a node without a quorum tells its peers.
+/// What a *survivor*, a node that has lost its quorum, tells its peers about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
     /// The other survivors that it hears.
@@ -54,11 +54,11 @@ pub struct Survivor {
     pub is_up_to_date: bool,
     /// The shards that its workers may hold of the newest state. Only a seal checks them.
     pub shards: BTreeSet<Shard>,
-    /// It has a rank, which has made no step since the newest checkpoint.
+    /// The node has a rank, which has made no step since the newest checkpoint.
     pub is_saved: bool,
-    /// The time that the steps since then have taken.
+    /// The time that the steps since the newest checkpoint have taken.
     pub unsaved: Duration,
-    /// It was told to leave.
+    /// The node was told to leave.
     pub leaves: bool,
     /// The job was told to stop.
     pub stops: bool,
@@ -78,31 +78,33 @@ impl Survivor {
         let seal = newest_seal(job);
         let members = job.plan.as_ref().map_or(&[][..], |plan| &plan.members);
         let restored = job.chain.last().map_or(Step(0), |link| link.restore);
-        let (is_holder, is_rank) = (among(job.holders()), among(&job.sealed_members));
-        let incarnation = job.nodes.get(node).map_or(Incarnation(0), |of| of.incarnation);
+        let is_holder = among(job.holders());
+        let is_rank = among(&job.sealed_members);
+        let incarnation = job.nodes.get(node).map_or(Incarnation(0), |node| node.incarnation);
         let unsaved = job.origin.as_ref().map(|origin| origin.unsaved).unwrap_or_default();
         // A leader may name a seal that a newer plan then prevents.
         let is_up_to_date = newest <= seal || (newest.0 == job.era && newest.1 < job.generation());
         let mut me = Self { unsaved, seal, is_up_to_date, ..Self::default() };
         for (report, shards) in workers {
             let name = WorkerRef { node: node.clone(), incarnation, worker: report.worker };
-            let rank = members.iter().position(|of| of.worker == name);
+            let rank = members.iter().position(|member| member.worker == name);
             // A generation makes no step before all of its ranks have seen its seal.
             me.is_up_to_date |= rank.is_some() && newest == (job.era, job.generation());
             if !is_holder(&name) {
                 continue;
             }
-            let answer = report.sealed.as_ref().filter(|of| of.position.step().is_some());
+            let answer = report.sealed.as_ref().filter(|answer| answer.position.step().is_some());
             let has_restored = report.resumed.is_some_and(|of| of.generation == job.generation());
             let own = rank.filter(|_| has_restored).map(|rank| job.mesh().shard(rank as u32));
-            me.shards.extend(shards.iter().copied().chain(own.or(answer.map(|of| of.shard))));
+            me.shards
+                .extend(shards.iter().copied().chain(own.or(answer.map(|answer| answer.shard))));
             let stepped = report
                 .progress
                 .is_some_and(|of| (job.era, of.generation) == seal && of.step > job.saved_step())
-                || answer.is_some_and(|of| {
-                    of.lineage == Some(seal) && of.position.step() > Some(job.saved_step())
+                || answer.is_some_and(|answer| {
+                    answer.lineage == Some(seal) && answer.position.step() > Some(job.saved_step())
                 });
-            let redo = report.progress.map(|of| time_to_redo(job, of));
+            let redo = report.progress.map(|progress| time_to_redo(job, progress));
             // A rank that has only received its state knows no step time.
             let least = Duration::from_secs((restored > job.saved_step()).into());
             me.unsaved = me.unsaved.max(redo.unwrap_or_default()).max(least);
@@ -120,7 +122,6 @@ impl Survivor {
 
 /// What a node without a quorum knows.
 pub struct Situation<'a> {
-    /// This node.
     pub me: &'a NodeId,
     /// Its copy of the replicated state.
     pub job: &'a JobState,
@@ -132,16 +133,16 @@ pub struct Situation<'a> {
     pub has_ended: bool,
 }
 
-/// What follows from a [`Situation`].
+/// Whether a survivor may start an era, with which nodes, and what it waits for first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// `None` if an era could neither train, save nor stop the job.
     pub claim: Option<Claim>,
     /// The survivors that all reach each other.
     pub members: BTreeSet<NodeId>,
-    /// How many of them try before this node.
+    /// How many of the `members` try before this node.
     pub turn: u32,
-    /// They hold every shard of a state that no checkpoint has.
+    /// The `members` hold every shard of a state that no checkpoint has.
     pub holds_unsaved: bool,
     /// The work that a rollback would lose.
     pub unsaved: Duration,
@@ -193,18 +194,20 @@ pub(crate) const EVICT_ADVICE: &str = " (`elastic evict NODE` declares a node de
 #[must_use]
 pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>) -> Verdict {
     let hears =
-        survivors.iter().map(|(name, of)| (name.clone(), of.reaches.iter().cloned().collect()));
+        survivors.iter().map(|(name, peer)| (name.clone(), peer.reaches.iter().cloned().collect()));
     let members =
         reforming::muster(me, &hears.collect(), 0).map(|of| of.members).unwrap_or_default();
     let group = || survivors.iter().filter(|(name, _)| members.contains(name));
-    let current = || group().map(|(_, of)| of).filter(|of| of.is_up_to_date && job.is_going());
-    let is_saved = current().any(|of| of.is_saved);
+    let current =
+        || group().map(|(_, peer)| peer).filter(|peer| peer.is_up_to_date && job.is_going());
+    let is_saved = current().any(|peer| peer.is_saved);
     let holds_unsaved = !is_saved && is_complete(current().flat_map(|of| &of.shards).copied());
 
     // A node that is behind does not know the holders, so it waits for every member.
     let knows_last_seal = survivors.get(me).is_some_and(|of| of.is_up_to_date);
     let is_up_to_date = job.is_going() && knows_last_seal;
-    let holders = job.holders().filter(|of| job.may_be_alive(of)).map(|of| &of.node);
+    let holders =
+        job.holders().filter(|worker| job.may_be_alive(worker)).map(|worker| &worker.node);
     let others = job.live_nodes().map(|(name, _)| name).filter(|_| !is_up_to_date);
     // RES-3: the processes of a job that has ended hold nothing.
     let is_idle = has_ended || (!job.is_going() && knows_last_seal);
@@ -229,7 +232,7 @@ pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>
     let mut order = Vec::from_iter(group());
     order.sort_by_key(|(_, of)| (of.cannot_write, !of.is_up_to_date, Reverse(of.seal), of.leaves));
     let turn = order.iter().take_while(|(name, _)| *name != me).count() as u32;
-    let unsaved = group().map(|(_, of)| of.unsaved).max().unwrap_or_default();
+    let unsaved = group().map(|(_, peer)| peer.unsaved).max().unwrap_or_default();
     let is_behind = !knows_last_seal;
     Verdict { unsaved, claim, members, turn, holds_unsaved, awaited, dead: dead.clone(), is_behind }
 }
@@ -239,11 +242,11 @@ pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>
 pub(crate) struct Origin {
     /// The survivors. The first plan gives them time to enter the era. An adoption has none.
     pub(crate) members: BTreeSet<NodeId>,
-    /// How long they have already waited for all other nodes.
+    /// How long the survivors have already waited for all other nodes.
     pub(crate) waited: Duration,
     /// See [`Verdict::unsaved`].
     pub(crate) unsaved: Duration,
-    /// The latest step that they know of.
+    /// The latest step that the survivors know of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) step: Option<Step>,
     /// See [`Verdict::is_behind`].
@@ -298,7 +301,6 @@ pub fn counts_on(job: &JobState, node: &NodeId) -> bool {
     job.nodes.get(node).is_some_and(|of| of.is_live()) || job.holders().any(|of| of.node == *node)
 }
 
-/// The newest seal of a job.
 #[must_use]
 pub fn newest_seal(job: &JobState) -> SealId {
     job.chain.last().map(|link| (link.era, link.generation)).unwrap_or_default()

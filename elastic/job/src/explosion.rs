@@ -55,7 +55,7 @@ pub(crate) fn update(state: &JobState, view: &View) -> Option<Command> {
     let plan = state.plan.as_ref()?;
     let reached = plan.members.iter().filter_map(|member| {
         let report = view.worker(state, &member.worker)?;
-        let stepped = report.progress.map(|of| (of.generation == plan.generation, of.step));
+        let stepped = report.progress.map(|last| (last.generation == plan.generation, last.step));
         let finished = report.finished.as_ref().map(|report| (true, report.step));
         Some((stepped.max(finished)?, &member.worker))
     });

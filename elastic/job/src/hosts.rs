@@ -35,7 +35,7 @@ const EXCLUDED_SHARE: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MachineId(pub u64);
 
-/// Why a node is excluded. A later variant replaces an earlier one.
+/// Why a node is excluded, from the mildest cause on. A later variant replaces an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
@@ -71,7 +71,7 @@ impl Cause {
 }
 
 impl Exclusion {
-    /// Whether it ends by itself when the health check passes.
+    /// Whether the exclusion ends by itself when the health check passes.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         self.cause.is_temporary() && !self.is_legacy_gpu_fault()
@@ -138,7 +138,7 @@ impl JobState {
         &self.hosts.excluded
     }
 
-    /// Whether [`HostChange::Readmit`] would let the node back in.
+    /// Whether the node is excluded or quarantined, which [`HostChange::Readmit`] would end.
     #[must_use]
     pub fn is_barred(&self, name: &NodeId) -> bool {
         self.exclusions().contains_key(name) || self.is_quarantined(name)
@@ -158,8 +158,8 @@ impl JobState {
             && report.incarnation.is_none()
     }
 
-    /// The nodes for which [`HostChange::RunsOn`] is due when their machine is not the recorded one.
-    /// A restart may end a quarantine and leave its machine behind, so those count too.
+    /// The nodes whose machine the leader tracks with [`HostChange::RunsOn`]: those with records,
+    /// and those with only a recorded machine, as after a restart that ended a quarantine.
     pub(crate) fn tracked_nodes(&self) -> BTreeSet<NodeId> {
         let mut nodes = self.nodes_with_records();
         nodes.extend(self.hosts.machines.keys().cloned());
@@ -181,7 +181,7 @@ impl JobState {
         // A sharded state that cannot be saved might not survive the departure.
         let holds_shards = || {
             let mut members = self.plan.iter().flat_map(|plan| &plan.members);
-            self.mesh().shard(0) != Shard::WHOLE && members.any(|it| it.worker.node == *name)
+            self.mesh().shard(0) != Shard::WHOLE && members.any(|rank| rank.worker.node == *name)
         };
         self.exclusions().contains_key(name)
             && self.nodes.get(name).is_some_and(|node| node.is_live())
@@ -217,15 +217,15 @@ impl JobState {
         let own = failures.iter().filter(|failure| failure.node == *name).count();
         let nodes = self.live_nodes().count();
         let allowance = PEER_WEIGHT * (failures.len() - own) / nodes.saturating_sub(1).max(1);
-        let out = self.live_nodes().filter_map(|(name, _)| excluded.get(name));
-        let out = out.filter(|exclusion| exclusion.cause == Cause::Failures).count();
+        let barred = self.live_nodes().filter_map(|(name, _)| excluded.get(name));
+        let barred = barred.filter(|exclusion| exclusion.cause == Cause::Failures).count();
         let is_excess = own >= limit as usize + allowance
-            && out < nodes.div_ceil(EXCLUDED_SHARE)
+            && barred < nodes.div_ceil(EXCLUDED_SHARE)
             && self.can_train_without(name);
         is_excess.then_some(own)
     }
 
-    /// Like [`Self::execute`].
+    /// Applies `change`. Returns its events, or `None` if it does not fit the state.
     pub(crate) fn change_host(&mut self, node: NodeId, change: HostChange) -> Option<Vec<Event>> {
         let events = match change {
             HostChange::Failed { generation, step, at } if generation == self.generation() => {
@@ -281,7 +281,7 @@ impl JobState {
         }
         let mut excluded = std::mem::take(&mut self.hosts.excluded);
         if excluded.len() >= MAX_RECORDS {
-            let is_gone = |name: &NodeId| !self.nodes.get(name).is_some_and(|it| it.is_live());
+            let is_gone = |name: &NodeId| !self.nodes.get(name).is_some_and(|node| node.is_live());
             let gone = excluded.iter().filter(|(name, _)| is_gone(name));
             if let Some(oldest) = gone.min_by_key(|(_, it)| it.at).map(|(name, _)| name.clone()) {
                 excluded.remove(&oldest);
@@ -312,7 +312,7 @@ impl Hosts {
                 *is_shared = true;
                 let Failure { node, step, at, .. } = latest.clone();
                 self.failures.retain(|failure| (&failure.node, failure.step) != (&node, step));
-                let is_void = |it: &Exclusion| it.cause == Cause::Failures && it.at >= at;
+                let is_void = |known: &Exclusion| known.cause == Cause::Failures && known.at >= at;
                 if !self.excluded.get(&node).is_some_and(is_void) {
                     return Some(Vec::new());
                 }

@@ -1,4 +1,4 @@
-//! What a node measures for the cost model.
+//! Collects a node's step times, link rates and memory use for the leader's cost model.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Generation, NodeId, mesh::Mesh, report::Progress, unstable::median};
 
-/// The steps whose median counts.
+/// The number of recent steps whose median is the typical step.
 const WINDOW: usize = 9;
 
-/// What a worker knows before it trains.
+/// A worker's description of its model and hardware, which it sends before it trains.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
     pub model: Model,
@@ -72,9 +72,9 @@ pub struct Measurements {
     pub(crate) profile: Profile,
     /// Bytes per second between two nodes.
     pub(crate) link: Option<u64>,
-    /// The same for this node, if the last probe found all its links slow.
+    /// This node's own bytes per second, if the last probe found all its links slow.
     pub(crate) slow_link: Option<u64>,
-    /// The probes so far.
+    /// The number of link probes so far, by which the leader recognizes a new result.
     pub(crate) probes: u32,
     pub(crate) timing: Option<Timing>,
     /// The most memory that a step has used, and in which layout.
@@ -88,7 +88,7 @@ pub(crate) struct Timing {
     pub(crate) generation: Generation,
     pub(crate) mesh: Mesh,
     pub(crate) step: u64,
-    /// Outside of collectives.
+    /// The part of `step` that is spent outside collectives.
     pub(crate) busy: u64,
 }
 
@@ -111,15 +111,14 @@ impl Meter {
         match &mut self.latest {
             Some(known) if known.profile.model.run == profile.model.run => known.profile = profile,
             unknown => {
-                let (link, slow_link, probes, timing, peak, script) = Default::default();
                 *unknown = Some(Box::new(Measurements {
                     profile,
-                    link,
-                    slow_link,
-                    probes,
-                    timing,
-                    peak,
-                    script,
+                    link: None,
+                    slow_link: None,
+                    probes: 0,
+                    timing: None,
+                    peak: None,
+                    script: None,
                 }));
             }
         }
@@ -132,7 +131,8 @@ impl Meter {
     /// Takes the typical bytes per second of a probe.
     pub fn on_link(&mut self, rate: u64) {
         let Some(known) = &mut self.latest else { return };
-        (known.link, known.slow_link) = (Some(rate.max(1)), None);
+        known.link = Some(rate.max(1));
+        known.slow_link = None;
         known.probes = known.probes.wrapping_add(1);
     }
 
@@ -145,13 +145,11 @@ impl Meter {
     pub fn on_step(&mut self, mesh: Mesh, progress: Progress) {
         let Some(known) = &mut self.latest else { return };
         let Progress { generation, step, usage, .. } = progress;
-        self.steps.retain(|of| of.generation == generation);
+        self.steps.retain(|earlier| earlier.generation == generation);
         // A worker reports the peak of its whole life, which in a first step may be the transfer's.
         let is_first = self.steps.front().is_none_or(|first| first.step == step);
-        if known
-            .peak
-            .is_none_or(|(of, _)| (!is_first || of == mesh) && usage.memory > self.most_memory)
-        {
+        let is_record = usage.memory > self.most_memory;
+        if known.peak.is_none_or(|(peak_mesh, _)| (!is_first || peak_mesh == mesh) && is_record) {
             known.peak = Some((mesh, usage.memory));
         }
         self.most_memory = self.most_memory.max(usage.memory);
@@ -161,14 +159,15 @@ impl Meter {
         self.steps.push_back(progress);
         self.steps.drain(..self.steps.len().saturating_sub(WINDOW + 1));
         // The oldest may be a generation's first step, which warms up.
-        let typical = |of: fn(&Progress) -> u64| median(self.steps.iter().skip(1).map(of));
-        let busy = typical(|of| of.micros.saturating_sub(of.communication_micros));
-        if let (3.., Some(step), Some(busy)) = (self.steps.len(), typical(|of| of.micros), busy) {
+        let typical = |time: fn(&Progress) -> u64| median(self.steps.iter().skip(1).map(time));
+        let busy = typical(|step| step.micros.saturating_sub(step.communication_micros));
+        if let (3.., Some(step), Some(busy)) = (self.steps.len(), typical(|step| step.micros), busy)
+        {
             known.timing = Some(Timing { generation, mesh, step, busy });
         }
     }
 
-    /// Generations are counted anew.
+    /// Marks the timing as older than any generation of the new era, which counts them anew.
     pub fn on_new_era(&mut self) {
         self.steps.clear();
         let timing = self.latest.iter_mut().flat_map(|known| &mut known.timing);

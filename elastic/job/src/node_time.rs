@@ -1,4 +1,4 @@
-//! Counts the node time that a job has used (OBS-2).
+//! Counts the node time (nodes × time, as in node hours) that a job has used (OBS-2).
 //!
 //! Every agent counts for the whole job on its monotonic clock, so nothing is counted while no node
 //! runs. The replicated log cannot do this, because it stands still without a quorum. Agents

@@ -23,28 +23,28 @@ use crate::{
 /// Characters of a reason that are kept.
 const MAX_REASON: usize = 2000;
 /// How long a job wants nodes after a failure that a restart may mend, in microseconds.
-const RESTART_PATIENCE: u64 = 30 * 60 * 1_000_000;
+const RESTART_TIMEOUT: u64 = 30 * 60 * 1_000_000;
 
 /// A job at one moment. It is stored as JSON, where a missing field has its default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Overview {
-    /// The era of the node that made it.
+    /// The era of the node that made this overview.
     pub era: Era,
-    /// The newest generation that it knew.
+    /// The newest generation that the node knew.
     pub generation: Generation,
-    /// When it was made, on the job's clock.
+    /// When the overview was made, on the job's clock.
     pub at: Timestamp,
     /// What the job is doing.
     pub condition: Condition,
-    /// Why, unless it trains or has finished.
+    /// The reason for the condition, unless the job trains or has finished.
     pub reason: Option<String>,
     /// When training paused or ended, or the job fell silent.
     pub since: Option<Timestamp>,
-    /// The step after which it continues.
+    /// The step after which the job continues.
     pub step: Step,
-    /// Its last step.
+    /// The step at which the job finishes.
     pub total_steps: Step,
     /// The step of its newest checkpoint.
     pub checkpoint: Option<Step>,
@@ -58,11 +58,11 @@ pub struct Overview {
     pub time_left: Option<u64>,
     /// See [`JobState::loss_explosion`].
     pub loss_explosion: Option<crate::explosion::Rise>,
-    /// Its nodes.
+    /// How many nodes the job has, needs and wants.
     pub capacity: Capacity,
     /// The node time that it has used, in node microseconds, if that is known.
     pub node_micros: Option<u64>,
-    /// The nodes that it wants whenever it has steps to take.
+    /// The number of nodes that the job wants whenever it has steps to take.
     usable: u32,
     /// It has failed, and a rollback or `--restart` is expected to start it again.
     awaits_restart: bool,
@@ -77,7 +77,7 @@ pub struct Overview {
     pub domains: BTreeMap<NodeId, String>,
 }
 
-/// Its losses are finite.
+/// Equality is total, because an overview's losses are never NaN.
 impl Eq for Overview {}
 
 /// What a job is doing. The names are values of `elastic status --json` and of alerts.
@@ -103,7 +103,7 @@ pub enum Condition {
     Finished,
     /// It ended with an error.
     Failed,
-    /// It has not ended, but no node shows a sign of life. Only a reader can find that.
+    /// It has not ended, but no node shows a sign of life. Only readers of the record set this.
     Silent,
 }
 
@@ -142,7 +142,7 @@ pub struct Observation<'a> {
     pub last_step: Option<LastStep>,
     /// The losses.
     pub curve: &'a Curve,
-    /// Set while the agent has no leader: the nodes that it reaches, and itself.
+    /// Set while the agent has no leader: the number of nodes that it reaches, including its own.
     pub reachable: Option<u32>,
     /// What the job is waiting for.
     pub waiting: Option<String>,
@@ -155,7 +155,7 @@ impl Condition {
         matches!(self, Self::Stopped | Self::Preempted | Self::Finished | Self::Failed)
     }
 
-    /// For people.
+    /// The condition's name in text for the user.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
@@ -174,12 +174,11 @@ impl Condition {
 }
 
 impl Overview {
-    /// As an agent sees the job.
+    /// Computes the overview from the replicated state and from what an agent has `seen`.
     #[must_use]
     pub fn new(job: &JobState, seen: Observation<'_>) -> Self {
-        let stays = |name: &NodeId| !job.stays_out(name);
         let active = job.nodes.iter().filter(|(_, node)| node.standing == Standing::Active);
-        let active = active.filter(|(name, _)| stays(name)).count() as u32;
+        let active = active.filter(|(name, _)| !job.stays_out(name)).count() as u32;
         let usable = usable_nodes(job, active);
         let capacity = Capacity {
             present: seen.reachable.unwrap_or(active),
@@ -227,7 +226,7 @@ impl Overview {
             (_, Condition::Recovering) if seen.reachable.is_none() => {
                 job.churn_warning(seen.now).or(open.map(|open| without_layout(&open.cause)))
             }
-            // Its incident is the stop, which is over.
+            // The job is resuming. The open incident's cause is the stop, which no longer applies.
             _ if job.stop_cause().is_some() => seen.waiting,
             _ => seen.waiting.or_else(|| open.map(|open| without_layout(&open.cause))),
         };
@@ -253,7 +252,7 @@ impl Overview {
         overview
     }
 
-    /// The one that an agent has attached to this state, or else what the state alone shows.
+    /// The overview that an agent has attached to `job`, or else one computed from `job` alone.
     #[must_use]
     pub fn of(job: &JobState) -> Self {
         if let Some(attached) = &job.overview {
@@ -319,7 +318,7 @@ impl Overview {
         self.capacity.wanted = self.capacity.wanted.max(self.usable).max(self.capacity.needed);
     }
 
-    /// For a reader who finds that a node has begun a later era than this overview's.
+    /// Updates a stored overview whose reader finds that a node has since begun a later era.
     pub fn mark_restarted(&mut self) {
         if self.condition.has_ended() || self.condition == Condition::Stopping {
             self.set_condition(Condition::Starting, None);
@@ -331,9 +330,9 @@ impl Overview {
         self.want_nodes();
     }
 
-    /// For a reader: a failure that no restart has followed for long is the job's end.
+    /// Updates a stored overview: the job has failed for good if no restart has followed in time.
     pub fn expire_restart(&mut self, now: Timestamp) {
-        if self.awaits_restart && now.0.saturating_sub(self.at.0) > RESTART_PATIENCE {
+        if self.awaits_restart && now.0.saturating_sub(self.at.0) > RESTART_TIMEOUT {
             self.awaits_restart = false;
             if self.condition != Condition::Finished {
                 let reason = self.reason.take();
@@ -342,7 +341,7 @@ impl Overview {
         }
     }
 
-    /// For a reader who has found no sign of life.
+    /// Updates a stored overview whose reader has found no sign of life.
     pub fn mark_silent(&mut self) {
         // Between a divergence and its rollback, no node writes a heartbeat.
         if !self.condition.has_ended() && !self.awaits_restart {
@@ -372,7 +371,7 @@ impl ResultDigests {
 }
 
 impl JobState {
-    /// For a copy that an agent reports. It is not replicated.
+    /// Sets the overview in the copy of the state that an agent reports. It is not replicated.
     pub fn attach_overview(&mut self, overview: Overview) {
         self.overview = Some(Box::new(overview));
     }
@@ -380,9 +379,7 @@ impl JobState {
 
 fn condition(job: &JobState, capacity: Capacity, has_leader: bool) -> Condition {
     let is_short = capacity.present < capacity.needed;
-    let has_failure =
-        job.incidents().last().is_some_and(|last| last.resumed.is_none() && last.failure);
-    match (&job.phase, job.incidents.doing()) {
+    match (&job.phase, job.incidents.doing) {
         (Phase::Finished(_), _) => Condition::Finished,
         (Phase::Failed { .. }, _) if rolls_back(job) => Condition::Recovering,
         (Phase::Failed { final_: true, .. }, _) => Condition::Failed,
@@ -398,7 +395,7 @@ fn condition(job: &JobState, capacity: Capacity, has_leader: bool) -> Condition 
         (Phase::Running, Doing::Training) => Condition::Training,
         _ if is_short => Condition::WaitingForNodes,
         (Phase::Running, Doing::Startup) => Condition::Starting,
-        _ if has_failure => Condition::Recovering,
+        _ if job.is_recovering() => Condition::Recovering,
         (Phase::Running, Doing::Waiting) => Condition::Starting,
         // A join or a departure finishes the step in progress, and the next one follows.
         (Phase::Running, _) => Condition::Training,
@@ -412,7 +409,7 @@ fn stop_reason(cause: Option<StopCause>) -> &'static str {
     }
 }
 
-/// `committed` moves only with plans and checkpoints, and starts at zero in each era.
+/// The job's step. `committed` lags: it moves with plans and checkpoints, from zero in each era.
 fn current_step(job: &JobState, last: Option<LastStep>) -> Step {
     let open = job.incidents().last().filter(|last| last.resumed.is_none());
     let restored = job.seal.as_ref().map(|seal| seal.at).or(open.and_then(|open| open.sealed));

@@ -49,8 +49,8 @@ pub struct Diagnosis {
 impl Diagnosis {
     /// Replaces `known` if this one is newer, or is the first to name links.
     pub fn update(self, known: &mut Option<Self>) {
-        let worth = |of: &Self| (of.generation, !of.broken.is_empty());
-        if known.as_ref().is_none_or(|known| worth(known) < worth(&self)) {
+        let priority = |found: &Self| (found.generation, !found.broken.is_empty());
+        if known.as_ref().is_none_or(|known| priority(known) < priority(&self)) {
             *known = Some(self);
         }
     }
@@ -77,10 +77,7 @@ impl Probe {
     /// The median bytes per second of the working links between nodes that are not slow.
     #[must_use]
     pub fn typical_rate(&self) -> Option<u64> {
-        let working = self
-            .links
-            .iter()
-            .filter(|of| of.error.is_none() && !of.slow && of.nodes[0] != of.nodes[1]);
+        let working = self.between_nodes().filter(|link| link.error.is_none() && !link.slow);
         crate::unstable::median(working.map(|link| link.bytes_per_s))
     }
 
@@ -88,22 +85,23 @@ impl Probe {
     /// does not show which of its ends is at fault.
     #[must_use]
     pub fn slow_rate_of(&self, node: &NodeId) -> Option<u64> {
-        let own =
-            self.links.iter().filter(|of| of.nodes.contains(node) && of.nodes[0] != of.nodes[1]);
-        let own = Vec::from_iter(own);
+        let own = Vec::from_iter(self.between_nodes().filter(|link| link.nodes.contains(node)));
         let is_slow = own.len() > 1 && own.iter().all(|link| link.slow);
-        own.iter().map(|link| link.bytes_per_s).max().filter(|_| is_slow)
+        if is_slow { own.iter().map(|link| link.bytes_per_s).max() } else { None }
     }
 
     /// Names the slow links, with their rates.
     #[must_use]
     pub fn slow_links(&self) -> Option<String> {
         let rate = |link: &Link| format!("{:.2} Gbit/s", link.bytes_per_s as f64 * 8e-9);
-        let between = self.links.iter().filter(|link| link.nodes[0] != link.nodes[1]);
-        let fastest = between.max_by_key(|link| link.bytes_per_s)?;
+        let fastest = self.between_nodes().max_by_key(|link| link.bytes_per_s)?;
         let slow = Vec::from_iter(self.links.iter().filter(|link| link.slow));
         let names = first_of(&slow, ", ", |link| format!("{link} at {}", rate(link)));
         (!slow.is_empty())
             .then(|| format!("slow links: {names}, while {fastest} carries {}", rate(fastest)))
+    }
+
+    fn between_nodes(&self) -> impl Iterator<Item = &Link> {
+        self.links.iter().filter(|link| link.nodes[0] != link.nodes[1])
     }
 }

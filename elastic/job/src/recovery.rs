@@ -1,12 +1,13 @@
-//! Recovery checkpoints: how often they are saved, and which checkpoints they are (CKPT-3).
+//! Recovery checkpoints are extra saves that shorten rollbacks, and rotate by themselves (CKPT-3).
+//! This module times them, and marks them by the name of their staging folder (`stage`).
 
 use std::time::Duration;
 
 use crate::{Step, plan::Timestamp, unstable::JobState};
 
-/// Assumed to have passed between two rollbacks before the job began.
+/// The assumed time between two rollbacks, which counts as one observation.
 const PRIOR: Duration = Duration::from_secs(4 * 3600);
-/// Rollbacks from which their rate is estimated.
+/// The number of recent rollbacks from which their rate is estimated.
 const RECENT: usize = 8;
 const MIN_INTERVAL: Duration = Duration::from_secs(120);
 const MAX_INTERVAL: Duration = Duration::from_secs(3600);
@@ -42,15 +43,9 @@ impl JobState {
         self.checkpoints.get(&step).is_some_and(|saved| self.recovery.contains(&saved.stage))
     }
 
-    fn holds_stage(&self, stage: &str) -> bool {
-        self.checkpoints.values().any(|saved| saved.stage == stage)
-    }
-
     pub(crate) fn mark_for_recovery(&mut self, stage: &str) {
-        let mut marks = std::mem::take(&mut self.recovery);
-        marks.insert(0, stage.into());
-        marks.retain(|stage| self.holds_stage(stage));
-        self.recovery = marks;
+        self.recovery.insert(0, stage.into());
+        self.recovery.retain(|stage| self.checkpoints.values().any(|saved| saved.stage == *stage));
     }
 
     /// The checkpoint with which a job ends is a regular one, even if it was saved for recovery.

@@ -10,8 +10,8 @@ use crate::storage::DEFAULT_TIMEOUT_S;
 /// The default of `elastic.max_nodes`. It stands for "no limit": nobody means to rent that many.
 pub const DEFAULT_MAX_NODES: u32 = 1024;
 
-/// Parsed once from a configuration's JSON. That omits newer keys at their default, so the schema
-/// takes their defaults from [`Self::DEFAULT`].
+/// Parsed once from a configuration's JSON. The JSON omits newer keys that have their default, so
+/// [`Self::DEFAULT`] and the schema's defaults must agree.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSettings {
     /// `job.script` is set.
@@ -42,9 +42,9 @@ pub struct JobSettings {
     pub uses_gpus: bool,
     /// `metrics.rotate_mib`
     pub rotate_mib: Option<u64>,
-    /// The parts in which a step generates its samples, from `job.script_sizes`; 0 if it does not.
+    /// The number of batches in an RL rollout, from `job.script_sizes`; 0 without rollouts.
     pub rollout_batches: u32,
-    /// The steps that train on those samples; 0 likewise.
+    /// The number of steps that train on one rollout; 0 without rollouts.
     pub rollout_steps: u32,
 }
 
@@ -71,9 +71,10 @@ impl JobSettings {
     /// A missing key has its default. The `config` crate has already checked the values.
     #[must_use]
     pub fn parse(config: &str) -> Self {
-        let (config, default) =
-            (serde_json::from_str(config).unwrap_or(Value::Null), Self::DEFAULT);
-        let (checkpoint, elastic) = (&config["checkpoint"], &config["elastic"]);
+        let config = serde_json::from_str(config).unwrap_or(Value::Null);
+        let default = Self::DEFAULT;
+        let checkpoint = &config["checkpoint"];
+        let elastic = &config["elastic"];
         let time = |value: &Value, unit| Duration::try_from_secs_f64(value.as_f64()? * unit).ok();
         let sizes = config["job"]["script_sizes"].as_str().unwrap_or_default();
         let sizes = serde_json::from_str(sizes).unwrap_or(Value::Null);

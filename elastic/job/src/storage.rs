@@ -46,8 +46,8 @@ pub struct Retry {
 impl Retry {
     const FIRST_PAUSE: Duration = Duration::from_millis(250);
 
-    /// After an attempt that failed at `now`. The pause equals the time since the first failure,
-    /// up to `longest`.
+    /// Schedules the retry of an attempt that failed at `now`. The pause equals the time since the
+    /// first failure, up to `longest`.
     #[must_use]
     pub fn after(previous: Option<Self>, now: Duration, longest: Duration) -> Self {
         let since = previous.map_or(now, |previous| previous.since);
@@ -69,8 +69,8 @@ impl JobState {
         self.storage_error.as_ref()
     }
 
-    /// For the copy in an agent's status. Errors are not replicated, because the Raft log may be
-    /// what cannot be written.
+    /// Sets the error in the copy of the state that an agent reports. Errors are not replicated,
+    /// because the Raft log may be what cannot be written.
     pub fn report_storage_error(&mut self, error: Option<StorageError>) {
         self.storage_error = error;
     }

@@ -1,5 +1,5 @@
-//! Conversions between released and live values. `From` goes to the live type. `TryFrom` goes back,
-//! and returns a value that has no released form as its error.
+//! Conversions between the frozen public enums ("released") and the internal ones ("live"). `From`
+//! goes to the live type. `TryFrom` goes back, and fails with a value that has no released form.
 
 use super::{
     command::{Command, Event},
@@ -59,7 +59,7 @@ macro_rules! mirror {
     };
 }
 
-/// The same for an envelope of two enums that have them.
+/// Implements both conversions for an [`Envelope`] of two enums that `mirror!` has covered.
 macro_rules! mirror_envelope {
     ($($any:ident <=> $live:ident),+) => {$(
         impl From<$any> for $live {

@@ -1,4 +1,4 @@
-//! Two enums in one encoding, without changing the bytes of the first.
+//! Adds variants to a frozen enum through a second enum, without changing the first one's bytes.
 
 use std::{fmt, marker::PhantomData};
 

@@ -43,7 +43,7 @@ pub enum FromWorkerExt {
     RecoverySave(Generation, Step),
     /// Asks for a [`ToWorkerExt::Outlook`].
     AskOutlook,
-    /// It understands [`ToWorkerExt::Leavers`]. Comes before [`FromWorker::Ready`].
+    /// The worker understands [`ToWorkerExt::Leavers`]. Comes before [`FromWorker::Ready`].
     HandsOver,
     /// It takes over communicators that took this long to create in the background (GN-6).
     ConnectedInBackground(std::time::Duration),
@@ -79,9 +79,9 @@ pub enum AgentMessageExt {
     Fenced {
         /// The agent's boot id.
         boot: u64,
-        /// Why.
+        /// The kind of the eviction or refusal.
         kind: FailureKind,
-        /// The same, for the user.
+        /// The reason, for the user.
         cause: String,
         /// Whether a restart is useless.
         refused: bool,
@@ -90,9 +90,9 @@ pub enum AgentMessageExt {
     StorageError(StorageError),
     /// From the leader, to an agent whose heartbeat had another time or an old last step.
     Clock {
-        /// Of that heartbeat.
+        /// The `sent_micros` of that heartbeat.
         sent_micros: u64,
-        /// The leader's.
+        /// The leader's clock.
         reading: crate::clock::Reading,
     },
     /// To everybody, from a node without a quorum. Replaces [`AgentMessage::Orphan`].
@@ -110,15 +110,15 @@ pub struct Heartbeat {
     pub clock: Option<crate::clock::Reading>,
     /// The node's state.
     pub report: NodeReport,
-    /// Its workers' findings.
+    /// What its workers report about peer copies, stragglers and corruption.
     pub health: NodeHealth,
     /// The kind of each fatal error in the report.
     pub failures: Vec<(WorkerId, FailureKind)>,
     /// A write that keeps failing on the node.
     pub storage_error: Option<StorageError>,
-    /// Those of its uncommitted saves that are recovery checkpoints.
+    /// The node's uncommitted saves that are recovery checkpoints.
     pub recovery_saves: Vec<(Generation, Step)>,
-    /// The node is leaving, but its notice leaves time for a step after the one in progress.
+    /// The node is leaving, but has time for another step after the one in progress.
     pub trains_on: bool,
     /// Its workers whose loss is high.
     pub rises: NodeRises,
@@ -163,7 +163,7 @@ impl Command {
 }
 
 impl AnyAgentMessage {
-    /// For a driver that knows only [`AgentMessage`]: what it can carry of this.
+    /// Converts to a plain [`AgentMessage`], dropping newer fields. `None` if there is no variant.
     #[must_use]
     pub fn into_base(self) -> Option<AgentMessage> {
         match self {
@@ -172,7 +172,7 @@ impl AnyAgentMessage {
         }
     }
 
-    /// A message from such a driver, in the form that has replaced it.
+    /// Converts a plain [`AgentMessage`] to the variant that has replaced it, if there is one.
     #[must_use]
     pub fn from_base(message: AgentMessage) -> Self {
         let live = live::AgentMessage::from(message.clone());

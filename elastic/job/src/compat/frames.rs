@@ -1,7 +1,7 @@
-//! The bytes on a worker's pipe: a released message as its release encoded it, and a newer one in
-//! a second envelope.
-//!
-//! What a plan and a seal have gained travels in frames of its own, just before theirs.
+//! Encodes the internal ("live") messages between an agent and a worker, which may be of an older
+//! release. Messages of the frozen public enums ("released") keep their bytes, and newer ones go in
+//! a nested [`Envelope`]. The newer fields of a plan or a seal travel in frames of their own, just
+//! before its frame.
 
 use super::{
     envelope::EXT,
@@ -48,7 +48,7 @@ enum ToWorkerFrame {
 const LAYOUT: [u32; 3] = [EXT, EXT, 9];
 const PROBE_LINKS: [u32; 3] = [EXT, EXT, 10];
 
-/// What has arrived ahead of the next plan or seal.
+/// The fields that have arrived ahead of the next plan or seal.
 #[derive(Debug, Default)]
 pub struct Preamble {
     shards: Option<u32>,
@@ -152,7 +152,7 @@ impl From<ToWorker> for LiveToWorker {
 }
 
 impl LiveToWorker {
-    /// Those of its frames that are released messages.
+    /// The message's frames that the released enums can express.
     pub fn into_released(self) -> impl Iterator<Item = AnyToWorker> {
         split(self).into_iter().filter_map(|frame| match frame {
             ToWorkerFrame::Released(message) => Some(message),

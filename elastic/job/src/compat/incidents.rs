@@ -1,4 +1,5 @@
-//! The released incidents, which also carry what the released state has no field for.
+//! The public wrapper of the internal [`Timeline`]. It is the only part of the frozen public
+//! `JobState` with private fields, so it also carries that state's newer fields ([`StateExt`]).
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use crate::{
     Step,
     explosion::Rise,
     hosts::Hosts,
-    incident::{Accounting, History, Incident, LastStep, Totals, timeline::Timeline},
+    incident::{Accounting, Doing, History, Incident, LastStep, Totals, timeline::Timeline},
     overview::Overview,
     plan::Timestamp,
     storage::StorageError,
@@ -21,7 +22,7 @@ use crate::{
 #[serde(remote = "Self", transparent)]
 pub struct Incidents {
     timeline: Timeline,
-    /// This is the one part of the released state that can grow. Its totals equal the timeline's.
+    /// Its `totals` equal the timeline's.
     #[serde(skip)]
     ext: StateExt,
 }
@@ -33,13 +34,13 @@ impl Incidents {
         self.timeline.list()
     }
 
-    /// Incidents beyond the kept ones.
+    /// The number of old incidents that were dropped from [`Self::list`].
     #[must_use]
     pub fn forgotten(&self) -> u64 {
-        self.timeline.forgotten()
+        self.timeline.forgotten
     }
 
-    /// The failures and the other incidents of the whole job, forgotten ones included.
+    /// The numbers of failures and of other incidents in the whole job, forgotten ones included.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         self.timeline.counts()
@@ -51,10 +52,14 @@ impl Incidents {
         self.timeline.accounting()
     }
 
-    /// The accounting with what goes on at `at` counted until then.
+    /// The accounting, with the current activity counted up to `at`.
     #[must_use]
     pub fn accounting_at(&self, at: Timestamp) -> Accounting {
-        self.timeline.accounting_at(at)
+        let mut timeline = self.timeline.clone();
+        if timeline.doing != Doing::Ended {
+            timeline.end(at);
+        }
+        timeline.accounting()
     }
 
     /// The moment up to which time is accounted for.
@@ -85,13 +90,13 @@ impl Incidents {
         self.timeline.end(at);
     }
 
-    /// Brings a copy of the replicated state up to a step.
+    /// Records a step and counts the time up to it. Only for a copy of the replicated state.
     pub fn observe(&mut self, last: Option<LastStep>) {
         self.timeline.observe(last);
         self.ext.totals.clone_from(&self.timeline.totals);
     }
 
-    /// Brings a copy of the replicated state up to `now`. Nothing trains without a quorum.
+    /// Counts a copy's time up to `now`. Without a quorum, that is time spent waiting for nodes.
     pub fn pass_time(&mut self, now: Timestamp, has_quorum: bool) {
         self.timeline.pass_time(now, has_quorum);
     }
@@ -100,7 +105,7 @@ impl Incidents {
         Self { timeline: job.incidents.clone(), ext: StateExt::of(job) }
     }
 
-    /// Gives `job` all that the JSON of a [`History`] keeps for a later era.
+    /// Moves the fields that a later era inherits from a stored [`History`] into `job`.
     pub(crate) fn pass_on(self, job: &mut JobState) {
         job.incidents = self.timeline;
         job.saved = self.ext.saved;
@@ -119,7 +124,7 @@ impl Incidents {
 }
 
 impl Timeline {
-    /// That of a stored history, or of a released state.
+    /// The timeline within the `incidents` of a stored history or of a public `JobState`.
     #[must_use]
     pub fn of(incidents: &Incidents) -> &Self {
         &incidents.timeline
@@ -127,15 +132,15 @@ impl Timeline {
 }
 
 impl Overview {
-    /// The job when its history was written. Earlier releases wrote none.
+    /// The overview that was stored with `history`. Earlier releases stored none.
     #[must_use]
     pub fn recorded_in(history: &History) -> Option<&Self> {
         history.incidents.ext.overview.as_deref()
     }
 }
 
-/// JSON has what reports need of the extension among the other fields. bincode's layout is frozen,
-/// so a snapshot ends with the whole extension instead.
+/// The JSON of [`Incidents`]: the timeline, and the fields of [`StateExt`] that reports need. The
+/// bincode has only the timeline, because its layout is frozen; a snapshot appends the rest.
 #[derive(Serialize, Deserialize)]
 struct Json {
     #[serde(flatten)]

@@ -1,4 +1,5 @@
-//! The released leader, as an adapter of the live one.
+//! The public `Leader`, whose API is frozen. It converts its arguments for the internal leader
+//! (`live`), on which agents run, and drops commands that the public enums cannot express.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -22,24 +23,23 @@ use crate::{
     voters,
 };
 
-/// What came of a beat.
+/// What the leader has done with a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hearing {
-    /// It waits for its answer, and says nothing new.
+    /// The heartbeat is accepted, and reports nothing new.
     Known,
-    /// It waits for its answer, and a decision may follow from it.
+    /// The heartbeat is accepted, and may lead to a decision.
     News,
-    /// The group went on without this process start: it gets no lease, but it gets
-    /// to know.
+    /// The sender was evicted, refused or replaced. It gets no lease, and must be told.
     Fenced {
-        /// Why.
+        /// The reason, for the user.
         cause: String,
         /// Whether starting again is useless.
         refused: bool,
     },
 }
 
-/// The soft state of a leading node.
+/// The leader's unreplicated state, which a new leader rebuilds from heartbeats.
 #[derive(Debug)]
 pub struct Leader {
     live: live::Leader,
@@ -48,7 +48,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// A node that begins to lead.
+    /// Creates the state of the node `me`, which has just been elected.
     #[must_use]
     pub fn new(me: NodeId, at: Moment) -> Self {
         Self { live: live::Leader::new(me, JobSettings::DEFAULT, at), view: OnceLock::new() }
@@ -60,7 +60,7 @@ impl Leader {
         self.view.get_or_init(|| View::from_live(&self.live.view))
     }
 
-    /// Takes a beat.
+    /// Records a heartbeat. The leader's own, which has no `beat.from`, is never fenced.
     pub fn hear(
         &mut self,
         state: &JobState,
@@ -79,7 +79,7 @@ impl Leader {
         if is_news { Hearing::News } else { Hearing::Known }
     }
 
-    /// Takes the findings that came with the heartbeat that was just accepted.
+    /// Adds the workers' health to the heartbeat that was just accepted.
     pub fn hear_health(&mut self, node: &NodeId, health: NodeHealth) {
         if !health.is_empty() {
             self.amend(node, |heartbeat| heartbeat.health = health);
@@ -94,12 +94,12 @@ impl Leader {
         }
     }
 
-    /// Takes `trains_on` of the heartbeat that was just accepted.
+    /// Adds to that heartbeat that its node, which is leaving, has time for another step.
     pub fn hear_trains_on(&mut self, node: &NodeId, trains_on: bool) {
         self.amend(node, |heartbeat| heartbeat.trains_on |= trains_on);
     }
 
-    /// Takes the `rises` of the heartbeat that was just accepted.
+    /// Adds to that heartbeat the workers whose loss is high (DIV-2).
     pub fn hear_rises(&mut self, node: &NodeId, rises: NodeRises) {
         if !rises.is_empty() {
             self.amend(node, |heartbeat| heartbeat.rises = rises);
@@ -112,52 +112,49 @@ impl Leader {
         self.live.taint(&state.to_live(), step)
     }
 
-    /// Begins a quorum round for the beats that wait; one round serves them all,
-    /// and one is under way at a time. It asks every member, so that with thousands of
-    /// them the next one waits a little. The leader's own beat waits for another node's,
-    /// or for its own next one.
+    /// Begins a round in which a quorum confirms this leader, and returns the heartbeats to answer
+    /// after it. Rounds run one at a time, and less often in a large group. The leader's own
+    /// heartbeat waits for a second one, unless the leader is alone.
     pub fn begin_round(&mut self, now: Duration) -> Option<Vec<Beat>> {
         self.live_mut().begin_round(now)
     }
 
-    /// The round ended, one way or the other.
+    /// Reports that the round has succeeded or failed.
     pub fn round_ended(&mut self) {
         self.live_mut().round_ended();
     }
 
-    /// The leader's own tick came, in time or late (LS-2).
+    /// Reports whether the leader's tick was late. A late leader suspects no node (LS-2).
     pub fn ticked(&mut self, late: bool) {
         self.live_mut().ticked(late);
     }
 
-    /// A worker is on its way to answer this plan, under its agent's watchdog: the seal
-    /// timeout starts again (LIVE-3).
+    /// Restarts the seal timeout, because a worker is still busy, under its watchdog (LIVE-3).
     pub fn extend_seal(&mut self, generation: Generation, now: Duration) {
         self.live_mut().extend_seal(generation, now);
     }
 
-    /// A proposal ended, one way or the other.
+    /// Reports that the proposal has succeeded or failed, which allows the next decision.
     pub fn proposal_ended(&mut self) {
         self.live_mut().proposal_ended();
     }
 
-    /// A committed checkpoint was read through.
+    /// Records the result of an [`Effect::Verify`].
     pub fn verified(&mut self, step: Step, found: Result<(), String>) {
         self.live_mut().verified(step, found);
     }
 
-    /// The index of a save could not be written: it is asked for again, if it is still needed.
+    /// Reports that an [`Effect::Assemble`] has failed. It is repeated if it is still needed.
     pub fn reassemble(&mut self, step: Step, generation: Generation) {
         self.live_mut().reassemble(step, generation);
     }
 
-    /// A checkpoint could not be read now: it is asked for again.
+    /// Reports that an [`Effect::Verify`] could not read the checkpoint, so that it is repeated.
     pub fn unread(&mut self, step: Step) {
         self.live_mut().unread(step);
     }
 
-    /// One step of the control group's membership towards the live nodes (CG);
-    /// none while another is under way.
+    /// The next change that brings Raft's members in line with the job's, unless one is under way.
     pub fn change(
         &mut self,
         state: &JobState,
@@ -166,12 +163,12 @@ impl Leader {
         self.live_mut().change(&state.to_live(), members)
     }
 
-    /// A membership change ended, one way or the other.
+    /// Reports that the membership change has succeeded or failed.
     pub fn change_ended(&mut self) {
         self.live_mut().change_ended();
     }
 
-    /// [`Self::applied_in`] for a host that names no failure kinds.
+    /// Like [`Self::applied_in`], but guesses the failure kind from the event's text.
     pub fn applied(&mut self, event: &Event, at: Moment) {
         let kind = match event {
             Event::NodeEvicted { cause, .. } | Event::NodeRefused { cause, .. } => {
@@ -187,7 +184,7 @@ impl Leader {
         self.live_mut().on_event(&event.clone().into(), state.kind_of(event), at);
     }
 
-    /// [`Self::decide_any`] for a host that knows only [`Command`].
+    /// Like [`Self::decide_any`], but returns only plain [`Command`]s.
     pub fn decide(
         &mut self,
         state: &JobState,
@@ -199,8 +196,8 @@ impl Leader {
         Some(Decision { commands, effects, waiting })
     }
 
-    /// Asks the planner. None while a proposal is under way; what is decided is
-    /// to be proposed, and each effect to be carried out once.
+    /// Runs the planner, unless a proposal is under way. The caller proposes the commands, and
+    /// performs each effect once.
     pub fn decide_any(
         &mut self,
         state: &JobState,

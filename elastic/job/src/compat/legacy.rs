@@ -12,20 +12,20 @@ use crate::{
     unstable::{Heartbeat, JobState},
 };
 
-/// Of a worker's fatal error, or of the job failure that it caused.
+/// Classifies a worker's fatal error, or the job failure that it caused.
 #[must_use]
 #[expect(deprecated, reason = "the text is all that there is")]
 pub fn fatal_error(text: &str) -> FailureKind {
     Divergence::find_in(text).map_or_else(|| build_error(text), FailureKind::Diverged)
 }
 
-/// Of an error in building a trainer, which cannot have diverged.
+/// Classifies an error in building a trainer, which cannot be a divergence.
 #[must_use]
 pub fn build_error(text: &str) -> FailureKind {
     if text.starts_with("the script failed") { FailureKind::Script } else { FailureKind::Other }
 }
 
-/// Of the cause of an eviction or a refusal.
+/// Classifies the cause of an eviction or a refusal.
 pub(crate) fn removal(cause: &str) -> FailureKind {
     match cause {
         "it left" => FailureKind::Left,
@@ -37,7 +37,7 @@ pub(crate) fn removal(cause: &str) -> FailureKind {
     }
 }
 
-/// The heartbeat of a released report, whose fatal errors are only texts.
+/// Wraps a bare report in a heartbeat, with the guessed kinds of its fatal errors.
 pub(super) fn heartbeat(sent_micros: u64, report: NodeReport) -> Heartbeat {
     let guessed = report.workers.iter().filter_map(|worker| match &worker.state {
         WorkerState::Fatal(why) => Some((worker.worker, fatal_error(why))),

@@ -139,7 +139,7 @@ pub enum Stored {
     Adopt(Inheritance),
 }
 
-/// A command with a field that [`Stored`] lacks, and the first command that was added.
+/// A [`Stored`] command with a field that it lacks. `LossRise` was first stored in this enum too.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename = "CommandExt")]
 #[allow(missing_docs, reason = "the released `CommandExt` documents them")]
@@ -165,7 +165,7 @@ macro_rules! map_command {
     };
 }
 
-/// Drops what is stored beside the command.
+/// Drops `kind`, `recovery` and a plan's details, which are stored separately.
 impl From<Command> for Stored {
     fn from(command: Command) -> Self {
         map_command!(command, Command => Stored,

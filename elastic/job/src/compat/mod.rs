@@ -1,8 +1,8 @@
-//! The released state, commands, events and messages, their encodings, and the functions that take
-//! them.
+//! Keeps the API and the encodings of earlier releases working.
 //!
-//! The product runs on [`crate::unstable`]. Everything here converts to it and back. A live value
-//! that no release knows is left out of a released function's result.
+//! *Released* types are public and frozen. *Live* types, in [`crate::unstable`], are those that the
+//! product runs on. Released functions convert to live types and back, and leave values that have
+//! no released form out of their results.
 
 pub mod command;
 mod convert;
@@ -45,7 +45,7 @@ use crate::{
     unstable::{self as live, JobSettings},
 };
 
-/// Those of `live` that have a released form.
+/// Converts live values to their released type, and drops those that it cannot express.
 fn released<L, R: TryFrom<L>>(live: impl IntoIterator<Item = L>) -> Vec<R> {
     live.into_iter().filter_map(|value| value.try_into().ok()).collect()
 }
@@ -73,8 +73,7 @@ impl Entry {
 }
 
 impl Supervised {
-    /// What the committed state says and the worker, called `name` there, has not
-    /// heard.
+    /// The plan and the seal that the worker, called `name` in `state`, has not been sent yet.
     pub fn orders(&mut self, state: &JobState, name: &WorkerRef) -> Vec<ToWorker> {
         let frames = catch_up(self, &state.to_live(), name)
             .into_iter()
@@ -86,14 +85,14 @@ impl Supervised {
         frames.filter_map(base).collect()
     }
 
-    /// Takes a message into the report.
+    /// Updates the worker's report with its message, and returns how soon the leader must hear.
     pub fn hear(&mut self, message: FromWorker) -> Urgency {
         record_message(self, message.into())
     }
 }
 
 impl Lost {
-    /// Forgets what the committed state has taken up.
+    /// Drops the reports of lost workers that the leader no longer needs.
     pub fn reconcile(&mut self, state: &JobState, name: impl Fn(WorkerId) -> Option<WorkerRef>) {
         prune_lost(self, &state.to_live(), name);
     }

@@ -1,4 +1,4 @@
-//! The planner, in the released view and commands.
+//! The planner's frozen public API, which converts to the internal (`live`) types and back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,24 +19,24 @@ use crate::{
     unstable::{self as live, JobSettings},
 };
 
-/// What the leader has heard. Soft state: it is rebuilt from beats.
+/// The leader's unreplicated knowledge, which it rebuilds from heartbeats.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The leader's own node.
     pub me: NodeId,
     /// Newest report of each node and when it arrived.
     pub heard: BTreeMap<NodeId, Heard>,
-    /// Since when this node leads.
+    /// When this node became the leader.
     pub leader_since: Duration,
-    /// Since when the newest plan is known.
+    /// When the leader first saw the newest plan, or last restarted its seal timeout.
     pub planned_since: Duration,
-    /// Since when the set of ready workers has not changed.
+    /// When the set of ready workers last changed.
     pub quiet_since: Duration,
-    /// When an incarnation was last evicted or replaced.
+    /// When a node was last evicted, refused or admitted.
     pub evicted_at: Duration,
-    /// Since when a member reports a broken connection in the newest generation.
+    /// When a rank first reported a broken connection in the newest generation.
     pub accused_since: Option<Duration>,
-    /// Nodes that kept ending generations (LS-2).
+    /// The distrusted nodes, whose links or departures kept ending generations (LS-2).
     pub trust: BTreeMap<NodeId, Trust>,
     /// When the leader last heard of a new step.
     pub last_step: Timestamp,
@@ -48,7 +48,7 @@ pub struct View {
     pub late: bool,
     /// Now, on a clock that counts suspended time.
     pub now: Duration,
-    /// Now, for records.
+    /// The current time, for timestamps in the job's history.
     pub clock: Timestamp,
 }
 
@@ -112,7 +112,7 @@ impl View {
 pub struct Decision {
     /// To be proposed together, in order.
     pub commands: Vec<Command>,
-    /// To be done by the shell.
+    /// Checkpoint operations for the caller to perform.
     pub effects: Vec<Effect>,
     /// For people: what the job waits for.
     pub waiting: Option<String>,
@@ -124,7 +124,7 @@ pub struct Decision {
 pub struct DecisionExt {
     /// To be proposed together, in order.
     pub commands: Vec<AnyCommand>,
-    /// To be done by the shell.
+    /// Checkpoint operations for the caller to perform.
     pub effects: Vec<Effect>,
     /// For people: what the job waits for.
     pub waiting: Option<String>,
@@ -142,7 +142,7 @@ impl<C: Into<AnyCommand>> From<Vec<C>> for DecisionExt {
     }
 }
 
-/// Decides. `entropy` becomes the key of a planned generation.
+/// Decides what the leader does next. `entropy` becomes the connection key of a new plan.
 ///
 /// It sees neither health nor failure kinds, unlike [`Leader::decide_any`].
 #[must_use]

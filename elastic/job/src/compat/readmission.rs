@@ -1,4 +1,5 @@
-//! On the wire, and in the released messages, a readmission is a drain of an impossible incarnation.
+//! Encodes `AgentMessage::Readmit` as a `Drain` of an impossible incarnation, because the wire
+//! format and the frozen public enum have no variant for it.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -6,7 +7,6 @@ use crate::{Incarnation, NodeId, unstable::AgentMessage};
 
 pub(super) const READMISSION: Incarnation = Incarnation(u64::MAX);
 
-/// What a drain on the wire means.
 pub(super) fn from_drain(node: NodeId, incarnation: Incarnation) -> AgentMessage {
     match incarnation {
         READMISSION => AgentMessage::Readmit(node),

@@ -1,5 +1,5 @@
-//! The released plans, incidents and events hold a plan's layout only within its reason, and an
-//! incident's causes as one text.
+//! Edits the texts of plans and incidents. Their frozen types have no field for a plan's layout,
+//! which is part of its reason, or for a list of causes, which are joined into one text.
 
 /// The reasons of plans without the planner's `; pp 1 × …` and ` (auto: …)`, for people.
 #[must_use]

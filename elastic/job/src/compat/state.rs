@@ -1,4 +1,5 @@
-//! The released state of a job.
+//! The public `JobState`, whose fields are frozen. The product runs on the internal [`LiveState`],
+//! and most methods here convert to that type and delegate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +37,7 @@ use crate::{
 /// The replicated state. These fields are frozen; newer ones are in [`Self::ext`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct JobState {
-    /// What was fixed at founding.
+    /// The settings that were fixed when the job was created.
     pub spec: JobSpec,
     /// The era.
     pub era: Era,
@@ -50,30 +51,29 @@ pub struct JobState {
     pub incarnations: u64,
     /// Global batch in micro-batches, frozen by the first plan (DATA-2).
     pub micro_batches: Option<u32>,
-    /// What opens the gate to newcomers, by id.
+    /// The join tokens, by ID.
     pub tokens: BTreeMap<String, TokenRecord>,
-    /// What all nodes have to agree in (CG), once somebody trained.
+    /// The dataset and canary digests that all nodes must share (CG), once they are recorded.
     pub digests: Option<Digests>,
-    /// Whether the group may be formed again without a person's word, and why.
+    /// Whether recovery from quorum loss is automatic, and why.
     pub reforming: Reforming,
     /// The newest plan.
     pub plan: Option<Plan>,
-    /// Its seal, once there.
+    /// The seal of the newest plan, once it is committed.
     pub seal: Option<Seal>,
     /// The newest step known to be committed.
     pub committed: Step,
-    /// The official history.
+    /// The official history: each sealed generation, with the step from which it continued.
     pub chain: Vec<ChainLink>,
     /// The members of the newest sealed generation.
     pub sealed_members: Vec<WorkerRef>,
     /// Committed checkpoints that are not retired.
     pub checkpoints: BTreeMap<Step, CheckpointRecord>,
-    /// The furthest step that any generation reached before a failure: what is trained
-    /// again up to there is no progress.
+    /// The furthest step that any generation has reached. Redoing steps up to it is no progress.
     pub furthest: Step,
     /// Failures without progress between them.
     pub failures_in_a_row: u32,
-    /// Nodes that left as they were told to, without a committed step between them.
+    /// The number of nodes that have begun to leave since a generation last made its first step.
     pub preemptions_in_a_row: u32,
     /// What went wrong and what it cost.
     pub incidents: Incidents,
@@ -82,34 +82,34 @@ pub struct JobState {
 /// A node of the group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Node {
-    /// Its data directory.
+    /// The ID of its Raft store.
     pub store: StoreId,
-    /// Its newest process start.
+    /// The number of its agent's latest start.
     pub incarnation: Incarnation,
-    /// The random number of that process start.
+    /// The random ID that the agent chose at that start.
     pub boot: u64,
     /// Where it was last seen.
     pub address: SocketAddr,
     /// Device slots.
     pub slots: u32,
-    /// Its agent's process.
+    /// Its agent's process ID.
     pub pid: u32,
-    /// Where it stands.
+    /// Whether it is active, leaving, evicted or refused.
     pub standing: Standing,
-    /// It computes other bits than the others, which this job allows.
+    /// Its results differ from those of the other nodes, but it stays a member.
     pub differs: bool,
-    /// It comes and goes, and is held back until a plan takes it in again.
+    /// It was repeatedly lost soon after joining, and stands by until a plan includes it again.
     pub held_back: bool,
 }
 
 impl Node {
-    /// Whether it is a member that is not fenced.
+    /// Whether the node is a member: neither evicted nor refused.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.fenced().is_none()
     }
 
-    /// Why it is fenced, and whether for good; none while it is live.
+    /// The reason why the node was removed, and whether it was refused. `None` for a member.
     #[must_use]
     pub fn fenced(&self) -> Option<(&str, bool)> {
         self.standing.fenced()
@@ -130,7 +130,7 @@ impl JobState {
         self.plan.as_ref().map_or(Generation(0), |plan| plan.generation)
     }
 
-    /// The newest token.
+    /// The fencing token of the newest generation.
     #[must_use]
     pub fn token(&self) -> Token {
         Token { job: self.spec.job, era: self.era, generation: self.generation() }
@@ -142,24 +142,24 @@ impl JobState {
         self.seal.is_some()
     }
 
-    /// Whether the job rests and a node that is started again starts it too.
+    /// Whether the job has stopped or failed in such a way that starting a node resumes it.
     #[must_use]
     pub fn can_start(&self) -> bool {
         self.phase.can_start()
     }
 
-    /// Whether the job still has work to do.
+    /// Whether the job is running or stopping.
     #[must_use]
     pub fn is_going(&self) -> bool {
         self.phase.is_going()
     }
 
-    /// Nodes that are not fenced.
+    /// The nodes that are neither evicted nor refused.
     pub fn live_nodes(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.is_live())
     }
 
-    /// The live node that owns a Raft member.
+    /// The node with this Raft ID, even if it was evicted.
     #[must_use]
     pub fn node_of_raft(&self, raft_id: u64) -> Option<(&NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.store.raft_id() == raft_id)
@@ -206,15 +206,13 @@ impl JobState {
         LiveState::found(spec, era, at).to_released()
     }
 
-    /// The same job where its checkpoints are what is left of it: whoever goes on,
-    /// the batch that they were trained with stays, unless the spec names one (DATA-2).
+    /// Resumes from `checkpoints`, with the newest one's global batch unless one is set (DATA-2).
     #[must_use]
     pub fn going_on(self, checkpoints: BTreeMap<Step, CheckpointRecord>) -> Self {
         self.to_live().going_on(checkpoints).to_released()
     }
 
-    /// Applies one command. Returns what became a fact, in order; empty when
-    /// the command does not fit the state.
+    /// Applies a command and returns its events. One that does not fit the state has none.
     pub fn apply(&mut self, command: Command) -> Vec<Event> {
         self.apply_any(command.into()).unwrap_or_default()
     }
@@ -231,17 +229,15 @@ impl JobState {
         self.to_live().mesh()
     }
 
-    /// The live nodes of these process starts, each named by its store, in one pass:
-    /// thousands may go at once. Those that are live no more are forgotten.
+    /// Keeps those `starts`, pairs of store and boot ID, that are members or that the job may be
+    /// waiting for, and returns their names and boot IDs. It makes one pass, as they may be many.
     #[must_use]
     pub fn still_live(&self, starts: &mut BTreeSet<(StoreId, u64)>) -> Vec<(NodeId, u64)> {
         self.to_live().still_live(starts)
     }
 
-    /// Whether the state that was reached at `step` in a generation is on the
-    /// official history (GN-5, HEAL-1): committed steps of g are those from its
-    /// own restore step to that of the next sealed generation, as far as no later
-    /// one went back behind them.
+    /// Whether a generation's state at `step` is part of the official history (GN-5, HEAL-1): the
+    /// generation began at or before `step`, and no later seal went back to an earlier step.
     #[must_use]
     pub fn is_official(&self, era: Era, generation: Generation, step: Step) -> bool {
         self.to_live().is_official(era, generation, step)
@@ -307,7 +303,7 @@ impl JobState {
         self.to_live().checkpoint_before_rise()
     }
 
-    /// What a later era continues.
+    /// The incidents and totals that a later era inherits.
     #[must_use]
     pub fn history(&self) -> History {
         self.to_live().history()
@@ -325,8 +321,8 @@ impl JobState {
         self.to_live().eras_of_incident(index)
     }
 
-    /// For the copy in an agent's status. Errors are not replicated, because the Raft log may be
-    /// what cannot be written.
+    /// Sets the error in the copy of the state that an agent reports. Errors are not replicated,
+    /// because the Raft log may be what cannot be written.
     pub fn report_storage_error(&mut self, error: Option<StorageError>) {
         self.update(|live| live.report_storage_error(error));
     }

@@ -1,4 +1,5 @@
-//! The encoding of the live state: the released fields, and an extension with all others.
+//! Converts between the internal state ([`LiveState`]) and the frozen public ("released") one,
+//! which is also the format of Raft snapshots. Fields that it lacks go into [`StateExt`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
-//! The released form of what a node knows from the checkpoint folder, and of others that have no
-//! quorum either (LG-3). The host looks into the folder, writes pulses, begins eras and enters
-//! them when a [`Witness`] says so. Agents no longer use it.
+//! The earlier public API for recovery from quorum loss (LG-3), which agents no longer use. A
+//! [`Witness`] tells its caller when to read the checkpoint folder, to write a *pulse* (the
+//! leader's heartbeat in that folder), and to begin or enter an era.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,13 +23,13 @@ pub use crate::quorum::folder::Sight;
 #[derive(Debug)]
 pub struct Witness {
     folder: FolderWatch,
-    /// Nodes without a quorum, when they said so last and whom they hear.
+    /// The peers without a quorum: when each last reported, and which others it hears.
     orphans: BTreeMap<NodeId, (Duration, BTreeSet<NodeId>)>,
     /// An era is being begun or entered.
     moving: bool,
-    /// When to try the next time.
+    /// The earliest time of the next attempt to enter an era.
     next_try: Duration,
-    /// Own pulses, while leading.
+    /// The count of the latest pulse that this node has written as the leader.
     written: u64,
     next_pulse: Duration,
 }
@@ -37,14 +37,14 @@ pub struct Witness {
 /// What a node without a quorum does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alone {
-    /// Tells everybody whom it hears saying the same.
+    /// The peers without a quorum that this node hears. It broadcasts this list.
     pub reaches: Vec<NodeId>,
-    /// Begins this era with these nodes.
+    /// The era that this node is to begin now, and its members.
     pub begins: Option<(Era, BTreeSet<NodeId>)>,
 }
 
 impl Witness {
-    /// Of a process that begins.
+    /// Creates the witness of a process that has just started.
     #[must_use]
     pub fn new(now: Duration) -> Self {
         Self {
@@ -63,8 +63,7 @@ impl Witness {
         self.folder.is_shared()
     }
 
-    /// Whether the ledger knows an era above this node's own: then nothing is
-    /// trained, answered or decided in this one any more.
+    /// Whether the ledger has a newer era. Nothing is trained, answered or decided then.
     #[must_use]
     pub fn is_overtaken(&self) -> bool {
         self.folder.newer_era().is_some()
@@ -76,20 +75,17 @@ impl Witness {
         self.folder.is_finished()
     }
 
-    /// This process did not run for a while: what it missed is no silence of others
-    /// (LS-2).
+    /// Reports that this process was suspended. That time is not the silence of others (LS-2).
     pub fn woke(&mut self, now: Duration) {
         self.folder.on_wake_up(now);
     }
 
-    /// Whether to look into the folder now: the first record to read. The ledger is
-    /// read again every lease period.
+    /// Returns the first ledger record to read, if a read is due. One is due in each lease period.
     pub fn look(&mut self, timeouts: &Timeouts, now: Duration) -> Option<u64> {
         self.folder.begin_read(timeouts, now)
     }
 
-    /// The look found this, or nothing could be read. Returns an era that this node,
-    /// of the era `own`, has to leave its own for, once.
+    /// Records a read's result, `None` if it failed. Returns the first era found after `own`, once.
     pub fn looked(
         &mut self,
         own: Era,
@@ -105,8 +101,7 @@ impl Witness {
         self.folder.on_named(pulse);
     }
 
-    /// A round of the quorum that this node leads has just passed: the number of the
-    /// pulse to write, when one is due.
+    /// Call it on the leader after a quorum round. Returns the count of a pulse, if one is due.
     pub fn pulse(&mut self, timeouts: &Timeouts, now: Duration) -> Option<u64> {
         let due = now >= self.next_pulse && !self.is_overtaken();
         due.then(|| {
@@ -115,7 +110,7 @@ impl Witness {
         })
     }
 
-    /// That pulse is written.
+    /// Reports that this node has written `pulse`.
     pub fn pulsed(&mut self, pulse: Pulse) {
         self.written = pulse.count;
         self.told(pulse);
@@ -128,7 +123,7 @@ impl Witness {
         (count > 0).then_some(Pulse { era, boot, count })
     }
 
-    /// A node says that it has no quorum, and from whom it hears the same.
+    /// Records that a peer has no quorum, and which other such nodes it `reaches`.
     pub fn orphan(&mut self, node: NodeId, reaches: Vec<NodeId>, now: Duration) {
         self.orphans.insert(node, (now, reaches.into_iter().collect()));
     }
@@ -139,21 +134,20 @@ impl Witness {
         self.folder.pulse
     }
 
-    /// For how long no beat was answered (the newest of them was sent at `answered`),
-    /// since this process began or woke up.
+    /// The time since the last answered heartbeat was sent, or since a later start or wake-up.
     #[must_use]
     pub fn unheard_for(&self, answered: Duration, now: Duration) -> Duration {
         self.folder.awake_since(answered, now)
     }
 
-    /// For how long no sign of a quorum was seen: that, or a pulse.
+    /// The time since the last sign of a quorum: an answered heartbeat or a new pulse.
     #[must_use]
     pub fn alone_for(&self, answered: Duration, now: Duration) -> Duration {
         self.unheard_for(answered, now).min(self.folder.unchanged_for(now))
     }
 
-    /// What to do when that lasts longer than any lease. Whoever is told to begin an
-    /// era says by [`Witness::moved`] how that ended.
+    /// Decides what to do once no quorum was seen for longer than any lease. A caller that is told
+    /// to begin an era calls [`Witness::moved`] afterwards.
     pub fn alone(
         &mut self,
         me: &NodeId,
@@ -163,7 +157,7 @@ impl Witness {
         now: Duration,
     ) -> Option<Alone> {
         let alone_for = self.alone_for(answered, now);
-        // A job that rests waits for the first node that is started again: this one.
+        // A stopped job has not ended: the start of this node resumes it.
         let ends = self.is_finished() || !(state.is_going() || state.can_start());
         if alone_for <= timeouts.reform || ends {
             return None;
@@ -175,20 +169,20 @@ impl Witness {
         let is_newcomer =
             state.nodes.is_empty() && state.spec.checkpoints && self.last_seen().is_some();
         let head_start = if state.reforming.automatic { Duration::ZERO } else { timeouts.join };
-        let may = (state.reforming.automatic || is_newcomer) && !self.moving;
-        let muster = may.then(|| reforming::muster(me, &orphans, state.spec.min_nodes)).flatten();
-        // Those that hear each other need a moment to say so, and take turns.
-        let patience = |turn| {
+        let may_begin = (state.reforming.automatic || is_newcomer) && !self.moving;
+        let muster =
+            may_begin.then(|| reforming::muster(me, &orphans, state.spec.min_nodes)).flatten();
+        // The nodes need a moment to find each other, and then try in turn.
+        let timeout = |turn| {
             Deadline::Claim { claim: Claim::Continue, turn, unsaved: Duration::ZERO }.of(timeouts)
         };
-        let muster = muster.filter(|muster| alone_for > head_start + patience(muster.turn));
+        let muster = muster.filter(|muster| alone_for > head_start + timeout(muster.turn));
         self.moving |= muster.is_some();
         let era = Era(self.folder.newest_era(state.era).0 + 1);
         Some(Alone { reaches, begins: muster.map(|muster| (era, muster.members)) })
     }
 
-    /// Whether to ask now to be let into a newer era: by whom. [`Witness::moved`]
-    /// is to follow.
+    /// The newer era to enter, if an attempt is due. Call [`Witness::moved`] after the attempt.
     pub fn enter(&mut self, now: Duration) -> Option<Begun> {
         let due = !self.moving && now >= self.next_try;
         let newer = self.folder.newer_era().cloned().filter(|_| due);
@@ -202,7 +196,7 @@ impl Witness {
         self.next_try = now + timeouts.lease;
     }
 
-    /// Who said within `limit` that it has no quorum either, and whom it hears.
+    /// The peers without a quorum that have reported within `limit`, and the nodes that each hears.
     fn orphans(&mut self, now: Duration, limit: Duration) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
         self.orphans.retain(|_, (at, _)| now.saturating_sub(*at) <= limit);
         self.orphans.iter().map(|(name, (_, reaches))| (name.clone(), reaches.clone())).collect()

@@ -18,8 +18,8 @@ use crate::{
 
 pub use crate::compat::legacy;
 
-/// What decisions and exit codes may depend on. It is stored both by index and by name, so
-/// variants are only appended.
+/// The class of a failure, on which decisions and exit codes depend. It is stored both by index and
+/// by name, so variants are only appended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

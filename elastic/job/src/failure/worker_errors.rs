@@ -34,7 +34,7 @@ struct Counts {
     /// Fatal errors and crashes.
     all: u32,
     has_fatal: bool,
-    /// Workers of a node that fail together count once.
+    /// The latest failure, with its `is_fatal`. Workers of a node that fail together count once.
     latest: Option<(Incarnation, Generation, bool)>,
 }
 
@@ -69,17 +69,16 @@ impl WorkerErrors {
         }
     }
 
-    /// Incarnations and generations are counted anew.
+    /// Forgets the IDs of the latest failures: a new era reuses incarnations and generations.
     pub(crate) fn on_new_era(&mut self) {
         self.nodes.values_mut().for_each(|counts| counts.latest = None);
     }
 
-    /// The nodes that had a fatal error.
     pub(crate) fn with_fatal_errors(&self) -> Vec<&NodeId> {
         self.nodes.iter().filter(|(_, counts)| counts.has_fatal).map(|(node, _)| node).collect()
     }
 
-    /// How many nodes have failed more often than this.
+    /// The number of nodes with more than `limit` failures.
     pub(crate) fn nodes_beyond(&self, limit: u32) -> usize {
         self.nodes.values().filter(|counts| counts.all > limit).count()
     }
@@ -98,7 +97,7 @@ impl WorkerErrors {
 }
 
 impl JobState {
-    /// The node with the most failures at a step that the job has yet to get past, and their number.
+    /// The node that has failed most at a step that the job has yet to get past, and how often.
     pub(crate) fn most_failing_node(&self) -> Option<(&NodeId, u32)> {
         let WorkerErrors { step, nodes } = &self.worker_errors;
         if self.committed > *step {
@@ -107,8 +106,8 @@ impl JobState {
         nodes.iter().map(|(node, counts)| (node, counts.all)).max_by_key(|(_, count)| *count)
     }
 
-    /// Forgets the failures that a node was refused for, so that they count against neither its next
-    /// machine nor the job. Fewer may be the job's own, whatever machine the node runs on.
+    /// Forgets the failures that a node was refused for, so that they count against neither its
+    /// next machine nor the job. An excess within the limit stays: the job may have caused it.
     pub(crate) fn forget_worker_failures(&mut self, node: &NodeId) {
         let excess = self.worker_errors.excess(node);
         if excess <= self.spec.max_failures {
@@ -119,7 +118,7 @@ impl JobState {
         self.trim_excused();
     }
 
-    /// Returns whether the command fits.
+    /// Counts a failure, unless it is stale or already counted. Returns whether it did.
     pub(crate) fn record_worker_failure(&mut self, failure: &WorkerFailure) -> bool {
         let node = self.nodes.get(&failure.node);
         node.is_some_and(|node| node.is_live() && node.incarnation == failure.incarnation)

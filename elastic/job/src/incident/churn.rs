@@ -1,6 +1,6 @@
-//! Machines that are taken away faster than a new mesh reaches its first step.
+//! Detects a *storm*: machines are lost faster than a new mesh reaches its first step.
 //!
-//! That is no failure of the job. It says so, and prefers the nodes that last.
+//! A storm is not the job's failure. The job warns the user, and keeps new nodes on standby.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::{
     unstable::{JobState, Node},
 };
 
-/// A storm ends so many meshes without a step between them.
+/// The fewest meshes that a storm ends without a step between them.
 const STORM_MESHES: u32 = 5;
-/// It also lasts so many microseconds, which a single wave of preemptions does not.
+/// The shortest storm, in microseconds. A single wave of preemptions is shorter.
 const STORM_LENGTH: u64 = 5 * 60 * 1_000_000;
 /// For so many microseconds after a storm, a new node must last for [`PROBATION`] before it trains.
 const AFTERMATH: u64 = 30 * 60 * 1_000_000;
@@ -25,15 +25,15 @@ const PROBATION: Duration = Duration::from_secs(10 * 60);
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Churn {
-    /// Those of [`JobState::failures_in_a_row`] that were lost machines.
+    /// How many of [`JobState::failures_in_a_row`] were lost machines.
     pub(crate) failures: u32,
     /// The boot id of the latest of those machines.
     last_lost: Option<u64>,
     /// The meshes that have lost a machine since the last step, start or wait for nodes.
     pub(crate) meshes: u32,
-    /// When the first of them did, in microseconds.
+    /// When the first of those meshes lost its machine, in microseconds.
     since: u64,
-    /// The latest loss of a storm, in microseconds.
+    /// The time of the latest loss during a storm, in microseconds.
     storm: Option<u64>,
 }
 
@@ -58,7 +58,7 @@ impl Churn {
 
 impl JobState {
     /// A node that the `next` plan drops because it is preempted or has fallen silent. An agent
-    /// that dies on a machine that still answers may have been killed by the job, so it is none.
+    /// that dies on a machine that still answers does not count: the job may have killed it.
     pub(crate) fn lost_machine(&self, next: &Plan) -> Option<&Node> {
         let plan = self.plan.as_ref()?;
         let is_in_step = next.failure && plan.stop == Stop::AtStepBoundary && !self.is_sealed();
@@ -70,7 +70,7 @@ impl JobState {
         self.nodes.get(dropped.find(|name| self.is_preempted(name) || is_silent(name))?)
     }
 
-    /// Counts such a plan, before it replaces the current one.
+    /// Counts a plan that drops a lost machine, before it replaces the current plan.
     pub(crate) fn count_lost_machine(&mut self, plan: &Plan) {
         if self.counts_as_failure(plan) {
             self.incidents.totals.churn.failures += 1;
@@ -87,7 +87,7 @@ impl JobState {
         }
     }
 
-    /// Set while a storm keeps the job from training.
+    /// The warning for the user while a storm keeps the job from training.
     pub(crate) fn churn_warning(&self, now: Timestamp) -> Option<String> {
         let churn = &self.incidents.totals.churn;
         let what = "nodes are lost faster than the job recovers";

@@ -1,4 +1,4 @@
-//! What makes the incidents and wall time of all eras one history (OBS-1).
+//! Carries a job's incidents and its accounting of wall time from one era to the next (OBS-1).
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ pub struct LastStep {
 }
 
 impl LastStep {
-    /// From its fields.
+    /// Records that `step` ended at `at`.
     #[must_use]
     pub fn new(at: Timestamp, step: Step, tokens_seen: Option<u64>) -> Self {
         Self { at, step, tokens_seen }
@@ -70,17 +70,17 @@ impl History {
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Totals {
-    /// How many of the forgotten incidents were failures.
+    /// How many of the incidents that were dropped from the list were failures.
     pub(super) forgotten_failures: u64,
     /// Not zero if the history begins at a checkpoint.
     pub(super) first_step: Step,
     /// The past eras in which kept incidents began or ended.
     eras: Vec<PastEra>,
     pub(crate) last_step: Option<LastStep>,
-    /// Those of the latest incidents that have ended. Shared by the clones of a state.
+    /// The pauses of the latest incidents that have ended. Shared by the clones of a state.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) pauses: Arc<Vec<Pause>>,
-    /// The wall time when the open incident began.
+    /// The accounting at the moment when the open (unfinished) incident began.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) before_incident: Option<Accounting>,
     /// See [`JobState::stop_cause`].
@@ -111,7 +111,7 @@ struct PastEra {
 }
 
 impl JobState {
-    /// What a later era continues.
+    /// The incidents and totals that a later era inherits.
     #[must_use]
     pub fn history(&self) -> History {
         History {
@@ -178,7 +178,7 @@ impl JobState {
 }
 
 impl Timeline {
-    /// The failures and the other incidents of the whole job, forgotten ones included.
+    /// The numbers of failures and of other incidents in the whole job, forgotten ones included.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         let kept = self.list.iter().filter(|incident| incident.failure).count() as u64;
@@ -210,7 +210,7 @@ impl Timeline {
         self.totals.last_step
     }
 
-    /// Brings a copy of the replicated state up to a step.
+    /// Records a step and counts the time up to it. Only for a copy of the replicated state.
     pub fn observe(&mut self, last: Option<LastStep>) {
         let Some(last) = last.max(self.last_step()) else { return };
         self.totals.last_step = Some(last);
@@ -219,7 +219,7 @@ impl Timeline {
         }
     }
 
-    /// Brings a copy of the replicated state up to `now`. Nothing trains without a quorum.
+    /// Counts a copy's time up to `now`. Without a quorum, that is time spent waiting for nodes.
     pub fn pass_time(&mut self, now: Timestamp, has_quorum: bool) {
         let doing = self.doing;
         if doing != Doing::Ended {
@@ -229,6 +229,7 @@ impl Timeline {
         }
     }
 
+    /// Records a failure for which there is no plan, such as a lost quorum.
     pub(crate) fn interrupt(&mut self, cause: &str, from: Generation, reached: Step) {
         match self.open_incident() {
             Some(open) => {
@@ -244,7 +245,8 @@ impl Timeline {
     }
 
     fn end_era(&mut self, era: Era) {
-        let (forgotten, begun) = (self.forgotten, self.forgotten + self.list.len() as u64);
+        let forgotten = self.forgotten;
+        let begun = forgotten + self.list.len() as u64;
         let open = self.open_incident().map(|open| open.to = Generation(0));
         let ended = begun - u64::from(open.is_some());
         let eras = &mut self.totals.eras;

@@ -12,7 +12,7 @@ use crate::{plan::Timestamp, state::preemption::StopCause};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Pause {
-    /// Its share of each kind of the job's wall time.
+    /// The pause's time, split into the categories of the job's accounting.
     pub phases: Accounting,
     /// Set if the job was stopped during it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -30,7 +30,7 @@ impl Pause {
         self.phases.total()
     }
 
-    /// For an incident that an earlier release has recorded. It lacks the time to notice a failure.
+    /// Estimates the pause of an incident from an earlier release, without the time to detect it.
     #[must_use]
     pub fn estimate(incident: &Incident) -> Self {
         let between = |from: Timestamp, to: Timestamp| to.0.saturating_sub(from.0);
@@ -67,7 +67,6 @@ impl Timeline {
         })
     }
 
-    /// The pause of the incident that has ended last.
     pub(crate) fn last_pause(&self) -> Option<Pause> {
         self.totals.pauses.last().copied()
     }

@@ -12,14 +12,14 @@ use crate::{
 };
 
 impl JobState {
-    /// Call it for a seal of these `members`, while `sealed_members` still names the previous ones.
+    /// Decides whether the count is only a lower bound. Call it before `members` are sealed.
     pub(crate) fn judge_redone_steps(&mut self, members: &[WorkerRef], restore: &Restore) {
         let holders = (0..).zip(members).filter(|(rank, _)| match restore {
             Restore::Live { receivers, .. } => !receivers.contains(rank),
             Restore::Checkpoint { .. } | Restore::Initial => false,
         });
         let holds = among(holders.map(|(_, member)| member));
-        let has_witness = self.sealed_members.iter().any(&holds);
+        let has_old_rank = self.sealed_members.iter().any(&holds);
         // Ranks of the previous era that are not known to be dead may have trained on in it.
         let misses_rank =
             self.sealed_members.iter().any(|rank| *rank == former(rank) && !holds(rank));
@@ -29,7 +29,7 @@ impl JobState {
             .open_incident()
             .is_some_and(|open| open.failure || open.steps_redone > 0);
         let totals = &mut self.incidents.totals;
-        let is_unknown = misses_rank || is_behind || (totals.may_have_trained && !has_witness);
+        let is_unknown = misses_rank || is_behind || (totals.may_have_trained && !has_old_rank);
         totals.steps_redone_is_lower_bound |= may_lose && is_unknown;
         totals.may_have_trained = !self.sealed_to_save;
     }

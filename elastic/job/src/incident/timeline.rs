@@ -1,4 +1,5 @@
-//! The fold that turns plans, seals and steps into incidents and wall time.
+//! Turns plans, seals and steps into incidents (interruptions of training) and an accounting of
+//! wall time. Each update charges the time since the previous one to what the job was [`Doing`].
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -14,9 +15,8 @@ use crate::{
 /// How many incidents are kept.
 pub(super) const LIMIT: usize = 1000;
 
-/// And how many names in their meshes: the state of a job with thousands of nodes
-/// must fit into a message.
-const MOST_NAMES: usize = 1 << 17;
+/// The most node names in the kept incidents: a large job's state must fit into one message.
+const MAX_NAMES: usize = 1 << 17;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) enum Doing {
@@ -35,12 +35,14 @@ pub(crate) enum Doing {
 pub struct Timeline {
     /// Shared by the clones of a state.
     pub(super) list: Vec<Arc<Incident>>,
-    pub(super) forgotten: u64,
+    /// The number of old incidents that were dropped from `list`.
+    pub(crate) forgotten: u64,
     pub(super) accounting: Accounting,
-    pub(super) doing: Doing,
+    pub(crate) doing: Doing,
+    /// The time up to which `accounting` is complete.
     pub(super) mark: Option<Timestamp>,
     pub(super) mesh: Vec<NodeId>,
-    /// The encoding has these in `StateExt`.
+    /// Serialized separately, in `StateExt`, because this struct's encoding is frozen.
     #[serde(skip)]
     pub(crate) totals: Totals,
 }
@@ -52,26 +54,10 @@ impl Timeline {
         &self.list
     }
 
-    /// Incidents beyond the kept ones.
-    #[must_use]
-    pub fn forgotten(&self) -> u64 {
-        self.forgotten
-    }
-
     /// The accounting up to the last known moment.
     #[must_use]
     pub fn accounting(&self) -> Accounting {
         self.accounting
-    }
-
-    /// The accounting with what goes on at `at` counted until then.
-    #[must_use]
-    pub fn accounting_at(&self, at: Timestamp) -> Accounting {
-        let mut until = self.clone();
-        if until.doing != Doing::Ended {
-            until.end(at);
-        }
-        until.accounting
     }
 
     /// Starts the clock, at founding or after a stop.
@@ -87,10 +73,6 @@ impl Timeline {
     /// Whether no step was committed since the job was created or started again.
     pub(crate) fn is_starting(&self) -> bool {
         self.doing == Doing::Startup
-    }
-
-    pub(crate) fn doing(&self) -> Doing {
-        self.doing
     }
 
     /// Adds a further cause to the open incident, if there is one.
@@ -130,8 +112,7 @@ impl Timeline {
                 self.accounting.wait_for_nodes += self.advance(plan.at);
             }
             Doing::Training => {
-                let productive = self.advance(plan.last_step);
-                self.accounting.productive += productive;
+                self.accounting.productive += self.advance(plan.last_step);
                 let silent = self.advance(plan.noticed);
                 if plan.failure {
                     self.accounting.detect += silent;
@@ -149,7 +130,7 @@ impl Timeline {
         }
         if self.doing != Doing::Startup || !plan.members.is_empty() {
             let at = self.until();
-            // As when a drain overtakes a join before the first step with the joiner.
+            // The plan drops a node of a mesh that has made no step, as in a drain after a join.
             let overtakes = matches!(self.doing, Doing::Stopping | Doing::Restoring)
                 && !mesh.is_empty()
                 && !BTreeSet::from_iter(&self.mesh).is_subset(&BTreeSet::from_iter(&mesh));
@@ -181,9 +162,10 @@ impl Timeline {
             }
             _ => {
                 // A join or a leave waits for the step in progress, which counts.
-                match self.open_incident().is_some_and(|open| {
+                let finished_step = self.open_incident().is_some_and(|open| {
                     !open.failure && open.sealed.is_none() && seal.restore.step() > open.committed
-                }) {
+                });
+                match finished_step {
                     true => self.accounting.productive += spent,
                     false => self.accounting.abort += spent,
                 }
@@ -203,7 +185,7 @@ impl Timeline {
         }
     }
 
-    /// Returns false when the generation was known to be training already.
+    /// Ends the incident at a first step. Returns false if the job already trains, or has ended.
     pub(crate) fn resume(
         &mut self,
         generation: Generation,
@@ -245,7 +227,7 @@ impl Timeline {
         true
     }
 
-    /// A checkpoint held training up for so long, out of productive time.
+    /// Moves the `micros` for which a save held up training out of the productive time.
     pub(crate) fn stall(&mut self, at: Timestamp, micros: u64) {
         if self.doing == Doing::Training {
             self.accounting.productive += self.advance(at);
@@ -271,16 +253,17 @@ impl Timeline {
         let incident = Arc::new(incident);
         let names =
             |incident: &Arc<Incident>| incident.mesh_before.len() + incident.mesh_after.len();
-        let most = MOST_NAMES.saturating_sub(names(&incident));
-        let mut kept: usize = self.list.iter().map(names).sum();
-        let mut gone = 0;
-        while self.list.len() - gone >= LIMIT || (kept > most && gone < self.list.len()) {
-            kept -= names(&self.list[gone]);
-            gone += 1;
+        let room = MAX_NAMES.saturating_sub(names(&incident));
+        let mut kept_names: usize = self.list.iter().map(names).sum();
+        let mut dropped = 0;
+        while self.list.len() - dropped >= LIMIT || (kept_names > room && dropped < self.list.len())
+        {
+            kept_names -= names(&self.list[dropped]);
+            dropped += 1;
         }
-        let failures = self.list.drain(..gone).filter(|incident| incident.failure).count();
+        let failures = self.list.drain(..dropped).filter(|incident| incident.failure).count();
         self.totals.forgotten_failures += failures as u64;
-        self.forgotten += gone as u64;
+        self.forgotten += dropped as u64;
         self.list.push(incident);
     }
 
@@ -288,8 +271,7 @@ impl Timeline {
         self.list.last_mut().filter(|incident| incident.resumed.is_none()).map(Arc::make_mut)
     }
 
-    /// Time since the mark, which moves on. Leaders' clocks differ: time that
-    /// seems to run backwards counts as none.
+    /// Moves `mark` forward, and returns the microseconds passed: 0 if a leader's clock is behind.
     pub(super) fn advance(&mut self, to: Timestamp) -> u64 {
         let mark = *self.mark.get_or_insert(to);
         let spent = to.0.saturating_sub(mark.0);

@@ -1,4 +1,4 @@
-//! Tracks the checkpoints that the host assembles, verifies and discards for the planner.
+//! Tracks the checkpoints that the leader's agent assembles, verifies and discards for the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use super::{heartbeats::index_key, live::Leader};
 use crate::{Generation, Step, planner::Effect, report::ShardSaved, unstable::JobState};
 
 impl Leader {
-    /// Drops the effects that the host has already been given.
+    /// Drops the effects that the agent has already been given: the planner keeps repeating them.
     pub(super) fn retain_new(&mut self, effects: &mut Vec<Effect>) {
         // Only saves that are still reported as failed need to be remembered.
         let discarded = std::mem::take(&mut self.discarded);
@@ -31,7 +31,7 @@ impl Leader {
         }
     }
 
-    /// The index of a save could not be written: it is asked for again, if it is still needed.
+    /// Reports that an [`Effect::Assemble`] has failed. It is repeated if it is still needed.
     pub fn reassemble(&mut self, step: Step, generation: Generation) {
         self.assembled.retain(|save| (save.0, save.2) != (step, generation));
     }
@@ -46,13 +46,13 @@ impl Leader {
         self.view.retained = steps;
     }
 
-    /// A committed checkpoint was read through.
+    /// Records the result of an [`Effect::Verify`].
     pub fn verified(&mut self, step: Step, found: Result<(), String>) {
         self.view.verifying.remove(&step);
         self.view.verified.insert(step, found);
     }
 
-    /// A checkpoint could not be read now: it is asked for again.
+    /// Reports that an [`Effect::Verify`] could not read the checkpoint, so that it is repeated.
     pub fn unread(&mut self, step: Step) {
         self.view.verifying.remove(&step);
     }
@@ -64,7 +64,6 @@ impl Leader {
         (step > found.trusted).then(|| found.to_string())
     }
 
-    /// The checkpoints that were found intact.
     pub fn intact_checkpoints(&self) -> impl Iterator<Item = Step> {
         self.view.verified.iter().filter(|(_, found)| found.is_ok()).map(|(step, _)| *step)
     }

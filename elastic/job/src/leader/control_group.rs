@@ -1,4 +1,4 @@
-//! Makes the control group's membership follow the live nodes (CG).
+//! Makes the voters and learners of the Raft group follow the job's live nodes (CG).
 
 use std::collections::BTreeSet;
 
@@ -13,17 +13,16 @@ use crate::{
 /// The members of the control group, as its leader knows them.
 #[derive(Clone, Copy, Debug)]
 pub struct Members<'a> {
-    /// With a vote, by Raft id.
+    /// The Raft IDs of the members with a vote.
     pub voters: &'a [u64],
-    /// Without.
+    /// The Raft IDs of the members without a vote.
     pub learners: &'a [u64],
-    /// The leader itself.
+    /// The leader's Raft ID.
     pub leader: u64,
 }
 
 impl Leader {
-    /// One step of the control group's membership towards the live nodes (CG);
-    /// none while another is under way.
+    /// The next change that brings Raft's members in line with the job's, unless one is under way.
     pub fn change(
         &mut self,
         state: &JobState,
@@ -50,7 +49,7 @@ impl Leader {
         Some(change)
     }
 
-    /// A membership change ended, one way or the other.
+    /// Reports that the membership change has succeeded or failed.
     pub fn change_ended(&mut self) {
         self.changing = false;
     }

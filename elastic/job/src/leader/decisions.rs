@@ -1,4 +1,4 @@
-//! Asks the planner, one proposal at a time.
+//! Updates the leader's view and runs the planner on it, one Raft proposal at a time.
 
 use std::{borrow::Cow, collections::BTreeSet, time::Duration};
 
@@ -11,8 +11,8 @@ use crate::{
 };
 
 impl Leader {
-    /// Asks the planner. None while a proposal or a search is under way; what is decided is
-    /// to be proposed, and each effect to be carried out once.
+    /// Runs the planner, unless a proposal or a search for a layout is under way. The caller
+    /// proposes the commands, and performs each effect once.
     pub fn decide(
         &mut self,
         state: &JobState,
@@ -47,12 +47,12 @@ impl Leader {
         Some(decision)
     }
 
-    /// The search that decisions wait for, once. The host runs it on another thread.
+    /// Takes the cost model's pending search for a layout. The agent runs it on another thread.
     pub fn take_search(&mut self) -> Option<Search> {
         self.view.pricing.known()?.0.take_search()
     }
 
-    /// The answer to a question, unless a price for it is missing.
+    /// Calls `ask`. Returns `None` if the cost model awaits a search, before or after the call.
     fn priced<T>(&self, ask: impl FnOnce(&View) -> T) -> Option<T> {
         let waits = || self.view.pricing.known().is_some_and(|(costs, _)| costs.awaits_search());
         let answer = (!waits()).then(|| ask(&self.view))?;
@@ -65,18 +65,17 @@ impl Leader {
         self.proposing
     }
 
-    /// A proposal ended, one way or the other.
+    /// Reports that the proposal has succeeded or failed, which allows the next decision.
     pub fn proposal_ended(&mut self) {
         self.proposing = false;
     }
 
-    /// The leader's own tick came, in time or late (LS-2).
+    /// Reports whether the leader's tick was late. A late leader suspects no node (LS-2).
     pub fn ticked(&mut self, late: bool) {
         self.view.late = late;
     }
 
-    /// A worker is on its way to answer this plan, under its agent's watchdog: the seal
-    /// timeout starts again (LIVE-3).
+    /// Restarts the seal timeout, because a worker is still busy, under its watchdog (LIVE-3).
     pub fn extend_seal(&mut self, generation: Generation, now: Duration) {
         if generation == self.planned {
             self.view.planned_since = now;
@@ -100,7 +99,7 @@ impl Leader {
         self.priced(|view| planner::standbys::standbys(state, view)).unwrap_or_default()
     }
 
-    /// What is new to say about the layout, after a decision that changed nothing.
+    /// New console lines about the layout. Call it after a decision that changed nothing.
     pub fn notes(&mut self, state: &JobState) -> Vec<String> {
         let subject = Some((state.generation(), self.view.quiet_since));
         if self.noted == subject || !state.is_going() {
@@ -118,7 +117,7 @@ impl Leader {
         self.view.now = at.now;
         self.view.clock = at.clock;
         if self.view.late {
-            // LS-2: who did not listen accuses nobody; from now on it listens again.
+            // LS-2: the leader itself was paused, so each node's silence counts from now.
             self.view.heard.values_mut().for_each(|heard| heard.at = at.now);
         }
         let warned = self.view.heartbeats().filter(|(_, beat)| beat.preempted).count();

@@ -1,4 +1,4 @@
-//! Keeps the soft state in step with committed events.
+//! Updates the leader's unreplicated state with each event that the Raft log commits.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ impl Leader {
                 self.awaited = Awaited::new(*generation, mesh);
                 self.view.heard.values().for_each(|heard| self.awaited.hear(heard.report()));
                 if *failure {
-                    self.lost(before, at);
+                    self.record_losses(before, at);
                 }
             }
             Event::Resumed { step, .. } => self.reputation.hold(&self.mesh, *step),
@@ -74,11 +74,10 @@ impl Leader {
         }
     }
 
-    /// Of the nodes that trained before a failure, those that are not in the mesh any
-    /// more and could not be are lost.
-    fn lost(&mut self, before: Vec<NodeId>, at: Moment) {
-        let now: BTreeSet<&NodeId> = self.mesh.iter().collect();
-        for node in before.iter().filter(|node| !now.contains(node)) {
+    /// Lowers the reputation of nodes that a failure has left without a rank and a ready worker.
+    fn record_losses(&mut self, before: Vec<NodeId>, at: Moment) {
+        let remaining: BTreeSet<&NodeId> = self.mesh.iter().collect();
+        for node in before.iter().filter(|node| !remaining.contains(node)) {
             let heard = self.view.heard.get(node);
             if heard.is_none_or(|heard| ready_workers(heard).is_empty()) {
                 self.reputation.lost(node, self.newest_step, at.now);

@@ -1,4 +1,5 @@
-//! Turns a heartbeat into its node's record.
+//! How the leader takes in a heartbeat: it rejects stale ones and those of removed ("fenced")
+//! nodes, replaces its record of the node ([`Heard`]), and queues the renewal of the lease.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::{
 /// The circumstances in which a heartbeat arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
-    /// When.
+    /// The time of arrival.
     pub at: Moment,
     /// It is the leader's own heartbeat.
     pub is_own: bool,
@@ -32,18 +33,18 @@ pub struct Arrival {
 /// What the leader has done with a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Receipt {
-    /// A newer one has overtaken it.
+    /// The leader already has a newer heartbeat of this process.
     Stale,
-    /// The group went on without its sender, which gets no lease and must be told.
+    /// The sender was evicted, refused or replaced. It gets no lease, and must be told.
     Fenced {
-        /// Why.
+        /// The kind of the removal.
         kind: FailureKind,
-        /// The same, for the user.
+        /// The reason, for the user.
         cause: String,
         /// Whether a restart is useless.
         refused: bool,
     },
-    /// It is its node's record.
+    /// The heartbeat has replaced the leader's record of its node.
     Accepted {
         /// A decision may follow from it.
         is_news: bool,
@@ -141,7 +142,7 @@ impl Leader {
         }
     }
 
-    /// Takes what stays true of the job after this heartbeat is replaced or its node is evicted.
+    /// Records the facts about the whole job, which must outlast this heartbeat and its node.
     fn update_job_wide(&mut self, heartbeat: &mut Heartbeat, at: Moment) {
         let progress = heartbeat.report.workers.iter().filter_map(|worker| worker.progress);
         if let Some(step) = progress.map(|progress| progress.step).max()
@@ -179,8 +180,8 @@ impl Leader {
     }
 
     /// Moves the indexes of the report's shards out of it, or out of the node's last record.
-    /// A shard counts as saved once its index is here, and those of the worker's earlier saves.
-    /// Drops the others from the report, and returns whether there were any.
+    /// A shard counts as saved once the leader has its index and those of the worker's earlier
+    /// saves. Drops the other shards from the report, and returns whether there were any.
     fn take_indexes(&mut self, report: &mut NodeReport) -> (Indexes, bool) {
         let mut known = match self.view.heard.get_mut(&report.node) {
             Some(known) if known.report().boot == report.boot => std::mem::take(&mut known.indexes),
@@ -215,7 +216,7 @@ impl Leader {
     }
 }
 
-/// Why the group went on without a process start that still speaks, and whether for good.
+/// If the sender is no longer a member: the reason, and whether a restart is useless.
 pub(crate) fn fenced(state: &JobState, heartbeat: &Heartbeat) -> Option<(String, bool)> {
     let report = &heartbeat.report;
     if heartbeat.machine.is_some_and(|machine| state.replaces_quarantined(report, machine)) {
@@ -231,7 +232,7 @@ pub(crate) fn fenced(state: &JobState, heartbeat: &Heartbeat) -> Option<(String,
     if node.boot == report.boot || state.is_quarantined(&report.node) {
         return node.fenced().map(|(cause, refused)| (cause.to_owned(), refused));
     }
-    // It may never hear from the log that it is a member no more.
+    // A replaced process may never learn of its replacement from the log.
     let older = report.incarnation.is_some_and(|own| own < node.incarnation);
     older.then(|| ("another process joined with this node's id".into(), false))
 }

@@ -1,4 +1,5 @@
-//! Heartbeats are answered after a quorum round that began after they arrived (LS-1).
+//! Batches the renewal of leases. The leader answers a heartbeat only after a *round*, in which a
+//! quorum confirms that it still leads. The round must begin after the heartbeat arrived (LS-1).
 
 use std::time::Duration;
 
@@ -9,10 +10,10 @@ use crate::StoreId;
 /// with 100 it makes no difference.
 const ROUND_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(5);
 
-/// A beat that waits for a quorum round before it is answered (LS-1).
+/// A heartbeat that waits for a quorum round before it is answered (LS-1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Beat {
-    /// Whose; none for the leader's own.
+    /// The sender's store, or `None` for the leader's own heartbeat.
     pub from: Option<StoreId>,
     /// When it was sent, on the sender's clock.
     pub sent_micros: u64,
@@ -38,10 +39,9 @@ impl Rounds {
 }
 
 impl Leader {
-    /// Begins a quorum round for the beats that wait; one round serves them all,
-    /// and one is under way at a time. It asks every member, so that with thousands of
-    /// them the next one waits a little. The leader's own beat waits for another node's,
-    /// or for its own next one.
+    /// Begins a round in which a quorum confirms this leader, and returns the heartbeats to answer
+    /// after it. Rounds run one at a time, and less often in a large group. The leader's own
+    /// heartbeat waits for a second one, unless the leader is alone.
     pub fn begin_round(&mut self, now: Duration) -> Option<Vec<Beat>> {
         let members = self.view.heard.len();
         let rounds = &mut self.rounds;
@@ -58,7 +58,7 @@ impl Leader {
         Some(std::mem::take(&mut rounds.waiting))
     }
 
-    /// The round ended, one way or the other.
+    /// Reports that the round has succeeded or failed.
     pub fn round_ended(&mut self) {
         self.rounds.is_running = false;
     }

@@ -1,4 +1,4 @@
-//! The leader's soft state. The other files of this folder each add one of its jobs.
+//! The fields of the internal `Leader`. The other files of this folder add its methods.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,36 +7,35 @@ use crate::{
     Era, Generation, NodeId, Step, planner::view::View, trust::Reputation, unstable::JobSettings,
 };
 
-/// The soft state of a leading node.
+/// The leader's unreplicated state, which a new leader rebuilds from heartbeats.
 #[derive(Debug)]
 pub struct Leader {
     pub(crate) view: View,
     pub(super) rounds: Rounds,
-    /// This leader's own lease has expired, so those of others say nothing about them.
+    /// This leader's own lease has expired, so other nodes are not to blame if theirs have too.
     pub(super) lease_expired: bool,
     /// A proposal is under way: its outcome decides what comes next.
     pub(super) proposing: bool,
     /// A membership change of the control group is under way.
     pub(super) changing: bool,
-    /// Saves newer than the newest checkpoint that were given to be assembled. Another
-    /// generation may save the same step again.
+    /// Uncommitted saves whose assembly was requested. Several generations may save the same step.
     pub(super) assembled: BTreeSet<(Step, Era, Generation)>,
-    /// Failed saves whose remains are removed.
+    /// Failed saves whose deletion was requested.
     pub(super) discarded: BTreeSet<(Step, Era, Generation)>,
     pub(super) newest_step: Step,
-    /// The newest generation that was decided on.
+    /// The newest generation at the time of the latest decision.
     pub(super) planned: Generation,
     /// The nodes of the newest generation.
     pub(super) mesh: Vec<NodeId>,
     pub(super) awaited: Awaited,
     pub(super) reputation: Reputation,
-    /// The mesh and the set of ready workers that [`Self::notes`] last described.
+    /// The generation and the view's `quiet_since` that [`Self::notes`] last described.
     pub(super) noted: Option<(Generation, Duration)>,
     pub(super) has_hinted: bool,
 }
 
 impl Leader {
-    /// A node that begins to lead.
+    /// Creates the state of the node `me`, which has just been elected.
     #[must_use]
     pub fn new(me: NodeId, settings: JobSettings, at: Moment) -> Self {
         Self {

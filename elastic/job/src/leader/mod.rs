@@ -1,11 +1,9 @@
-//! What a leading node keeps beside the replicated state, and what it does with
-//! it: beats are answered behind a quorum round (LS-1), the planner is asked one
-//! proposal at a time, and the control group's membership follows the live
-//! nodes. All of it is soft: it goes with leadership and is rebuilt from beats.
+//! The leader's tasks: it answers heartbeats after a quorum round (LS-1), runs the planner one
+//! proposal at a time, and makes Raft's membership follow the live nodes. Its state is not
+//! replicated: a new leader rebuilds it from heartbeats.
 //!
-//! Whoever hosts a [`Leader`] (an agent, a simulated one) passes on what it hears
-//! together with the time, and carries out what comes back. The host owns the
-//! clock, the group and the checkpoint folder; nothing here waits.
+//! A [`Leader`] does no I/O. Its agent, real or simulated, passes in messages and the time, and
+//! performs the results.
 //!
 //! The product runs on the `Leader` of the `unstable` module, which this one adapts.
 
@@ -26,10 +24,10 @@ pub use self::{control_group::Members, leases::Beat};
 pub use crate::compat::leader::{Hearing, Leader};
 use crate::plan::Timestamp;
 
-/// Now, on both clocks.
+/// The current time, on both clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment {
-    /// On the host's clock that counts suspended time: limits run on it.
+    /// Monotonic time that includes suspensions, for timeouts.
     pub now: Duration,
     /// Wall time, for records.
     pub clock: Timestamp,

@@ -1,7 +1,7 @@
 //! Waiting for workers that may only be slow (GRAY-1).
 //!
-//! One of the [`JobState::holders`] of the newest state is *absent* if it is out on a suspicion.
-//! No seal loses a step until it is back, dead or out of time.
+//! A worker that may hold the newest state ([`JobState::holders`]) is *absent* if it is unreachable
+//! but not known to be dead. The job does not roll back until it is back, dead or timed out.
 
 mod patience;
 
@@ -32,7 +32,7 @@ use patience::{Missing, Waited};
 /// The longest wait for an absent rank, in step timeouts.
 pub(super) const MAX_WAIT: u32 = 10;
 
-/// The leader's soft state.
+/// What the leader tracks about absent workers. It is not replicated.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Absences {
     /// Nodes that an operator has declared dead.
@@ -42,12 +42,6 @@ pub(crate) struct Absences {
     pub(crate) waited: Waited,
     /// How long the latest start of a node's workers took, or zero if this leader has seen none.
     pub(crate) start_time: Duration,
-}
-
-impl Absences {
-    fn duration(&self, worker: &WorkerRef) -> Duration {
-        self.durations.get(worker).copied().unwrap_or_default()
-    }
 }
 
 /// [`Absences::durations`] after `elapsed`. Trying a broken link again does not restart its wait.
@@ -77,6 +71,7 @@ fn is_saved(state: &JobState) -> bool {
         && state.chain.last().is_some_and(|link| state.checkpoints.contains_key(&link.restore))
 }
 
+/// The holders of the newest state that are absent. None count once that state is saved.
 fn absent<'a>(state: &'a JobState, view: &View) -> Vec<&'a WorkerRef> {
     if is_saved(state) {
         return Vec::new();
@@ -99,7 +94,7 @@ fn absent<'a>(state: &'a JobState, view: &View) -> Vec<&'a WorkerRef> {
                 // It has yet to leave the previous era.
                 WorkerState::Starting => **worker == former(worker),
                 WorkerState::Ready if view.trust.get(&worker.node) == Some(&Trust::Apart) => true,
-                // What it holds is known only from its answer.
+                // The worker is back, but has not yet reported its state for the newest plan.
                 WorkerState::Ready => report.sealed.as_ref().is_some_and(|answer| {
                     ![Generation(0), state.generation()].contains(&answer.generation)
                         && !planned.contains(worker)
@@ -112,7 +107,7 @@ fn absent<'a>(state: &'a JobState, view: &View) -> Vec<&'a WorkerRef> {
     state.holders().filter(is_absent).collect()
 }
 
-/// As long as it would take to redo the steps since the newest checkpoint, within limits.
+/// The timeout for absent ranks: the time to redo the unsaved steps, within limits.
 fn wait_limit(state: &JobState, view: &View, limits: &Limits) -> Duration {
     let workers = view.heard.values().flat_map(|heard| heard.workers());
     let latest = workers.filter_map(|worker| worker.progress).max_by_key(|progress| progress.step);
@@ -130,11 +125,11 @@ pub(crate) fn time_to_redo(state: &JobState, at: Progress) -> Duration {
 pub(super) fn awaited<'a>(state: &'a JobState, view: &View, limits: &Limits) -> Vec<&'a WorkerRef> {
     let mut absent = absent(state, view);
     let limit = LazyCell::new(|| wait_limit(state, view, limits));
-    absent.retain(|worker| view.absences.duration(worker) < *limit);
+    absent.retain(|rank| view.absences.durations.get(rank).copied().unwrap_or_default() < *limit);
     absent
 }
 
-/// Tells the user why the job does not roll back yet, if it must not.
+/// If a rollback must still wait for absent ranks, returns the reason for the user.
 pub(super) fn forbids_rollback(state: &JobState, view: &View, limits: &Limits) -> Option<String> {
     let nodes = BTreeSet::from_iter(awaited(state, view, limits).into_iter().map(|of| &of.node));
     let nodes = Vec::from_iter(nodes);
@@ -152,8 +147,8 @@ pub(super) fn is_suspected(state: &JobState, view: &View, worker: &WorkerRef) ->
     state.may_be_alive(worker) && (!state.is_current(worker) || view.is_unresponsive(worker))
 }
 
-/// Tells the user why the mesh is kept although it has `lost` members, if it is. The generation
-/// then simply continues when they answer, or the next one includes their replacements.
+/// If the mesh is kept although it has `lost` members, returns the reason for the user. The
+/// generation continues when they answer, or the next one includes their replacements.
 pub(super) fn postpones_plan(
     state: &JobState,
     view: &View,
@@ -214,7 +209,8 @@ pub(super) fn returned(state: &JobState, view: &View) -> Vec<WorkerRef> {
     if state.is_sealed() || members.is_empty() || !may_lack_holder() || is_saved(state) {
         return Vec::new();
     }
-    let (planned, holds) = (among(workers_of_plan(state)), among(state.holders()));
+    let planned = among(workers_of_plan(state));
+    let holds = among(state.holders());
     let ready = mesh::ready(state, view).into_iter().map(|member| member.worker);
     let back: Vec<_> = ready.filter(|worker| holds(worker) && !planned(worker)).collect();
     let is_needed = || sealing::hold_newest(state, view, members) == Some(false);

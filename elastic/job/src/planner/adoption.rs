@@ -1,4 +1,5 @@
-//! An era that has trained no step takes up the newer state of nodes that enter it (STORE-5).
+//! An era that has trained no step adopts a newer training state, if nodes from an earlier era
+//! still hold one in memory and *offer* it in their heartbeats (STORE-5).
 
 use crate::{
     era::empty_plan,
@@ -7,8 +8,8 @@ use crate::{
     unstable::{Command, JobState, NewPlan, Node},
 };
 
-/// The empty plan stops the era's own ranks. The next one then waits for the holders of the
-/// adopted state, as the first plan of an era does.
+/// Adopts the newest offer, if there is one. An empty plan stops the era's own ranks. The next plan
+/// then waits for the holders of the adopted state, as the first plan of an era does.
 pub(super) fn decide(state: &JobState, view: &View) -> Option<Vec<Command>> {
     // A node that has missed a plan may offer a state that the job has since given up.
     let heartbeats = view.heartbeats().filter(|(_, beat)| beat.generation == state.generation());

@@ -1,4 +1,4 @@
-//! Which members have to go when tensor connections break between live nodes (LS-2, LINK-1).
+//! Chooses the nodes to evict when tensor connections break between live nodes (LS-2, LINK-1).
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub(super) fn culprits(
     let proven = diagnosis.filter(|diagnosis| !diagnosis.broken.is_empty());
     let why = match (proven, state.failures_in_a_row) {
         (Some(diagnosis), _) => format!("{}: {}", links::BROKEN, diagnosis.why),
-        (None, times @ PATIENCE_WITH_LINKS..) => {
+        (None, times @ MAX_LINK_FAILURES..) => {
             format!("{} in {times} generations in a row", links::BROKEN)
         }
         _ => format!("{} again", links::BROKEN),
@@ -28,13 +28,12 @@ pub(super) fn culprits(
     (worst_linked(state, view, plan, proven), why)
 }
 
-/// Generations in a row that may break without a committed step before one end
-/// of a broken connection has to go: a first break may be a hiccup.
-const PATIENCE_WITH_LINKS: u32 = 2;
+/// Failures in a row after which one end of a broken link is evicted. The first may be transient.
+const MAX_LINK_FAILURES: u32 = 2;
 
-/// LS-2: of members that accuse each other and all look alive, those with the most
-/// broken connections go, of equals the one with the higher id, so that no broken
-/// connection is left. Links that a diagnosis has `proven` broken need no second failure (LINK-1).
+/// LS-2: picks one end of each connection that a rank reports as broken. It prefers the ranks with
+/// the most broken connections, and then the higher one. Links that a diagnosis has `proven` broken
+/// need no second failure (LINK-1).
 fn worst_linked(
     state: &JobState,
     view: &View,
@@ -59,7 +58,7 @@ fn worst_linked(
         let rank =
             |node: &NodeId| plan.members.iter().position(|member| member.worker.node == *node);
         broken = diagnosis.broken.iter().filter_map(|[a, b]| rank(a).zip(rank(b))).collect();
-    } else if state.failures_in_a_row < PATIENCE_WITH_LINKS {
+    } else if state.failures_in_a_row < MAX_LINK_FAILURES {
         broken.retain(|(a, b)| on_probation(*a) || on_probation(*b));
     }
     let mut worst: Vec<WorkerRef> = Vec::new();

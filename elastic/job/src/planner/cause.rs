@@ -1,4 +1,5 @@
-//! Why a new generation begins now, if one does (GN-1).
+//! Decides whether the newest plan gives way to the `next` mesh now, and why (GN-1). A *leaver* is
+//! a rank on a node that is leaving, and a *notice* is a cloud's warning of a preemption.
 
 use std::collections::BTreeSet;
 
@@ -26,12 +27,14 @@ use crate::{
 
 pub(super) enum Cause {
     None,
+    /// Enough nodes are ready, but more may be about to join.
     Settling,
     Waiting(String),
     Evict(Vec<WorkerRef>, String),
     Plan(Because),
 }
 
+/// The reason for a new plan, and when the current mesh stops for it.
 pub(super) struct Because {
     pub(super) stop: Stop,
     pub(super) reason: String,
@@ -41,21 +44,20 @@ pub(super) struct Because {
     pub(super) kind: Option<PlanCause>,
 }
 
-/// What the rules look at.
 struct Situation<'a> {
     state: &'a JobState,
     view: &'a View,
     limits: &'a Limits,
     /// The newest plan.
     plan: &'a Plan,
-    /// Its members whose nodes are leaving.
+    /// The plan's members whose nodes are leaving.
     leaving: Vec<&'a Member>,
-    /// Its checkpoint, if it was planned for one.
+    /// The progress of the plan's save, if it was made to save.
     save: Option<Save<'a>>,
     next: &'a NextMesh,
 }
 
-/// The first rule that applies decides.
+/// The first rule that returns `Some` decides. `Some(Cause::None)` keeps the current plan.
 const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     // Failures, and a job without a mesh.
     failed_integrity_check,
@@ -108,6 +110,7 @@ impl Because {
     }
 }
 
+/// A plan that aborts the step in progress.
 fn now(reason: impl Into<String>) -> Cause {
     Cause::Plan(Because::change(Stop::Now, reason))
 }
@@ -172,8 +175,7 @@ fn no_mesh(&Situation { state, view, limits, plan, next, .. }: &Situation) -> Op
     Some(start(state, view, limits, next, reason))
 }
 
-/// LIVE-4: a rank that is planned out has been lost since, while the others wait for it to finish
-/// their last step.
+/// LIVE-4: a rank of the outgoing mesh is lost, while the others wait for it to finish their step.
 fn lost_rank_blocks_step(
     &Situation { state, view, limits, plan, .. }: &Situation,
 ) -> Option<Cause> {
@@ -319,7 +321,7 @@ fn incomplete_save(&Situation { state, view, plan, next, .. }: &Situation) -> Op
     })
 }
 
-/// ST-4: a mesh that began at the last step has relied on its checkpoint.
+/// ST-4: saves again if a mesh that began at the last step finds that step's checkpoint damaged.
 fn damaged_last_checkpoint(&Situation { state, view, next, .. }: &Situation) -> Option<Cause> {
     let step = state.seal.as_ref()?.restore.step();
     let is_damaged = view.verified.get(&step)?.is_err() && !state.checkpoints.contains_key(&step);
@@ -341,6 +343,7 @@ fn save_instead_of_resharding(
     saves.then(|| after_step("saving instead of resharding"))
 }
 
+/// STOP-1: members have begun to leave since the plan was made.
 fn new_leavers(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
     if next.purpose != Purpose::Train || !handover::is_outdated(state, view, plan, &next.ranks) {
@@ -384,6 +387,7 @@ fn plan_in_progress(situation: &Situation) -> Option<Cause> {
     (!situation.state.is_sealed() || situation.save == Some(Save::Pending)).then_some(Cause::None)
 }
 
+/// Replans at the next step boundary for a stop, a save that has ended, or a departure.
 fn graceful_change(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, ref leaving, ref save, .. } = situation;
     let reason = match save {
@@ -399,8 +403,8 @@ fn graceful_change(situation: &Situation) -> Option<Cause> {
     reason.or_else(|| ending::early_stop_unsaved(state, view)).map(after_step)
 }
 
-/// The later rules wait for a first step. After the last one, a new mesh would only repeat the final
-/// digests.
+/// Skips the later rules until the mesh has made a step, and after the job's last step, when a new
+/// mesh would only repeat the final digests.
 fn nothing_to_gain(&Situation { state, view, plan, next, .. }: &Situation) -> Option<Cause> {
     let is_same = next.ranks == plan.members && view.pricing.auto().is_none();
     let stays =
@@ -476,7 +480,7 @@ impl Situation<'_> {
         }
     }
 
-    /// What the job is `doing` for the members that leave.
+    /// A reason such as "saving before n1 leaves", where `doing` is "saving".
     fn before_leaving(&self, doing: &str) -> String {
         match self.leaving.iter().any(|member| self.state.is_preempted(&member.worker.node)) {
             true => format!("{doing}, because {}", self.who_leaves()),
@@ -512,8 +516,7 @@ fn counted(ranks: &[Member], one: &str, many: &str) -> String {
     format!("{} {}", ranks.len(), if ranks.len() == 1 { one } else { many })
 }
 
-/// Whether a member can go on. A node that this leader has not heard yet has
-/// the benefit of the doubt until it is suspected.
+/// Whether a worker is ready. That is assumed for a member that this leader has not heard yet.
 fn is_working(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
     let Some(node) = state.current(worker) else { return false };
     match view.heard.get(&worker.node).filter(|heard| heard.is_from(node)) {

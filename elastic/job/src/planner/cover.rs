@@ -1,4 +1,5 @@
-//! A mesh that cannot use all survivors takes those that hold every shard between them (PEER-1).
+//! If a mesh has no room for all workers, prefers a *cover*: a few groups of workers that hold
+//! every shard between them, peer copies included (PEER-1).
 
 use std::{
     cmp::Reverse,
@@ -17,7 +18,7 @@ pub(super) fn holders_first(state: &JobState, view: &View, groups: &mut Vec<Vec<
     if !view.has_copies() {
         return;
     }
-    // Those that the last seal left out may be a step behind, so they are the second choice.
+    // Workers that the last seal left out may be a step behind, so they are the second choice.
     let chosen = smallest_cover(state, view, groups, &state.sealed_members.iter().collect())
         .or_else(|| smallest_cover(state, view, groups, &state.holders().collect()));
     let Some(chosen) = chosen else { return };
@@ -26,6 +27,7 @@ pub(super) fn holders_first(state: &JobState, view: &View, groups: &mut Vec<Vec<
     groups.extend(numbered.into_iter().map(|(_, group)| group));
 }
 
+/// The indexes of the fewest `groups` whose `trained` workers hold every shard.
 fn smallest_cover(
     state: &JobState,
     view: &View,
@@ -60,8 +62,8 @@ pub(super) fn is_uninformed(state: &JobState, view: &View, chosen: &[Member]) ->
         && survivors().any(|worker| !chosen.contains(worker))
 }
 
-/// Groups that hold all shards of a layout. Partners form small rings, which losses cut into
-/// chains, and walking along a chain from its end takes the fewest links.
+/// The indexes of groups that hold all shards of a [`Shard::layout`]. Peer copies form small rings,
+/// which losses cut into chains, and walking a chain from its end takes the fewest groups.
 fn cover(held: &[Vec<Shard>], layout: (u32, u32)) -> Option<BTreeSet<usize>> {
     let mut missing: BTreeMap<Shard, Vec<usize>> = BTreeMap::new();
     for (group, shards) in held.iter().enumerate() {
@@ -69,7 +71,8 @@ fn cover(held: &[Vec<Shard>], layout: (u32, u32)) -> Option<BTreeSet<usize>> {
             missing.entry(*shard).or_default().push(group);
         }
     }
-    if missing.len() < layout.0 as usize {
+    let (shard_count, _) = layout;
+    if missing.len() < shard_count as usize {
         return None;
     }
     let mut stack: Vec<Shard> = missing.keys().copied().collect();

@@ -5,8 +5,8 @@
 //! backend. While that is being written, it hands over to the nodes that stay, and then shares the
 //! save with all other nodes that can write. The job uses what arrives first.
 //!
-//! **Once they hold every shard, only `elastic stop` may put that at risk:** no other resharding gives
-//! a part back to a node with a notice, or needs more device memory than there is.
+//! **Once those nodes (the *heirs*) hold every shard, only `elastic stop` may put that at risk:**
+//! no other resharding gives a shard back to a preempted node, or exceeds the device memory.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +26,7 @@ use crate::{
     unstable::JobState,
 };
 
+/// The next stage of an evacuation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Move {
     /// A handover is in progress.
@@ -34,7 +35,7 @@ pub(super) enum Move {
     KeepOldShards,
     /// Copies the missing shards to the nodes that stay, while the upload continues.
     HandOver,
-    /// The same with more ranks, which can all write. They may give up the first upload.
+    /// Like `HandOver`, with more ranks, which can all write. They may give up the first upload.
     WidenSave,
 }
 
@@ -121,7 +122,7 @@ pub(super) fn next_move(
     if plan.members.iter().any(stays) && handover::has_new_leavers(state, plan) {
         return Some((Move::HandOver, plan.members.clone()));
     }
-    let newcomers = others.into_iter().filter(|of| stays(of) && !has_had_turn(state, view, of));
+    let newcomers = others.into_iter().filter(|of| stays(of) && !took_part(state, view, of));
     let newcomers = BTreeSet::from_iter(newcomers.map(|member| &member.worker.node));
     let adds_heirs =
         |ranks: &Vec<Member>| staying(state, ranks).len() > staying(state, &plan.members).len();
@@ -161,7 +162,7 @@ fn gives_shards_away(state: &JobState, view: &View, plan: &Plan) -> bool {
 }
 
 /// Whether a standby has been a rank of this evacuation, and so has received what it could.
-fn has_had_turn(state: &JobState, view: &View, standby: &Member) -> bool {
+fn took_part(state: &JobState, view: &View, standby: &Member) -> bool {
     let answer = view.worker(state, &standby.worker).and_then(|report| report.sealed.as_ref());
     let links = state.chain.iter().rev().take_while(|link| link.restore == state.committed);
     let first_save = links.last().map(|link| (link.era, link.generation));
@@ -202,7 +203,7 @@ pub(super) fn with_newcomers(
         if places == 0 || !is_leaving(state, node) {
             continue;
         }
-        let rest = Vec::from_iter(kept.iter().filter(|of| of.worker.node != *node).cloned());
+        let rest = Vec::from_iter(kept.iter().filter(|rank| rank.worker.node != *node).cloned());
         if hold_state(&rest) {
             kept = rest;
             places -= 1;

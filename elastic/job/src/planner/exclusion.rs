@@ -1,7 +1,7 @@
 //! Which nodes are kept out of the mesh, and why.
 //!
-//! Detectors only name nodes. [`Pool::exclude`] decides for all of them: a mandatory exclusion always
-//! holds, and any other only if the job [can do without](Pool::can_shrink_to) those nodes.
+//! Detectors such as [`slow`] only name nodes. [`Pool::exclude`] decides: a mandatory exclusion
+//! always applies, any other only if the job [can do without](Pool::can_shrink_to) those nodes.
 //!
 //! A bad host differs in one way. It is worth a transfer or a save to get its shards off it, so it
 //! stays in the pool and is drained like a node that leaves ([`JobState::stays_out`]).
@@ -52,15 +52,15 @@ pub(super) enum Reason {
     CannotWrite { ready: u32, why: String },
 }
 
-/// When an exclusion holds.
+/// When a proposed exclusion is applied.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {
     Always,
-    /// The others can train without it, even if they are fewer than `min_nodes`.
+    /// The other nodes can train, even if they are fewer than `min_nodes`.
     IfOthersTrain,
     /// The job can do without the node.
     IfPossible,
-    /// It can, and its steps are then faster.
+    /// The job can do without the node, and its steps are then faster.
     IfFaster,
 }
 
@@ -68,7 +68,7 @@ enum Condition {
 pub(super) struct Pool {
     /// In the order of their nodes.
     pub(super) workers: Vec<Member>,
-    /// Those that hold.
+    /// The exclusions that were applied.
     pub(super) exclusions: Vec<Exclusion>,
     /// The best mesh of the workers, which is costly to find.
     ranks: OnceCell<Vec<Member>>,
@@ -81,21 +81,21 @@ pub(super) fn able(state: &JobState, view: &View) -> Pool {
     pool.exclude(state, view, broken_links(view))
 }
 
-/// The workers that can train now.
+/// The [`able`] workers, less those of unstable nodes that are held back.
 pub(super) fn eligible(state: &JobState, view: &View) -> Pool {
     let pool = able(state, view);
     let unstable = unstable(state, view, &pool.workers);
     pool.exclude(state, view, unstable)
 }
 
-/// Those of them that train fastest.
+/// The [`eligible`] workers, less those of non-writers and of slow, unproven or incomplete nodes.
 pub(super) fn fastest(state: &JobState, view: &View) -> Pool {
     let pool =
         eligible(state, view).exclude_non_writers(state, view).exclude(state, view, slow(view));
     let unproven = unproven(state, view, &pool.workers);
     let pool = pool.exclude(state, view, unproven);
     let incomplete = incomplete(state, view, &pool.workers);
-    // Those that train and the others are each judged alone, and then together.
+    // Try to drop the incomplete standbys, then the incomplete members, and then both together.
     let (members, others) =
         incomplete.iter().cloned().partition(|found| trains(state, &found.node));
     [others, members, incomplete]
@@ -115,7 +115,8 @@ impl Pool {
         Some(&exclusion.reason)
     }
 
-    /// If some have to stay, one at a time makes room for a writer, to which they can hand over.
+    /// Drops the nodes that cannot write. If some must stay, drops them one at a time until the
+    /// mesh has room for a writer, to which the rest can hand over.
     fn exclude_non_writers(self, state: &JobState, view: &View) -> Self {
         let mut found = non_writers(state, &self.workers);
         if found.is_empty() {
@@ -148,7 +149,7 @@ impl Pool {
         workers.retain(|member| !nodes.contains(&member.worker.node));
         let exclusions = [&self.exclusions[..], &found].concat();
         let rest = Self { workers, exclusions, ranks: OnceCell::new() };
-        let holds = match condition {
+        let applies = match condition {
             Condition::Always => true,
             Condition::IfOthersTrain => writers::can_train(state, view, rest.ranks(state, view)),
             Condition::IfPossible => self.can_shrink_to(state, view, &rest, &nodes),
@@ -157,7 +158,7 @@ impl Pool {
                     && self.is_slower_than(state, view, &rest, &found)
             }
         };
-        if holds { rest } else { self }
+        if applies { rest } else { self }
     }
 
     /// Whether the job can do without the nodes that `rest` has `dropped`: enough nodes remain
@@ -220,7 +221,7 @@ impl Pool {
     }
 }
 
-/// Each node of `workers` with its number of them.
+/// Each node of `workers`, which are grouped by node, with its number of workers.
 pub(super) fn by_node<'a>(
     state: &'a JobState,
     workers: &'a [Member],
@@ -254,8 +255,8 @@ fn unstable(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion>
     view.trust.iter().filter_map(exclusion).collect()
 }
 
-/// In a storm, each further node is a further way to lose the mesh. The newest ones stand by, but
-/// at most half of all, because a smaller mesh also has longer steps.
+/// In a storm of preemptions, each further node is a further way to lose the mesh. The newest nodes
+/// stand by, but at most half of all, because a smaller mesh also has longer steps.
 fn unproven(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion> {
     let Some(probation) = state.incidents.totals.churn.probation(view.clock) else {
         return Vec::new();

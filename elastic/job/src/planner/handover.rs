@@ -1,4 +1,5 @@
-//! A graceful departure loses no step (STOP-1).
+//! Makes sure that a graceful departure loses no step (STOP-1). *Leavers* are the ranks on nodes
+//! that leave, *heirs* those that train afterwards, and a *notice* announces a preemption.
 //!
 //! A plan drops a leaving rank only if the other ranks hold every shard, peer copies included, and
 //! can train on. Otherwise the same ranks first form a generation that copies the missing shards to
@@ -20,7 +21,7 @@ use crate::{
     unstable::JobState,
 };
 
-/// The checkpoint that a generation was planned for.
+/// The progress of the save that a generation was planned for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Save<'a> {
     Pending,
@@ -29,7 +30,7 @@ pub(super) enum Save<'a> {
     Failed(Step, &'a str),
 }
 
-/// `None` if the newest generation was planned to train.
+/// The progress of the newest plan's save. `None` if the plan is to train, or is empty.
 pub(super) fn save<'a>(state: &JobState, view: &'a View) -> Option<Save<'a>> {
     let saves = |plan: &&Plan| plan.purpose == Purpose::SaveAndStop && !plan.members.is_empty();
     let plan = state.plan.as_ref().filter(saves)?;
@@ -102,8 +103,8 @@ pub(super) fn has_notice(state: &JobState, ranks: &[Member]) -> bool {
     ranks.iter().any(|member| state.is_preempted(&member.worker.node))
 }
 
-/// Whether a generation that trains must give way to one of the `wanted` ranks, because it was
-/// planned before some of its members began to leave.
+/// Whether a training plan must be replaced by a mesh of the `wanted` ranks, because it was made
+/// before some of its members began to leave.
 pub(super) fn is_outdated(state: &JobState, view: &View, plan: &Plan, wanted: &[Member]) -> bool {
     if plan.purpose != Purpose::Train || !has_new_leavers(state, plan) || !view.has_copies() {
         return false;
@@ -113,7 +114,7 @@ pub(super) fn is_outdated(state: &JobState, view: &View, plan: &Plan, wanted: &[
         return !plan.breaks_mesh();
     }
     let staying = evacuation::staying(state, wanted);
-    // The copies that are on their way will probably do, and until then the old ones do.
+    // The peer copies in transit will probably suffice, and until then the old shards do.
     let may_wait = !has_settled(state, view, plan) && report_every_shard(state, view, &staying);
     staying.len() < wanted.len() && !may_wait
 }
@@ -126,7 +127,7 @@ pub(super) fn train_on(
     wanted: &[Member],
 ) -> bool {
     // One rank's report will do: the leavers' may come a moment later.
-    let has_copies = |worker| is_protected(state, view, worker, state.generation());
+    let has_copies = |worker| has_copies_in(state, view, worker, state.generation());
     let has_time = |node| view.heartbeat(node).is_some_and(|beat| beat.trains_on);
     leaving.iter().all(|member| has_time(&member.worker.node))
         && state.sealed_members.iter().any(has_copies)
@@ -158,6 +159,7 @@ pub(super) fn restores_from_memory(state: &JobState) -> bool {
     state.seal.as_ref().is_some_and(|seal| matches!(seal.restore, Restore::Live { .. }))
 }
 
+/// Whether a rank of `plan` has begun to leave since the plan was committed.
 pub(super) fn has_new_leavers(state: &JobState, plan: &Plan) -> bool {
     (0..).zip(&plan.members).any(|(rank, member)| {
         is_leaving(state, &member.worker.node) && state.leavers().binary_search(&rank).is_err()
@@ -182,11 +184,12 @@ pub(super) fn have_all_restored(state: &JobState, view: &View, plan: &Plan) -> b
 
 /// Whether the generation has made all the copies that it will make, and reported them.
 pub(super) fn has_settled(state: &JobState, view: &View, plan: &Plan) -> bool {
-    let reported = |member: &Member| is_protected(state, view, &member.worker, plan.generation);
+    let reported = |member: &Member| has_copies_in(state, view, &member.worker, plan.generation);
     state.is_sealed() && (plan.members.iter().all(reported) || is_training(state, view))
 }
 
-fn is_protected(state: &JobState, view: &View, worker: &WorkerRef, of: Generation) -> bool {
+/// Whether the worker reports that this generation's peer copies are all in place.
+fn has_copies_in(state: &JobState, view: &View, worker: &WorkerRef, of: Generation) -> bool {
     view.health(state, worker).is_some_and(|health| health.tolerance_in(of).is_some())
 }
 
@@ -197,9 +200,10 @@ pub(super) fn report_every_shard(state: &JobState, view: &View, members: &[Membe
     let has_trained =
         reports.any(|report| report.progress.is_some_and(|of| of.generation == link.generation));
     let is_current = |worker: &&WorkerRef| {
-        let brought = view.worker(state, worker).and_then(|of| of.sealed.as_ref()?.position.step());
-        is_protected(state, view, worker, link.generation)
-            || (!has_trained && brought.is_none_or(|step| step.next() >= link.restore))
+        let held_step =
+            view.worker(state, worker).and_then(|of| of.sealed.as_ref()?.position.step());
+        has_copies_in(state, view, worker, link.generation)
+            || (!has_trained && held_step.is_none_or(|step| step.next() >= link.restore))
     };
     let workers = members.iter().map(|member| &member.worker).filter(is_current);
     is_complete(workers.flat_map(|worker| view.shards(state, worker)).copied())
@@ -208,7 +212,7 @@ pub(super) fn report_every_shard(state: &JobState, view: &View, members: &[Membe
 /// Whether a node may hold unsaved steps of a job that waits for nodes.
 pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> bool {
     let saved = state.saved_step();
-    // An empty plan without a failure may follow a failed save, which only a deadline keeps from repeating.
+    // After a failed save, the empty plan is no failure. Only a notice justifies another attempt.
     let is_urgent = state.is_preempted(name) && state.committed > saved;
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.failure || is_urgent) else {
         return false;
@@ -227,7 +231,7 @@ pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> boo
     workers.filter_map(report).any(holds) && can_save(state, view)
 }
 
-/// Until the generation has restored, its ranks may end up in the old or in the new layout.
+/// Whether `heirs` hold every shard. During a transfer, they must in the old and the new layout.
 pub(super) fn hold_every_shard(
     state: &JobState,
     view: &View,
@@ -239,7 +243,7 @@ pub(super) fn hold_every_shard(
         // The shards are still where the last sealed generation put them.
         let Some(link) = state.chain.last() else { return false };
         let holders = state.sealed_members.iter().filter(|worker| {
-            heirs.contains(worker) && is_protected(state, view, worker, link.generation)
+            heirs.contains(worker) && has_copies_in(state, view, worker, link.generation)
         });
         return is_complete(holders.flat_map(|worker| view.shards(state, worker)).copied());
     }
@@ -256,7 +260,7 @@ pub(super) fn hold_every_shard(
         && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
 }
 
-/// Whether the heirs would hold every shard if the state transfer ended now. `None` without one.
+/// Whether the heirs would hold every shard if the transfer were aborted. `None` if there is none.
 pub(super) fn hold_old_layout(
     state: &JobState,
     view: &View,
@@ -273,6 +277,7 @@ pub(super) fn hold_old_layout(
     (!has_restored(state, view, plan)).then(|| is_complete(shards))
 }
 
+/// Whether `shards` include every shard of at least one layout.
 pub(crate) fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {
     let mut layouts: BTreeMap<(u32, u32), BTreeSet<u32>> = BTreeMap::new();
     for Shard { index, of, stages } in shards {

@@ -1,4 +1,5 @@
-//! The response to corruption (SDC-1).
+//! Responds to a failed integrity check, in which ranks compare checksums (SDC-1). It quarantines
+//! the nodes that a majority has *outvoted*, marks them as suspects, or fails the job.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,8 @@ use crate::{
     unstable::{Arithmetic, Command, JobState},
 };
 
-/// For a script whose ranks differ although no node stands out. Only without exact arithmetic may
-/// its workers also have different canary digests.
+/// Advice for a script whose ranks differ although no node stands out. Only without exact
+/// arithmetic may its workers also have different canary digests.
 pub(super) const SCRIPT_KERNELS: &str = "kernels that do not give the same bits in every run and \
     process, such as those that Triton autotunes. To train with them, restart with \
     --elastic.reduction=fast --job.reconfigure, which gives up bit-identical results";
@@ -42,13 +43,14 @@ pub(super) fn quarantine(state: &JobState, view: &View) -> Vec<Command> {
     let at = view.clock;
     let names_culprits = found.mismatch.outvoted && !outvotes_most_nodes(state, found);
     // Suspects are judged before the next plan and recorded after it, so no check counts twice.
-    let is_judged = state.is_sealed();
-    if is_judged && let Some(failure) = repeated(state, view, found) {
+    let is_before_plan = state.is_sealed();
+    if is_before_plan && let Some(failure) = fail_if_repeated(state, view, found) {
         return vec![failure];
     }
     let respond = |name: &NodeId| {
-        let (node, incarnation) = (name.clone(), state.nodes.get(name)?.incarnation);
-        let followed_node = is_judged && is_suspect(state, name) && !has_rank_0(state, name);
+        let node = name.clone();
+        let incarnation = state.nodes.get(name)?.incarnation;
+        let followed_node = is_before_plan && is_suspect(state, name) && !has_rank_0(state, name);
         if names_culprits && (!is_script || followed_node) {
             let cause = format!(
                 "{QUARANTINED} after {found}. Replace the machine, or repair it and run \
@@ -59,14 +61,11 @@ pub(super) fn quarantine(state: &JobState, view: &View) -> Vec<Command> {
         }
         let cause =
             format!("an integrity check failed at step {}. It stays, as a suspect", found.step);
-        (!is_judged).then_some(Command::Tolerate { node, incarnation, cause, at })
+        (!is_before_plan).then_some(Command::Tolerate { node, incarnation, cause, at })
     };
     // Starting over could throw away weeks, so that is for the user to decide.
-    let oldest = state
-        .checkpoints
-        .keys()
-        .next()
-        .filter(|oldest| found.trusted.0 > 0 && **oldest > found.trusted);
+    let is_untrusted = |oldest: &&Step| found.trusted.0 > 0 && **oldest > found.trusted;
+    let oldest = state.checkpoints.keys().next().filter(is_untrusted);
     let failure = oldest.map(|oldest| Command::Fail {
         why: format!(
             "{found}, but the oldest checkpoint is of step {oldest}. Remove the faulty node, then \
@@ -83,8 +82,8 @@ fn mesh_nodes(state: &JobState) -> BTreeSet<&NodeId> {
     state.sealed_members.iter().map(|worker| &worker.node).collect()
 }
 
-/// BLAME-1: most machines do not break at once. The only node of a mesh is blamed if another can
-/// take its place, or if the kernels have passed an earlier check.
+/// BLAME-1: whether so many nodes are outvoted that hardware is an unlikely cause. The only node of
+/// a mesh is still blamed if another can replace it, or if the kernels have passed a check before.
 fn outvotes_most_nodes(state: &JobState, found: &Corruption) -> bool {
     let outvoted = &found.mismatch.nodes;
     let nodes = mesh_nodes(state).len();
@@ -98,7 +97,7 @@ fn has_rank_0(state: &JobState, node: &NodeId) -> bool {
 }
 
 /// Fails the job if the steps that a rollback repeats fail a check again, and no node is to blame.
-fn repeated(state: &JobState, view: &View, found: &Corruption) -> Option<Command> {
+fn fail_if_repeated(state: &JobState, view: &View, found: &Corruption) -> Option<Command> {
     let Corruption { step, trusted, mismatch, .. } = found;
     let is_script = view.settings.is_script;
     let restore = &state.seal.as_ref()?.restore;
@@ -154,7 +153,7 @@ fn repeated(state: &JobState, view: &View, found: &Corruption) -> Option<Command
     Some(fail(why, FailureKind::Other))
 }
 
-/// Whether a worker is starting or joining.
+/// Whether a worker is starting or joining, whose checksum could break a tie.
 fn may_gain_majority(state: &JobState, view: &View) -> bool {
     let heard = view.live(state).filter_map(|(_, _, heard)| heard);
     let mut workers = heard.flat_map(|heard| heard.workers());
@@ -162,8 +161,8 @@ fn may_gain_majority(state: &JobState, view: &View) -> bool {
         || mesh::wanted(state, view).len() > state.sealed_members.len()
 }
 
-/// For a check in which no node stands out: whether the ranks have never agreed on a computation, or
-/// are so many that one faulty node would have been outvoted.
+/// Whether nondeterministic kernels are the likely cause: the ranks have never agreed on a
+/// computation, or are so many that one faulty node would have been outvoted.
 fn points_to_kernels(state: &JobState, found: &Corruption) -> bool {
     let is_first_check = found.trusted == Step(0) || found.trusted == found.step;
     let could_outvote = state.mesh().degree() > 2 && mesh_nodes(state).len() > 2;

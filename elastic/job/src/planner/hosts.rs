@@ -31,28 +31,29 @@ fn machines(state: &JobState, view: &View) -> Vec<Command> {
         let heartbeat = view.heartbeat(&name)?;
         let report = &heartbeat.report;
         let machine = heartbeat.machine?;
-        let has_name = state.nodes.get(&name)?.boot == report.boot
+        let owns_id = state.nodes.get(&name)?.boot == report.boot
             || state.replaces_quarantined(report, machine);
-        (has_name && state.recorded_machine(&name) != Some(machine))
+        (owns_id && state.recorded_machine(&name) != Some(machine))
             .then_some(Command::ChangeHost(name, HostChange::RunsOn { machine, at: view.clock }))
     };
     state.tracked_nodes().into_iter().filter_map(runs_on).collect()
 }
 
 fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
-    let (limit, at) = (view.settings.max_node_failures, view.clock);
+    let limit = view.settings.max_node_failures;
+    let at = view.clock;
     let mut change = |next: &mut JobState, node: &NodeId, change| {
         decision.add(next, vec![Command::ChangeHost(node.clone(), change)].into());
     };
     let mut failed = Vec::new();
-    for (name, kind, report) in findings(next, view) {
+    for (name, kind, report) in failed_workers(next, view) {
         let (WorkerState::Dying(why) | WorkerState::Lost(why) | WorkerState::Fatal(why)) =
             &report.state
         else {
             continue;
         };
         let trains =
-            || workers_of_plan(next).any(|it| it.node == *name && it.worker == report.worker);
+            || workers_of_plan(next).any(|rank| rank.node == *name && rank.worker == report.worker);
         if let Some(cause) = Cause::of_check(kind) {
             change(next, name, HostChange::Exclude(Exclusion { cause, reason: why.clone(), at }));
         } else if limit > 0 && matches!(kind, FailureKind::Crashed | FailureKind::Other) && trains()
@@ -64,7 +65,7 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
         let generation = next.generation();
         let reports = workers_of_plan(next).filter_map(|worker| view.worker(next, worker));
         let progress = reports.filter_map(|report| report.progress);
-        let steps = progress.filter(|it| it.generation == generation).map(|it| it.step);
+        let steps = progress.filter(|last| last.generation == generation).map(|last| last.step);
         let step = steps.max().unwrap_or(next.committed);
         change(next, name, HostChange::Failed { generation, step, at });
     }
@@ -80,7 +81,7 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
         );
         change(next, name, HostChange::Exclude(Exclusion { cause: Cause::Failures, reason, at }));
     }
-    let temporary = next.exclusions().iter().filter(|(_, it)| it.is_temporary());
+    let temporary = next.exclusions().iter().filter(|(_, exclusion)| exclusion.is_temporary());
     let passed = temporary.map(|(name, _)| name).filter(|name| has_passed(next, view, name));
     for name in passed.cloned().collect::<Vec<_>>() {
         change(next, &name, HostChange::PassedCheck { at });
@@ -88,7 +89,7 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
 }
 
 /// The workers of active nodes for which their agents name a kind of failure.
-fn findings<'a>(
+fn failed_workers<'a>(
     state: &JobState,
     view: &'a View,
 ) -> Vec<(&'a NodeId, FailureKind, &'a WorkerReport)> {
@@ -105,7 +106,7 @@ fn findings<'a>(
     found
 }
 
-/// A worker starts only after a health check that passed.
+/// Whether all of a node's workers run, which they do only after its health check has passed.
 fn has_passed(state: &JobState, view: &View, name: &NodeId) -> bool {
     let runs = |it: &&WorkerReport| matches!(it.state, WorkerState::Starting | WorkerState::Ready);
     state.nodes.get(name).zip(view.heard.get(name)).is_some_and(|(node, heard)| {

@@ -24,8 +24,7 @@ pub(super) fn is_gathering(state: &JobState, view: &View, limits: &Limits) -> bo
         && !origin.members.difference(&view.absences.declared).all(has_entered)
 }
 
-/// Whether a job with too few nodes saves now. It does not if the state
-/// would not fit on them: running out of memory would lose it.
+/// Whether a job with too few nodes saves now. The state must fit on them, or it would be lost.
 pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool {
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.members.is_empty()) else {
         return false;

@@ -1,4 +1,5 @@
-//! How many ranks train, in which order, and under `sharding = "auto"` in which layout (GR).
+//! Uses the cost model (`view.pricing`) to choose how many ranks train, in which order, and under
+//! `sharding = "auto"` in which *layout*: the numbers of replicas and shards (GR).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +22,8 @@ use crate::{
 
 /// The share of a step that a plan must save, if it changes nothing but the layout.
 pub(super) const MIN_SAVING: f64 = 0.07;
-/// A wrong estimate must not keep the job resharding: so many such plans in so many microseconds.
-const MAX_CHANGES: (usize, u64) = (LAYOUT_CHANGES, 6 * 3600 * 1_000_000);
+/// At most [`LAYOUT_CHANGES`] such plans in this time, or a wrong estimate could keep resharding.
+const CHANGE_WINDOW_MICROS: u64 = 6 * 3600 * 1_000_000;
 
 /// The layout of a new mesh of at most so many ranks.
 pub(super) fn of(state: &JobState, view: &View, ranks: usize) -> Option<Mesh> {
@@ -42,21 +43,23 @@ pub(super) fn planned(
 ) -> Option<Mesh> {
     let hurries = saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
     let is_same = members.iter().map(|member| &member.worker).eq(&state.sealed_members);
-    let kept = state.sealed_mesh().filter(|_| hurries && is_same);
+    let kept = if hurries && is_same { state.sealed_mesh() } else { None };
     kept.or_else(|| of(state, view, members.len()))
 }
 
-/// Orders the candidates for [`size`], so that whole nodes stand by: those that lack a worker
-/// first, then joiners, and then equally many of each zone.
+/// Orders the candidates by node for [`size`], which drops them from the end: first nodes that lack
+/// a worker, then joiners, and then equally many of each zone.
 pub(super) fn prioritize(state: &JobState, view: &View, candidates: &mut Vec<Member>) {
     let Some((costs, _)) = view.pricing.calibrated().and(view.pricing.auto()) else { return };
-    let (mut nodes, mut places) = (Vec::<Vec<Member>>::new(), BTreeMap::<NodeId, usize>::new());
+    let mut nodes = Vec::<Vec<Member>>::new();
+    let mut places = BTreeMap::<NodeId, usize>::new();
     for member in candidates.drain(..) {
         let place = *places.entry(member.worker.node.clone()).or_insert(nodes.len());
         nodes.resize_with(nodes.len().max(place + 1), Vec::new);
         nodes[place].push(member);
     }
-    let (trains, mut zones) = (among(workers_of_plan(state)), BTreeMap::<_, usize>::new());
+    let trains = among(workers_of_plan(state));
+    let mut zones = BTreeMap::<_, usize>::new();
     let mut keyed = Vec::from_iter(nodes.into_iter().map(|node| {
         let in_zone = zones.entry(view.pricing.zone(&node[0].worker.node)).or_default();
         *in_zone += 1;
@@ -72,7 +75,7 @@ pub(super) fn prioritize(state: &JobState, view: &View, candidates: &mut Vec<Mem
 /// and only if the others hold every shard.
 pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usize {
     let Some((costs, given)) = view.pricing.calibrated() else { return candidates.len() };
-    let (most, mut nodes) = (candidates.len(), BTreeSet::new());
+    let most = candidates.len();
     // SDC-1: a standby may be needed to outvote a faulty node.
     let suspects = candidates.iter().any(|member| is_suspect(state, &member.worker.node));
     if suspects || view.corruption(state).is_some() {
@@ -80,12 +83,13 @@ pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usiz
     }
     // A second node keeps the state alive.
     let enough = state.spec.min_nodes.max(2) as usize;
+    let mut nodes = BTreeSet::new();
     let fewest = candidates.iter().position(|member| {
         nodes.insert(&member.worker.node);
         nodes.len() > enough
     });
     let fastest = |least: usize| {
-        // The costs leave out a rollout, which needs a rank for each of its parts.
+        // The cost model ignores RL rollouts, which need a rank for each of their batches.
         let least = least.max(most.min(view.settings.rollout_batches as usize));
         let ranks = least.max(fewest.unwrap_or(most)) as u32..=most as u32;
         costs.choose(ranks, given).map_or(most, |mesh| mesh.ranks() as usize)
@@ -106,22 +110,23 @@ pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usiz
     }
 }
 
-/// Puts the nodes of `members` in rank order. Under a fixed sharding in one zone, their names do that.
+/// Puts the nodes of `members` in rank order. With a fixed sharding in one zone, the order stays.
 pub(super) fn arrange(state: &JobState, view: &View, members: &mut Vec<Member>) {
     let known = view.pricing.known().map(|(costs, _)| costs);
     let Some(costs) = known.filter(|costs| costs.model.auto || costs.machine.zones > 1) else {
         return;
     };
     let Some(next) = of(state, view, members.len()) else { return };
-    let (now, ranks) = (state.mesh(), BTreeMap::from_iter(workers_of_plan(state).zip(0_u32..)));
-    if next == now && members.iter().all(|member| ranks.contains_key(&member.worker)) {
+    let current = state.mesh();
+    let ranks = BTreeMap::from_iter(workers_of_plan(state).zip(0_u32..));
+    if next == current && members.iter().all(|member| ranks.contains_key(&member.worker)) {
         return members.sort_by_cached_key(|member| ranks[&member.worker]);
     }
     let nodes = Vec::from_iter(members.chunk_by(|a, b| a.worker.node == b.worker.node));
     let candidates = nodes.iter().map(|node| Candidate {
         ranks: node.len() as u32,
         zone: view.pricing.zone(&node[0].worker.node),
-        shard: ranks.get(&node[0].worker).map(|rank| now.shard(*rank)),
+        shard: ranks.get(&node[0].worker).map(|rank| current.shard(*rank)),
     });
     let order = order(next, costs.machine.ranks, &Vec::from_iter(candidates));
     *members = order.into_iter().flat_map(|at| nodes[at]).cloned().collect();
@@ -135,9 +140,9 @@ pub(super) fn improves(state: &JobState, view: &View, plan: &Plan, wanted: &[Mem
     let [before, after] = [state.mesh(), next].map(|mesh| costs.score(mesh, given));
     // Without a probe, the estimates may be far below the real step.
     let [before, after] = [before, after].map(|time| time + (step - before).max(0.0));
-    let is_recent = |at: &&Timestamp| view.clock.0.saturating_sub(at.0) < MAX_CHANGES.1;
+    let is_recent = |at: &&Timestamp| view.clock.0.saturating_sub(at.0) < CHANGE_WINDOW_MICROS;
     saves(before, after, MIN_SAVING)
-        && state.layout_changes.iter().filter(is_recent).count() < MAX_CHANGES.0
+        && state.layout_changes.iter().filter(is_recent).count() < LAYOUT_CHANGES
         && growth::pays(state, view, before, after)
         && handover::hold_every_shard(state, view, plan, wanted)
 }
@@ -151,19 +156,20 @@ pub(crate) fn notes(
 ) -> Option<(Option<String>, Vec<String>)> {
     let is_measured = view.pricing.step_seconds(state.generation()).is_some();
     let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
-    let (now, on_node) = (state.mesh(), costs.machine.ranks);
-    let most = (ready(state, view).len() as u32).min(state.spec.max_nodes.saturating_mul(on_node));
+    let mesh = state.mesh();
+    let per_node = costs.machine.ranks;
+    let most = (ready(state, view).len() as u32).min(state.spec.max_nodes.saturating_mul(per_node));
     let all = of(state, view, most as usize)?;
-    let [step, larger] = [now, all].map(|mesh| costs.price(mesh).seconds(given.speeds));
+    let [step, larger] = [mesh, all].map(|mesh| costs.price(mesh).seconds(given.speeds));
     let stands_by = larger > step && wanted(state, view).len() < all.ranks() as usize;
-    let standby = (stands_by && now.ranks() < all.ranks()).then(|| {
+    let standby = (stands_by && mesh.ranks() < all.ranks()).then(|| {
         format!(
             "{} of {} ranks train, and the rest stand by: with all, a step would take an estimated \
              {larger:.2} s instead of {step:.2} s",
-            now.ranks(),
+            mesh.ranks(),
             all.ranks(),
         )
     });
-    let least = state.spec.min_nodes.max(2).saturating_mul(on_node);
-    Some((standby, if with_hints { costs.hints(now, least..=most, given) } else { Vec::new() }))
+    let least = state.spec.min_nodes.max(2).saturating_mul(per_node);
+    Some((standby, if with_hints { costs.hints(mesh, least..=most, given) } else { Vec::new() }))
 }

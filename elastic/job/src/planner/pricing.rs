@@ -1,4 +1,5 @@
-//! The leader's cost model, which it builds from the nodes' measurements.
+//! Builds the leader's cost model from the nodes' measurements. [`Costs`] estimates ("prices") a
+//! layout's step time and memory, `given` the measured speeds and other [`Conditions`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,30 +21,39 @@ const SLOW_LINK_LIFETIME: u64 = 3600 * 1_000_000;
 #[derive(Debug, Default)]
 pub(crate) struct Pricing {
     pub(crate) nodes: BTreeMap<NodeId, Box<Measurements>>,
-    /// `None` for a trainer that describes no model. Its steps are priced in turns.
+    /// `None` for a trainer that describes no model. Step times are then counted in micro-steps.
     known: Option<(Costs, Conditions)>,
     /// The newest generation whose steps were measured, and the seconds of one.
     timed: Option<(Generation, f64)>,
     /// Whether the links were measured too.
     is_calibrated: bool,
-    /// The nodes with a slow link: the number of the probe that found it, when that was heard, and
-    /// its bytes per second unless that is too long ago.
-    slow_links: BTreeMap<NodeId, (u32, Timestamp, Option<f64>)>,
+    slow_links: BTreeMap<NodeId, SlowLink>,
+}
+
+#[derive(Debug)]
+struct SlowLink {
+    probe_number: u32,
+    heard_at: Timestamp,
+    /// Bytes per second, or `None` after [`SLOW_LINK_LIFETIME`].
+    rate: Option<f64>,
 }
 
 impl Pricing {
+    /// Rebuilds the model from the latest measurements. The leader calls it before each decision.
     pub(crate) fn refresh(&mut self, state: &JobState, now: Timestamp) {
-        self.nodes.retain(|name, _| state.nodes.get(name).is_some_and(|of| of.fenced().is_none()));
+        self.nodes.retain(|name, _| state.nodes.get(name).is_some_and(|node| node.is_live()));
         self.refresh_slow_links(now);
-        let (old, all) = (self.known.take(), || self.nodes.values());
-        (self.timed, self.is_calibrated) = (None, false);
+        let old = self.known.take();
+        self.timed = None;
+        self.is_calibrated = false;
+        let all = || self.nodes.values();
         let Some((first, machine)) = all().next().zip(self.machine(state)) else { return };
         let model = &Model { script: self.script_memory(), ..first.profile.model.clone() };
         let total = state.micro_batches;
-        // Each node estimates the turn for its own GPU, and no price depends on that.
-        let is_current = |of: &Costs| {
-            (of.machine, of.micro_batches) == (machine, total)
-                && of.model == Model { turn: of.model.turn, ..model.clone() }
+        // Ignore `turn`, each node's estimate of a micro-step on its GPU: no price depends on it.
+        let is_current = |costs: &Costs| {
+            (costs.machine, costs.micro_batches) == (machine, total)
+                && costs.model == Model { turn: costs.model.turn, ..model.clone() }
         };
         let costs = old.map(|(costs, _)| costs).filter(is_current);
         let mut costs =
@@ -53,7 +63,7 @@ impl Pricing {
         let mut given = Conditions::new(costs.assumed_speeds());
         // The rank that computes longest waits least for the others.
         let timings = all().filter_map(|node| node.timing);
-        if let Some(timing) = timings.max_by_key(|of| (of.generation, of.busy)) {
+        if let Some(timing) = timings.max_by_key(|timing| (timing.generation, timing.busy)) {
             // A standby's probe may be old, and a joiner may have none yet.
             let trained =
                 all().filter(|of| of.timing.is_some_and(|of| of.generation == timing.generation));
@@ -72,9 +82,9 @@ impl Pricing {
             }
         }
         let peaks = all().filter_map(|node| node.peak).filter(|_| model.is_script);
-        let beyond =
+        let excess =
             peaks.map(|(mesh, peak)| (peak as f64 - costs.price(mesh).peak.total()).max(0.0));
-        given.activations = beyond.reduce(f64::max);
+        given.activations = excess.reduce(f64::max);
         given.current = state.sealed_mesh();
         if let Some(oldest) = state.incidents().iter().rev().nth(RECENT - 1) {
             let seconds = now.0.saturating_sub(oldest.noticed.0) as f64 / 1e6;
@@ -83,7 +93,7 @@ impl Pricing {
         self.known = Some((costs, given));
     }
 
-    /// A worker that has just started has measured nothing yet.
+    /// The worst case of the nodes' measurements. A worker that has just started has none yet.
     fn script_memory(&self) -> Option<ScriptMemory> {
         self.nodes.values().filter_map(|node| node.script).reduce(|all, one| ScriptMemory {
             activations: all.activations.max(one.activations),
@@ -101,46 +111,46 @@ impl Pricing {
 
     fn refresh_slow_links(&mut self, now: Timestamp) {
         let before = std::mem::take(&mut self.slow_links);
-        for (name, node) in self.nodes.iter().filter(|(_, of)| of.profile.replaces_slow_nodes) {
+        for (name, node) in self.nodes.iter().filter(|(_, node)| node.profile.replaces_slow_nodes) {
             let Some(rate) = node.slow_link else { continue };
-            let known = before.get(name).filter(|(probe, ..)| *probe == node.probes);
-            let since = known.map_or(now, |(_, since, _)| *since);
-            let is_recent = now.0.saturating_sub(since.0) < SLOW_LINK_LIFETIME;
-            self.slow_links
-                .insert(name.clone(), (node.probes, since, is_recent.then_some(rate as f64)));
+            let known = before.get(name).filter(|link| link.probe_number == node.probes);
+            let heard_at = known.map_or(now, |link| link.heard_at);
+            let is_recent = now.0.saturating_sub(heard_at.0) < SLOW_LINK_LIFETIME;
+            let rate = is_recent.then_some(rate as f64);
+            let link = SlowLink { probe_number: node.probes, heard_at, rate };
+            self.slow_links.insert(name.clone(), link);
         }
     }
 
     fn machine(&self, state: &JobState) -> Option<Machine> {
-        let node = |(name, of): (&NodeId, &Measurements)| Node {
+        let nodes = self.nodes.iter().map(|(name, measured)| Node {
             ranks: state.nodes[name].slots.max(1),
-            ..of.profile.node.clone()
-        };
-        let mut machine =
-            Machine::of(&Vec::from_iter(self.nodes.iter().map(|(name, of)| node((name, of)))))?;
+            ..measured.profile.node.clone()
+        });
+        let mut machine = Machine::of(&Vec::from_iter(nodes))?;
         machine.rates.nvlink =
-            self.nodes.values().map(|of| of.profile.within_node).reduce(f64::min)?;
+            self.nodes.values().map(|node| node.profile.within_node).reduce(f64::min)?;
         Some(machine)
     }
 
     /// The nodes whose links are far slower than the others', with their bytes per second.
     pub(super) fn slow_links(&self) -> impl Iterator<Item = (&NodeId, f64)> {
-        self.slow_links.iter().filter_map(|(name, (.., rate))| Some((name, (*rate)?)))
+        self.slow_links.iter().filter_map(|(name, link)| Some((name, link.rate?)))
     }
 
-    /// The model, with assumed speeds until there are measurements.
+    /// The cost model, with assumed speeds until there are measurements.
     pub(crate) fn known(&self) -> Option<&(Costs, Conditions)> {
         self.known.as_ref()
     }
 
-    /// The model, if the job chooses its layout.
+    /// The cost model, if the job has `sharding = "auto"`.
     pub(super) fn auto(&self) -> Option<&(Costs, Conditions)> {
         self.known.as_ref().filter(|(costs, _)| costs.model.auto)
     }
 
-    /// The model, if it rests on measurements. Only those may leave a node idle.
+    /// The cost model, if it rests on measurements. Assumed speeds must not leave a node idle.
     pub(super) fn calibrated(&self) -> Option<&(Costs, Conditions)> {
-        self.known.as_ref().filter(|_| self.is_calibrated)
+        if self.is_calibrated { self.known.as_ref() } else { None }
     }
 
     /// A typical step of this generation, once it is measured.

@@ -1,4 +1,4 @@
-//! Gives each node without a rank the one reason why it has none.
+//! Explains for `elastic status` why each active node without a rank stands by.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::{
     unstable::{JobState, Standby},
 };
 
-/// Empty while the job has no mesh: it then says what it waits for instead.
+/// The list is empty while the job has no mesh: the status then says what the job waits for.
 pub(crate) fn standbys(state: &JobState, view: &View) -> Vec<Standby> {
     let training: BTreeSet<&NodeId> = mesh::workers_of_plan(state).map(|rank| &rank.node).collect();
     if training.is_empty() || !state.is_going() {
@@ -38,7 +38,7 @@ pub(crate) fn standbys(state: &JobState, view: &View) -> Vec<Standby> {
     active.map(|(name, _)| name).filter(|name| !training.contains(name)).map(standby).collect()
 }
 
-/// Why a mesh on so many `nodes` does not take one more that is ready.
+/// Why a mesh of `nodes` nodes takes no further ready node: a keyword, and a text for the user.
 fn surplus(state: &JobState, view: &View, pool: &Pool, nodes: usize) -> (&'static str, String) {
     let max_nodes = state.spec.max_nodes;
     if nodes >= max_nodes as usize {

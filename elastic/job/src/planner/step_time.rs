@@ -1,4 +1,4 @@
-//! Compares the step times of meshes on given nodes, with their slow ranks and links.
+//! Estimates a step's time on given ranks, so that the planner can tell whether to drop slow nodes.
 
 use crate::{
     NodeId,
@@ -15,7 +15,7 @@ use crate::{
 /// Until a probe has measured the network, a layout must also do well on an ordinary one.
 const UNMEASURED_LINK: f64 = 25.0 * PER_GBIT;
 
-/// The time of a step on these ranks, in percent of a micro-batch. `None` if they cannot train.
+/// A step's time on these ranks, where a normal micro-batch takes 100. `None` if they cannot train.
 pub(super) fn step_time(state: &JobState, view: &View, ranks: &[Member]) -> Option<f64> {
     let mesh = layout::of(state, view, ranks.len())?;
     if distinct_nodes(ranks) < state.spec.min_nodes as usize && !has_memory(state, view, mesh) {
@@ -29,7 +29,7 @@ pub(super) fn step_time(state: &JobState, view: &View, ranks: &[Member]) -> Opti
     Some(compute as f64 * depth * network_factor(view, mesh, ranks).unwrap_or(1.0))
 }
 
-/// Users promise only that `min_nodes` nodes have the memory for the job.
+/// Whether the job fits in `mesh`. Users promise that only for `min_nodes` nodes or more.
 fn has_memory(state: &JobState, view: &View, mesh: Mesh) -> bool {
     state.sealed_mesh().is_some_and(|sealed| sealed.shard(0).of <= mesh.shard(0).of)
         || view.pricing.known().is_none_or(|(costs, given)| costs.fits(mesh, given))

@@ -1,4 +1,4 @@
-//! What the leader knows beside the replicated state. It is soft: heartbeats rebuild it.
+//! The leader's unreplicated knowledge, which a new leader rebuilds from heartbeats.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,30 +25,31 @@ pub struct View {
     /// The leader's own node.
     pub(crate) me: NodeId,
     pub(crate) settings: JobSettings,
-    /// One record for each node. An eviction or a refusal removes it.
+    /// One record for each node, until the node is evicted or refused.
     pub(crate) heard: BTreeMap<NodeId, Heard>,
-    /// Since when this node leads.
+    /// When this node became the leader.
     pub(crate) leader_since: Duration,
-    /// Since when the newest plan is known.
+    /// When the leader first saw the newest plan, or last restarted its seal timeout.
     pub(crate) planned_since: Duration,
-    /// Since when the set of ready workers has not changed.
+    /// When the set of ready workers last changed.
     pub(crate) quiet_since: Duration,
-    /// When an incarnation was last evicted or replaced.
+    /// When a node was last evicted, refused or admitted.
     pub(crate) evicted_at: Duration,
-    /// The number of nodes with a preemption notice, and when it last rose.
+    /// The number of nodes with a preemption notice.
     pub(crate) warned: usize,
+    /// When `warned` last rose.
     pub(crate) warned_at: Option<Duration>,
-    /// The latest generation that was planned to train, or before the latest notice.
+    /// Generations after this one belong to the current evacuation (STOP-3). It advances with each
+    /// plan to train, and with each new preemption notice.
     pub(crate) evacuates_after: Generation,
-    /// Since when a member reports a broken connection in the newest generation.
+    /// When a rank first reported a broken connection in the newest generation.
     pub(crate) accused_since: Option<Duration>,
-    /// Nodes that kept ending generations (LS-2).
+    /// The distrusted nodes, whose links or departures kept ending generations (LS-2).
     pub(crate) trust: BTreeMap<NodeId, Trust>,
     /// When the leader last heard of a new step.
     pub(crate) last_step: Timestamp,
     /// The results of verifying checkpoints.
     pub(crate) verified: BTreeMap<Step, Result<(), String>>,
-    /// Checkpoints that are being verified.
     pub(crate) verifying: BTreeSet<Step>,
     /// Checkpoints that wait for `checkpoint.command` (CMD-1).
     pub(crate) retained: BTreeSet<Step>,
@@ -60,7 +61,7 @@ pub struct View {
     pub(crate) latest_probe_success: Option<Duration>,
     /// The newest generation that this leader has seen fail an integrity check (SDC-1).
     pub(crate) failed_check: Option<(Era, Generation)>,
-    /// The newest that any node has reported.
+    /// The newest explanation of a failed collective that any node has reported (LINK-1).
     pub(crate) diagnosis: Option<Diagnosis>,
     pub(crate) absences: Absences,
     pub(crate) pricing: Pricing,
@@ -74,13 +75,13 @@ pub struct View {
     pub(crate) clock: Timestamp,
 }
 
-/// Shard indexes by generation, step and rank.
+/// Each saved shard's encoded part of the checkpoint's index, by generation, step and rank.
 pub(crate) type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
 
 /// The leader's record of one node.
 #[derive(Debug)]
 pub(crate) struct Heard {
-    /// The newest one. Its shard indexes are in [`Self::indexes`], and its measurements in
+    /// The newest heartbeat. Its shard indexes are in [`Self::indexes`], and its measurements in
     /// [`View::pricing`], because both outlast it.
     pub(crate) heartbeat: Heartbeat,
     /// When this leader first heard the node.
@@ -89,9 +90,9 @@ pub(crate) struct Heard {
     pub(crate) arrived: Duration,
     /// The start of the node's silence: that arrival, or a later pause of the leader (LS-2).
     pub(crate) at: Duration,
-    /// Of the shards in the report. A node sends each of them once.
+    /// The indexes of the saved shards in the report. A node sends each index only once.
     pub(crate) indexes: Indexes,
-    /// Without a lease by then, the node's workers are left out.
+    /// A node that has no lease by then does not hear the leader, and its workers are left out.
     pub(crate) deaf_at: Duration,
     /// Since when the node has had a worker that is starting.
     pub(crate) starting_since: Option<Duration>,
@@ -99,7 +100,6 @@ pub(crate) struct Heard {
 }
 
 impl View {
-    /// The view of a node that begins to lead.
     pub(crate) fn new(me: NodeId, settings: JobSettings, Moment { now, clock }: Moment) -> Self {
         Self {
             me,
@@ -143,8 +143,7 @@ impl View {
         self.heard.iter().map(|(name, heard)| (name, &heard.heartbeat))
     }
 
-    /// A worker's report, from the process start that owns it: worker ids begin anew with each
-    /// (ID-2).
+    /// A worker's report, if it is from the right incarnation: each one reuses worker IDs (ID-2).
     pub(crate) fn worker(&self, state: &JobState, worker: &WorkerRef) -> Option<&WorkerReport> {
         let node = state.current(worker)?;
         let heard = self.heard.get(&worker.node).filter(|heard| heard.is_from(node))?;
@@ -165,8 +164,8 @@ impl View {
         })
     }
 
-    /// Nodes that are certainly dead, by process start: the leader saw the reset
-    /// and the refusal itself, or two other nodes did (LS-2).
+    /// The names and boot IDs of agents that are certainly dead: the leader, or two other nodes,
+    /// saw the connection reset and the port closed (LS-2).
     pub(super) fn certainly_dead(&self) -> BTreeSet<(NodeId, u64)> {
         let mut accusers: BTreeMap<(NodeId, u64), u32> = BTreeMap::new();
         for (name, heard) in &self.heard {
@@ -178,12 +177,12 @@ impl View {
         accusers.into_iter().filter(|(_, weight)| *weight >= 2).map(|(dead, _)| dead).collect()
     }
 
-    /// Whether the worker's agent says that it is silent or hung.
+    /// Whether the worker's agent reports it as alive, but silent or hung.
     pub(super) fn is_unresponsive(&self, worker: &WorkerRef) -> bool {
         self.heartbeat(&worker.node).is_some_and(|beat| beat.unresponsive.contains(&worker.worker))
     }
 
-    /// Whether the worker's agent says that it has crashed or hangs.
+    /// Whether the worker's agent counts it as failed, because it died or hung by itself.
     pub(super) fn has_crashed(&self, worker: &WorkerRef) -> bool {
         let crash = (worker.worker, FailureKind::Crashed);
         self.heartbeat(&worker.node).is_some_and(|beat| beat.failures.contains(&crash))
@@ -195,7 +194,7 @@ impl View {
         self.worker(state, worker).map(|_| health)
     }
 
-    /// The shards of a worker that reports them.
+    /// The shards that a worker reports holding, peer copies included.
     pub(super) fn shards(&self, state: &JobState, worker: &WorkerRef) -> &[Shard] {
         self.health(state, worker).map_or(&[], |health| &health.shards)
     }
@@ -205,7 +204,7 @@ impl View {
         self.all_health().any(|health| health.shards.len() > 1)
     }
 
-    /// The check that the newest sealed generation failed. The next seal settles it.
+    /// The integrity check that the newest sealed generation has failed, until the next seal.
     pub(crate) fn corruption(&self, state: &JobState) -> Option<&Corruption> {
         let link = state.chain.last()?;
         let token = Token { job: state.spec.job, era: link.era, generation: link.generation };
@@ -219,7 +218,6 @@ impl View {
 }
 
 impl Heard {
-    /// A record of nothing but this heartbeat.
     pub(crate) fn new(heartbeat: Heartbeat, now: Duration) -> Self {
         Self {
             heartbeat,

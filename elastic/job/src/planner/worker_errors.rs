@@ -55,7 +55,7 @@ impl<'a> NodeError<'a> {
         Self { worker, kind, why, step, was_ready: report.address.is_some() }
     }
 
-    /// Nodes that fail together all get one `step`.
+    /// The record of this error. The caller passes one `step` for all nodes that fail together.
     fn failure(&self, state: &JobState, step: Step) -> WorkerFailure {
         WorkerFailure {
             node: self.worker.node.clone(),
@@ -83,7 +83,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
     if !state.is_going() {
         return Decision::default();
     }
-    let errors = reported(state, view);
+    let errors = fatal_errors(state, view);
     let crashes = crashes(state, view);
     let Some(first) = errors.first().or(crashes.first()) else { return Decision::default() };
     if awaits_other_ranks(state, view, limits) {
@@ -127,7 +127,7 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &View, limits: &Limits)
     if state.phase != Phase::Running || view.now.saturating_sub(view.quiet_since) >= limits.seal {
         return false;
     }
-    let mut errors = reported(state, view);
+    let mut errors = fatal_errors(state, view);
     errors.extend(crashes(state, view));
     let record = &state.worker_errors;
     let is_in_doubt = |error: &NodeError| match error.kind {
@@ -156,8 +156,8 @@ pub(super) fn of_one_node(state: &JobState, view: &View) -> u32 {
     }
 }
 
-/// Whether failures that follow a node are evidence against it. One with more than half of the ranks
-/// computes some samples wherever it is placed.
+/// Whether failures that follow a node are evidence against it. A node with more than half of the
+/// ranks keeps some samples wherever it is placed, and those may be the cause.
 fn can_blame(state: &JobState, view: &View, node: &NodeId) -> bool {
     let ranks = &state.sealed_members;
     let own = ranks.iter().filter(|worker| worker.node == *node).count();
@@ -182,7 +182,7 @@ enum Verdict {
     FailJob,
 }
 
-/// `record` includes the errors that are being decided on.
+/// Decides whether the nodes or the job are at fault. `record` already includes the new errors.
 fn verdict(
     state: &JobState,
     view: &View,
@@ -200,12 +200,12 @@ fn verdict(
         node.standing == Standing::Active
             && !failed.contains(name)
             && !heard.is_some_and(has_error)
-            // One that has failed its health check starts no worker, and so shows nothing.
+            // A node that has failed its health check starts no worker, and so shows nothing.
             && (!state.exclusions().contains_key(name) || heard.is_some_and(has_started))
     };
     let has_unaffected = view.live(state).any(|node| is_unaffected(&node));
     if has_unaffected && !first.was_ready {
-        // Their workers are starting, and will show whether any can.
+        // The other nodes' workers are starting, and will show whether any worker can.
         return Verdict::Wait;
     }
     if failed.len() > 1 {
@@ -220,7 +220,7 @@ fn verdict(
     if expects_nodes { Verdict::Wait } else { Verdict::FailJob }
 }
 
-fn reported<'a>(state: &'a JobState, view: &'a View) -> Vec<NodeError<'a>> {
+fn fatal_errors<'a>(state: &'a JobState, view: &'a View) -> Vec<NodeError<'a>> {
     let mut errors = Vec::new();
     for (name, node, heard) in view.live(state) {
         if let Some((report, kind, why)) = heard.and_then(|heard| heard.fatal_errors().next()) {
@@ -232,7 +232,7 @@ fn reported<'a>(state: &'a JobState, view: &'a View) -> Vec<NodeError<'a>> {
     errors
 }
 
-/// Of the ranks of the newest plan. One that only hangs may still return.
+/// The first crash on each node of the newest plan. A rank that hangs and may return is left out.
 fn crashes<'a>(state: &'a JobState, view: &'a View) -> Vec<NodeError<'a>> {
     if view.heartbeats().all(|(_, beat)| beat.failures.is_empty()) || !state.is_going() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! One rule about who writes: ranks go to nodes that can write to the checkpoint folder (STORE-2).
+//! Gives ranks to *writers*: nodes that can write to the checkpoint folder (STORE-2).
 //!
 //! A non-writer stands by. If only non-writers hold some shard, a generation with all of them first
 //! copies it to the others, as before a departure. Until that has worked, they keep their ranks: an
@@ -119,13 +119,15 @@ pub(super) fn must_save(state: &JobState, view: &View, ranks: &[Member]) -> bool
         return false;
     }
     let is_due = |member: &Member| {
-        let mut shards = view.worker(state, &member.worker).into_iter().flat_map(|of| &of.saved);
-        shards.any(|of| of.generation == state.generation() && of.step > state.saved_step())
+        let mut shards =
+            view.worker(state, &member.worker).into_iter().flat_map(|worker| &worker.saved);
+        shards
+            .any(|shard| shard.generation == state.generation() && shard.step > state.saved_step())
     };
     let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
     let is_wanted = match handover::save(state, view) {
         Some(save) => save == Save::Pending,
-        None => members.iter().filter(|of| state.is_writer(&of.worker.node)).any(is_due),
+        None => members.iter().filter(|rank| state.is_writer(&rank.worker.node)).any(is_due),
     };
     let can_write = |member: &Member| {
         let name = &member.worker.node;
@@ -175,7 +177,8 @@ pub(super) fn hand_over_first(state: &JobState, view: &View, savers: &[Member]) 
 /// Whether the non-writers' shards of the pending save have arrived all the same.
 pub(super) fn have_saved(state: &JobState, view: &View, plan: &Plan) -> bool {
     let has_written = |member: &Member| {
-        let mut shards = view.worker(state, &member.worker).into_iter().flat_map(|of| &of.saved);
+        let mut shards =
+            view.worker(state, &member.worker).into_iter().flat_map(|worker| &worker.saved);
         shards.any(|shard| {
             shard.step == state.committed && shard.ranks as usize == plan.members.len()
         })
@@ -198,8 +201,8 @@ pub(super) fn plan_has_writer(state: &JobState) -> bool {
     state.plan.as_ref().is_some_and(|plan| has_writer(state, &plan.members))
 }
 
-/// Whether a mesh with non-writers is intact. If it has too few nodes to train, it was only formed
-/// for such a handover or for a save, which is still to come.
+/// Whether the plan has non-writers, all its ranks are ready, and no save has ended. If such a mesh
+/// has too few nodes to train, it was formed for a handover or a save that is still to come.
 pub(super) fn is_intact_handover(state: &JobState, view: &View) -> bool {
     let Some(plan) = &state.plan else { return false };
     if non_writers(state, &plan.members).is_empty()
@@ -259,7 +262,7 @@ fn lose_nothing(state: &JobState, view: &View, writers: &[Member]) -> bool {
     is_loading(state, view) || handover::hold_every_shard(state, view, plan, writers)
 }
 
-/// Whether the sealed generation starts from a checkpoint or from initial weights, and has made no step.
+/// Whether the generation starts from a checkpoint or from initial weights, and has made no step.
 pub(super) fn is_loading(state: &JobState, view: &View) -> bool {
     !handover::restores_from_memory(state) && !is_training(state, view)
 }

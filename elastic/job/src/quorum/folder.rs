@@ -1,4 +1,6 @@
-//! What a node has read in the checkpoint folder: the storage heartbeat, and newer eras (LG-3).
+//! Tracks what a node reads in the checkpoint folder: newer eras, and the storage heartbeat
+//! ([`Pulse`]) that a leader with a quorum keeps writing (LG-3). The leader also *names* its latest
+//! pulse over the network. A node that finds that pulse in its folder shares the leader's folder.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,15 +10,15 @@ use crate::{
     timeouts::Timeouts,
 };
 
-/// How many of the heartbeats that leaders have named a read may still find.
+/// How many named pulses are remembered, since a read may return an older one.
 const MAX_NAMED: usize = 64;
 
-/// What a look at the folder found.
+/// The result of one read of the checkpoint folder.
 #[derive(Clone, Debug, Default)]
 pub struct Sight {
-    /// The pulse in it.
+    /// The storage heartbeat, if there is one.
     pub pulse: Option<Pulse>,
-    /// Number of the last record that was read; none without a new one.
+    /// The number of the last ledger record that was read. `None` if there was no new record.
     pub last: Option<u64>,
     /// The newest era among the new records.
     pub begun: Option<Begun>,
@@ -30,20 +32,20 @@ pub struct FolderWatch {
     woke_at: Duration,
     is_reading: bool,
     next_read_at: Duration,
-    /// When the latest read began, and the latest one that has succeeded.
     read_began: Duration,
+    /// When the latest successful read began.
     good_read_began: Duration,
     /// The next record of the ledger to read.
     next_record: u64,
     /// The newest era in the ledger, if it is newer than this node's, and when it was found.
     newer_era: Option<(Begun, Duration)>,
     is_finished: bool,
-    /// The latest storage heartbeat. It was written after the first time, and read at the second.
+    /// The latest storage heartbeat, written between `written_after` and `seen_at`.
     pub(crate) pulse: Option<Pulse>,
     pub(super) written_after: Duration,
     pub(super) seen_at: Duration,
-    /// The heartbeats that leaders have named in their answers, and whether one is new to a read.
     named: VecDeque<Pulse>,
+    /// A pulse was added to `named` since the last successful read.
     has_new_name: bool,
     /// Since when the leader names heartbeats that do not appear in the folder.
     missed_since: Option<Duration>,
@@ -154,6 +156,8 @@ impl FolderWatch {
         }
     }
 
+    /// Records the pulse that a read found. The folder is not shared if the pulses that the leader
+    /// names stay missing for `timeout`.
     fn on_pulse(&mut self, pulse: Option<Pulse>, now: Duration, timeout: Duration) {
         let has_new_name = std::mem::take(&mut self.has_new_name);
         if pulse != self.pulse {

@@ -5,12 +5,12 @@ use std::time::Duration;
 use super::{Action, Host, Quorum};
 use crate::{Era, deadlines::Deadline, era::SealId, reforming::Pulse};
 
-/// The nodes that write the heartbeat while the leader's writes fail or stall.
+/// The number of *deputies*: nodes that write the heartbeat if the leader's writes fail or stall.
 const DEPUTIES: usize = 4;
-/// Writes in flight, or a stalled folder would collect a thread for each.
+/// Limits the concurrent writes, each of which blocks a thread while the folder stalls.
 const MAX_IN_FLIGHT: u32 = 2;
 
-/// Only a change of it shows that its writer is alive. It is stored and sent as a [`Pulse`].
+/// A sign of life in the checkpoint folder, as long as it changes. It is encoded as a [`Pulse`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageHeartbeat {
     pub era: Era,
@@ -73,8 +73,8 @@ impl Quorum {
         written.map_or(self.writer.tried, StorageHeartbeat::from).seal
     }
 
-    /// STORE-3: a lease shows a quorum as well as the leader can, so a group does not fall silent
-    /// with the storage of one node, or with one late request.
+    /// STORE-3: writes the heartbeat if the leader's is overdue, so that one node's storage cannot
+    /// make the group look dead. The deputy's lease proves that there is a quorum.
     pub(super) fn write_heartbeat_as_deputy(&mut self, host: &Host<'_>, next_seal: SealId) {
         let overdue = Deadline::HeartbeatOverdue { is_bucket: host.is_bucket }.of(&self.timeouts);
         let is_unwritten = self.writer.named.is_some_and(|(_, since)| host.since(since) > overdue);

@@ -26,13 +26,13 @@ use heartbeat::{HeartbeatWriter, StorageHeartbeat};
 use outage::Outage;
 use prober::Prober;
 
-/// The node in which the state machine runs, at the time of an input.
+/// A snapshot of the agent that runs the state machine, passed in with each input.
 pub struct Host<'a> {
     pub now: Duration,
     pub name: &'a NodeId,
     pub boot: u64,
     pub job: &'a JobState,
-    /// The timeouts for accusing others (GRAY-2).
+    /// The timeouts for suspecting other nodes, which grow during an overload (GRAY-2).
     pub stretched: Timeouts,
     pub prober: &'a Prober,
     pub is_bucket: bool,
@@ -56,7 +56,7 @@ pub enum Action {
         finds_peers: bool,
     },
     WriteHeartbeat(StorageHeartbeat),
-    /// Writes the survivors' heartbeat.
+    /// Writes the survivors' heartbeat, which keeps new nodes from restarting the job without them.
     Announce,
     /// Finds out whether the job has ended or was replaced.
     LookUpStatus,
@@ -194,6 +194,7 @@ impl Quorum {
             && self.unanswered_for(host.now) > age + Deadline::CutOff { latency }.of(&self.timeouts)
     }
 
+    /// Whether this node's folder is only a copy: the leader's writes have long been missing in it.
     pub fn has_copy_of_folder(&self, now: Duration) -> bool {
         let age = now.saturating_sub(self.folder.written_after);
         self.folder.is_shared() == Some(false) && age > Deadline::FolderIsCopy.of(&self.timeouts)
@@ -266,7 +267,8 @@ impl Quorum {
         }
     }
 
-    /// RES-3: a refusal may pass, and an outage of UDP looks like one, so the node exits only late.
+    /// Handles a newer era's refusal to admit this node. RES-3: a refusal may be temporary, and an
+    /// outage of UDP looks like one, so the node exits only after a long time.
     pub fn on_refused(&mut self, why: &str, now: Duration) {
         let since = match self.phase {
             Phase::Entering { refused_since } => refused_since.unwrap_or(now),

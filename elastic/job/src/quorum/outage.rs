@@ -1,5 +1,5 @@
-//! What a node without a quorum does: it finds the other survivors, waits for as long as
-//! [`era::decide`] says, and then claims a new era (LG-3).
+//! What a *survivor*, a node without a quorum, does: it finds the other survivors, waits for as
+//! long as [`era::decide`] says, and then claims a new era in the ledger (LG-3).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ pub(super) struct Outage {
     verdict: Option<(Verdict, Duration)>,
 }
 
-/// What else the agent knows in a tick without a quorum.
+/// The agent's further input to [`Quorum::recover`].
 #[derive(Default)]
 pub struct Circumstances {
     /// The survivors that this node hears, and itself.
@@ -46,7 +46,7 @@ pub struct Circumstances {
 }
 
 impl Quorum {
-    /// Runs in each tick. Returns whether [`Self::recover`] is to follow.
+    /// Begins or ends an outage, in each tick. Returns whether to call [`Self::recover`] next.
     pub fn check_contact(&mut self, host: &Host<'_>, leads: bool) -> bool {
         if let Phase::Won { at } = self.phase {
             if host.since(at) >= Deadline::SpreadNews.of(&self.timeouts) {
@@ -83,7 +83,7 @@ impl Quorum {
     pub fn recover(&mut self, host: &Host<'_>, known: &Circumstances) {
         let before = self.take_verdict();
         let silence = self.silence(host.now);
-        if self.has_no_part_in_stop(host, known) {
+        if self.exits_for_stop(host, known) {
             if silence > host.stretched.reform {
                 self.actions.push(Action::Exit(Exit::Stopped));
             }
@@ -96,11 +96,11 @@ impl Quorum {
             dead: &self.dead_nodes(host, known),
             has_ended: self.has_ended,
         });
-        let essence = |verdict: &Verdict| (verdict.claim, verdict.turn, verdict.holds_unsaved);
-        let unchanged = before.filter(|(before, _)| essence(before) == essence(&verdict));
+        let key = |verdict: &Verdict| (verdict.claim, verdict.turn, verdict.holds_unsaved);
+        let unchanged = before.filter(|(before, _)| key(before) == key(&verdict));
         let changed_at = unchanged.map_or(host.now, |(_, at)| at);
 
-        let first_holder = known.survivors.iter().find(|(_, of)| !of.shards.is_empty());
+        let first_holder = known.survivors.iter().find(|(_, peer)| !peer.shards.is_empty());
         if may_start_era(host)
             && first_holder.is_some_and(|(name, _)| name == host.name)
             && silence < Deadline::StopAnnouncing.of(&self.timeouts)
@@ -195,7 +195,7 @@ impl Quorum {
         }
     }
 
-    /// STORE-5: nodes that the group has lost may have begun an era, in a ledger that it cannot read.
+    /// STORE-5: asks lost nodes whether they have begun an era, since the ledger cannot be read.
     fn find_era(&mut self, host: &Host<'_>) {
         if host.now < self.find_era_at || self.is_overtaken() {
             return;
@@ -213,7 +213,7 @@ impl Quorum {
         self.actions.extend(newest.map(|(_, address)| Action::FindEra(address)));
     }
 
-    /// RES-3: a node without the job's folder cannot find a new group.
+    /// The reason to exit, if the node lacks the job's folder and so can find no new group (RES-3).
     fn why_lost_for_good(&self, host: &Host<'_>) -> Option<String> {
         let is_alone = host.job.non_writers().contains_key(host.name) || !host.prober.has_worked();
         if !host.job.spec.checkpoints || !host.prober.is_other_folder() || !is_alone {
@@ -227,7 +227,7 @@ impl Quorum {
 
     /// RES-1: a member that was restarted during or after `elastic stop` stays only for survivors
     /// with something to save. Otherwise it would begin an era that trains, or stop a later resume.
-    fn has_no_part_in_stop(&self, host: &Host<'_>, known: &Circumstances) -> bool {
+    fn exits_for_stop(&self, host: &Host<'_>, known: &Circumstances) -> bool {
         known.is_restarted
             && host.job.stop_in_force() == Some(StopCause::Request)
             && known.survivors.values().all(|survivor| survivor.shards.is_empty())
@@ -308,7 +308,7 @@ impl Quorum {
     }
 }
 
-/// A node that joined without a quorum never got the log. Its probes show that it has the folder.
+/// A node that joined without a quorum has no log, but may start an era if it can write the folder.
 fn may_start_era(host: &Host<'_>) -> bool {
     let job = host.job;
     let is_newcomer = job.nodes.is_empty() && job.spec.checkpoints && host.prober.works();

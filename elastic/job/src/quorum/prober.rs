@@ -1,11 +1,11 @@
-//! The results of a node's probes of the checkpoint folder (STORE-2).
+//! Schedules a node's *probes*, test writes to the checkpoint folder, and keeps their results and
+//! latencies (STORE-2). The agent performs the probes.
 
 use std::time::Duration;
 
 use crate::access::{Access, ProbeTime};
 
-/// The requests of one probe.
-const REQUESTS: u32 = 2;
+const REQUESTS_PER_PROBE: u32 = 2;
 const SLOW_REQUEST: Duration = Duration::from_secs(3);
 /// An upload may delay the probes beside it, but not for this long.
 const HUNG_PROBE: Duration = Duration::from_secs(30);
@@ -23,6 +23,7 @@ pub struct Prober {
     latest: Option<Access>,
     /// The next probe is due at once.
     is_requested: bool,
+    /// The latest probe found a folder that is not the job's.
     is_other_folder: bool,
     has_worked: bool,
     /// The times that the last two successful probes took.
@@ -34,12 +35,12 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// For a heartbeat.
+    /// The current run of results, with ages in place of times, for a heartbeat.
     pub fn report(&self, now: Duration) -> Option<Access> {
         self.latest.as_ref().map(|access| access.relative_to(now))
     }
 
-    /// For a heartbeat. The measurement starts again whenever the job `awaits_save`.
+    /// How fast probes have been since the job began to wait for a save, for a heartbeat.
     pub fn time(&mut self, awaits_save: bool, now: Duration) -> Option<ProbeTime> {
         if !awaits_save {
             self.fastest = None;
@@ -79,7 +80,7 @@ impl Prober {
 
     /// The time of one request. A single late answer does not count.
     pub fn latency(&self) -> Duration {
-        self.times.into_iter().flatten().min().unwrap_or_default() / REQUESTS
+        self.times.into_iter().flatten().min().unwrap_or_default() / REQUESTS_PER_PROBE
     }
 
     pub fn troubled_at(&self) -> Option<Duration> {
@@ -96,13 +97,13 @@ impl Prober {
         (self.error().is_some() || self.is_stalled(now)) && !self.is_other_folder
     }
 
-    /// The result of a probe in flight belongs to the previous era, and does not arrive.
+    /// Forgets the probe in flight, whose result goes to the previous era's agent.
     pub fn into_next_era(self) -> Self {
         Self { running: None, ..self }
     }
 
     fn is_stall(&self, took: Duration) -> bool {
-        is_stall(took, self.latency() * REQUESTS)
+        is_stall(took, self.latency() * REQUESTS_PER_PROBE)
     }
 
     /// Returns whether a probe begins now. Without an `interval`, it does only on request.

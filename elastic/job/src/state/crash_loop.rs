@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl JobState {
-    /// Counts a plan that is about to replace the current one.
+    /// Updates `failures_in_a_row` for a plan that is about to replace the current one.
     pub(crate) fn count_failure(&mut self, plan: &Plan) {
         if self.committed > self.furthest {
             self.furthest = self.committed;
@@ -24,9 +24,10 @@ impl JobState {
         plan.failure && !self.continues_wave(plan)
     }
 
-    /// Counts the first step of a generation.
+    /// At a first step: forgives all failures if it is progress, or else one that lost no step.
     pub(crate) fn count_recovery(&mut self, step: Step) {
-        let is_live = matches!(self.seal.as_ref().map(|s| &s.restore), Some(Restore::Live { .. }));
+        let in_memory =
+            matches!(self.seal.as_ref().map(|s| &s.restore), Some(Restore::Live { .. }));
         let lost_nothing = self.incidents().last().is_some_and(|incident| {
             incident.failure && incident.to == self.generation() && step > incident.committed
         });
@@ -34,7 +35,7 @@ impl JobState {
         churn.meshes = 0;
         if step > self.furthest {
             self.failures_in_a_row = 0;
-        } else if is_live && lost_nothing {
+        } else if in_memory && lost_nothing {
             self.failures_in_a_row = self.failures_in_a_row.saturating_sub(1);
             if self.plan_cause == Some(PlanCause::LostMachine) {
                 churn.failures = churn.failures.saturating_sub(1);
@@ -44,7 +45,7 @@ impl JobState {
     }
 
     /// Whether the plan only drops more of a mesh that has not recovered from its last loss. A wave
-    /// has at most one plan for each rank, and a worker that is restarted and fails again is none.
+    /// has at most one plan for each rank. A restarted worker that fails again is a new failure.
     fn continues_wave(&self, plan: &Plan) -> bool {
         let (Some(previous), Some(incident)) = (&self.plan, self.incidents().last()) else {
             return false;

@@ -22,7 +22,7 @@ impl JobState {
         self.nodes.retain(|_, node| !surplus.contains(&node.incarnation));
     }
 
-    /// Whether an incarnation without a record has lost it, rather than not got it yet.
+    /// Whether an incarnation has no record because it was dropped, and not because it is too new.
     pub(crate) fn has_forgotten(&self, incarnation: Incarnation) -> bool {
         self.nodes.len() > KEPT && incarnation.0 <= self.incarnations
     }

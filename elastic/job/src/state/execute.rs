@@ -1,4 +1,4 @@
-//! Passes each command to its handler.
+//! Applies a committed Raft command to the job's state, by passing it to its handler.
 
 use super::{CheckpointRecord, Standing};
 use crate::{

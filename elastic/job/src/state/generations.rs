@@ -1,4 +1,4 @@
-//! The commands of a generation: its plan, its seal and its first step.
+//! Applies the commands of a generation to the state: its plan, its seal and its first step.
 
 use super::{ChainLink, Phase, Standing};
 use crate::{
@@ -9,8 +9,7 @@ use crate::{
     unstable::{Event, JobState, NewPlan, PlanCause},
 };
 
-/// How many links of the official history are kept: as many as any message or
-/// checkpoint that is still under way can refer to.
+/// The number of seals kept in `chain`: more than any message or save in flight can refer back to.
 const CHAIN_LIMIT: usize = 4096;
 
 impl JobState {
@@ -46,7 +45,7 @@ impl JobState {
         if plan.members.is_empty() {
             self.record_wait();
         }
-        self.enlist(&plan);
+        self.reset_for_plan(&plan);
         let mut events = vec![planned(&plan)];
         let at = plan.at;
         self.plan = Some(plan);
@@ -69,9 +68,9 @@ impl JobState {
 
     /// The ranks of a new plan whose shards get a copy on the other ranks.
     fn giving_ranks(&self, plan: &Plan) -> Vec<u32> {
-        let ranks_of = |is_meant: &dyn Fn(&NodeId) -> bool| {
+        let ranks_of = |selects: &dyn Fn(&NodeId) -> bool| {
             let ranks = (0..).zip(&plan.members);
-            Vec::from_iter(ranks.filter(|(_, of)| is_meant(&of.worker.node)).map(|(rank, _)| rank))
+            Vec::from_iter(ranks.filter(|(_, of)| selects(&of.worker.node)).map(|(rank, _)| rank))
         };
         let leaves = |name: &NodeId| {
             self.stays_out(name)
@@ -98,8 +97,8 @@ impl JobState {
         }
     }
 
-    /// Records the standing of a new plan's members.
-    fn enlist(&mut self, plan: &Plan) {
+    /// Resets the fields that describe the newest plan, and ends the hold on its members.
+    fn reset_for_plan(&mut self, plan: &Plan) {
         for member in &plan.members {
             if let Some(node) = self.nodes.get_mut(&member.worker.node) {
                 node.held_back = false;

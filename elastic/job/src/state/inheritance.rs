@@ -1,4 +1,5 @@
-//! What an era takes over from an earlier one: in its first state, or from a node that enters it.
+//! How an era inherits the `chain` of seals of an earlier one, so that it can use the training
+//! state in the workers' memory: at its start, or later by adopting the *offer* of a joining node.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ pub struct Inheritance {
 }
 
 impl Inheritance {
-    /// `reached` is the latest step of the node's own ranks.
+    /// Extracts the inheritance from `old`. `reached` is the latest step of the node's own ranks.
     #[must_use]
     pub fn of(old: &JobState, reached: Option<Step>, unsaved: Duration) -> Self {
         let survivors = |workers: &[WorkerRef]| {
@@ -114,7 +115,7 @@ impl JobState {
         self.is_going() && newest_seal(self) != seal && is_idle && !is_outdated && is_newer
     }
 
-    /// Replaces the history of a job that gives way. Its own ranks count as left out.
+    /// Replaces the history with `offer` if [`Self::gives_way_to`] it. Own ranks count as left out.
     pub(super) fn adopt(&mut self, offer: Inheritance) -> bool {
         let gives_way = self.gives_way_to(&offer);
         if gives_way {

@@ -1,4 +1,4 @@
-//! The state that the product runs on, and what follows from its fields alone.
+//! The job's replicated state, and simple queries on it. Sibling modules apply the commands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +33,7 @@ use crate::{
 /// [`Self::inherit_history`] copies what must last.
 #[derive(Clone, PartialEq, Debug)]
 pub struct JobState {
-    /// What was fixed at founding.
+    /// The settings that were fixed when the job was created.
     pub spec: JobSpec,
     /// The era.
     pub era: Era,
@@ -47,30 +47,29 @@ pub struct JobState {
     pub incarnations: u64,
     /// Global batch in micro-batches, frozen by the first plan (DATA-2).
     pub micro_batches: Option<u32>,
-    /// What opens the gate to newcomers, by id.
+    /// The join tokens, by ID.
     pub tokens: BTreeMap<String, TokenRecord>,
-    /// What all nodes have to agree in (CG), once somebody trained.
+    /// The dataset and canary digests that all nodes must share (CG), once they are recorded.
     pub digests: Option<Digests>,
-    /// Whether the group may be formed again without a person's word, and why.
+    /// Whether recovery from quorum loss is automatic, and why.
     pub reforming: Reforming,
     /// The newest plan.
     pub plan: Option<Plan>,
-    /// Its seal, once there.
+    /// The seal of the newest plan, once it is committed.
     pub seal: Option<Seal>,
     /// The newest step known to be committed.
     pub committed: Step,
-    /// The official history.
+    /// The official history: each sealed generation, with the step from which it continued.
     pub chain: Vec<ChainLink>,
     /// The members of the newest sealed generation.
     pub sealed_members: Vec<WorkerRef>,
     /// Committed checkpoints that are not retired.
     pub checkpoints: BTreeMap<Step, CheckpointRecord>,
-    /// The furthest step that any generation reached before a failure: what is trained
-    /// again up to there is no progress.
+    /// The furthest step that any generation has reached. Redoing steps up to it is no progress.
     pub furthest: Step,
     /// Failures without progress between them.
     pub failures_in_a_row: u32,
-    /// Nodes that left as they were told to, without a committed step between them.
+    /// The number of nodes that have begun to leave since a generation last made its first step.
     pub preemptions_in_a_row: u32,
     /// What went wrong and what it cost.
     pub incidents: Timeline,
@@ -78,7 +77,7 @@ pub struct JobState {
     pub(crate) failure: Option<FailureKind>,
     /// The latest stop began because all nodes were leaving.
     pub(crate) all_left: bool,
-    /// The latest commit of a checkpoint.
+    /// The step and the time of the latest commit of a checkpoint.
     pub(crate) saved: Option<(Step, Timestamp)>,
     /// The staging names of recovery checkpoints, newest first. All others are regular.
     pub(crate) recovery: Vec<String>,
@@ -103,11 +102,11 @@ pub struct JobState {
     pub(crate) rise: Option<Rise>,
     /// The final checksums, if the report of the finished job holds SHA-256 digests.
     pub(crate) checksums: Option<[String; 2]>,
-    /// Failures and exclusions by node name. They outlast eras, and so the records in `nodes`.
+    /// Failures and exclusions by node name. They outlast eras, unlike the records in `nodes`.
     pub(crate) hosts: Hosts,
     pub(crate) worker_errors: WorkerErrors,
     pub(crate) excused: Option<Excused>,
-    /// Nodes that were leaving when they were evicted on a suspicion.
+    /// Nodes that were leaving when they were evicted for silence or broken links.
     pub(crate) evicted_leavers: BTreeSet<Incarnation>,
     pub(crate) non_writers: NonWriters,
     pub(crate) origin: Option<Origin>,
@@ -173,8 +172,7 @@ impl JobState {
         }
     }
 
-    /// The same job where its checkpoints are what is left of it: whoever goes on,
-    /// the batch that they were trained with stays, unless the spec names one (DATA-2).
+    /// Resumes from `checkpoints`, with the newest one's global batch unless one is set (DATA-2).
     #[must_use]
     pub fn going_on(mut self, checkpoints: BTreeMap<Step, CheckpointRecord>) -> Self {
         let frozen = checkpoints.values().next_back().and_then(|newest| newest.micro_batches);
@@ -199,7 +197,7 @@ impl JobState {
         })
     }
 
-    /// The newest token.
+    /// The fencing token of the newest generation.
     #[must_use]
     pub fn token(&self) -> Token {
         Token { job: self.spec.job, era: self.era, generation: self.generation() }
@@ -211,25 +209,25 @@ impl JobState {
         self.seal.is_some()
     }
 
-    /// Nodes that are not fenced.
+    /// The nodes that are neither evicted nor refused.
     pub fn live_nodes(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.is_live())
     }
 
-    /// The live node that owns a Raft member.
+    /// The node with this Raft ID, even if it was evicted.
     #[must_use]
     pub fn node_of_raft(&self, raft_id: u64) -> Option<(&NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.store.raft_id() == raft_id)
     }
 
-    /// The live nodes of these process starts, each named by its store, in one pass:
-    /// thousands may go at once. Those that are live no more are forgotten.
+    /// Keeps those `starts`, pairs of store and boot ID, that are members or that the job may be
+    /// waiting for, and returns their names and boot IDs. It makes one pass, as they may be many.
     #[must_use]
     pub fn still_live(&self, starts: &mut BTreeSet<(StoreId, u64)>) -> Vec<(NodeId, u64)> {
         if starts.is_empty() {
             return Vec::new();
         }
-        // The job may be waiting for these (GRAY-1).
+        // The job may be waiting for evicted nodes that hold its state (GRAY-1).
         let suspects = self.holders().filter(|worker| self.may_return(&worker.node));
         let suspects = suspects.filter_map(|worker| self.nodes.get_key_value(&worker.node));
         let live = self.live_nodes().chain(suspects.collect::<BTreeMap<_, _>>());
@@ -254,10 +252,8 @@ impl JobState {
         (node.is_live() && node.incarnation == worker.incarnation).then_some(node)
     }
 
-    /// Whether the state that was reached at `step` in a generation is on the
-    /// official history (GN-5, HEAL-1): committed steps of g are those from its
-    /// own restore step to that of the next sealed generation, as far as no later
-    /// one went back behind them.
+    /// Whether a generation's state at `step` is part of the official history (GN-5, HEAL-1): the
+    /// generation began at or before `step`, and no later seal went back to an earlier step.
     #[must_use]
     pub fn is_official(&self, era: Era, generation: Generation, step: Step) -> bool {
         let Some(at) =
@@ -304,13 +300,13 @@ impl JobState {
         self.has_run() && !self.latest_workers().any(|worker| self.is_current(worker))
     }
 
-    /// Whether the job rests and a node that is started again starts it too.
+    /// Whether the job has stopped or failed in such a way that starting a node resumes it.
     #[must_use]
     pub fn can_start(&self) -> bool {
         self.phase.can_start()
     }
 
-    /// Whether the job still has work to do.
+    /// Whether the job is running or stopping.
     #[must_use]
     pub fn is_going(&self) -> bool {
         self.phase.is_going()
@@ -335,7 +331,7 @@ impl JobState {
         self.shards
     }
 
-    /// What is asked of the newest plan's mesh.
+    /// The configured parallel degrees, with the shard degree chosen for the newest plan.
     #[must_use]
     pub fn parallel(&self) -> Parallel {
         let asked = self.spec.parallel;

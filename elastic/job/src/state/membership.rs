@@ -161,7 +161,7 @@ impl JobState {
         }
     }
 
-    /// The record of this incarnation, unless it is fenced or replaced.
+    /// The record of this incarnation, unless it was evicted, refused or replaced.
     pub(crate) fn live_incarnation(
         &mut self,
         name: &NodeId,

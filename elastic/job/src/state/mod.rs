@@ -4,8 +4,8 @@
 //! A command that does not fit the state (a late one, a duplicate, one from a
 //! deposed leader) changes nothing and yields no event.
 //!
-//! [`JobState`] and [`Node`] are the released forms. The product runs on those of the `unstable`
-//! module, which can grow.
+//! [`JobState`] and [`Node`] are frozen for compatibility. The product runs on the types of the
+//! same names in the `unstable` module, which can grow.
 
 mod checkpoints;
 mod crash_loop;
@@ -28,7 +28,7 @@ use crate::{Era, Generation, Step, report::FinalReport};
 
 pub use crate::compat::state::{JobState, Node};
 
-/// Where a node stands.
+/// A node's membership status.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {
@@ -36,9 +36,9 @@ pub enum Standing {
     Active,
     /// It leaves: no further plan includes it.
     Leaving,
-    /// It is fenced; the text says why.
+    /// It was evicted for this reason, and may join again.
     Gone(String),
-    /// It does not fit the job and is fenced; the text says why.
+    /// It does not fit the job for this reason, so restarting it is useless.
     Refused(String),
 }
 
@@ -66,7 +66,7 @@ pub enum Phase {
     Finished(FinalReport),
     /// It cannot go on.
     Failed {
-        /// Why.
+        /// The error, for the user.
         why: String,
         /// Whether trying again is useless.
         final_: bool,
@@ -90,26 +90,26 @@ pub struct CheckpointRecord {
     pub era: Era,
     /// Generation in which the save began.
     pub generation: Generation,
-    /// Its stage folder's name before it was published.
+    /// The name of its staging folder, before it was published.
     pub stage: String,
     /// Digests of its files, opaque here. Empty if only the checkpoint folder has them.
     pub files: Vec<u8>,
-    /// Micro-batches of a step, frozen before it (DATA-2); none in older records.
+    /// The global batch in micro-batches (DATA-2). `None` in older records.
     pub micro_batches: Option<u32>,
 }
 
-/// A link of the official history (GN-5).
+/// One sealed generation in the job's official history (GN-5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChainLink {
     /// The era.
     pub era: Era,
     /// The sealed generation.
     pub generation: Generation,
-    /// Where it went on from.
+    /// The step from which the generation continued.
     pub restore: Step,
 }
 
-/// A digest for people.
+/// Formats a digest in hexadecimal.
 #[must_use]
 pub fn hex(digest: &[u8; 32]) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()

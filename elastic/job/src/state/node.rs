@@ -1,4 +1,4 @@
-//! The record of a node.
+//! A node's entry in the replicated state. A *fenced* node is one that was evicted or refused.
 
 use std::net::SocketAddr;
 
@@ -8,23 +8,23 @@ use crate::{Incarnation, StoreId, failure::FailureKind, spec::JobSpec};
 /// What the job knows of the node with one name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// Its data directory.
+    /// The ID of its Raft store.
     pub store: StoreId,
-    /// Its newest process start.
+    /// The number of its agent's latest start.
     pub incarnation: Incarnation,
-    /// The random number of that process start.
+    /// The random ID that the agent chose at that start.
     pub boot: u64,
     /// Where it was last seen.
     pub address: SocketAddr,
     /// Device slots.
     pub slots: u32,
-    /// Its agent's process.
+    /// Its agent's process ID.
     pub pid: u32,
-    /// Where it stands.
+    /// Whether it is active, leaving, evicted or refused.
     pub standing: Standing,
     /// Whether it computes the same bits as the others.
     pub arithmetic: Arithmetic,
-    /// It comes and goes, and is held back until a plan takes it in again.
+    /// It was repeatedly lost soon after joining, and stands by until a plan includes it again.
     pub held_back: bool,
     /// The latest eviction or refusal that named its kind. It outlasts the incarnation.
     pub(crate) removal: Option<(Incarnation, FailureKind)>,
@@ -33,13 +33,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether it is a member that is not fenced.
+    /// Whether the node is a member: neither evicted nor refused.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.fenced().is_none()
     }
 
-    /// Why it is fenced, and whether for good; none while it is live.
+    /// The reason why the node was removed, and whether it was refused. `None` for a member.
     #[must_use]
     pub fn fenced(&self) -> Option<(&str, bool)> {
         self.standing.fenced()
@@ -71,7 +71,7 @@ pub enum Arithmetic {
 }
 
 impl Arithmetic {
-    /// Of a member whose results differ. Only a job with exact arithmetic has integrity checks.
+    /// The status of a member whose results differ. Only exact arithmetic has integrity checks.
     pub(crate) fn differing(spec: &JobSpec) -> Self {
         if spec.exact { Self::Suspect } else { Self::Tolerated }
     }

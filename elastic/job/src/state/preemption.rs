@@ -51,7 +51,7 @@ impl JobState {
         self.incidents.totals.stop
     }
 
-    /// The same, until a node has started the job again.
+    /// The cause of the latest stop, until a node has started the job again.
     #[must_use]
     pub fn stop_in_force(&self) -> Option<StopCause> {
         let totals = &self.incidents.totals;
@@ -83,14 +83,14 @@ impl JobState {
         Some(vec![Event::NodePreempted { node, incarnation, at }])
     }
 
-    /// Call it after a plan without ranks.
+    /// After a plan without ranks, records whether the job waits to replace preempted nodes.
     pub(crate) fn record_wait(&mut self) {
         let open = self.incidents().last().filter(|last| last.resumed.is_none());
         let mut ranks = open.into_iter().flat_map(|open| &open.mesh_before);
         self.incidents.totals.awaits_replacements |= ranks.any(|name| self.is_preempted(name));
     }
 
-    /// Call it when a stop begins.
+    /// Determines and records the cause of a stop that is beginning.
     pub(crate) fn record_stop(&mut self) {
         let all_left = self.all_writers_leave();
         let was_preempted = std::mem::take(&mut self.incidents.totals.awaits_replacements)
@@ -111,7 +111,7 @@ impl JobState {
         self.incidents.totals.restarted_by = None;
     }
 
-    /// Call it for each new incarnation.
+    /// Records whether this newly admitted incarnation is the one that resumes a stopped job.
     pub(crate) fn record_arrival(&mut self, incarnation: Incarnation) {
         let restarts = match self.phase {
             // A new era has started the job before it admits the first node. Only one that survivors

@@ -15,7 +15,7 @@ pub struct Standby {
     pub node: NodeId,
     /// One word for programs, such as `slow_link`.
     pub cause: String,
-    /// For people. It does not name the node.
+    /// The reason, for the user. It does not name the node.
     pub reason: String,
 }
 
@@ -23,11 +23,11 @@ impl JobState {
     /// Whether these nodes, with so many workers each, are enough to train (LIVE-1). A node counts
     /// towards `min_nodes` if it could take part in a mesh, even if it stands by.
     pub(crate) fn is_enough<'a>(&self, nodes: impl Iterator<Item = (&'a Node, u32)>) -> bool {
-        let team = self.spec.parallel.team();
+        let ranks_per_stage = self.spec.parallel.team();
         let mut counted = 0;
         let mut ranks = 0;
         for (node, workers) in nodes {
-            counted += u32::from(workers >= node.slots.min(team));
+            counted += u32::from(workers >= node.slots.min(ranks_per_stage));
             ranks += workers;
         }
         counted >= self.spec.min_nodes.max(1)
@@ -40,7 +40,7 @@ impl JobState {
         &self.standbys
     }
 
-    /// For the copy in an agent's status. The reasons follow from heartbeats, and are not replicated.
+    /// Sets the standbys in the copy of the state that an agent reports. They are not replicated.
     pub fn report_standbys(&mut self, standbys: Vec<Standby>) {
         self.standbys = standbys;
     }

@@ -1,5 +1,5 @@
-//! The replicated side of GRAY-1: an eviction on a suspicion can be undone, and a plan that follows
-//! from one does not count towards `elastic.max_failures` at first.
+//! A *suspicion* is a silence or a broken link that does not prove a death (GRAY-1). The eviction
+//! can be undone, and the failure is *excused*: at first, `elastic.max_failures` does not count it.
 
 use std::collections::BTreeSet;
 
@@ -16,17 +16,17 @@ use crate::{
 
 const MAX_EVICTED_LEAVERS: usize = 256;
 
-/// Those of [`JobState::failures_in_a_row`] that were only suspicions.
+/// The failures in [`JobState::failures_in_a_row`] that were only suspicions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Excused {
     pub(crate) count: u32,
-    /// The time of the first.
+    /// The time of the first such failure.
     pub(crate) since: Timestamp,
-    /// The generation that the last one began.
+    /// The generation that was planned after the latest one.
     pub(crate) generation: Generation,
 }
 
-/// Tests for membership, where a worker of the previous era matches its name in this one.
+/// Returns a test for being one of `workers`. Incarnation 0 (the previous era) matches any other.
 pub(crate) fn among<'a>(
     workers: impl IntoIterator<Item = &'a WorkerRef>,
 ) -> impl Fn(&WorkerRef) -> bool {
@@ -61,7 +61,7 @@ impl JobState {
         Some(Event::NodeAdmitted { node: name, incarnation, address, at })
     }
 
-    /// A drain still holds when the node returns. Most never do.
+    /// Remembers that a suspect was leaving, so that its drain continues if it ever returns.
     pub(crate) fn remember_leaver(&mut self, incarnation: Incarnation) {
         let leavers = &mut self.evicted_leavers;
         leavers.insert(incarnation);
@@ -103,10 +103,11 @@ impl JobState {
         }
     }
 
-    /// Call it before a seal replaces `sealed_members` with `members`.
+    /// Updates `left_out`, the holders that a seal of `members` omits. Call it before the seal.
     pub(crate) fn leave_out(&mut self, members: &[WorkerRef], restore: &Restore) {
-        let (stays, is_live) = (among(members), matches!(restore, Restore::Live { .. }));
-        let out = self.holders().filter(|of| is_live && !stays(of) && self.may_be_alive(of));
+        let stays = among(members);
+        let in_memory = matches!(restore, Restore::Live { .. });
+        let out = self.holders().filter(|of| in_memory && !stays(of) && self.may_be_alive(of));
         self.left_out = out.cloned().collect();
     }
 
@@ -120,7 +121,7 @@ impl JobState {
         });
     }
 
-    /// Call it whenever `failures_in_a_row` may have fallen.
+    /// Caps the counts of excused failures and lost machines, after `failures_in_a_row` has fallen.
     pub(crate) fn trim_excused(&mut self) {
         let churn = &mut self.incidents.totals.churn;
         churn.failures = churn.failures.min(self.failures_in_a_row);

@@ -8,28 +8,27 @@ use crate::{
     unstable::{Assignment, FromWorker, JobState, PlanCause, ToWorker},
 };
 
-/// Durable shards that are reported at most: older saves were overtaken.
-const MOST_SAVED: usize = 4;
+/// The most saved shards in a worker's report. Older saves have been overtaken.
+const MAX_SAVED: usize = 4;
 
-/// Plans of which a worker's rank is remembered: what it says of a step may come after
-/// plans that followed.
-const MOST_RANKS: usize = 4;
+/// The most plans for which a worker's rank is kept: it may report a step after later plans.
+const MAX_RANKS: usize = 4;
 
-/// Gone workers that are remembered at most.
-const MOST_LOST: usize = 16;
+/// The most lost workers that are remembered.
+const MAX_LOST: usize = 16;
 
 /// The plan and the seal that the worker, called `name` in `state`, has not been told.
 pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> Vec<ToWorker> {
-    let mut orders = Vec::new();
+    let mut messages = Vec::new();
     if worker.report.state != WorkerState::Ready {
-        return orders;
+        return messages;
     }
-    let Some(plan) = &state.plan else { return orders };
+    let Some(plan) = &state.plan else { return messages };
     let rank = plan.members.iter().position(|member| member.worker == *name);
     let rank = rank.map(|rank| rank as u32);
-    // A plan that never had and does not have this worker is not its business.
-    let concerns = rank.is_some() || worker.told_plan > Generation(0);
-    if concerns && worker.told_plan < plan.generation {
+    // A worker that has never had a rank needs no plans.
+    let is_affected = rank.is_some() || worker.told_plan > Generation(0);
+    if is_affected && worker.told_plan < plan.generation {
         // A rank that has missed a failure would wait for a step boundary that never comes.
         let is_replaced = state
             .chain
@@ -38,7 +37,7 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
         let aborts = worker.rank_in(worker.told_plan).is_some()
             && worker.told_plan.next() < plan.generation
             && (is_replaced || state.is_recovering());
-        // It gets a stand-in for the missed plan: all ranks must have the same newest one.
+        // Send a stand-in for the missed plan: the newest must be the same for all ranks.
         if aborts {
             let generation = worker.told_plan.next();
             let missed = Plan {
@@ -48,16 +47,16 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
                 stop: Stop::Now,
                 ..plan.clone()
             };
-            orders.push(ToWorker::Plan(Assignment::new(missed, None)));
+            messages.push(ToWorker::Plan(Assignment::new(missed, None)));
         }
         worker.told_plan = plan.generation;
         worker.ranks.extend(rank.map(|rank| (plan.generation, rank)));
-        let surplus = worker.ranks.len().saturating_sub(MOST_RANKS);
+        let surplus = worker.ranks.len().saturating_sub(MAX_RANKS);
         worker.ranks.drain(..surplus);
         worker.report.accuses = None;
         worker.report.unloadable = None;
         let cause = state.plan_cause(plan.generation);
-        orders.push(ToWorker::Plan(Assignment {
+        messages.push(ToWorker::Plan(Assignment {
             shards: state.chosen_shards(),
             probes_links: cause == Some(PlanCause::BrokenCollective),
             ..Assignment::new(plan.clone(), rank)
@@ -70,20 +69,20 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
     {
         worker.told_seal = seal.generation;
         let leavers = Some(state.leavers().to_vec());
-        orders.push(ToWorker::Seal { seal: Box::new(seal.clone()), leavers });
+        messages.push(ToWorker::Seal { seal: Box::new(seal.clone()), leavers });
     }
     forget_saved(&mut worker.report, state);
-    orders
+    messages
 }
 
-/// Takes a message into the report.
+/// Updates the worker's report with its message, and returns how soon the leader must hear of it.
 pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
     let report = &mut worker.report;
     match message {
         FromWorker::Ready { address, digests } => {
             report.digests = Some(digests);
             report.address = Some(address);
-            // A word of a worker that is dying by now comes late.
+            // A late message must not revive a worker that is already dying.
             if report.state == WorkerState::Starting {
                 report.state = WorkerState::Ready;
             }
@@ -107,7 +106,7 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
             let save = |shard: &ShardSaved| (shard.step, shard.era, shard.generation);
             report.saved.retain(|known| save(known) != save(&shard));
             report.saved.push(shard);
-            let surplus = report.saved.len().saturating_sub(MOST_SAVED);
+            let surplus = report.saved.len().saturating_sub(MAX_SAVED);
             report.saved.drain(..surplus);
         }
         FromWorker::SaveFailed(failed) => report.save_failed = Some(failed),
@@ -147,7 +146,7 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
     Urgency::Now
 }
 
-/// Forgets what the committed state has taken up.
+/// Drops the reports of lost workers that have no rank, no uncommitted shard and no fatal error.
 pub fn prune_lost(lost: &mut Lost, state: &JobState, name: impl Fn(WorkerId) -> Option<WorkerRef>) {
     let in_plan = |report: &WorkerReport| {
         state.plan.as_ref().is_some_and(|plan| {
@@ -159,11 +158,11 @@ pub fn prune_lost(lost: &mut Lost, state: &JobState, name: impl Fn(WorkerId) -> 
     lost.0.iter_mut().for_each(|report| forget_saved(report, state));
     // A worker that an unfinished save needs stays reported: its shard is durable.
     lost.0.retain(|report| in_plan(report) || !report.saved.is_empty() || fatal(report));
-    let surplus = lost.0.len().saturating_sub(MOST_LOST);
+    let surplus = lost.0.len().saturating_sub(MAX_LOST);
     lost.0.drain(..surplus);
 }
 
-/// Shards of saves that are committed or overtaken.
+/// Drops the shards of saves that are committed or overtaken from the report.
 fn forget_saved(report: &mut WorkerReport, state: &JobState) {
     if let Some(newest) = state.checkpoints.keys().next_back() {
         report.saved.retain(|shard| shard.step > *newest);

@@ -1,4 +1,4 @@
-//! What the leader proposes.
+//! The commands that the leader proposes to the Raft log.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -31,7 +31,7 @@ pub enum Command {
         pid: u32,
         at: Timestamp,
     },
-    /// Fences an incarnation.
+    /// Removes an incarnation from the job.
     Evict {
         node: NodeId,
         incarnation: Incarnation,
@@ -42,7 +42,7 @@ pub enum Command {
     /// Sets the digests that all nodes must have. A later one replaces the canary digest of a job
     /// whose nodes have all restarted.
     RecordDigests { digests: Digests, at: Timestamp },
-    /// Fences a node that does not fit the job, so that restarting it is useless.
+    /// Removes a node that does not fit the job, so that restarting it is useless.
     Refuse {
         node: NodeId,
         incarnation: Incarnation,
@@ -107,7 +107,7 @@ pub enum Command {
     RecordChecksums([String; 2]),
     /// Records a node's failure, excludes it or readmits it.
     ChangeHost(NodeId, HostChange),
-    /// Records the step at which the job ends. Comes just before [`Self::Finish`] or [`Self::Stopped`].
+    /// Records the job's last step. Comes just before [`Self::Finish`] or [`Self::Stopped`].
     RecordLastStep(LastStep),
     /// Counts a worker's fatal error or crash (BLAME-1).
     RecordWorkerError(crate::failure::worker_errors::WorkerFailure),

@@ -119,7 +119,7 @@ pub enum Event {
         timing: ResumeTiming,
         /// What had interrupted training. The first start has none.
         incident: Option<Arc<Incident>>,
-        /// That incident's. Earlier releases recorded none.
+        /// How long that incident held up training. Earlier releases did not record it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pause: Option<Pause>,
         at: Timestamp,

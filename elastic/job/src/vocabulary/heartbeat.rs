@@ -1,4 +1,4 @@
-//! The heartbeat.
+//! The heartbeat, in which an agent reports to the leader and asks it to renew its lease.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ use crate::{
 /// one whole, so a new field needs no other storage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// On the sender's clock. Its lease runs from then (LS-1).
+    /// When it was sent, on the sender's clock. The lease runs from then (LS-1).
     pub sent_micros: u64,
     /// The job's time at the node.
     pub clock: Option<Reading>,
@@ -32,14 +32,14 @@ pub struct Heartbeat {
     pub health: NodeHealth,
     /// The kind of each fatal error in the report.
     pub failures: Vec<(WorkerId, FailureKind)>,
-    /// The kinds that `compat` has guessed for a released heartbeat that names none.
+    /// The kinds that `compat` has guessed from the errors' texts, for callers of the older API.
     #[serde(skip)]
     pub guessed_failures: Vec<(WorkerId, FailureKind)>,
     /// A write that keeps failing on the node.
     pub storage_error: Option<StorageError>,
-    /// Those of its uncommitted saves that are recovery checkpoints.
+    /// The node's uncommitted saves that are recovery checkpoints.
     pub recovery_saves: Vec<(Generation, Step)>,
-    /// The node is leaving, but its notice leaves time for a step after the one in progress.
+    /// The node is leaving, but has time for another step after the one in progress.
     pub trains_on: bool,
     /// The node has a preemption notice.
     pub preempted: bool,
@@ -67,7 +67,7 @@ pub struct Heartbeat {
     pub probe_time: Option<ProbeTime>,
     /// The step that its ranks had reached in an earlier era, until the leader has heard of it.
     pub reached_before: Option<(Era, Step)>,
-    /// A state from an earlier era that its workers hold, while the job should give way to it.
+    /// A newer state from an earlier era that its workers hold, for the job to adopt (STORE-5).
     pub offer: Option<Box<Inheritance>>,
 }
 
@@ -76,7 +76,7 @@ pub struct Heartbeat {
 pub struct FinalChecksums {
     /// Identifies the final report that they belong to.
     pub weights_sha256: String,
-    /// Of the weights and of the state.
+    /// The checksums of the weights and of the whole training state.
     pub sums: [String; 2],
 }
 

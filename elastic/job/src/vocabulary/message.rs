@@ -95,7 +95,7 @@ pub enum AgentMessage {
     },
 
     // To all nodes.
-    /// From one that has lost its quorum.
+    /// The sender has lost its quorum.
     Survivor(Box<crate::era::Survivor>),
     /// An operator has declared this node dead.
     Dead(NodeId),
@@ -155,7 +155,7 @@ pub enum ToWorker {
         /// The heartbeat interval.
         beat: Duration,
     },
-    /// It may vote and apply until then, on the clock that counts suspended time.
+    /// The worker may vote on and apply steps until then, on the clock that counts suspended time.
     Lease { until_micros: u64 },
     /// Stop as the plan says, and report the state.
     Plan(Assignment),
@@ -188,7 +188,7 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    /// With nothing that a worker has to ask for.
+    /// An assignment without the optional fields, which a worker has to ask for.
     #[must_use]
     pub fn new(plan: Plan, rank: Option<u32>) -> Self {
         Self { plan: Box::new(plan), rank, shards: None, probes_links: false }

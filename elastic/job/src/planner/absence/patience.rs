@@ -9,8 +9,8 @@ use crate::{
     Generation, NodeId, Step,
     deadlines::PlannerDeadline,
     plan::{Member, Plan},
-    planner::{Limits, first_of, growth, layout, mesh, view::View, worker_errors},
-    report::{WorkerReport, WorkerState},
+    planner::{Limits, cause::node_names, growth, layout, mesh, view::View, worker_errors},
+    report::WorkerState,
     spec::SELF_MANAGED,
     unstable::JobState,
 };
@@ -60,8 +60,8 @@ pub(super) struct Missing<'a> {
     pub(super) crashed: Vec<&'a Member>,
 }
 
-/// Tells the user what the mesh waits for, if it does. `enough` is whether the job can train
-/// without the missing members.
+/// If the mesh keeps waiting for the `missing` members, returns the reason for the user. `enough`
+/// is whether the job can train without them.
 pub(super) fn waits(
     state: &JobState,
     view: &View,
@@ -72,10 +72,10 @@ pub(super) fn waits(
 ) -> Option<String> {
     let step = latest_step_time(state, view, plan);
     let is_step_lost = !missing.crashed.is_empty() || view.accused_since.is_some();
-    let mut cost = detour(state, view, plan, step.unwrap_or_default(), enough);
+    let mut cost = cost_of_shrinking(state, view, plan, step.unwrap_or_default(), enough);
     if !is_step_lost {
         cost += step.unwrap_or_default().max(time_in_first_step(state, view));
-        cost += mesh_change(state, view, plan);
+        cost += mesh_change_time(state, view, plan);
     }
     if cost < PlannerDeadline::ShortWait.of(limits) {
         cost = Duration::ZERO;
@@ -89,12 +89,8 @@ pub(super) fn waits(
         return None;
     }
     if missing.silent.is_empty() {
-        return (!restarting.is_empty()).then(|| {
-            postponed_for(
-                restart_limit,
-                &format!("workers to restart on {}", nodes_of(&restarting)),
-            )
-        });
+        let whom = || format!("workers to restart on {}", node_names(restarting.clone()));
+        return (!restarting.is_empty()).then(|| postponed_for(restart_limit, &whom()));
     }
 
     // Any new mesh restarts the script of `elastic torchrun`.
@@ -111,7 +107,7 @@ pub(super) fn waits(
     for member in &missing.silent {
         let (share, cap) = match view.worker(state, &member.worker) {
             None => (NODE_SHARE, PlannerDeadline::ShortWait.of(limits)),
-            // It has already had the step timeout.
+            // A worker that is reported as hung has already had the step timeout.
             Some(_) if view.has_crashed(&member.worker) => (0.0, Duration::ZERO),
             Some(_) => (WORKER_SHARE, limits.step),
         };
@@ -123,7 +119,8 @@ pub(super) fn waits(
         }
         shortest = shortest.min(allowed.min(cap).max(grace));
     }
-    Some(postponed_for(shortest, &format!("unresponsive workers on {}", nodes_of(&missing.silent))))
+    let nodes = node_names(missing.silent.clone());
+    Some(postponed_for(shortest, &format!("unresponsive workers on {nodes}")))
 }
 
 /// Whether the processes of these lost members have died, and their agents start others. A crash
@@ -139,12 +136,9 @@ pub(super) fn are_restarted(state: &JobState, view: &View, lost: &[&Member]) -> 
 }
 
 fn is_replaced(view: &View, member: &Member) -> bool {
-    let mut workers = workers_beside(view, member).iter();
+    let mut workers =
+        view.heard.get(&member.worker.node).into_iter().flat_map(|node| node.workers());
     workers.any(|report| report.slot == member.slot && report.state == WorkerState::Ready)
-}
-
-fn workers_beside<'a>(view: &'a View, member: &Member) -> &'a [WorkerReport] {
-    view.heard.get(&member.worker.node).map_or(&[], |heard| heard.workers())
 }
 
 /// Whether most nodes are late together, which points at an overload or at the network (GRAY-2).
@@ -160,8 +154,8 @@ fn most_nodes_lag(view: &View, limits: &Limits, plan: &Plan) -> bool {
     lagging >= 2 && lagging * 2 > nodes.len()
 }
 
-/// The latest step, or else the cost model's estimate. All of it counts, wherever in the step the
-/// member was lost, so that a pause has the same outcome at any moment.
+/// The duration of the latest step, or else the cost model's estimate. All of it counts, wherever
+/// in the step the member was lost, so that a pause has the same outcome at any moment.
 fn latest_step_time(state: &JobState, view: &View, plan: &Plan) -> Option<Duration> {
     let reports = plan.members.iter().filter_map(|member| view.worker(state, &member.worker));
     let latest = reports
@@ -174,7 +168,7 @@ fn latest_step_time(state: &JobState, view: &View, plan: &Plan) -> Option<Durati
     Duration::try_from_secs_f64(costs.price(state.mesh()).seconds(given.speeds)).ok()
 }
 
-/// What a new mesh has worked since its seal, or zero once it has made a step.
+/// How long a new mesh has worked since its seal, or zero once it has made a step.
 fn time_in_first_step(state: &JobState, view: &View) -> Duration {
     match &state.seal {
         Some(seal) if !mesh::is_training(state, view) => {
@@ -185,8 +179,8 @@ fn time_in_first_step(state: &JobState, view: &View) -> Duration {
     }
 }
 
-/// The median of the recent mesh changes. Before the first, what the mesh took to start.
-fn mesh_change(state: &JobState, view: &View, plan: &Plan) -> Duration {
+/// The median pause of the recent mesh changes or, before the first, this mesh's startup time.
+fn mesh_change_time(state: &JobState, view: &View, plan: &Plan) -> Duration {
     let start = || {
         let reports = plan.members.iter().filter_map(|member| view.worker(state, &member.worker));
         let timings = reports.filter_map(|report| report.resumed);
@@ -198,7 +192,13 @@ fn mesh_change(state: &JobState, view: &View, plan: &Plan) -> Duration {
 
 /// The cost of training on a smaller mesh until the members are back. There is none if standbys
 /// take their places, or if the job cannot train without them.
-fn detour(state: &JobState, view: &View, plan: &Plan, step: Duration, enough: bool) -> Duration {
+fn cost_of_shrinking(
+    state: &JobState,
+    view: &View,
+    plan: &Plan,
+    step: Duration,
+    enough: bool,
+) -> Duration {
     let ranks = mesh::wanted(state, view).len();
     if !enough || ranks >= plan.members.len() {
         return Duration::ZERO;
@@ -208,15 +208,10 @@ fn detour(state: &JobState, view: &View, plan: &Plan, step: Duration, enough: bo
         growth::step_time(state, view, smaller) / whole - 1.0
     });
     let slower_steps = Duration::try_from_secs_f64(STEPS_WITHOUT * slowdown * step.as_secs_f64());
-    mesh_change(state, view, plan) + slower_steps.unwrap_or_default()
+    mesh_change_time(state, view, plan) + slower_steps.unwrap_or_default()
 }
 
 fn postponed_for(limit: Duration, whom: &str) -> String {
     let seconds = limit.as_secs_f64().ceil();
     format!("waiting up to {seconds} s for {whom}, because changing the mesh would cost more")
-}
-
-fn nodes_of(members: &[&Member]) -> String {
-    let nodes = BTreeSet::from_iter(members.iter().map(|member| &member.worker.node));
-    first_of(&Vec::from_iter(nodes), ", ", ToString::to_string)
 }
