@@ -9,8 +9,7 @@ use crate::Step;
 const PREFIX: &str = "training diverged: the loss or gradient was not finite from step ";
 
 /// Consecutive non-finite steps. A trainer reports them as a fatal error of the kind
-/// `FailureKind::Diverged`, which fails the job instead of evicting
-/// the node.
+/// `FailureKind::Diverged`, which fails the job instead of evicting the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergence {
     /// The first non-finite step.
@@ -24,14 +23,15 @@ impl Divergence {
     #[must_use]
     #[deprecated(note = "use `JobState::failure` and `FailureKind::divergence`")]
     pub fn find_in(message: &str) -> Option<Self> {
+        // The text that older releases stored. It stays the same if `PREFIX` is reworded.
         const STORED: &str = "training diverged: the loss or gradient was not finite from step ";
         let (first, rest) = message.split_once(STORED)?.1.split_once(" to step ")?;
         let last = rest.split(|c: char| !c.is_ascii_digit()).next()?;
         Some(Self { first: Step(first.parse().ok()?), last: Step(last.parse().ok()?) })
     }
 
-    /// Whether a finite step followed this checkpoint. The checkpoint just before `first` holds
-    /// the very weights that gave the first non-finite result.
+    /// Whether `checkpoint` is safe to resume from, because a finite step followed it. The one just
+    /// before `first` holds the very weights that gave the first non-finite result.
     #[must_use]
     pub fn is_healthy(self, checkpoint: Step) -> bool {
         checkpoint.next() < self.first

@@ -10,11 +10,11 @@ use crate::{Step, WorkerId, divergence::Divergence};
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Rise {
-    /// The first of them.
+    /// The first step with a high loss.
     pub first: Step,
-    /// The lowest level at which the loss had stayed before it. It is finite.
+    /// The lowest level at which the loss had stayed before the rise. It is finite.
     pub baseline: f32,
-    /// The step at which it had lasted for `training.max_high_loss_steps`.
+    /// The step at which the rise had lasted for `training.max_high_loss_steps`.
     pub exploded: Option<Step>,
 }
 
@@ -24,7 +24,7 @@ impl Eq for Rise {}
 pub type NodeRises = Vec<(WorkerId, Rise)>;
 
 impl Rise {
-    /// One that has just begun.
+    /// A rise that has just begun.
     #[must_use]
     pub fn new(first: Step, baseline: f32) -> Self {
         Self { first, baseline, exploded: None }
@@ -45,7 +45,8 @@ impl Rise {
 
 impl fmt::Display for Rise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self { first, baseline, .. }, limit) = (self, Self::limit(self.baseline));
+        let Self { first, baseline, .. } = self;
+        let limit = Self::limit(self.baseline);
         write!(
             f,
             "training diverged: the loss had fallen to {baseline:.2}, and has been above \

@@ -4,7 +4,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Step;
 
-/// What the last rank standing reports at the end of the job.
+/// What a rank reports after the job's last step.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FinalReport {
     /// Steps applied.
@@ -18,7 +18,7 @@ pub struct FinalReport {
     pub weights_sha256: String,
     /// Digest of the weights, moments and step.
     pub state_sha256: String,
-    /// Chain over the losses.
+    /// A hash chain over the losses of all steps.
     pub loss_sha256: String,
     /// A sample of generated text.
     pub sample: String,
@@ -35,14 +35,14 @@ pub const CHECKSUM_TAG: &str = "checksum:";
 /// kinds, the checksums travel beside the report, and `Command::RecordChecksums` replicates them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FinalDigests {
-    /// Computed by one rank.
+    /// The SHA-256 of the weights and of the state, which one rank computes.
     pub sha256: Option<[String; 2]>,
-    /// Computed by all ranks.
+    /// The checksums of the weights and of the state, which all ranks compute together.
     pub checksums: Option<[String; 2]>,
 }
 
 impl FinalDigests {
-    /// A report's `weights_sha256` and `state_sha256`, and the checksums that they have no room for.
+    /// Returns a report's `weights_sha256` and `state_sha256`, and the checksums that do not fit.
     pub fn into_fields(self) -> ([String; 2], Option<[String; 2]>) {
         match (self.sha256, self.checksums) {
             (None, Some(sums)) => (sums.map(|sum| format!("{CHECKSUM_TAG}{sum}")), None),
@@ -53,10 +53,9 @@ impl FinalDigests {
     /// The console's lines for a finished job, without the sample.
     pub fn finished_lines(self, report: &FinalReport) -> String {
         let mut text = format!("finished: step {}", report.step);
-        text.extend(
-            (report.step.0 > 0 && !report.loss.is_nan())
-                .then(|| format!("  loss {:.5}", report.loss)),
-        );
+        if report.step.0 > 0 && !report.loss.is_nan() {
+            text += &format!("  loss {:.5}", report.loss);
+        }
         text.extend(report.validation_loss.map(|loss| format!("  validation loss {loss:.5}")));
         text.extend(self.checksums.map(|[weights, _]| format!("\nweights checksum {weights}")));
         text.extend(self.sha256.map(|[weights, _]| format!("\nweights sha256 {weights}")));

@@ -19,7 +19,7 @@ pub struct Health {
     pub protection: Option<(Generation, Tolerance)>,
     /// The slowest ranks of its generation, with their compute times in percent of the median.
     pub stragglers: Vec<(u32, u32)>,
-    /// Its own such percentage, once it has been slow for long enough to be replaced.
+    /// Its own compute time in percent of the median, once it is slow for long enough to replace.
     pub slowdown: Option<u32>,
     /// The integrity check that its generation failed.
     pub corruption: Option<Corruption>,
@@ -29,7 +29,7 @@ pub struct Health {
 pub type NodeHealth = Vec<(WorkerId, Health)>;
 
 impl Health {
-    /// The losses that the state of `generation` survives; `None` while it is being restored.
+    /// How many lost nodes the state of `generation` survives; `None` while it is being restored.
     #[must_use]
     pub fn tolerance_in(&self, generation: Generation) -> Option<Tolerance> {
         self.protection.filter(|(of, _)| *of == generation).map(|(_, tolerance)| tolerance)

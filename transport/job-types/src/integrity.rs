@@ -40,18 +40,18 @@ pub struct Mismatch {
 /// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corruption {
-    /// The generation that made it.
+    /// The generation that ran the check.
     pub token: Token,
-    /// When it failed.
+    /// The step at which the check failed.
     pub step: Step,
-    /// When a check last passed. No later state may be used.
+    /// The step at which a check last passed. No later state may be used.
     pub trusted: Step,
     /// What differed.
     pub mismatch: Mismatch,
 }
 
 impl Mismatch {
-    /// Compares the checksums of all ranks. More nodes win, and then more ranks.
+    /// Compares the checksums of all ranks. The value of most nodes wins, or else of most ranks.
     pub fn find<'a>(ranks: impl Iterator<Item = (&'a NodeId, &'a Vec<Checksum>)>) -> Option<Self> {
         let mut votes: BTreeMap<(u32, u32), BTreeMap<u64, Vec<&NodeId>>> = BTreeMap::new();
         for (node, checksums) in ranks {
@@ -63,7 +63,8 @@ impl Mismatch {
         let (first, _) = *votes.keys().next()?;
         let weight =
             |side: &&Vec<&NodeId>| (side.iter().collect::<BTreeSet<_>>().len(), side.len());
-        let (mut losers, mut tied) = (BTreeSet::new(), BTreeSet::new());
+        let mut losers = BTreeSet::new();
+        let mut tied = BTreeSet::new();
         for (_, sides) in votes.range(..=(first, u32::MAX)) {
             let mut sides: Vec<_> = sides.values().collect();
             sides.sort_by_cached_key(|side| std::cmp::Reverse(weight(side)));

@@ -28,16 +28,15 @@ pub fn backoff(first: Duration, longest: Duration, retry: u32) -> Duration {
     first.saturating_mul(2_u32.saturating_pow(retry)).min(longest)
 }
 
-/// Some of them, and how many more: a reason is read by people, and travels to
-/// thousands of nodes.
-pub fn first_of<T>(of: &[T], between: &str, name: impl Fn(&T) -> String) -> String {
-    let named: Vec<String> = of.iter().take(MOST_NAMED).map(name).collect();
-    let more = match of.len() - named.len() {
+/// Joins the names of the first few `items`, and adds "and N more". This keeps a reason short:
+/// people read it, and it travels to thousands of nodes.
+pub fn first_of<T>(items: &[T], separator: &str, name: impl Fn(&T) -> String) -> String {
+    let named: Vec<String> = items.iter().take(MAX_NAMES).map(name).collect();
+    let more = match items.len() - named.len() {
         0 => String::new(),
-        more => format!("{between}and {more} more"),
+        more => format!("{separator}and {more} more"),
     };
-    named.join(between) + &more
+    named.join(separator) + &more
 }
 
-/// Names in a reason.
-const MOST_NAMED: usize = 8;
+const MAX_NAMES: usize = 8;

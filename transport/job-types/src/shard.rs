@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A slice `index` of `of` equal slices of the training state: the same number
-/// of consecutive slices for each pipeline stage.
+/// One of `of` equal slices of the training state. Each pipeline stage has the same number of
+/// consecutive slices.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Shard {
     /// Which slice.
     pub index: u32,
-    /// Of how many.
+    /// The number of slices in the whole state.
     pub of: u32,
-    /// Stages that the model was cut into first.
+    /// The number of pipeline stages.
     pub stages: u32,
 }
 
@@ -18,14 +18,14 @@ impl Shard {
     /// The whole state.
     pub const WHOLE: Self = Self { index: 0, of: 1, stages: 1 };
 
-    /// Equal for the shards that make up one state.
+    /// The numbers of slices and of stages, which are equal for the shards that make up one state.
     #[must_use]
     pub fn layout(self) -> (u32, u32) {
         (self.of, self.stages)
     }
 }
 
-/// Who provides a shard to those that lack it.
+/// A rank that sends a shard to the ranks that lack it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Source {
     /// Rank in the new mesh.
@@ -37,7 +37,7 @@ pub struct Source {
 /// How many simultaneous losses leave every shard in some rank's memory, whichever they hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tolerance {
-    /// Nodes.
+    /// The number of nodes that may be lost.
     pub nodes: u32,
     /// Whole failure domains; `None` if no node names one.
     pub domains: Option<u32>,

@@ -61,8 +61,7 @@ impl<T> Counter<T> {
     /// Takes the sum of the leaves `range`, which is a node's range and starts
     /// where the value before ended, and joins what can be joined. `add` is
     /// given the left and the right sibling.
-    pub fn push(&mut self, range: Range<u32>, value: T, mut add: impl FnMut(T, T) -> T) {
-        let (mut range, mut value) = (range, value);
+    pub fn push(&mut self, mut range: Range<u32>, mut value: T, mut add: impl FnMut(T, T) -> T) {
         while self.joins(&range)
             && let Some((left, sum)) = self.held.pop()
         {
