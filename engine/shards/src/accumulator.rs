@@ -1,4 +1,4 @@
-//! Gradient accumulation over micro-batches, on the device.
+//! Sums the gradients of a rank's micro-batches on its device, for both trainers.
 
 use std::ops::Range;
 
@@ -9,9 +9,9 @@ use crate::{Buffer, Result, Rows, buffer::cast};
 
 /// Accumulates the gradients of consecutive micro-batches.
 ///
-/// [`Reduction::Ordered`] adds them in tree order (TRAJ-1) and ends with one partial sum for each
-/// node that covers the range, so it holds a logarithmic number of buffers. [`Reduction::Fast`]
-/// keeps one running sum.
+/// [`Reduction::Ordered`] adds them along a fixed binary tree over the step's micro-batches
+/// (TRAJ-1). It ends with one partial sum for each complete subtree of its range, so it holds a
+/// logarithmic number of buffers. [`Reduction::Fast`] keeps one running sum.
 #[derive(Debug)]
 pub struct Accumulator<B: Buffer> {
     remaining: Range<u32>,
@@ -26,15 +26,15 @@ pub struct Accumulator<B: Buffer> {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct BufferSpec<D> {
-    /// Elements.
+    /// The number of elements.
     pub length: usize,
-    /// Where it is.
+    /// The device to allocate on.
     pub device: D,
-    /// Whether it has elements that no gradient is written to.
+    /// Whether the buffer has padding, which no gradient overwrites and so must start at zero.
     pub padded: bool,
 }
 
-/// Where the current micro-batch's gradient goes.
+/// The partial sum that the current micro-batch goes into. It starts at micro-batch `first`.
 #[derive(Debug)]
 struct Open<B> {
     first: u32,
@@ -42,7 +42,7 @@ struct Open<B> {
 }
 
 impl<D> BufferSpec<D> {
-    /// From its fields.
+    /// Describes a buffer without allocating it.
     pub fn new(length: usize, device: D, padded: bool) -> Self {
         Self { length, device, padded }
     }
@@ -54,7 +54,7 @@ impl<D> BufferSpec<D> {
 }
 
 impl<B: Buffer> Accumulator<B> {
-    /// For the micro-batches `range` of `0..total`.
+    /// Creates an accumulator for the micro-batches `range` of the step's `0..total`.
     pub fn new(
         range: Range<u32>,
         total: u32,
@@ -66,7 +66,7 @@ impl<B: Buffer> Accumulator<B> {
         Self { remaining: range, buffer, kind: B::F32, reduction, counter, open: None }
     }
 
-    /// Holds a single gradient in its own dtype.
+    /// Keeps the gradient in dtype `kind`. Only for a range of at most one micro-batch.
     pub fn in_kind(self, kind: B::Kind) -> Self {
         assert!(self.remaining.len() <= 1, "sums are in float32");
         Self { kind, ..self }
@@ -83,12 +83,12 @@ impl<B: Buffer> Accumulator<B> {
         self.kind
     }
 
-    /// How it allocates them.
+    /// How the buffers of the sums are allocated.
     pub fn buffer(&self) -> BufferSpec<B::Device> {
         self.buffer
     }
 
-    /// The micro-batches of the step.
+    /// The number of micro-batches in the step, over all ranks.
     pub fn total(&self) -> u32 {
         self.counter.total()
     }
@@ -98,7 +98,7 @@ impl<B: Buffer> Accumulator<B> {
         self.remaining.clone().next()
     }
 
-    /// Takes the current micro-batch's gradient from element `at` on, each element once.
+    /// Accumulates a `part` of the current gradient at offset `at`. Put each element only once.
     pub fn put(&mut self, at: usize, part: &B) -> Result<()> {
         let open = self.take_open(1)?;
         let open = self.open.insert(open);
@@ -115,7 +115,7 @@ impl<B: Buffer> Accumulator<B> {
     /// Takes the current micro-batch's whole gradient, without a copy if it starts a sum.
     pub fn push_whole(&mut self, gradient: B) -> Result<()> {
         let first = self.remaining.start;
-        if gradient.kind() == self.kind && (self.counter.held().is_empty() || !self.adds(1)) {
+        if gradient.kind() == self.kind && (self.counter.held().is_empty() || !self.joins_last(1)) {
             return self.push(Open { first, sum: gradient }, 1);
         }
         self.put(0, &gradient)?;
@@ -128,8 +128,8 @@ impl<B: Buffer> Accumulator<B> {
         self.push(open, 1)
     }
 
-    /// Skips to the subtree `node` and takes its sum in equal parts, one in each row. A GPU adds
-    /// them in one kernel.
+    /// Skips ahead to the subtree `node` and accumulates it. Each row is the sum of an equal number
+    /// of the subtree's micro-batches. A GPU adds the rows in one kernel.
     pub fn extend(&mut self, node: Range<u32>, rows: &Rows<B>) -> Result<()> {
         let Range { start, end } = self.remaining;
         assert!(start <= node.start && node.end <= end, "{node:?} is within {start}..{end}");
@@ -148,7 +148,7 @@ impl<B: Buffer> Accumulator<B> {
         })
     }
 
-    /// Moves on by the `count` micro-batches that `sum` has taken.
+    /// Stores a partial sum, merges complete subtrees, and advances by `count` micro-batches.
     fn push(&mut self, Open { first, sum }: Open<B>, count: u32) -> Result<()> {
         self.remaining.start += count;
         let mut failure = None;
@@ -178,20 +178,20 @@ impl<B: Buffer> Accumulator<B> {
         }
     }
 
-    /// Whether the next `count` micro-batches are added to the last sum.
-    fn adds(&self, count: u32) -> bool {
+    /// Whether the next `count` micro-batches join the last partial sum instead of starting one.
+    fn joins_last(&self, count: u32) -> bool {
         let current = self.remaining.start;
         self.reduction == Reduction::Fast || self.counter.joins(&(current..current + count))
     }
 
-    /// Where the sum of the next `count` micro-batches goes.
+    /// Removes or allocates the partial sum that the next `count` micro-batches go into.
     fn take_open(&mut self, count: u32) -> Result<Open<B>> {
         if let Some(open) = self.open.take() {
             return Ok(open);
         }
         assert!(self.due().is_some(), "every micro-batch is already accumulated");
         let current = self.remaining.start;
-        Ok(match self.adds(count).then(|| self.counter.pop()).flatten() {
+        Ok(match self.joins_last(count).then(|| self.counter.pop()).flatten() {
             Some((left, sum)) => Open { first: left.start, sum },
             None => Open { first: current, sum: self.buffer.allocate(self.kind)? },
         })

@@ -1,8 +1,8 @@
 //! The reduction of accumulated gradients in tree order (TRAJ-1): the all-reduce of DDP and HSDP,
 //! and the reduce-scatter of ZeRO-1.
 //!
-//! It takes the hops of FSDP's reduce-scatter, so a node adds its ranks' sums before it sends them.
-//! An all-reduce then gathers the result along the same hops in reverse.
+//! Sums travel in *hops*: all-to-alls within a node, then between nodes ([`layouts::scatter`]). An
+//! all-reduce then gathers the result along the same hops in reverse.
 
 use std::{ops::Range, sync::Arc, time::Instant};
 
@@ -19,42 +19,42 @@ use crate::{
     reduce_scatter::{ReduceScatter, Splits, elements},
 };
 
-/// One rank's routes for these shares.
+/// One rank's sends and receives, for one assignment of micro-batches to ranks ([`Shares`]).
 #[derive(Clone, Debug)]
 pub struct Routes {
     shares: Shares,
     there: Arc<Route>,
-    /// Names every peer, since ranks without micro-batches need the result too.
+    /// The all-gather's route. It names every peer, since idle ranks need the result too.
     back: Arc<Route>,
 }
 
 /// A reduction under way. All ranks of the group advance theirs in the same order.
 #[derive(Debug)]
 pub enum AllReduce<B: Buffer> {
-    /// The partial sums travel to their owners.
+    /// The reduce-scatter is sending partial sums to the owner of each shard.
     Scattering {
         /// The transfers.
         scatter: ReduceScatter<B>,
         /// The sum of the elements that this rank owns.
         shard: Accumulator<B>,
-        /// For the all-gather, if one follows.
+        /// The route and the shards of the all-gather, if one follows.
         back: Option<(Arc<Route>, Splits)>,
     },
-    /// The inputs of the last collectives, and then the result.
+    /// The last collective is running. It returns its input buffers, followed by the result.
     Ending(Pending<Vec<B>>),
     /// The result.
     Done(B),
 }
 
 impl Routes {
-    /// `teams` are those of [`layouts::unstable::all_reduce_groups`].
+    /// Plans the routes. `teams` come from [`layouts::unstable::all_reduce_groups`].
     pub fn new(teams: &Teams, shares: &Shares) -> Self {
         let there = route_of_shares(teams, shares).into();
         let back = teams.full_route().into();
         Self { shares: shares.clone(), there, back }
     }
 
-    /// The calls of [`AllReduce::advance`] after which only the last collective is left.
+    /// How many calls of [`AllReduce::advance`] it takes until only the last collective is left.
     pub fn hops<B: Buffer>(&self, kind: B::Kind) -> usize {
         // The backends have an operation for one hop in float32.
         if self.there.hops.len() == 1 && kind == B::F32 { 0 } else { self.there.hops.len() }
@@ -62,8 +62,8 @@ impl Routes {
 }
 
 impl<B: Buffer> AllReduce<B> {
-    /// Starts to reduce this rank's `partials`, which are such buffers of one `kind`, with those of
-    /// the other ranks. With `splits`, a rank gets only its shard of the result.
+    /// Starts to reduce this rank's `partials` with those of the other ranks. `buffer` and `kind`
+    /// describe each partial sum. With `splits`, a rank gets only its shard of the result.
     pub fn start(
         partials: Vec<B>,
         (buffer, kind): (BufferSpec<B::Device>, B::Kind),
@@ -92,8 +92,8 @@ impl<B: Buffer> AllReduce<B> {
         }
         let gathers = splits.is_none();
         let splits = splits.unwrap_or_else(|| comm.even_splits(length).into());
-        let (total, shard) =
-            (routes.shares.total(), BufferSpec::new(splits[comm.rank()].len(), device, false));
+        let total = routes.shares.total();
+        let shard = BufferSpec::new(splits[comm.rank()].len(), device, false);
         let shard = Accumulator::new(0..total, total, shard, Reduction::Ordered).summing_in(kind);
         let back = gathers.then(|| (Arc::clone(&routes.back), Arc::clone(&splits)));
         let route = (Arc::clone(&routes.there), 0);
@@ -114,7 +114,7 @@ impl<B: Buffer> AllReduce<B> {
         })
     }
 
-    /// The result, in the dtype of the sums.
+    /// Completes the remaining hops and returns the result, in the dtype of the sums.
     pub fn finish(mut self, comm: &mut dyn Communicator, deadline: Instant) -> Result<B> {
         loop {
             self = match self {
@@ -153,7 +153,7 @@ fn gather<B: Buffer>(
         let parts = |transfers: &[Transfer], shards: &Range<u32>| {
             let (start, mut end) = (elements(splits, shards).start, 0);
             let mut transfers = transfers.iter().peekable();
-            let part = |rank| match transfers.next_if(|of| of.peer as usize == rank) {
+            let part = |rank| match transfers.next_if(|transfer| transfer.peer as usize == rank) {
                 Some(transfer) => {
                     let part = elements(splits, &transfer.shards);
                     end = part.end - start;

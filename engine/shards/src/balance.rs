@@ -1,4 +1,5 @@
-//! Measures compute times, and gives slow ranks fewer micro-batches (SLOW-1).
+//! Measures compute times, and gives slow ranks fewer micro-batches (SLOW-1). A rank's *slowdown*
+//! is its time in percent of the median, and a [`Workload`] assigns micro-batches to ranks.
 
 use std::{
     cmp::Reverse,
@@ -22,15 +23,14 @@ use crate::{Cluster, Result, transfer::all_gather};
 /// Ranks compare their times after whole steps that take about this long.
 const WINDOW: Duration = Duration::from_secs(2);
 const MAX_WINDOW_STEPS: u64 = 4096;
-/// Slow ranks that are reported.
-const MAX_NAMED: usize = 16;
+const MAX_REPORTED_RANKS: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Balancer {
     detector: Detector,
-    /// The ranks of a pipeline stage.
+    /// The number of ranks in one pipeline stage.
     stage_ranks: usize,
-    /// The workload for the detector's slowdowns, once they have changed.
+    /// The rebalanced workload. `None` until the first rebalancing.
     workload: Option<Workload>,
     limit: Option<MemoryLimit>,
     pub(crate) slowest: Vec<(u32, u32)>,
@@ -42,7 +42,7 @@ pub(crate) struct Balancer {
     window_steps: u64,
 }
 
-/// Unequal shares need more partial sums, and more micro-batches in flight.
+/// Bounds rebalancing: unequal shares need more partial sums, and more micro-batches in flight.
 #[derive(Debug)]
 struct MemoryLimit {
     run: Estimator,
@@ -53,9 +53,9 @@ struct MemoryLimit {
 
 impl MemoryLimit {
     fn admits(&self, mesh: Mesh, workload: &Workload) -> bool {
-        let retried = Workload { shares: workload.shares.clone(), idle: BTreeSet::new() };
+        let all_active = Workload { shares: workload.shares.clone(), idle: BTreeSet::new() };
         let extra = |workload| self.run.extra_memory(mesh, self.gpu, workload);
-        extra(workload).max(extra(&retried)) <= self.spare as f64
+        extra(workload).max(extra(&all_active)) <= self.spare as f64
     }
 }
 
@@ -63,7 +63,7 @@ impl MemoryLimit {
 #[derive(Debug, Default)]
 pub struct ComputeTimer {
     busy: Duration,
-    /// Of the sampled passes alone.
+    /// The time of the sampled passes alone. In the engine, they run one transformer block.
     block: Duration,
     samples: u32,
     work: u64,
@@ -115,10 +115,10 @@ impl Balancer {
         let mean = |time: Duration| time.checked_div(samples).map(|time| time.as_nanos() as u64);
         let time = mean(busy).zip(work.checked_div(samples.into()));
         let own = (time, mean(block), self.began.elapsed());
-        let (times, blocks, lengths): (Vec<_>, Vec<_>, Vec<_>) =
+        let (times, blocks, window_durations): (Vec<_>, Vec<_>, Vec<_>) =
             all_gather(comm, &own, deadline)?.into_iter().collect();
         let times: Vec<_> = times.chunks(self.stage_ranks).flat_map(at_usual_work).collect();
-        let steps = WINDOW.div_duration_f64(lengths[0]) * self.steps as f64;
+        let steps = WINDOW.div_duration_f64(window_durations[0]) * self.steps as f64;
         self.window_steps = (steps.round() as u64).clamp(1, MAX_WINDOW_STEPS);
         (self.steps, self.began) = (0, Instant::now());
 
@@ -130,13 +130,13 @@ impl Balancer {
         self.slowest =
             (0..).zip(slowdowns.iter().copied()).filter(|(_, time)| *time > NORMAL).collect();
         self.slowest.sort_by_key(|(_, time)| Reverse(*time));
-        self.slowest.truncate(MAX_NAMED);
+        self.slowest.truncate(MAX_REPORTED_RANKS);
         Ok(before != slowdowns)
     }
 }
 
-/// From the time and the work of each rank of a stage, the time that more work does not explain.
-/// Less work proves nothing, because a small micro-batch may take as long as a usual one.
+/// Takes `(time, work)` of each rank of a stage, and scales down the times of ranks with more than
+/// the median work. None is scaled up: a small micro-batch may take as long as a usual one.
 fn at_usual_work(ranks: &[Option<(u64, u64)>]) -> Vec<Option<u64>> {
     let usual_time = median(ranks.iter().flatten().map(|(time, _)| *time)).unwrap_or(0);
     let usual_work = median(ranks.iter().flatten().map(|(_, work)| *work)).unwrap_or(0);
@@ -148,14 +148,14 @@ fn at_usual_work(ranks: &[Option<(u64, u64)>]) -> Vec<Option<u64>> {
 }
 
 impl Cluster {
-    /// Where compute times go, if stragglers are detected.
+    /// The timer that the trainer records its passes in. `None` without straggler detection.
     pub fn timer(&mut self) -> Option<&mut ComputeTimer> {
         self.balancer.as_mut().map(|balancer| &mut balancer.timer)
     }
 
-    /// Keeps [`Self::rebalance`] from workloads for which some rank lacks the memory. `run` is the
-    /// job's cost, and `spare` the bytes of this rank's device that equal shares leave. All ranks
-    /// call it together.
+    /// Makes [`Self::rebalance`] refuse workloads for which some rank lacks the memory. `run`
+    /// describes the job to the cost model, and `spare` is the free bytes of this rank's device
+    /// under equal shares. All ranks call it together.
     pub fn limit_rebalancing(
         &mut self,
         comm: &mut dyn Communicator,
@@ -166,8 +166,8 @@ impl Cluster {
         limit_rebalancing(self, comm, (run.into(), gpu), spare, deadline)
     }
 
-    /// Deals the next steps' `total` micro-batches for these compute times by rank, in percent of
-    /// the usual one. All ranks pass the same.
+    /// Redistributes each step's `total` micro-batches. `slowdowns` has each rank's compute time,
+    /// in percent of the usual one. All ranks must pass the same values.
     pub fn rebalance(&mut self, sharding: Sharding, total: u32, slowdowns: &[u32]) {
         let Some(balancer) = &mut self.balancer else { return };
         let (mut workload, _) = Workload::balanced(self.mesh, sharding, total, slowdowns);
@@ -178,7 +178,7 @@ impl Cluster {
         balancer.workload = Some(workload);
     }
 
-    /// Replaces a workload that was made for another `total`.
+    /// Recomputes the rebalanced workload, if any, for a new `total` of micro-batches.
     pub fn rebalance_again(&mut self, sharding: Sharding, total: u32) {
         if let Some(balancer) = self.balancer.as_ref().filter(|of| of.workload.is_some()) {
             let slowdowns = balancer.detector.slowdowns().to_vec();
@@ -200,7 +200,7 @@ impl Cluster {
         Ok(changed.then(|| balancer.detector.slowdowns().to_vec()))
     }
 
-    /// The workload of the step after `step`, once micro-batches have been dealt anew.
+    /// The rebalanced workload of the step after `step`. Idle ranks are periodically tried again.
     pub fn workload(&self, step: Step) -> Option<Workload> {
         let mut workload = self.balancer.as_ref()?.workload.clone()?;
         if step.0.is_multiple_of(RETRY_STEPS) {
@@ -210,7 +210,7 @@ impl Cluster {
     }
 }
 
-/// [`Cluster::limit_rebalancing`] for sums in any dtype.
+/// [`Cluster::limit_rebalancing`] with an [`Estimator`], which knows the dtype of gradient sums.
 pub fn limit_rebalancing(
     cluster: &mut Cluster,
     comm: &mut dyn Communicator,

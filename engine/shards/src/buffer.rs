@@ -1,4 +1,4 @@
-//! What this crate needs of a tensor library.
+//! The tensor interface of this crate. The built-in engine and the Python package implement it.
 
 use std::{fmt::Debug, ops::Range, sync::Arc};
 
@@ -12,7 +12,7 @@ use crate::{Kernels, Result};
 /// while they borrow the same elements from another, or while a collective uses them. On a GPU,
 /// every operation is queued on the default stream.
 pub trait Buffer: Debug + Send + Sized + 'static {
-    /// Where memory is.
+    /// Identifies the host or a GPU.
     type Device: Copy + Debug + Eq + Send + Sync + 'static;
     /// A dtype.
     type Kind: Copy + Debug + Eq + Send + 'static;
@@ -56,7 +56,7 @@ pub trait Buffer: Debug + Send + Sized + 'static {
     /// The dtype.
     fn kind(&self) -> Self::Kind;
 
-    /// Where it is.
+    /// The device that holds the elements.
     fn device(&self) -> Self::Device;
 
     /// Some elements, without a copy.
@@ -75,10 +75,10 @@ pub trait Buffer: Debug + Send + Sized + 'static {
     /// The sums of elements 0 and 1, 2 and 3, and so on.
     fn pair_sums(&self) -> Result<Self>;
 
-    /// The input of a collective.
+    /// Borrows the elements as the input of a collective.
     fn view(&self) -> Result<View<'_>, collective::Error>;
 
-    /// The output of a collective.
+    /// Borrows the elements as the output of a collective.
     fn view_mut(&mut self) -> Result<ViewMut<'_>, collective::Error>;
 
     /// A kernel that sums `rows` in tree order, if there is one. It acts like [`Self::accumulate`].
@@ -106,16 +106,16 @@ pub trait Buffer: Debug + Send + Sized + 'static {
         copy.copy_from(self).map(|()| copy)
     }
 
-    /// Elements to move at a time. A CPU's stay in its cache; a GPU's hide their launch.
+    /// How many elements to move at a time: few enough for a CPU's cache, many for a GPU launch.
     fn piece_len(device: Self::Device) -> usize {
         if device == Self::HOST { 1 << 20 } else { 16 << 20 }
     }
 
     /// Consecutive slices of at most [`Self::piece_len`] elements.
     fn pieces(&self) -> Result<Vec<Self>> {
-        let most = Self::piece_len(self.device());
-        let piece = |start| self.slice(start..self.len().min(start + most));
-        (0..self.len()).step_by(most).map(piece).collect()
+        let max_len = Self::piece_len(self.device());
+        let piece = |start| self.slice(start..self.len().min(start + max_len));
+        (0..self.len()).step_by(max_len).map(piece).collect()
     }
 }
 
@@ -125,11 +125,11 @@ pub trait Buffer: Debug + Send + Sized + 'static {
 pub struct Rows<'a, B> {
     /// The whole matrix, in C order.
     pub matrix: &'a B,
-    /// Its rows and columns.
+    /// The matrix's numbers of rows and columns.
     pub shape: [usize; 2],
-    /// Every [`Self::step`]-th of these rows.
+    /// The range that rows are selected from.
     pub rows: Range<usize>,
-    /// See [`Self::rows`].
+    /// The stride between selected rows.
     pub step: usize,
 }
 
@@ -142,7 +142,7 @@ impl<B: Buffer> Rows<'_, B> {
     }
 }
 
-/// A complete sum in float32.
+/// Casts a finished sum to float32, unless it already has that dtype.
 pub fn widen<B: Buffer>(sum: B) -> Result<B> {
     if sum.kind() == B::F32 { Ok(sum) } else { cast(&sum, B::F32) }
 }

@@ -23,13 +23,13 @@ use crate::{
 
 const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Checksums that no mesh changes. A change of any one element changes them.
+/// Checksums that are the same on every mesh. A change of any one element changes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateChecksums {
-    /// Of the weights.
+    /// The checksum of the weights.
     pub weights: u64,
-    /// Of weights, moments and step.
+    /// The checksum of the weights, the optimizer's state and the step.
     pub state: u64,
 }
 
@@ -58,7 +58,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
     }
 }
 
-/// The sums over a portion of so many `tensors`. `read` brings a range of one to the host.
+/// The checksum of `portion` in each state tensor. `read(tensor, range)` downloads its values.
 pub fn sums<B: Buffer>(
     layout: &Layout,
     portion: &Portion,
@@ -68,7 +68,8 @@ pub fn sums<B: Buffer>(
     let mut sums = vec![0_u64; tensors];
     for (param, chunk) in row_chunks(layout, portion, CHUNK).filter(|(of, _)| !of.is_copy()) {
         for (tensor, sum) in sums.iter_mut().enumerate() {
-            let (key, host) = (digest::key(param, tensor as u8), read(tensor, &chunk.elements)?);
+            let key = digest::key(param, tensor as u8);
+            let host = read(tensor, &chunk.elements)?;
             let host = host.view()?.typed::<f32>()?;
             for (run, first) in param.runs(chunk.rows.clone()) {
                 let values = &host[run.start - chunk.elements.start..][..run.len()];
@@ -89,7 +90,7 @@ fn sum_run(mut position: u64, values: &[f32]) -> u64 {
     sum
 }
 
-/// A bijection.
+/// SplitMix64's finalizer, which is a bijection.
 #[inline(always)]
 fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

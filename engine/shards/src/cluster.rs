@@ -1,5 +1,5 @@
-//! What the ranks of a generation know about each other, and the check for silent data corruption
-//! among them (SDC-1).
+//! A rank's view of its generation: where all ranks run, and which hold peer copies. It also
+//! compares checksums between ranks, to detect silent data corruption (SDC-1).
 
 use std::{
     collections::BTreeSet,
@@ -21,18 +21,18 @@ use transport::collective::Communicator;
 
 use crate::{Result, balance::Balancer, spares::update_threads, transfer::all_gather};
 
-/// How far a state is known to be sound. It moves between ranks with the state.
+/// When the state last passed an integrity check. It moves between ranks with the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Checked {
-    /// When a check last passed.
+    /// The step of the last check that passed.
     pub trusted: Step,
     /// The next step has to be preceded by a check.
     pub overdue: bool,
 }
 
 impl Checked {
-    /// From its fields.
+    /// Creates the record of a state that passed a check at step `trusted`.
     pub fn new(trusted: Step, overdue: bool) -> Self {
         Self { trusted, overdue }
     }
@@ -42,14 +42,14 @@ impl Checked {
         self.overdue || step.0.saturating_sub(self.trusted.0) >= interval
     }
 
-    /// Notes that the state of `step` is being saved. If it is unchecked, a check precedes the
-    /// next step, and so the deletion of older checkpoints.
+    /// Notes that the state of `step` is being saved. If that state is unchecked, a check becomes
+    /// due before the next step, so that it runs before older checkpoints are deleted.
     pub fn note_save(&mut self, step: Option<Step>) {
         self.overdue |= step != Some(self.trusted);
     }
 }
 
-/// What the ranks of a generation know about each other.
+/// The hosts, the peer copy placement and the straggler detection of one generation.
 #[derive(Debug)]
 pub struct Cluster {
     token: Token,
@@ -58,7 +58,7 @@ pub struct Cluster {
     hosts: Vec<Host>,
     pub(crate) partners: Partners,
     tolerance: Tolerance,
-    /// Whether the copies of `partners` exist.
+    /// Whether the peer copies that `partners` plans have been created.
     pub(crate) protected: bool,
     pub(crate) balancer: Option<Balancer>,
 }
@@ -93,21 +93,21 @@ impl Cluster {
         &self.hosts
     }
 
-    /// The threads that may update this rank's peer copies.
+    /// The number of threads that may update this rank's peer copies.
     pub fn copy_threads(&self) -> usize {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let machine = &self.hosts[self.rank].machine;
         update_threads(cpus, self.hosts.iter().filter(|other| other.machine == *machine).count())
     }
 
-    /// Until the peer copies exist, the sources of the sync that makes them.
+    /// The rank to copy each shard from, or `None` once the peer copies exist.
     pub fn unprotected(&self) -> Option<Vec<Source>> {
         let owners = (0..self.mesh.ranks()).filter(|rank| self.mesh.copy(*rank) == 0);
         let sources = owners.map(|rank| Source { rank, shard: self.mesh.shard(rank) });
         (!self.protected).then(|| sources.collect())
     }
 
-    /// The holders of this rank's peer copies and the owners of the copies here, once they exist.
+    /// The partners that this rank exchanges gradients with. Empty until the peer copies exist.
     pub fn rounds(&self) -> &[Round] {
         if self.protected { self.partners.rounds(self.rank as u32) } else { &[] }
     }
@@ -117,8 +117,8 @@ impl Cluster {
         self.mesh.copies() > 1 || !self.partners.is_empty()
     }
 
-    /// Compares the checksums of all ranks at `step`. They call it together. If all agree, the
-    /// step is `checked`.
+    /// Compares the checksums of all ranks, which call it together. If all agree, it records `step`
+    /// in `checked`. Otherwise it returns the mismatch.
     pub fn compare(
         &self,
         comm: &mut dyn Communicator,
@@ -154,20 +154,20 @@ impl Cluster {
         Ok(independent_sources(&orders, &nodes, self.mesh.team()))
     }
 
-    /// Adds the protection and the stragglers. This rank reports itself after it has been slow for
-    /// as long as `patience`.
-    pub fn report(&self, health: &mut Health, patience: Option<Duration>) {
+    /// Fills in the tolerated node losses and the stragglers. This rank reports its own slowdown
+    /// once that has lasted for `report_after`.
+    pub fn report(&self, health: &mut Health, report_after: Option<Duration>) {
         health.protection = self.protected.then_some((self.token.generation, self.tolerance));
         if let Some(balancer) = &self.balancer {
             health.stragglers.clone_from(&balancer.slowest);
-            health.slowdown = patience.and_then(|after| balancer.slow_for(self.rank, after));
+            health.slowdown = report_after.and_then(|after| balancer.slow_for(self.rank, after));
         }
     }
 }
 
-/// The nodes on which a difference arose, if it did so on several. `orders` has each rank's first
-/// checksum that changed. A difference spreads to later orders, and within a TP or CP group of
-/// `group_size` ranks.
+/// The nodes on which a difference originated, if there are several. `orders` has the dataflow
+/// position ([`Checksum::order`]) of each rank's first changed checksum. A difference spreads to
+/// later positions, and within a TP or CP group of `group_size` ranks, so those do not count.
 fn independent_sources(
     orders: &[Option<u32>],
     nodes: &[&NodeId],

@@ -1,4 +1,4 @@
-//! Why an operation on the state failed.
+//! The errors of operations on a rank's sharded training state.
 
 use job_types::shard::Shard;
 use transport::collective;
@@ -10,28 +10,28 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// This rank's own device or allocator, which a new mesh would not cure.
+    /// This rank's own device or allocator failed, which a new mesh would not cure.
     #[error("{0}")]
     Device(String),
-    /// The caller's abort poll said so.
+    /// The caller's `abort` callback returned true.
     #[error("aborted")]
     Aborted,
     /// The rank has no state (HEAL-1).
     #[error("this rank has no training state")]
     Fresh,
-    /// A collective: the generation is over for this rank.
+    /// A collective failed, so the generation is over for this rank.
     #[error(transparent)]
     Collective(#[from] collective::Error),
-    /// The ranks' parts of the gradient norm.
+    /// The ranks' ballots or their parts of the gradient norm do not fit together.
     #[error(transparent)]
     Vote(#[from] trajectory::vote::Error),
-    /// A checkpoint's files.
+    /// A checkpoint could not be read or written.
     #[error(transparent)]
     Checkpoint(#[from] dcp::Error),
-    /// The memory for the copy of a checkpoint.
+    /// A checkpoint could not be staged in host memory.
     #[error(transparent)]
     Staging(#[from] dcp::staging::Error),
-    /// The checkpoint is whole, but of another model.
+    /// The checkpoint does not match the model.
     #[error("checkpoint {folder}: {detail}")]
     Mismatch {
         /// The checkpoint.
@@ -39,7 +39,7 @@ pub enum Error {
         /// What differs.
         detail: String,
     },
-    /// The rank does not hold what its place in the mesh needs.
+    /// The rank does not hold the shard that the mesh assigns to it.
     #[error("this rank holds {held:?}, but needs {needed:?}")]
     Shard {
         /// What it holds.
@@ -47,7 +47,7 @@ pub enum Error {
         /// What it needs.
         needed: Shard,
     },
-    /// The sources of a sync do not make a state.
+    /// The shards offered for a reshard do not add up to the state of one step.
     #[error("the sources of a sync are not the shards of one state: {0}")]
     Sources(String),
     /// The bytes that arrived are not those that were sent.

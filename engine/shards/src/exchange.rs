@@ -1,5 +1,5 @@
-//! Sends a step's reduced gradient to the holders of this rank's peer copies, and receives those of
-//! the copies here (PEER-1).
+//! Keeps peer copies current (PEER-1). Each step, a shard's *owner* sends its reduced gradient to
+//! the *holders* of its copies, which receive it in a host buffer, the *inbox*. A rank is both.
 //!
 //! On GPUs a bucket leaves as soon as it is reduced, while the backward pass goes on, and a side
 //! stream downloads what arrives. The gradient only reaches the inbox: the copy changes after the
@@ -25,10 +25,10 @@ pub struct Exchange<B: Buffer> {
     is_gradient: bool,
     /// For each [`peers::Round`], the routes to a holder and from an owner.
     routes: Vec<[Option<Route>; 2]>,
-    /// The buckets that may leave early, and how many of those, from the last on, have left.
+    /// How many buckets may be sent early. `sent` counts those that have been, last one first.
     buckets: usize,
     sent: usize,
-    receiving: VecDeque<Pending<Round<B>>>,
+    receiving: VecDeque<Pending<Transfer<B>>>,
     downloading: VecDeque<(CopyGuard, B)>,
 }
 
@@ -37,17 +37,17 @@ struct Route {
     rank: usize,
     /// The partner's own shard.
     shard: Shard,
-    /// By bucket, the elements that are final as soon as it is reduced.
+    /// By bucket, the elements that are final once it is reduced. `late` has all others.
     early: Vec<Portion>,
     late: Portion,
 }
 
 /// The buffers of one `send_receive` on a GPU.
-struct Round<B> {
+struct Transfer<B> {
     _sent: Option<B>,
-    /// With its shard, and its elements in that shard's inbox.
+    /// The received buffer, the shard that it belongs to, and its range in that shard's inbox.
     received: Option<(B, (Shard, Range<usize>))>,
-    /// No element is in an earlier bucket.
+    /// The lowest bucket that the received elements may belong to.
     bucket: usize,
 }
 
@@ -89,7 +89,7 @@ impl<B: Buffer> Exchange<B> {
         })
     }
 
-    /// Starts to exchange those of the `reduced` buckets, last one first, that have not left yet.
+    /// Starts to exchange the buckets that are not sent yet. `reduced` yields the last one first.
     pub fn send_buckets<'a>(
         &mut self,
         reduced: impl Iterator<Item = &'a B>,
@@ -129,8 +129,8 @@ impl<B: Buffer> Exchange<B> {
         spares.settled().map(drop)
     }
 
-    /// Exchanges `own` directions instead of a gradient, and returns those of the copies once they
-    /// have arrived. They cover a `part` of each shard. The exchange must not overlap.
+    /// Exchanges Muon's update directions instead of a gradient, and returns those of the copies.
+    /// `part` selects a shard's elements that have a direction. Requires `overlaps == false`.
     pub(crate) fn directions(
         mut self,
         (own, kind): (&Sharded<B>, B::Kind),
@@ -147,21 +147,21 @@ impl<B: Buffer> Exchange<B> {
         let arrived = |shard| {
             let inbox = spares.inbox(shard)?;
             inbox.stream.iter().try_for_each(CopyStream::synchronize)?;
-            inbox.of(false).to_device(B::HOST)
+            inbox.destination(/* is_gradient */ false).to_device(B::HOST)
         };
         spares.shards().map(arrived).collect()
     }
 
-    /// What to send and what to receive, cut in the same way at both ends.
+    /// The ranges to send and to receive in a round, split in the same way at both ends.
     fn pieces(&self, round: usize, part: impl Fn(&Route) -> &Portion) -> [Vec<Range<usize>>; 2] {
-        let most = B::piece_len(self.device);
+        let max_len = B::piece_len(self.device);
         let cut = |range: &Range<usize>| {
             let end = range.end;
-            range.clone().step_by(most).map(move |start| start..end.min(start + most))
+            range.clone().step_by(max_len).map(move |start| start..end.min(start + max_len))
         };
-        self.routes[round]
-            .each_ref()
-            .map(|route| route.iter().flat_map(|of| part(of).ranges()).flat_map(cut).collect())
+        self.routes[round].each_ref().map(|route| {
+            route.iter().flat_map(|route| part(route).ranges()).flat_map(cut).collect()
+        })
     }
 
     fn transfer(
@@ -182,18 +182,18 @@ impl<B: Buffer> Exchange<B> {
             let mut received = match &elements {
                 None => None,
                 Some((shard, to)) if self.device != B::HOST => {
-                    let kind = spares.inbox(*shard)?.of(is_gradient).at(to)?.kind();
+                    let kind = spares.inbox(*shard)?.destination(is_gradient).at(to)?.kind();
                     Some(B::empty(to.len(), kind, self.device)?)
                 }
                 Some((shard, to)) => {
-                    Some(spares.inbox_from(*shard, bucket)?.of(is_gradient).at(to)?)
+                    Some(spares.inbox_from(*shard, bucket)?.destination(is_gradient).at(to)?)
                 }
             };
             let pending = world.start(move |comm| {
                 let from = sent.as_ref().map(B::view).transpose()?;
                 let to = received.as_mut().map(B::view_mut).transpose()?;
                 comm.send_receive(holder.zip(from), owner.zip(to), deadline)?;
-                Ok(Round { _sent: sent, received: received.zip(elements), bucket })
+                Ok(Transfer { _sent: sent, received: received.zip(elements), bucket })
             });
             if self.device != B::HOST {
                 self.receiving.push_back(pending);
@@ -204,17 +204,17 @@ impl<B: Buffer> Exchange<B> {
         Ok(())
     }
 
-    /// Starts to download what the oldest rounds receive, until only so many are `left`.
+    /// Waits for the oldest transfers and starts their downloads, until `max_pending` remain.
     fn download_until(
         &mut self,
-        left: usize,
+        max_pending: usize,
         spares: &mut Spares<B>,
         world: &mut dyn Communicator,
     ) -> Result<()> {
-        while self.receiving.len() > left
+        while self.receiving.len() > max_pending
             && let Some(pending) = self.receiving.pop_front()
         {
-            let Round { received: Some((staged, (shard, elements))), bucket, .. } =
+            let Transfer { received: Some((staged, (shard, elements))), bucket, .. } =
                 pending.wait()?
             else {
                 continue;
@@ -229,7 +229,7 @@ impl<B: Buffer> Exchange<B> {
                 self.downloading.pop_front();
             }
             stream.follow_compute()?;
-            let mut to = inbox.of(self.is_gradient).at(&elements)?;
+            let mut to = inbox.destination(self.is_gradient).at(&elements)?;
             // SAFETY: the last update is past these elements, and the next one starts after the
             // vote. The inbox drops its stream first, and `staged` is dropped after its guard.
             unsafe { stream.download(staged.view()?, to.view_mut()?.host()?)? };

@@ -27,13 +27,13 @@ pub struct Request<'a> {
     /// The most elements that rank 0 gathers and hashes at a time. It keeps ranks from waiting long
     /// in a collective, and from going long without polling `abort`.
     pub chunk: usize,
-    /// Called on rank 0 with the bytes of state that it has hashed, and their total. Below
-    /// [`SHOWN_BYTES`], only if both kinds are requested.
+    /// Called on rank 0 with the bytes hashed so far and their total. For a state below
+    /// [`SHOWN_BYTES`], it is called only if both `sha256` and `checksums` are set.
     pub progress: &'a dyn Fn(u64, u64),
 }
 
 impl<'a> Request<'a> {
-    /// With the default chunk size.
+    /// Creates a request with the default chunk size.
     pub fn new(sha256: bool, checksums: bool, progress: &'a dyn Fn(u64, u64)) -> Self {
         Self { sha256, checksums, chunk: CHUNK, progress }
     }
@@ -44,37 +44,37 @@ impl<'a> Request<'a> {
 pub struct PartialHash {
     /// The checksum of the state that is being hashed. A rollback may lead to another state.
     checksum: u64,
-    /// The bytes that are hashed. Chunks end at the same bytes on every mesh.
+    /// The number of bytes hashed so far. Chunks end at the same offsets on every mesh.
     done: usize,
-    /// For the weights, and for the state.
+    /// The hasher of the weights, and the hasher of the whole state.
     hashers: [Hasher; 2],
 }
 
-/// The digests of `store` at `step`. All ranks call it together. `rest` is the SHA-256
-/// of any state outside the store.
+/// Computes the requested digests of `store`. All ranks call it together. `extra` is the SHA-256 of
+/// any state outside the store.
 pub fn compute<B: Buffer, P: Copy>(
     store: &Store<B, P>,
-    place: (Mesh, Step),
-    rest: Option<[u8; 32]>,
+    mesh_step: (Mesh, Step),
+    extra: Option<[u8; 32]>,
     request: &Request,
     partial: &mut PartialHash,
     cx: &mut Context,
 ) -> Result<FinalDigests> {
     let mut digests = FinalDigests::default();
-    let sums = store.checksums(cx.comm, place, cx.abort, cx.deadline)?;
+    let sums = store.checksums(cx.comm, mesh_step, cx.abort, cx.deadline)?;
     if request.checksums {
-        let rest = rest.map_or(0, |rest| u64::from_le_bytes(std::array::from_fn(|at| rest[at])));
-        let sums = [sums.weights, sums.state.wrapping_add(rest)];
+        let extra = extra.map_or(0, |sha| u64::from_le_bytes(std::array::from_fn(|at| sha[at])));
+        let sums = [sums.weights, sums.state.wrapping_add(extra)];
         digests.checksums = Some(sums.map(|sum| format!("{sum:016x}")));
     }
     if request.sha256 {
         if partial.checksum != sums.state {
             *partial = PartialHash { checksum: sums.state, ..PartialHash::default() };
         }
-        let [weights, mut state] = sha256(store, place, request, Some(partial), cx)?;
-        if let Some(rest) = rest {
+        let [weights, mut state] = sha256(store, mesh_step, request, Some(partial), cx)?;
+        if let Some(extra) = extra {
             let mut hash = Hasher::default();
-            hash.update([state, rest].concat());
+            hash.update([state, extra].concat());
             state = hash.finalize();
         }
         digests.sha256 = Some([weights, state].map(hex::encode));
@@ -82,7 +82,7 @@ pub fn compute<B: Buffer, P: Copy>(
     Ok(digests)
 }
 
-/// See [`Store::digests`]. With `partial`, replicas work together too.
+/// Hashes the weights and the whole state. Without `partial`, an unsharded rank works alone.
 pub(crate) fn sha256<B: Buffer, P: Copy>(
     store: &Store<B, P>,
     (mesh, step): (Mesh, Step),
@@ -92,8 +92,8 @@ pub(crate) fn sha256<B: Buffer, P: Copy>(
 ) -> Result<[[u8; 32]; 2]> {
     // NCCL connects rank 0 to all others now, outside the allocator's cache.
     B::release_cached_memory(store.compute)?;
-    let is_replica = store.shard == Shard::WHOLE;
-    let is_alone = is_replica && partial.is_none();
+    let is_unsharded = store.shard == Shard::WHOLE;
+    let is_alone = is_unsharded && partial.is_none();
     let is_hasher = is_alone || cx.comm.rank() == 0;
     let mut gather = store.start_gather(cx.comm, mesh, false, cx.deadline);
     let layout = store.placement.layout();
@@ -122,8 +122,11 @@ pub(crate) fn sha256<B: Buffer, P: Copy>(
                     continue;
                 }
                 Error::poll(cx.abort)?;
-                let gathered =
-                    if is_replica { None } else { gather.run(tensor, &union(runs), 1, B::HOST)? };
+                let gathered = if is_unsharded {
+                    None
+                } else {
+                    gather.run(tensor, &union(runs), 1, B::HOST)?
+                };
                 if is_hasher {
                     let source = gathered.as_ref().unwrap_or(tensor);
                     hash_chunk(source, runs, &mut state, (number == 0).then_some(&mut weights))?;

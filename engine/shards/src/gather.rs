@@ -1,4 +1,4 @@
-//! Whole parameters out of the shards of all ranks, for digests and for generation.
+//! Assembles whole parameters from the shards of all ranks, for digests and text generation.
 
 use std::{ops::Range, time::Instant};
 
@@ -8,18 +8,16 @@ use transport::collective::Communicator;
 
 use crate::{
     Buffer, Result, Sharded, Store,
+    final_digests::{Request, sha256},
     placement::Portion,
+    policy::Context,
     transfer::Transfer,
-    unstable::{
-        digests::{Request, sha256},
-        policy::Context,
-    },
 };
 
 impl<B: Buffer, P: Copy> Store<B, P> {
-    /// `weights_sha256` and `state_sha256` of the state at `step`; see [`crate::digest`]. All ranks call
-    /// it together; a replica needs no other rank for it. Otherwise rank 0 hashes one chunk
-    /// at a time, and the time until `deadline` is the limit for each.
+    /// Returns `[weights_sha256, state_sha256]` at `step`; see [`crate::digest`]. All ranks call it
+    /// together, but a rank with the whole state does not communicate. Otherwise rank 0 hashes one
+    /// chunk at a time, and the time until `deadline` is the timeout of each chunk.
     pub fn digests(
         &self,
         comm: &mut dyn Communicator,
@@ -52,7 +50,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
 /// A series of gathers that all ranks make together.
 pub struct Gather<'a, B: Buffer> {
     pub(crate) transfer: Transfer<'a, B>,
-    /// What each rank contributes: together, every element once.
+    /// The elements that each rank contributes. Every element has exactly one contributor.
     owned: Vec<Portion>,
 }
 

@@ -1,4 +1,4 @@
-//! Launches the kernels of `kernels.cu`.
+//! Launches the optimizer and gradient-norm kernels of `kernels.cu`.
 
 use std::{fmt, sync::Arc};
 
@@ -20,7 +20,7 @@ pub struct Kernels {
 }
 
 impl Kernels {
-    /// Loads them. Call it before connecting: it may wait for the whole GPU.
+    /// Loads the kernels. Call it before connecting NCCL: it may wait for the whole GPU.
     pub fn load(gpu: Arc<Gpu>) -> Result<Self> {
         let names = ["adam", "sgd", "block_squares"];
         let module = gpu.load_module(include_str!("kernels.ptx"), &names).map_err(Error::device)?;
@@ -33,7 +33,7 @@ impl Kernels {
         let mut arguments = element_wise(&buffers)?;
         arguments.push(decoupled.into());
         arguments.extend(constants.map(|value| u64::from(value.to_bits())));
-        // SAFETY: the kernel's parameters, over buffers of the length that it is given.
+        // SAFETY: the arguments match the kernel's, and all buffers have the length passed.
         unsafe { self.module.launch("adam", buffers[0].len(), &arguments) }.map_err(Error::device)
     }
 
@@ -45,7 +45,7 @@ impl Kernels {
         unsafe { self.module.launch("sgd", buffers[0].len(), &arguments) }.map_err(Error::device)
     }
 
-    /// Queues the float64 sum of squares of every `block` consecutive values.
+    /// Queues the float64 sum of squares of every `block` values, with 8 threads for each sum.
     pub(crate) fn block_squares<B: Buffer>(&self, out: &B, values: &B, block: usize) -> Result<()> {
         assert_eq!((out.kind(), out.len()), (B::F64, values.len().div_ceil(block)));
         let arguments =

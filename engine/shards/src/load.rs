@@ -1,4 +1,5 @@
-//! Reads a rank's shard from a checkpoint that any mesh saved (CKPT-2).
+//! Reads a rank's shard from a checkpoint that any mesh saved (CKPT-2). *Slots* are the optimizer's
+//! state tensors, such as `exp_avg`, and an `fqn` is a tensor's key in the checkpoint.
 
 use std::{collections::BTreeMap, ops::Range, path::Path};
 
@@ -16,7 +17,7 @@ use crate::{
     save::{regions, shape},
 };
 
-/// Elements of one read. A rank has at most 16 of them in host memory.
+/// Elements of one read. A rank has at most 16 reads in host memory.
 const PIECE: usize = 2 << 20;
 
 /// The tensors of a checkpoint or of a pretrained model.
@@ -28,7 +29,7 @@ pub struct Saved<'a> {
 }
 
 impl<'a> Saved<'a> {
-    /// `folder` names them in errors, and `abort` is polled between reads.
+    /// Indexes the tensors of `source`. Errors name `folder`, and `abort` is polled between reads.
     pub fn new(
         source: &'a dyn convert::Source,
         folder: &'a Path,
@@ -38,7 +39,7 @@ impl<'a> Saved<'a> {
         Self { source, tensors: tensors.collect(), folder, abort }
     }
 
-    /// Every parameter is there with these `slots`, in float32 and of its shape.
+    /// Checks that every parameter and its `slots` are saved, in float32 and with the right shape.
     pub fn check(&self, layout: &Layout, slots: &[String]) -> Result<()> {
         for param in layout.lane(0).iter().filter(|param| !param.is_copy()) {
             for fqn in keys(param, slots) {
@@ -48,7 +49,7 @@ impl<'a> Saved<'a> {
         Ok(())
     }
 
-    /// A tensor is there, of this dtype and shape.
+    /// Checks that a tensor is saved with this dtype and shape.
     pub fn check_tensor(&self, fqn: &str, needed: Dtype, expected: &[u64]) -> Result<()> {
         let Tensor { dtype, shape, .. } = self.tensor(fqn)?;
         if (&shape[..], *dtype) == (expected, needed) {
@@ -59,7 +60,7 @@ impl<'a> Saved<'a> {
         Err(mismatch(self.folder, detail))
     }
 
-    /// There are no weights that the layout lacks.
+    /// Checks that the checkpoint has no weights that the layout lacks.
     pub fn check_no_other(&self, layout: &Layout) -> Result<()> {
         let is_other =
             |fqn: &&String| !fqn.starts_with("optimizer.") && layout.param(fqn).is_none();
@@ -71,7 +72,7 @@ impl<'a> Saved<'a> {
         }
     }
 
-    /// Fills a shard of the weights, and of its first slots, which have these names.
+    /// Reads the weights of `out`, and as many of its optimizer tensors as `slots` names.
     pub fn read<B: Buffer>(
         &self,
         layout: &Layout,
@@ -87,12 +88,12 @@ impl<'a> Saved<'a> {
         self.fill(reads)
     }
 
-    /// Fills each buffer with the bytes of a box of a tensor.
+    /// For each `(key, region, buffer)`, reads that region of the saved tensor into the buffer.
     pub fn fill<B: Buffer>(&self, all: Vec<(String, Region, B)>) -> Result<()> {
-        let (mut reads, mut places) = (Vec::new(), Vec::new());
-        for (fqn, region, place) in all {
+        let (mut reads, mut buffers) = (Vec::new(), Vec::new());
+        for (fqn, region, buffer) in all {
             reads.push((self.tensor(&fqn)?, region));
-            places.push(place);
+            buffers.push(buffer);
         }
         dcp::unstable::read_merged(self.source, &reads, |number, bytes| {
             Error::poll(self.abort)?;
@@ -100,7 +101,7 @@ impl<'a> Saved<'a> {
                 convert::Error::Checkpoint(error) => Error::Checkpoint(error),
                 error => mismatch(self.folder, format!("cannot be read: {error}")),
             })?;
-            places[number].upload(&bytes)
+            buffers[number].upload(&bytes)
         })
     }
 
@@ -109,7 +110,7 @@ impl<'a> Saved<'a> {
     }
 }
 
-/// The boxes of saved tensors that make up a portion, each with its elements in the layout.
+/// The regions of saved tensors that make up `portion`, each with its range in the flat buffer.
 pub fn pieces<'a>(
     layout: &'a Layout,
     portion: &'a Portion,
@@ -119,7 +120,7 @@ pub fn pieces<'a>(
     })
 }
 
-/// [`Error::Mismatch`].
+/// Creates an [`Error::Mismatch`].
 pub fn mismatch(folder: &Path, detail: String) -> Error {
     Error::Mismatch { folder: folder.display().to_string(), detail }
 }

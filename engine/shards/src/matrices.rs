@@ -1,9 +1,9 @@
 //! The part of an optimizer step that needs whole matrices, such as Muon's orthogonalization.
 //!
 //! Applying a step has no collective (ST-3), so this is part of preparing it. The ranks first
-//! exchange their ballots, which gives the clipping coefficient. Each matrix is then gathered on one
-//! of the ranks that hold a part of it, and the resulting *direction* returns the same way. It also
-//! goes to the holders of peer copies (PEER-1). No state changes until the vote.
+//! exchange their gradient norms, for clipping. Each matrix is then gathered on one of the ranks
+//! that hold a part of it, which computes its update *direction* and sends the parts back. They
+//! also go to the holders of peer copies (PEER-1). No state changes until the vote.
 //!
 //! The matrices are spread over all ranks that share one copy of the state. Each replica repeats
 //! the work, and so sends nothing to another.
@@ -19,6 +19,7 @@ use crate::{
     exchange::Exchange,
     layout::Layout,
     placement::{Placement, Portion},
+    reduce_scatter::slots,
 };
 
 /// Elements that a rank gathers in one round, unless a single matrix has more.
@@ -27,9 +28,9 @@ const ROUND_ELEMENTS: usize = 64 << 20;
 /// The directions of a step, for the parameters that need whole matrices.
 #[derive(Debug)]
 pub struct Directions<B> {
-    /// For this rank's shard.
+    /// The directions of this rank's shard.
     pub own: Sharded<B>,
-    /// For each peer copy, in host memory.
+    /// The directions of each peer copy, in host memory.
     pub copies: Vec<Sharded<B>>,
 }
 
@@ -46,29 +47,29 @@ pub struct Plan<B: Buffer> {
 
 #[derive(Debug, Default)]
 struct Round {
-    /// This rank's pieces, with the ranks that gather them, in the order of those.
+    /// The pieces that this rank sends, as `(gathering rank, piece)`, sorted by rank.
     given: Vec<(usize, Piece)>,
-    /// The pieces that it gathers, with their holders, in the order of those.
+    /// The pieces that this rank gathers, as `(holding rank, piece)`, sorted by rank.
     taken: Vec<(usize, Piece)>,
-    /// Whether a piece of any rank leaves it.
+    /// Whether any rank sends a piece to another in this round.
     communicates: bool,
 }
 
-/// A parameter in declared order, which of the lanes' copies of it, and the expert.
+/// Identifies a matrix: `(parameter index, index among the lanes' duplicates, expert)`.
 pub type Matrix = (usize, usize, usize);
 
-/// A box of a matrix, and its place in the layout.
+/// A rectangle of a matrix that one rank holds.
 #[derive(Clone, Debug)]
 pub struct Piece {
     /// Which matrix.
     pub matrix: Matrix,
-    /// Of the whole matrix.
+    /// The shape of the whole matrix.
     pub shape: [usize; 2],
-    /// Within the matrix.
+    /// The piece's rows within the matrix.
     pub rows: Range<usize>,
-    /// Within the matrix.
+    /// The piece's columns within the matrix.
     pub columns: Range<usize>,
-    /// Within the layout.
+    /// The piece's range in the flat buffer.
     pub elements: Range<usize>,
 }
 
@@ -105,12 +106,14 @@ impl<B: Buffer> Plan<B> {
                 matrices.entry(piece.matrix).or_default().push((rank as usize, piece));
             }
         }
-        // By rank: the cost of its matrices, its last round, and the elements in that.
+        // Per rank: `(cost so far, round, elements in it)`. The least loaded holder gathers.
         let mut loads = vec![(0, 0, 0); mesh.ranks() as usize];
         let mut rounds = Vec::<Round>::new();
         for pieces in matrices.into_values() {
-            let least = pieces.iter().min_by_key(|(rank, _)| loads[*rank].0);
-            let Some(&(gatherer, Piece { shape: [rows, columns], .. })) = least else { continue };
+            let least_loaded = pieces.iter().min_by_key(|(rank, _)| loads[*rank].0);
+            let Some(&(gatherer, Piece { shape: [rows, columns], .. })) = least_loaded else {
+                continue;
+            };
             let (cost, round, filled) = &mut loads[gatherer];
             if *filled > 0 && *filled + rows * columns > ROUND_ELEMENTS {
                 (*round, *filled) = (*round + 1, 0);
@@ -143,14 +146,14 @@ impl<B: Buffer> Plan<B> {
         let mut counts = vec![0; comm.size()];
         let pieces = self.rounds.iter().flat_map(|round| round.given.iter().chain(&round.taken));
         pieces.for_each(|(rank, _)| counts[*rank] = 1);
-        let splits = Vec::from_iter(consecutive(counts.into_iter()));
+        let splits = slots(counts.into_iter());
         let sent = B::empty(comm.size(), kind, device)?.zeroed()?;
         let mut received = B::empty(comm.size(), kind, device)?;
         comm.all_to_all(sent.view()?, &splits, received.view_mut()?, &splits, deadline)?;
         Ok(comm.synchronize(deadline)?)
     }
 
-    /// All ranks call it together. `partners` are those of this rank's peer copies.
+    /// Computes the directions. All ranks call it together. `partners` are for the peer copies.
     ///
     /// `input` writes a piece, from the state and the piece's gradient. `transform` replaces all
     /// pieces of one matrix, in the order of their rows, by those of its direction.
@@ -162,7 +165,8 @@ impl<B: Buffer> Plan<B> {
         transform: impl Fn(&[(&Piece, B)]) -> Result<()>,
         Context { comm, abort, deadline }: Context,
     ) -> Result<Directions<B>> {
-        let (layout, (kind, device)) = (store.placement().layout().clone(), self.memory);
+        let layout = store.placement().layout().clone();
+        let (kind, device) = self.memory;
         let chosen = |portion: &Portion| {
             let slices = portion.slices(&layout).map(|(_, slice)| slice);
             Portion::new(slices.filter(|of| self.chosen[of.param]).map(|of| of.elements))
@@ -173,8 +177,8 @@ impl<B: Buffer> Plan<B> {
             matrices.try_for_each(|parts| Error::poll(abort).and_then(|()| transform(parts)))
         };
         let portion = chosen(gradient.portion());
-        let room = |range: &Range<usize>| B::empty(range.len(), kind, device);
-        let parts = portion.ranges().iter().map(room).collect::<Result<_>>()?;
+        let allocate = |range: &Range<usize>| B::empty(range.len(), kind, device);
+        let parts = portion.ranges().iter().map(allocate).collect::<Result<_>>()?;
         let own = Sharded::new(portion, parts);
         for Round { given, taken, communicates } in &self.rounds {
             let mut given = Packed::new(given, comm.size(), self.memory)?;
@@ -198,7 +202,8 @@ impl<B: Buffer> Plan<B> {
                 own.at(&piece.elements)?.copy_from(part)?;
             }
         }
-        let (held, spares) = ((&*layout, gradient.portion()), &mut store.spares);
+        let held = (&*layout, gradient.portion());
+        let spares = &mut store.spares;
         let exchange = Exchange::new(partners, held, spares, (self.mesh, device), false, deadline)?;
         // ST-2: this also waits for the all-to-alls.
         let copies = exchange.directions((&own, kind), chosen, spares, comm)?;
@@ -206,7 +211,7 @@ impl<B: Buffer> Plan<B> {
     }
 }
 
-/// The boxes of the matrices that a portion has.
+/// The pieces of the `chosen` parameters within `portion`, split at expert boundaries.
 fn pieces(chosen: &[bool], layout: &Layout, portion: &Portion) -> Vec<Piece> {
     let mut pieces = Vec::new();
     for (param, slice) in portion.slices(layout).filter(|(_, slice)| chosen[slice.param]) {
@@ -215,8 +220,8 @@ fn pieces(chosen: &[bool], layout: &Layout, portion: &Portion) -> Vec<Piece> {
         let lane = param.lane / param.parts();
         let mut row = slice.rows.start;
         while row < slice.rows.end {
-            let (expert, top) =
-                ((param.origin[0] + row) / shape[0], (param.origin[0] + row) % shape[0]);
+            let expert = (param.origin[0] + row) / shape[0];
+            let top = (param.origin[0] + row) % shape[0];
             let count = (shape[0] - top).min(slice.rows.end - row);
             let start = param.offset + row * columns.len();
             pieces.push(Piece {
@@ -249,21 +254,14 @@ impl<'a, B: Buffer> Packed<'a, B> {
         let mut counts = vec![0; ranks];
         pieces.iter().for_each(|(rank, piece)| counts[*rank] += piece.elements.len());
         let all = B::empty(counts.iter().sum(), kind, device)?;
-        let places = consecutive(pieces.iter().map(|(_, piece)| piece.elements.len()));
+        let places = slots(pieces.iter().map(|(_, piece)| piece.elements.len()));
         let parts = pieces.iter().zip(places).map(|((_, piece), at)| Ok((piece, all.slice(at)?)));
         let parts = parts.collect::<Result<_>>()?;
-        Ok(Self { all, parts, splits: consecutive(counts.into_iter()).collect() })
+        Ok(Self { all, parts, splits: slots(counts.into_iter()) })
     }
 
     fn send(&self, to: &mut Self, comm: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         let (sent, received) = (self.all.view()?, to.all.view_mut()?);
         Ok(comm.all_to_all(sent, &self.splits, received, &to.splits, deadline)?)
     }
-}
-
-fn consecutive(lengths: impl Iterator<Item = usize>) -> impl Iterator<Item = Range<usize>> {
-    lengths.scan(0, |end, length| {
-        *end += length;
-        Some(*end - length..*end)
-    })
 }

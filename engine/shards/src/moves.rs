@@ -1,7 +1,7 @@
 //! Which elements one rank sends and receives in a reshard.
 //!
-//! A rank cuts only the shards that overlap its own. So apart from one pass over the lists of who
-//! holds and wants what, the work does not grow with the ranks.
+//! A rank computes the ranges ([`Portion`]) only of shards that overlap its own. So the work does
+//! not grow with the ranks, apart from one pass. A `[Portion; 2]` is `[trained, frozen]` elements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::{
 /// Replicas of a shard that send to one rank. More would only make the messages small.
 const MAX_DONORS: usize = 8;
 
-/// A reshard, as all ranks know it.
+/// The inputs of a reshard, which are the same on all ranks.
 pub(crate) struct Reshard<'a> {
     pub(crate) placement: &'a Placement,
     /// All shards of one layout, in order.
@@ -61,9 +61,9 @@ impl Reshard<'_> {
         let sources = self.sources.iter().map(|source| source.shard);
         for source in sources.filter(|source| self.held[rank].contains(source)) {
             let offer = self.placement.portions(source);
-            let takers = self.placement.overlapping(&offer, self.wanted[rank][0]);
+            let new_overlapping = self.placement.overlapping(&offer, self.wanted[rank][0]);
             for to in 0..self.wanted.len() {
-                for new in self.new_shards(to).filter(|new| takers.contains(new)) {
+                for new in self.new_shards(to).filter(|new| new_overlapping.contains(new)) {
                     let own = donors(&holders[&source], to).find(|(from, _)| *from == rank);
                     let own = own.and_then(|(_, part)| share(&self.lacking(to, new), &offer, part));
                     moves.extend(own.map(|elements| Move { peer: to, shard: source, elements }));
@@ -76,9 +76,9 @@ impl Reshard<'_> {
     fn receives(&self, rank: usize, holders: &Holders) -> Vec<Move> {
         let needs: Vec<_> =
             self.new_shards(rank).map(|new| (new, self.lacking(rank, new))).collect();
-        let givers = |(_, lacking): &_| self.placement.overlapping(lacking, self.sources[0].shard);
+        let sources = |(_, needed): &_| self.placement.overlapping(needed, self.sources[0].shard);
         let mut moves = Vec::new();
-        for source in needs.iter().flat_map(givers).collect::<BTreeSet<_>>() {
+        for source in needs.iter().flat_map(sources).collect::<BTreeSet<_>>() {
             let offer = self.placement.portions(source);
             for (new, lacking) in &needs {
                 for (peer, part) in donors(&holders[&source], rank) {
@@ -99,7 +99,7 @@ impl Reshard<'_> {
     }
 }
 
-/// The holders of a shard that send to rank `to`, each with its part and the number of parts.
+/// The holders of a shard that send to rank `to`, as `(rank, (part index, number of parts))`.
 fn donors(holders: &[usize], to: usize) -> impl Iterator<Item = (usize, (usize, usize))> {
     let parts = holders.len().min(MAX_DONORS);
     (0..parts).map(move |part| (holders[(to * parts + part) % holders.len()], (part, parts)))

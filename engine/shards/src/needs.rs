@@ -1,4 +1,4 @@
-//! Which saved shards a rank reads, so that it holds no others of a checkpoint's index.
+//! Lists the parts of a checkpoint that a rank reads, so that it can drop the rest of the index.
 
 use std::collections::HashMap;
 
@@ -11,12 +11,12 @@ use crate::{
     save::state_key,
 };
 
-/// The boxes that a rank reads, by key. It may read all of any other tensor.
+/// The regions that a rank reads, by tensor key. A tensor without an entry may be read whole.
 #[derive(Debug, Default)]
 pub struct Needs(HashMap<String, Vec<Region>>);
 
 impl Needs {
-    /// What [`Saved::read`](crate::load::Saved::read) reads of a portion.
+    /// The regions that [`Saved::read`](crate::load::Saved::read) reads for `portion`.
     pub fn new(layout: &Layout, portion: &Portion, slots: &[String]) -> Self {
         let mut needs = Self::default();
         let own = pieces(layout, portion).map(|(param, _, region)| (param, Some(region)));
@@ -29,18 +29,18 @@ impl Needs {
         needs
     }
 
-    /// Limits a tensor to the boxes that are added for it.
+    /// Adds a needed region of tensor `fqn`. `None` only creates the entry, which needs nothing.
     pub fn add(&mut self, fqn: &str, region: Option<Region>) {
         self.0.entry(fqn.to_owned()).or_default().extend(region);
     }
 
-    /// Whether the rank reads any of a saved shard.
+    /// Whether the rank reads any part of this saved shard of tensor `fqn`.
     pub fn meets(&self, fqn: &str, shard: &Region) -> bool {
         self.0.get(fqn).is_none_or(|own| own.iter().any(|own| own.intersect(shard).is_some()))
     }
 }
 
-/// The keys that are read for a parameter, in the order of saving: its own, then its slots'.
+/// A parameter's keys in the order of saving: its weights, then the optimizer's `slots`.
 pub fn keys(param: &Param, slots: &[String]) -> impl Iterator<Item = String> {
     // torchtitan has no optimizer state for a balancing bias.
     let slots = if param.balance_step.is_some() { &[] } else { slots };

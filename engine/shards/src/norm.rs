@@ -1,4 +1,5 @@
-//! This rank's contribution to the gradient norm, computed where the gradient is.
+//! This rank's contribution to the gradient norm. Squares are summed within each block of the
+//! layout, and then along a fixed binary tree over the blocks, so sharding changes no bit.
 
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use transport::collective::Communicator;
 
 use crate::{Buffer, Result, Sharded, layout::Layout, optimizer::clip, placement::Portion};
 
-/// The most that a rank sends of the norm's partial sums: those of about 10,000 units.
+/// The most bytes of partial sums that a rank sends: enough for about 10,000 units.
 const NORMS_LIMIT: usize = 4 << 20;
 
 /// The nodes of the norm tree that cover `portion`, and their float64 sums of squares on
@@ -20,7 +21,7 @@ pub fn partials<B: Buffer>(
     device: B::Device,
 ) -> Result<(Vec<TreeNode>, B)> {
     let ranges = portion.ranges().iter().filter(|range| !range.is_empty());
-    let Some(context) = B::kernels(device)? else {
+    let Some(kernels) = B::kernels(device)? else {
         let mut partials = (Vec::new(), Vec::<f64>::new());
         for range in ranges {
             let part = gradient.at(range)?;
@@ -36,7 +37,7 @@ pub fn partials<B: Buffer>(
     for (param, slice) in portion.slices(layout).filter(|(param, _)| param.is_in_norm()) {
         let blocks = layout.blocks_of(&slice.elements);
         let out = levels[0].slice(blocks.start as usize..blocks.end as usize)?;
-        context.block_squares(&out, &gradient.at(&slice.elements)?, param.block_elements())?;
+        kernels.block_squares(&out, &gradient.at(&slice.elements)?, param.block_elements())?;
     }
     let nodes: Vec<_> =
         ranges.flat_map(|range| cover(layout.blocks_of(range), layout.blocks())).collect();
@@ -50,8 +51,8 @@ pub fn partials<B: Buffer>(
     Ok((nodes, B::concat(&sums, B::F64, device)?))
 }
 
-/// The sums of a tree of `blocks` leaves that this rank votes with, given those of its own
-/// gradient. All ranks call it together, while they prepare (ST-1).
+/// Returns the partial sums for this rank's ballot. In a large mesh, the ranks first merge their
+/// `own` sums in an all-to-all. All ranks call it together, while they prepare (ST-1).
 pub fn share(
     own: Vec<(TreeNode, f64)>,
     blocks: u32,

@@ -17,7 +17,7 @@ const CAUSE_STARTS: [&str; 2] = ["CUDA out of memory", "can't allocate"];
 /// A failed allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutOfMemory {
-    /// Otherwise, it is the host's memory.
+    /// Whether GPU memory ran out, rather than host memory.
     pub is_on_gpu: bool,
     /// The allocator's explanation, as one line without a full stop.
     pub cause: String,

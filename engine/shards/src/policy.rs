@@ -34,7 +34,7 @@ pub struct Context<'a> {
     pub deadline: Instant,
 }
 
-/// How a rank is protected, and what it has found in the current generation.
+/// A rank's fault-tolerance settings, and their state in the current generation.
 #[derive(Debug)]
 pub struct Protection {
     /// Steps between integrity checks. 0 disables them.
@@ -77,7 +77,7 @@ pub trait Rank {
     /// Fails unless the rank is between two steps.
     fn status(&self) -> Result<Status, Self::Error>;
 
-    /// Its protection, and when its state last passed an integrity check.
+    /// The rank's [`Protection`], and when its state last passed an integrity check.
     fn protection(&mut self) -> (&mut Protection, &mut Checked);
 
     /// Runs first in [`protect`]. Returns `false` if training stops before the next step.
@@ -111,11 +111,11 @@ pub struct Diverged {
     pub explosion: Option<Rise>,
 }
 
-/// The outer error is the rank's own, and the inner one the job's.
+/// The outer error is a failure of this rank. The inner one means that the job has diverged.
 pub type Outcome<T, R> = Result<Result<T, Diverged>, <R as Rank>::Error>;
 
 impl Diverged {
-    /// The error message. `advice` follows that of non-finite steps.
+    /// The error message. `advice` is appended only for non-finite steps.
     pub fn message(&self, advice: &str) -> String {
         self.explosion.map_or_else(|| format!("{}{advice}", self.steps), |rise| rise.to_string())
     }
@@ -146,7 +146,7 @@ pub fn before_step<R: Rank>(
     cx: &mut Context,
 ) -> Outcome<(), R> {
     let Status { step, non_finite, rise, .. } = rank.status()?;
-    let exploded = rise.filter(|_| may_roll_back).and_then(Rise::divergence);
+    let exploded = if may_roll_back { rise.and_then(Rise::divergence) } else { None };
     let diverged = match (divergence(step, non_finite, max_non_finite_steps.into()), exploded) {
         (Some(steps), _) => Diverged { steps, explosion: None },
         (None, Some(steps)) => Diverged { steps, explosion: rise },
@@ -172,7 +172,8 @@ pub fn protect<R: Rank>(rank: &mut R, cx: &mut Context) -> Result<(), R::Error> 
         check_integrity(rank, cx)?;
     }
     let changed = cluster(rank).map_or(Ok(None), |cluster| cluster.measure(cx.comm, cx.deadline));
-    if let Some(mut slowdowns) = changed.map_err(R::error)?.filter(|_| rebalances) {
+    let changed = changed.map_err(R::error)?;
+    if rebalances && let Some(mut slowdowns) = changed {
         if !rank.can_rebalance(cx)? {
             tracing::warn!("not rebalancing: the other ranks may lack the memory for more work");
             slowdowns.fill(NORMAL);
@@ -210,8 +211,8 @@ pub fn check_integrity<R: Rank>(rank: &mut R, cx: &mut Context) -> Result<(), R:
     Err(R::error(Error::Aborted))
 }
 
-/// BLAME-1: repeats a computation in which nodes were outvoted. If ranks on several nodes differ
-/// from their own `first` try, the vote was chance, and does not count.
+/// BLAME-1: recomputes the checksums after a majority has outvoted some nodes. If ranks on several
+/// nodes differ from their own `first` try, the majority was chance, and is disregarded.
 fn try_again<R: Rank>(
     rank: &mut R,
     first: &[Checksum],
@@ -232,9 +233,9 @@ fn try_again<R: Rank>(
     Ok(())
 }
 
-/// Checks the final state, and returns this rank's report and the checksums that it has no room
-/// for. `loss` is that of the last step. `validate` returns the same on every rank, and
-/// `digests` matters only on rank 0.
+/// Checks the final state and returns this rank's report. The checksums are returned beside it if
+/// SHA-256 digests fill its fields. `loss` is the last step's. `validate` must return the same on
+/// every rank, and the result of `digests` matters only on rank 0.
 pub fn finish<R: Rank>(
     rank: &mut R,
     loss: f32,
@@ -250,10 +251,8 @@ pub fn finish<R: Rank>(
     }
     let validation_loss = validate.map(|validate| validate(rank, cx)).transpose()?;
     if validation_loss.is_some_and(|loss| !loss.is_finite()) {
-        return Ok(Err(Diverged {
-            steps: Divergence { first: step, last: step },
-            explosion: None,
-        }));
+        let steps = Divergence { first: step, last: step };
+        return Ok(Err(Diverged { steps, explosion: None }));
     }
     let ([weights_sha256, state_sha256], checksums) = digests(rank, cx)?.into_fields();
     let loss_sha256 = loss_chain.to_string();
@@ -269,7 +268,7 @@ pub fn finish<R: Rank>(
     Ok(Ok((report_of(cx.comm.rank(), report), checksums)))
 }
 
-/// Only rank 0 reports the job's results.
+/// Blanks the job's results in `report` on all ranks but 0.
 pub fn report_of(rank: usize, report: FinalReport) -> FinalReport {
     if rank == 0 {
         return report;

@@ -15,14 +15,14 @@ pub type Splits = Arc<[Range<usize>]>;
 
 /// A reduce-scatter under way.
 ///
-/// With [`Reduction::Ordered`] it follows a [`Route`]: the backend only moves bytes, and after each
-/// hop this rank adds what arrived in tree order (TRAJ-1). With [`Reduction::Fast`] the backend
-/// adds.
+/// With [`Reduction::Ordered`] it follows a [`Route`] of *hops*: all-to-alls within a node, then
+/// between nodes. After each hop this rank adds what arrived in tree order (TRAJ-1). With
+/// [`Reduction::Fast`] the backend adds.
 #[derive(Debug)]
 pub struct ReduceScatter<B> {
-    /// What is sent and what arrives in each collective.
+    /// The send buffer and the receive buffer of each collective.
     pending: Pending<Vec<(B, B)>>,
-    /// The route, and the hop that is under way.
+    /// The route and the index of the current hop. `None` under [`Reduction::Fast`].
     ordered: Option<(Arc<Route>, usize)>,
     splits: Splits,
 }
@@ -35,16 +35,12 @@ impl<B: Buffer> ReduceScatter<B> {
         comm: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<Self> {
-        let (sent, shards) = (sum.into_sum()?, Arc::clone(&splits));
+        let sent = sum.into_sum()?;
+        let shards = Arc::clone(&splits);
         let mut received = B::empty(splits[comm.rank()].len(), sent.kind(), sent.device())?;
         let pending = comm.start(move |comm| {
-            comm.reduce_scatter(
-                Reduce::Sum,
-                sent.view()?,
-                &shards,
-                received.view_mut()?,
-                deadline,
-            )?;
+            let input = sent.view()?;
+            comm.reduce_scatter(Reduce::Sum, input, &shards, received.view_mut()?, deadline)?;
             Ok(vec![(sent, received)])
         });
         Ok(Self { pending, ordered: None, splits })
@@ -62,8 +58,8 @@ impl<B: Buffer> ReduceScatter<B> {
         Self::start_hop(sum.into_partials(), options, (route, 0), splits, comm, deadline)
     }
 
-    /// Waits for the hop under way, and starts the next. The last one ends in the `accumulators`,
-    /// of which there is one for each context-parallel rank.
+    /// Waits for the current hop and starts the next. After the last hop it adds the result to the
+    /// `accumulators`, one for each context-parallel rank, and returns `None`.
     pub fn advance(
         self,
         accumulators: &mut [Accumulator<B>],
@@ -115,7 +111,9 @@ impl<B: Buffer> ReduceScatter<B> {
     ) -> Result<Self> {
         let hop = &route.hops[at];
         let [held, kept] = [&hop.before, &hop.after].map(|shards| elements(&splits, shards));
-        let (mut sums, mut buffers, mut layouts) = (sums.into_iter(), Vec::new(), Vec::new());
+        let mut sums = sums.into_iter();
+        let mut buffers = Vec::new();
+        let mut layouts = Vec::new();
         for (call, rows) in hop.rows.iter().enumerate() {
             let parts = |transfers: &[Transfer]| {
                 let mut parts = vec![held.start..held.start; splits.len()];
@@ -140,7 +138,7 @@ impl<B: Buffer> ReduceScatter<B> {
     }
 }
 
-/// Ranges of these lengths, end to end.
+/// Consecutive ranges with these lengths, starting at 0.
 pub fn slots(lengths: impl Iterator<Item = usize>) -> Vec<Range<usize>> {
     let mut end = 0;
     let next = |length| {

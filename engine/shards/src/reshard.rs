@@ -1,5 +1,5 @@
-//! The live recovery tier: ranks that hold the state of the common step give it
-//! to those that lack it (GN-3, HEAL-1).
+//! Recovery without a checkpoint: after a mesh change, ranks send each other the shards that they
+//! now need (GN-3, HEAL-1). That is a *sync*. A rank without any state is *fresh*.
 //!
 //! A rank receives only the elements that it lacks, from all their holders at once. It keeps its
 //! old shards until all ranks have their new ones, so a failure during the transfer loses nothing.
@@ -23,7 +23,7 @@ use crate::{
     transfer::Transfer,
 };
 
-/// Device memory that a transfer needs, in rounds: two buffers, and an int64 copy for checksums.
+/// Round-sized device buffers that a transfer needs: send, receive, and two for int64 checksums.
 const TRANSFER_BUFFERS: usize = 4;
 
 /// The state that a rank brings to a sync.
@@ -35,7 +35,8 @@ struct Holding<P, X> {
     extra: X,
 }
 
-/// A holding whose progress all ranks with state agree on, with the latest check.
+/// Checks that all ranks with state agree on the progress. Returns the holding of rank `own`, or
+/// else the first one, with the latest integrity check of any rank.
 fn common<P: Clone + Debug + PartialEq, X: Clone>(
     all: &[Option<Holding<P, X>>],
     own: usize,
@@ -56,14 +57,14 @@ fn common<P: Clone + Debug + PartialEq, X: Clone>(
 }
 
 impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Store<B, P> {
-    /// Gives every rank the shards that its place in `mesh` needs, beside its old ones. All ranks
-    /// call it together, with the sources of the seal: shards that together are the whole state
-    /// of one step. `receivers` are the ranks that lack it. Returns the `extra` of a rank that has
-    /// state, this one's if it does. The time until `deadline` is the limit for each round.
+    /// Gives every rank the shards that `mesh` assigns to it, beside its old ones. All ranks call
+    /// it together. `sources` are the seal's shards, which make up one step's state, and
+    /// `receivers` lack that state. Returns the trainer's `extra` state from this rank or, if it is
+    /// fresh, from another. The time until `deadline` is the timeout of each round.
     ///
     /// # Errors
-    /// [`Error::Sources`] before anything is sent; [`Error::Collective`] or [`Error::Corrupt`]. A
-    /// rank that held its shard before still holds it then, a receiver is fresh.
+    /// [`Error::Sources`] before anything is sent; [`Error::Collective`] or [`Error::Corrupt`].
+    /// After an error, a rank still holds its old shard, and a receiver is fresh.
     pub fn stage_sync<X: Clone + Serialize + DeserializeOwned>(
         &mut self,
         comm: &mut dyn Communicator,
@@ -204,7 +205,7 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
     }
 }
 
-/// A rank's own shard, and those that it copies.
+/// The shards that `rank` must hold: its own first, then its peer copies.
 fn wanted(mesh: Mesh, cluster: Option<&Cluster>, rank: usize) -> Vec<Shard> {
     match cluster {
         Some(cluster) => cluster.partners.shards(mesh, rank as u32).collect(),

@@ -1,4 +1,4 @@
-//! A copy of what one rank saves, in memory that the next copy uses again (CKPT-1, CKPT-2).
+//! Copies a rank's part of a checkpoint into a reusable host staging buffer (CKPT-1, CKPT-2).
 //!
 //! A CPU rank waits for the copy. A GPU copies on a side stream, and only the next optimizer step
 //! waits for that. Weights have their parameter's name, and the optimizer's tensors are
@@ -14,7 +14,7 @@ use transport::collective::{self, CopyGuard, CopyStream};
 
 use crate::{Buffer, Error, Kernels, Result, Store, layout::Param, placement::Portion};
 
-/// A box of a saved tensor.
+/// A rectangular region of a tensor to save.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Piece<B> {
@@ -24,14 +24,14 @@ pub struct Piece<B> {
     pub dtype: Dtype,
     /// The tensor's shape.
     pub shape: Vec<u64>,
-    /// The box.
+    /// The piece's position and size within the tensor.
     pub region: Region,
-    /// Its bytes.
+    /// The buffer with the piece's values.
     pub source: B,
 }
 
 impl<B> Piece<B> {
-    /// One whose key is at the top level of the state dict.
+    /// Creates a piece whose key is at the top level of the state dict.
     pub fn new(name: &str, dtype: Dtype, shape: Vec<u64>, region: Region, source: B) -> Self {
         Self { key: (name.into(), vec![name.into()]), dtype, shape, region, source }
     }
@@ -48,7 +48,7 @@ pub struct PendingSnapshot {
 #[derive(Debug)]
 pub struct Download<B> {
     _guard: CopyGuard,
-    /// Keeps the memory allocated until then, whatever becomes of the state.
+    /// Keeps the source memory allocated during the download, even if the state is dropped.
     _sources: Vec<B>,
 }
 
@@ -70,7 +70,7 @@ impl fmt::Debug for PendingSnapshot {
 }
 
 impl<B: Buffer, P: Copy> Store<B, P> {
-    /// The boxes of the weights and of the optimizer's tensors in a part of [`Self::held`].
+    /// The pieces of weights and optimizer state in `portion`, a part of [`Self::held`].
     pub fn pieces(&self, portion: &Portion) -> Result<Vec<Piece<B>>> {
         let mut pieces = Vec::new();
         let slices = portion.slices(self.placement.layout());
@@ -80,8 +80,9 @@ impl<B: Buffer, P: Copy> Store<B, P> {
                 let slots = self.slots.iter().map(|slot| state_key(&param.name, slot));
                 let keys = [own].into_iter().chain(slots.map(|(fqn, path)| (fqn, path.into())));
                 for (key, tensor) in keys.zip(self.tensors.all()) {
-                    let (shape, region, source) =
-                        (shape(param), region.clone(), tensor.at(&elements)?);
+                    let shape = shape(param);
+                    let region = region.clone();
+                    let source = tensor.at(&elements)?;
                     pieces.push(Piece { key, dtype: Dtype::F32, shape, region, source });
                 }
             }
@@ -95,9 +96,9 @@ impl<B: Buffer, P: Copy> Store<B, P> {
     }
 }
 
-/// Starts to copy `pieces`, which are on `device`, to `staging`. That is allocated anew when it
-/// has another size or is in use. Before them, `write` may add objects and `extra` bytes of
-/// tensors. The caller waits for the snapshot, or drops the download, before a source changes.
+/// Starts to copy `pieces` from `device` to `staging`, which is reallocated if it has another size
+/// or is in use. `write` runs first, and may add objects and `extra` bytes of tensors. The caller
+/// must wait for the snapshot, or drop the download, before a source changes.
 pub fn stage<B: Buffer, E: From<Error>>(
     pieces: Vec<Piece<B>>,
     extra: usize,
@@ -106,22 +107,23 @@ pub fn stage<B: Buffer, E: From<Error>>(
     write: impl FnOnce(&mut Snapshot) -> Result<(), E>,
 ) -> Result<(PendingSnapshot, Option<Download<B>>), E> {
     let bytes = |piece: &Piece<B>| room(piece.region.elements() as usize * piece.dtype.size());
-    let (bytes, context) = (extra + pieces.iter().map(bytes).sum::<usize>(), B::kernels(device)?);
-    let mut copy = begin(staging, bytes, context.as_deref(), must_pin)?;
-    write(&mut copy)?;
-    Ok(download(pieces, copy, context.as_deref())?)
+    let bytes = extra + pieces.iter().map(bytes).sum::<usize>();
+    let kernels = B::kernels(device)?;
+    let mut snapshot = begin(staging, bytes, kernels.as_deref(), must_pin)?;
+    write(&mut snapshot)?;
+    Ok(download(pieces, snapshot, kernels.as_deref())?)
 }
 
 fn download<B: Buffer>(
     pieces: Vec<Piece<B>>,
-    mut copy: Snapshot,
-    context: Option<&Kernels>,
+    mut snapshot: Snapshot,
+    kernels: Option<&Kernels>,
 ) -> Result<(PendingSnapshot, Option<Download<B>>)> {
-    // After an error it is dropped before `copy`.
-    let stream = context.map(|of| of.gpu.copy_stream()).transpose().map_err(download_failed)?;
+    // After an error, the stream is dropped before the snapshot that it writes to.
+    let stream = kernels.map(|of| of.gpu.copy_stream()).transpose().map_err(download_failed)?;
     stream.as_ref().map_or(Ok(()), CopyStream::follow_compute).map_err(download_failed)?;
     for Piece { key: (fqn, path), dtype, shape, region, source } in &pieces {
-        let room = copy.room(fqn, path, *dtype, shape, region)?;
+        let room = snapshot.room(fqn, path, *dtype, shape, region)?;
         match stream.as_ref().filter(|_| source.device() != B::HOST) {
             None => room.copy_from_slice(source.view()?.host()?),
             Some(stream) => {
@@ -134,7 +136,7 @@ fn download<B: Buffer>(
     let guard = stream.as_ref().map(CopyStream::guard).transpose().map_err(download_failed)?;
     let sources = pieces.into_iter().map(|piece| piece.source).collect();
     let download = guard.map(|guard| Download { _guard: guard, _sources: sources });
-    Ok((PendingSnapshot { stream, snapshot: copy }, download))
+    Ok((PendingSnapshot { stream, snapshot }, download))
 }
 
 /// A failure of this rank's own GPU, which a new mesh would not cure.
@@ -151,20 +153,20 @@ pub fn room(bytes: usize) -> usize {
 fn begin(
     staging: &mut Option<Buffers>,
     bytes: usize,
-    context: Option<&Kernels>,
+    kernels: Option<&Kernels>,
     must_pin: bool,
 ) -> Result<Snapshot> {
     let fitting = staging.take().filter(|buffers| buffers.bytes() == bytes);
-    if let Some(copy) = fitting.as_ref().and_then(|buffers| buffers.begin(Policy::Skip)) {
+    if let Some(snapshot) = fitting.as_ref().and_then(|buffers| buffers.begin(Policy::Skip)) {
         *staging = fitting;
-        return Ok(copy);
+        return Ok(snapshot);
     }
     drop(fitting);
-    let buffers = staging.insert(match context {
+    let buffers = staging.insert(match kernels {
         None => Buffers::new(1, bytes, false)?,
-        Some(context) => Buffers::pinned(1, bytes, |memory| {
+        Some(kernels) => Buffers::pinned(1, bytes, |memory| {
             // SAFETY: the pool drops the guard before it unmaps the memory.
-            match unsafe { context.gpu.pin(memory) } {
+            match unsafe { kernels.gpu.pin(memory) } {
                 Err(error) if !must_pin => {
                     tracing::warn!(%error, "cannot pin checkpoint staging, so saves stall training");
                     Ok(None)
@@ -188,22 +190,23 @@ pub fn shape(param: &Param) -> Vec<u64> {
     param.declared_shape().iter().map(|&size| size as u64).collect()
 }
 
-/// The boxes of the saved tensor that make up some rows, each with its elements in the layout.
-/// Rows of stacked experts give up to three: the end of one, whole ones, and the start of one.
+/// The regions of the saved tensor that `rows` cover, each with its range in the flat buffer.
+/// Stacked experts give up to three: the end of one expert, whole experts, and the start of one.
 pub fn regions(param: &Param, rows: Range<usize>) -> impl Iterator<Item = (Range<usize>, Region)> {
-    let each = param.experts.map(|experts| param.whole[0] / experts);
-    let first = each.map_or(rows.start, |each| rows.start.next_multiple_of(each).min(rows.end));
-    let last = each.map_or(rows.end, |each| (rows.end / each * each).max(first));
+    // The number of rows of one expert.
+    let height = param.experts.map(|experts| param.whole[0] / experts);
+    let first = height.map_or(rows.start, |n| rows.start.next_multiple_of(n).min(rows.end));
+    let last = height.map_or(rows.end, |n| (rows.end / n * n).max(first));
     [rows.start..first, first..last, last..rows.end]
         .into_iter()
         .filter(|rows| !rows.is_empty())
         .map(move |rows| {
             let mut region = region(param, &rows);
-            if let Some(each) = each.map(|each| each as u64) {
+            if let Some(height) = height.map(|height| height as u64) {
                 let (start, count) = (region.offsets[0], region.sizes[0]);
                 region = Region {
-                    offsets: vec![start / each, start % each, 0],
-                    sizes: vec![count.div_ceil(each), count.min(each), region.sizes[1]],
+                    offsets: vec![start / height, start % height, 0],
+                    sizes: vec![count.div_ceil(height), count.min(height), region.sizes[1]],
                 };
             }
             let element = |row| param.offset + row * param.row_elements();
@@ -211,7 +214,7 @@ pub fn regions(param: &Param, rows: Range<usize>) -> impl Iterator<Item = (Range
         })
 }
 
-/// The box of the whole parameter that some rows of a lane's part are.
+/// The region of the whole parameter that these rows of a lane's part cover.
 fn region(param: &Param, rows: &Range<usize>) -> Region {
     let count = |sizes: &[usize]| sizes.iter().map(|&size| size as u64).collect();
     let mut region = Region { offsets: count(&param.origin), sizes: count(&param.shape) };

@@ -1,10 +1,10 @@
-//! A rank's shard of a buffer of the layout: master weights, a moment or the gradient.
+//! A rank's shard of one flat tensor: the master weights, an optimizer moment or the gradient.
 
 use std::ops::Range;
 
 use crate::{Buffer, Result, placement::Portion};
 
-/// One float32 buffer for each range of a portion, addressed by positions in the layout.
+/// One buffer for each range of a [`Portion`], indexed by offsets in the whole flat tensor.
 #[derive(Debug)]
 pub struct Sharded<B> {
     portion: Portion,
@@ -38,7 +38,7 @@ impl<B: Buffer> Sharded<B> {
         Ok(Self { portion: portion.clone(), buffers })
     }
 
-    /// Its elements.
+    /// The ranges of the flat tensor that this shard holds.
     pub fn portion(&self) -> &Portion {
         &self.portion
     }
@@ -59,7 +59,7 @@ impl<B: Buffer> Sharded<B> {
         ranges.iter().map(|range| self.at(range)).collect()
     }
 
-    /// One for each range of the portion.
+    /// The buffers, one for each range of the portion.
     pub fn buffers(&self) -> &[B] {
         &self.buffers
     }
@@ -78,7 +78,7 @@ impl<B: Buffer> Sharded<B> {
         Ok(Self { portion: self.portion.clone(), buffers })
     }
 
-    /// Copies the elements that both hold.
+    /// Copies the elements that `other` has in common with this shard.
     pub fn copy_from(&mut self, other: &Self) -> Result<()> {
         let common = self.portion.intersection(&other.portion);
         common.ranges().iter().try_for_each(|range| self.at(range)?.copy_from(&other.at(range)?))

@@ -1,9 +1,9 @@
 //! The shards that a rank holds besides its own (PEER-1).
 //!
 //! During training these are copies of other ranks' shards, in host memory. Each owner sends its
-//! reduced gradient before the vote ([`crate::exchange`]), and background threads apply the same
-//! optimizer step. The copies are therefore always at this rank's own position. During a
-//! resharding, the new shards wait here.
+//! reduced gradient to an [`Inbox`] before the vote ([`crate::exchange`]), and background threads
+//! apply the same optimizer step. The copies are therefore always at the same step as this rank.
+//! During a resharding, the new shards wait here.
 
 use std::{
     collections::BTreeMap,
@@ -39,13 +39,13 @@ pub struct Spares<B> {
     updating: BTreeMap<Shard, Updating>,
 }
 
-/// An owner's gradient. The order of the fields is the order in which they must be dropped.
+/// Receives the gradient of one peer copy. The fields must be dropped in this order.
 pub struct Inbox<B> {
     /// On a GPU, the stream that writes to the buffers.
     pub(crate) stream: Option<CopyStream>,
     /// Keeps the buffers pinned; `None` for one that could not be, whose downloads block.
     pub(crate) pinned: Vec<Option<Pin>>,
-    /// In host memory.
+    /// The gradient, in host memory.
     pub gradient: Sharded<B>,
     /// What the update needs besides the gradient, such as Muon's directions.
     pub(crate) directions: Option<Sharded<B>>,
@@ -59,11 +59,11 @@ struct Updating {
     thread: JoinHandle<Result<()>>,
     /// One message for each updated bucket.
     progress: Receiver<()>,
-    /// The buckets before this one may not be updated yet.
+    /// The number of buckets not yet known to be updated. They are `0..left`.
     left: usize,
 }
 
-/// The threads that update a rank's peer copies, on a machine whose `cpus` serve so many `ranks`.
+/// How many threads update a rank's peer copies, on a machine where `ranks` share `cpus`.
 pub(crate) fn update_threads(cpus: usize, ranks: usize) -> usize {
     (cpus / ranks.max(1)).saturating_sub(RESERVED_CPUS).clamp(1, MAX_THREADS)
 }
@@ -79,7 +79,7 @@ impl<B: Buffer> Spares<B> {
         self.shards.iter().map(|(shard, _)| *shard)
     }
 
-    /// The shards, once the last optimizer step has been applied to them.
+    /// Waits for the background optimizer step and returns the shards. A failure drops them all.
     pub fn settled(&mut self) -> Result<&mut Vec<(Shard, Tensors<B>)>> {
         let failed = |_| Err(Error::device("the update of a peer copy panicked"));
         let updates = std::mem::take(&mut self.updating).into_values();
@@ -106,7 +106,7 @@ impl<B: Buffer> Spares<B> {
         Ok(())
     }
 
-    /// Makes room for the directions of each copy: the `part` of its elements that has any.
+    /// Allocates each inbox's directions. `part` selects the elements that have a direction.
     pub(crate) fn open_directions(
         &mut self,
         part: impl Fn(&Portion) -> Portion,
@@ -134,8 +134,8 @@ impl<B: Buffer> Spares<B> {
         self.inbox(shard)
     }
 
-    /// Starts the optimizer `step` on each copy, with the gradient in its inbox. It gets a few rows
-    /// at a time, so the number of `threads`, which the copies share, changes no bit.
+    /// Starts the optimizer `step` on each copy, with the gradient in its inbox. The copies share
+    /// the `threads`. `step` gets fixed chunks of rows, so the thread count changes no bit.
     pub fn update(
         &mut self,
         layout: &Arc<Layout>,
@@ -147,8 +147,9 @@ impl<B: Buffer> Spares<B> {
         let start = |(shard, copy): &(Shard, Tensors<B>)| {
             let Some(inbox) = self.inboxes.get(shard) else { return Ok(()) };
             let (copy, gradient) = (copy.to_device(B::HOST)?, inbox.gradient.to_device(B::HOST)?);
-            let (layout, left, (done, progress)) =
-                (Arc::clone(layout), gradient.buffers().len(), channel());
+            let layout = Arc::clone(layout);
+            let left = gradient.buffers().len();
+            let (done, progress) = channel();
             let step = step.clone();
             let apply = move || apply(&step, &layout, (&copy, &gradient), threads, &done);
             let thread = std::thread::Builder::new().name("peer-copy".into()).spawn(apply);
@@ -160,7 +161,7 @@ impl<B: Buffer> Spares<B> {
     }
 }
 
-/// The work of [`Updating`].
+/// Runs `step` on one copy, last bucket first, and signals `done` after each bucket.
 fn apply<B: Buffer>(
     step: &(impl Fn(&mut Tensors<B>, &Sharded<B>) -> Result<()> + Sync),
     layout: &Layout,
@@ -201,12 +202,12 @@ fn no_thread(error: impl fmt::Display) -> Error {
 
 impl<B: Buffer> Inbox<B> {
     /// The buffer of the gradient, or that of the directions.
-    pub(crate) fn of(&self, is_gradient: bool) -> &Sharded<B> {
+    pub(crate) fn destination(&self, is_gradient: bool) -> &Sharded<B> {
         self.directions.as_ref().filter(|_| !is_gradient).unwrap_or(&self.gradient)
     }
 
     fn new(portion: &Portion, device: B::Device) -> Result<Self> {
-        let stream = B::kernels(device)?.map(|context| context.gpu.copy_stream()).transpose()?;
+        let stream = B::kernels(device)?.map(|kernels| kernels.gpu.copy_stream()).transpose()?;
         let mut inbox =
             Self { stream, pinned: Vec::new(), gradient: Sharded::default(), directions: None };
         inbox.gradient = inbox.buffer(portion, B::F32, device)?;
@@ -220,15 +221,14 @@ impl<B: Buffer> Inbox<B> {
         kind: B::Kind,
         device: B::Device,
     ) -> Result<Sharded<B>> {
-        let (mut whole, mut end) = (B::empty(portion.len(), kind, B::HOST)?, 0);
-        let part = |range: &Range<usize>| {
-            end += range.len();
-            whole.slice(end - range.len()..end)
-        };
-        let buffers = portion.ranges().iter().map(part).collect::<Result<_, _>>()?;
-        if let Some(context) = B::kernels(device)?.filter(|_| !whole.is_empty()) {
+        let mut whole = B::empty(portion.len(), kind, B::HOST)?;
+        let ranges = crate::reduce_scatter::slots(portion.ranges().iter().map(Range::len));
+        let buffers = ranges.into_iter().map(|range| whole.slice(range)).collect::<Result<_>>()?;
+        if let Some(kernels) = B::kernels(device)?
+            && !whole.is_empty()
+        {
             // SAFETY: the inbox keeps the memory alive until after the guard is dropped.
-            let pinned = unsafe { context.gpu.pin(whole.view_mut()?.host()?) }.ok();
+            let pinned = unsafe { kernels.gpu.pin(whole.view_mut()?.host()?) }.ok();
             self.pinned.push(pinned.map(|guard| Box::new(guard) as _));
         }
         Ok(Sharded::new(portion.clone(), buffers))

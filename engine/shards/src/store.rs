@@ -16,10 +16,11 @@ use crate::{
     spares::Spares,
 };
 
-/// Elements that the host draws or reads at a time, which bounds pinned memory.
+/// Elements that the host initializes or reads at a time, which bounds pinned memory.
 pub const CHUNK: usize = 16 << 20;
 
-/// A rank's shard of the state, and its copies of other shards. `P` says how far the state is.
+/// A rank's shard of the state, and its copies of other shards. `P` is the trainer's progress, such
+/// as its step. A store without a complete state is *fresh*.
 #[derive(Debug)]
 pub struct Store<B: Buffer, P> {
     pub(crate) placement: Placement,
@@ -36,13 +37,13 @@ pub struct Store<B: Buffer, P> {
     pub(crate) download: Option<Download<B>>,
     /// The rank's own shard.
     pub tensors: Tensors<B>,
-    /// The other shards.
+    /// Peer copies, or incoming shards during a reshard.
     pub spares: Spares<B>,
-    /// How far the state is known to be sound.
+    /// When the state last passed an integrity check.
     pub checked: Checked,
 }
 
-/// The state of one portion.
+/// The weights and the optimizer state of one shard.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Tensors<B> {
@@ -66,7 +67,6 @@ impl<B: Buffer> Tensors<B> {
         Self::allocate(portions, slots, |portion| Sharded::zeros(portion, device))
     }
 
-    /// Uninitialized memory.
     pub(crate) fn empty(portions: &[Portion; 2], slots: usize, device: B::Device) -> Result<Self> {
         Self::allocate(portions, slots, |portion| Sharded::empty(portion, device))
     }
@@ -86,7 +86,6 @@ impl<B: Buffer> Tensors<B> {
         [&self.weights].into_iter().chain(&self.slots)
     }
 
-    /// See [`Sharded::to_device`].
     pub(crate) fn to_device(&self, device: B::Device) -> Result<Self> {
         Ok(Self {
             weights: self.weights.to_device(device)?,
@@ -95,7 +94,7 @@ impl<B: Buffer> Tensors<B> {
         })
     }
 
-    /// Copies the elements that both hold.
+    /// Copies the elements that `other` has in common with this shard.
     pub(crate) fn copy_from(&mut self, other: &Self) -> Result<()> {
         self.base.copy_from(&other.base)?;
         self.weights.copy_from(&other.weights)?;
@@ -104,8 +103,8 @@ impl<B: Buffer> Tensors<B> {
 }
 
 impl<B: Buffer, P: Copy> Store<B, P> {
-    /// No state yet (HEAL-1). `slots` names the optimizer's tensors. The state will be on `device`,
-    /// which is `compute` or the host.
+    /// Creates a store without state (HEAL-1). `slots` names the optimizer's tensors. The state
+    /// will be on `device`, which is `compute` or the host.
     pub fn fresh(placement: Placement, slots: &[&str], [device, compute]: [B::Device; 2]) -> Self {
         Self {
             placement,
@@ -121,7 +120,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         }
     }
 
-    /// How the state is cut.
+    /// The rules that divide the state into shards.
     pub fn placement(&self) -> &Placement {
         &self.placement
     }
@@ -136,7 +135,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         self.device
     }
 
-    /// None while fresh.
+    /// The progress of the state, or `None` while fresh.
     pub fn progress(&self) -> Option<P> {
         self.progress
     }
@@ -151,7 +150,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         self.tensors.weights.portion()
     }
 
-    /// The part of [`Self::held`] for which `rank` speaks, of all ranks that hold it.
+    /// The part of [`Self::held`] that `rank` is responsible for. Replicas divide their shard.
     pub fn spoken_for(&self, mesh: Mesh, rank: usize) -> Portion {
         self.placement.cut(self.held(), mesh.copy(rank as u32), mesh.copies())
     }
@@ -159,17 +158,17 @@ impl<B: Buffer, P: Copy> Store<B, P> {
     /// Its own shard and the spares; none while fresh.
     pub fn shards(&self) -> Vec<Shard> {
         let all = [self.shard].into_iter().chain(self.spares.shards());
-        all.filter(|_| self.progress.is_some()).collect()
+        if self.progress.is_some() { all.collect() } else { Vec::new() }
     }
 
     /// [`Self::shards`] with their tensors.
     pub(crate) fn all(&mut self) -> Result<Vec<(Shard, &Tensors<B>)>> {
         let spares = self.spares.settled()?.iter().map(|(shard, tensors)| (*shard, tensors));
         let all = [(self.shard, &self.tensors)].into_iter().chain(spares);
-        Ok(all.filter(|_| self.progress.is_some()).collect())
+        Ok(if self.progress.is_some() { all.collect() } else { Vec::new() })
     }
 
-    /// Makes the rank fresh.
+    /// Drops all state, which makes the rank fresh.
     pub fn clear(&mut self) {
         self.replace(self.shard, Tensors::default(), None);
     }
@@ -186,7 +185,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         Ok(())
     }
 
-    /// Drops the elements outside `needed`, all of which it must hold.
+    /// Shrinks the rank's shard to `needed`, which must be a subset of it.
     pub fn narrow(&mut self, needed: Shard) -> Result<()> {
         if needed == self.shard {
             return Ok(());
@@ -244,17 +243,17 @@ impl<B: Buffer, P: Copy> Store<B, P> {
     }
 }
 
-/// The parameters of a portion in runs of whole rows, of about `most` elements at most.
+/// Splits the parameters in `portion` into chunks of at most `max_elements`, or else one row.
 pub fn row_chunks<'a>(
     layout: &'a Layout,
     portion: &'a Portion,
-    most: usize,
+    max_elements: usize,
 ) -> impl Iterator<Item = (&'a Param, Slice)> {
     portion.slices(layout).flat_map(move |(param, slice)| {
         let row = param.row_elements();
-        let at_once = (most / row).max(1);
-        slice.rows.clone().step_by(at_once).map(move |first| {
-            let rows = first..slice.rows.end.min(first + at_once);
+        let chunk_rows = (max_elements / row).max(1);
+        slice.rows.clone().step_by(chunk_rows).map(move |first| {
+            let rows = first..slice.rows.end.min(first + chunk_rows);
             let elements = param.offset + rows.start * row..param.offset + rows.end * row;
             (param, Slice { param: slice.param, rows, elements })
         })

@@ -1,4 +1,4 @@
-//! Work on several threads.
+//! A parallel loop for CPU kernels, on rayon's thread pool.
 
 /// Runs all parts at once, the first one on this thread.
 pub fn for_each<T: Send>(parts: impl Iterator<Item = T>, work: impl Fn(T) + Sync) {

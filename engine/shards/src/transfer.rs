@@ -15,7 +15,7 @@ use crate::{Buffer, Error, Result, reduce_scatter::slots};
 /// The largest message beside the tensors: one checksum for each of 100,000 peers.
 const MESSAGE_LIMIT: usize = 2 << 20;
 
-/// Every rank's `own` message.
+/// All-gathers one serializable value from each rank, in rank order.
 pub fn all_gather<T: Serialize + DeserializeOwned>(
     comm: &mut dyn Communicator,
     own: &T,
@@ -33,7 +33,7 @@ pub struct Transfer<'a, B: Buffer> {
     device: B::Device,
     /// The dtype of all slices.
     kind: B::Kind,
-    /// The limit for each round, so that a large state has time as long as it moves.
+    /// The timeout of each round. There is none for the whole transfer, which may be large.
     timeout: Duration,
 }
 
@@ -41,7 +41,7 @@ pub struct Transfer<'a, B: Buffer> {
 pub type Queues<B> = Vec<VecDeque<B>>;
 
 impl<'a, B: Buffer> Transfer<'a, B> {
-    /// The time until `deadline` is the limit for each round.
+    /// Creates a float32 transfer. The time until `deadline` becomes the timeout of each round.
     pub fn new(comm: &'a mut dyn Communicator, device: B::Device, deadline: Instant) -> Self {
         let timeout = deadline.saturating_duration_since(Instant::now());
         Self { comm, device, kind: B::F32, timeout }
@@ -84,18 +84,18 @@ impl<'a, B: Buffer> Transfer<'a, B> {
         (0..self.comm.size()).map(|_| VecDeque::new()).collect()
     }
 
-    /// Every rank's `own` message.
+    /// All-gathers one serializable value from each rank, within one round's timeout.
     pub fn all_gather<T: Serialize + DeserializeOwned>(&mut self, own: &T) -> Result<Vec<T>> {
         all_gather(self.comm, own, Instant::now() + self.timeout)
     }
 
-    /// Sends and receives. Both sides of a pair name the same number of elements.
+    /// Sends and receives all queues. A sender and its receiver must queue equally many elements.
     pub fn run(&mut self, mut sends: Queues<B>, mut receives: Queues<B>) -> Result<()> {
         let peers = |queues: &Queues<B>| queues.iter().filter(|queue| !queue.is_empty()).count();
         let longest = sends.iter().map(|queue| queue.iter().map(B::len).sum()).max();
         let own: (usize, usize) = (peers(&sends).max(peers(&receives)), longest.unwrap_or(0));
-        let most = |a: (usize, usize), b: (usize, usize)| (a.0.max(b.0), a.1.max(b.1));
-        let (peers, longest) = self.all_gather(&own)?.into_iter().fold((1, 0), most);
+        let max_each = |a: (usize, usize), b: (usize, usize)| (a.0.max(b.0), a.1.max(b.1));
+        let (peers, longest) = self.all_gather(&own)?.into_iter().fold((1, 0), max_each);
         let quota = B::piece_len(self.device).div_ceil(peers);
 
         let (mut sent, mut received) = (vec![0; sends.len()], vec![0; sends.len()]);
@@ -127,7 +127,7 @@ impl<'a, B: Buffer> Transfer<'a, B> {
     }
 }
 
-/// One direction of one round.
+/// The data that this rank sends, or receives, in one all-to-all.
 struct Round<B> {
     slices: Vec<B>,
     packed: B,
@@ -143,7 +143,9 @@ impl<B: Buffer> Round<B> {
         kind: B::Kind,
         device: B::Device,
     ) -> Result<Self> {
-        let (mut slices, mut splits, mut end) = (Vec::<B>::new(), Vec::new(), 0);
+        let mut slices = Vec::<B>::new();
+        let mut splits = Vec::new();
+        let mut end = 0;
         for queue in queues {
             let start = end;
             while end < start + quota
@@ -171,10 +173,8 @@ impl<B: Buffer> Round<B> {
     }
 
     fn pack(&self) -> Result<()> {
-        self.places()?
-            .into_iter()
-            .zip(&self.slices)
-            .try_for_each(|(mut to, from)| to.copy_from(from))
+        let places = self.places()?;
+        places.into_iter().zip(&self.slices).try_for_each(|(mut to, from)| to.copy_from(from))
     }
 
     fn unpack(self) -> Result<()> {

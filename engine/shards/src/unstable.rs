@@ -26,7 +26,7 @@ pub mod matrices {
     pub use crate::matrices::*;
 }
 
-/// Which saved shards a rank reads, so that it holds no others of a checkpoint's index.
+/// The parts of a checkpoint that a rank reads.
 pub mod needs {
     pub use crate::needs::*;
 }
@@ -41,7 +41,7 @@ pub mod policy {
     pub use crate::policy::*;
 }
 
-/// Runs the relay of a vote.
+/// Prepares a rank's message for the vote at the end of a step.
 pub mod vote {
     pub use crate::vote::*;
 }

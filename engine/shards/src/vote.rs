@@ -1,4 +1,6 @@
-//! Runs the [`Relay`] of a vote.
+//! Prepares a rank's message for the vote at the end of a step. Usually that is its [`Ballot`] of
+//! losses and norms. Large ballots are first tallied in a [`Relay`]: in each *leg*, one rank adds a
+//! part of all ballots to the running [`Count`]. Only rank 0 then votes with any bytes.
 
 use std::time::Instant;
 
@@ -11,11 +13,11 @@ use transport::collective::Communicator;
 
 use crate::Result;
 
-/// A leg's losses and digests, and the norm's partial sums of about 10,000 units.
+/// Bytes for a leg's losses and digests, and the norm's partial sums of about 10,000 units.
 const MESSAGE_LIMIT: usize = 8 << 20;
 
-/// The bytes that this rank votes with. `leaves` and `blocks` are those of the verdict. All ranks
-/// call it together, while they prepare (ST-1).
+/// Returns this rank's message. `leaves` is `(micro-batches, losses of each)`, and `blocks` the
+/// number of norm blocks. All ranks call it together, while they prepare (ST-1).
 pub fn cast(
     ballot: &Ballot,
     leaves: (u32, u32),

@@ -1,11 +1,12 @@
-//! The blocks over which gradient norms are summed.
+//! Norm blocks: fixed runs of a parameter's rows, which shards never split. The gradient norm adds
+//! their sums of squares in a fixed tree, so it does not depend on the sharding.
 
 use std::ops::Range;
 
 use super::{Layout, Param};
 
-/// Elements that a block aims for: 16 KiB of f32, which leaves fine enough cuts
-/// for a model of a million parameters and 10⁸ blocks for one of 4·10¹¹.
+/// The target size of a block: 16 KiB of f32. That is fine enough to shard a model of a million
+/// parameters, and gives 10⁸ blocks for one of 4·10¹¹.
 pub const BLOCK_ELEMENTS: usize = 4096;
 
 impl Layout {
@@ -34,7 +35,7 @@ impl Layout {
         param.block((block - param.first_block) as usize)
     }
 
-    /// Whether a block's values are counted in another lane already.
+    /// Whether a block duplicates another lane's or a tied parameter's, and is counted there.
     ///
     /// # Panics
     /// When there is no such block.

@@ -1,4 +1,4 @@
-//! Lays out a model's parameters: checks their declarations, splits them over lanes, and places them.
+//! Builds a [`Layout`]: checks the parameters, splits them over lanes (TP ranks), assigns offsets.
 
 use std::collections::HashSet;
 
@@ -7,13 +7,13 @@ use layouts::model::Moe;
 use super::{Declaration, Layout, Param, Split, lanes::part_of};
 use crate::aligned::LINE;
 
-/// A model whose parameters have no layout.
+/// Why a model's parameters cannot be laid out.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Two parameters of one name.
     #[error("two parameters are named {0:?}: names are identities and must differ")]
     Duplicate(String),
-    /// A tie that leads nowhere.
+    /// A parameter is tied to one that is missing or does not match it.
     #[error("parameter {name:?} is tied to {to:?}, of which there is none of its shape and split")]
     Tied {
         /// Name of the parameter.
@@ -28,7 +28,7 @@ pub enum Error {
         name: String,
         /// Its shape.
         shape: Vec<usize>,
-        /// Lanes.
+        /// The number of parts that it must split into.
         lanes: usize,
     },
     /// More elements or blocks than can be counted.
@@ -42,7 +42,7 @@ pub enum Error {
 }
 
 impl Layout {
-    /// Lays parameters out in the order given, whole.
+    /// Lays parameters out in the order given, without tensor parallelism.
     ///
     /// # Errors
     /// [`Error`]: a name used twice, or sizes beyond the address space.
@@ -50,7 +50,7 @@ impl Layout {
         Self::in_lanes(declarations, 1)
     }
 
-    /// Lays them out for tensor-parallel groups of `lanes` ranks.
+    /// Lays parameters out for tensor-parallel groups of `lanes` ranks.
     ///
     /// # Errors
     /// As [`Self::new`]; [`Error::Uneven`].
@@ -61,13 +61,13 @@ impl Layout {
         expert_parallel_layout(declarations, lanes, 1)
     }
 
-    /// [`Self::new`], where shards may cut between the rows of any stack of matrices.
+    /// Like [`Self::new`], but flattens 3-D parameters, so that shards may split at any matrix row.
     #[doc(hidden)]
     pub fn stacked(declarations: impl IntoIterator<Item = Declaration>) -> Result<Self, Error> {
         Self::build(declarations, 1, 1, |param| !param.shape.contains(&0))
     }
 
-    /// Marks the expert biases.
+    /// Sets [`Param::balance_step`] on the load-balancing biases of MoE layers.
     #[doc(hidden)]
     pub fn with_balance_step(mut self, step: Option<f64>) -> Self {
         for param in self.params.iter_mut().filter(|param| Moe::is_balance_bias(&param.name)) {
@@ -93,7 +93,7 @@ impl Layout {
                 let Some(part) = divide(declaration, is_stack(declaration), lane, lanes) else {
                     return Err(Error::Uneven { name: name.clone(), shape: shape.clone(), lanes });
                 };
-                if layout.place(index, part).is_none() {
+                if layout.append(index, part).is_none() {
                     return Err(Error::TooLarge { name: name.clone(), shape: shape.clone() });
                 }
             }
@@ -102,7 +102,7 @@ impl Layout {
     }
 
     /// Appends a part of the `index`-th parameter. `None` if a size overflows.
-    fn place(&mut self, index: usize, part: Param) -> Option<()> {
+    fn append(&mut self, index: usize, part: Param) -> Option<()> {
         let product = |product: usize, size: &usize| product.checked_mul(*size);
         // The first lane has the largest part, and every lane has room for that.
         let largest = if part.lane == 0 { &part } else { &self.params[index] };
@@ -153,7 +153,7 @@ fn check_ties(declarations: &[Declaration]) -> Result<(), Error> {
     Ok(())
 }
 
-/// A lane's part of a parameter, without a place yet. None where lanes do not divide it.
+/// A lane's part of a parameter, without an offset yet. `None` if `lanes` cannot split it.
 fn divide(declaration: &Declaration, is_stack: bool, lane: usize, lanes: usize) -> Option<Param> {
     let Declaration { name, shape, split, initial, decay, tied } = declaration.clone();
     let (experts, shape) = match shape[..] {

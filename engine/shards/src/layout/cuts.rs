@@ -1,17 +1,17 @@
-//! Cuts the flat buffer into shards, and finds the parameters in one.
+//! Splits the flat parameter buffer into shards (*cuts*), and finds the parameters in a shard.
 
 use std::ops::Range;
 
 use super::Layout;
 
-/// A box of a parameter within a range of the flat buffer.
+/// The consecutive rows of one parameter that lie within a range of the flat buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slice {
     /// Index into [`Layout::params`].
     pub param: usize,
     /// Rows along the first dimension; a scalar has one row.
     pub rows: Range<usize>,
-    /// The same box as elements of the flat buffer.
+    /// The same rows as a range of the flat buffer.
     pub elements: Range<usize>,
 }
 
@@ -38,7 +38,7 @@ impl Layout {
         bounds.windows(2).map(|pair| pair[0]..pair[1]).collect()
     }
 
-    /// Where the cut of `rank` begins, among those of [`Self::cut`].
+    /// The start of `self.cut(range, ranks)[rank]`, without computing the other ranges.
     pub(crate) fn bound(&self, range: &Range<usize>, ranks: usize, rank: usize) -> usize {
         // 128 bits: elements times ranks may not fit 64.
         let ideal = (range.len() as u128 * rank as u128 / ranks as u128) as usize;
@@ -49,8 +49,7 @@ impl Layout {
         }
     }
 
-    /// The boxes of parameters within a range, in the order of the buffer;
-    /// padding is in none of them.
+    /// The parameters' rows within `range`, in buffer order and without padding.
     ///
     /// # Panics
     /// When the range cuts a row in two; those of [`Self::cuts`] do not.

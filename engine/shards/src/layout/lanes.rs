@@ -1,4 +1,4 @@
-//! What each lane has of the parameters.
+//! Index arithmetic for lanes. A lane is one tensor-parallel rank's part of the parameters.
 
 use std::ops::Range;
 
@@ -11,7 +11,8 @@ pub fn part_of(size: usize, index: usize, parts: usize) -> Range<usize> {
     start(index)..start(index + 1)
 }
 
-/// The lane in which the state of the dense parameters of `lane` has its place.
+/// Under expert parallelism, each TP group repeats the *dense* (non-expert) parameters, and the
+/// first group's lanes store their state. Returns the lane that stores it for `lane`.
 #[must_use]
 pub fn dense_lane(layout: &Layout, lane: usize) -> usize {
     lane % dense_lanes(layout)

@@ -1,23 +1,20 @@
 //! Where every parameter lives in one flat f32 buffer, how that buffer is cut
 //! into shards, and the fixed blocks over which gradient norms are summed.
 //!
-//! A [`Layout`] depends on the model and on what changes its arithmetic, the
-//! tensor-parallel degree, never on the rest of the mesh (TRAJ-1). The buffer is a
-//! row of *lanes*, one for each rank of a tensor-parallel group: each has a part of
-//! every parameter, as its [`Split`] says, in the same places. Who computes with a
-//! lane has ordinary, contiguous matrices; who wants whole parameters, for a digest
-//! or a checkpoint, finds out from a [`Param`] which box of one it is. If the lanes do not divide
-//! the rows of a parameter, such as a vocabulary, the last ones have padding in place of one row.
+//! A [`Layout`] depends only on the model and the tensor-parallel degree, never on the rest of the
+//! mesh (TRAJ-1). The buffer is a sequence of *lanes*, one for each tensor-parallel rank. Each lane
+//! has a contiguous part of every parameter, as its [`Split`] says, at the same offset. A [`Param`]
+//! locates that part in the whole parameter, for digests and checkpoints. If the lanes do not
+//! divide a parameter's rows, as with a vocabulary, the last ones have one row of padding.
 //!
 //! Weights, gradients and both moments are buffers of the same layout. Parameters start
 //! at 64-byte boundaries, because a matrix product may take another path on
 //! other alignments; the padding between them holds zeros, has zero gradient and
 //! zero updates, and belongs to no block.
 //!
-//! A *block* is a fixed number of whole rows of one parameter, counted from the
-//! parameter's start ([`BLOCK_ELEMENTS`] elements or one row, whichever is
-//! more). Shard cuts lie on block boundaries, so a shard of a parameter is a box
-//! along its first dimension, as checkpoints need it (CKPT-2).
+//! A *block* is a fixed number of whole rows of one parameter, counted from the parameter's start
+//! ([`BLOCK_ELEMENTS`] elements or one row, whichever is more). Shards end at block boundaries, so
+//! a shard has whole rows of each parameter, as checkpoints require (CKPT-2).
 
 mod blocks;
 pub(crate) mod build;
@@ -64,8 +61,8 @@ impl Layout {
     /// When there is no such lane.
     #[must_use]
     pub fn lane(&self, lane: usize) -> &[Param] {
-        let each = self.params.len() / self.lanes;
-        &self.params[lane * each..(lane + 1) * each]
+        let per_lane = self.params.len() / self.lanes;
+        &self.params[lane * per_lane..(lane + 1) * per_lane]
     }
 
     /// Length of a lane in the flat buffer.
@@ -74,11 +71,11 @@ impl Layout {
         self.elements / self.lanes
     }
 
-    /// The elements of a whole parameter, the `index`-th declared, in C order.
+    /// The buffer ranges that make up the whole `index`-th declared parameter, in C order.
     pub fn whole(&self, index: usize) -> impl Iterator<Item = Range<usize>> {
         let parts = (0..self.lanes).map(move |lane| &self.lane(lane)[index]);
         let parts: Vec<&Param> = parts.filter(|part| !part.is_lane_copy()).collect();
-        // Parts of rows lie one behind the other, parts of columns in each row.
+        // Row-split parts follow each other, and column-split parts alternate within each row.
         let rows = if parts[0].split == Split::Columns { parts[0].rows() } else { 1 };
         (0..rows).flat_map(move |row| {
             let run = move |part: &&Param| {
@@ -89,7 +86,7 @@ impl Layout {
         })
     }
 
-    /// The places of a lane that are tied to each other.
+    /// For each tied parameter of a lane, the buffer range of its target and its own range.
     #[doc(hidden)]
     pub fn ties(&self, lane: usize) -> Vec<(Range<usize>, Range<usize>)> {
         let params = self.lane(lane);
@@ -105,7 +102,7 @@ impl Layout {
         &self.params
     }
 
-    /// The parameter of a name, in the first lane.
+    /// Finds a parameter by name, in the first lane.
     #[must_use]
     pub fn param(&self, name: &str) -> Option<&Param> {
         self.params.iter().find(|param| param.name == name)
@@ -117,8 +114,7 @@ impl Layout {
         self.elements
     }
 
-    /// Number of parameters of the model in the sense of its size: elements
-    /// without padding.
+    /// The model's size: its number of weights, without padding and duplicates.
     #[must_use]
     pub fn parameter_count(&self) -> usize {
         let own = self.lane(0).iter().filter(|param| !param.is_copy());

@@ -1,19 +1,19 @@
-//! One lane's part of a parameter.
+//! The part of a parameter that one lane (tensor-parallel rank) holds.
 
 use std::ops::Range;
 
 use super::{BLOCK_ELEMENTS, Initial, Split};
 
-/// A lane's part of a parameter and its place.
+/// A lane's part of a parameter, with its position in the flat buffer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Param {
     /// Name of the parameter, unique in a lane.
     pub name: String,
     /// Sizes of the part's dimensions; empty for a scalar.
     pub shape: Vec<usize>,
-    /// Sizes of the parameter's dimensions.
+    /// Sizes of the whole parameter's dimensions.
     pub whole: Vec<usize>,
-    /// Where in the parameter the part begins.
+    /// The part's offset within the whole parameter, in each dimension.
     pub origin: Vec<usize>,
     /// How lanes divide the parameter.
     pub split: Split,
@@ -21,17 +21,17 @@ pub struct Param {
     pub lane: usize,
     /// First element in the flat buffer, a multiple of 16 (64 bytes).
     pub offset: usize,
-    /// How it starts.
+    /// How its values are initialized.
     pub initial: Initial,
     /// Whether weight decay applies.
     pub decay: bool,
-    /// The parameter that it always equals, and that speaks for both.
+    /// The name of the parameter that it is tied to. Only that one is saved and counted.
     pub tied: Option<String>,
     /// Into how many parts the lanes divide it. Further lanes repeat those.
     pub(super) parts: usize,
     /// Index of the first block among all blocks of the layout.
     pub(super) first_block: u32,
-    /// The matrices of so many experts are laid out as one, so that shards can divide them.
+    /// The number of experts, if their matrices are flattened into one so that shards can split it.
     pub(crate) experts: Option<usize>,
     /// For an expert bias, its change in a step. Its gradient is the experts' excess load.
     #[doc(hidden)]
@@ -63,7 +63,7 @@ impl Param {
         self.shape.iter().skip(1).product()
     }
 
-    /// Whether the same values are elsewhere too, and are counted there.
+    /// Whether it duplicates a tied parameter or an earlier lane's part, and is counted there.
     #[must_use]
     pub fn is_copy(&self) -> bool {
         self.tied.is_some() || self.is_lane_copy()
@@ -84,19 +84,19 @@ impl Param {
         }
     }
 
-    /// The number of lanes that have all of it once, together.
+    /// The number of distinct parts that the parameter is split into. Further lanes repeat them.
     #[doc(hidden)]
     #[must_use]
     pub fn parts(&self) -> usize {
         self.parts
     }
 
-    /// Whether an earlier lane has the same.
+    /// Whether an earlier lane holds the same part.
     pub(super) fn is_lane_copy(&self) -> bool {
         self.lane >= self.parts
     }
 
-    /// The name under which its values are known: that of the parameter that it is tied to.
+    /// Its key in checkpoints: the name of the parameter that it is tied to, or else its own.
     #[must_use]
     pub fn key(&self) -> &str {
         self.tied.as_deref().unwrap_or(&self.name)
@@ -107,19 +107,19 @@ impl Param {
         self.whole.iter().skip(1).product()
     }
 
-    /// Runs of elements that are consecutive in the whole parameter too, within a
-    /// range of rows: each in the flat buffer, and where in the parameter it begins.
+    /// Splits `rows` into runs that are contiguous in the whole parameter too. Yields each run's
+    /// range in the flat buffer, and the index of its first element in the whole parameter.
     pub fn runs(&self, rows: Range<usize>) -> impl Iterator<Item = (Range<usize>, usize)> {
         let (row, stride) = (self.row_elements(), self.stride());
-        let each = if row == stride { rows.len().max(1) } else { 1 };
+        let rows_per_run = if row == stride { rows.len().max(1) } else { 1 };
         let column: usize = match self.origin.get(1) {
             Some(column) => column * self.whole.iter().skip(2).product::<usize>(),
             None => 0,
         };
-        let top = self.origin.first().copied().unwrap_or(0);
-        rows.step_by(each).map(move |first| {
+        let first_row = self.origin.first().copied().unwrap_or(0);
+        rows.step_by(rows_per_run).map(move |first| {
             let start = self.offset + first * row;
-            (start..start + each * row, (top + first) * stride + column)
+            (start..start + rows_per_run * row, (first_row + first) * stride + column)
         })
     }
 

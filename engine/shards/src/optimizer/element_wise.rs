@@ -37,7 +37,7 @@ pub struct Row {
     pub name: &'static str,
     /// PyTorch's names for its state tensors. They have their parameter's shape and start at zero.
     pub state: &'static [&'static str],
-    /// Creates it, unless it needs whole matrices.
+    /// The constructor. `None` for an optimizer that needs whole matrices.
     pub build: Option<fn(&Hyperparameters) -> ElementWise>,
 }
 
@@ -63,7 +63,7 @@ pub enum ElementWise {
     Sgd(Sgd),
 }
 
-/// The row with this name, in any case.
+/// Finds an optimizer by name, ignoring case.
 pub fn find(name: &str) -> Option<&'static Row> {
     TABLE.iter().find(|row| row.name.eq_ignore_ascii_case(name))
 }
