@@ -1,4 +1,4 @@
-//! What benchmarks ask of an [`Engine`], mostly about the ranks of a mesh that does not run.
+//! Lets benchmarks ask an [`Engine`] what a rank of any mesh would do, without running that mesh.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ use tch::{Device, Kind};
 pub use crate::state::save::saved_scalars;
 use crate::{Engine, Error, device::Flat};
 
-/// What the holder of a shard reads of a checkpoint.
+/// The regions of a checkpoint that the holder of `shard` reads.
 #[must_use]
 pub fn needs(engine: &Engine, shard: Shard) -> Needs {
     engine.needs(shard)
@@ -41,7 +41,7 @@ pub fn norm_nodes(engine: &Engine, mesh: Mesh, rank: u32) -> Vec<TreeNode> {
     portion.ranges().iter().flat_map(nodes).collect()
 }
 
-/// The key, the tensor's shape and the box of what `rank` of `mesh` saves.
+/// The `(key, tensor shape, region)` of each piece that `rank` of `mesh` saves.
 #[must_use]
 pub fn saved_boxes(engine: &Engine, mesh: Mesh, rank: u32) -> Vec<(String, Vec<u64>, Region)> {
     let held = engine.placement.portion(mesh.shard(rank));
@@ -86,7 +86,7 @@ pub fn checksum_zeros(engine: &Engine, shard: Shard) -> Result<Vec<u64>, Error> 
 }
 
 /// Plans a rank's part of a reshard as [`Engine::sync`] does, and returns the bytes that it would
-/// receive. `held` and `wanted` are the shards of each rank.
+/// receive. `shards` is `[held, wanted]`, each indexed by rank.
 pub fn plan_reshard(
     engine: &Engine,
     rank: usize,

@@ -1,4 +1,4 @@
-//! Released methods that are no part of training.
+//! Deprecated [`Engine`] methods, kept so that programs written for earlier releases compile.
 
 use dcp::Region;
 use job_types::shard::{Shard, Source};
@@ -42,7 +42,7 @@ impl Engine {
     }
 
     /// Plans a rank's part of a reshard as [`Self::sync`] does, and returns the bytes that it would
-    /// receive. `held` and `wanted` are the shards of each rank.
+    /// receive. `shards` is `[held, wanted]`, each indexed by rank.
     #[deprecated(note = "only benchmarks need it")]
     pub fn plan_reshard(
         &self,

@@ -1,7 +1,7 @@
 //! Versions of the engine's arithmetic.
 
-/// A job keeps the revision that it began with, and so its bits (TRAJ-1). A faster way to compute
-/// that rounds differently belongs to the next unreleased one.
+/// A job keeps the revision that it began with, so an upgrade does not change its results (TRAJ-1).
+/// An optimization that rounds differently goes into the next unreleased revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Revision {
     /// Up to 0.3.0.

@@ -20,7 +20,7 @@ pub use crate::{
     state::cursor::last_loss,
 };
 
-/// What benchmarks ask of an engine.
+/// Queries of an engine for benchmarks.
 pub mod bench {
     pub use crate::bench::*;
 }
@@ -37,7 +37,7 @@ pub fn final_digests(
     Ok(shards::unstable::digests::compute(store, place, None, request, partial, cx)?)
 }
 
-/// The GPU of `device`, for communicators that allocate outside libtorch's cache.
+/// Empties libtorch's cache, so that a link probe's communicator has memory, and returns the GPU.
 #[must_use]
 pub fn gpu_without_cache(device: Device) -> Option<Gpu> {
     let Device::Gpu(index) = device else { return None };

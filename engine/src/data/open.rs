@@ -16,8 +16,8 @@ impl Engine {
     pub(crate) fn open_batches(&self) -> Result<Batches, Error> {
         let seed = self.config.training.seed;
         let mixture = self.mixture(Split::Train)?;
-        let mut stages = self.options.mixtures.iter();
-        if let Some((step, weights)) = stages.find(|(_, of)| mixture.reweighted(of).is_none()) {
+        let mut entries = self.options.mixtures.iter();
+        if let Some((step, weights)) = entries.find(|(_, of)| mixture.reweighted(of).is_none()) {
             let (key, value) = ("training.mixture_schedule", format!("{step}: {weights:?}"));
             let rule = format!("needs a weight for each of {} datasets", mixture.files().len());
             return Err(crate::config::Error::Invalid { key, value, rule }.into());
@@ -31,12 +31,13 @@ impl Engine {
 
     /// Moves to the batch of `step`, and waits for this rank's part of it.
     pub(crate) fn seek_data(&mut self, step: Step, abort: &dyn Fn() -> bool) -> Result<(), Error> {
-        let (size, weights) =
-            (self.batch_size(step), schedule::current(&self.options.mixtures, step));
+        let size = self.batch_size(step);
+        let weights = schedule::current(&self.options.mixtures, step);
         self.batches.as_mut().ok_or(Error::NotEntered)?.set_stage(size, weights.map(Vec::as_slice));
         let cursor = self.cursor_after(step);
         self.batches.as_mut().ok_or(Error::NotEntered)?.seek(step, &cursor);
-        let (parallel, batches) = (self.place()?, self.batches.as_ref().ok_or(Error::NotEntered)?);
+        let parallel = self.place()?;
+        let batches = self.batches.as_ref().ok_or(Error::NotEntered)?;
         // An integrity check may come at any step, and must not wait for storage either.
         let recomputes = self.checks_integrity() && parallel.mesh.degree() > 1;
         let micro_batches = |step| {
@@ -56,8 +57,8 @@ impl Engine {
         let mixture = open.map_or_else(|| Mixture::open(&self.config.dataset, split), Ok)?;
         for file in mixture.files() {
             file.check_seq_len(self.config.training.seq_len)?;
-            let (given, vocab_size) =
-                (file.header().vocab_size, self.config.model.vocab_size as u64);
+            let given = file.header().vocab_size;
+            let vocab_size = self.config.model.vocab_size as u64;
             if given > vocab_size {
                 return Err(Error::Vocabulary { file: file.path().to_owned(), given, vocab_size });
             }

@@ -1,4 +1,4 @@
-//! Reads the samples of a mixture, which are numbered through its datasets in order.
+//! Reads and prefetches the samples of a mixture of datasets, numbered consecutively across them.
 
 use std::{
     collections::VecDeque,
@@ -61,7 +61,6 @@ impl Reader {
         &self.samples.mixture
     }
 
-    /// The sample numbers of each dataset.
     pub(super) fn ranges(&self) -> &[Range<u64>] {
         &self.samples.ranges
     }
@@ -76,7 +75,8 @@ impl Reader {
         abort: &dyn Fn() -> bool,
     ) -> Result<(), crate::Error> {
         let now = self.move_window(steps, samples);
-        let timeout = file_timeout.filter(|_| !self.samples.is_remote()).unwrap_or(BUCKET_TIMEOUT);
+        let timeout = if self.samples.is_remote() { None } else { file_timeout };
+        let timeout = timeout.unwrap_or(BUCKET_TIMEOUT);
         self.prefetcher.wait(&now, timeout, abort).map_err(|error| match error {
             WaitError::Aborted => model::Error::Aborted.into(),
             WaitError::TimedOut { sample, last_error } => {
@@ -87,8 +87,8 @@ impl Reader {
         })
     }
 
-    /// Returns the samples of the first step. If they are as expected, so are those of the later
-    /// steps, and only steps that enter the window are computed.
+    /// Moves the prefetch window to `steps`, and returns the first step's samples. If the window
+    /// predicted those, it is kept and extended. Otherwise it is rebuilt.
     fn move_window(
         &self,
         mut steps: impl Iterator<Item = u64>,
@@ -158,7 +158,7 @@ impl Samples {
     }
 }
 
-/// Samples in a file; an error when they are fewer than `needed`.
+/// The number of samples in a file. Fails if there are fewer than `needed`.
 fn samples_in(tokens: &TokenFile, seq_len: usize, needed: u64) -> Result<u64, Error> {
     let count = tokens.header().count;
     let samples = count.saturating_sub(1) / seq_len as u64;

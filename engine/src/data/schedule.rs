@@ -1,7 +1,7 @@
-//! The batch size and the mixture of each step (DATA-1).
+//! Schedules of the batch size and the dataset weights: lists of `(start step, value)` (DATA-1).
 //!
-//! The mesh is planned for the largest batch. A smaller one is dealt to the same ranks, of which
-//! some may then have no micro-batch, so a change needs no new generation.
+//! The mesh is planned for the largest batch. A smaller one is divided among the same ranks, of
+//! which some may then have no micro-batch, so a change needs no new generation.
 
 use job_types::Step;
 use layouts::stragglers::Workload;
@@ -27,18 +27,18 @@ pub(crate) fn check(config: &Config, options: &Options) -> Result<(), Error> {
 }
 
 impl Engine {
-    /// Sequences of the step after `step`.
+    /// The number of sequences in the step after `step`.
     pub(crate) fn batch_size(&self, step: Step) -> u64 {
         let largest = self.config.training.global_batch_size as u64;
         current(&self.options.batch_sizes, step).copied().unwrap_or(largest)
     }
 
-    /// Micro-batches of the step after `step`.
+    /// The number of micro-batches in the step after `step`.
     pub(crate) fn micro_batches(&self, step: Step) -> u32 {
         (self.batch_size(step) / self.config.training.local_batch_size as u64) as u32
     }
 
-    /// Sequences of the `count` steps after `step`.
+    /// The total number of sequences in the `count` steps after `step`.
     pub(crate) fn sequences(&self, step: Step, count: u64) -> u64 {
         let end = step.0.saturating_add(count);
         let changes = self.options.batch_sizes.iter().map(|(from, _)| *from);
@@ -48,15 +48,14 @@ impl Engine {
         spans.map(span).fold(0, u64::saturating_add)
     }
 
-    /// Deals the micro-batches anew if the step after `step` has another number of them.
+    /// Reassigns the micro-batches to the ranks if their number changes after `step`.
     pub(crate) fn follow_batch_size(&mut self, step: Step) {
         let (total, sharding) = (self.micro_batches(step), self.config.sharding);
         if let Some(parallel) = self.parallel.as_mut().filter(|of| of.shares.total() != total) {
             parallel.assign(Workload::even(parallel.mesh, sharding, total));
-            self.protection
-                .cluster
-                .iter_mut()
-                .for_each(|cluster| cluster.rebalance_again(sharding, total));
+            if let Some(cluster) = &mut self.protection.cluster {
+                cluster.rebalance_again(sharding, total);
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! [`Flat`] as the memory of the sharded state.
+//! Implements the `shards` crate's [`Buffer`] for [`Flat`], mostly by calling its inherent methods.
 
 use std::{ops::Range, sync::Arc};
 
@@ -87,7 +87,8 @@ impl Buffer for Flat {
     }
 
     fn fused_sum(rows: &Rows<Self>) -> Result<Option<impl FnOnce(&mut Self, bool) -> Result<()>>> {
-        let (count, Range { start, end }) = (rows.iter().len() as u32, rows.rows.clone());
+        let count = rows.iter().len() as u32;
+        let Range { start, end } = rows.rows.clone();
         let matrix = rows.matrix.shaped(&rows.shape)?;
         let rows = matrix.f_slice(0, start as i64, end as i64, rows.step as i64);
         let rows = rows.map_err(model::Error::from)?;

@@ -17,13 +17,13 @@ use crate::{
     random::Stream,
 };
 
-/// Long enough for vector bodies and tails of every kernel of a block.
-const TIME: usize = 67;
+/// Long enough to run both the vectorized loop and the remainder of every kernel.
+const SEQ_LEN: usize = 67;
 
 /// [`canary_digest`] for a float32 job.
 ///
 /// # Errors
-/// When libtorch refuses.
+/// When libtorch fails.
 pub fn arithmetic_digest(device: Device) -> Result<[u8; 32], Error> {
     canary_digest(device, Dtype::Float32)
 }
@@ -46,37 +46,34 @@ pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
     let model = |kind| {
         let tensors = parameters.iter().map(|param| initial(param)?.shaped(&param.shape));
         let tensors = tensors.collect::<Result<_, _>>()?;
-        Ok::<_, Error>(Chain::new(&shape, tensors, TIME, kind, Recompute::Never)?.on(device))
+        Ok::<_, Error>(Chain::new(&shape, tensors, SEQ_LEN, kind, Recompute::Never)?.on(device))
     };
     let draws = Stream::generate(0);
-    let ids: Vec<i64> = (0..2 * (TIME as u64 + 1)).map(|i| (draws.bits(i) % 256) as i64).collect();
-    let batch = || MicroBatch::new(&ids, TIME, shape.vocab_size);
-    let never = || false;
+    let tokens = 2 * (SEQ_LEN as u64 + 1);
+    let ids: Vec<i64> = (0..tokens).map(|i| (draws.bits(i) % 256) as i64).collect();
+    let batch = || MicroBatch::new(&ids, SEQ_LEN, shape.vocab_size);
+    let no_abort = || false;
 
     let mut updated = vec![Vec::new(); parameters.len()];
     let mut take = |param: usize, gradient: &Tensor| {
         updated[param] = update(&initial(&parameters[param])?, &Flat::of(gradient)?)?;
         Ok(())
     };
-    let loss = model(dtype.kind())?.forward_backward(batch()?, 1.0, &never, &mut take)?;
+    let loss = model(dtype.kind())?.forward_backward(batch()?, 1.0, &no_abort, &mut take)?;
     let mut hash = Sha256::new().chain_update(loss.to_le_bytes());
     updated.iter().flatten().for_each(|weight| hash.update(weight.to_le_bytes()));
     if let Device::Gpu(index) = device {
         let gpu = &cuda::context(index)?.properties;
         let cublas = ffi::cuda::cublas_version();
-        hash.update(job_types::codec::encode(&(
-            &gpu.name,
-            gpu.multiprocessors,
-            gpu.capability,
-            cublas,
-        )));
+        let identity = (&gpu.name, gpu.multiprocessors, gpu.capability, cublas);
+        hash.update(job_types::codec::encode(&identity));
         if dtype != Dtype::Float32 {
-            // How long sequences and documents are divided among calls, which this step cannot show.
+            // Versions how attention is split into calls, which this short step cannot show.
             hash.update(b"attention 2");
         }
     } else {
-        // Stored jobs have this in their digest.
-        hash.update(model(Kind::BFloat16)?.loss(batch()?, 1.0, &never)?.to_le_bytes());
+        // Existing jobs stored a digest that includes this bfloat16 loss.
+        hash.update(model(Kind::BFloat16)?.loss(batch()?, 1.0, &no_abort)?.to_le_bytes());
     }
     Ok(hash.finalize().into())
 }

@@ -1,4 +1,4 @@
-//! What a process keeps for each GPU: the driver, NCCL and the kernels.
+//! The process-wide handles of each GPU: the driver, NCCL and the loaded kernels.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ pub(crate) fn predates_ampere(x: &Tensor) -> Result<bool, Error> {
     Ok(context(index)?.properties.capability < (8, 0))
 }
 
-/// The dtype in which the device of `query` has fused attention for it.
+/// The dtype for fused attention: the query's, or float32 where the GPU lacks bfloat16.
 pub(crate) fn attention_kind(query: &Tensor) -> Result<tch::Kind, Error> {
     let widens = query.kind() == tch::Kind::BFloat16 && predates_ampere(query)?;
     Ok(if widens { tch::Kind::Float } else { query.kind() })
@@ -61,8 +61,8 @@ impl Context {
         let gpu =
             Arc::new(unsafe { Gpu::open(index as u32).map_err(local)?.with_allocator(allocator) });
         let kernels = Arc::new(shards::Kernels::load(Arc::clone(&gpu))?);
-        let (properties, fused) =
-            (gpu.properties().map_err(local)?, Kernels::load(&gpu).map_err(local)?);
+        let properties = gpu.properties().map_err(local)?;
+        let fused = Kernels::load(&gpu).map_err(local)?;
         Ok(Self { gpu, properties, kernels, fused })
     }
 }

@@ -1,4 +1,4 @@
-//! One-dimensional buffers on any device.
+//! [`Flat`], the 1-D libtorch tensor that holds the engine's weights, gradients and moments.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use super::{cuda, fused::Kernels};
 use crate::{ffi, model::Error};
 
 /// Elements that cross between host and GPU at a time, which bounds pinned memory.
-const STAGED: usize = 16 << 20;
+const STAGING_ELEMENTS: usize = 16 << 20;
 
 /// A contiguous 1-D tensor outside any autograd graph.
 ///
@@ -91,12 +91,8 @@ impl Flat {
 
     /// Consecutive slices, as long as each of `like`.
     pub(crate) fn split_like(&self, like: &[Self]) -> Result<Vec<Self>, Error> {
-        let mut end = 0;
-        let next = |part: &Self| {
-            end += part.len();
-            self.slice(end - part.len()..end)
-        };
-        like.iter().map(next).collect()
+        let ranges = shards::reduce_scatter::slots(like.iter().map(Self::len));
+        ranges.into_iter().map(|range| self.slice(range)).collect()
     }
 
     /// The sum of the elements' bit patterns, as one int64 on the device. Any single damaged element
@@ -136,8 +132,8 @@ impl Flat {
         if self.device() == other.device() {
             return Ok(self.0.f_copy_(&other.0)?);
         }
-        for start in (0..self.len()).step_by(STAGED) {
-            let range = start..self.len().min(start + STAGED);
+        for start in (0..self.len()).step_by(STAGING_ELEMENTS) {
+            let range = start..self.len().min(start + STAGING_ELEMENTS);
             let mut staged = ffi::cuda::pinned(range.len(), self.kind())?;
             staged.f_copy_(&other.slice(range.clone())?.0)?;
             self.slice(range)?.0.f_copy_(&staged)?;

@@ -1,4 +1,4 @@
-//! What a core, or a GPU, can do at best, which a model's use of it is compared with (MFU).
+//! Measures the peak FLOP/s of a CPU or GPU, the denominator of model FLOPs utilization (MFU).
 
 use std::time::Instant;
 
@@ -18,14 +18,14 @@ const LONG_ENOUGH: f64 = 1e-3;
 /// The fastest of this many matmuls counts.
 const TRIES: usize = 8;
 
-/// Floating-point operations in a second of a matrix product in a type.
+/// The best measured FLOP/s of a square matmul in `dtype`.
 ///
 /// # Errors
-/// When libtorch refuses.
+/// When libtorch fails.
 pub fn peak_flops(device: Device, dtype: Dtype) -> Result<f64, model::Error> {
     prepare_libtorch();
     let sizes = if device.torch().is_cuda() { &SIZES[..] } else { &SIZES[..1] };
-    // As the model's matmuls do.
+    // Upcast where the model's matmuls would.
     let upcasts = prefers_upcast(dtype.kind(), device.torch());
     let kind = if upcasts { Kind::Float } else { dtype.kind() };
     let mut flops = 0.0;

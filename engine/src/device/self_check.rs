@@ -1,4 +1,4 @@
-//! Checks of faster paths against plain ones, where only a GPU can show that they are right.
+//! Run-time checks of an optimized GPU kernel against a reference, before training relies on it.
 
 use tch::{Device, Kind, Tensor};
 

@@ -28,10 +28,10 @@ unsafe extern "C" {
 
 /// Sequences that lie end to end in tensors `[1, heads, tokens, head_dim]`.
 pub(crate) struct Packed {
-    /// Where each begins and the last ends, as int32 on the GPU.
+    /// The start of each sequence and the end of the last, as int32 on the GPU.
     pub(crate) offsets: Tensor,
     pub(crate) longest: i64,
-    /// How many tokens each one sees, itself included.
+    /// The sliding window: how many tokens a query attends to, itself included.
     pub(crate) window: Option<i64>,
 }
 
@@ -63,6 +63,7 @@ impl Packed {
         }
     }
 
+    /// FlashAttention's `window_size_left`, where -1 means no window.
     fn left(&self) -> i64 {
         self.window.map_or(-1, |window| window - 1)
     }

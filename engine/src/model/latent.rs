@@ -5,7 +5,7 @@ use tch::Tensor;
 
 use super::{Error, Rotary, Unit};
 
-/// From the normalized tokens to the input of `wo`. `rotary` has the size of a whole query head.
+/// Attention over normalized `x`, up to the output projection. `rotary` has a query head's size.
 pub(super) fn attend(
     unit: &Unit,
     latent: &Latent,
@@ -20,7 +20,8 @@ pub(super) fn attend(
         norm_eps,
         logit_scale,
     } = *latent;
-    let (head_dim, plain) = (rotary.head_dim, rotary.head_dim - rope);
+    let head_dim = rotary.head_dim;
+    let plain = head_dim - rope; // The dimensions of a head that RoPE does not rotate.
     let rotate =
         |x: &Tensor| unit.rotate(&x.f_contiguous()?, &Rotary { head_dim: rope, ..*rotary });
     let split =
@@ -40,11 +41,11 @@ pub(super) fn attend(
     let normed = unit.rms_norm("attention.kv_norm", &compressed[0], norm_eps)?;
     let expanded =
         split(unit.heads("attention.wkv_b", &normed, plain + v_head_dim)?, [plain, v_head_dim])?;
-    let shared =
-        rotate(&compressed[1].f_unsqueeze(2)?)?.f_expand([-1, -1, query.size()[2], -1], false)?;
-    let key = Tensor::f_cat(&[&expanded[0], &shared], 3)?;
+    let shared_rope_key = rotate(&compressed[1].f_unsqueeze(2)?)?;
+    let shared_rope_key = shared_rope_key.f_expand([-1, -1, query.size()[2], -1], false)?;
+    let key = Tensor::f_cat(&[&expanded[0], &shared_rope_key], 3)?;
     // The fused kernels need heads of one size.
     let value = expanded[1].f_constant_pad_nd([0, (head_dim - v_head_dim) as i64])?;
-    let mixed = unit.attend(&query, &key, &value, None)?.f_unflatten(2, [-1, head_dim as i64])?;
-    Ok(mixed.f_narrow(3, 0, v_head_dim as i64)?.f_flatten(2, 3)?)
+    let out = unit.attend(&query, &key, &value, None)?.f_unflatten(2, [-1, head_dim as i64])?;
+    Ok(out.f_narrow(3, 0, v_head_dim as i64)?.f_flatten(2, 3)?)
 }

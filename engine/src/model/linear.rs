@@ -1,4 +1,4 @@
-//! A unit's linear layers: plain, float8 or quantized, with or without an adapter.
+//! A unit's linear layers: plain, float8 or quantized, with or without a LoRA adapter.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,8 +13,8 @@ use crate::{
 };
 
 impl Unit<'_> {
-    /// [`Self::linear`] of each module on one input. Float8 layers cast it once. In 16 bits on a GPU,
-    /// the backward matmuls add up its gradient, in place of separate additions.
+    /// Applies several linear layers to one input. Float8 layers cast `x` only once. In 16 bits on
+    /// a GPU, the backward matmuls accumulate the gradient of `x`, which saves separate additions.
     pub(super) fn linears(&self, modules: &[&str], x: &Tensor) -> Result<Vec<Tensor>, Error> {
         let weights: Option<Vec<_>> =
             modules.iter().map(|module| self.weights.find(module, "weight")).collect();
@@ -25,16 +25,20 @@ impl Unit<'_> {
                 |module| self.product(module, x, self.bias(module, x.kind())?, casts.clone());
             return modules.iter().copied().map(product).collect();
         };
-        let (sum, size) = (Arc::new(Mutex::new(None::<Tensor>)), x.size());
-        // Autograd comes here after every product.
-        let (joint, total) = (x.f_detach()?, Arc::clone(&sum));
+        let sum = Arc::new(Mutex::new(None::<Tensor>));
+        let size = x.size();
+        // `link` sets a custom backward. This one runs once all layers have added to `sum`.
+        let joint = x.f_detach()?;
+        let total = Arc::clone(&sum);
         link(&joint, &[x], move |_| {
             let total = total.lock().unwrap_or_else(PoisonError::into_inner).take();
             total.iter().map(|total| Ok(total.f_view(&*size)?)).collect()
         })?;
         let product = |(module, (_, weight)): (&&str, (usize, &Tensor))| {
-            let (product, sum) = (self.linear(module, &x.f_detach()?)?, Arc::clone(&sum));
-            let (out, weight) = (product.f_detach()?, weight.f_detach()?.f_to_kind(x.kind())?);
+            let product = self.linear(module, &x.f_detach()?)?;
+            let sum = Arc::clone(&sum);
+            let out = product.f_detach()?;
+            let weight = weight.f_detach()?.f_to_kind(x.kind())?;
             link(&out, &[&product, &joint], move |gradient| {
                 let rows = gradient.f_flatten(0, -2)?;
                 match &mut *sum.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -48,8 +52,8 @@ impl Unit<'_> {
         modules.iter().zip(weights).map(product).collect()
     }
 
-    /// Where SwiGLU's kernels leave the amax for the next products of its gate, value and output
-    /// modules, if those use tensorwise float8 on a GPU.
+    /// Allocates the tensor in which SwiGLU's kernels record largest magnitudes, and registers it
+    /// for the gate, value and output `modules`. `None` unless they use tensorwise float8 on a GPU.
     pub(super) fn swiglu_peaks(
         &self,
         modules: [&str; 3],
@@ -64,13 +68,13 @@ impl Unit<'_> {
         }
         let peaks = Tensor::f_zeros(Kernels::PEAKS, (x.kind(), x.device()))?;
         let uses = [Peaks::Gradient, Peaks::Gradient, Peaks::Input];
-        for ((module, of), matrix) in modules.into_iter().zip(uses).zip(peaks.f_unbind(0)?) {
-            self.peaks.borrow_mut().insert(module.into(), of(matrix));
+        for ((module, peaks_of), matrix) in modules.into_iter().zip(uses).zip(peaks.f_unbind(0)?) {
+            self.peaks.borrow_mut().insert(module.into(), peaks_of(matrix));
         }
         Ok(Some(peaks))
     }
 
-    /// `x · weightᵀ + bias`, and what the module's adapter adds.
+    /// `x · weightᵀ + bias`, plus the output of the module's LoRA adapter, if any.
     pub(super) fn product(
         &self,
         module: &str,
@@ -84,10 +88,10 @@ impl Unit<'_> {
         else {
             return Ok(out);
         };
-        let (x, kept) = self.dropout(module, x, lora.dropout)?;
-        // Both factors go onto the narrowest tensor.
+        let (x, keep_rate) = self.dropout(module, x, lora.dropout)?;
+        // LoRA's and dropout's scales are applied to the low-rank tensor, which is the smallest.
         let plain = |module: &str, x: &Tensor| self.matmul(module, x, None, Default::default());
-        let low = plain(&down, &x)?.f_mul_scalar(lora.alpha / lora.r as f64 / kept)?;
+        let low = plain(&down, &x)?.f_mul_scalar(lora.alpha / lora.r as f64 / keep_rate)?;
         Ok(out.f_add(&plain(&format!("{module}.lora_B"), &low)?)?)
     }
 
@@ -98,26 +102,24 @@ impl Unit<'_> {
         bias: Option<Tensor>,
         casts: float8::Casts,
     ) -> Result<Tensor, Error> {
-        let (place, slot, weight) = self.weights.get(module, "weight")?;
+        let (index, slot, weight) = self.weights.get(module, "weight")?;
         let product = match (weight, self.extensions.float8.as_ref().filter(|_| slot.is_float8)) {
             (Weight::Plain(weight), None) if !self.upcasts => {
                 // Casting inside the graph gives gradients in the type of the weight.
                 let product = x.f_linear(&weight.f_to_kind(x.kind())?, bias)?;
                 if let Some(products) = self.notes.products.filter(|_| weight.requires_grad()) {
-                    products.note(place, &product);
+                    products.note(index, &product);
                 }
                 return Ok(product);
             }
             (Weight::Plain(weight), Some(settings)) => {
+                let gathered = slot.gathered.as_ref().zip(slot.exact.as_ref());
                 let linear = float8::Linear {
                     recipe: settings.recipe,
                     emulate: settings.emulate,
                     split: slot.split,
                     group: self.peers.tensor.clone(),
-                    gathered: slot
-                        .gathered
-                        .as_ref()
-                        .zip(slot.exact.as_ref())
+                    gathered: gathered
                         .map(|(values, scale)| [values, scale].map(Tensor::shallow_clone)),
                     peaks: self.peaks.borrow_mut().remove(module),
                 };
@@ -131,7 +133,7 @@ impl Unit<'_> {
         }
     }
 
-    /// Zeroes elements during training, and returns the share that is kept.
+    /// Dropout without rescaling. Also returns the probability that an element is kept.
     ///
     /// The mask is a function of the micro-batch and the module (TRAJ-1). It is a multiply-shift
     /// hash of one random number for each row and one for each column, so a device needs no
@@ -144,11 +146,8 @@ impl Unit<'_> {
         let shares_input = self.peers.tensor.size() > 1
             && self.weights.get(module, "weight")?.1.split != Split::Columns;
         let lane = self.experts.rank() / if shares_input { self.peers.tensor.size() } else { 1 };
-        let stream = stream.child(&format!(
-            "{} {module} {lane} {}",
-            self.weights.unit(),
-            self.peers.context.rank()
-        ));
+        let name = format!("{} {module} {lane} {}", self.weights.unit(), self.peers.context.rank());
+        let stream = stream.child(&name);
         let columns = x.size()[x.dim() - 1];
         let rows = x.numel() as i64 / columns;
         let odd: Vec<i32> =

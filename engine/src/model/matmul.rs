@@ -17,19 +17,19 @@ pub(crate) fn prefers_upcast(kind: Kind, device: Device) -> bool {
     device == Device::Cpu && (kind == Kind::BFloat16 && !bf16 || kind == Kind::Half && !f16)
 }
 
-/// How rows meet a weight.
+/// Whether all input rows share one weight matrix, or each expert has its own.
 pub(super) enum Matmul {
-    /// All rows meet `[outputs, inputs]`.
+    /// The weight is `[outputs, inputs]`.
     Dense,
-    /// Each expert's rows, which end at these offsets, meet its part of `[experts · outputs, inputs]`.
+    /// The weight is `[experts · outputs, inputs]`. The tensor has the end of each expert's rows.
     Grouped(Tensor),
 }
 
 impl Matmul {
-    /// `x · weightᵀ`, in the dtype of `x`.
+    /// `x · weightᵀ`, in the dtype of `x`. If it `upcasts`, the matmul runs in float32.
     pub(super) fn apply(self, x: &Tensor, weight: &Weight, upcasts: bool) -> Result<Tensor, Error> {
         let (kind, wide) = (x.kind(), if upcasts { Kind::Float } else { x.kind() });
-        let (kept, trained) = match weight {
+        let (saved, trained) = match weight {
             Weight::Plain(weight) if !upcasts => {
                 return self.multiply(x, &weight.f_to_kind(kind)?, true);
             }
@@ -40,21 +40,21 @@ impl Matmul {
         };
         let widen = move |x: &Tensor| x.f_to_kind(kind)?.f_to_kind(wide)?.f_contiguous();
         let matrix = move || -> Result<Tensor, Error> {
-            Ok(match &kept {
+            Ok(match &saved {
                 Weight::Plain(weight) => widen(weight)?,
                 Weight::Nf4(weight) => widen(&weight.dequantize(kind)?)?,
             })
         };
         let input = x.f_detach()?;
         let out = self.multiply(&widen(&input)?, &matrix()?, true)?.f_to_kind(kind)?.f_detach()?;
-        let input = trained.map(|_| input);
+        let input = trained.is_some().then_some(input);
         link(&out, &Vec::from_iter([x].into_iter().chain(trained)), move |gradient| {
             let gradient = widen(gradient)?;
-            let mut all = vec![self.multiply(&gradient, &matrix()?, false)?.f_to_kind(kind)?];
+            let mut grads = vec![self.multiply(&gradient, &matrix()?, false)?.f_to_kind(kind)?];
             if let Some(input) = &input {
-                all.push(self.weight_gradient(&gradient, &widen(input)?)?.f_to_kind(kind)?);
+                grads.push(self.weight_gradient(&gradient, &widen(input)?)?.f_to_kind(kind)?);
             }
-            Ok(all)
+            Ok(grads)
         })?;
         Ok(out)
     }

@@ -15,9 +15,9 @@ const MIN_BLOCK: i64 = 256;
 pub(crate) enum Visible {
     All,
     Causal,
-    /// Those that an additive mask leaves.
+    /// The keys that this additive mask does not hide.
     Masked(Tensor),
-    /// Earlier ones of its own sequence.
+    /// The earlier keys of the query's own sequence, among several packed ones.
     Packed(Packed),
 }
 
@@ -79,17 +79,14 @@ pub(super) fn attend(
                 TOKENS,
             ),
         };
-        let (rows, first) = (query.size()[TOKENS as usize], if at == 0 { window } else { 0 });
+        let rows = query.size()[TOKENS as usize];
+        let first = if at == 0 { window } else { 0 };
         let mask = band
             .f_narrow(0, 0, rows)?
             .f_slice(1, first, window + rows, 1)?
             .f_expand([batch, 1, -1, -1], false)?;
-        blocks.push(block(
-            [query, &seen(&keys)?, &seen(&values)?],
-            Visible::Masked(mask),
-            sinks,
-            cap,
-        )?);
+        let inputs = [query, &seen(&keys)?, &seen(&values)?];
+        blocks.push(block(inputs, Visible::Masked(mask), sinks, cap)?);
     }
     Ok(Tensor::f_cat(&blocks, TOKENS)?.f_transpose(1, 2)?)
 }

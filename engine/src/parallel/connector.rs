@@ -8,7 +8,7 @@ use transport::collective::{self, Communicator, HostMesh, Reduction};
 use super::{groups::partitions, sharding::Placement};
 use crate::{Device, Engine, Error, device::cuda};
 
-/// What [`connect`](crate::connect) and [`Engine::connect_groups`] can do on another thread.
+/// Does the work of [`connect`](crate::connect) and [`Engine::connect_groups`] on another thread.
 #[derive(Clone, Debug)]
 pub struct Connector {
     device: Device,
@@ -19,7 +19,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// The connector for the layout of the plan that has these shares.
+    /// Adapts the connector to the parallelism that a plan's `shares` have chosen.
     #[doc(hidden)]
     #[must_use]
     pub fn for_shares(&self, shares: Option<&Shares>) -> Self {
@@ -62,8 +62,8 @@ impl Engine {
         }
     }
 
-    /// Frees the previous mesh's communicators and libtorch's cache, so that NCCL has memory for
-    /// the peers of a [`Connector`]'s. Call it once all ranks have left the previous mesh.
+    /// Frees the previous mesh's communicators and libtorch's cache, so that the new communicators
+    /// have memory for their connections. Call it once all ranks have left the previous mesh.
     ///
     /// # Errors
     /// [`Error::Collective`] if the GPU hangs.

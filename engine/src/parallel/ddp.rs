@@ -7,7 +7,7 @@ use transport::collective::{Reduce, Reduction};
 use super::{fsdp::Splits, groups::Comms};
 use crate::{Error, device::Flat, params::accumulator::Accumulator};
 
-/// The reduction of one bucket over the data-parallel ranks, for each of its accumulators.
+/// The data-parallel reduction of one bucket of gradients: an [`AllReduce`] for each accumulator.
 #[derive(Debug, Default)]
 pub(crate) struct BucketReduce(Vec<AllReduce<Flat>>);
 
@@ -20,20 +20,17 @@ impl BucketReduce {
         reduction: Reduction,
         comms: &mut Comms,
     ) -> Result<Self, Error> {
-        let (routes, deadline, mut all) =
-            (comms.parallel.routes.clone(), comms.deadline, Self::default());
+        let routes = comms.parallel.routes.clone();
+        let deadline = comms.deadline;
+        let mut all = Self::default();
         for own in accumulators {
             all.0.push(match (&routes, reduction) {
                 (None, _) => AllReduce::Done(own.into_sum()?),
                 (Some(routes), Reduction::Ordered) => {
-                    let (buffer, routes) = ((own.buffer(), own.kind()), (routes, splits.clone()));
-                    AllReduce::start(
-                        own.into_partials(),
-                        buffer,
-                        routes,
-                        comms.all_reduce(),
-                        deadline,
-                    )?
+                    let buffer = (own.buffer(), own.kind());
+                    let routes = (routes, splits.clone());
+                    let partials = own.into_partials();
+                    AllReduce::start(partials, buffer, routes, comms.all_reduce(), deadline)?
                 }
                 (Some(_), Reduction::Fast) => fast(own.into_sum()?, splits.clone(), comms)?,
             });
@@ -41,7 +38,7 @@ impl BucketReduce {
         Ok(all)
     }
 
-    /// Moves on by one hop.
+    /// Advances each reduction by one hop of its route. They keep their order.
     pub(crate) fn advance(&mut self, comms: &mut Comms) -> Result<(), Error> {
         let deadline = comms.deadline;
         for _ in 0..self.0.len() {
@@ -62,7 +59,7 @@ impl BucketReduce {
     }
 }
 
-/// GN-2: nothing of a failed step goes on.
+/// Waits for the reductions in flight, so that none outlives a failed step (GN-2).
 impl Drop for BucketReduce {
     fn drop(&mut self) {
         self.0.drain(..).for_each(AllReduce::abandon);

@@ -1,4 +1,5 @@
-//! Pipeline parallelism: activations and their gradients between stages.
+//! Pipeline parallelism: sends activations and their gradients between stages. A *part* is a
+//! virtual stage, which runs on stage `part % stages`. A [`Slot`] is one pass in the schedule.
 //!
 //! An NCCL send occupies its stream until the receive is posted. So all stages post their
 //! transfers in one order: by the time at which the schedule produces them. A receive is posted
@@ -16,7 +17,7 @@ use crate::{Config, Error, Options, ffi, model};
 /// Sends that may be under way, each with its tensor.
 const SENDS_IN_FLIGHT: usize = 4;
 
-/// What a pass hands to another stage.
+/// Identifies the activation (if `forward`) or gradient that a pass sends to another stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Message {
     forward: bool,
@@ -25,7 +26,7 @@ struct Message {
     turn: u32,
 }
 
-/// A transfer's place in the common order: when its pass ends, and on which stage.
+/// A transfer's position in the common order: `(end time of its pass, sending stage)`.
 type Order = (u32, u32);
 
 /// One stage's transfers in one step.
@@ -40,7 +41,7 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// `turns` is empty where this pipeline has no micro-batch.
+    /// `turns` has each turn's micro-batches. An empty turn has no transfers.
     pub(crate) fn new(timeline: &Timeline, stage: u32, turns: &[Vec<u32>]) -> Self {
         let (stages, parts) = (timeline.stages, timeline.stages * timeline.chunks);
         let mut expected = Vec::new();
@@ -59,7 +60,7 @@ impl Transfers {
     }
 
     /// Posts the receives that precede the output of `slot`, and returns its input, if another
-    /// stage computes one. `boundary` is asked for a turn, which this stage may not have begun.
+    /// stage computes one. `boundary` gives the tensor shape of a turn, possibly a future one.
     pub(crate) fn before(
         &mut self,
         slot: &Slot,
@@ -114,7 +115,7 @@ pub(crate) struct Boundary {
 }
 
 impl Boundary {
-    /// For the micro-batch of these samples.
+    /// The boundary for the micro-batch with the tokens `ids`.
     pub(crate) fn new(
         ids: &[i64],
         config: &Config,
@@ -148,8 +149,8 @@ pub(crate) fn receive(
     boundary: &Boundary,
     comms: &mut Comms,
 ) -> Result<Pending<Tensor>, model::Error> {
-    let (mut tensor, deadline) =
-        (Tensor::f_empty(boundary.shape, boundary.options)?, comms.deadline);
+    let mut tensor = Tensor::f_empty(boundary.shape, boundary.options)?;
+    let deadline = comms.deadline;
     Ok(comms.pipeline().start(move |comm| {
         comm.send_receive(None, Some((from as usize, ffi::view_mut(&mut tensor)?)), deadline)?;
         Ok(tensor)
@@ -160,7 +161,7 @@ fn order(slot: &Slot, stage: u32) -> Order {
     (slot.start + slot.action.pass.length(), stage)
 }
 
-/// What a pass of virtual stage `part` produces for another.
+/// The message that a pass of virtual stage `part` sends, if any.
 fn output(slot: &Slot, part: u32, parts: u32) -> Option<Message> {
     let (forward, part) = match slot.action.pass {
         Pass::Forward if part + 1 < parts => (true, part + 1),

@@ -8,10 +8,9 @@ use tch::{Kind, Tensor};
 use super::context::{TOKENS, UNSEEN};
 use crate::model::Error;
 
-/// The queries of one block.
-const ROWS: i64 = 256;
+const BLOCK_QUERIES: i64 = 256;
 
-/// One call, on `[batch, heads, time, head_dim]`.
+/// The settings of one attention call on `[batch, heads, time, head_dim]`.
 pub(super) struct Capped<'a> {
     pub(super) cap: f64,
     /// Additive, `[batch, 1, queries, keys]`.
@@ -23,15 +22,15 @@ pub(super) struct Capped<'a> {
 impl Capped<'_> {
     /// The output and its logsumexp.
     pub(super) fn forward(&self, [query, key, value]: [&Tensor; 3]) -> Result<[Tensor; 2], Error> {
-        let (mut outs, mut sums) = (Vec::new(), Vec::new());
+        let (mut outs, mut logsumexps) = (Vec::new(), Vec::new());
         for (rows, columns) in self.blocks(query, key) {
             let [_, logits] = self.scores(query, key, rows, columns)?;
             let logsumexp = logits.f_logsumexp([3], true)?;
             let weights = logits.f_sub(&logsumexp)?.f_exp()?.f_to_kind(value.kind())?;
             outs.push(weights.f_matmul(&value.f_narrow(TOKENS, 0, columns)?)?);
-            sums.push(logsumexp.f_squeeze_dim(3)?);
+            logsumexps.push(logsumexp.f_squeeze_dim(3)?);
         }
-        Ok([Tensor::f_cat(&outs, TOKENS)?, Tensor::f_cat(&sums, TOKENS)?])
+        Ok([Tensor::f_cat(&outs, TOKENS)?, Tensor::f_cat(&logsumexps, TOKENS)?])
     }
 
     /// The gradients of query, key and value. `out` and `logsumexp` may cover further keys.
@@ -39,33 +38,33 @@ impl Capped<'_> {
         let [gradient, query, key, value, out, logsumexp] = inputs;
         let (kind, wide) = (query.kind(), wide(query));
         let zeros = || Tensor::f_zeros(key.size(), (wide, key.device()));
-        let (mut of_query, of_key, of_value) = (Vec::new(), zeros()?, zeros()?);
+        let (mut d_query, d_key, d_value) = (Vec::new(), zeros()?, zeros()?);
         for (rows, columns) in self.blocks(query, key) {
             let own = |x: &Tensor| x.f_narrow(TOKENS, rows.0, rows.1);
             let seen = |x: &Tensor| x.f_narrow(TOKENS, 0, columns);
             let [tanh, logits] = self.scores(query, key, rows, columns)?;
             let weights = logits.f_sub(&own(logsumexp)?.f_unsqueeze(3)?)?.f_exp()?;
             let upstream = own(gradient)?.f_to_kind(kind)?;
-            let along = upstream.f_to_kind(wide)?.f_mul(&own(out)?)?;
-            let along = along.f_sum_dim_intlist([3].as_slice(), true, wide)?;
-            let of_weights = upstream.f_matmul(&seen(value)?.f_transpose(2, 3)?)?;
+            let row_dot = upstream.f_to_kind(wide)?.f_mul(&own(out)?)?;
+            let row_dot = row_dot.f_sum_dim_intlist([3].as_slice(), true, wide)?;
+            let d_weights = upstream.f_matmul(&seen(value)?.f_transpose(2, 3)?)?;
             let slope = tanh.f_square()?.f_neg()?.f_add_scalar(1.0)?.f_mul_scalar(scale(query))?;
-            let of_logits = of_weights.f_sub(&along)?.f_mul(&weights)?;
-            let of_products = of_logits.f_mul(&slope)?.f_to_kind(kind)?;
-            of_query.push(of_products.f_matmul(&seen(key)?)?);
-            _ = seen(&of_key)?.f_add_(&of_products.f_transpose(2, 3)?.f_matmul(&own(query)?)?)?;
+            let d_logits = d_weights.f_sub(&row_dot)?.f_mul(&weights)?;
+            let d_products = d_logits.f_mul(&slope)?.f_to_kind(kind)?;
+            d_query.push(d_products.f_matmul(&seen(key)?)?);
+            _ = seen(&d_key)?.f_add_(&d_products.f_transpose(2, 3)?.f_matmul(&own(query)?)?)?;
             let weights = weights.f_to_kind(kind)?.f_transpose(2, 3)?;
-            _ = seen(&of_value)?.f_add_(&weights.f_matmul(&upstream)?)?;
+            _ = seen(&d_value)?.f_add_(&weights.f_matmul(&upstream)?)?;
         }
-        Ok([Tensor::f_cat(&of_query, TOKENS)?, of_key.f_to_kind(kind)?, of_value.f_to_kind(kind)?])
+        Ok([Tensor::f_cat(&d_query, TOKENS)?, d_key.f_to_kind(kind)?, d_value.f_to_kind(kind)?])
     }
 
     /// Each block's first query and number of queries, and the number of keys that it may see.
     fn blocks(&self, query: &Tensor, key: &Tensor) -> impl Iterator<Item = ((i64, i64), i64)> {
-        let ([queries, keys], causal) =
-            ([query, key].map(|x| x.size()[TOKENS as usize]), self.causal);
-        (0..queries).step_by(ROWS as usize).map(move |first| {
-            let count = ROWS.min(queries - first);
+        let [queries, keys] = [query, key].map(|x| x.size()[TOKENS as usize]);
+        let causal = self.causal;
+        (0..queries).step_by(BLOCK_QUERIES as usize).map(move |first| {
+            let count = BLOCK_QUERIES.min(queries - first);
             ((first, count), if causal { keys.min(first + count) } else { keys })
         })
     }
@@ -86,8 +85,8 @@ impl Capped<'_> {
         if let Some(mask) = self.mask {
             logits = logits.f_add(&mask.f_narrow(TOKENS, first, count)?)?;
         } else if self.causal {
-            let hidden = Tensor::f_full([count, columns], UNSEEN, (logits.kind(), key.device()))?;
-            logits = logits.f_add(&hidden.f_triu(first + 1)?)?;
+            let future = Tensor::f_full([count, columns], UNSEEN, (logits.kind(), key.device()))?;
+            logits = logits.f_add(&future.f_triu(first + 1)?)?;
         }
         Ok([tanh, logits])
     }

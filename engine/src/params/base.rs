@@ -1,7 +1,7 @@
 //! The frozen weights under LoRA.
 //!
-//! They are packed into a layout of their own, whose float32 elements are only words of storage. So
-//! they are sharded, all-gathered, resharded and copied to peers as master weights are.
+//! They are stored in *records*, fixed-size groups of plain or NF4 values. The records' bytes pose
+//! as float32 words, so they are sharded, gathered and copied to peers as master weights are.
 
 use std::{ops::Range, path::PathBuf, sync::Arc};
 
@@ -20,7 +20,7 @@ use crate::{
     state::{CHUNK, initial, load},
 };
 
-const WORD: usize = 4;
+const WORD_BYTES: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct Base {
@@ -28,7 +28,7 @@ pub(crate) struct Base {
     unpacked: Layout,
     /// The same parameters, with one row of words for each record.
     pub(crate) packed: Arc<Layout>,
-    /// Of each parameter of a lane.
+    /// The storage format and the dtype of each parameter, in declared order.
     formats: Vec<(BaseFormat, Kind)>,
     /// The checkpoint that they come from; without one, they are the initial weights of `seed`.
     folder: Option<PathBuf>,
@@ -43,27 +43,24 @@ impl Base {
         batches: usize,
         folder: Option<PathBuf>,
     ) -> Result<Self, Error> {
-        let (compute, lanes) =
-            (config.training.dtype.kind(), config.parallelism.mesh.tensor.max(1) as usize);
+        let compute = config.training.dtype.kind();
+        let lanes = config.parallelism.mesh.tensor.max(1) as usize;
         let kind = |name: &str| if Moe::is_balance_bias(name) { Kind::Float } else { compute };
         let formats: Vec<_> =
             params.iter().map(|param| (lora.format(param), kind(&param.name))).collect();
         if lora.base != BaseFormat::Plain {
-            // Its check waits for the GPU, which must not happen within a step.
+            // The decoder's first use waits for the GPU, which must not happen within a step.
             nf4::Decoder::of(config.device.torch())?;
         }
         let unpacked = expert_parallel_layout(params, lanes, batches)?;
         let records = |(param, (format, kind)): (&Param, &(BaseFormat, Kind))| {
             let (elements, bytes) = format.record(kind.elt_size_in_bytes());
             let split = if param.split == Split::Copied { Split::Copied } else { Split::Rows };
-            let shape = [param.parts() * param.elements().div_ceil(elements), bytes / WORD];
+            let shape = [param.parts() * param.elements().div_ceil(elements), bytes / WORD_BYTES];
             Declaration::new(&param.name, &shape, split, Initial::Zeros)
         };
-        let packed = expert_parallel_layout(
-            unpacked.lane(0).iter().zip(&formats).map(records),
-            lanes,
-            batches,
-        )?;
+        let declarations = unpacked.lane(0).iter().zip(&formats).map(records);
+        let packed = expert_parallel_layout(declarations, lanes, batches)?;
         Ok(Self { unpacked, packed: Arc::new(packed), formats, folder, seed: config.training.seed })
     }
 
@@ -82,9 +79,9 @@ impl Base {
         values.slice(0..param.elements())?.shaped(&param.shape).map(Weight::Plain)
     }
 
-    /// Fills a shard.
+    /// Reads or initializes the frozen weights of the shard `out`, and packs them.
     pub(crate) fn fill(&self, out: &mut Sharded, abort: &dyn Fn() -> bool) -> Result<(), Error> {
-        // An older checkpoint of the adapters would not help, so this is not reported as its damage.
+        // Not reported as a damaged checkpoint: falling back to older adapters would not help.
         self.read(out, abort).map_err(|error| match (error, &self.folder) {
             (Error::Checkpoint(error), Some(folder)) => Error::Mismatch {
                 folder: folder.display().to_string(),
@@ -102,10 +99,8 @@ impl Base {
             let (record, _) = format.record(kind.elt_size_in_bytes());
             let read = |records: &Range<usize>| -> Result<Tensor, Error> {
                 model::Error::poll(abort)?;
-                let (wanted, row) = (
-                    records.start * record..param.elements().min(records.end * record),
-                    param.row_elements(),
-                );
+                let wanted = records.start * record..param.elements().min(records.end * record);
+                let row = param.row_elements();
                 let rows = wanted.start / row..wanted.end.div_ceil(row);
                 let mut values = Flat::empty(rows.len() * row, Kind::Float, Device::Cpu)?;
                 match checkpoint.as_ref().zip(folder) {
@@ -116,13 +111,14 @@ impl Base {
                 Ok(values.slice(first..first + wanted.len())?.tensor().shallow_clone())
             };
             let chunks = |all: Range<usize>| {
-                all.clone()
-                    .step_by(CHUNK / record)
-                    .map(move |first| first..all.end.min(first + CHUNK / record))
+                let step = CHUNK / record;
+                all.clone().step_by(step).map(move |first| first..all.end.min(first + step))
             };
             let mut scales = Vec::new();
-            for records in chunks(0..packed.rows()).filter(|_| format == BaseFormat::Nf4Double) {
-                scales.push(nf4::scales(&read(&records)?)?);
+            if format == BaseFormat::Nf4Double {
+                for records in chunks(0..packed.rows()) {
+                    scales.push(nf4::scales(&read(&records)?)?);
+                }
             }
             // A lane with fewer rows than the first leaves its last records empty.
             let end = slice.rows.end.min(param.elements().div_ceil(record));
@@ -140,7 +136,7 @@ impl Base {
     }
 }
 
-/// `scales` are those of the whole parameter, for double quantization.
+/// Encodes `values` as records. Double quantization needs the whole parameter's `scales`.
 fn pack(
     values: &Tensor,
     format: BaseFormat,

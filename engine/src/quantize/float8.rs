@@ -32,14 +32,14 @@ pub(crate) struct Linear {
     pub(crate) peaks: Option<Peaks>,
 }
 
-/// A small matrix that has the amax of an operand once that is computed. For tensorwise scales.
+/// A small matrix in which a fused kernel records an operand's amax (largest magnitude).
 #[derive(Debug)]
 pub(crate) enum Peaks {
     Input(Tensor),
     Gradient(Tensor),
 }
 
-/// The casts of an input and of its transpose. Layers that share the input get clones.
+/// Caches the float8 casts of an input and of its transpose, for layers that share the input.
 pub(crate) type Casts = [Cast; 2];
 
 #[derive(Clone, Default)]
@@ -47,16 +47,16 @@ pub(crate) struct Cast(Arc<Mutex<Option<Operand>>>);
 
 impl Cast {
     fn get_or(&self, cast: impl FnOnce() -> Result<Operand, Error>) -> Result<Operand, Error> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Operand { values, scale } = kept.take().map_or_else(cast, Ok)?;
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Operand { values, scale } = cached.take().map_or_else(cast, Ok)?;
         if Arc::strong_count(&self.0) > 1 {
-            *kept = Some(Operand { values: values.shallow_clone(), scale: scale.clone() });
+            *cached = Some(Operand { values: values.shallow_clone(), scale: scale.clone() });
         }
         Ok(Operand { values, scale })
     }
 }
 
-/// A matrix whose rows are contracted, and the scale that it was multiplied by.
+/// A float8 matrix whose last dimension the matmul contracts, and the scale applied to it.
 struct Operand {
     values: Tensor,
     scale: Scale,
@@ -106,10 +106,8 @@ impl Linear {
                 None => cast(&matrix, E4M3, self.scale(&matrix, E4M3, extent)?)?,
             },
         ];
-        let out = self
-            .matmul(&operands, x.kind(), true)?
-            .f_unflatten(0, &x.size()[..x.dim() - 1])?
-            .f_detach()?;
+        let out = self.matmul(&operands, x.kind(), true)?;
+        let out = out.f_unflatten(0, &x.size()[..x.dim() - 1])?.f_detach()?;
         // A whole tensor's scale is that of its transpose too.
         let scales = (extent == Extent::Tensor).then(|| operands.map(|operand| operand.scale));
         let transposed = Mutex::new(transposed);
@@ -130,18 +128,19 @@ impl Linear {
         transposed_input: &Cast,
     ) -> Result<Vec<Tensor>, Error> {
         let (gradient, input) = (gradient.f_flatten(0, -2)?, x.f_flatten(0, -2)?);
-        let (weight, extent) = (weight.f_tr()?, self.extent(self.split == Split::Rows));
+        let weight = weight.f_tr()?;
+        let extent = self.extent(self.split == Split::Rows);
         let kind = if self.recipe == Float8Recipe::Tensorwise { E5M2 } else { E4M3 };
         let peaks = if let Some(Peaks::Gradient(peaks)) = &self.peaks { peaks } else { &gradient };
         let scale = self.scale(peaks, kind, extent)?;
-        let of_input = |gradient, weight_scale| -> Result<Tensor, Error> {
+        let d_input = |gradient, weight_scale| -> Result<Tensor, Error> {
             let operands = [gradient, self.cast_transposed_weight(&weight, weight_scale)?];
             Ok(self.matmul(&operands, x.kind(), false)?.f_reshape(x.size())?)
         };
         if self.recipe == Float8Recipe::RowwiseWithGwHp {
             let weight_scale = self.scale(&weight, E4M3, Extent::Tensor)?;
-            let of_input = of_input(cast(&gradient, kind, scale)?, weight_scale)?;
-            return Ok(vec![of_input, gradient.f_tr()?.f_mm(&input)?]);
+            let d_input = d_input(cast(&gradient, kind, scale)?, weight_scale)?;
+            return Ok(vec![d_input, gradient.f_tr()?.f_mm(&input)?]);
         }
         let (input_scale, weight_scale, transposed_scale) = match scales {
             Some([input, weight]) => (Some(input), weight, scale.clone()),
@@ -152,16 +151,13 @@ impl Linear {
             ),
         };
         let [straight, transposed] = cast_both(&gradient, kind, [scale, transposed_scale])?;
-        let of_input = of_input(straight, weight_scale)?;
+        let d_input = d_input(straight, weight_scale)?;
         let input = transposed_input.get_or(|| {
             let input = input.f_tr()?;
-            cast(
-                &input,
-                E4M3,
-                input_scale.map_or_else(|| self.scale(&input, E4M3, Extent::Row), Ok)?,
-            )
+            let scale = input_scale.map_or_else(|| self.scale(&input, E4M3, Extent::Row), Ok)?;
+            cast(&input, E4M3, scale)
         })?;
-        Ok(vec![of_input, self.matmul(&[transposed, input], x.kind(), false)?])
+        Ok(vec![d_input, self.matmul(&[transposed, input], x.kind(), false)?])
     }
 
     fn extent(&self, is_sharded: bool) -> Extent {
@@ -192,19 +188,19 @@ impl Linear {
         if extent != Extent::Row && self.group.size() > 1 {
             amax = self.group.reduce(Reduce::Max, &amax)?;
         }
-        let rounds = self.recipe != Float8Recipe::Tensorwise;
+        let power_of_two = self.recipe != Float8Recipe::Tensorwise;
         if let Some(kernels) = kernels {
-            let [factor, inverse] = kernels.scales(&amax, largest(kind) as f32, rounds)?;
+            let [factor, inverse] = kernels.scales(&amax, largest(kind) as f32, power_of_two)?;
             return Ok(Scale { factor, inverse });
         }
         let mut factor = scale(&amax, kind)?;
-        if rounds {
+        if power_of_two {
             factor = factor.f_log2()?.f_floor()?.f_exp2()?;
         }
         Ok(Scale { inverse: factor.f_reciprocal()?, factor })
     }
 
-    /// `a · bᵀ`.
+    /// `a · bᵀ` in dtype `kind`. `fast` enables the kernel's less precise fast accumulation.
     fn matmul(&self, [a, b]: &[Operand; 2], kind: Kind, fast: bool) -> Result<Tensor, Error> {
         if self.emulate {
             let [a, b] = [a, b].map(|of| of.values.f_to_kind(Kind::Float)?.f_div(&of.scale.factor));

@@ -1,6 +1,7 @@
 //! 4-bit NormalFloat (arXiv 2305.14314), with the codes and scales of bitsandbytes.
 //!
-//! A tensor is a sequence of the records that [`BaseFormat::record`] describes.
+//! A tensor is a sequence of records ([`BaseFormat::record`]): 64 codes and their f32 scale or,
+//! with double quantization, 256 · 64 codes, 256 8-bit scales, and their f32 scale and offset.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -46,12 +47,12 @@ pub(crate) struct Nf4 {
     decoder: Decoder,
 }
 
-/// What dequantizes the matrices of one device.
+/// The lookup tables and the kernel that dequantize on one device.
 #[derive(Debug)]
 pub(crate) struct Decoder {
-    /// For each byte, the values of its two codes and its value as a scale.
+    /// 512 floats with the two values of each byte, then 256 with each byte's value as a scale.
     tables: Tensor,
-    /// On a GPU whose fused kernel has the bits of libtorch's operators.
+    /// Set on a GPU whose fused kernel has matched the bits of libtorch's operators.
     kernels: Option<Kernels>,
 }
 
@@ -144,7 +145,7 @@ impl Nf4 {
     fn dequantize_unfused(&self, kind: Kind) -> Result<Tensor, Error> {
         let tables = &self.decoder.tables;
         let field = |start, length| self.records.f_narrow(1, start, length);
-        let number = |start| field(start, 4)?.f_view_dtype(Kind::Float);
+        let f32_at = |start| field(start, 4)?.f_view_dtype(Kind::Float);
         let look_up = |table: Tensor, bytes: Tensor| {
             table.f_index_select(0, &bytes.f_to_kind(Kind::Int)?.f_flatten(0, 1)?)
         };
@@ -153,20 +154,18 @@ impl Nf4 {
             let scales = look_up(tables.f_narrow(0, 512, 256)?, field(codes, GROUP)?)?;
             scales
                 .f_view([-1, GROUP])?
-                .f_mul(&number(codes + GROUP)?)?
-                .f_add(&number(codes + GROUP + 4)?)?
+                .f_mul(&f32_at(codes + GROUP)?)?
+                .f_add(&f32_at(codes + GROUP + 4)?)?
         } else {
-            number(codes)?
+            f32_at(codes)?
         };
         // Each lookup moves the two values of a byte as one element.
         let pairs = tables.f_narrow(0, 0, 512)?.f_view_dtype(Kind::Int64)?;
         let mut values =
             look_up(pairs, field(0, codes)?)?.f_view_dtype(Kind::Float)?.f_view([-1, BLOCK])?;
         let values = values.f_mul_(&scales.f_reshape([-1, 1])?)?.f_flatten(0, 1)?;
-        Ok(values
-            .f_narrow(0, 0, self.shape.iter().product())?
-            .f_view(&*self.shape)?
-            .f_to_kind(kind)?)
+        let unpadded = values.f_narrow(0, 0, self.shape.iter().product())?;
+        Ok(unpadded.f_view(&*self.shape)?.f_to_kind(kind)?)
     }
 }
 
@@ -185,10 +184,8 @@ pub(crate) fn quantize(values: &Tensor, mean_scale: Option<&Tensor>) -> Result<T
     let Some(mean) = mean_scale else { return Ok(Tensor::f_cat(&[codes, bytes(&scales)?], 1)?) };
     let (scales, second) = nearest(&rows(&scales.f_sub(mean)?, GROUP)?, &scale_values()?)?;
     let offsets = second.f_zeros_like()?.f_add(mean)?;
-    Ok(Tensor::f_cat(
-        &[rows(&codes, GROUP * BLOCK / 2)?, scales, bytes(&second)?, bytes(&offsets)?],
-        1,
-    )?)
+    let codes = rows(&codes, GROUP * BLOCK / 2)?;
+    Ok(Tensor::f_cat(&[codes, scales, bytes(&second)?, bytes(&offsets)?], 1)?)
 }
 
 /// The elements in rows of `width`, padded with zeros.

@@ -1,10 +1,10 @@
-//! Normal values in bulk: the operations of [`Stream::normal`], ordered so that they vectorize.
+//! A vectorized [`Stream::normal`] with the same bits. The constants are [`inverse_normal`]'s.
 
 use super::{CENTRE, MIDDLE, Stream, inverse_normal, ln, philox, ratio};
 
 const BLOCK: usize = 512;
 
-/// Writes `map` of the normal quantiles of uniform values within `range`, from element `first` on.
+/// Draws uniform values in `range`, from element `first` on. Writes `map` of each normal quantile.
 pub(super) fn fill(
     stream: &Stream,
     first: u64,
@@ -16,12 +16,12 @@ pub(super) fn fill(
     for (out, first) in out.chunks_mut(BLOCK).zip((first..).step_by(BLOCK)) {
         let skipped = (first % 2) as usize;
         let values = &mut values[..(skipped + out.len()).next_multiple_of(2)];
-        widest(stream.key, first / 2, range, values);
+        quantiles_simd(stream.key, first / 2, range, values);
         out.iter_mut().zip(&values[skipped..]).for_each(|(out, value)| *out = map(*value) as f32);
     }
 }
 
-fn widest(key: [u32; 2], counter: u64, range: (f64, f64), out: &mut [f64]) {
+fn quantiles_simd(key: [u32; 2], counter: u64, range: (f64, f64), out: &mut [f64]) {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {
         #[target_feature(enable = "avx2")]
@@ -47,9 +47,11 @@ fn quantiles(key: [u32; 2], counter: u64, (from, to): (f64, f64), out: &mut [f64
         *pair = [probability(a, b), probability(c, d)];
     }
     // One value in seven is in a tail. Collecting them avoids a branch that cannot be predicted.
-    let (mut places, mut tails, mut count) = ([0; BLOCK + 2], [0.0; BLOCK + 2], 0);
-    for (place, &p) in out.iter().enumerate() {
-        (places[count], tails[count]) = (place, p);
+    let mut indices = [0; BLOCK + 2];
+    let mut tails = [0.0; BLOCK + 2];
+    let mut count = 0;
+    for (index, &p) in out.iter().enumerate() {
+        (indices[count], tails[count]) = (index, p);
         count += usize::from((p - 0.5).abs() > 0.425);
     }
     for value in out.iter_mut() {
@@ -60,8 +62,8 @@ fn quantiles(key: [u32; 2], counter: u64, (from, to): (f64, f64), out: &mut [f64
     for (root, &p) in roots.iter_mut().zip(&tails[..count]) {
         *root = (-ln(p.min(1.0 - p))).sqrt();
     }
-    for ((&place, &p), &root) in places.iter().zip(&tails[..count]).zip(&roots) {
-        out[place] = if root <= 5.0 {
+    for ((&index, &p), &root) in indices.iter().zip(&tails[..count]).zip(&roots) {
+        out[index] = if root <= 5.0 {
             ratio(&MIDDLE, root - 1.6).copysign(p - 0.5)
         } else {
             inverse_normal(p)

@@ -20,8 +20,8 @@ pub(crate) struct Sample {
     pub(crate) work: u64,
 }
 
-/// Times a pass of one unit. One pass of each micro-batch is `sampled`. A GPU has to be drained to
-/// be timed, so only the step's first sample is.
+/// Runs and times a `pass` through one unit. One pass of each micro-batch is `sampled`. Timing a
+/// GPU needs a synchronization, so there only the step's first sample is timed.
 pub(crate) fn timed(
     timer: Option<&mut ComputeTimer>,
     device: Device,
@@ -30,7 +30,9 @@ pub(crate) fn timed(
     pass: impl FnOnce() -> Result<(), model::Error>,
 ) -> Result<(), Error> {
     let is_gpu = device.torch().is_cuda();
-    let Some(timer) = timer.filter(|_| !is_gpu || sampled.is_some_and(|it| it.is_first)) else {
+    let is_timed = !is_gpu || sampled.is_some_and(|sample| sample.is_first);
+    let timer = if is_timed { timer } else { None };
+    let Some(timer) = timer else {
         return Ok(pass()?);
     };
     let mut drain = || -> Result<(), Error> {
@@ -40,7 +42,8 @@ pub(crate) fn timed(
         Ok(device.synchronize()?)
     };
     drain()?;
-    let (began, waited) = (Instant::now(), blocked());
+    let began = Instant::now();
+    let waited = blocked();
     pass()?;
     let waited = blocked() - waited;
     drain()?;
@@ -50,9 +53,9 @@ pub(crate) fn timed(
 }
 
 impl Engine {
-    /// Keeps [`Self::rebalance`] from workloads for which some rank lacks the memory. `run` is the
-    /// job's cost, and `spare` the bytes of this rank's device that equal shares leave. All ranks
-    /// call it together, after [`Self::introduce`].
+    /// Makes [`Self::rebalance`] refuse workloads for which some rank lacks the memory. `run`
+    /// describes the job to the cost model, and `spare` is the free bytes of this rank's device
+    /// under equal shares. All ranks call it together, after [`Self::introduce`].
     ///
     /// # Errors
     /// [`Error::Collective`].
@@ -76,12 +79,12 @@ impl Engine {
         Ok(shards::unstable::limit_rebalancing(cluster, comm, (run, gpu), spare, deadline)?)
     }
 
-    /// Deals the next steps' micro-batches for these compute times by rank, in percent of the usual
-    /// one. All ranks pass the same. It needs [`crate::Options::detect_stragglers`], whose
-    /// measurements call it too.
+    /// Redistributes the micro-batches of the next steps. `slowdowns` has each rank's compute time,
+    /// in percent of the usual one. All ranks must pass the same values. It has no effect without
+    /// [`crate::Options::detect_stragglers`], whose measurements also rebalance.
     pub fn rebalance(&mut self, slowdowns: &[u32]) {
-        if let Some((cluster, parallel)) =
-            self.protection.cluster.as_mut().zip(self.parallel.as_ref())
+        if let Some(cluster) = &mut self.protection.cluster
+            && let Some(parallel) = &self.parallel
         {
             cluster.rebalance(self.config.sharding, parallel.shares.total(), slowdowns);
         }

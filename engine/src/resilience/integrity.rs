@@ -18,17 +18,17 @@ use transport::collective::Communicator;
 
 use crate::{Engine, Error, device::Flat, model};
 
-/// Partial checksums that are still on the device, by [`Checksum::order`].
+/// Partial checksums that are still on the device, by dataflow position ([`Checksum::order`]).
 #[derive(Debug, Default)]
 pub(crate) struct Checksums(BTreeMap<u32, Vec<Flat>>);
 
 impl Checksums {
-    /// Takes a result of the forward pass of virtual stage `part`.
+    /// Adds a forward result of virtual stage `part`. Positions count up, after the state's.
     pub(crate) fn forward(&mut self, part: u32, result: &Tensor) -> Result<(), model::Error> {
         self.add(STATE + 1 + part, &Flat::of(result)?)
     }
 
-    /// Takes a result of its backward pass.
+    /// Adds a backward result. Positions count down from the end, as the last stage runs first.
     pub(crate) fn backward(&mut self, part: u32, result: &Tensor) -> Result<(), model::Error> {
         self.add(u32::MAX - part, &Flat::of(result)?)
     }
@@ -67,8 +67,8 @@ impl Engine {
         policy::check_integrity(self, &mut Context { comm, abort, deadline })
     }
 
-    /// Notes that the state is being saved. If it is unchecked, a check precedes the next step, and
-    /// so the deletion of older checkpoints.
+    /// Notes that the state is being saved. If it is unchecked, a check becomes due before the next
+    /// step, so that it runs before older checkpoints are deleted.
     pub fn note_save(&mut self) {
         let step = self.position();
         self.state.store.checked.note_save(step);

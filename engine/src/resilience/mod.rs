@@ -68,7 +68,7 @@ impl Engine {
         policy::protect(self, &mut Context { comm, abort, deadline })
     }
 
-    /// This rank's shards and findings.
+    /// The shards that this rank holds, and any corruption or stragglers that it has found.
     #[must_use]
     pub fn health(&self) -> Health {
         self.protection.health(self.state.store.shards())

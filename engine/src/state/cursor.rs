@@ -15,13 +15,13 @@ use crate::{Engine, data::Batches};
 pub(crate) struct Cursor {
     /// Samples consumed or skipped. It does not follow from the step once the batch size changes.
     pub(crate) samples: u64,
-    /// How they divide among all datasets that the job has used, by fingerprint. Empty if unknown.
+    /// Samples consumed of each dataset that the job has used, by fingerprint. Empty if unknown.
     pub(crate) datasets: BTreeMap<u64, u64>,
     /// How many of the latest steps were non-finite.
     pub(crate) non_finite: u64,
-    /// Checkpoints have it as an object of its own.
+    /// The loss spike detector. It is saved separately from [`Self::to_value`].
     pub(crate) losses: LossMonitor,
-    /// The bits of the latest step's loss, if it was finite. Also an object of its own.
+    /// The bits of the latest step's loss, if it was finite. It is saved separately too.
     pub(crate) last_loss: Option<u32>,
 }
 
@@ -31,7 +31,7 @@ impl Cursor {
     pub(crate) fn to_value(&self) -> Value {
         let mut counts = vec![0, self.samples, self.non_finite];
         match self.datasets.keys().next() {
-            Some(only) if self.datasets.len() == 1 => counts[0] = *only,
+            Some(sole_dataset) if self.datasets.len() == 1 => counts[0] = *sole_dataset,
             _ => counts.extend(self.datasets.iter().flat_map(|(dataset, count)| [dataset, count])),
         }
         Value::List(counts.into_iter().map(|count| Value::Int(count.cast_signed())).collect())
@@ -41,14 +41,15 @@ impl Cursor {
         let Value::List(counts) = value else { return None };
         let counts = counts.iter().map(|count| u64::try_from(count.as_int()?).ok());
         let counts: Vec<u64> = counts.collect::<Option<_>>()?;
-        let (&[only, samples, non_finite], rest) = counts.split_first_chunk::<3>()?;
-        let (pairs, []) = rest.as_chunks::<2>() else { return None };
+        let (&[sole_dataset, samples, non_finite], by_dataset) = counts.split_first_chunk::<3>()?;
+        let (pairs, []) = by_dataset.as_chunks::<2>() else { return None };
         let pairs = pairs.iter().map(|&[dataset, count]| (dataset, count));
-        let datasets = pairs.chain((only != 0).then_some((only, samples))).collect();
+        let datasets =
+            pairs.chain((sole_dataset != 0).then_some((sole_dataset, samples))).collect();
         Some(Self { samples, datasets, non_finite, ..Self::default() })
     }
 
-    /// Samples consumed of a dataset. If a checkpoint does not say which it used, it may be any.
+    /// Samples consumed of a dataset. Without counts by dataset, all samples are attributed to it.
     pub(crate) fn consumed(&self, dataset: u64) -> u64 {
         let unlisted = if self.datasets.is_empty() { self.samples } else { 0 };
         self.datasets.get(&dataset).copied().unwrap_or(unlisted)
@@ -91,7 +92,7 @@ impl Engine {
         self.cursor.advanced(self.batches.as_ref(), self.sequences(step, skipped))
     }
 
-    /// The cursor once the step of `verdict` has been applied.
+    /// The cursor after the step of `verdict`. Unless it `is_ordinary`, it counts as non-finite.
     pub(crate) fn next_cursor(&self, verdict: &Verdict, is_ordinary: bool) -> Cursor {
         let (step, batches) = (verdict.step, self.batches.as_ref());
         let mut next = self.cursor_after(step).advanced(batches, self.batch_size(step));

@@ -1,4 +1,4 @@
-//! The whole state out of the shards of all ranks: digests, checksums, and weights for generation.
+//! Collectives over the whole sharded state: digests, checksums, and weights for text generation.
 
 use std::time::Instant;
 
@@ -14,11 +14,11 @@ use crate::{Engine, Error};
 /// Digests that anyone can recompute with PyTorch; see [`crate::digest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
-    /// Of the weights.
+    /// The digest of the weights.
     pub weights_sha256: [u8; 32],
-    /// Of weights, moments and step.
+    /// The digest of the weights, the optimizer's state and the step.
     pub state_sha256: [u8; 32],
-    /// The chain over all losses.
+    /// The chained digest of every step's loss.
     pub loss_sha256: [u8; 32],
 }
 
@@ -39,9 +39,8 @@ impl Engine {
         Ok(())
     }
 
-    /// The digests of the state. All ranks call it together; a replica needs no other rank for
-    /// it. Otherwise rank 0 hashes one chunk at a time, and the time until `deadline` is the
-    /// limit for each.
+    /// The digests of the state. All ranks call it together. If the state is sharded, rank 0 hashes
+    /// one chunk at a time, and the time until `deadline` is the timeout of each chunk.
     ///
     /// # Errors
     /// [`Error::Fresh`] or [`Error::Collective`].
@@ -84,7 +83,7 @@ impl Engine {
         Ok(self.state.store.checksums(comm, (mesh, progress.step), abort, deadline)?)
     }
 
-    /// The mesh and the progress, once the rank holds just what its place asks for.
+    /// Shrinks the state to the shard that the mesh assigns, and returns the mesh and the progress.
     pub(crate) fn settled(&mut self, comm: &dyn Communicator) -> Result<(Mesh, Progress), Error> {
         self.check_mesh(comm)?;
         let progress = self.progress().ok_or(Error::Fresh)?;

@@ -32,8 +32,8 @@ pub(super) fn write(
 
 /// The initial values of some rows of a parameter.
 pub(crate) fn draw(param: &Param, rows: Range<usize>, seed: u64, values: &mut [f32]) {
-    let (stream, start) =
-        (Stream::parameter(seed, param.key()), param.offset + rows.start * param.row_elements());
+    let stream = Stream::parameter(seed, param.key());
+    let start = param.offset + rows.start * param.row_elements();
     for (run, first) in param.runs(rows) {
         let out = &mut values[run.start - start..][..run.len()];
         match param.initial {

@@ -29,7 +29,7 @@ use crate::{
 pub(crate) type Store = shards::Store<Flat, Progress>;
 pub(crate) type Tensors = shards::Tensors<Flat>;
 
-/// How far the state is; part of the state, and saved with it.
+/// The counters of training progress. They are part of the state, and are saved with it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// Steps applied.
@@ -54,7 +54,7 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// No state yet (HEAL-1).
+    /// Creates the state of a *fresh* rank, which holds no weights yet (HEAL-1).
     pub(crate) fn fresh(compute: ComputeWeights, store: Store, base: Option<Arc<Base>>) -> Self {
         Self { store, base, compute, unsharded: None }
     }
@@ -74,7 +74,7 @@ impl State {
         self.store.held()
     }
 
-    /// Lets `change` replace the rank's shard, and frees what was made of the old one.
+    /// Lets `change` replace the rank's shard, and frees the weights gathered from the old one.
     pub(crate) fn replace<T>(&mut self, change: impl FnOnce(&mut Store) -> T) -> T {
         self.unsharded = None;
         self.forget_gathered();
@@ -83,7 +83,7 @@ impl State {
         result
     }
 
-    /// Makes `shard` of the state of step 0.
+    /// Creates `shard` of the initial state, at step 0.
     pub(crate) fn initialize(
         &mut self,
         layout: &Layout,
@@ -127,7 +127,7 @@ impl State {
         self.compute.reset(self.shard());
     }
 
-    /// Drops the elements outside `needed`, all of which it must hold.
+    /// Shrinks the rank's shard to `needed`, which must be a subset of it.
     pub(crate) fn narrow(&mut self, needed: Shard) -> Result<(), Error> {
         if needed == self.shard() {
             return Ok(());
@@ -153,7 +153,7 @@ impl State {
     }
 }
 
-/// For dry runs, which read no value: drawing would take longer than all their steps.
+/// Set in dry runs, which read no value: random initialization would outlast all their steps.
 fn has_zero_weights() -> bool {
     std::env::var_os("ELASTIC_FAULT_ZERO_WEIGHTS").is_some()
 }

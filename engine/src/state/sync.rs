@@ -1,5 +1,5 @@
-//! The live recovery tier: ranks that hold the state of the common step give it to those that
-//! lack it (GN-3, HEAL-1).
+//! Recovery without a checkpoint: after a mesh change, ranks send each other the shards that they
+//! now need (GN-3, HEAL-1). A rank without any state is *fresh*.
 
 use std::time::Instant;
 
@@ -9,17 +9,14 @@ use transport::collective::Communicator;
 use crate::{Engine, Error};
 
 impl Engine {
-    /// All ranks of the generation entered call it together, with the sources
-    /// of the seal: shards that together are the whole state of one step, each
-    /// at a rank that holds it. Afterwards every rank has what its place needs.
-    /// `receivers` are the ranks that lack it; when nobody lacks anything, nothing
-    /// more is sent than that. A prepared gradient is dropped. The time until `deadline` is the
-    /// limit for each round of the transfer.
+    /// Gives every rank the shards that the current mesh assigns to it. All ranks call it together.
+    /// `sources` are the seal's shards, which make up one step's state, each with a rank that holds
+    /// it. `receivers` lack that state. If no rank lacks anything, no tensor is sent. A prepared
+    /// gradient is dropped. The time until `deadline` is the timeout of each round of the transfer.
     ///
     /// # Errors
-    /// [`Error::Sources`] before anything is sent; [`Error::Collective`], or
-    /// [`Error::Corrupt`] when a checksum differs. A rank that held its shard
-    /// before still holds it then, a receiver is fresh.
+    /// [`Error::Sources`] before anything is sent; [`Error::Collective`], or [`Error::Corrupt`] if
+    /// a checksum differs. A rank then still holds its old shard, and a receiver is fresh.
     pub fn sync(
         &mut self,
         comm: &mut dyn Communicator,
@@ -60,9 +57,9 @@ impl Engine {
     /// # Errors
     /// [`Error::Model`] when the new shard does not fit the device. The rank is fresh then.
     pub fn commit_sync(&mut self) -> Result<(), Error> {
-        let (mesh, rank) = (self.place()?.mesh, self.place()?.rank);
-        Ok(self
-            .state
-            .replace(|store| store.commit_sync((mesh, self.protection.cluster.as_mut()), rank))?)
+        let mesh = self.place()?.mesh;
+        let rank = self.place()?.rank;
+        let cluster = self.protection.cluster.as_mut();
+        Ok(self.state.replace(|store| store.commit_sync((mesh, cluster), rank))?)
     }
 }

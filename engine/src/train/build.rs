@@ -1,4 +1,4 @@
-//! From a configuration to a model and the layouts of its parameters.
+//! Builds the model from a configuration, with the layout and the sharding of its parameters.
 
 use std::{ops::Range, sync::Arc};
 
@@ -22,7 +22,7 @@ const FLOAT8_CAPABILITY: (u32, u32) = (8, 9);
 
 pub(super) struct Built {
     pub(super) model: Chain,
-    /// Of the trained parameters.
+    /// The layout of the trained parameters. Under LoRA, `base` has the frozen ones.
     pub(super) layout: Arc<Layout>,
     pub(super) placement: Placement,
     pub(super) base: Option<Arc<Base>>,
@@ -38,37 +38,32 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     let trained = adapters.as_ref().unwrap_or(&whole);
 
     let lanes = config.parallelism.mesh.tensor.max(1) as usize;
-    let batches = expert_batches(extensions, lanes);
+    let tp_groups = expert_batches(extensions, lanes);
     let balance_step = extensions.moe.as_ref().and_then(|moe| moe.load_balance_coeff);
-    let layout = expert_parallel_layout(trained.parameters(), lanes, batches)?;
+    let layout = expert_parallel_layout(trained.parameters(), lanes, tp_groups)?;
     let layout = Arc::new(layout.with_balance_step(balance_step));
     check(config, options, &whole, &layout)?;
-    wide_attention_falls_back(
-        config.device,
-        config.training.dtype,
-        &config.model,
-        options.revision,
-    )?;
+    // Runs the check now. Attention looks up its cached result.
+    let dtype = config.training.dtype;
+    wide_attention_falls_back(config.device, dtype, &config.model, options.revision)?;
     let base = extensions.lora.as_ref().map(|lora| {
-        Base::new(whole.parameters(), lora, config, batches, options.base_weights.clone())
+        Base::new(whole.parameters(), lora, config, tp_groups, options.base_weights.clone())
     });
     let base = base.transpose()?.map(Arc::new);
-    let shards_dense = batches > 1 && config.sharding.cuts_gradients();
+    let shards_dense = tp_groups > 1 && config.sharding.cuts_gradients();
     let place = |layout: &Arc<Layout>, outline| {
         let parallelism = &config.parallelism;
-        let enough = if config.sharding.cuts_gradients() { 0 } else { parallelism.bucket_elements };
+        let min_bucket =
+            if config.sharding.cuts_gradients() { 0 } else { parallelism.bucket_elements };
         let stages = (parallelism.mesh.chunks(), parallelism.deal.clone());
-        let placement = Placement::new(Arc::clone(layout), units(layout, outline), enough, stages);
+        let placement =
+            Placement::new(Arc::clone(layout), units(layout, outline), min_bucket, stages);
         if shards_dense { placement.with_dense_shards() } else { placement }
     };
     let placement =
         place(&layout, trained).with_base(base.as_ref().map(|base| place(&base.packed, &whole)));
-    Ok(Built {
-        model: Chain::of(model, &whole, adapters.as_ref(), config, options),
-        layout,
-        placement,
-        base,
-    })
+    let model = Chain::of(model, &whole, adapters.as_ref(), config, options);
+    Ok(Built { model, layout, placement, base })
 }
 
 /// Refuses what the mesh or the device cannot compute.
@@ -105,10 +100,6 @@ fn invalid(key: &'static str, value: impl ToString, rule: String) -> Error {
 pub(super) fn units(layout: &Layout, outline: &Outline) -> Vec<Range<usize>> {
     let start =
         |param: usize| layout.lane(0).get(param).map_or(layout.lane_elements(), |of| of.offset);
-    let mut end = 0;
-    let elements = |unit: Vec<_>| {
-        end += unit.len();
-        start(end - unit.len())..start(end)
-    };
-    outline.units().map(elements).collect()
+    let params = shards::reduce_scatter::slots(outline.units().map(|unit| unit.len()));
+    params.into_iter().map(|params| start(params.start)..start(params.end)).collect()
 }

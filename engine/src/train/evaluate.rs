@@ -1,4 +1,4 @@
-//! The validation loss.
+//! Computes the validation loss across all ranks.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::{
     parallel::pipeline::{self, Boundary},
 };
 
-/// Bytes of one rank's losses: far more than a validation file has batches.
+/// The most bytes of losses that one rank sends: far more than any validation file needs.
 const LIMIT: usize = 64 << 20;
 
 impl Engine {
@@ -43,11 +43,11 @@ impl Engine {
         let peers = parallel.connect(comm, deadline)?.peers();
         let degree = u64::from(parallel.mesh.degree());
         let own_index = u64::from(parallel.mesh.pipeline_of(parallel.rank as u32));
-        let (speaks, parts) = (parallel.speaks(), u64::from(parallel.mesh.context));
-        let part = u64::from(parallel.place.context);
+        let reports_loss = parallel.speaks();
+        let cp_size = u64::from(parallel.mesh.context);
+        let cp_rank = u64::from(parallel.place.context);
         let (mut own, mut losses) = (Vec::new(), Vec::new());
-        // Ranks that gather weights together do as many rounds, with or without
-        // a batch of their own.
+        // Ranks gather weights together, so all run every round, even without a batch.
         for round in 0..count.div_ceil(degree) {
             let index = round * degree + own_index;
             let upcoming = (index..count).step_by(degree as usize);
@@ -66,10 +66,10 @@ impl Engine {
             ran.and(self.state.compute.drain())?;
             if let Some((pass, _)) = &mut pass
                 && let Some(loss) = pass.take_loss()
-                && speaks
+                && reports_loss
             {
-                let counted = if part == 0 { pass.batch().counted() } else { 0 };
-                own.push((index * parts + part, counted));
+                let counted = if cp_rank == 0 { pass.batch().counted() } else { 0 };
+                own.push((index * cp_size + cp_rank, counted));
                 losses.push(loss);
             }
         }
@@ -84,15 +84,15 @@ impl Engine {
         let all = all.map_err(|error| Error::Vote(error.into()))?;
         let mut losses: Vec<_> = all.into_iter().flatten().collect();
         losses.sort_by_key(|(index, ..)| *index);
-        if !losses.iter().map(|(index, ..)| *index).eq(0..count * parts) {
-            return Err(Error::Validation { given: losses.len(), expected: count * parts });
+        if !losses.iter().map(|(index, ..)| *index).eq(0..count * cp_size) {
+            return Err(Error::Validation { given: losses.len(), expected: count * cp_size });
         }
         let sum = losses.iter().fold(0.0, |sum, (_, loss, _)| sum + loss);
         let targets: u64 = losses.iter().map(|(.., counted)| counted).sum();
         Ok(sum / targets.max(1) as f64)
     }
 
-    /// One batch through all parts of the model that are here, without a graph.
+    /// Runs a batch through this rank's virtual stages. Without `pass`, it only gathers weights.
     fn run_forward(
         &mut self,
         comm: &mut dyn Communicator,
@@ -109,9 +109,9 @@ impl Engine {
             if let Some((pass, boundary)) = pass.as_deref_mut()
                 && part > 0
             {
-                pass.set_hidden(
-                    pipeline::receive((part - 1) % stages, boundary, &mut comms)?.wait()?,
-                );
+                let hidden =
+                    pipeline::receive((part - 1) % stages, boundary, &mut comms)?.wait()?;
+                pass.set_hidden(hidden);
             }
             for unit in units.clone() {
                 if abort() {

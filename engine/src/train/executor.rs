@@ -1,7 +1,8 @@
 //! Runs a step's micro-batches through this rank's part of the model, in schedule order.
 //!
-//! A schedule orders rounds. Under FSDP a round may have several micro-batches, which all pass a
-//! unit before any passes the next; otherwise it has one.
+//! Each [`Slot`] of the schedule runs one round (`turn`) through one virtual stage (`chunk`). Under
+//! FSDP a round may have several micro-batches, which all pass a unit before any passes the next. A
+//! [`Pass`] holds one micro-batch's activations.
 //!
 //! The host never waits for a GPU here: losses stay on the device until the step's end.
 
@@ -52,7 +53,7 @@ pub(super) struct Executor<'a> {
     pub(super) abort: &'a dyn Fn() -> bool,
     pub(super) on_action: &'a dyn Fn(Action),
     pub(super) reducer: Reducer<'a>,
-    /// Of the gradient with the partners of the peer copies, during [`Self::run`].
+    /// Exchanges gradients for the peer copies, during [`Self::run`].
     pub(super) exchange: Option<Exchange<Flat>>,
     /// In an integrity check, results go here and nothing is reduced.
     pub(super) checksums: Option<Checksums>,
@@ -113,7 +114,7 @@ impl Executor<'_> {
         let mut transfers = Transfers::new(timeline, stage, turns);
         let computed = self.compute(turns, &timeline.ranks[stage as usize], &mut transfers);
         let computed = computed.and_then(|outputs| Ok((finish(&mut self)?, outputs)));
-        // GN-2: however the step ended, nothing of it goes on.
+        // GN-2: no collective may outlive the step, even after an error.
         let drained = transfers.drain().and(self.state.compute.drain());
         self.reducer.abandon();
         computed.and_then(|computed| drained.map(|()| computed))
@@ -132,7 +133,7 @@ impl Executor<'_> {
                 self.state.prefetch(unit, &mut self.comms)?;
             }
         }
-        let in_parts = slots.iter().any(|slot| slot.action.pass == Kind::Input);
+        let splits_backward = slots.iter().any(|slot| slot.action.pass == Kind::Input);
         self.upcoming = slots.iter().flat_map(|slot| self.weights_used(slot)).collect();
         let mut rounds: Vec<Vec<Pass>> = turns.iter().map(|_| Vec::new()).collect();
         let mut outputs = Outputs::default();
@@ -140,8 +141,10 @@ impl Executor<'_> {
             (self.on_action)(slot.action);
             let Action { pass: kind, chunk, micro_batch: turn } = slot.action;
             let (passes, indices) = (&mut rounds[turn as usize], &turns[turn as usize]);
-            for &index in indices.iter().filter(|_| (kind, chunk) == (Kind::Forward, 0)) {
-                passes.push(self.read(index, &mut outputs)?.in_parts(in_parts));
+            if kind == Kind::Forward && chunk == 0 {
+                for &index in indices {
+                    passes.push(self.read(index, &mut outputs)?.in_parts(splits_backward));
+                }
             }
             // In a pipeline, a turn has one micro-batch.
             let boundary = |turn: u32| {
@@ -162,15 +165,17 @@ impl Executor<'_> {
             }?;
             for (pass, &index) in passes.iter_mut().zip(indices) {
                 if let Some((checksums, output)) = self.checksums.as_mut().zip(pass.output()) {
-                    let add = if kind == Kind::Forward {
-                        Checksums::forward
-                    } else {
-                        Checksums::backward
-                    };
-                    add(checksums, self.comms.parallel.part(chunk).0, output)?;
+                    let (stage, _) = self.comms.parallel.part(chunk);
+                    match kind {
+                        Kind::Forward => checksums.forward(stage, output)?,
+                        _ => checksums.backward(stage, output)?,
+                    }
                 }
                 transfers.after(slot, pass, &mut self.comms)?;
-                if let Some(loss) = pass.take_loss().filter(|_| self.comms.parallel.speaks()) {
+                let reports_loss = self.comms.parallel.speaks();
+                if let Some(loss) = pass.take_loss()
+                    && reports_loss
+                {
                     outputs.losses.push(loss);
                     outputs.targets.push((index, pass.batch().counted_here()?));
                 }
@@ -184,13 +189,13 @@ impl Executor<'_> {
 
     /// Reads a micro-batch. One rank of the first stage records it (DATA-1).
     fn read(&mut self, index: u32, outputs: &mut Outputs) -> Result<Pass, Error> {
-        let records = self.comms.parallel.answers();
-        let ledger = self.ledger.as_deref_mut().filter(|_| records);
+        let records_samples = self.comms.parallel.answers();
+        let ledger = if records_samples { self.ledger.as_deref_mut() } else { None };
         let batch = self.batches.micro_batch(self.step, index, ledger)?;
         let mut ids = self.config.tokens(&batch.ids, self.options)?;
         ids.sequences.random =
             Some(Stream::micro_batch(self.config.training.seed, self.step.0, index));
-        if records {
+        if records_samples {
             outputs.tokens += ids.counted();
             outputs.consumed.push((index, batch.sha256));
         }
@@ -204,7 +209,7 @@ impl Executor<'_> {
             self.unshard(unit)?;
             let count = if self.is_deferred(unit, passes) { 0 } else { passes.len() };
             for (at, pass) in passes[..count].iter_mut().enumerate() {
-                self.poll_between(at)?;
+                self.poll_abort_after_first(at)?;
                 self.forward_unit(unit, (turn, at), pass)?;
             }
             self.reshard(unit)?;
@@ -250,7 +255,7 @@ impl Executor<'_> {
                 self.reducer.begin_unit(buckets.clone(), turn, self.comms.parallel);
             }
             for (at, pass) in passes.iter_mut().enumerate() {
-                self.poll_between(at)?;
+                self.poll_abort_after_first(at)?;
                 if is_deferred {
                     self.forward_unit(unit, (turn, at), pass)?;
                 }
@@ -299,14 +304,13 @@ impl Executor<'_> {
         timed(self.timer.as_deref_mut(), self.config.device, None, &mut self.comms, backward)
     }
 
-    /// Whether each pass runs forward through `unit` just before it runs backward. That is the head
-    /// in a round of several micro-batches, so that only one has logits at a time.
+    /// Whether the forward pass of `unit` is put off until just before its backward pass. That is
+    /// so for the head in a round of several micro-batches, so that only one has logits at a time.
     fn is_deferred(&self, unit: usize, passes: &[Pass]) -> bool {
         passes.len() > 1 && unit + 1 == self.state.compute.model().units()
     }
 
-    /// Polls for an abort before all but the first pass through a unit.
-    fn poll_between(&self, at: usize) -> Result<(), model::Error> {
+    fn poll_abort_after_first(&self, at: usize) -> Result<(), model::Error> {
         if at == 0 { Ok(()) } else { model::Error::poll(self.abort) }
     }
 

@@ -1,4 +1,5 @@
-//! From the gradients of single micro-batches to each rank's shard of the step's gradient.
+//! Reduces the micro-batches' gradients to each rank's shard of the step's gradient. Each *bucket*
+//! of parameters is accumulated, reduce-scattered under FSDP, and then reduced across replicas.
 //!
 //! The order of additions does not depend on the mesh (TRAJ-1): over micro-batches in tree
 //! order, then over context-parallel ranks, then over the TP groups of an expert-parallel group and
@@ -31,8 +32,8 @@ use crate::{
     state::State,
 };
 
-/// Bucket reductions that may be under way, each with its inputs and its output. With more hops
-/// there is one for each.
+/// How many bucket reductions may be in flight, each with its buffers. A route with more hops
+/// allows one for each hop.
 const IN_FLIGHT: usize = 2;
 
 /// The gradient reduction of one step.
@@ -43,7 +44,7 @@ pub(super) struct Reducer<'a> {
     held: Portion,
     device: Device,
     reduction: Reduction,
-    /// The dtype of the tree's sums.
+    /// The dtype of the partial sums.
     sums: Kind,
     /// The dtype in which FSDP sends single gradients; `None` if they are accumulated unsharded.
     scatters: Option<Kind>,
@@ -51,7 +52,7 @@ pub(super) struct Reducer<'a> {
     overlaps: bool,
     /// The buckets whose reduction has not started. All ranks start the last one first.
     buckets: Vec<Bucket>,
-    /// With their buckets, oldest first.
+    /// The reduce-scatters in flight, each with its bucket's index, oldest first.
     scattering: VecDeque<(usize, ReduceScatter)>,
     reducing: VecDeque<(Range<usize>, BucketReduce)>,
     reduced: VecDeque<(Range<usize>, Flat)>,
@@ -60,7 +61,7 @@ pub(super) struct Reducer<'a> {
 struct Bucket {
     range: Range<usize>,
     whole: BufferSpec<Device>,
-    /// Under FSDP.
+    /// Each rank's shard of the bucket under FSDP, and otherwise empty.
     splits: Splits,
     /// Under FSDP, the current round's gradients: a sum for each of its reduce-scatters.
     unsharded: Vec<Accumulator>,
@@ -68,7 +69,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Where the current micro-batch's gradient goes.
+    /// The accumulator for the current micro-batch's gradient.
     fn current(&mut self) -> &mut Accumulator {
         let unsharded = self.unsharded.iter_mut().find(|sum| sum.due().is_some());
         unsharded.unwrap_or(&mut self.accumulators[0])
@@ -83,8 +84,9 @@ impl<'a> Reducer<'a> {
         state: &State,
         parallel: &ParallelContext,
     ) -> Self {
-        let (device, total, mesh) =
-            (config.device.torch(), parallel.shares.total(), &parallel.mesh);
+        let device = config.device.torch();
+        let total = parallel.shares.total();
+        let mesh = &parallel.mesh;
         let sums = if bfloat16_sums { Kind::BFloat16 } else { Kind::Float };
         let single = if bfloat16_sums { sums } else { config.training.dtype.kind() };
         let (scatters, addends, parts) = match (parallel.scatters(), reduction) {
@@ -212,7 +214,7 @@ impl<'a> Reducer<'a> {
             self.advance_scatters(comms)?;
         }
         self.reduce_complete_buckets(comms)?;
-        self.wait_until(0, comms)?;
+        self.finish_oldest(0, comms)?;
         let peers = comms.peers();
         let mut reduced = Vec::from(std::mem::take(&mut self.reduced));
         reduced.sort_by_cached_key(|(range, _)| {
@@ -238,7 +240,7 @@ impl<'a> Reducer<'a> {
         drop(self.reducing);
     }
 
-    /// Moves each reduce-scatter on by one hop. All have equally many, so they end in order.
+    /// Advances each reduce-scatter by one hop. All have equally many hops, so they end in order.
     fn advance_scatters(&mut self, comms: &mut Comms) -> Result<(), Error> {
         for _ in 0..self.scattering.len() {
             let Some((bucket, scatter)) = self.scattering.pop_front() else { break };
@@ -254,7 +256,7 @@ impl<'a> Reducer<'a> {
             |bucket: &mut Bucket| bucket.accumulators.iter().all(|own| own.due().is_none());
         while let Some(Bucket { range, accumulators, .. }) = self.buckets.pop_if(is_complete) {
             let hops = comms.parallel.routes.as_ref().map_or(0, |of| of.hops::<Flat>(self.sums));
-            self.wait_until(hops.max(IN_FLIGHT - 1), comms)?;
+            self.finish_oldest(hops.max(IN_FLIGHT - 1), comms)?;
             self.reducing.iter_mut().try_for_each(|(_, reduce)| reduce.advance(comms))?;
             // The ranks of a context-parallel group first receive the shards of all of them.
             let splits = self.optimizer_shards(&range, comms.parallel).map(|shards| {
@@ -267,8 +269,8 @@ impl<'a> Reducer<'a> {
         Ok(())
     }
 
-    fn wait_until(&mut self, in_flight: usize, comms: &mut Comms) -> Result<(), Error> {
-        while self.reducing.len() > in_flight
+    fn finish_oldest(&mut self, max_in_flight: usize, comms: &mut Comms) -> Result<(), Error> {
+        while self.reducing.len() > max_in_flight
             && let Some((range, reduce)) = self.reducing.pop_front()
         {
             let mut sum = reduce.finish(comms)?;

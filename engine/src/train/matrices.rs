@@ -1,4 +1,4 @@
-//! Runs each [`MatrixRule`] on the bfloat16 matrices that [`shards::unstable::matrices`] gathers.
+//! Computes Muon's update directions: runs each [`MatrixRule`] on whole, gathered matrices.
 
 use layouts::{mesh::Mesh, peers};
 use shards::unstable::{
@@ -20,19 +20,19 @@ use crate::{
     params::sharded::Sharded,
 };
 
-/// `None` unless an optimizer needs whole matrices.
+/// Plans which rank gathers each matrix. `None` unless an optimizer needs whole matrices.
 pub(super) fn plan(
     optimizers: &Optimizers,
     placement: &Placement,
-    place: (Mesh, usize),
+    mesh_and_rank: (Mesh, usize),
     device: Device,
 ) -> Option<Plan<Flat>> {
     let has_rule = |param| optimizers.of(param).optimizer.matrix_rule().is_some();
-    Plan::new(has_rule, placement, place, (Kind::BFloat16, device))
+    Plan::new(has_rule, placement, mesh_and_rank, (Kind::BFloat16, device))
 }
 
 impl Engine {
-    /// All ranks call it together. `partners` are those of this rank's peer copies.
+    /// Computes the directions. All ranks call it together. `partners` are for the peer copies.
     pub(super) fn directions(
         &mut self,
         (update, gradient): (Update, &Sharded),
@@ -56,7 +56,7 @@ impl Engine {
     }
 }
 
-/// Replaces the pieces of a matrix by those of its direction.
+/// Assembles a matrix from `parts`, computes its direction, and writes that back into `parts`.
 fn transform(rule: &dyn MatrixRule, parts: &[(&Piece, Flat)]) -> Result<(), model::Error> {
     let within = |Piece { rows, columns, .. }: &Piece, matrix: &Tensor| {
         let rows = matrix.f_narrow(0, rows.start as i64, rows.len() as i64)?;

@@ -30,7 +30,8 @@ pub(crate) fn apply(
     direction: impl Fn(&Range<usize>) -> Option<shards::Result<Flat>>,
 ) -> Result<(), Error> {
     for (param, slice) in gradient.portion().slices(layout) {
-        let (mut buffers, chosen) = (buffers(state, &slice.elements)?, optimizers.of(slice.param));
+        let mut buffers = buffers(state, &slice.elements)?;
+        let chosen = optimizers.of(slice.param);
         let device = buffers[0].device();
         let gradient = gradient.at(&slice.elements)?.to_device(device)?;
         let direction =
@@ -45,7 +46,7 @@ pub(crate) fn apply(
     Ok(())
 }
 
-/// [`apply`], for the threads that update peer copies. Each copy has its `directions`.
+/// Wraps [`apply`] for the threads that update peer copies. `directions` has one entry per copy.
 pub(crate) fn of_copies(
     optimizers: Arc<Optimizers>,
     update: Update,
@@ -62,18 +63,17 @@ pub(crate) fn of_copies(
     }
 }
 
-/// The same elements of the weights and of each state tensor.
+/// Slices `elements` out of the weights (first) and each optimizer state tensor.
 pub(super) fn buffers(state: &Tensors, elements: &Range<usize>) -> shards::Result<Vec<Flat>> {
     state.all().map(|tensor| tensor.at(elements)).collect()
 }
 
 /// Lowers the biases of experts with an `excess` of tokens, raises the others, and keeps their mean.
 fn balance(bias: &mut Flat, excess: &Flat, step: f32) -> Result<(), Error> {
-    let (mut host, excess) = (bias.to_device(Device::Cpu)?, excess.to_device(Device::Cpu)?);
-    let signs = excess
-        .values::<f32>()
-        .iter()
-        .map(|excess| if *excess == 0.0 { 0.0 } else { excess.signum() });
+    let mut host = bias.to_device(Device::Cpu)?;
+    let excess = excess.to_device(Device::Cpu)?;
+    let sign = |excess: &f32| if *excess == 0.0 { 0.0 } else { excess.signum() };
+    let signs = excess.values::<f32>().iter().map(sign);
     let mean = signs.clone().sum::<f32>() / excess.len() as f32;
     for (bias, sign) in host.values_mut::<f32>().iter_mut().zip(signs) {
         *bias -= step * (sign - mean);

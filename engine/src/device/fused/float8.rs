@@ -1,13 +1,13 @@
-//! Scales and casts of float8 matmuls. For finite values they give the bits of libtorch's operators.
+//! GPU kernels that scale and cast for float8 matmuls. On finite values they match libtorch's bits.
 
 use tch::{Kind, Tensor};
 
 use super::{Argument, Kernels, Result, VECTOR, dense, is_dense, like, size2, suits};
 
-/// The rows and columns of `float8_cast` in a block of 256 threads.
+/// A block of 256 threads of `float8_cast` handles this many rows and columns.
 const TILE: usize = 128;
 
-/// The rows of `amax_columns` in a thread.
+/// A thread of `amax_columns` handles this many rows.
 const STRIP: usize = 64;
 
 impl Kernels {
@@ -37,12 +37,18 @@ impl Kernels {
         Ok(out)
     }
 
-    /// The factors that take `amax` to `largest`, and their reciprocals. With `rounds` they are
-    /// rounded down to powers of two.
-    pub(crate) fn scales(&self, amax: &Tensor, largest: f32, rounds: bool) -> Result<[Tensor; 2]> {
+    /// The factors that scale `amax` to `largest`, and their reciprocals. With `power_of_two`, the
+    /// factors are rounded down to powers of two.
+    pub(crate) fn scales(
+        &self,
+        amax: &Tensor,
+        largest: f32,
+        power_of_two: bool,
+    ) -> Result<[Tensor; 2]> {
         assert_eq!(amax.kind(), Kind::Float);
         let (scale, inverse) = (like(amax, Kind::Float)?, like(amax, Kind::Float)?);
-        let (count, mask) = (amax.numel(), if rounds { 0xff80_0000 } else { usize::MAX });
+        let count = amax.numel();
+        let mask = if power_of_two { 0xff80_0000 } else { usize::MAX }; // Clears the mantissa.
         // SAFETY: three float32 tensors of this length.
         unsafe {
             self.launch("float8_scales", count, &[&scale, &inverse, amax, &count, &largest, &mask])
@@ -50,8 +56,8 @@ impl Kernels {
         Ok([scale, inverse])
     }
 
-    /// `matrix · scale` as contiguous `kind`. The scale, one or one for each row, must bring the
-    /// values into range.
+    /// Casts `matrix · scale` to a contiguous tensor of `kind`. `scale` is one factor or one for
+    /// each row, and must bring the values into range.
     pub(crate) fn cast(&self, matrix: &Tensor, kind: Kind, scale: &Tensor) -> Result<Tensor> {
         let out = like(matrix, kind)?;
         self.cast_into(matrix, kind, [Some((&out, scale)), None])?;
@@ -89,7 +95,7 @@ impl Kernels {
                 [out.word() as usize, scale.word() as usize, step]
             });
         let (rows, width) = size2(&x)?;
-        let mantissa: usize = if kind == Kind::Float8e5m2 { 2 } else { 3 };
+        let mantissa_bits: usize = if kind == Kind::Float8e5m2 { 2 } else { 3 };
         let arguments: [&dyn Argument; _] = [
             &straight,
             &transposed,
@@ -100,7 +106,7 @@ impl Kernels {
             &row_step,
             &column_scales,
             &column_step,
-            &mantissa,
+            &mantissa_bits,
         ];
         let threads = 256 * rows.div_ceil(TILE) * width.div_ceil(TILE);
         // SAFETY: an output is null or as large as `x`, and its scales were checked.
@@ -118,7 +124,7 @@ impl Kernels {
         Ok(out)
     }
 
-    /// Whether [`Self::pack`] takes these.
+    /// Whether [`Self::pack`] supports these tensors.
     pub(crate) fn packs(out: &Tensor, master: &Tensor) -> bool {
         (out.kind(), master.kind()) == (Kind::Float8e4m3fn, Kind::Float)
             && [out, master].iter().all(|x| x.device().is_cuda() && is_dense(x))
@@ -148,7 +154,7 @@ impl Kernels {
     }
 }
 
-/// The dense matrix behind `matrix`, and whether that is its transpose.
+/// The contiguous storage of `matrix`, and whether `matrix` is a transposed view of it.
 fn stored(matrix: &Tensor) -> Result<(Tensor, bool)> {
     assert!(Kernels::casts(matrix));
     let transpose = matrix.f_tr()?;

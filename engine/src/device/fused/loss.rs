@@ -1,11 +1,12 @@
-//! Cross-entropy of 16-bit logits `[tokens, width]`, the vocabulary's columns from `first` on.
+//! Cross-entropy kernels for 16-bit logits `[tokens, width]`. Under tensor parallelism a rank has
+//! only the vocabulary's columns `first..first + width`.
 
 use tch::{Kind, Tensor};
 
 use super::{Argument, Kernels, Result, VECTOR, dense, like, size2, suits, typed};
 
 impl Kernels {
-    /// For each token, in float32, the logsumexp and the target's logit, or 0 if that is elsewhere.
+    /// Each token's float32 logsumexp and target logit. The latter is 0 if another rank has it.
     pub(crate) fn logsumexp(
         &self,
         logits: &Tensor,

@@ -1,4 +1,4 @@
-//! The launches of `fused.cu`.
+//! Launches the engine's fused CUDA kernels, which are written in `fused.cu`.
 //!
 //! Kernels run on the default stream, which is libtorch's current one, so a tensor may be dropped
 //! as soon as its launch is queued. Results are outside any autograd graph. The GPU tests compile
@@ -18,7 +18,7 @@ use transport::collective::{self, Gpu, Module};
 
 const PTX: &str = include_str!("../fused.ptx");
 
-/// The 16-bit elements in one access of a thread.
+/// The number of 16-bit elements that a thread loads or stores at once.
 pub(crate) const VECTOR: usize = 8;
 
 type Result<T> = std::result::Result<T, TchError>;
@@ -27,7 +27,7 @@ type Result<T> = std::result::Result<T, TchError>;
 #[derive(Clone, Debug)]
 pub(crate) struct Kernels(Arc<Module>);
 
-/// Whether `x` is a GPU's 16-bit tensor whose rows are whole vectors.
+/// Whether the kernels support `x`: 16-bit, on a GPU, and a multiple of [`VECTOR`] wide.
 pub(crate) fn suits(x: &Tensor) -> bool {
     x.device().is_cuda()
         && matches!(x.kind(), Kind::BFloat16 | Kind::Half)
@@ -43,7 +43,7 @@ impl Kernels {
     }
 
     /// # Safety
-    /// These are the kernel's parameters, and the tensors have the sizes that the numbers imply.
+    /// `arguments` must match the kernel's parameters, and the tensors must have the sizes passed.
     unsafe fn launch(&self, name: &str, threads: usize, arguments: &[&dyn Argument]) -> Result<()> {
         let words: Vec<_> = arguments.iter().map(|argument| argument.word()).collect();
         // SAFETY: guaranteed by the caller.
@@ -85,7 +85,7 @@ fn typed(name: &str, x: &Tensor) -> String {
     }
 }
 
-/// Whether `x` can be accessed in vectors where it is.
+/// Whether `x` is contiguous and aligned for vector loads.
 fn is_dense(x: &Tensor) -> bool {
     x.is_contiguous() && x.data_ptr().addr().is_multiple_of(16)
 }

@@ -1,13 +1,14 @@
-//! NF4's dequantization. The results have the bits of libtorch's lookups, products and casts.
+//! The GPU kernel that dequantizes 4-bit NormalFloat weights. It matches libtorch's bits.
 
 use tch::{Kind, Tensor};
 
 use super::{Argument, Kernels, Result, VECTOR, typed};
 
 impl Kernels {
-    /// The first `length` values of `records`, which are bytes `[records, record size]`.
+    /// Decodes `length` values from the bytes `[records, record size]`. A record has 64 values in
+    /// 36 bytes or, with double quantization, 256 · 64 values in 8456 bytes.
     ///
-    /// `tables` has the two values of each byte, and then each byte's value as a scale.
+    /// `tables` has the two values of each of the 256 bytes, then each byte's value as a scale.
     pub(crate) fn dequantize_nf4(
         &self,
         records: &Tensor,

@@ -1,4 +1,4 @@
-//! Rotary position embedding.
+//! The GPU kernel for rotary position embedding (RoPE).
 
 use tch::{Kind, Tensor};
 
@@ -7,8 +7,8 @@ use super::{Argument, Kernels, Result, VECTOR, dense, like, suits, typed};
 impl Kernels {
     /// Rotates `[batch, time, heads, dim]` forward if `sign` is 1, and back if it is -1.
     ///
-    /// `angles` is float32 `[time or batch · time, dim]`. Its cosines and sines are paired as the
-    /// elements of a head are: across the `halves`, or as neighbors.
+    /// `angles` is float32 `[time or batch · time, dim]`, with cosines and sines paired like a
+    /// head's elements: `i` with `i + dim / 2` if `halves`, and otherwise `2i` with `2i + 1`.
     pub(crate) fn rope(
         &self,
         x: &Tensor,

@@ -1,14 +1,14 @@
-//! Gradient accumulation in float32 or bfloat16. The results have the bits of libtorch's copies and additions.
+//! GPU kernels that accumulate gradients in float32 or bfloat16. They match libtorch's bits.
 
 use tch::{Kind, Tensor};
 
 use super::{Argument, Kernels, Result, is_dense, typed};
 
 impl Kernels {
-    /// The most rows of [`Self::sum_tree`].
+    /// The maximum number of rows that [`Self::sum_tree`] adds.
     pub(crate) const MOST_ROWS: u32 = 1024;
 
-    /// Whether [`Self::sum_tree`] takes these rows.
+    /// Whether [`Self::sum_tree`] supports this input.
     pub(crate) fn sums(rows: &Tensor) -> bool {
         let (&[_, length], &[stride, 1]) = (&rows.size()[..], &rows.stride()[..]) else {
             return false;
@@ -19,7 +19,7 @@ impl Kernels {
             && rows.data_ptr().addr().is_multiple_of(4 * rows.kind().elt_size_in_bytes())
     }
 
-    /// Whether it takes them with this output.
+    /// Whether [`Self::sum_tree`] supports this input and this output.
     pub(crate) fn sums_into(out: &Tensor, rows: &Tensor) -> bool {
         Self::sums(rows)
             && matches!(
@@ -31,8 +31,8 @@ impl Kernels {
             && out.numel() as i64 == rows.size()[1]
     }
 
-    /// Sets `out` to the sum of the rows of a matrix in tree order (TRAJ-1), or `adds` that sum.
-    /// Every addition rounds to the dtype of `out`.
+    /// Sums the rows of a matrix in tree order (TRAJ-1). The sum is added to `out` if `adds`, and
+    /// otherwise overwrites it. Every addition rounds to the dtype of `out`.
     pub(crate) fn sum_tree(&self, out: &Tensor, rows: &Tensor, adds: bool) -> Result<()> {
         assert!(Self::sums_into(out, rows));
         let (first, length, adds) = (rows.f_get(0)?, out.numel(), usize::from(adds));

@@ -8,7 +8,7 @@ use crate::{
     model::{Error, Group},
 };
 
-/// Choices of experts, sorted stably by expert.
+/// The router's (token, expert) choices, sorted stably by expert, with the permutation.
 pub(super) struct Sorted {
     /// The expert of each sorted row.
     pub(super) experts: Tensor,
@@ -30,59 +30,59 @@ impl Sorted {
         })
     }
 
-    /// The rows of each expert.
+    /// The number of rows of each expert.
     pub(super) fn counts(&self) -> Result<Tensor, Error> {
         Ok(self.ends.f_sub(&self.ends.f_constant_pad_nd([1, -1])?)?.f_to_kind(Kind::Int64)?)
     }
 
-    /// One row for each choice, in sorted order. Each of `rows` made equally many choices.
+    /// Repeats each token's row for each of its choices, in expert order. It is differentiable.
     pub(super) fn sort(&self, rows: &Tensor) -> Result<Tensor, Error> {
-        let (each, inverse) = (self.each(rows.size()[0]), self.inverse.shallow_clone());
-        let out = spread(&rows.f_detach()?, &self.order, each)?;
-        link(&out, &[rows], move |gradient| Ok(vec![collect(gradient, &inverse, each)?]))?;
+        let (fanout, inverse) = (self.fanout(rows.size()[0]), self.inverse.shallow_clone());
+        let out = spread(&rows.f_detach()?, &self.order, fanout)?;
+        link(&out, &[rows], move |gradient| Ok(vec![collect(gradient, &inverse, fanout)?]))?;
         Ok(out)
     }
 
-    /// The transpose of [`Self::sort`]: adds up the rows of each of `tokens`.
+    /// The transpose of [`Self::sort`]: restores token order, and sums each token's rows.
     pub(super) fn unsort(&self, rows: &Tensor, tokens: i64) -> Result<Tensor, Error> {
-        let (each, order) = (self.each(tokens), self.order.shallow_clone());
-        let out = collect(&rows.f_detach()?, &self.inverse, each)?;
-        link(&out, &[rows], move |gradient| Ok(vec![spread(gradient, &order, each)?]))?;
+        let (fanout, order) = (self.fanout(tokens), self.order.shallow_clone());
+        let out = collect(&rows.f_detach()?, &self.inverse, fanout)?;
+        link(&out, &[rows], move |gradient| Ok(vec![spread(gradient, &order, fanout)?]))?;
         Ok(out)
     }
 
-    fn each(&self, tokens: i64) -> i64 {
+    fn fanout(&self, tokens: i64) -> i64 {
         self.order.size()[0].checked_div(tokens).unwrap_or(1)
     }
 }
 
-fn spread(rows: &Tensor, order: &Tensor, each: i64) -> Result<Tensor, Error> {
-    Ok(rows.f_index_select(0, &order.f_floor_divide_scalar(each)?)?)
+fn spread(rows: &Tensor, order: &Tensor, fanout: i64) -> Result<Tensor, Error> {
+    Ok(rows.f_index_select(0, &order.f_floor_divide_scalar(fanout)?)?)
 }
 
-fn collect(rows: &Tensor, inverse: &Tensor, each: i64) -> Result<Tensor, Error> {
+fn collect(rows: &Tensor, inverse: &Tensor, fanout: i64) -> Result<Tensor, Error> {
     let rows = rows.f_index_select(0, inverse)?;
-    if each == 1 {
+    if fanout == 1 {
         return Ok(rows);
     }
-    Ok(rows.f_unflatten(0, [-1, each])?.f_sum_dim_intlist([1].as_slice(), false, None)?)
+    Ok(rows.f_unflatten(0, [-1, fanout])?.f_sum_dim_intlist([1].as_slice(), false, None)?)
 }
 
 /// The two all-to-alls of expert parallelism.
 pub(super) struct Exchange<'a> {
     group: &'a Group,
-    /// Rows by rank.
+    /// The number of rows sent to each rank.
     sent: Vec<usize>,
     received: Vec<usize>,
-    /// The received rows by this rank's experts.
+    /// The received rows, sorted by this rank's experts.
     pub(super) local: Sorted,
 }
 
 impl<'a> Exchange<'a> {
-    /// Exchanges the counts, and waits for the device to learn them.
+    /// All-gathers the row counts. The host waits for the device, because it needs them.
     pub(super) fn new(group: &'a Group, sorted: &Sorted) -> Result<Self, Error> {
         let (rank, size) = (group.rank(), group.size());
-        // By sender, receiver and the receiver's expert.
+        // `counts` is `[sender, receiver, receiver's expert]`.
         let counts = group.join(&sorted.counts()?.f_view([1, size as i64, -1])?, 0)?;
         let totals = Flat::of(&counts.f_sum_dim_intlist([2].as_slice(), false, None)?)?;
         group.synchronize()?;

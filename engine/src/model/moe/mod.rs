@@ -13,7 +13,7 @@ use super::{Error, Unit, fused::gated, matmul::Matmul};
 
 const EXPERTS: &str = "moe.experts";
 
-/// What the routed experts make of `x`, `[batch, time, dim]`.
+/// The weighted sum of the routed experts' outputs for `x`, which is `[batch, time, dim]`.
 pub(super) fn routed(unit: &Unit, moe: &Moe, x: &Tensor) -> Result<Tensor, Error> {
     let tokens = x.f_flatten(0, 1)?;
     let (scores, sorted) = router::route(unit, moe, &tokens)?;
@@ -37,25 +37,23 @@ pub(super) fn routed(unit: &Unit, moe: &Moe, x: &Tensor) -> Result<Tensor, Error
 /// Passes sorted rows through this rank's experts.
 fn experts(unit: &Unit, moe: &Moe, rows: &Tensor, sorted: &Sorted) -> Result<Tensor, Error> {
     let linear = |name: &str, x: &Tensor| {
-        Matmul::Grouped(sorted.ends.shallow_clone()).apply(
-            x,
-            unit.weights.get(EXPERTS, name)?.2,
-            unit.upcasts,
-        )
+        let (_, _, weight) = unit.weights.get(EXPERTS, name)?;
+        Matmul::Grouped(sorted.ends.shallow_clone()).apply(x, weight, unit.upcasts)
     };
     let Some(ClampedSwiglu { alpha, limit }) = moe.clamped else {
         let (gate, up) = (linear("w1", rows)?, linear("w3", rows)?);
+        // Selective activation checkpointing recomputes what `cheap` wraps.
         return linear("w2", &unit.cheap(&[&gate, &up], |of| gated(&of[0], &of[1], None))?);
     };
     let affine = |name: &str, x: &Tensor| -> Result<Tensor, Error> {
-        // Its gradient is accumulated in float32.
-        let bias =
-            unit.weights.plain(EXPERTS, &format!("{name}_bias"))?.1.f_to_kind(Kind::Float)?;
+        // The cast makes the bias's gradient accumulate in float32.
+        let (_, bias) = unit.weights.plain(EXPERTS, &format!("{name}_bias"))?;
+        let bias = bias.f_to_kind(Kind::Float)?;
         let bias = bias.f_index_select(0, &sorted.experts)?.f_to_kind(x.kind())?;
         Ok(linear(&format!("{name}_weight"), x)?.f_add(&bias)?)
     };
-    let both = affine("mlp1", rows)?;
-    let gate = both.f_slice(1, 0, None, 2)?.f_clamp_max(limit)?;
-    let up = both.f_slice(1, 1, None, 2)?.f_clamp(-limit, limit)?.f_add_scalar(1.0)?;
+    let gate_and_up = affine("mlp1", rows)?;
+    let gate = gate_and_up.f_slice(1, 0, None, 2)?.f_clamp_max(limit)?;
+    let up = gate_and_up.f_slice(1, 1, None, 2)?.f_clamp(-limit, limit)?.f_add_scalar(1.0)?;
     affine("mlp2", &gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up)?)
 }

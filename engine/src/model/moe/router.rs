@@ -1,4 +1,4 @@
-//! Chooses each token's experts, in float32, and balances their load.
+//! The MoE router: chooses each token's experts, in float32, and balances their load.
 
 use layouts::model::{Moe, Scores};
 use tch::{Kind, Tensor};
@@ -13,7 +13,7 @@ const GATE: &str = "moe.router.gate";
 /// Keeps token counts exact, and within float16's range.
 const COUNT_SCALE: f64 = 1.0 / 65_536.0;
 
-/// The weights of each token's experts, `[tokens, top_k]`, and those choices by expert.
+/// Returns the weights of each token's experts, `[tokens, top_k]`, and the sorted choices.
 pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, Sorted), Error> {
     let gate = unit.weight(GATE)?;
     let logits = tokens.f_to_kind(gate.kind())?.f_linear(gate, unit.bias(GATE, gate.kind())?)?;
@@ -25,13 +25,13 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
         moe.load_balance_coeff.map(|_| unit.weights.exact("moe", "expert_bias")).transpose()?;
     let chosen = tch::no_grad(|| match bias {
         Some((_, exact)) => choose(moe, scores.f_add(exact)?),
-        // Large logits have equal sigmoids.
+        // Rank by logits, because the sigmoids of large logits round to the same value.
         None if moe.groups.is_none() => choose(moe, logits.shallow_clone()),
         None => choose(moe, scores.shallow_clone()),
     })?;
     let sorted = Sorted::new(&chosen.f_flatten(0, 1)?, moe.num_experts as i64)?;
 
-    // Each expert's tokens times the number of experts: with an even load, the number of choices.
+    // Scaled so that under an even load, each entry equals the total number of choices.
     let load = sorted.counts()?.f_to_kind(Kind::Float)?.f_mul_scalar(moe.num_experts as f64)?;
     if let Some((bias, _)) = bias {
         // The excess travels as the bias's gradient, and so is added up over the global batch.
@@ -50,11 +50,8 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
     if moe.aux_loss_coeff > 0.0 {
         let probabilities = normalized(&scores)?.f_mean_dim([0].as_slice(), false, None)?;
         let weight = moe.aux_loss_coeff * unit.sequences.loss_weight / terms as f64;
-        scores = with_gradient(
-            &scores,
-            &probabilities,
-            load.f_mul_scalar(weight / tokens.size()[0] as f64)?,
-        )?;
+        let gradient = load.f_mul_scalar(weight / tokens.size()[0] as f64)?;
+        scores = with_gradient(&scores, &probabilities, gradient)?;
     }
 
     let mut weights = scores.f_gather(1, &chosen, false)?;
@@ -67,17 +64,15 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
     Ok((weights, sorted))
 }
 
-/// A group of experts counts by its two best scores (arXiv 2412.19437).
+/// Each token's top-k experts. Groups are first ranked by their two best scores (arXiv 2412.19437).
 fn choose(moe: &Moe, mut scores: Tensor) -> Result<Tensor, Error> {
     let top = |of: &Tensor, count: usize| of.f_topk(count as i64, -1, true, true);
-    if let Some((groups, limited)) = moe.groups {
+    if let Some((groups, top_groups)) = moe.groups {
         let grouped = scores.f_unflatten(1, [groups as i64, -1])?;
-        let merit = top(&grouped, 2)?.0.f_sum_dim_intlist([2].as_slice(), false, None)?;
-        let penalty = merit.f_full_like(f64::NEG_INFINITY)?.f_scatter_value(
-            1,
-            &top(&merit, limited)?.1,
-            0.0,
-        )?;
+        let group_scores = top(&grouped, 2)?.0.f_sum_dim_intlist([2].as_slice(), false, None)?;
+        let penalty = group_scores.f_full_like(f64::NEG_INFINITY)?;
+        let (_, best_groups) = top(&group_scores, top_groups)?;
+        let penalty = penalty.f_scatter_value(1, &best_groups, 0.0)?;
         scores = grouped.f_add(&penalty.f_unsqueeze(2)?)?.f_flatten(1, 2)?;
     }
     Ok(top(&scores, moe.top_k)?.1)
@@ -87,11 +82,11 @@ fn normalized(scores: &Tensor) -> Result<Tensor, Error> {
     Ok(scores.f_div(&scores.f_sum_dim_intlist([1].as_slice(), true, None)?.f_add_scalar(1e-20)?)?)
 }
 
-/// `carrier`, whose backward pass also gives `target` a fixed gradient.
+/// Returns `carrier` unchanged, but its backward pass also gives `target` a fixed `gradient`.
 fn with_gradient(carrier: &Tensor, target: &Tensor, gradient: Tensor) -> Result<Tensor, Error> {
     let (out, gradient) = (carrier.f_detach()?, gradient.f_to_kind(target.kind())?);
-    link(&out, &[carrier, target], move |own| {
-        Ok(vec![own.shallow_clone(), gradient.shallow_clone()])
+    link(&out, &[carrier, target], move |upstream| {
+        Ok(vec![upstream.shallow_clone(), gradient.shallow_clone()])
     })?;
     Ok(out)
 }

@@ -21,7 +21,7 @@ use crate::{
     revision::Revision,
 };
 
-/// A longer document gets a deterministic call of its own, and so all SMs.
+/// In deterministic mode a longer document gets its own call, so that it can use all SMs.
 const LONG_DOCUMENT: i64 = 16 * TILE;
 /// The backward pass allocates a tile of float32 query gradients for each document of a call.
 const MAX_DOCUMENTS: usize = 128;
@@ -70,7 +70,7 @@ pub(super) fn attend(
     Ok(Tensor::f_cat(&(0..calls.len()).map(one).collect::<Result<Vec<_>, _>>()?, TIME)?)
 }
 
-/// What the tokens of one call see: the earlier ones of their document, within the `window`.
+/// The attention pattern of one call: causal within each document, and within the `window`.
 pub(crate) fn visible(
     lengths: &[i64],
     window: Option<i64>,
@@ -86,7 +86,7 @@ pub(crate) fn visible(
     Ok(Visible::Packed(Packed { offsets, longest, window }))
 }
 
-/// The documents of each call.
+/// Groups the documents, given by their lengths, into kernel calls.
 pub(crate) fn calls(lengths: &[i64]) -> Vec<&[i64]> {
     split_calls(lengths, is_deterministic())
 }
@@ -107,13 +107,13 @@ pub(crate) fn backward(inputs: [&Tensor; 6], causal: bool) -> Result<[Tensor; 3]
         [queries, inputs[2].size()[TOKENS as usize]].map(|tokens| (tokens + TILE - 1) / TILE);
     let sms = context(index)?.properties.multiprocessors.into();
     match (Launch { sms, batch, tiles, causal }).fastest(heads) {
-        padded if padded > heads => with_heads(padded, inputs, kernel),
+        padded if padded > heads => with_padded_heads(padded, inputs, kernel),
         _ => kernel(inputs),
     }
 }
 
-/// Runs a backward `kernel` on `padded` heads. Each query head gets its own keys and values.
-fn with_heads(
+/// Runs a backward `kernel` with the heads zero-padded to `padded`. Shared KV heads are repeated.
+fn with_padded_heads(
     padded: i64,
     inputs: [&Tensor; 6],
     kernel: impl FnOnce([&Tensor; 6]) -> Result<[Tensor; 3], Error>,
@@ -168,7 +168,7 @@ mod tests {
             let [out, logsumexp] = attention([&query, &key, &value], None, true, None).unwrap();
             let inputs = [&gradient, &query, &key, &value, &out, &logsumexp];
             let kernel = |inputs: [&Tensor; 6]| attention_backward(inputs, None, true, None);
-            let padded = with_heads(5, inputs, kernel).unwrap();
+            let padded = with_padded_heads(5, inputs, kernel).unwrap();
             for (padded, plain) in padded.iter().zip(kernel(inputs).unwrap()) {
                 assert!(padded.allclose(&plain, 0.0, 1e-12, false));
             }

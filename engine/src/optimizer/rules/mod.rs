@@ -1,4 +1,4 @@
-//! What an optimizer declares, and which one each parameter has.
+//! The engine's [`Optimizer`] trait, and the choice of an optimizer for each parameter.
 //!
 //! Element-wise optimizers come from the table in [`shards::unstable::optimizer`]. Any other is a
 //! file here that implements [`Optimizer`], and an arm in [`Optimizers::new`].
@@ -20,7 +20,7 @@ use crate::{
     model::Error,
 };
 
-/// The same elements of the weights and of each state tensor.
+/// Matching slices of the weights (first) and of each optimizer state tensor.
 pub(crate) type Buffers = [Flat];
 
 /// The optimizer of one parameter.
@@ -28,9 +28,8 @@ pub(crate) trait Optimizer: Debug + Send + Sync {
     /// Its options in checkpoints, as PyTorch's `param_groups` have them, without learning rates.
     fn options(&self) -> Vec<(&'static str, Value)>;
 
-    /// Updates some rows in place, and may overwrite their gradient. The bits must depend neither
-    /// on the cut nor on the device (TRAJ-1). `direction` is their part of the result of
-    /// [`Self::matrix_rule`].
+    /// Updates some rows in place, and may overwrite their gradient. The bits must not depend on
+    /// sharding or device (TRAJ-1). `direction` is the rows' part of [`MatrixRule::direction`].
     fn apply(
         &self,
         update: Update,
@@ -39,7 +38,7 @@ pub(crate) trait Optimizer: Debug + Send + Sync {
         direction: Option<Flat>,
     ) -> Result<(), Error>;
 
-    /// What it computes on whole matrices.
+    /// The part of the update that needs whole matrices, if there is one.
     fn matrix_rule(&self) -> Option<&dyn MatrixRule> {
         None
     }
@@ -47,14 +46,14 @@ pub(crate) trait Optimizer: Debug + Send + Sync {
 
 /// The part of an update that needs a whole matrix. It runs before the vote, and changes no state.
 pub(crate) trait MatrixRule {
-    /// Some rows' part of the matrix, element by element.
+    /// Computes some rows of the input of [`Self::direction`], element-wise.
     fn input(&self, update: Update, buffers: &Buffers, gradient: &Flat) -> Result<Flat, Error>;
 
     /// The direction of the update. Both it and `matrix` travel in bfloat16.
     fn direction(&self, matrix: &Tensor) -> Result<Tensor, Error>;
 }
 
-/// What a parameter's optimizer is chosen by.
+/// The inputs for choosing one parameter's optimizer.
 struct Settings<'a> {
     options: &'a Options,
     param: &'a Param,
@@ -70,7 +69,7 @@ pub(crate) struct Optimizers {
     /// The names of the state tensors in checkpoints. The engine shards, copies, saves and hashes
     /// them.
     pub(crate) state: &'static [&'static str],
-    /// In declared order.
+    /// One entry for each parameter, in declared order.
     chosen: Vec<Chosen>,
 }
 
@@ -121,14 +120,14 @@ impl Optimizers {
         Ok(Self { state, chosen: params.iter().zip(groups).map(choose).collect() })
     }
 
-    /// That of the parameter with this index in [`Layout::params`].
+    /// The optimizer of the parameter with this index in [`Layout::params`].
     pub(crate) fn of(&self, param: usize) -> &Chosen {
         &self.chosen[param % self.chosen.len()]
     }
 }
 
 impl Chosen {
-    /// Its own update, from one whose learning rate is the schedule's factor.
+    /// Multiplies `update.lr`, which is the schedule's factor, by this parameter's peak rate.
     pub(crate) fn scaled(&self, update: Update) -> Update {
         Update { lr: self.lr * update.lr, ..update }
     }

@@ -1,8 +1,8 @@
 //! Muon, as `torch.optim.Muon` defines it (torch 2.11): the momentum of a matrix is orthogonalized
 //! by a Newton-Schulz iteration in bfloat16.
 //!
-//! It takes the matrices of the layers, each expert's by itself. Embeddings, the output head,
-//! norms and biases get AdamW.
+//! It updates the layers' matrices, each expert's separately. Embeddings, the output head, norms
+//! and biases get AdamW. `buffers[0]` is the weights, and `buffers[1]` the momentum.
 //!
 //! The element-wise parts are single libtorch operations, each rounded on its own. So they have
 //! the same bits at every offset, and on CPUs and GPUs (TRAJ-1).
@@ -14,7 +14,7 @@ use tch::{Kind, Tensor};
 use super::{Buffers, ElementWise, MatrixRule, Optimizer, Settings, Update};
 use crate::{device::Flat, model::Error};
 
-/// Of the quintic iteration.
+/// The coefficients of the quintic Newton-Schulz iteration.
 const COEFFICIENTS: [f64; 3] = [3.4445, -4.7750, 2.0315];
 /// The least norm that a matrix is divided by.
 const EPS: f64 = 1e-7;
@@ -48,8 +48,8 @@ pub(super) fn choose(settings: &mut Settings) -> Box<dyn Optimizer> {
 }
 
 impl Muon {
-    /// Turns `gradient` into its share of the new momentum, and adds that to `momentum`.
-    fn advance(
+    /// Scales, clips and dampens `gradient` in place, then decays `momentum` and adds it.
+    fn update_momentum(
         &self,
         update: Update,
         momentum: &mut Tensor,
@@ -88,8 +88,8 @@ impl Optimizer for Muon {
         let direction = direction.ok_or_else(|| Error::torch("Muon's direction is missing"))?;
         let [mut weights, mut momentum, mut step] =
             [&buffers[0], &buffers[1], &gradient].map(|flat| flat.tensor().shallow_clone());
-        self.advance(update, &mut momentum, &mut step)?;
-        // The gradient's memory is free now.
+        self.update_momentum(update, &mut momentum, &mut step)?;
+        // `step` shares the gradient's memory, which is reused for the direction.
         gradient.copy_from(&direction)?;
         _ = step.f_mul_scalar_(-update.lr * self.adjustment)?;
         _ = weights.f_mul_scalar_(1.0 - update.lr * self.weight_decay)?.f_add_(&step)?;
@@ -107,10 +107,10 @@ impl MatrixRule for Muon {
             let mut copy = Flat::empty(flat.len(), Kind::Float, gradient.device())?;
             copy.copy_from(flat).map(|()| copy.tensor().shallow_clone())
         };
-        let (mut momentum, mut share) = (copy(&buffers[1])?, copy(gradient)?);
-        self.advance(update, &mut momentum, &mut share)?;
+        let (mut momentum, mut dampened) = (copy(&buffers[1])?, copy(gradient)?);
+        self.update_momentum(update, &mut momentum, &mut dampened)?;
         if self.options.nesterov {
-            _ = momentum.f_mul_scalar_(self.options.momentum)?.f_add_(&share)?;
+            _ = momentum.f_mul_scalar_(self.options.momentum)?.f_add_(&dampened)?;
         }
         Flat::of(&momentum)
     }

@@ -1,4 +1,5 @@
-//! Divides attention within documents into blocks that need no mask.
+//! Divides context-parallel attention within documents into blocks that need no mask. A sequence
+//! has `2 · ranks` chunks, and rank `r` holds the `r`-th from the front and from the back.
 //!
 //! A mask would need the memory-efficient kernel, whose deterministic backward pass runs only one
 //! thread block for each head and sequence. FlashAttention takes these blocks, and fills the GPU.
@@ -10,8 +11,8 @@ use tch::Tensor;
 use super::TOKENS;
 use crate::model::{Error, unit::flash};
 
-/// One call of a kernel: the first and the number of the samples, of this rank's queries, and of
-/// another's keys.
+/// One kernel call. Ranges are `(start, length)`: `rows` are this rank's queries, and `columns` the
+/// keys of the source rank.
 pub(super) struct Block {
     pub(super) samples: (i64, i64),
     pub(super) rows: (i64, i64),
@@ -28,9 +29,9 @@ pub(super) enum Pattern {
     Documents(Vec<i64>),
 }
 
-/// The documents of whole sequences, of which each rank has two chunks.
+/// The document boundaries of the whole sequences, across all ranks.
 pub(crate) struct DocumentMask {
-    /// Their tokens, sample after sample.
+    /// The length of each document, sample after sample.
     pub(crate) lengths: Vec<i64>,
 }
 
@@ -53,12 +54,12 @@ pub(super) fn chunks(rank: usize, ranks: usize, length: i64) -> [Chunk; 2] {
 }
 
 impl Block {
-    /// Its part of `[batch, heads, queries, ...]`.
+    /// The block's slice of `[batch, heads, queries, ...]`.
     pub(super) fn queries(&self, whole: &Tensor) -> Result<Tensor, Error> {
         self.part(whole, self.rows)
     }
 
-    /// Its part of `[batch, heads, keys, ...]`.
+    /// The block's slice of `[batch, heads, keys, ...]`.
     pub(super) fn keys(&self, whole: &Tensor) -> Result<Tensor, Error> {
         self.part(whole, self.columns)
     }
@@ -69,14 +70,14 @@ impl Block {
 }
 
 impl Chunk {
-    /// The first and the number of these positions of the sequence, in the rank's tokens.
+    /// Converts positions in the sequence to `(start, length)` in the rank's tokens.
     fn locate(self, positions: &Range<i64>) -> (i64, i64) {
         (self.offset + positions.start - self.start, positions.end - positions.start)
     }
 }
 
 impl DocumentMask {
-    /// What the queries of `rank` see of the keys of `source`. A chunk has `length` tokens.
+    /// The blocks in which queries of `rank` attend to keys of `source`. `length` is a chunk's.
     pub(super) fn blocks(&self, [rank, source, ranks]: [usize; 3], length: i64) -> Vec<Block> {
         let mut blocks = Vec::new();
         for (sample, documents) in (0..).zip(self.by_sample(2 * ranks as i64 * length)) {

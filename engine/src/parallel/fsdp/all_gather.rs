@@ -1,4 +1,6 @@
-//! The weights that the model computes with: cast from the master weights and all-gathered.
+//! Casts and all-gathers the master weights into the buffers that the model computes with. A
+//! *bucket* is a range of the flat buffer that is gathered at once. Under expert parallelism,
+//! *dense* (non-expert) parameters have their own buckets, which more ranks share.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,13 +26,13 @@ use crate::{
     params::{base::Base, sharded::Sharded},
 };
 
-/// The buffers that a model's trained, or its frozen, parameters view.
+/// The gathered buffers behind either the trained or the frozen parameters of a model.
 #[derive(Debug)]
 pub(crate) struct Buckets {
     placement: Placement,
     /// How the parameters are packed, if they are the frozen ones.
     base: Option<Arc<Base>>,
-    /// Of the parameters that are gathered in float8, by their index in the layout.
+    /// The scales of the parameters that are gathered in float8, by their index in the layout.
     pub(super) scales: BTreeMap<usize, Tensor>,
     shard: Shard,
     lane: usize,
@@ -80,7 +82,7 @@ impl Buckets {
         (self.kind, self.device)
     }
 
-    /// Drops every buffer, and takes the buckets of `shard`.
+    /// Drops every buffer, and switches to the buckets of `shard`.
     pub(super) fn reset(&mut self, shard: Shard) {
         self.idle.clear();
         self.scales.clear();
@@ -128,7 +130,7 @@ impl Buckets {
         self.layout().slices(&self.placement.unit(unit, self.lane))
     }
 
-    /// The parameter with this index in the layout, at the place of its master weights.
+    /// The layout entry with the master weights of parameter `index`: another lane's, if dense.
     pub(super) fn master_of(&self, index: usize) -> &Param {
         let own = &self.layout().params()[index];
         let first = self.layout().lane(shards::unstable::dense_lane(self.layout(), own.lane));

@@ -1,4 +1,4 @@
-//! A model with the weights that it computes with, gathered unit by unit.
+//! Pairs the model with its weights in the compute dtype, which FSDP gathers unit by unit.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ impl ComputeWeights {
         &self.model
     }
 
-    /// Takes the job's recorded choice of 16-bit kernels, or makes it for a new job.
+    /// Sets whether 16-bit CPU matmuls run in float32. `upcasts` is the job's saved choice, if any.
     pub(crate) fn choose_kernels(&mut self, upcasts: Option<bool>) {
         let (kind, device) = self.trained.options();
         let applies = device == Device::Cpu && matches!(kind, Kind::BFloat16 | Kind::Half);
@@ -58,7 +58,7 @@ impl ComputeWeights {
             applies && upcasts.unwrap_or_else(|| model::matmul::prefers_upcast(kind, device));
     }
 
-    /// Drops every buffer, and takes the buckets of `shard`.
+    /// Drops every buffer, and switches to the buckets of `shard`.
     pub(crate) fn reset(&mut self, shard: Shard) {
         self.model.unbind();
         self.is_prepared = false;
@@ -78,8 +78,8 @@ impl ComputeWeights {
             for index in buckets.of_unit(unit) {
                 buckets.prefetch(index, master, &mut self.model, comms)?;
             }
-            for index in buckets.of_unit(unit).filter(|_| waits) {
-                buckets.wait(index, &mut self.model)?;
+            if waits {
+                buckets.of_unit(unit).try_for_each(|index| buckets.wait(index, &mut self.model))?;
             }
         }
         Ok(())
@@ -93,10 +93,8 @@ impl ComputeWeights {
 
     /// Marks a unit as idle, and frees the oldest idle ones beyond `keep` elements.
     pub(crate) fn release(&mut self, unit: usize, keep: usize) -> Result<(), Error> {
-        self.frozen
-            .iter_mut()
-            .chain([&mut self.trained])
-            .try_for_each(|buckets| buckets.release(unit, keep))
+        let mut all = self.frozen.iter_mut().chain([&mut self.trained]);
+        all.try_for_each(|buckets| buckets.release(unit, keep))
     }
 
     /// Frees every copy of the master weights, which are about to change.
@@ -110,18 +108,18 @@ impl ComputeWeights {
     pub(crate) fn prepare(&mut self, master: &Sharded, comms: &mut Comms) -> Result<(), Error> {
         let is_sharded = comms.parallel.mesh.cuts() > 1;
         let float8 = self.model.extensions().float8.as_ref();
-        let packs = is_sharded
+        let in_float8 = is_sharded
             && float8.is_some_and(|of| of.all_gather && of.recipe == Float8Recipe::Tensorwise);
-        if self.is_prepared || !(packs || self.model.extensions().moe.is_some()) {
+        if self.is_prepared || !(in_float8 || self.model.extensions().moe.is_some()) {
             return Ok(());
         }
         let (kind, device) = self.trained.options();
-        let (mut places, mut parts) = (Vec::new(), Vec::new());
+        let (mut targets, mut parts) = (Vec::new(), Vec::new());
         for unit in 0..self.model.units() {
-            for (place, slice) in self.trained.parameters(unit).into_iter().enumerate() {
+            for (slot, slice) in self.trained.parameters(unit).into_iter().enumerate() {
                 let param = self.trained.master_of(slice.param);
-                if param.balance_step.is_some() || packs && self.model.is_float8(unit, place) {
-                    places.push((unit, place, slice.param));
+                if param.balance_step.is_some() || in_float8 && self.model.is_float8(unit, slot) {
+                    targets.push((unit, slot, slice.param));
                     parts.push(contribution(param, master, kind, device)?);
                 }
             }
@@ -134,20 +132,20 @@ impl ComputeWeights {
         if (is_sharded || comms.parallel.shards_dense) && !parts.is_empty() {
             all = Flat::of(&comms.peers().tensor.reduce(Reduce::Max, all.tensor())?)?;
         }
-        for ((unit, place, param), values) in places.into_iter().zip(all.split_like(&parts)?) {
+        for ((unit, slot, param), values) in targets.into_iter().zip(all.split_like(&parts)?) {
             let mut exact = values.tensor().shallow_clone();
-            if self.model.is_float8(unit, place) {
+            if self.model.is_float8(unit, slot) {
                 exact = float8::scale(&exact, float8::E4M3)?;
                 self.trained.scales.insert(param, exact.shallow_clone());
             }
-            self.model.set_exact(unit, place, exact);
+            self.model.set_exact(unit, slot, exact);
         }
         self.is_prepared = true;
         Ok(())
     }
 }
 
-/// This rank's input to the maximum: a bias if it holds it, or its shard's largest magnitude.
+/// This rank's input to the max all-reduce: a bias, a shard's largest magnitude, or else -∞.
 fn contribution(
     param: &Param,
     master: &Sharded,

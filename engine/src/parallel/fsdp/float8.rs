@@ -1,5 +1,5 @@
-//! The all-gather of a bucket whose matrices travel in float8. The model computes with the bytes
-//! as they arrive.
+//! The byte layout of an FSDP all-gather that sends matrices in float8, and the other parameters of
+//! the bucket in the compute dtype. The model computes directly on the received bytes.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -17,7 +17,7 @@ pub(super) struct Wire<'a> {
     layout: &'a Layout,
     /// The compute dtype.
     kind: Kind,
-    /// Of the float8 parameters, by their index in the layout.
+    /// The scales of the float8 parameters, by their index in the layout.
     scales: &'a BTreeMap<usize, Tensor>,
     /// The first byte of each parameter of the bucket.
     starts: BTreeMap<usize, usize>,
@@ -32,7 +32,8 @@ impl<'a> Wire<'a> {
         kind: Kind,
         scales: &'a BTreeMap<usize, Tensor>,
     ) -> Self {
-        let (mut wire, mut end) = (Self { layout, kind, scales, starts: BTreeMap::new() }, 0_usize);
+        let mut wire = Self { layout, kind, scales, starts: BTreeMap::new() };
+        let mut end = 0_usize;
         for slice in layout.slices(bucket) {
             let lead = match scales.contains_key(&slice.param) {
                 true => 0,
@@ -84,8 +85,8 @@ impl<'a> Wire<'a> {
     }
 
     fn bytes(&self, slice: &Slice) -> Range<usize> {
-        let (first, size) =
-            (self.layout.params()[slice.param].offset, self.kind_of(slice).elt_size_in_bytes());
+        let first = self.layout.params()[slice.param].offset;
+        let size = self.kind_of(slice).elt_size_in_bytes();
         let byte = |element| self.starts[&slice.param] + (element - first) * size;
         byte(slice.elements.start)..byte(slice.elements.end)
     }

@@ -1,5 +1,5 @@
-//! What FSDP needs to know of the machines: which ranks share a node, and how many micro-batches
-//! fit into memory together. Neither changes a bit (TRAJ-1).
+//! Tunes FSDP to the hardware: which ranks share a node, and how many micro-batches fit into a
+//! round. Neither changes a bit (TRAJ-1). The settings last for the current generation.
 
 use std::{sync::Arc, time::Instant};
 
@@ -19,9 +19,9 @@ use crate::{Engine, Error};
 /// Micro-batches that run through each unit together.
 #[derive(Clone, Debug)]
 pub(crate) struct Round {
-    /// This rank's, in order. It has none where only other ranks of its replica compute.
+    /// This rank's micro-batches, in order. Empty if only other ranks of its replica compute.
     pub(crate) micro_batches: Vec<u32>,
-    /// Of each wave, if gradients are reduce-scattered.
+    /// The route of each wave's reduce-scatter, if gradients are sharded.
     pub(crate) routes: Vec<Arc<Route>>,
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct Round {
 pub(crate) struct RoundLimit {
     run: Estimator,
     gpu: Option<GpuOptions>,
-    /// Micro-batches, and bytes beyond the needs of one.
+    /// `(maximum micro-batches, spare bytes beyond the needs of one micro-batch)`.
     most: (u32, u64),
 }
 
@@ -41,9 +41,9 @@ impl RoundLimit {
 }
 
 impl Engine {
-    /// Lets ranks add gradients within each node before they send them to others, in the generation
-    /// entered. All ranks call it together, on GPUs before [`Self::connect_groups`]. Returns the
-    /// number of ranks on this rank's machine, or 1 if no gradients are sharded.
+    /// Finds out which ranks share a node, so that they add their gradients before sending them.
+    /// All ranks call it together, on GPUs before [`Self::connect_groups`]. Returns the number of
+    /// ranks on this rank's machine, or 1 if no gradients are sharded.
     ///
     /// # Errors
     /// [`Error::Collective`].
@@ -66,10 +66,9 @@ impl Engine {
         Ok(if parallel.scatters() { here } else { 1 })
     }
 
-    /// Lets FSDP run up to `limit` micro-batches through each gathered unit, in the generation
-    /// entered, as far as every rank has the memory. `run` is the job's cost, and `spare` the bytes
-    /// that this rank may take beyond the needs of one micro-batch at a time. All ranks call it
-    /// together.
+    /// Lets FSDP run up to `limit` micro-batches through each gathered unit in this generation, as
+    /// memory allows. `run` describes the job to the cost model, and `spare` is the bytes that this
+    /// rank may take beyond the needs of one micro-batch. All ranks call it together.
     ///
     /// # Errors
     /// [`Error::Collective`].
@@ -109,14 +108,13 @@ impl Engine {
     }
 }
 
-/// Makes ZeRO-3 keep its weights gathered during each step of the generation entered, as ZeRO-2
-/// does. All ranks must agree.
+/// Makes ZeRO-3 keep its weights gathered during each step, as ZeRO-2 does. All ranks must agree.
 pub fn keep_weights_gathered(engine: &mut Engine, keeps: bool) {
     engine.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
 }
 
-/// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer, in the
-/// generation entered. The bits are the same. All ranks must agree.
+/// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer. The bits
+/// are the same. All ranks must agree.
 pub fn all_reduce_in_one_hop(engine: &mut Engine) {
     engine.parallel.iter_mut().for_each(|parallel| parallel.flatten_replicas());
 }

@@ -14,8 +14,8 @@ use crate::{
     model::Error,
 };
 
-/// Samples are cut until there are this many pieces. One piece of each collective is exposed, and
-/// smaller matmuls are less efficient.
+/// Samples are split into up to this many pieces. With fewer, less communication overlaps, and with
+/// more, the matmuls are less efficient.
 const PIECES: i64 = 4;
 
 /// How a micro-batch is cut.
@@ -23,7 +23,7 @@ const PIECES: i64 = 4;
 struct Pieces {
     group: Group,
     batch: i64,
-    /// Runs of each sample on each rank.
+    /// Into how many runs each rank splits its tokens of one sample.
     runs: i64,
 }
 
@@ -37,7 +37,7 @@ impl Group {
     ) -> Result<Vec<Tensor>, Error> {
         let (batch, time, _) = x.size3()?;
         let (pieces, input) = (Pieces::new(self, batch, time), x.f_detach()?);
-        // They are joined anew in each pass, because FSDP frees them in between.
+        // The weights are concatenated again in backward, because FSDP frees them in between.
         let matrices = weights.iter().map(|of| of.f_detach()).collect::<Result<Vec<_>, _>>()?;
         let widths: Vec<i64> = weights.iter().map(|weight| weight.size()[0]).collect();
         let (all, gathers) = pieces.gather(&input)?;
@@ -45,12 +45,12 @@ impl Group {
         let (cut, rows) = (pieces.clone(), widths.clone());
         link(&out, &[&[x], weights].concat(), move |gradient| {
             let (all, gathers) = cut.gather(&input)?;
-            let (of_input, sums) =
+            let (d_input, scatters) =
                 cut.multiply_and_scatter(gradient, &Tensor::f_cat(&matrices, 0)?)?;
             wait_all(gathers)?;
-            let of_weights = weight_gradient(gradient, &all)?.f_split_with_sizes(&rows[..], 0)?;
-            wait_all(sums)?;
-            Ok([of_input].into_iter().chain(of_weights).collect())
+            let d_weights = weight_gradient(gradient, &all)?.f_split_with_sizes(&rows[..], 0)?;
+            wait_all(scatters)?;
+            Ok([d_input].into_iter().chain(d_weights).collect())
         })?;
         out.f_split_with_sizes(&widths[..], 2)?.iter().map(|part| pieces.uncut(part)).collect()
     }
@@ -60,19 +60,19 @@ impl Group {
         let (batch, time, _) = x.size3()?;
         let pieces = Pieces::new(self, batch, time / self.size() as i64);
         let (input, matrix) = (x.f_detach()?, weight.f_detach()?);
-        let (out, sums) = pieces.multiply_and_scatter(&pieces.cut(&input)?, &matrix.f_tr()?)?;
-        wait_all(sums)?;
+        let (out, scatters) = pieces.multiply_and_scatter(&pieces.cut(&input)?, &matrix.f_tr()?)?;
+        wait_all(scatters)?;
         link(&out, &[x, weight], move |gradient| {
             let (all, gathers) = pieces.gather(gradient)?;
-            let of_input = multiply(&all, gathers, &matrix)?;
-            Ok(vec![pieces.uncut(&of_input)?, weight_gradient(&all, &pieces.cut(&input)?)?])
+            let d_input = multiply(&all, gathers, &matrix)?;
+            Ok(vec![pieces.uncut(&d_input)?, weight_gradient(&all, &pieces.cut(&input)?)?])
         })?;
         Ok(out)
     }
 }
 
 impl Pieces {
-    /// For `time` tokens of each sample on each rank.
+    /// Chooses the split, where each rank has `time` tokens of each sample.
     fn new(group: &Group, batch: i64, time: i64) -> Self {
         let runs = (1..=PIECES / batch).rev().find(|runs| time % runs == 0).unwrap_or(1);
         Self { group: group.clone(), batch, runs }
@@ -128,8 +128,8 @@ impl Pieces {
                 comm.reduce_scatter(Reduce::Sum, view(addend)?, &splits, view_mut(sum)?, deadline)
             })
         };
-        let sums = (0..self.count()).map(start).collect::<Result<_, _>>()?;
-        Ok((out.f_view([self.batch, -1, width])?.f_detach()?, sums))
+        let scatters = (0..self.count()).map(start).collect::<Result<_, _>>()?;
+        Ok((out.f_view([self.batch, -1, width])?.f_detach()?, scatters))
     }
 }
 

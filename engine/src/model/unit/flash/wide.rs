@@ -66,11 +66,11 @@ fn has_kernel(width: i64, capability: (u32, u32)) -> bool {
     capability >= (8, 0) && width % 8 == 0 && excluded < width && width <= 256
 }
 
-/// Marks the outputs and gradients of two documents that are far from the CPU's in float32.
+/// Runs attention on the GPU and, in float32, on the CPU. Marks outputs and gradients that differ.
 fn differences((device, kind, width): Heads) -> Result<Vec<Tensor>, Error> {
     /// Several tiles, of which the last is not full.
     const LENGTH: i64 = 150;
-    /// Of the largest magnitude. bfloat16 rounds by up to 0.4 %.
+    /// Relative to the largest magnitude. bfloat16 rounds by up to 0.4 %.
     const TOLERANCE: f64 = 0.03;
 
     let random = |name: &str, heads: i64| -> Result<Tensor, Error> {
