@@ -15,7 +15,7 @@ pub struct LogFile {
     path: PathBuf,
     is_text: bool,
     file: Option<File>,
-    /// What a failed write may have left at the end of the file.
+    /// The byte range that a failed write may have left at the end of the file.
     torn: Option<Range<u64>>,
 }
 
@@ -35,24 +35,25 @@ impl LogFile {
     /// Opens the file if it is not open, creating it and its folder, and returns its size.
     ///
     /// # Errors
-    /// The system's.
+    /// When the file or its folder cannot be created, opened or repaired.
     pub fn open(&mut self) -> io::Result<u64> {
-        let mut file = self.take()?;
+        let mut file = self.take_or_open()?;
         let size = file.stream_position()?;
         self.file = Some(file);
         Ok(size)
     }
 
-    fn take(&mut self) -> io::Result<File> {
+    fn take_or_open(&mut self) -> io::Result<File> {
         if let Some(file) = self.file.take() {
             return Ok(file);
         }
         self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let mut file = File::options().create(true).read(true).append(true).open(&self.path)?;
-        self.repair(&file)?;
+        self.truncate_torn(&file)?;
         let mut last = [b'\n'];
-        if let Some(at) = file.seek(SeekFrom::End(0))?.checked_sub(1).filter(|_| self.is_text) {
-            file.read_exact_at(&mut last, at)?;
+        let size = file.seek(SeekFrom::End(0))?;
+        if self.is_text && size > 0 {
+            file.read_exact_at(&mut last, size - 1)?;
         }
         // A power loss has cut this line short. The next one must still parse.
         if last != [b'\n'] {
@@ -61,7 +62,7 @@ impl LogFile {
         Ok(file)
     }
 
-    fn repair(&mut self, file: &File) -> io::Result<()> {
+    fn truncate_torn(&mut self, file: &File) -> io::Result<()> {
         if let Some(torn) = &self.torn
             && file.metadata()?.len() == torn.end
         {
@@ -74,13 +75,13 @@ impl LogFile {
 
 impl Write for LogFile {
     fn write(&mut self, records: &[u8]) -> io::Result<usize> {
-        let (mut file, mut rest) = (self.take()?, records);
+        let (mut file, mut rest) = (self.take_or_open()?, records);
         if let Err(error) = crate::write_rest(&mut file, &mut rest) {
             let written = (records.len() - rest.len()) as u64;
             let end = file.stream_position().ok().filter(|_| written > 0);
             self.torn = end.map(|end| end.saturating_sub(written)..end);
             // If this fails too, it is repeated before the next write.
-            let _ = self.repair(&file);
+            let _ = self.truncate_torn(&file);
             return Err(error);
         }
         self.file = Some(file);

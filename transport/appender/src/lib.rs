@@ -88,7 +88,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Queue {
     batches: VecDeque<Vec<u8>>,
-    /// Of the batches, and of the one that is being written.
+    /// The size of the queued batches, plus the batch that is being written.
     bytes: usize,
     /// Records dropped since the last one that was queued.
     gap: u64,
@@ -96,7 +96,7 @@ struct Queue {
     writing: Option<Instant>,
     was_slow: bool,
     failing: bool,
-    /// An attempt that starts after [`flush_all`] is outstanding.
+    /// [`flush_all`] has asked for an immediate attempt, which has not started yet.
     retry_now: bool,
     /// Records dropped in the current outage, if there is one.
     outage: Option<u64>,
@@ -146,14 +146,14 @@ impl Appender {
     ) -> io::Result<Self> {
         let (queue, changed) = Default::default();
         let shared = Arc::new(Shared { name, echoes, gap, queue, changed });
-        let theirs = Arc::clone(&shared);
+        let writer = Arc::clone(&shared);
         let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|other| other.strong_count() > 0);
         open.push(Arc::downgrade(&shared));
         thread::Builder::new().name("appender".into()).spawn(move || {
-            theirs.drain(to, marker.as_deref());
-            theirs.lock().finished = true;
-            theirs.changed.notify_all();
+            writer.drain(to, marker.as_deref());
+            writer.lock().finished = true;
+            writer.changed.notify_all();
         })?;
         Ok(Self(shared))
     }
@@ -163,7 +163,7 @@ impl Appender {
         let mut queue = self.0.lock();
         let is_full = queue.gap > 0 || queue.bytes >= CAPACITY;
         let hangs = queue.writing.is_some_and(|since| since.elapsed() > HANG);
-        let begins = (is_full || hangs) && queue.begin_outage();
+        let is_new_outage = (is_full || hangs) && queue.begin_outage();
         if is_full {
             queue.gap += 1;
             queue.outage = queue.outage.map(|dropped| dropped + 1);
@@ -172,10 +172,11 @@ impl Appender {
             self.0.changed.notify_all();
         }
         drop(queue);
-        if begins {
+        if is_new_outage {
             // The warning may block, or come back to this appender.
             let shared = Arc::clone(&self.0);
-            let _ = thread::Builder::new().spawn(move || shared.warn_of("writes are blocked"));
+            let _ =
+                thread::Builder::new().spawn(move || shared.warn_of_outage("writes are blocked"));
         }
     }
 
@@ -216,7 +217,7 @@ impl Queue {
         }
     }
 
-    /// Returns whether it is new.
+    /// Returns `false` if an outage was already in progress.
     fn begin_outage(&mut self) -> bool {
         let is_new = self.outage.is_none();
         self.outage.get_or_insert(0);
@@ -248,7 +249,7 @@ impl Shared {
     }
 
     fn drain(&self, mut to: impl Write, marker: Option<&Path>) {
-        let mut marked = None;
+        let mut created_marker = None;
         while let Some(batch) = self.next_batch() {
             let mut rest = &batch[..];
             loop {
@@ -258,12 +259,12 @@ impl Shared {
                     queue.closed
                 };
                 let written = write_rest(&mut to, &mut rest);
-                marked = match (&written, marked) {
+                created_marker = match (&written, created_marker) {
                     (Err(_), None) => marker.filter(|path| File::create(path).is_ok()),
                     (Ok(()), Some(path)) if self.has_recovered() => {
-                        fs::remove_file(path).err().map(|_| path)
+                        fs::remove_file(path).is_err().then_some(path)
                     }
-                    _ => marked,
+                    _ => created_marker,
                 };
                 match written {
                     Ok(()) => break self.on_written(batch.len()),
@@ -302,7 +303,7 @@ impl Shared {
             self.gap.into_iter().for_each(|record| queue.push(&record(count)));
         }
         let has_caught_up = queue.gap == 0 && queue.bytes < BATCH && !queue.was_slow;
-        let ended = queue.outage.take_if(|_| has_caught_up);
+        let ended = if has_caught_up { queue.outage.take() } else { None };
         drop(queue);
         self.changed.notify_all();
         if let Some(dropped) = ended {
@@ -310,22 +311,21 @@ impl Shared {
         }
     }
 
-    /// Returns when the next attempt is due.
+    /// Reports a failed write, and sleeps until the next attempt is due.
     fn on_failed(&self, error: &io::Error) {
         let mut queue = self.lock();
         (queue.failing, queue.writing) = (!queue.retry_now, None);
-        let begins = queue.begin_outage();
+        let is_new_outage = queue.begin_outage();
         drop(queue);
         self.changed.notify_all();
-        if begins {
-            self.warn_of(&error.to_string());
+        if is_new_outage {
+            self.warn_of_outage(&error.to_string());
         }
-        drop(
-            self.wait_while(self.lock(), RETRY_INTERVAL, |queue| !queue.closed && !queue.retry_now),
-        );
+        let should_wait = |queue: &mut Queue| !queue.closed && !queue.retry_now;
+        drop(self.wait_while(self.lock(), RETRY_INTERVAL, should_wait));
     }
 
-    fn warn_of(&self, cause: &str) {
+    fn warn_of_outage(&self, cause: &str) {
         let (name, mib) = (&self.name, CAPACITY >> 20);
         self.warn(&format!("cannot write {name}: {cause}; keeping up to {mib} MiB in memory"));
     }

@@ -30,7 +30,7 @@ impl BackgroundWriter {
     /// When no thread can be started.
     pub fn to_file(path: &Path) -> io::Result<Self> {
         let mut file = LogFile::text(path);
-        // The first write reports an error.
+        // If this fails, the first write tries again and reports the error.
         let _ = file.open();
         Appender::file(path, file, None).map(Self)
     }

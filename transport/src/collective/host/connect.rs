@@ -1,4 +1,5 @@
-//! Forms a mesh on a listener's port.
+//! Connects a rank to its peers through its [`Listener`], which yields a [`HostMesh`] communicator.
+//! A *full* mesh connects all pairs of ranks at once, and a *sparse* one most pairs on first use.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -23,24 +24,24 @@ use super::{
 };
 use crate::collective::{AbortHandle, Communicator, Error, HostMesh, Listener, MeshSpec, Topology};
 
-/// Ranks of a full mesh for each further timeout that its last exchange gets. Peers may still be
+/// A full mesh's last exchange gets one more timeout for every this many ranks. Peers may still be
 /// connecting then, and each of them gives up by itself once it makes no progress.
 const RANKS_PER_TIMEOUT: usize = 32;
 
-/// A mesh that is about to be formed.
+/// A mesh that is about to connect. `party` identifies this rank and its peers, and `family` is the
+/// state that a mesh shares with its subgroups.
 pub(crate) struct Forming<'a> {
     pub(crate) party: Party,
     pub(crate) family: Family,
-    /// The mesh that it is split off: whoever is lost there does not come here.
+    /// For a subgroup, the parent mesh's connections. A failure there ends the wait here.
     pub(crate) parent: Option<&'a mut Wire>,
     pub(crate) deadline: Deadline,
     pub(crate) abort: AbortHandle,
 }
 
 impl Listener {
-    /// Connects this rank with all others of a generation. Peers that are not
-    /// there yet are tried again until the deadline. From now on the process
-    /// belongs to this token: older ones are refused.
+    /// Connects this rank with all others of a generation, retrying absent peers until the
+    /// deadline. From now on the listener refuses generations older than `spec.token`.
     ///
     /// # Errors
     /// [`Error::Deadline`] names the ranks that did not come, and
@@ -108,7 +109,7 @@ impl Listener {
 }
 
 impl HostMesh {
-    /// Takes over an authenticated, non-blocking connection.
+    /// Takes over an authenticated, non-blocking connection to rank `at` of this mesh.
     pub(crate) fn attach(&mut self, at: usize, stream: Stream) {
         let Origin { names, family, .. } = &self.origin;
         let (token, own, peer) = (self.token(), names[self.rank()], names[at]);
@@ -118,20 +119,20 @@ impl HostMesh {
 }
 
 impl Forming<'_> {
-    /// Forms the mesh on a port that expects nobody of it yet.
+    /// Tells `listener` to accept this mesh's peers, and connects the mesh.
     pub(crate) fn on(self, listener: &Listener) -> Result<HostMesh, Error> {
         if !self.is_sparse() {
             let arrivals = listener.expect(&self.party)?;
             return self.full(listener, &arrivals);
         }
         let (lent, arrivals) = listener.lend(&self.party)?;
-        // The port's own entry only fences older generations.
+        // `lent` accepts the peers. Registering on `listener` only fences older generations.
         listener.expect(&self.party)?;
         listener.expect_nothing(self.party.token);
         self.sparse(lent, arrivals)
     }
 
-    /// Forms the mesh on a port that was [lent](Listener::lend) to it.
+    /// Connects the mesh through `lent`, its own [share](Listener::lend) of a listener's port.
     pub(crate) fn on_lent(self, lent: Listener, arrivals: Arc<Wake>) -> Result<HostMesh, Error> {
         if self.is_sparse() { self.sparse(lent, arrivals) } else { self.full(&lent, &arrivals) }
     }
@@ -157,7 +158,7 @@ impl Forming<'_> {
             dial::connect(party, arrivals, listener, &mut streams, parent.take(), deadline, abort);
         listener.expect_nothing(party.token);
         if let Err(error) = connected {
-            // Some peers may take the mesh for formed.
+            // Keep the streams open: some peers may already consider the mesh connected.
             self.family.lingering.keep(streams.into_values().flatten());
             return Err(error);
         }

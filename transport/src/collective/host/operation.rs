@@ -1,4 +1,5 @@
-//! How the operations of a mesh begin and end, and what its peers are told when it is over.
+//! Wraps each collective of a [`HostMesh`]: logs it in the flight recorder (`track`), keeps the
+//! first error (`root`), and tells the peers why the mesh has failed or closed.
 
 use super::wire::frame::{Notice, Op};
 use crate::collective::{
@@ -7,7 +8,7 @@ use crate::collective::{
 };
 
 impl HostMesh {
-    /// Runs one operation: after an error, this is the mesh's last.
+    /// Runs one operation. After an error, every later operation returns the same error.
     pub(crate) fn operate<T>(
         &mut self,
         op: Op,
@@ -16,8 +17,8 @@ impl HostMesh {
         self.conduct(op, State::Done, |mesh, _| run(mesh))
     }
 
-    /// [`Self::operate`], with the operation's number and the state in which it is
-    /// when its call has ended well.
+    /// Like [`Self::operate`], but passes `run` the operation's number in the flight recorder, and
+    /// records `state` if it succeeds.
     pub(crate) fn conduct<T>(
         &mut self,
         op: Op,
@@ -37,7 +38,7 @@ impl HostMesh {
         self.running = false;
         match result {
             Ok(done) => {
-                // Whoever forms a mesh is in `split`, or in no operation.
+                // `land` adds no blocked time: a connect is part of `split`, or of no operation.
                 let end = if op == Op::Connect { Track::land } else { Track::end };
                 end(&self.track, number, state);
                 Ok(done)
@@ -45,7 +46,7 @@ impl HostMesh {
             Err(mut error) => {
                 self.give_up(&error);
                 if let Error::Deadline { waiting_for, .. } = &mut error {
-                    self.wire.keep_silent(waiting_for);
+                    self.wire.keep_silent(waiting_for); // Blame only the ranks that stay silent.
                     self.root = Some(error.clone());
                 }
                 let mut missing = std::mem::take(&mut self.wire.missing);
@@ -62,9 +63,9 @@ impl HostMesh {
         self.root = Some(error.clone());
         let mut heard = self.wire.peers.iter().flatten().filter_map(|(_, link)| link.heard());
         let reporter = self.origin.names[self.rank()];
-        let first_hand = || Notice { error: error.clone(), reporter };
+        let own_notice = || Notice { error: error.clone(), reporter };
         let notice =
-            heard.find(|notice| notice.error == *error).cloned().unwrap_or_else(first_hand);
+            heard.find(|notice| notice.error == *error).cloned().unwrap_or_else(own_notice);
         self.origin.family.failed.get_or_init(|| notice.clone());
         for (_, (stream, link)) in self.wire.links() {
             link.give_up(stream, &notice);
@@ -75,7 +76,7 @@ impl HostMesh {
 impl Drop for HostMesh {
     fn drop(&mut self) {
         if self.running {
-            return;
+            return; // An operation has panicked.
         }
         match self.wire.abort.check() {
             Ok(()) if self.root.is_none() => {
@@ -88,8 +89,8 @@ impl Drop for HostMesh {
             Err(aborted) if self.root.is_none() => self.give_up(&aborted),
             _ => {}
         }
-        // A peer may wait for the rest of a frame that will not come, or still
-        // have our notice before it. It must not take us for the dead one.
+        // Keep the connections open. A peer may be waiting for the rest of a frame, or may not have
+        // read our notice yet, and would take a closed connection for this rank's death.
         let peers = self.wire.peers.drain(..).flatten();
         self.origin.family.lingering.keep(peers.map(|(stream, _)| stream));
     }

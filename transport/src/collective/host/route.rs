@@ -1,4 +1,4 @@
-//! Small messages between all ranks over a logarithmic number of connections.
+//! Routes small all-gathers and all-to-alls over a logarithmic number of connections per rank.
 //!
 //! The largest power of two of the ranks forms a hypercube, and each further rank is attached to
 //! one of its corners. A message crosses the dimensions in order, one per round.
@@ -45,7 +45,7 @@ struct Message<'a> {
     labeled: &'a [u8],
 }
 
-/// What one rank of a large mesh does in a routed collective, without the network.
+/// One rank's result and cost in a simulated routed collective, for benchmarks of large meshes.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Rehearsal {
@@ -53,7 +53,7 @@ pub struct Rehearsal {
     pub received: Vec<Vec<u8>>,
     /// Bytes that arrive, those to forward included.
     pub bytes: usize,
-    /// Exchanges that follow one another.
+    /// The number of sequential exchanges.
     pub rounds: usize,
     /// Time spent sorting and copying messages.
     pub time: Duration,
@@ -93,7 +93,7 @@ impl Round {
     }
 }
 
-/// Ends at the first message that is cut short.
+/// Parses labeled messages, and stops at the first truncated one.
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let (label, _) = bytes.first_chunk::<LABEL>()?.as_chunks::<4>();
@@ -104,17 +104,17 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 impl Router {
-    /// The start of an all-gather.
+    /// The initial state of an all-gather.
     pub(crate) fn to_everyone(rank: usize, size: usize, own: &[u8]) -> Self {
         Self::new(rank, size, [(EVERYONE, own)].into_iter())
     }
 
-    /// The start of an all-to-all.
+    /// The initial state of an all-to-all.
     pub(crate) fn to_each(rank: usize, size: usize, parts: &[Vec<u8>]) -> Self {
         Self::new(rank, size, parts.iter().map(Vec::as_slice).enumerate())
     }
 
-    /// Empty parts do not travel.
+    /// Labels each `(receiver, bytes)`. Empty parts are not sent.
     fn new<'a>(rank: usize, size: usize, parts: impl Iterator<Item = (usize, &'a [u8])>) -> Self {
         let mut held = Vec::new();
         for (to, part) in parts.filter(|(_, part)| !part.is_empty()) {
@@ -147,7 +147,7 @@ impl Router {
     }
 
     fn receive(&mut self, frame: &[u8], limit: usize) -> Result<(), String> {
-        let mut whole = 0;
+        let mut parsed = 0;
         for Message { from, to, labeled } in messages(frame) {
             let bytes = labeled.len() - LABEL;
             if from >= self.size || (to >= self.size && to != EVERYONE) {
@@ -155,9 +155,9 @@ impl Router {
             } else if bytes > limit {
                 return Err(format!("a message of {bytes} bytes, over the limit of {limit}"));
             }
-            whole += labeled.len();
+            parsed += labeled.len();
         }
-        if whole < frame.len() {
+        if parsed < frame.len() {
             return Err("a frame that ends within a message".into());
         }
         self.held.extend_from_slice(frame);
@@ -183,7 +183,7 @@ impl HostMesh {
         limit: usize,
         deadline: Instant,
     ) -> Result<Vec<Vec<u8>>, Error> {
-        // This exchange depends on no other, so whoever misses it is itself late.
+        // Greet all neighbors first. That depends on no third rank, so it shows who is late.
         let (mut outgoing, mut slots) = (self.nothing(), Slots::none(self.size()));
         for peer in neighbors(self.rank(), self.size()) {
             outgoing[peer] = Outgoing::frame(Vec::new());
@@ -219,9 +219,9 @@ impl HostMesh {
             outgoing[peer] = Outgoing::frame(vec![frame]);
         }
         // Each rank sends at most `limit` bytes, in at most one message per rank.
-        let most = limit.saturating_add(LABEL * size).saturating_mul(size);
+        let max_bytes = limit.saturating_add(LABEL * size).saturating_mul(size);
         let senders = if round.has_frame(peer, rank) { peer..peer + 1 } else { 0..0 };
-        let mut sink = Gathered::new(size, rank, &[], most).only(senders);
+        let mut sink = Gathered::new(size, rank, &[], max_bytes).only(senders);
         self.exchange(op, outgoing, &mut sink, deadline)?;
         let broken = |detail| Error::Protocol { rank: self.origin.names[peer], detail };
         router.receive(&sink.parts[peer], limit).map_err(broken)
@@ -249,7 +249,7 @@ impl Rehearsal {
         rehearsal
     }
 
-    /// Plays only those rounds of other ranks that this rank depends on.
+    /// Simulates `rank` through `rounds`, and other ranks only as far as it depends on them.
     fn after(
         rounds: &[Round],
         rank: usize,

@@ -76,7 +76,7 @@ impl HostMesh {
         let watched = Some(parent.unwrap_or(&mut self.wire));
         let result =
             dial::connect(party, arrivals, listener, &mut streams, watched, deadline, &abort);
-        // Also after an error, so that these peers learn its cause.
+        // Attach the streams even after an error, so that these peers learn its cause.
         for (peer, stream) in streams {
             match stream {
                 Some(stream) if stream.handshake_interest().is_none() => self.attach(peer, stream),
@@ -86,7 +86,7 @@ impl HostMesh {
         result
     }
 
-    /// [`Self::connect_peers`] for those that an exchange `needs`.
+    /// Connects the ranks for which `needs` is true, if the mesh is sparse.
     pub(crate) fn connect_needed(
         &mut self,
         needs: impl Fn(usize) -> bool,

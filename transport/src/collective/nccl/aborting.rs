@@ -1,4 +1,4 @@
-//! An abort of communicators, and what is done when NCCL does not return from it.
+//! Aborts NCCL communicators, and escalates if NCCL does not return from the abort:
 //!
 //! 1. After [`INTERVAL`], the sockets that the communicators have moved data on are shut down.
 //! 2. After two thirds of [`FREE_TIMEOUT`], so are all others that may be theirs.
@@ -37,7 +37,7 @@ pub(super) enum Transfers {
     Unknown,
 }
 
-/// An abort, which runs on its own thread because it may never return.
+/// The handle of an [`AbortTask`], which runs on its own thread because it may never return.
 #[derive(Debug)]
 pub(super) struct Aborting {
     done: Mutex<Receiver<()>>,
@@ -51,7 +51,7 @@ impl Aborting {
         let outcome = if comms.is_empty() {
             OnceLock::from(Ok(()))
         } else {
-            let abort = Abort {
+            let abort = AbortTask {
                 context: context.clone(),
                 comms,
                 transfers,
@@ -85,7 +85,7 @@ impl Aborting {
     }
 }
 
-struct Abort {
+struct AbortTask {
     context: Context,
     comms: Vec<Arc<Comm>>,
     transfers: Transfers,
@@ -93,7 +93,7 @@ struct Abort {
     is_freeing: AtomicBool,
 }
 
-impl Abort {
+impl AbortTask {
     fn run(&self, done: &Sender<()>) {
         let Context { nccl, device, .. } = &self.context;
         std::thread::scope(|scope| {
@@ -110,13 +110,13 @@ impl Abort {
         drain(&self.comms);
     }
 
-    /// Takes the module's first three steps, until `returned` is disconnected.
+    /// Escalates through steps 1 to 3 above, until NCCL's return disconnects `returned`.
     fn watch(&self, returned: &Receiver<()>, done: &Sender<()>) {
         let limit = FREE_TIMEOUT.min(self.context.abort_timeout / 2);
         let began = Instant::now();
         while returned.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let waited = began.elapsed();
-            if let Some(spared) = self.foreign_sockets() {
+            if let Some(spared) = self.spared_sockets() {
                 let find = if waited < limit * 2 / 3 { Sockets::in_use } else { Sockets::all };
                 let sockets = find().shut_down(&spared);
                 tracing::debug!(sockets, ?waited, "NCCL's abort is slow: shut down its sockets");
@@ -133,8 +133,8 @@ impl Abort {
         }
     }
 
-    /// The sockets of other communicators, or `None` if these cannot be waiting on any socket.
-    fn foreign_sockets(&self) -> Option<Sockets> {
+    /// The sockets in use before these communicators first launched. `None` spares all sockets.
+    fn spared_sockets(&self) -> Option<Sockets> {
         if self.transfers == Transfers::Complete {
             return None;
         }

@@ -1,4 +1,5 @@
-//! The start and the end of a generation on a GPU.
+//! Creates and retires a generation's *root* NCCL communicator, which spans all ranks. If possible,
+//! it shrinks or grows the previous root ([`Way`]). A [`Seat`] is this rank's position in a root.
 
 use std::{
     sync::{Arc, Mutex},
@@ -24,14 +25,13 @@ use crate::collective::{Communicator, Error, HostMesh, Reduction, host::wire::fr
 /// How long dropping the last mesh waits for operations in flight before it aborts them.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Bytes of the settings that ranks compare, at most.
-const SETTINGS: usize = 128;
+const MAX_SETTINGS_BYTES: usize = 128;
 
-/// What a mesh shares with those split off it. It ends when the last of them is dropped.
+/// The state that a mesh shares with its subgroups. It is dropped with the last of them.
 pub(super) struct Generation {
     pub(super) registry: Arc<Registry>,
     pub(super) reduction: Reduction,
-    /// Whether compute runs ahead of started work.
+    /// Whether compute overlaps with started collectives.
     pub(super) overlaps: bool,
     watchdog: Watchdog,
     root: (Seat, Arc<Comm>),
@@ -93,7 +93,7 @@ pub(super) fn connect(
     context.device.enter()?;
     let registry = Arc::new(Registry::new(context, host.wire.abort.clone()));
     // A shrink or a grow reads its parent, so a failure must abort both in one group.
-    let earlier = lock(former).take().and_then(|former| {
+    let previous = lock(former).take().and_then(|former| {
         // A peer that left may have caused an error since. Then the drop aborts them.
         (former.root.1.is_ready(&context.nccl) == Ok(true)).then(|| {
             registry.adopt(&former.registry);
@@ -102,7 +102,7 @@ pub(super) fn connect(
     });
     let connected = host.operate(Op::Connect, |host| {
         check_settings(host, context, reduction, deadline)
-            .and_then(|()| create_root(host, &registry, earlier, deadline))
+            .and_then(|()| create_root(host, &registry, previous, deadline))
             .and_then(|comm| Ok((comm, Watchdog::start(&registry)?)))
             .map_err(|error| call_the_roll(host, registry.fail(error)))
     });
@@ -128,7 +128,7 @@ fn check_settings(
         )));
     }
     let own = format!("{reduction:?} reductions with {} bytes of scratch", context.scratch_limit);
-    let all = host.gather_all(Op::Connect, own.as_bytes(), SETTINGS, deadline)?;
+    let all = host.gather_all(Op::Connect, own.as_bytes(), MAX_SETTINGS_BYTES, deadline)?;
     let Some(rank) = all.iter().position(|theirs| theirs != own.as_bytes()) else { return Ok(()) };
     let theirs = String::from_utf8_lossy(&all[rank]);
     Err(Error::Protocol { rank, detail: format!("it uses {theirs} instead of {own}") })
@@ -137,15 +137,16 @@ fn check_settings(
 fn create_root(
     host: &mut HostMesh,
     registry: &Registry,
-    earlier: Option<(Seat, Arc<Comm>)>,
+    previous: Option<(Seat, Arc<Comm>)>,
     deadline: Instant,
 ) -> Result<Arc<Comm>, Error> {
     let (token, rank, size) = (host.token(), host.rank(), host.size());
     let nccl = &registry.context.nccl;
-    let earlier = earlier.filter(|(seat, _)| may_follow(seat.token, token));
-    let said = resize::say(nccl.shrinks(), nccl.grows(), earlier.as_ref().map(|(seat, _)| *seat));
-    let way = resize::decide(token, &host.gather_all(Op::Connect, &said, SAID, deadline)?);
-    let parent = earlier.filter(|(seat, _)| way.begins_at(*seat)).map(|(_, comm)| comm);
+    let previous = previous.filter(|(seat, _)| may_follow(seat.token, token));
+    let previous_seat = previous.as_ref().map(|(seat, _)| *seat);
+    let offer = resize::say(nccl.shrinks(), nccl.grows(), previous_seat);
+    let way = resize::decide(token, &host.gather_all(Op::Connect, &offer, SAID, deadline)?);
+    let parent = previous.filter(|(seat, _)| way.begins_at(*seat)).map(|(_, comm)| comm);
     // A rank of the earlier generation may have gone silent before it received everything.
     registry.free_unused(Transfers::Unknown)?;
     let id = match (&way, &parent) {
@@ -173,7 +174,7 @@ fn create_root(
         drop(parent);
         registry.free_unused(Transfers::Unknown)?;
     }
-    // A slow rank uses up this deadline, and not that of the first operation.
+    // A barrier, so that a slow rank uses up this deadline and not the first operation's.
     host.gather_all(Op::Connect, &[], 0, deadline)?;
     Ok(comm)
 }

@@ -1,4 +1,5 @@
-//! The partial sums of a [`Counter`] on a GPU.
+//! The GPU buffers of a [`Counter`], a running sum in tree order. A *leaf* is one addend, and the
+//! *levels* are a stack of float32 partial sums, which merge like the carries of a binary counter.
 
 use std::ops::Range;
 
@@ -23,7 +24,7 @@ impl Sums {
         Ok(())
     }
 
-    /// Merges a whole leaf with these levels, on the compute stream.
+    /// Adds a leaf and these levels into `levels.start`, on the compute stream.
     pub(crate) fn push(&self, levels: Range<usize>, leaf: View) -> Result<(), Error> {
         self.add(&self.context.compute, levels, 0, self.place(leaf)?)
     }
@@ -41,7 +42,7 @@ impl Sums {
         self.context.place(view)
     }
 
-    /// Merges the part of a leaf that begins at byte `start`.
+    /// Like [`Self::push`] on any stream, for the part of a leaf that begins at byte `start`.
     fn add(
         &self,
         stream: &Stream,
@@ -62,7 +63,7 @@ impl Sums {
     }
 }
 
-/// Adds this rank's split, in bytes, of one leaf from each of the first `leaves` ranks.
+/// Reduce-scatters one leaf from each of the first `leaves` ranks into `sum`. Splits are in bytes.
 pub(super) fn reduce_wave(
     launch: &mut Launch<'_>,
     leaves: usize,
@@ -75,26 +76,20 @@ pub(super) fn reduce_wave(
     let (next, total) = (sum.next(), sum.total());
     let sums = sum.device().ok_or_else(|| Error::refused("the counter is in host memory"))?;
     let counts: Vec<_> = (0..splits.len()).map(|rank| usize::from(rank < leaves)).collect();
-    let growth = size_of::<f32>() / dtype.size();
+    let f32_ratio = size_of::<f32>() / dtype.size();
     // The spare rows together hold one leaf as f32.
-    exchange(
-        launch,
-        leaf.as_slice(),
-        &counts,
-        splits,
-        growth,
-        |stream, range, inputs, scratch| {
-            for (number, mut leaf) in (next..).zip(inputs.iter().copied()) {
-                if dtype == Dtype::Bf16 {
-                    let wide = scratch.row(leaves, leaf.bytes * growth);
-                    sums.context.kernels.widen(stream, wide, leaf)?;
-                    leaf = wide;
-                }
-                sums.add(stream, Counter::merges(number, total), range.start * growth, leaf)?;
+    let own = leaf.as_slice();
+    exchange(launch, own, &counts, splits, f32_ratio, |stream, range, inputs, scratch| {
+        for (number, mut leaf) in (next..).zip(inputs.iter().copied()) {
+            if dtype == Dtype::Bf16 {
+                let wide = scratch.row(leaves, leaf.bytes * f32_ratio);
+                sums.context.kernels.widen(stream, wide, leaf)?;
+                leaf = wide;
             }
-            Ok(())
-        },
-    )?;
+            sums.add(stream, Counter::merges(number, total), range.start * f32_ratio, leaf)?;
+        }
+        Ok(())
+    })?;
     sum.end(leaves as u32);
     Ok(())
 }

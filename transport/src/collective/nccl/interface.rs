@@ -19,7 +19,7 @@ use super::defaults::user_setting;
 const NAME: &str = "NCCL_SOCKET_IFNAME";
 const FAMILY: &str = "NCCL_SOCKET_FAMILY";
 
-/// NCCL prefers interfaces with this prefix, and takes those with the others last.
+/// NCCL prefers interfaces with the `INFINIBAND` prefix, and takes `VIRTUAL` ones last.
 const INFINIBAND: &str = "ib";
 const VIRTUAL: [&str; 3] = ["docker", "lo", "virbr"];
 
@@ -27,7 +27,7 @@ const VIRTUAL: [&str; 3] = ["docker", "lo", "virbr"];
 struct Interface {
     name: String,
     address: IpAddr,
-    /// As a VPN's tunnel is.
+    /// True for a VPN's tunnel, for example.
     is_point_to_point: bool,
 }
 
@@ -58,7 +58,7 @@ pub fn nccl_interface(address: IpAddr) -> Option<(String, Vec<(String, String)>)
     // NCCL sees them in this order too.
     let all: Vec<_> = getifaddrs().ok()?.filter_map(Interface::of).collect();
     let name = choose(address, &all, link_speed)?.to_owned();
-    // Without the sign, `ens1` would match `ens10` too.
+    // Without the `=`, `ens1` would match `ens10` too.
     let variables = vec![(NAME.into(), format!("={name}")), (FAMILY.into(), family.into())];
     Some((name, variables))
 }
@@ -91,7 +91,7 @@ fn choose(address: IpAddr, all: &[Interface], speed: impl Fn(&str) -> Option<u32
     (!keeps_default).then_some(&own.name)
 }
 
-/// In Mbit/s. Many virtual cards report none.
+/// The interface's speed in Mbit/s. Many virtual cards report none.
 fn link_speed(name: &str) -> Option<u32> {
     fs::read_to_string(format!("/sys/class/net/{name}/speed")).ok()?.trim().parse().ok()
 }

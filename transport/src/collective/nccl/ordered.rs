@@ -1,6 +1,6 @@
-//! Reduce-scatters with the bits of the host backend (TRAJ-1). NCCL only moves bytes: each
-//! rank receives its shard of all inputs, in rounds that fit the scratch, and adds them
-//! itself. Splits are in bytes.
+//! GPU reduce-scatters that match the host backend bit for bit (TRAJ-1). NCCL only moves bytes:
+//! each rank receives its shard of all inputs, in rounds that fit a scratch buffer, and adds them
+//! itself. `splits` has each rank's shard as a byte range.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ use crate::collective::{
     reduce::tree::{Addition, Operand, Tree},
 };
 
-/// A sum or a mean in rank order: one group and one kernel per round.
+/// Reduce-scatters a sum or a mean in rank order, with one NCCL group and one kernel per round.
 pub(super) fn reduce_scatter(
     launch: &mut Launch<'_>,
     how: Reduce,
@@ -34,7 +34,7 @@ pub(super) fn reduce_scatter(
     })
 }
 
-/// The sum of all ranks' `f32` pieces in tree order.
+/// Reduce-scatters in tree order. `pieces` are this rank's `f32` sums of subtrees of micro-batches.
 pub(super) fn reduce_scatter_tree(
     launch: &mut Launch<'_>,
     shares: &Shares,

@@ -30,7 +30,7 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Allocates its buffers, unless too little memory is free for its communicator.
+    /// Allocates the buffers. Returns `None` if too little memory is free for a communicator.
     pub fn new(gpu: &Gpu) -> Result<Option<Self>, Error> {
         if gpu.free_memory()? < 2 * COMMUNICATOR_BYTES {
             return Ok(None);
@@ -57,19 +57,19 @@ impl Pair {
         let id = id.try_into().map_err(|_| Error::refused("the peer sent no NCCL id"))?;
         let (registry, memory) = (&self.registry, &self.memory);
         let (sender, times) = mpsc::channel();
-        let mut took = Vec::new();
+        let mut durations = Vec::new();
         // The driver may block the launching thread until the communicator is aborted.
         let result = std::thread::scope(|scope| {
             let run = move || exchange(registry, (id, rank), memory.view(), &sender);
             let thread = std::thread::Builder::new().name("nccl-probe".into());
             let thread =
-                thread.spawn_scoped(scope, run).map_err(|of| Error::system("spawn", of))?;
+                thread.spawn_scoped(scope, run).map_err(|err| Error::system("spawn", err))?;
             // Unlike a clock, this does not advance while the process is stopped.
             let mut waited = Duration::ZERO;
             while registry.check().is_ok() {
                 match times.recv_timeout(POLL) {
                     Ok(time) => {
-                        took.push(time);
+                        durations.push(time);
                         waited = Duration::ZERO;
                     }
                     Err(RecvTimeoutError::Timeout) => waited += POLL,
@@ -77,14 +77,15 @@ impl Pair {
                 }
                 if aborted() {
                     registry.fail(Error::Aborted { reason: "the link probe was cancelled".into() });
-                } else if waited > if took.is_empty() { start } else { timeout } {
+                } else if waited > if durations.is_empty() { start } else { timeout } {
                     registry.fail(Error::Deadline { op: "probe", waiting_for: Vec::new() });
                 }
             }
             thread.join().unwrap_or_else(|_| Err(Error::refused("the link probe panicked")))
         });
         result.map_err(|error| registry.fail(error))?;
-        Ok(TIMED as f64 / took.iter().skip(2).min().unwrap_or(&timeout).as_secs_f64())
+        // The first two durations are the initialization and the connecting exchange.
+        Ok(TIMED as f64 / durations.iter().skip(2).min().unwrap_or(&timeout).as_secs_f64())
     }
 
     /// Frees the communicator. That discards undelivered data, so the other end must have finished.
@@ -96,7 +97,7 @@ impl Pair {
     }
 }
 
-/// Sends the time of the initialization, and of each exchange.
+/// Runs the test, and sends the duration of the initialization and of each exchange to `times`.
 fn exchange(
     registry: &Registry,
     (id, rank): (&[u8; ID], usize),

@@ -100,9 +100,9 @@ impl Descriptor {
 /// A one-way connection with NCCL's socket options.
 struct Connection {
     descriptor: Descriptor,
-    /// Whether this end receives, and the address of the end that does, which is the listener's.
+    /// Identifies the channel: `(whether this end receives, the receiving end's address)`.
     listener: (bool, SocketAddr),
-    /// Received, or handed to the kernel for sending.
+    /// The bytes received, or handed to the kernel for sending.
     bytes: u64,
 }
 

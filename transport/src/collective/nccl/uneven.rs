@@ -10,7 +10,7 @@
 //!                 ^^ between ranks 0 and 1
 //! ```
 //!
-//! Splits are in bytes.
+//! A *split* is the byte range that a rank owns, and a *group* is one batch of NCCL calls.
 
 use std::ops::Range;
 

@@ -21,12 +21,12 @@ use crate::collective::{
     host::{bootstrap::dial::Wake, wire::exchange::timespec},
 };
 
-/// An abort request wakes the threads at once.
+/// The time between checks. An abort request wakes the threads at once.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// The poller counts as blocked after missing this many intervals. Unlike a time, the count
 /// does not grow while the whole process is stopped.
-const PATIENCE: u32 = 50;
+const MAX_MISSED: u32 = 50;
 
 #[derive(Debug)]
 pub(super) struct Watchdog {
@@ -43,7 +43,7 @@ impl Watchdog {
         let counted = Arc::clone(&missed);
         watchdog.spawn("nccl-watchdog", move |registry| {
             registry.check()?;
-            if counted.fetch_add(1, Relaxed) < PATIENCE { Ok(()) } else { registry.poll_blind() }
+            if counted.fetch_add(1, Relaxed) < MAX_MISSED { Ok(()) } else { registry.poll_blind() }
         })?;
         watchdog.spawn("nccl-poller", move |registry| {
             registry.pending().map(|_| missed.store(0, Relaxed))

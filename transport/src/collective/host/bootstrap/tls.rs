@@ -37,7 +37,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 });
 
-/// The end of the rank that dialled.
+/// The TLS state of the rank that opened the connection.
 pub(crate) fn client([own, peer]: Seeds) -> Result<Connection, Error> {
     let mut config = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
         .with_protocol_versions(&[&TLS13])?
@@ -49,7 +49,7 @@ pub(crate) fn client([own, peer]: Seeds) -> Result<Connection, Error> {
     Ok(ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?.into())
 }
 
-/// The end of the rank that accepted.
+/// The TLS state of the rank that accepted the connection.
 pub(crate) fn server([peer, own]: Seeds) -> Result<Connection, Error> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
         .with_protocol_versions(&[&TLS13])?
