@@ -1,7 +1,8 @@
 //! Decides when `checkpoint.command` runs, and which checkpoints retention keeps for it (CMD-1).
 //!
-//! A [`Backlog`] lives as long as its process. The agent of each era drives it, and after the last
-//! one the driver polls it until it [is drained](Backlog::is_drained). One [`Task`] runs at a time.
+//! The leader scans the folder for the next checkpoint that is due, runs the command, and scans
+//! again, which stores the new position. One [`Task`] runs at a time. A [`Backlog`] outlives eras:
+//! after the last era, the driver polls the backlog until it [is drained](Backlog::is_drained).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use job::{
     unstable::{JobState, backoff},
 };
 
-use super::{AgentCore, io::Effect, vitals::Leader};
+use super::{AgentCore, io::Effect, status::Leader};
 use crate::agent::{
     ending::{Ended, Outcome},
     folder::command_position::{Checkpoint, Position, Scan, Scanned, due},
@@ -25,7 +26,7 @@ pub const MAX_WAITING: u32 = 16;
 const SIGNAL_DELAY: Duration = Duration::from_secs(2);
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
-/// Errors after which a node that exits gives up: 40 s to two minutes.
+/// An exiting node gives up after this many errors, which take 40 s to two minutes.
 const LAST_ATTEMPTS: u32 = 12;
 /// An unchanged position is written again, so that a purge of old files spares it.
 const REFRESH: Duration = Duration::from_secs(3600);
@@ -50,9 +51,9 @@ pub enum TaskResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     Succeeded,
-    /// It exited with an error, or timed out.
+    /// The command exited with an error, or timed out.
     Failed,
-    /// It died of SIGTERM or SIGKILL.
+    /// The command died of SIGTERM or SIGKILL.
     Terminated,
 }
 
@@ -69,8 +70,8 @@ pub struct Backlog {
     /// The last checkpoint whose command has run.
     done: Position,
     /// Whether the stored position has been read since this node began to lead.
-    is_current: bool,
-    /// Replaces a missing stored position. A command that is new to a job skips its old checkpoints.
+    knows_position: bool,
+    /// The position to use if none is stored, so that a newly added command skips old checkpoints.
     fallback: Option<Position>,
     /// The position that this node wrote last, and when.
     stored: Option<(Position, Duration)>,
@@ -78,7 +79,7 @@ pub struct Backlog {
     misses: u32,
     retry_at: Duration,
     has_error: bool,
-    /// Set once the last agent has exited.
+    /// How many more errors are tolerated. `None` until [`Self::close`].
     attempts_left: Option<u32>,
     warnings: Vec<String>,
 }
@@ -103,12 +104,12 @@ enum State {
         position: Position,
         counts_at: Duration,
     },
-    /// A command failed while the node was stopping, so it and all later ones stay due.
+    /// A command failed while the node was stopping, so its checkpoint and later ones stay due.
     Interrupted,
 }
 
 impl Backlog {
-    /// Returns the task to start now. Call it after each result, and periodically.
+    /// Returns the task to start now. Call this after each result, and periodically.
     pub fn poll(&mut self, now: Duration) -> Option<Task> {
         self.settle(now);
         match &self.state {
@@ -138,7 +139,8 @@ impl Backlog {
                 self.on_scan(found, is_final, now)
             }
             (TaskResult::Exited(exit), State::Running { checkpoint, is_retry }) => {
-                (self.misses, self.has_error) = (0, false);
+                self.misses = 0;
+                self.has_error = false;
                 let position = checkpoint.position;
                 match exit {
                     Exit::Succeeded => self.done = position,
@@ -154,7 +156,7 @@ impl Backlog {
         }
     }
 
-    /// Takes the end of the last agent. The node that led at the job's end runs what is left.
+    /// Notes the agent's final exit. The node that led at the job's end runs the commands left.
     pub fn close(&mut self, ended: &Ended) {
         self.leads = match ended.outcome {
             // A job that had finished before this node started elects no leader.
@@ -164,7 +166,8 @@ impl Backlog {
                 false
             }
         };
-        (self.attempts_left, self.retry_at) = (Some(LAST_ATTEMPTS), Duration::ZERO);
+        self.attempts_left = Some(LAST_ATTEMPTS);
+        self.retry_at = Duration::ZERO;
         self.is_proposing = false;
     }
 
@@ -188,12 +191,12 @@ impl Backlog {
         self.warnings.drain(..).map(|line| format!("checkpoint.command: {line}"))
     }
 
-    /// The checkpoints that retention must keep. The oldest is among them, or a command that is
-    /// always too slow would always lose its checkpoint.
+    /// The checkpoints that retention must keep. They include the oldest waiting checkpoint, or a
+    /// command that is always too slow would always lose its checkpoint.
     pub(super) fn retained(&self, job: &JobState) -> BTreeSet<Step> {
         let mut waiting = due(job).filter(|position| *position > self.done);
-        // A new leader does not know yet which one is the oldest.
-        let is_unknown = !self.is_current && self.misses == 0;
+        // A new leader does not know yet which checkpoint is the oldest that waits.
+        let is_unknown = !self.knows_position && self.misses == 0;
         let limit = if is_unknown { usize::MAX } else { MAX_WAITING as usize };
         let in_use = match &self.state {
             State::Running { checkpoint, .. } => Some(checkpoint.position),
@@ -206,7 +209,9 @@ impl Backlog {
     fn set_leads(&mut self, leads: bool) {
         self.leads = leads;
         if !leads {
-            (self.is_current, self.misses, self.retry_at) = Default::default();
+            self.knows_position = false;
+            self.misses = 0;
+            self.retry_at = Duration::ZERO;
         }
     }
 
@@ -221,7 +226,7 @@ impl Backlog {
             self.retry_at = Duration::ZERO;
         }
         for position in due(&previous) {
-            if self.is_current && position > self.done && !self.is_due(position) {
+            if self.knows_position && position > self.done && !self.is_due(position) {
                 self.warnings.push(format!(
                     "step {} is skipped: it was set aside, or more than {MAX_WAITING} checkpoints \
                      were waiting",
@@ -242,7 +247,8 @@ impl Backlog {
                 ));
             }
             State::Failed { position, counts_at } if now >= counts_at => {
-                (self.done, self.state) = (position, State::Idle)
+                self.done = position;
+                self.state = State::Idle;
             }
             State::Interrupted if !self.is_stopping => self.state = State::Idle,
             State::Ready { ref checkpoint, .. }
@@ -256,7 +262,9 @@ impl Backlog {
 
     fn on_scan(&mut self, found: Option<Scanned>, is_final: bool, now: Duration) {
         if let Some(Scanned { done, written, next }) = found {
-            (self.done, self.fallback, self.is_current) = (done, Some(done), self.leads);
+            self.done = done;
+            self.fallback = Some(done);
+            self.knows_position = self.leads;
             if written == Ok(true) {
                 self.stored = Some((done, now));
             }
@@ -297,7 +305,7 @@ impl Backlog {
         match self.attempts_left {
             _ if !self.leads => false,
             Some(left) => left > 0,
-            None => !self.is_current || !self.is_stored(now) || newest() > Some(self.done),
+            None => !self.knows_position || !self.is_stored(now) || newest() > Some(self.done),
         }
     }
 
@@ -327,15 +335,15 @@ impl AgentCore {
         let Some(mut backlog) = self.cx.backlog.take() else { return };
         let is_member = self.cx.myself().is_some();
         // At the job's end, the leader loses its quorum as the others exit.
-        if !self.shutdown.has_begun() {
+        if !self.is_exiting() {
             backlog.set_leads(is_member && matches!(self.leader(), Leader::Here { .. }));
         }
         if is_member {
             backlog.on_state(&self.cx.job);
         }
-        backlog.is_stopping = self.shutdown.is_leaving()
+        backlog.is_stopping = self.shutdown.is_leaving
             || matches!(self.cx.job.phase, Phase::Stopping | Phase::Stopped);
-        backlog.is_proposing = self.leadership.as_ref().is_some_and(|it| it.is_proposing());
+        backlog.is_proposing = self.leadership.as_ref().is_some_and(|it| it.planner.is_proposing());
         self.cx.effects.extend(backlog.poll(self.cx.at.now).map(Effect::Command));
         backlog.take_warnings().for_each(|line| self.cx.warn(format!("warning: {line}")));
         self.cx.backlog = Some(backlog);

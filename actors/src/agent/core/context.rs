@@ -1,4 +1,4 @@
-//! What every part of the agent core reads, and where it puts its effects.
+//! The state that all parts of the agent core share, as `cx`, and the queue of their effects.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -8,7 +8,7 @@ use std::{
 };
 
 use job::{
-    NodeId, StoreId, WorkerId,
+    NodeId, Step, StoreId, WorkerId,
     leader::Moment,
     plan::WorkerRef,
     timeouts::Timeouts,
@@ -24,15 +24,12 @@ use super::{
     storage_errors::StorageErrors,
     writes::Writes,
 };
-use crate::{
-    agent::folder::storage::{Task, Write, WriteError, WriteKind},
-    control_group::Status,
-};
+use crate::control_group::Status;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_WARNED: usize = 32;
 
-/// One process start of a node.
+/// Identifies one run of an agent. A restart keeps `node` and `store`, and changes `boot`.
 #[derive(Clone, Debug)]
 pub struct Identity {
     pub node: NodeId,
@@ -45,13 +42,16 @@ pub struct Identity {
 
 pub(super) struct Context {
     pub(super) me: Identity,
+    /// The configured timeouts. `reform` is the silence after which quorum recovery may begin.
     pub(super) timeouts: Timeouts,
-    pub(super) patience: super::patience::Patience,
-    pub(super) declared: super::declared::Declared,
+    pub(super) timeout_scale: super::timeout_scale::TimeoutScale,
+    pub(super) declared_dead: super::declared_dead::DeclaredDead,
+    /// The newest committed state.
     pub(super) job: Arc<JobState>,
     pub(super) raft: Status,
+    /// The peers to which this agent has a control connection.
     pub(super) links: BTreeMap<StoreId, NodeId>,
-    /// Its `clock` is the job's.
+    /// The time of the current input: `now` is monotonic, and `clock` is the job's wall time.
     pub(super) at: Moment,
     pub(super) time: super::timekeeper::Timekeeper,
     pub(super) effects: Vec<Effect>,
@@ -86,9 +86,9 @@ impl Context {
         self.job.non_writers().contains_key(&self.me.node)
     }
 
-    /// The timeouts for accusing others (GRAY-2).
+    /// The timeouts for suspecting others, which are longer after false alarms (GRAY-2).
     pub(super) fn stretched(&self) -> Timeouts {
-        self.patience.stretch(&self.timeouts)
+        self.timeout_scale.stretch(&self.timeouts)
     }
 
     /// What the quorum's state machine reads.
@@ -104,22 +104,24 @@ impl Context {
         }
     }
 
-    /// A timeout has been wrong, or would have been.
-    pub(super) fn doubt(&mut self) {
-        self.patience.doubt(&self.timeouts, self.at.now);
+    /// Stretches the timeouts, because one has blamed a live process, or would have.
+    pub(super) fn on_false_alarm(&mut self) {
+        self.timeout_scale.on_false_alarm(&self.timeouts, self.at.now);
     }
 
-    /// This process start, once the job has admitted it.
+    /// The job's entry for this node, once the job has admitted this process.
     pub(super) fn myself(&self) -> Option<&Node> {
         self.job.nodes.get(&self.me.node).filter(|node| node.boot == self.me.boot)
     }
 
+    /// The step of the newest committed checkpoint, or 0.
+    pub(super) fn newest_checkpoint(&self) -> Step {
+        self.job.checkpoints.keys().next_back().copied().unwrap_or_default()
+    }
+
     pub(super) fn worker_ref(&self, worker: WorkerId) -> Option<WorkerRef> {
-        Some(WorkerRef {
-            node: self.me.node.clone(),
-            incarnation: self.myself()?.incarnation,
-            worker,
-        })
+        let incarnation = self.myself()?.incarnation;
+        Some(WorkerRef { node: self.me.node.clone(), incarnation, worker })
     }
 
     pub(super) fn emit(&mut self, effect: Effect) {
@@ -130,11 +132,7 @@ impl Context {
         self.emit(Effect::Notice(Notice::Warning(line.into())));
     }
 
-    pub(super) fn warn_unsaved(&mut self, line: String) {
-        self.emit(Effect::Notice(Notice::Unsaved(line)));
-    }
-
-    /// For what is retried: the same line comes at most once a minute.
+    /// Warns of a failure that is retried. The same line is printed at most once a minute.
     pub(super) fn warn_rarely(&mut self, line: String) {
         let now = self.now();
         self.warned.retain(|(_, at)| now < *at + WARNING_INTERVAL);
@@ -177,32 +175,5 @@ impl Context {
 
     pub(super) fn propose(&mut self, command: Command) {
         self.emit(Effect::Raft(RaftCall::Propose(self.job.pack(vec![command]))));
-    }
-
-    pub(super) fn write(&mut self, write: Write) {
-        if let Some(write) = self.writes.push(write) {
-            self.emit(Effect::Storage(Task::Write(write)));
-        }
-    }
-
-    /// Records in the ledger whatever the job has committed.
-    pub(super) fn publish(&mut self) {
-        self.write(Write::Publish(Arc::clone(&self.job)));
-    }
-
-    pub(super) fn on_written(&mut self, kind: WriteKind, result: Result<(), WriteError>) {
-        self.writes.unrecorded.take_if(|_| kind == WriteKind::Publish);
-        match result {
-            Ok(()) => {}
-            Err(WriteError::Other(why)) => self.warn_rarely(why),
-            Err(WriteError::Unrecorded(why)) => {
-                let newest = self.job.checkpoints.keys().next_back().copied().unwrap_or_default();
-                self.on_save_error(newest, format!("{why}; retrying"));
-                self.writes.unrecorded = Some(why);
-            }
-        }
-        if let Some(next) = self.writes.finish(kind) {
-            self.write(next);
-        }
     }
 }

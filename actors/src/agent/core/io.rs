@@ -1,4 +1,4 @@
-//! What goes into the agent core and what comes out.
+//! The inputs that a driver gives the agent core, and the effects that the driver performs.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -20,7 +20,7 @@ use crate::{
     agent::{
         ending::{Ended, Wish},
         folder::{
-            fate::Fate,
+            job_status::Fate,
             new_era::NewEra,
             probe::ProbeError,
             storage::{Task, TaskResult},
@@ -45,11 +45,11 @@ pub struct Setup {
 }
 
 pub enum Input {
-    /// Once in every heartbeat interval.
+    /// A heartbeat interval has passed.
     Tick,
     /// Answers [`Effect::Flush`].
     Flushed,
-    /// The newest committed state. It comes before the events that led to it.
+    /// The newest committed state, which arrives before the events that led to that state.
     State(Arc<JobState>),
     /// The events of the log entry at this index; none after a snapshot.
     Applied(u64, Vec<Event>),
@@ -64,8 +64,9 @@ pub enum Input {
     PeerDied(StoreId, u64),
     Peer(StoreId, AgentMessage),
     Worker(WorkerId, WorkerEvent),
+    /// A stop request: this node is to leave or exit, or the whole job is to stop.
     Wish(Wish),
-    /// Answered by [`Effect::Reply`] with the same number.
+    /// A user's request, which [`Effect::Reply`] answers with the same number.
     Request(u64, Request),
     /// Answers [`Effect::BeginEra`] and [`Effect::EnterEra`].
     EraChanged(Result<(), String>),
@@ -77,10 +78,11 @@ pub enum Input {
     Probed(Result<(), ProbeError>),
     /// Answers [`Effect::AnnounceSurvivors`].
     Announced,
-    /// Answers [`Effect::LookUpFate`].
+    /// Answers [`Effect::LookUpFate`] with the job's status.
     Fate(Fate),
+    /// Answers [`Effect::FindEra`].
     EraFound(Begun),
-    /// `elastic evict`.
+    /// `elastic evict` has declared these nodes dead.
     DeclareDead(Vec<NodeId>),
     /// Before each tick: why the Raft store cannot be written, if it cannot.
     Store(Option<String>),
@@ -106,9 +108,9 @@ pub enum WorkerEvent {
 /// How a worker's process ends.
 #[derive(Clone, Debug)]
 pub struct Death {
-    /// For the user.
+    /// The exit status, as the user reads it.
     pub status: String,
-    /// Its machine may be at fault.
+    /// Whether the worker's machine may be at fault.
     pub is_crash: bool,
 }
 
@@ -125,7 +127,7 @@ impl Death {
 }
 
 pub enum Effect {
-    /// Best effort: whatever matters is repeated.
+    /// Sends a message that may be lost. The core repeats every message that matters.
     Send(StoreId, AgentMessage),
     /// Asks for [`Input::Flushed`] after the inputs that are already queued.
     Flush,
@@ -139,15 +141,17 @@ pub enum Effect {
     },
     Tell(WorkerId, ToWorker),
     Kill(WorkerId),
+    /// Tries to claim a new era in the ledger (LG-3).
     BeginEra(NewEra),
+    /// Joins an era that another node has begun.
     EnterEra(Begun),
     /// Writes the survivors' heartbeat, which replacements look for (LG-3).
     AnnounceSurvivors,
-    /// Asks the checkpoint folder what has become of the job.
+    /// Reads from the checkpoint folder whether the job has ended or has been replaced.
     LookUpFate,
     /// Asks a former member whether it is in the next era. If so, [`Input::EraFound`] follows.
     FindEra(std::net::SocketAddr),
-    /// Tests whether this node can write to the folder, and optionally whether that is the job's.
+    /// Tests that this node can write to the folder and, with `checks_owner`, that the job owns it.
     Probe {
         checks_owner: bool,
     },
@@ -165,13 +169,15 @@ pub enum Effect {
 pub enum Record {
     Event(Era, u64, Event),
     Step(u32, Progress),
+    /// A collective has failed.
     Broke(Broken),
     Probed(job::unstable::links::Probe),
+    /// How many tensor connections a worker has rejected, by reason.
     Rejected([(&'static str, u64); 4]),
-    /// Takes the stacks of a waiting rank, which it tolerates, and keeps them in memory.
+    /// Samples the stacks of a waiting rank into memory, without harming the rank.
     SampleStacks(WorkerId),
-    /// Records the latest sample. With [`Cause::Hung`], it takes the stacks of all threads
-    /// instead, which is only for a worker that is killed next. The kill waits for them.
+    /// Records the latest sample. [`Cause::Hung`] takes the stacks of all threads instead, and is
+    /// only for a worker that is killed next. The kill waits for the stacks.
     Stacks(WorkerId, Cause),
 }
 
@@ -180,7 +186,7 @@ pub enum RaftCall {
     ReadBarrier(Vec<Beat>),
     /// The planner's decision.
     Decide(Entry),
-    /// Any other entry. Its sender repeats it until it takes effect.
+    /// Any other entry. The proposer repeats the entry until it takes effect.
     Propose(Entry),
     Change(Change),
     Reachable(StoreId),
@@ -198,7 +204,7 @@ pub enum RaftResult {
 pub type RaftFuture = Pin<Box<dyn Future<Output = RaftResult> + Send>>;
 
 impl RaftCall {
-    /// For drivers: makes the call, and returns its future unless it is only a hint.
+    /// Makes the call for a driver. Hints about peers have no result, and return `None`.
     pub fn start<S: StateMachine<Command = Entry>>(self, group: &Handle<S>) -> Option<RaftFuture> {
         let group = group.clone();
         match self {

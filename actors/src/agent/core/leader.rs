@@ -1,17 +1,22 @@
-//! The leader's tasks: collecting heartbeats, proposing the planner's decisions, and completing
-//! checkpoints. All of this state is rebuilt from heartbeats after an election.
+//! What the elected agent does in addition: it passes heartbeats to the planner, proposes the
+//! planner's decisions to Raft, and completes checkpoints. Start reading at `decide`.
+//!
+//! None of this state is replicated. A new leader rebuilds it from heartbeats.
 
-use std::{collections::BTreeMap, time::Duration};
+pub(super) mod announcements;
+mod assembly;
+mod commits;
+
+use std::time::Duration;
 
 use job::{
-    Generation, NodeId, Step, StoreId,
-    failure::FailureKind,
+    NodeId, Step, StoreId,
     incident::LastStep,
     leader::Members,
     plan::Timestamp,
     planner::{self, Limits},
     report::NodeReport,
-    storage::{Retry, StorageError},
+    storage::StorageError,
     unstable::{
         AgentMessage, Arrival, Command, Deadline, Event, Heartbeat, Leader, Node, Receipt,
         hosts::HostChange,
@@ -20,50 +25,45 @@ use job::{
 
 use super::{
     Context,
-    announcements::Announcements,
-    commits::Commits,
-    deadline::Deadlines,
     io::{Effect, RaftCall, RaftResult},
+    leaving::Deadlines,
     notice::Notice,
     verification::Verifications,
 };
-use crate::agent::folder::{
-    assembly::{AssemblyError, AssemblyErrorKind},
-    storage::{LeaderResult, Task, Write},
-};
-
-/// The longest pause between two attempts at an index.
-const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
+use crate::agent::folder::storage::{LeaderResult, Task, Write};
+use announcements::Announcements;
+use assembly::FailedSave;
+use commits::Commits;
 
 #[derive(Debug)]
 pub(super) struct Leadership {
-    planner: Leader,
+    pub(super) planner: Leader,
     verifications: Verifications,
     commits: Commits,
     /// The earliest retry of a failed write to the ledger.
     republish_at: Duration,
     /// Since when the end of the job has been waiting for the ledger.
     ending_since: Option<Duration>,
-    /// The newest save whose index could not be written, and whether it waits for a retry.
-    reassembly: Option<((Step, Generation), Retry, bool)>,
-    /// The same for the newest save of which the folder lacks a shard.
-    incomplete: Option<((Step, Generation), Retry, bool)>,
+    /// The newest save whose index could not be written.
+    unwritten_index: Option<FailedSave>,
+    /// The newest save of which the folder lacks a shard.
+    missing_shard: Option<FailedSave>,
     announcements: Announcements,
-    /// The oldest error that a node reports, unless that node stands by for it.
+    /// The oldest storage error in the heartbeats, apart from nodes that stand by as non-writers.
     storage_error: Option<StorageError>,
-    /// Commits the predecessor of a damaged checkpoint again. The job may have retired it, while
-    /// the folder kept it because the damage came to light before the deletion.
+    /// The command that commits a damaged checkpoint's predecessor again. The job may have retired
+    /// the predecessor, but the folder keeps it if the damage is found before the deletion.
     fallback: Option<Command>,
     /// When a rank was last reported to be at work (LIVE-3).
-    last_work: Duration,
-    next_round: Duration,
+    pub(super) last_work: Duration,
+    next_lease_round: Duration,
     deadlines: Deadlines,
-    waiting: Option<String>,
-    decisions: u64,
+    pub(super) waiting: Option<String>,
+    pub(super) decisions: u64,
 }
 
 impl Leadership {
-    /// Also finishes what the previous leader may have left half done.
+    /// Starts to lead, and records in the ledger what the previous leader may have left out.
     pub(super) fn take_over(cx: &mut Context) -> Self {
         cx.publish();
         Self {
@@ -72,52 +72,27 @@ impl Leadership {
             commits: Commits::default(),
             republish_at: cx.now(),
             ending_since: None,
-            reassembly: None,
-            incomplete: None,
+            unwritten_index: None,
+            missing_shard: None,
             announcements: Announcements::default(),
             storage_error: None,
             fallback: None,
             last_work: cx.now(),
-            next_round: cx.now(),
+            next_lease_round: cx.now(),
             deadlines: Deadlines::new(cx.now()),
             waiting: None,
             decisions: 0,
         }
     }
 
-    pub(super) fn waiting(&self) -> Option<String> {
-        self.waiting.clone()
-    }
-
-    pub(super) fn standbys(&self, cx: &Context) -> Vec<job::unstable::Standby> {
-        self.planner.standbys(&cx.job)
-    }
-
-    pub(super) fn domains(&self) -> BTreeMap<NodeId, String> {
-        let heartbeats = self.planner.view().heartbeats();
-        heartbeats.filter_map(|(name, beat)| Some((name.clone(), beat.domain.clone()?))).collect()
-    }
-
-    /// The time since a rank was at work.
-    pub(super) fn idle(&self, cx: &Context) -> Duration {
-        cx.since(self.last_work)
-    }
-
+    /// Whether the job's end is waiting for a write to the ledger.
     pub(super) fn awaits_ledger(&self) -> bool {
         self.ending_since.is_some()
     }
 
-    pub(super) fn is_proposing(&self) -> bool {
-        self.planner.is_proposing()
-    }
-
-    pub(super) fn decisions(&self) -> u64 {
-        self.decisions
-    }
-
     pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
         self.planner.ticked(late);
-        self.planner.set_declared_dead(cx.declared.nodes().cloned().collect());
+        self.planner.set_declared_dead(cx.declared_dead.nodes().cloned().collect());
         if late {
             self.last_work = cx.now();
         }
@@ -133,39 +108,29 @@ impl Leadership {
             self.republish_at = cx.now() + cx.timeouts.budget;
             cx.publish();
         }
-        if let Some(((step, generation), retry, waits)) = &mut self.reassembly
-            && cx.now() >= retry.due
-            && std::mem::take(waits)
-        {
-            self.planner.reassemble(*step, *generation);
-        }
-        if let Some(((step, generation), retry, waits)) = &mut self.incomplete
-            && cx.now() >= retry.due
-            // Until it is repaired, a non-writer would only fill its own disk with shards.
-            && (non_writer_with_rank(cx).is_none()
-                || cx.since(retry.since) >= cx.settings.storage_timeout)
-            && std::mem::take(waits)
-        {
-            self.planner.repeat_save(*generation, *step);
-        }
+        self.retry_failed_saves(cx);
         self.announcements.tick(cx);
-        let errors = self.planner.view().heartbeats().filter_map(|(name, beat)| {
-            let error = beat.storage_error.as_ref()?;
-            if stands_by_as_non_writer(cx, name) { None } else { Some(error) }
-        });
-        self.storage_error = errors.min_by_key(|error| error.since).cloned();
-        // The oldest error may be this node's, which only misses the other's shards.
-        if let Some(error) = &mut self.storage_error
-            && let Some((name, why)) = non_writer_with_rank(cx)
-        {
-            error.why =
-                format!("node {name}: {why}; no checkpoint is complete while that node has a rank");
-        }
+        self.update_storage_error(cx);
         let members =
             Members { voters: &cx.raft.voters, learners: &cx.raft.learners, leader: cx.raft.id };
         if let Some((change, reason)) = self.planner.change(&cx.job, members) {
             tracing::debug!(?change, ?reason, "changing the control group");
             cx.emit(Effect::Raft(RaftCall::Change(change)));
+        }
+    }
+
+    fn update_storage_error(&mut self, cx: &Context) {
+        let errors = self.planner.view().heartbeats().filter_map(|(name, beat)| {
+            let error = beat.storage_error.as_ref()?;
+            if stands_by_as_non_writer(cx, name) { None } else { Some(error) }
+        });
+        self.storage_error = errors.min_by_key(|error| error.since).cloned();
+        // The oldest error may only say that shards are missing. The non-writer is the cause.
+        if let Some(error) = &mut self.storage_error
+            && let Some((name, why)) = non_writer_with_rank(cx)
+        {
+            error.why =
+                format!("node {name}: {why}; no checkpoint is complete while that node has a rank");
         }
     }
 
@@ -239,10 +204,10 @@ impl Leadership {
             }
             Receipt::Accepted { is_news, ends_silence, lacks_indexes } => {
                 if ends_silence {
-                    cx.doubt();
+                    cx.on_false_alarm();
                 }
-                if let Some(reached) = reached_before {
-                    self.announcements.on_reached(cx, reached);
+                if let Some((era, step)) = reached_before {
+                    self.announcements.on_reached(cx, era, step);
                 }
                 if let Some(error) = self.storage_error.clone() {
                     cx.send(store, AgentMessage::StorageError(error));
@@ -250,7 +215,7 @@ impl Leadership {
                 if lacks_indexes {
                     cx.send(store, AgentMessage::ResendIndexes);
                 }
-                self.begin_round(cx);
+                self.begin_lease_round(cx);
                 is_news
             }
         }
@@ -258,11 +223,11 @@ impl Leadership {
 
     /// LS-1: heartbeats are answered after a quorum round that began after they arrived. A round
     /// goes to every node, so a round for each heartbeat would make the traffic quadratic.
-    fn begin_round(&mut self, cx: &mut Context) {
-        if cx.now() >= self.next_round
+    fn begin_lease_round(&mut self, cx: &mut Context) {
+        if cx.now() >= self.next_lease_round
             && let Some(beats) = self.planner.begin_round(cx.now())
         {
-            self.next_round = cx.now() + Deadline::LeaseRound.of(&cx.timeouts);
+            self.next_lease_round = cx.now() + Deadline::LeaseRound.of(&cx.timeouts);
             cx.emit(Effect::Raft(RaftCall::ReadBarrier(beats)));
         }
     }
@@ -271,7 +236,7 @@ impl Leadership {
         match result {
             RaftResult::ReadBarrier { .. } => {
                 self.planner.round_ended();
-                self.begin_round(cx);
+                self.begin_lease_round(cx);
             }
             RaftResult::Decided { .. } => self.planner.proposal_ended(),
             RaftResult::Changed => self.planner.change_ended(),
@@ -284,12 +249,12 @@ impl Leadership {
     pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event, is_news: bool) {
         self.planner.on_event(event, event.failure_kind(&cx.job), cx.at);
         match event {
-            Event::Planned { .. } => self.deadlines.on_planned(cx.now()),
+            Event::Planned { .. } => self.deadlines = Deadlines::new(cx.now()),
             Event::CheckpointCommitted { step, .. } => {
                 self.commits.on_committed(cx, *step);
                 cx.publish();
             }
-            // CKPT-3: older checkpoints outlast this one.
+            // CKPT-3: older checkpoints remain, and `Write::Retire` would delete those too.
             Event::CheckpointRetired { step }
                 if cx.job.checkpoints.range(..step).next().is_some() =>
             {
@@ -299,7 +264,7 @@ impl Leadership {
                 let verified = self.planner.intact_checkpoints().collect();
                 cx.write(Write::Retire { era: cx.job.era, through: *step, verified });
             }
-            Event::JobFailed { .. } => self.commits.clear(),
+            Event::JobFailed { .. } => self.commits = Commits::default(),
             Event::LossExploded { .. } | Event::LossRecovered { .. } if !is_news => {}
             Event::LossExploded { rise, checkpoint } => cx.warn(match checkpoint {
                 Some(step) => format!("{rise}. The checkpoint of step {step} is kept"),
@@ -334,27 +299,8 @@ impl Leadership {
 
     pub(super) fn on_storage(&mut self, cx: &mut Context, result: LeaderResult) {
         match result {
-            LeaderResult::Assembled(step, generation, Ok(mut command)) => {
-                let view = self.planner.view();
-                if view
-                    .heartbeats()
-                    .any(|(_, beat)| beat.recovery_saves.contains(&(generation, step)))
-                {
-                    command = command.map(Command::for_recovery);
-                }
-                self.commits.on_assembled(cx, (step, generation), command);
-            }
-            LeaderResult::Assembled(step, generation, Err(AssemblyError { kind, why })) => {
-                let command = match kind {
-                    AssemblyErrorKind::Interrupted => {
-                        self.on_interrupted_assembly(cx, step, generation, why)
-                    }
-                    AssemblyErrorKind::MissingShard => {
-                        self.on_missing_shard(cx, step, generation, why)
-                    }
-                    AssemblyErrorKind::Invalid => self.on_failed_assembly(cx, step, why),
-                };
-                self.commits.on_assembled(cx, (step, generation), command);
+            LeaderResult::Assembled(step, generation, result) => {
+                self.on_assembled(cx, (step, generation), result)
             }
             LeaderResult::Published(step, files) => {
                 self.verifications.on_published(cx, step, files)
@@ -375,60 +321,17 @@ impl Leadership {
         }
     }
 
-    /// STORE-1: the shards stay, and the index is written again until the storage timeout.
-    fn on_interrupted_assembly(
-        &mut self,
-        cx: &mut Context,
-        step: Step,
-        generation: Generation,
-        why: String,
-    ) -> Option<Command> {
-        let save = (step, generation);
-        let previous = self.reassembly.filter(|(known, ..)| *known == save);
-        let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), MAX_RETRY_PAUSE);
-        if cx.since(retry.since) >= cx.settings.storage_timeout {
-            cx.write(Write::Discard { era: cx.job.era, generation, step });
-            return self.on_failed_assembly(cx, step, why);
-        }
-        self.reassembly =
-            self.reassembly.filter(|(known, ..)| *known > save).or(Some((save, retry, true)));
-        cx.on_save_error(
-            step,
-            format!("checkpoint of step {step} is not complete yet: {why}; retrying"),
-        );
-        None
-    }
-
-    /// STORE-2: a rank or this node has used another folder. If the job waits for that save, a new
-    /// generation repeats it, until the storage timeout.
-    fn on_missing_shard(
-        &mut self,
-        cx: &mut Context,
-        step: Step,
-        generation: Generation,
-        why: String,
-    ) -> Option<Command> {
-        let previous = self.incomplete.filter(|((known, _), ..)| *known == step);
-        let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), MAX_RETRY_PAUSE);
-        if cx.since(retry.since) >= cx.settings.storage_timeout {
-            return self.on_failed_assembly(cx, step, why);
-        }
-        if self.incomplete.is_none_or(|(known, ..)| known <= (step, generation)) {
-            self.incomplete = Some(((step, generation), retry, true));
-        }
-        cx.on_save_error(step, format!("checkpoint of step {step} was not completed: {why}"));
-        None
-    }
-
-    /// STORE-1: nodes exit when the job ends, so it ends only once the ledger has its checkpoints.
-    /// Until the storage timeout, removes the end from `commands`.
+    /// Removes the job's end from `commands` until the ledger has every checkpoint, or the storage
+    /// timeout has passed. After the end, no node would be left to retry the write (STORE-1).
     fn await_ledger(&mut self, cx: &Context, commands: &mut Vec<Command>) {
         let ends =
             |command: &Command| matches!(command, Command::Finish { .. } | Command::Stopped { .. });
         if cx.writes.is_recorded() || !commands.iter().any(ends) {
             self.ending_since = None;
-        } else if cx.since(*self.ending_since.get_or_insert(cx.now())) < cx.settings.storage_timeout
-        {
+            return;
+        }
+        let since = *self.ending_since.get_or_insert(cx.now());
+        if cx.since(since) < cx.settings.storage_timeout {
             commands.retain(|command| !ends(command));
             if commands.is_empty() {
                 self.planner.proposal_ended();
@@ -459,28 +362,15 @@ impl Leadership {
         let (_, tokens) = members
             .filter_map(|member| self.planner.view().heartbeat(&member.worker.node)?.tokens_seen)
             .find(|(reported, _)| *reported == step && step > Step(0))?;
-        // Steps are ordered by time, and this one replaces all that have been heard of.
+        // Steps are ordered by time, and the final step must replace every step reported so far.
         let heard = cx.time.clock.last_step().map_or(cx.job.incidents.until(), |last| last.at);
         Some(LastStep::new(Timestamp(heard.0.saturating_add(1)), step, Some(tokens)))
     }
 
-    fn on_failed_assembly(&mut self, cx: &mut Context, step: Step, why: String) -> Option<Command> {
-        if step == cx.job.spec.total_steps {
-            let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
-            let kind = Some(FailureKind::Other);
-            return Some(Command::Fail { why, final_: false, at: cx.at.clock, kind });
-        }
-        cx.on_save_error(step, format!("checkpoint of step {step} was not completed: {why}"));
-        // A stop or a handover may be waiting for it.
-        if !cx.job.checkpoints.contains_key(&step) {
-            self.planner.verified(step, Err(why));
-        }
-        None
-    }
-
-    /// Inputs that queued up while this process was not running come before its `late` tick.
+    /// Asks the planner what to do, proposes its commands to Raft, and performs its effects.
     pub(super) fn decide(&mut self, cx: &mut Context, late: bool, entropy: [u8; 32]) {
         if late {
+            // Inputs that queued up while this process was paused arrive before the late tick.
             self.planner.ticked(true);
         }
         self.verifications.discard_stale(cx, &mut self.planner);
@@ -493,11 +383,12 @@ impl Leadership {
             return cx.effects.extend(self.planner.take_search().map(Effect::Search));
         };
         self.decisions += 1;
-        if let Some(at) = decision.commands.iter().position(|of| matches!(of, Command::Seal(_)))
+        let seal = decision.commands.iter().position(|command| matches!(command, Command::Seal(_)));
+        if let Some(index) = seal
             && !cx.may_seal()
         {
-            decision.commands.truncate(at);
-            if at == 0 {
+            decision.commands.truncate(index);
+            if decision.commands.is_empty() {
                 self.planner.proposal_ended();
             }
         }
@@ -505,7 +396,7 @@ impl Leadership {
         self.record_checksums(&mut decision.commands);
         let last = self.final_step(cx, &decision.commands);
         decision.commands.splice(..0, last.map(Command::RecordLastStep));
-        cx.date_plans(&mut decision.commands);
+        cx.timestamp_plans(&mut decision.commands);
         if decision.commands.iter().any(|command| matches!(command, Command::Distrust { .. })) {
             decision.commands.extend(self.fallback.clone());
         }
@@ -527,7 +418,7 @@ impl Leadership {
     fn perform(&mut self, cx: &mut Context, effect: planner::Effect) {
         match effect {
             planner::Effect::Verify(step) => {
-                // CKPT-1: in another folder, every checkpoint would seem to be gone.
+                // CKPT-1: if this node sees the wrong folder, every checkpoint seems to be gone.
                 let others_write = self.planner.view().has_writer_besides(&cx.me.node);
                 if others_write && !cx.prober.works() {
                     self.planner.unread(step);
@@ -542,13 +433,8 @@ impl Leadership {
             planner::Effect::Assemble { era, generation, step, mut shards } => {
                 self.planner.attach_indexes(&mut shards);
                 self.commits.on_assembling(cx, (step, generation));
-                cx.emit(Effect::Storage(Task::Assemble {
-                    era,
-                    generation,
-                    step,
-                    shards,
-                    at: cx.at.clock,
-                }));
+                let task = Task::Assemble { era, generation, step, shards, at: cx.at.clock };
+                cx.emit(Effect::Storage(task));
             }
         }
     }

@@ -12,7 +12,7 @@ use job::{
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub enum Notice {
-    /// This node has created the job. Others join it at `address` with `token`.
+    /// This node has created the job. Other nodes join at `address` with `token`.
     Founded {
         address: SocketAddr,
         token: String,
@@ -35,19 +35,17 @@ pub enum Notice {
         step: Step,
         loss: f64,
     },
-    /// A committed event and the state after it, and whether this node leads and is not
-    /// replaying its log.
+    /// A committed event and the newest state. `leads` is true on a leader that is not replaying.
     Event {
         event: Event,
         state: Arc<JobState>,
         leads: bool,
     },
-    /// About twice a second, while the node is in an era.
-    Vitals(Box<super::vitals::Vitals>),
+    /// A sample of the job's status, sent about twice a second while the node is in an era.
+    Vitals(Box<super::status::Vitals>),
     /// The job has stalled or resumed, and this node is to say so.
     Stall(super::stall::Alert),
-    /// Something that no committed event shows, for the console and the webhook. `event` is its name
-    /// there.
+    /// An alert that no committed event shows. `event` is the alert's name in the webhook.
     Alert {
         event: &'static str,
         message: String,

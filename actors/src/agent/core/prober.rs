@@ -1,4 +1,5 @@
-//! Probes this node's access to the checkpoint folder (STORE-2).
+//! Schedules *probes*: small writes that test this node's access to the checkpoint folder. The
+//! heartbeat carries the result, so that a node that cannot write stands by (STORE-2).
 //!
 //! Probes are rare while all is well. They are frequent while a write fails anywhere in the job,
 //! while the job waits for a save, and without a quorum.
@@ -14,11 +15,10 @@ use job::{
 use super::{AgentCore, Context, io::Effect};
 use crate::agent::folder::probe::ProbeError;
 
-/// Between two probes of a bucket while all is well.
+/// The time between two probes of a bucket while all is well.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(60);
 
 impl AgentCore {
-    /// Runs in each tick.
     pub(super) fn probe_if_due(&mut self) {
         if let Some(began) = self.cx.prober.running {
             let limit = storage_patience(self.cx.timeouts.step);
@@ -38,16 +38,13 @@ impl AgentCore {
     }
 
     pub(super) fn report_probe_time(&mut self) -> Option<ProbeTime> {
-        // A handover from non-writers is a part of the save.
-        let is_timed = awaits_save(&self.cx) || self.hands_over_for_save();
-        self.cx.prober.time(is_timed, self.cx.at.now)
-    }
-
-    fn hands_over_for_save(&self) -> bool {
         let job = &self.cx.job;
-        !job.non_writers().is_empty()
+        // A handover from non-writers is a part of the save.
+        let hands_over_for_save = !job.non_writers().is_empty()
             && !job.leavers().is_empty()
-            && job.live_nodes().any(|(name, _)| job.is_preempted(name))
+            && job.live_nodes().any(|(name, _)| job.is_preempted(name));
+        let is_timed = awaits_save(&self.cx) || hands_over_for_save;
+        self.cx.prober.time(is_timed, self.cx.at.now)
     }
 
     /// Whether neither this node nor its group can show in the folder that the job is alive.
@@ -59,22 +56,18 @@ impl AgentCore {
 
     pub(super) fn on_probed(&mut self, result: Result<(), ProbeError>) {
         let Some(began) = self.cx.prober.running.take() else { return };
-        // Under a mount point, the records that it has read may have been those of another folder.
+        // A mount may have changed, so the ledger records read so far may be another folder's.
         if !self.cx.is_bucket() {
             self.quorum.folder_mut().rewind();
         }
         let is_copy = self.quorum.has_copy_of_folder(self.cx.now());
-        let copy = is_copy.then(|| {
-            ProbeError::of_other_folder(
-                "its folder, in which the leader's heartbeats never appear,",
-            )
-        });
+        let folder = "its folder, in which the leader's heartbeats never appear,";
+        let copy = is_copy.then(|| ProbeError::of_other_folder(folder));
         self.record_probe(began, result.err().or(copy));
     }
 
-    /// A probe that is held up for long has failed, although it may still succeed. It counts as one
-    /// that began `waited` ago, so a node that is merely the last to recover from an outage is not
-    /// taken for one that fails alone.
+    /// Counts a stalled probe as failed, although it may still succeed. The failure is dated
+    /// `waited` ago, so that the last node to recover from an outage does not seem to fail alone.
     pub(super) fn on_stalled_request(&mut self, why: String, waited: Duration) {
         let now = self.cx.now();
         if self.cx.prober.is_stalled(now) {
@@ -89,7 +82,7 @@ impl AgentCore {
         self.quorum.on_probe(&cx.host(), began);
         // Without checkpoints, only recovery from quorum loss needs the folder.
         if cx.job.spec.checkpoints {
-            cx.on_access(why);
+            cx.on_probe_result(why);
         }
     }
 
@@ -100,13 +93,13 @@ impl AgentCore {
         if !is_saving && !cx.job.reforming.automatic {
             return None;
         }
+        let is_urgent =
+            cx.prober.error().is_some() || cx.has_new_storage_error() || awaits_save(cx);
         Some(if self.has_lost_quorum() {
             timeouts.lease
         } else if cx.is_non_writer() {
             timeouts.reform
-        } else if is_saving
-            && (cx.prober.error().is_some() || cx.has_new_storage_error() || awaits_save(cx))
-        {
+        } else if is_saving && is_urgent {
             timeouts.lease
         } else if cx.is_bucket() {
             BUCKET_INTERVAL

@@ -1,4 +1,7 @@
-//! Feeds the state machine of the lease and of quorum recovery, and performs its actions (LG-3).
+//! Connects the agent to [`Quorum`], the state machine of the lease and of quorum recovery (LG-3).
+//!
+//! Nodes that no leader answers are *survivors*. They tell each other what they hold, and one
+//! claims a new era in the ledger. A node is *overtaken* once it knows of a newer era than its own.
 
 use std::sync::Arc;
 
@@ -8,7 +11,7 @@ use job::{
     reforming::{Begun, Pulse},
     state::{Phase, Standing},
     unstable::{
-        AgentMessage, ToWorker,
+        AgentMessage, Node, ToWorker,
         era::{self, Survivor},
         quorum::{Action, Circumstances, Exit, Host, Quorum},
     },
@@ -19,7 +22,7 @@ use crate::{
     agent::{
         ending::Outcome,
         folder::{
-            fate::{Fate, STOPPED_MEANWHILE},
+            job_status::{Fate, STOPPED_MEANWHILE},
             new_era::NewEra,
             storage::Task,
         },
@@ -28,8 +31,8 @@ use crate::{
 };
 
 impl AgentCore {
-    /// Gives the state machine an input. The workers stop as soon as it finds a newer era.
-    pub(super) fn feed<T>(&mut self, input: impl FnOnce(&mut Quorum, &Host<'_>) -> T) -> T {
+    /// Gives the state machine an input and performs its actions. An overtaken node stops training.
+    pub(super) fn with_quorum<T>(&mut self, input: impl FnOnce(&mut Quorum, &Host<'_>) -> T) -> T {
         let was_overtaken = self.quorum.is_overtaken();
         let result = input(&mut self.quorum, &self.cx.host());
         for action in self.quorum.take_actions() {
@@ -41,55 +44,57 @@ impl AgentCore {
         result
     }
 
-    /// Runs in each tick.
+    /// Runs in each tick. Without a quorum, reports to the other survivors and tries to recover.
     pub(super) fn recover_quorum(&mut self) {
         let cx = &mut self.cx;
-        cx.declared.prune(&cx.job, self.quorum.lease_until().saturating_sub(cx.timeouts.fence));
+        cx.declared_dead
+            .prune(&cx.job, self.quorum.lease_until().saturating_sub(cx.timeouts.fence));
         let leads = self.leads();
-        if !self.feed(|quorum, host| quorum.check_contact(host, leads)) {
+        if !self.with_quorum(|quorum, host| quorum.check_contact(host, leads)) {
             return;
         }
         let cx = &mut self.cx;
         let mut survivors = self.quorum.peers(&cx.host());
-        // What the lost group has committed must hold in the next one.
+        // What the lost group has committed must hold in the next era.
         if let Some(member) = cx.myself() {
             let is_stopping = cx.job.phase == Phase::Stopping && !cx.job.stopped_by_departures();
             if is_stopping || survivors.values().any(|peer| peer.stops) {
-                self.shutdown.stop_job();
+                self.shutdown.stops_job = true;
             }
             if member.standing == Standing::Leaving {
-                self.shutdown.on_drained();
+                self.shutdown.is_leaving = true;
             }
         }
         let me = Survivor {
             reaches: survivors.keys().cloned().collect(),
-            leaves: self.shutdown.is_leaving(),
-            stops: self.shutdown.stops_job(),
+            leaves: self.shutdown.is_leaving,
+            stops: self.shutdown.stops_job,
             cannot_write: cx.prober.error().is_some(),
             ..Survivor::of(&cx.me.node, &cx.job, self.quorum.newest_seal(), self.workers.holdings())
         };
         cx.broadcast(AgentMessage::Survivor(Box::new(me.clone())));
         survivors.insert(cx.me.node.clone(), me);
-        let reset = cx.job.nodes.iter().filter(|(_, of)| self.dead.contains(&(of.store, of.boot)));
+        let has_died = |node: &Node| self.dead_peers.contains(&(node.store, node.boot));
+        let reset = cx.job.nodes.iter().filter(|(_, node)| has_died(node));
         let unanswered = self.quorum.unanswered_for(cx.now());
         let known = Circumstances {
             survivors,
             reset: reset.map(|(name, _)| name.clone()).collect(),
-            declared_dead: cx.declared.nodes().cloned().collect(),
+            declared_dead: cx.declared_dead.nodes().cloned().collect(),
             is_restarted: !self.may_resume && !self.was_admitted,
             wants_to_exit: self.shutdown.leaves_without_quorum(cx, unanswered),
             storage_timeout: cx.settings.storage_timeout,
         };
-        self.feed(|quorum, host| quorum.recover(host, &known));
+        self.with_quorum(|quorum, host| quorum.recover(host, &known));
     }
 
-    /// As the leader, after a quorum round that began after these heartbeats arrived (LS-1).
+    /// Answers heartbeats, after a quorum round that began after their arrival (LS-1).
     pub(super) fn grant_leases(&mut self, beats: &[Beat]) {
         if self.quorum.is_overtaken() {
             return;
         }
         let seal = self.cx.next_seal();
-        let pulse = self.feed(|quorum, host| quorum.on_round(host, seal));
+        let pulse = self.with_quorum(|quorum, host| quorum.on_round(host, seal));
         for &Beat { from, sent_micros } in beats {
             let to = from.unwrap_or(self.cx.me.store);
             self.cx.send(to, AgentMessage::Answer { sent_micros, pulse });
@@ -100,26 +105,26 @@ impl AgentCore {
         ToWorker::Lease { until_micros: micros(self.quorum.lease_until()) }
     }
 
-    pub(super) fn on_pulse_written(&mut self, result: Result<Pulse, String>) {
+    pub(super) fn on_storage_heartbeat_written(&mut self, result: Result<Pulse, String>) {
         let leads = self.leads();
         let seal = self.quorum.on_heartbeat_written(result.as_ref().ok().copied(), leads);
         self.cx.write_ahead.written = self.cx.write_ahead.written.max(seal);
         if leads {
-            self.cx.on_folder(result.err());
+            self.cx.on_folder_result(result.err());
         }
     }
 
-    pub(super) fn on_fate(&mut self, fate: Fate) {
-        let has_ended = matches!(fate, Fate::Ended | Fate::Stopped(_) | Fate::StoppedEarlier);
+    pub(super) fn on_job_status(&mut self, status: Fate) {
+        let has_ended = matches!(status, Fate::Ended | Fate::Stopped(_) | Fate::StoppedEarlier);
         self.quorum.on_status(has_ended, self.cx.now());
         let job = &self.cx.job;
         let reached = job.committed.max(self.workers.latest_step(job).unwrap_or_default());
-        match fate {
+        match status {
             _ if self.is_exiting() => {}
-            // STORE-5: the stopped group had an older state, so this one is saved too. A rank of
-            // the same mesh may be one step ahead (GN-3).
+            // STORE-5: the stopped group had an older state, so this node's state is saved too. A
+            // rank of the same mesh may be one step ahead (GN-3).
             Fate::Stopped(Some(step)) if reached > step.next() => {
-                self.shutdown.stop_job();
+                self.shutdown.stops_job = true;
             }
             // A node that was paused or cut off during a stop must not start the job again.
             Fate::Stopped(_) if self.cx.myself().is_some() => {
@@ -137,7 +142,7 @@ impl AgentCore {
         }
     }
 
-    /// Whether a node without a quorum hears this other survivor.
+    /// Whether this node has no quorum, and counts `node` among its fellow survivors.
     pub(in crate::agent) fn hears(&self, node: &NodeId) -> bool {
         self.quorum.verdict().is_some_and(|verdict| verdict.members.contains(node))
     }
@@ -193,7 +198,7 @@ impl AgentCore {
 
     /// Ends this agent, whose job has gone on without it.
     fn end_outdated(&mut self, outcome: Outcome) {
-        self.shutdown.mark_outdated();
+        self.shutdown.is_outdated = true;
         self.end(Some(outcome));
     }
 }

@@ -1,5 +1,5 @@
-//! Users' requests to the job. Each is repeated until it is committed, and answered only then:
-//! a leader that is being replaced may accept a request and lose it.
+//! Forwards users' requests to the leader. A request is repeated until it is committed or times
+//! out, because a leader that is being replaced may accept a request and lose it.
 
 use std::time::Duration;
 
@@ -24,9 +24,15 @@ pub enum Request {
     Tokens(TokenChange),
 }
 
-/// Id, request and deadline.
 #[derive(Debug, Default)]
-pub(super) struct Requests(Vec<(u64, Request, Duration)>);
+pub(super) struct Requests(Vec<Pending>);
+
+#[derive(Debug)]
+struct Pending {
+    id: u64,
+    request: Request,
+    deadline: Duration,
+}
 
 impl Request {
     fn is_committed(&self, job: &JobState) -> bool {
@@ -55,16 +61,17 @@ impl Requests {
             return cx.emit(Effect::Reply(id, Err("too many requests are pending: try again")));
         }
         request.send(cx);
-        self.0.push((id, request, cx.now() + cx.timeouts.reform.min(LONGEST_ANSWER)));
+        let deadline = cx.now() + cx.timeouts.reform.min(LONGEST_ANSWER);
+        self.0.push(Pending { id, request, deadline });
     }
 
     pub(super) fn retry(&mut self, cx: &mut Context) {
         self.answer(cx);
-        self.0.iter().for_each(|(_, request, _)| request.send(cx));
+        self.0.iter().for_each(|pending| pending.request.send(cx));
     }
 
     pub(super) fn answer(&mut self, cx: &mut Context) {
-        self.0.retain(|(id, request, deadline)| {
+        self.0.retain(|Pending { id, request, deadline }| {
             let result = match request.is_committed(&cx.job) {
                 true => Ok(()),
                 false if cx.now() <= *deadline => return true,

@@ -1,8 +1,8 @@
 //! Tells a job that stands still from one that is slow, and decides who alerts (ALERT-1).
 //!
-//! The leader alerts, or without a quorum the node with the first name. That node may be dead, or
-//! too new to know that the job has trained, so the others follow in turn until they hear that one
-//! has alerted. Nothing here acts on the job.
+//! The leader alerts, or without a quorum the node whose name sorts first. That node may be dead,
+//! or too new to know that the job has trained, so the other nodes follow in turn until they hear
+//! of an alert. Nothing here acts on the job.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use job::{
 };
 
 use super::{
-    AgentCore, Context, duration::format_duration, io::Effect, notice::Notice, vitals::Leader,
+    AgentCore, Context, duration::format_duration, io::Effect, notice::Notice, status::Leader,
 };
 
 /// A longer time between two ticks means that this process was not running.
@@ -37,23 +37,25 @@ pub enum Change {
     Resumed,
 }
 
-/// A shorter time without a step is not worth a line.
+/// The shortest time without a step that the console reports.
 #[must_use]
 pub fn patience(timeouts: &Timeouts) -> Duration {
     Deadline::Stall.of(timeouts)
 }
 
-/// Every node keeps one across eras, because any of them may have to alert.
+/// Detects stalls. Every node keeps its detector across eras, because any node may have to alert.
 #[derive(Default)]
 pub(super) struct Detector {
-    ticked: Option<Duration>,
-    last: Option<(LastStep, (Era, Generation))>,
-    /// The time since that step, and how much of it the job has had no mesh or no quorum.
-    silent: Duration,
+    ticked_at: Option<Duration>,
+    pub(super) last_step: Option<LastStep>,
+    /// The job's generation when this node learned of `last_step`.
+    last_generation: Option<(Era, Generation)>,
+    since_step: Duration,
+    /// The part of `since_step` in which the job has had no mesh or no quorum.
     halted: Duration,
     /// The longest time between two steps of one generation.
-    longest: Duration,
-    /// Consecutive ticks in which this node has waited for another one to alert.
+    longest_gap: Duration,
+    /// Consecutive ticks in which this node has waited for another node to alert.
     deferred: u32,
     report: Option<Report>,
 }
@@ -75,31 +77,28 @@ struct Sample {
     seal: Option<(Step, Timestamp)>,
     has_mesh: bool,
     leader: Leader,
-    /// If this node may alert in another's place: after how many ticks.
+    /// After how many ticks this node alerts in another node's place, if it may.
     turn: Option<u32>,
 }
 
 impl Detector {
-    pub(super) fn last_step(&self) -> Option<LastStep> {
-        self.last.map(|(step, _)| step)
-    }
-
     fn tick(&mut self, timeouts: &Timeouts, sample: &Sample) -> Option<Change> {
-        let since = self.ticked.replace(sample.now).unwrap_or(sample.now);
+        let since = self.ticked_at.replace(sample.now).unwrap_or(sample.now);
         let longest = MAX_TICK.max(Deadline::SampleGap { beats: 1 }.of(timeouts));
         let elapsed = sample.now.saturating_sub(since).min(longest);
-        self.silent += elapsed;
+        self.since_step += elapsed;
         // Each rank's node stamps the same step with its own time, so only a seal shows a repeat.
         let is_repeated = |old: LastStep, new: LastStep| {
             sample.seal.is_some_and(|(from, at)| from < new.step && (old.at..new.at).contains(&at))
         };
         if let Some((step, age)) = sample.step
-            && self.last.is_none_or(|(old, _)| step.step != old.step || is_repeated(old, step))
+            && self.last_step.is_none_or(|old| step.step != old.step || is_repeated(old, step))
         {
-            let previous = self.last.replace((step, sample.generation));
+            self.last_step = Some(step);
+            let previous = self.last_generation.replace(sample.generation);
             // A node that was cut off hears late of the last steps before the stall.
             if self.report.is_none_or(|report| report.at + age < sample.now) {
-                let is_comparable = previous.is_some_and(|(_, of)| of == sample.generation);
+                let is_comparable = previous == Some(sample.generation);
                 return self.on_progress(timeouts, sample, is_comparable);
             }
         }
@@ -110,14 +109,16 @@ impl Detector {
         if self.report.is_some() || !self.is_overdue(timeouts, sample.leader) {
             return None;
         }
-        let turn = sample.turn.filter(|_| is_halted);
+        let turn = if is_halted { sample.turn } else { None };
         self.deferred = if turn.is_some() { self.deferred + 1 } else { 0 };
-        (sample.leader.speaks() || turn.is_some_and(|turn| self.deferred > turn)).then(|| {
+        let is_my_turn = turn.is_some_and(|turn| self.deferred > turn);
+        (sample.leader.is_reporter() || is_my_turn).then(|| {
             self.report = Some(Report { at: sample.now, is_own: true });
             Change::Stalled
         })
     }
 
+    /// Handles a new step. `is_comparable` says that the previous step was of the same generation.
     fn on_progress(
         &mut self,
         timeouts: &Timeouts,
@@ -126,27 +127,33 @@ impl Detector {
     ) -> Option<Change> {
         if is_comparable && self.halted.is_zero() {
             let was_stalled = self.report.is_some() || self.is_overdue(timeouts, sample.leader);
-            let limit = if was_stalled { Deadline::BusyStall.of(timeouts) } else { self.silent };
-            self.longest = self.longest.max(self.silent.min(limit));
+            let limit =
+                if was_stalled { Deadline::BusyStall.of(timeouts) } else { self.since_step };
+            self.longest_gap = self.longest_gap.max(self.since_step.min(limit));
         }
-        (self.silent, self.halted, self.deferred) = Default::default();
+        self.since_step = Duration::ZERO;
+        self.halted = Duration::ZERO;
+        self.deferred = 0;
         // The node that has alerted may be dead.
-        (self.report.take()?.is_own || sample.leader.speaks()).then_some(Change::Resumed)
+        (self.report.take()?.is_own || sample.leader.is_reporter()).then_some(Change::Resumed)
     }
 
     fn is_overdue(&self, timeouts: &Timeouts, leader: Leader) -> bool {
         let long = timeouts.long_phase();
+        let short = Deadline::Stall.of(timeouts).max(timeouts.reform);
         // At the start, nodes arrive one by one and build their models.
-        let halt = if self.last.is_some() { patience(timeouts).max(timeouts.reform) } else { long };
-        self.halted > halt
-            || matches!(leader, Leader::Here { idle } if idle.min(self.silent) > long)
-            || self.silent > Deadline::BusyStall.of(timeouts).max(self.longest * 3)
+        let halt_limit = if self.last_step.is_some() { short } else { long };
+        let busy_limit = Deadline::BusyStall.of(timeouts).max(self.longest_gap * 3);
+        let is_idle = matches!(leader, Leader::Here { idle } if idle.min(self.since_step) > long);
+        self.halted > halt_limit || is_idle || self.since_step > busy_limit
     }
 }
 
 impl AgentCore {
     pub(super) fn check_stall(&mut self) {
-        let (cx, leader, pause) = (&self.cx, self.leader(), self.stall.silent);
+        let cx = &self.cx;
+        let leader = self.leader();
+        let pause = self.stall.since_step;
         let sample = Sample {
             now: cx.now(),
             step: latest_step(cx),
@@ -161,46 +168,48 @@ impl AgentCore {
                 Change::Stalled => self.describe_stall(),
                 Change::Resumed => format!("training has resumed after {}", format_duration(pause)),
             };
-            let step = self.stall.last_step().map(|last| last.step);
+            let step = self.stall.last_step.map(|last| last.step);
             self.cx.emit(Effect::Notice(Notice::Stall(Alert { change, step, message })));
         }
-        // The leader passes it on, because nodes without a vote have no links to each other.
-        if let Some(Report { at, .. }) = self.stall.report.filter(|of| of.is_own || self.leads()) {
-            self.cx.broadcast(AgentMessage::Alerted(self.cx.since(at)));
+        // The leader relays alerts, because nodes without a vote have no links to each other.
+        if let Some(report) = self.stall.report.filter(|report| report.is_own || self.leads()) {
+            self.cx.broadcast(AgentMessage::Alerted(self.cx.since(report.at)));
         }
     }
 
-    /// Takes another node's word that it alerted `age` ago, unless the job has trained since.
+    /// Notes that another node alerted `age` ago, unless the job has trained since.
     pub(super) fn on_alerted(&mut self, age: Duration) {
-        let least = age + patience(&self.cx.timeouts) / 2;
+        let least = age + Deadline::Stall.of(&self.cx.timeouts) / 2;
         if latest_step(&self.cx).is_none_or(|(_, silent)| silent > least) {
             let at = self.cx.now().saturating_sub(age);
             self.stall.report.get_or_insert(Report { at, is_own: false });
         }
     }
 
-    /// What the job is doing, unless it is taking steps at its own pace.
+    /// A console line on why no step has ended lately. `None` while the job keeps its usual pace.
     pub(super) fn stall_line(&self) -> Option<String> {
-        let (stall, activity) = (&self.stall, self.workers.activity());
-        let (phase, has_rank) =
-            (activity.map(|it| it.phase), activity.is_some_and(|it| it.place.is_some()));
-        let is_ordinary = stall.last.is_some()
-            && stall.halted.is_zero()
-            && stall.report.is_none()
-            && self.waiting().is_none()
-            && (matches!(phase, Some(Phase::Computing | Phase::Voting | Phase::Applying))
-                || !has_rank && stall.silent < stall.longest * 2);
-        (stall.silent >= patience(&self.cx.timeouts) && !is_ordinary).then(|| self.describe_stall())
+        let stall = &self.stall;
+        let activity = self.workers.activity();
+        let phase = activity.map(|activity| activity.phase);
+        let has_rank = activity.is_some_and(|activity| activity.place.is_some());
+        let is_in_step = matches!(phase, Some(Phase::Computing | Phase::Voting | Phase::Applying));
+        let keeps_pace = is_in_step || (!has_rank && stall.since_step < stall.longest_gap * 2);
+        let is_training =
+            stall.last_step.is_some() && stall.halted.is_zero() && stall.report.is_none();
+        let is_ordinary = is_training && keeps_pace && self.waiting().is_none();
+        let is_long = stall.since_step >= Deadline::Stall.of(&self.cx.timeouts);
+        (is_long && !is_ordinary).then(|| self.describe_stall())
     }
 
     fn turn_to_alert(&self, leader: Leader) -> Option<u32> {
-        let (cx, me) = (&self.cx, &self.cx.me.node);
+        let cx = &self.cx;
+        let me = &cx.me.node;
         let ahead = match leader {
             Leader::Missing { .. } => cx.links.values().filter(|peer| *peer < me).count(),
             _ if has_mesh(cx) || cx.now() >= self.lease_until() => return None,
             _ => cx.job.live_nodes().take_while(|(name, _)| *name < me).count(),
         };
-        // One failure budget for the node that should alert, and a third for each one ahead.
+        // The node that should alert gets one failure budget, and each node ahead a third of one.
         let budget = cx.timeouts.budget.div_duration_f32(cx.timeouts.beat) as u32;
         Some(budget + budget * ahead as u32 / 3)
     }
@@ -211,23 +220,22 @@ impl AgentCore {
             Leader::Missing { .. } => Some("this node reaches no quorum".to_owned()),
             _ => self.waiting(),
         };
-        let cause = cause.or_else(|| {
-            let (live, least) = (job.live_nodes().count(), job.spec.min_nodes);
-            (!job.is_sealed()).then(|| {
-                format!("waiting for a mesh: {live} of at least {least} nodes are members")
-            })
-        });
+        let mut reasons = Vec::from_iter(cause);
+        if reasons.is_empty() && !job.is_sealed() {
+            let live = job.live_nodes().count();
+            let min = job.spec.min_nodes;
+            reasons.push(format!("waiting for a mesh: {live} of at least {min} nodes are members"));
+        }
         let activity = self.workers.activity().filter(|activity| activity.phase != Phase::Idle);
-        let storage = self.storage_error().map(|error| error.why.clone());
-        let mut reasons = Vec::from_iter(
-            cause.into_iter().chain(activity.map(ToString::to_string)).chain(storage),
-        );
+        reasons.extend(activity.map(ToString::to_string));
+        reasons.extend(self.storage_error().map(|error| error.why.clone()));
         if reasons.is_empty() {
             reasons.push(format!("waiting for the ranks of generation {}", job.generation()));
         }
-        let (time, reasons) = (format_duration(self.stall.silent), reasons.join("; "));
-        match self.stall.last {
-            Some((last, _)) => format!("{time} since step {}; {reasons}", last.step),
+        let time = format_duration(self.stall.since_step);
+        let reasons = reasons.join("; ");
+        match self.stall.last_step {
+            Some(last) => format!("{time} since step {}; {reasons}", last.step),
             None => format!("no step in the first {time}; {reasons}"),
         }
     }
@@ -267,7 +275,8 @@ mod tests {
     fn check(life: &[(Doing, u64)], expected: &[(&str, u64)]) {
         let second = Duration::from_secs(1);
         let timeouts = Timeouts::derive(second, second * 60).unwrap();
-        let (mut detector, mut step) = (Detector::default(), None);
+        let mut detector = Detector::default();
+        let mut step = None;
         let seconds =
             life.iter().flat_map(|&(doing, minutes)| (0..minutes * 60).map(move |at| (doing, at)));
         let alerts = seconds.zip(0..).filter_map(|((doing, since), now)| {

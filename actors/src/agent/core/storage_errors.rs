@@ -1,4 +1,5 @@
-//! The writes that fail on this node and in the job, for `elastic status` and the console (STORE-1).
+//! Tracks failing writes, on this node and in the job, for `elastic status` and the console. Also
+//! decides when a node with a failing Raft store should leave (STORE-1).
 
 use std::time::Duration;
 
@@ -6,31 +7,32 @@ use job::{Step, storage::StorageError};
 
 use super::Context;
 
-/// Longer than the time between two attempts at a request to a bucket.
+/// A folder error expires after this time, which exceeds the pause between a bucket's retries.
 const FOLDER_ERROR_LIFE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default)]
 pub(super) struct StorageErrors {
-    /// A save that no checkpoint has replaced yet, and its step.
+    /// The save of step `unsaved` has failed, and no checkpoint has replaced that save yet.
     save: Option<StorageError>,
     unsaved: Step,
-    /// The checkpoint folder fails between saves, and when it last did.
+    /// A storage heartbeat or a request to the bucket fails.
     folder: Option<StorageError>,
     folder_failed_at: Duration,
-    /// Its probes of the folder fail.
-    access: Option<StorageError>,
+    /// This node's probes of the checkpoint folder fail.
+    probe: Option<StorageError>,
+    /// This node's Raft store cannot be written.
     store: Option<StorageError>,
     store_failed_at: Duration,
-    /// When the group was seen to commit long after this node's store had failed.
-    outlived_at: Option<Duration>,
-    /// The leader's latest word, and when it expires.
+    /// When the group first committed long after `store_failed_at`: the other nodes' stores work.
+    others_committed_at: Option<Duration>,
+    /// The latest error that the leader has passed on, and when that report expires.
     elsewhere: Option<(StorageError, Duration)>,
 }
 
 impl StorageErrors {
     /// The error of this node that matters most.
     pub(super) fn own(&self) -> Option<&StorageError> {
-        self.save.as_ref().or(self.store.as_ref()).or(self.folder.as_ref()).or(self.access.as_ref())
+        self.save.as_ref().or(self.store.as_ref()).or(self.folder.as_ref()).or(self.probe.as_ref())
     }
 
     pub(super) fn any(&self, now: Duration) -> Option<&StorageError> {
@@ -51,7 +53,7 @@ impl Context {
     }
 
     /// Takes the result of a storage heartbeat, or a bucket's outage. Saves may be hours apart.
-    pub(super) fn on_folder(&mut self, error: Option<String>) {
+    pub(super) fn on_folder_result(&mut self, error: Option<String>) {
         let Some(why) = error else {
             self.errors.folder = None;
             return;
@@ -64,27 +66,25 @@ impl Context {
     }
 
     /// Takes the result of a probe.
-    pub(super) fn on_access(&mut self, error: Option<&str>) {
+    pub(super) fn on_probe_result(&mut self, error: Option<&str>) {
         let Some(why) = error else {
-            self.errors.access = None;
+            self.errors.probe = None;
             return;
         };
         let named = format!("node {}: {why}", self.me.node);
-        if StorageError::record(&mut self.errors.access, &named, self.at.clock) {
+        if StorageError::record(&mut self.errors.probe, &named, self.at.clock) {
             self.warn_rarely(why.into());
         }
     }
 
     /// Whether a write has begun to fail within the step timeout, on any node.
     pub(super) fn has_new_storage_error(&self) -> bool {
-        self.errors.any(self.now()).is_some_and(|error| {
-            Duration::from_micros(self.at.clock.0.saturating_sub(error.since.0))
-                < self.timeouts.step
-        })
+        let Some(error) = self.errors.any(self.now()) else { return false };
+        Duration::from_micros(self.at.clock.0.saturating_sub(error.since.0)) < self.timeouts.step
     }
 
     /// Forgets the errors that are over. A checkpoint counts once the ledger has it.
-    pub(super) fn check_saved(&mut self) {
+    pub(super) fn clear_resolved_errors(&mut self) {
         if self.since(self.errors.folder_failed_at) > FOLDER_ERROR_LIFE {
             self.errors.folder = None;
         }
@@ -99,14 +99,14 @@ impl Context {
     }
 
     /// Takes the state of this node's Raft store. Returns the reason if the node should leave:
-    /// after the storage timeout, or sooner if the other nodes' stores work. A leader without a
-    /// store can admit only one more node.
-    pub(super) fn on_store(&mut self, error: Option<String>) -> Option<String> {
+    /// after the storage timeout, or sooner if the other nodes' stores work, because a leader
+    /// without a store can admit only one more node.
+    pub(super) fn on_raft_store(&mut self, error: Option<String>) -> Option<String> {
         let Some(why) = error else {
             if self.errors.store.take().is_some() {
                 self.warn("the node store is being written again");
             }
-            self.errors.outlived_at = None;
+            self.errors.others_committed_at = None;
             return None;
         };
         let named = format!("node {}: cannot write {why}", self.me.node);
@@ -114,15 +114,15 @@ impl Context {
             self.errors.store_failed_at = self.now();
             self.warn(format!("cannot write {why}; training continues, and the write is retried"));
         }
-        let is_alone =
-            self.errors.outlived_at.is_some_and(|at| self.since(at) > self.timeouts.step);
-        (is_alone || self.store_error_age() >= Some(self.settings.storage_timeout))
-            .then(|| format!("cannot write {why}"))
+        let fails_alone =
+            self.errors.others_committed_at.is_some_and(|at| self.since(at) > self.timeouts.step);
+        let has_timed_out = self.store_error_age() >= Some(self.settings.storage_timeout);
+        (fails_alone || has_timed_out).then(|| format!("cannot write {why}"))
     }
 
     pub(super) fn on_commit(&mut self) {
         if self.store_error_age() > Some(self.timeouts.step) {
-            self.errors.outlived_at.get_or_insert(self.at.now);
+            self.errors.others_committed_at.get_or_insert(self.at.now);
         }
     }
 

@@ -1,5 +1,5 @@
-//! Keeps the job's clock, last step and losses, and completes the replicated state with them for
-//! everything that reports on the job (OBS-1).
+//! Keeps what changes too often for the Raft log: the job's clock, its last step and its losses.
+//! Reports on the job get a copy of the replicated state with these values added (OBS-1).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -21,15 +21,15 @@ use super::{
 };
 use crate::{agent::ending::Ended, control_group::Role};
 
-/// Token totals that are kept. Each comes just before the report of its step.
+/// How many steps' token totals are kept. A total arrives just before the report of its step.
 const RECENT_STEPS: usize = 64;
 
 pub(super) struct Timekeeper {
     pub(super) clock: JobClock,
     tokens_seen: VecDeque<(Step, u64)>,
-    /// The steps of this node's ranks, and those that heartbeats have shown it.
+    /// The losses that this node's ranks and other nodes' heartbeats have reported.
     curve: Curve,
-    /// The latest of a rank on this node.
+    /// The step and the loss of the latest validation on this node.
     pub(super) validation: Option<(Step, f64)>,
 }
 
@@ -55,15 +55,16 @@ impl Timekeeper {
 
 impl Context {
     pub(super) fn set_time(&mut self, now: Duration) {
-        let (clock, incidents) = (&mut self.time.clock, &self.job.incidents);
+        let clock = &mut self.time.clock;
+        let incidents = &self.job.incidents;
         clock.reach(incidents.until(), now);
         clock.on_step(incidents.last_step(), now);
         clock.node_time.advance(now);
         self.at = Moment { now, clock: clock.time(now) };
     }
 
-    /// Takes what a message says about the job's time.
-    pub(super) fn hear_time(&mut self, from: StoreId, message: &AgentMessage) {
+    /// Updates the clock and the losses from a message. A leader corrects the sender's clock.
+    pub(super) fn observe_message(&mut self, from: StoreId, message: &AgentMessage) {
         let now = self.now();
         match message {
             AgentMessage::Answer { .. } => self.time.clock.on_answer(),
@@ -71,12 +72,12 @@ impl Context {
                 self.time.clock.on_leader(*reading, Duration::from_micros(*sent_micros), now);
             }
             AgentMessage::Heartbeat(beat) if from != self.me.store => {
-                self.hear_losses(beat);
+                self.observe_losses(beat);
                 let Some(theirs) = beat.clock else { return };
-                if self.time.clock.on_heartbeat(from, theirs, now) && self.raft.role == Role::Leader
-                {
-                    let (sent_micros, reading) = (beat.sent_micros, self.time.clock.reading(now));
-                    self.send(from, AgentMessage::Clock { sent_micros, reading });
+                let needs_reading = self.time.clock.on_heartbeat(from, theirs, now);
+                if needs_reading && self.raft.role == Role::Leader {
+                    let reading = self.time.clock.reading(now);
+                    self.send(from, AgentMessage::Clock { sent_micros: beat.sent_micros, reading });
                 }
             }
             _ => return,
@@ -84,8 +85,8 @@ impl Context {
         self.set_time(now);
     }
 
-    /// The leader may have no rank, and not the one that validates.
-    fn hear_losses(&mut self, beat: &Heartbeat) {
+    /// Takes the losses from a heartbeat: the leader may have no rank, or not the validating rank.
+    fn observe_losses(&mut self, beat: &Heartbeat) {
         let job = &self.job;
         let curve = &mut self.time.curve;
         if let Some(progress) = beat.report.workers.iter().find_map(|worker| worker.progress) {
@@ -104,9 +105,9 @@ impl Context {
         }
     }
 
-    /// Tells a plan when training stopped. The planner knows only what this leader has seen since
-    /// its election.
-    pub(super) fn date_plans(&self, commands: &mut [Command]) {
+    /// Writes into each new plan when training stopped. The planner knows only what this leader has
+    /// seen since its election.
+    pub(super) fn timestamp_plans(&self, commands: &mut [Command]) {
         let Some(last) = self.time.clock.last_step() else { return };
         for command in commands {
             let Command::Plan(NewPlan { plan, .. }) = command else { continue };
@@ -116,17 +117,13 @@ impl Context {
             }
         }
     }
-
-    fn step_just_applied(&self, step: Step) -> LastStep {
-        let tokens = self.time.tokens_seen.iter().find(|(known, _)| *known == step);
-        LastStep::new(self.at.clock, step, tokens.map(|(_, tokens)| *tokens))
-    }
 }
 
 impl AgentCore {
     /// Takes the last step in this node's metrics log, before the first input.
     pub fn recall(&mut self, last: Option<LastStep>) {
-        let (now, clock) = (self.cx.now(), &mut self.cx.time.clock);
+        let now = self.cx.now();
+        let clock = &mut self.cx.time.clock;
         last.into_iter().for_each(|last| clock.reach(last.at, now));
         clock.on_step(last, now);
     }
@@ -134,10 +131,11 @@ impl AgentCore {
     /// The time and token total of a `Record::Step` that was just returned.
     #[must_use]
     pub fn step_just_applied(&self, step: Step) -> LastStep {
-        self.cx.step_just_applied(step)
+        let tokens = self.cx.time.tokens_seen.iter().find(|(known, _)| *known == step);
+        LastStep::new(self.cx.at.clock, step, tokens.map(|(_, tokens)| *tokens))
     }
 
-    /// The latest step of any node, as far as this one knows.
+    /// The latest step of any node, as far as this node knows.
     #[must_use]
     pub fn last_step(&self) -> Option<LastStep> {
         self.cx.time.clock.last_step()
@@ -210,15 +208,15 @@ impl AgentCore {
         job
     }
 
-    /// Notes the steps among the pending effects, and brings the states in them up to date.
-    pub(super) fn date_effects(&mut self) {
+    /// Notes the steps and losses in the pending effects, and updates the effects' job states.
+    pub(super) fn observe_effects(&mut self) {
         let mut effects = std::mem::take(&mut self.cx.effects);
         for effect in &mut effects {
             match effect {
                 Effect::Record(Record::Step(_, progress)) => {
                     let step = self.step_just_applied(progress.step);
                     self.cx.time.clock.on_step(Some(step), self.cx.now());
-                    // That validation has been rolled back.
+                    // A validation of a later step has been rolled back.
                     self.cx.time.validation.take_if(|(after, _)| *after > progress.step);
                     self.cx.time.curve.push(Point::new(self.cx.job.era, progress, step.at));
                 }

@@ -19,45 +19,50 @@ use job::{
 use super::{Context, io::Effect};
 use crate::agent::folder::{checkpoints::Doubt, storage::Task};
 
-/// Checkpoints that are verified at a time, and requests that a node queues or remembers.
+/// The most checkpoints that are read at a time, and requests that a node queues or remembers.
 const MAX_PENDING: usize = 4;
 
-/// The leader's side.
+/// The leader's side: the verifications in progress.
 #[derive(Debug)]
 pub(super) struct Verifications {
-    rounds: BTreeMap<Step, Round>,
+    checks: BTreeMap<Step, Check>,
     last_id: u64,
 }
 
 #[derive(Debug)]
-struct Round {
+struct Check {
     generation: Generation,
     record: CheckpointRecord,
-    /// Other nodes find the job's folder, so it cannot have been deleted as a whole.
+    /// Other nodes find the job's folder, so the folder cannot have been deleted as a whole.
     folder_exists: bool,
     state: State,
 }
 
 #[derive(Debug)]
 enum State {
+    /// The leader makes sure that the ledger has the checkpoint.
     Publishing,
-    /// The unanswered requests by id, when they were first sent, and when to repeat them.
-    Reading {
-        parts: BTreeMap<u64, (StoreId, CheckpointRecord)>,
-        since: Duration,
-        due: Duration,
-    },
+    /// The nodes read their files. The unanswered `parts`, by request id, are repeated at `due`.
+    Reading { parts: BTreeMap<u64, Part>, since: Duration, due: Duration },
+    /// The leader reads or quarantines the whole checkpoint.
     Examining,
-    /// It seemed damaged at this time. A later probe shows whether that was in the job's folder.
-    Confirming(Duration, String),
-    /// The folder could not be read. The planner may ask again at this time.
-    Unreadable(Duration),
+    /// The checkpoint seemed damaged. A later probe shows whether this node sees the job's folder.
+    Confirming { since: Duration, why: String },
+    /// The folder could not be read.
+    Unreadable { retry_at: Duration },
+}
+
+/// The files of a checkpoint that one node reads.
+#[derive(Debug)]
+struct Part {
+    node: StoreId,
+    record: CheckpointRecord,
 }
 
 impl Verifications {
-    /// Request ids contain the Raft term, so no two leaders use the same.
+    /// Request ids contain the Raft term, so no two leaders use the same id.
     pub(super) fn new(term: u64) -> Self {
-        Self { rounds: BTreeMap::new(), last_id: term << 40 }
+        Self { checks: BTreeMap::new(), last_id: term << 40 }
     }
 
     /// A checkpoint with a `taint` is quarantined without being read (SDC-1).
@@ -75,22 +80,22 @@ impl Verifications {
             None => (Task::EnsurePublished(job, step, record.clone()), State::Publishing),
         };
         cx.emit(Effect::Storage(task));
-        self.rounds
-            .insert(step, Round { generation: cx.job.generation(), record, folder_exists, state });
+        self.checks
+            .insert(step, Check { generation: cx.job.generation(), record, folder_exists, state });
     }
 
-    /// After a new plan the readers may be gone, and what they read may be damaged by now.
+    /// Drops outdated checks. After a new plan, readers may be gone and their answers may be stale.
     pub(super) fn discard_stale(&mut self, cx: &Context, planner: &mut Leader) {
-        let oldest = self.rounds.keys().nth_back(MAX_PENDING).copied();
-        self.rounds.retain(|step, round| {
-            let keep = match round.state {
-                State::Publishing | State::Examining | State::Confirming(..) => true,
+        let oldest = self.checks.keys().nth_back(MAX_PENDING).copied();
+        self.checks.retain(|step, check| {
+            let keep = match check.state {
+                State::Publishing | State::Examining | State::Confirming { .. } => true,
                 State::Reading { .. } => {
-                    round.generation == cx.job.generation()
+                    check.generation == cx.job.generation()
                         && Some(*step) > oldest
                         && cx.job.checkpoints.contains_key(step)
                 }
-                State::Unreadable(retry) => cx.now() < retry,
+                State::Unreadable { retry_at } => cx.now() < retry_at,
             };
             if !keep {
                 planner.unread(*step);
@@ -101,9 +106,9 @@ impl Verifications {
 
     pub(super) fn tick(&mut self, cx: &mut Context, planner: &mut Leader) {
         self.discard_stale(cx, planner);
-        self.rounds.iter_mut().for_each(|(step, round)| round.request(cx, *step));
-        self.rounds.retain(|step, round| {
-            let State::Confirming(since, why) = &round.state else { return true };
+        self.checks.iter_mut().for_each(|(step, check)| check.request(cx, *step));
+        self.checks.retain(|step, check| {
+            let State::Confirming { since, why } = &check.state else { return true };
             if !cx.prober.has_probed_since(*since) {
                 return true;
             }
@@ -117,11 +122,11 @@ impl Verifications {
     }
 
     pub(super) fn on_published(&mut self, cx: &mut Context, step: Step, files: Option<Vec<u8>>) {
-        let Some(round) = self.rounds.get_mut(&step) else { return };
-        let files = files.as_ref().unwrap_or(&round.record.files);
+        let Some(check) = self.checks.get_mut(&step) else { return };
+        let files = files.as_ref().unwrap_or(&check.record.files);
         let files: Vec<FileDigest> = codec::decode(files).unwrap_or_default();
         if files.is_empty() {
-            return round.examine(cx, step);
+            return check.examine(cx, step);
         }
         // The files are listed in rank order.
         let members = cx.job.plan.iter().flat_map(|plan| &plan.members);
@@ -129,22 +134,18 @@ impl Verifications {
             members.filter_map(|member| cx.job.nodes.get(&member.worker.node)).cycle();
         let mut by_node: BTreeMap<StoreId, Vec<FileDigest>> = BTreeMap::new();
         for file in files {
-            by_node
-                .entry(readers.next().map_or(cx.me.store, |node| node.store))
-                .or_default()
-                .push(file);
+            let reader = readers.next().map_or(cx.me.store, |node| node.store);
+            by_node.entry(reader).or_default().push(file);
         }
-        let header = CheckpointRecord { files: Vec::new(), ..round.record.clone() };
+        let header = CheckpointRecord { files: Vec::new(), ..check.record.clone() };
         let parts = by_node.into_iter().map(|(node, files)| {
             self.last_id += 1;
-            (
-                self.last_id,
-                (node, CheckpointRecord { files: codec::encode(&files), ..header.clone() }),
-            )
+            let record = CheckpointRecord { files: codec::encode(&files), ..header.clone() };
+            (self.last_id, Part { node, record })
         });
-        round.generation = cx.job.generation();
-        round.state = State::Reading { parts: parts.collect(), since: cx.now(), due: cx.now() };
-        round.request(cx, step);
+        check.generation = cx.job.generation();
+        check.state = State::Reading { parts: parts.collect(), since: cx.now(), due: cx.now() };
+        check.request(cx, step);
     }
 
     /// Returns whether a checkpoint is verified now.
@@ -156,12 +157,12 @@ impl Verifications {
         intact: bool,
     ) -> bool {
         self.discard_stale(cx, planner);
-        for (&step, round) in &mut self.rounds {
-            let State::Reading { parts, .. } = &mut round.state else { continue };
+        for (&step, check) in &mut self.checks {
+            let State::Reading { parts, .. } = &mut check.state else { continue };
             if parts.remove(&id).is_some() && !intact {
-                round.examine(cx, step);
+                check.examine(cx, step);
             } else if parts.is_empty() {
-                self.rounds.remove(&step);
+                self.checks.remove(&step);
                 planner.verified(step, Ok(()));
                 return true;
             }
@@ -176,19 +177,19 @@ impl Verifications {
         step: Step,
         result: Result<(), Doubt>,
     ) {
-        let Some(round) = self.rounds.remove(&step) else { return };
+        let Some(check) = self.checks.remove(&step) else { return };
         match result {
             Ok(()) => planner.verified(step, Ok(())),
-            Err(Doubt::Damaged(why)) if round.folder_exists && !cx.is_bucket() => {
+            Err(Doubt::Damaged(why)) if check.folder_exists && !cx.is_bucket() => {
                 cx.prober.request();
-                self.rounds
-                    .insert(step, Round { state: State::Confirming(cx.now(), why), ..round });
+                let state = State::Confirming { since: cx.now(), why };
+                self.checks.insert(step, Check { state, ..check });
             }
             Err(Doubt::Damaged(why)) => report_damage(cx, planner, step, why),
             Err(Doubt::Unread(why)) => {
                 cx.warn_rarely(format!("checkpoint of step {step} will be read again: {why}"));
-                let state = State::Unreadable(cx.now() + cx.timeouts.suspect);
-                self.rounds.insert(step, Round { state, ..round });
+                let state = State::Unreadable { retry_at: cx.now() + cx.timeouts.suspect };
+                self.checks.insert(step, Check { state, ..check });
             }
         }
     }
@@ -199,7 +200,7 @@ fn report_damage(cx: &mut Context, planner: &mut Leader, step: Step, why: String
     planner.verified(step, Err(why));
 }
 
-impl Round {
+impl Check {
     fn request(&mut self, cx: &mut Context, step: Step) {
         let State::Reading { parts, since, due } = &mut self.state else { return };
         if cx.now() < *due {
@@ -207,8 +208,9 @@ impl Round {
         }
         *due = cx.now() + cx.timeouts.lease;
         // A node's mount may hang, so after a long wait the leader reads along, part by part.
-        let mut helper = Some(cx.me.store).filter(|_| cx.since(*since) > cx.timeouts.long_phase());
-        for (id, (node, record)) in parts {
+        let is_overdue = cx.since(*since) > cx.timeouts.long_phase();
+        let mut helper = is_overdue.then_some(cx.me.store);
+        for (id, Part { node, record }) in parts {
             for reader in [*node].into_iter().chain(helper.take()) {
                 cx.send(reader, AgentMessage::Verify { id: *id, step, record: record.clone() });
             }
@@ -221,30 +223,34 @@ impl Round {
     }
 }
 
-/// Every node's side. It reads for one request at a time.
+/// Every node's side: reads the files of one request at a time.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
+    /// The sender and the id of the request whose files are being read.
     running: Option<(StoreId, u64)>,
-    queue: VecDeque<(StoreId, u64, Step, CheckpointRecord)>,
+    queue: VecDeque<Request>,
+    /// The ids of recent requests, and whether their files were intact.
     answered: VecDeque<(u64, bool)>,
 }
 
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) leader: StoreId,
+    pub(super) id: u64,
+    pub(super) step: Step,
+    pub(super) record: CheckpointRecord,
+}
+
 impl Verifier {
-    pub(super) fn on_request(
-        &mut self,
-        cx: &mut Context,
-        leader: StoreId,
-        id: u64,
-        step: Step,
-        record: CheckpointRecord,
-    ) {
+    pub(super) fn on_request(&mut self, cx: &mut Context, request: Request) {
+        let Request { leader, id, .. } = request;
         if let Some(&(id, intact)) = self.answered.iter().find(|(known, _)| *known == id) {
             return cx.send(leader, AgentMessage::Verified { id, intact });
         }
         if self.running != Some((leader, id)) {
             // Requests that are no longer repeated sink to the back.
-            self.queue.retain(|(_, queued, ..)| *queued != id);
-            self.queue.push_front((leader, id, step, record));
+            self.queue.retain(|queued| queued.id != id);
+            self.queue.push_front(request);
             self.queue.truncate(MAX_PENDING);
             self.run_next(cx);
         }
@@ -260,7 +266,7 @@ impl Verifier {
 
     fn run_next(&mut self, cx: &mut Context) {
         if self.running.is_none()
-            && let Some((leader, id, step, record)) = self.queue.pop_front()
+            && let Some(Request { leader, id, step, record }) = self.queue.pop_front()
         {
             self.running = Some((leader, id));
             cx.emit(Effect::Storage(Task::CheckFiles(step, record)));

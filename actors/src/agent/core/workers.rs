@@ -1,9 +1,15 @@
-//! The node's device slots: starting workers, relaying plans to them, and supervising them.
+//! Keeps one worker process running in each device slot, relays the committed plans and seals to
+//! the workers, and collects their reports for the heartbeat.
+//!
+//! `messages` handles what a worker sends. `watchdog` detects hangs, and `suspicion` acts on hangs
+//! and silence. `faults` and `findings` keep failures and health. `eras` handles a change of era.
 
 mod eras;
 mod faults;
+mod findings;
 mod messages;
 mod suspicion;
+mod watchdog;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,77 +31,86 @@ use transport::collective::unstable::NCCL_START_ADVICE;
 
 use super::{
     Context,
-    deadline::Pace,
-    findings::Findings,
     io::{Effect, Record, WorkerEvent},
-    watchdog::{Health, Watchdog},
+    leaving::Pace,
 };
 use crate::observer::stacks::Cause;
+use findings::Findings;
 use suspicion::Suspicion;
+use watchdog::{Verdict, Watchdog};
 
-/// Workers in a row that may exit before they are ready.
+/// A slot reports a fatal error when this many workers in a row exit before they are ready.
 const MAX_FAILED_STARTS: u32 = 6;
 
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     slots: Vec<Slot>,
     running: BTreeMap<WorkerId, Worker>,
+    /// The last reports of workers that have exited, while the job may need those reports.
     lost: Lost,
     faults: faults::Faults,
     last_id: u64,
     /// Workers up to this id were started for an era whose settings may no longer apply.
     last_obsolete: u64,
-    pace: Pace,
-    /// Shard indexes of uncommitted saves, and whether each was sent. They are large, so only one
-    /// heartbeat carries them, unless the leader asks again.
-    indexes: BTreeMap<(WorkerId, Generation, Step), (Vec<u8>, bool)>,
+    pub(super) pace: Pace,
+    indexes: BTreeMap<(WorkerId, Generation, Step), ShardIndex>,
     /// The latest recovery checkpoints that workers began in this era.
-    recovery_saves: Vec<(Generation, Step)>,
-    /// The latest that workers have reported, for the heartbeat.
+    pub(super) recovery_saves: Vec<(Generation, Step)>,
+    /// These four fields keep workers' reports for the heartbeat.
     pub(super) checksums: Option<FinalChecksums>,
     pub(super) stops_after_save: Option<(Generation, Step)>,
     pub(super) diagnosis: Option<Diagnosis>,
     pub(super) meter: Meter,
-    /// The highest step in the node's records.
-    recorded: Step,
+    /// The highest step in the node's metrics file.
+    pub(super) recorded: Step,
     /// The step that a worker applied last.
-    reached: Step,
+    pub(super) reached: Step,
     /// A rank was at work since the leader was last told so.
     worked: bool,
     next_work_report: Duration,
 }
 
+/// The index of a shard of an uncommitted save. Indexes are large, so only one heartbeat carries
+/// each, unless the leader asks again.
+#[derive(Debug)]
+struct ShardIndex {
+    bytes: Vec<u8>,
+    is_sent: bool,
+}
+
 #[derive(Debug, Default)]
 struct Slot {
-    /// From the request to spawn it until it is reaped.
+    /// The slot's worker, from the request to spawn the process until the process is reaped.
     worker: Option<WorkerId>,
     restart_at: Duration,
     backoff: Backoff,
     failed_starts: u32,
-    /// The latest fatal error that a worker reported from it.
+    /// The latest fatal error that a worker in this slot has reported.
     failure: Option<(WorkerId, FailureKind)>,
 }
 
 #[derive(Debug)]
 struct Worker {
-    known: Supervised,
-    log: String,
-    born: Duration,
+    /// The worker's report, and the plan and the seal that the worker has been sent.
+    supervised: Supervised,
+    log_path: String,
+    spawned_at: Duration,
     suspicion: Suspicion,
     watchdog: Watchdog,
     findings: Findings,
-    /// It has sent [`FromWorker::HandsOver`], which workers of older releases do not.
+    /// The worker has sent [`FromWorker::HandsOver`], which workers of older releases do not.
     hands_over: bool,
-    /// The same for [`FromWorker::ProbesLinks`].
+    /// The worker has sent [`FromWorker::ProbesLinks`].
     probes_links: bool,
-    /// The newest checkpoint in its latest [`ToWorker::Outlook`], once it has asked for one.
+    /// The checkpoint named in the latest [`ToWorker::Outlook`], if the worker has asked for one.
     outlook: Option<Step>,
-    /// The plan that it has yet to answer.
-    unanswered: Option<Generation>,
-    /// Its `Ready` message, held back until it has left the previous era.
+    /// The plan that the worker has yet to answer with [`FromWorker::Sealed`].
+    pending_plan: Option<Generation>,
+    /// The worker's `Ready` message, held back until the worker has left the previous era.
     rejoining: Option<FromWorker>,
+    /// The newest generation that the worker was told to abort.
     timed_out: Generation,
-    /// Why it is ending, where the exit status does not tell.
+    /// Why the worker is ending, where the exit status does not tell.
     cause: Option<String>,
 }
 
@@ -108,26 +123,14 @@ impl Workers {
         self.running.is_empty()
     }
 
-    pub(super) fn recorded(&self) -> Step {
-        self.recorded
-    }
-
-    pub(super) fn reached(&self) -> Step {
-        self.reached
-    }
-
-    /// The latest step that they have made in the newest sealed generation.
+    /// The latest step that a worker has made in the newest sealed generation.
     pub(super) fn latest_step(&self, job: &job::unstable::JobState) -> Option<Step> {
         let link = job.chain.last().filter(|link| link.era == job.era)?;
-        let progress = self.running.values().filter_map(|worker| worker.known.report.progress);
+        let progress = self.running.values().filter_map(|worker| worker.supervised.report.progress);
         progress
             .filter(|progress| progress.generation == link.generation)
             .map(|progress| progress.step)
             .max()
-    }
-
-    pub(super) fn pace(&self) -> &Pace {
-        &self.pace
     }
 
     pub(super) fn ranks(
@@ -135,14 +138,19 @@ impl Workers {
         generation: Generation,
     ) -> impl Iterator<Item = (&WorkerReport, Option<u32>)> {
         let workers = self.slots.iter().filter_map(|slot| self.running.get(&slot.worker?));
-        workers.map(move |worker| (&worker.known.report, worker.known.rank_in(generation)))
+        workers
+            .map(move |worker| (&worker.supervised.report, worker.supervised.rank_in(generation)))
     }
 
     /// Describes a suspect, or the worker that has gone noticeably long without progress.
-    pub(super) fn slowest(&self, cx: &Context) -> Option<String> {
-        let mut workers = self.running.values();
-        if let Some((of, why)) = workers.find_map(|of| Some((of, of.suspicion.why()?))) {
-            return Some(format!("worker {} is unresponsive: {why}", of.known.report.pid));
+    pub(super) fn describe_slowest(&self, cx: &Context) -> Option<String> {
+        for worker in self.running.values() {
+            if let Some(why) = &worker.suspicion.why {
+                return Some(format!(
+                    "worker {} is unresponsive: {why}",
+                    worker.supervised.report.pid
+                ));
+            }
         }
         let watchdogs = self.running.values().map(|worker| &worker.watchdog);
         let slowest = watchdogs.max_by_key(|watchdog| watchdog.stuck_for())?;
@@ -151,7 +159,7 @@ impl Workers {
 
     /// What the first rank is doing, or else any worker.
     pub(super) fn activity(&self) -> Option<&Activity> {
-        let all = self.running.values().filter_map(|worker| worker.watchdog.activity());
+        let all = self.running.values().filter_map(|worker| worker.watchdog.activity.as_ref());
         all.min_by_key(|activity| activity.place.map_or(u32::MAX, |(_, rank)| rank))
     }
 
@@ -168,24 +176,27 @@ impl Workers {
         self.running.keys().for_each(|id| cx.emit(Effect::Kill(*id)));
     }
 
-    /// The workers' part of a heartbeat.
+    /// The workers' part of a heartbeat. Drops the indexes of saves that no worker reports now.
     pub(super) fn reports(&mut self, to_leader: bool) -> Vec<WorkerReport> {
         let running = self.ranks(Generation(0)).map(|(report, _)| report);
         let mut reports: Vec<WorkerReport> = running.chain(self.lost.reports()).cloned().collect();
         reports.extend(self.faults.report().cloned());
         let mut indexes = std::mem::take(&mut self.indexes);
         for report in &mut reports {
-            let suspect = self.running.get(&report.worker).and_then(|of| of.suspicion.why());
-            if let Some(why) = suspect.filter(|_| report.state == WorkerState::Ready) {
+            if report.state == WorkerState::Ready
+                && let Some(worker) = self.running.get(&report.worker)
+                && let Some(why) = &worker.suspicion.why
+            {
                 report.state = WorkerState::Dying(why.clone());
             }
             for shard in &mut report.saved {
                 let key = (report.worker, shard.generation, shard.step);
-                let Some((index, sent)) = indexes.remove(&key) else { continue };
-                if to_leader && !sent {
-                    shard.index.clone_from(&index);
+                let Some(mut index) = indexes.remove(&key) else { continue };
+                if to_leader && !index.is_sent {
+                    shard.index.clone_from(&index.bytes);
+                    index.is_sent = true;
                 }
-                self.indexes.insert(key, (index, sent || to_leader));
+                self.indexes.insert(key, index);
             }
         }
         reports
@@ -196,51 +207,47 @@ impl Workers {
         let fatal = reports.iter().filter(|report| matches!(report.state, WorkerState::Fatal(_)));
         let kind = |report: &WorkerReport| {
             let mut failures = self.slots.iter().filter_map(|slot| slot.failure);
-            failures
-                .find(|(id, _)| *id == report.worker)
-                .unwrap_or((report.worker, FailureKind::Other))
+            let reported = failures.find(|(id, _)| *id == report.worker);
+            reported.unwrap_or((report.worker, FailureKind::Other))
         };
-        let hung = self.running.iter().filter(|(_, worker)| worker.suspicion.is_hung());
+        let hung = self.running.iter().filter(|(_, worker)| worker.suspicion.hang.is_some());
         let hung = hung.map(|(id, _)| (*id, FailureKind::Crashed));
         let others = reports.iter().filter_map(|report| self.faults.kind(report));
         fatal.map(kind).chain(others).chain(hung).collect()
     }
 
     pub(super) fn health(&self) -> NodeHealth {
-        self.running
-            .iter()
-            .filter_map(|(id, worker)| Some((*id, worker.findings.health.clone()?)))
-            .collect()
+        let workers = self.running.iter();
+        workers.filter_map(|(id, worker)| Some((*id, worker.findings.health.clone()?))).collect()
     }
 
     /// The live workers, each with the shards that it reports.
     pub(super) fn holdings(&self) -> impl Iterator<Item = (&WorkerReport, &[job::plan::Shard])> {
         self.running.values().filter(|worker| worker.may_hold_state()).map(|worker| {
-            (&worker.known.report, worker.findings.health.as_ref().map_or(&[][..], |of| &of.shards))
+            let shards = worker.findings.health.as_ref().map(|health| health.shards.as_slice());
+            (&worker.supervised.report, shards.unwrap_or_default())
         })
     }
 
+    /// The workers whose loss is unusually high (DIV-2).
     pub(super) fn rises(&self) -> job::explosion::NodeRises {
-        self.running.iter().filter_map(|(id, of)| Some((*id, of.findings.rise?))).collect()
+        self.running.iter().filter_map(|(id, worker)| Some((*id, worker.findings.rise?))).collect()
     }
 
-    pub(super) fn recovery_saves(&self) -> Vec<(Generation, Step)> {
-        self.recovery_saves.clone()
-    }
-
-    /// Whether every shard of their mesh is on more than one node.
+    /// Whether every shard of the workers' mesh is on more than one node.
     pub(super) fn are_protected(&self) -> bool {
         self.running.values().any(|worker| worker.findings.tolerance() > Some(0))
     }
 
     pub(super) fn resend_indexes(&mut self) {
-        self.indexes.values_mut().for_each(|(_, sent)| *sent = false);
+        self.indexes.values_mut().for_each(|index| index.is_sent = false);
     }
 
-    pub(super) fn fill(&mut self, cx: &mut Context) {
+    /// Starts a worker in each empty slot whose restart is due.
+    pub(super) fn fill_slots(&mut self, cx: &mut Context) {
         for (number, slot) in (0..).zip(&mut self.slots) {
-            if slot.worker.is_none() && cx.now() >= slot.restart_at && self.faults.allows_start(cx)
-            {
+            let is_due = slot.worker.is_none() && cx.now() >= slot.restart_at;
+            if is_due && self.faults.allows_start(cx) {
                 self.last_id += 1;
                 let worker = *slot.worker.insert(WorkerId(self.last_id));
                 cx.emit(Effect::Spawn { worker, slot: number });
@@ -250,12 +257,13 @@ impl Workers {
 
     /// Relays the committed plan and seal, and forgets what the job no longer needs.
     pub(super) fn reconcile(&mut self, cx: &mut Context) {
-        for (id, worker) in self.running.iter_mut().filter(|(_, of)| of.suspicion.listens()) {
+        for (id, worker) in self.running.iter_mut().filter(|(_, worker)| worker.suspicion.listens())
+        {
             let Some(name) = cx.worker_ref(*id) else { continue };
-            for mut order in catch_up(&mut worker.known, &cx.job, &name) {
+            for mut order in catch_up(&mut worker.supervised, &cx.job, &name) {
                 match &mut order {
                     ToWorker::Plan(assignment) => {
-                        worker.unanswered = Some(assignment.plan.generation);
+                        worker.pending_plan = Some(assignment.plan.generation);
                         assignment.probes_links &= worker.probes_links;
                     }
                     ToWorker::Seal { leavers, .. } if !worker.hands_over => *leavers = None,
@@ -263,7 +271,7 @@ impl Workers {
                 }
                 cx.tell(*id, order);
             }
-            if worker.outlook.is_some_and(|saved| saved != newest_checkpoint(cx)) {
+            if worker.outlook.is_some_and(|saved| saved != cx.newest_checkpoint()) {
                 worker.tell_outlook(cx);
             }
             worker.check_return(cx);
@@ -273,20 +281,23 @@ impl Workers {
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
+        // The leader extends the seal timeout while a watched worker has yet to answer a plan.
         let mut sealing = None;
         for (id, worker) in &mut self.running {
             // STORE-2: a write that hangs must not keep the others from going on without this rank.
             let is_saving =
-                worker.watchdog.activity().is_some_and(|now| now.phase == Phase::Saving);
-            if is_saving && worker.unanswered.is_some() && cx.is_non_writer() {
+                worker.watchdog.activity.as_ref().is_some_and(|now| now.phase == Phase::Saving);
+            if is_saving && worker.pending_plan.is_some() && cx.is_non_writer() {
                 cx.tell(*id, ToWorker::Hurry);
             }
             worker.check_silence(cx, late);
-            worker.findings.tick(cx, worker.known.rank_in(cx.job.generation()));
-            let watched = worker.known.report.state == WorkerState::Ready
+            worker.findings.tick(cx, worker.supervised.rank_in(cx.job.generation()));
+            let watched = worker.supervised.report.state == WorkerState::Ready
                 && worker.watchdog.has_samples()
-                && worker.suspicion.why().is_none();
-            sealing = sealing.max(worker.unanswered.filter(|_| watched));
+                && worker.suspicion.why.is_none();
+            if watched {
+                sealing = sealing.max(worker.pending_plan);
+            }
         }
         if let Some(generation) = sealing {
             cx.send_to_leader(AgentMessage::Sealing(generation));
@@ -297,19 +308,20 @@ impl Workers {
         }
     }
 
-    /// STOP-1: a step may outlast a preemption notice.
+    /// Tells the ranks to abandon their step, which may outlast a preemption notice (STOP-1).
     pub(super) fn hurry(&self, cx: &mut Context, generation: Generation) {
         for (id, worker) in &self.running {
-            if worker.unanswered == Some(generation) && worker.watchdog.has_samples() {
+            if worker.pending_plan == Some(generation) && worker.watchdog.has_samples() {
                 cx.tell(*id, ToWorker::Hurry);
             }
         }
     }
 
+    /// Aborts the collectives of stuck workers, once the leader has found no rank at work (LIVE-3).
     pub(super) fn time_out(&mut self, cx: &mut Context, generation: Generation) {
         for (id, worker) in &mut self.running {
-            if worker.timed_out < generation && worker.watchdog.stuck_for() > Some(cx.timeouts.step)
-            {
+            let is_stuck = worker.watchdog.stuck_for() > Some(cx.timeouts.step);
+            if is_stuck && worker.timed_out < generation {
                 worker.timed_out = generation;
                 let stall = worker.watchdog.describe();
                 cx.warn(format!(
@@ -321,7 +333,7 @@ impl Workers {
         }
     }
 
-    /// Returns whether the leader should hear of it at once.
+    /// Returns whether the leader should hear of the event at once.
     pub(super) fn on_event(
         &mut self,
         cx: &mut Context,
@@ -331,22 +343,22 @@ impl Workers {
         let Some(slot) = self.slots.iter().position(|slot| slot.worker == Some(id)) else {
             return Urgency::Routine;
         };
-        let state = self.running.get(&id).map(|worker| &worker.known.report.state);
-        self.faults.on_event(cx, (id, slot as u32), state, &event);
+        let state = self.running.get(&id).map(|worker| &worker.supervised.report.state);
+        self.faults.on_event(cx, id, slot as u32, state, &event);
         match event {
             WorkerEvent::Message(message) => return self.on_message(cx, id, message),
             WorkerEvent::Spawned { pid, log } => {
                 let mut worker = Worker {
-                    known: Supervised::new(id, slot as u32, pid),
-                    log,
-                    born: cx.now(),
+                    supervised: Supervised::new(id, slot as u32, pid),
+                    log_path: log,
+                    spawned_at: cx.now(),
                     suspicion: Suspicion::new(cx.now()),
                     watchdog: Watchdog::default(),
                     findings: Findings::default(),
                     hands_over: false,
                     probes_links: false,
                     outlook: None,
-                    unanswered: None,
+                    pending_plan: None,
                     rejoining: None,
                     timed_out: Generation(0),
                     cause: None,
@@ -365,8 +377,8 @@ impl Workers {
             WorkerEvent::Dying(death) => {
                 if let Some(worker) = self.running.get_mut(&id) {
                     let why = worker.explain(death.status);
-                    tracing::info!(pid = worker.known.report.pid, why, "worker is dying");
-                    worker.known.dying(why);
+                    tracing::info!(pid = worker.supervised.report.pid, why, "worker is dying");
+                    worker.supervised.dying(why);
                 }
             }
             WorkerEvent::Exited(death) => self.on_exit(cx, slot, death.status, false),
@@ -381,73 +393,74 @@ impl Workers {
             return;
         };
         let why = worker.explain(status);
-        let was_ready = worker.known.report.address.is_some();
+        let was_ready = worker.supervised.report.address.is_some();
         slot.failed_starts = if was_ready { 0 } else { slot.failed_starts + 1 };
         let fatal = match slot.failed_starts {
             1.. if not_loaded => Some(why.clone()),
             failed @ MAX_FAILED_STARTS.. => Some(format!(
                 "its process exited {failed} times in a row before it was ready, the last time \
                  with {why}: see {}",
-                worker.log
+                worker.log_path
             )),
             _ => None,
         };
         if let Some(fatal) = fatal {
             cx.warn(format!("worker cannot run: {fatal}"));
-            worker.known.report.state = WorkerState::Fatal(fatal);
+            worker.supervised.report.state = WorkerState::Fatal(fatal);
         }
-        let report = worker.known.exited(why);
+        let report = worker.supervised.exited(why);
         tracing::info!(pid = report.pid, state = ?report.state, "worker ended");
         slot.restart_at = match report.state {
             WorkerState::Fatal(_) => Duration::MAX,
-            _ => cx.now() + slot.backoff.after(cx.since(worker.born)),
+            _ => cx.now() + slot.backoff.after(cx.since(worker.spawned_at)),
         };
         self.lost.push(report);
     }
 }
 
 impl Worker {
+    /// Tells the worker the newest checkpoint and how often the job rolls back, to time its saves.
     fn tell_outlook(&mut self, cx: &mut Context) {
-        let saved = *self.outlook.insert(newest_checkpoint(cx));
+        let saved = *self.outlook.insert(cx.newest_checkpoint());
         let between_rollbacks = cx.job.time_between_rollbacks(cx.at.clock);
-        cx.tell(self.known.report.worker, ToWorker::Outlook { saved, between_rollbacks });
+        cx.tell(self.supervised.report.worker, ToWorker::Outlook { saved, between_rollbacks });
     }
 
-    /// Returns whether the worker is a rank at work.
+    /// Acts on a sample of the worker's activity. Returns whether the worker is a rank at work.
     fn watch(&mut self, cx: &mut Context, activity: Activity) -> bool {
         self.suspicion.sample(&activity);
-        let health = self.watchdog.sample(activity.clone(), &cx.timeouts, cx.now());
-        self.watchdog.sample_stacks(cx, self.known.report.worker);
-        match health {
-            Health::Slow => cx.warn(format!(
+        let verdict = self.watchdog.sample(activity.clone(), &cx.timeouts, cx.now());
+        self.watchdog.sample_stacks(cx, self.supervised.report.worker);
+        match verdict {
+            Verdict::Slow => cx.warn(format!(
                 "{}; the limit is {} s (10 × elastic.step_timeout_s)",
                 self.watchdog.describe(),
                 cx.timeouts.long_phase().as_secs()
             )),
-            Health::SlowToConnect if cx.settings.uses_gpus => {
+            Verdict::SlowToConnect if cx.settings.uses_gpus => {
                 let seconds = cx.timeouts.step.as_secs();
                 cx.warn_rarely(format!(
                     "NCCL has not connected the ranks after {seconds} s; {NCCL_START_ADVICE}"
                 ));
             }
-            Health::Stalled(generation) => cx.send_to_leader(AgentMessage::Stalled(generation)),
-            Health::Hung(limit) if self.cause.is_none() => {
+            Verdict::Stalled(generation) => cx.send_to_leader(AgentMessage::Stalled(generation)),
+            Verdict::Hung(limit) if self.cause.is_none() => {
                 let hang = format!("{}, more than {limit}", self.watchdog.describe());
                 self.on_hang(cx, activity, hang);
             }
-            Health::Hung(_) | Health::SlowToConnect | Health::Waiting | Health::Working => {}
+            Verdict::Hung(_) | Verdict::SlowToConnect | Verdict::Waiting | Verdict::Working => {}
         }
-        matches!(health, Health::Working | Health::SlowToConnect)
+        matches!(verdict, Verdict::Working | Verdict::SlowToConnect)
     }
 
     fn is_alive(&self) -> bool {
-        matches!(self.known.report.state, WorkerState::Starting | WorkerState::Ready)
+        matches!(self.supervised.report.state, WorkerState::Starting | WorkerState::Ready)
     }
 
     /// Records the worker's stacks, and kills it.
     fn kill_hung(&mut self, cx: &mut Context, cause: String) {
         if self.is_alive() {
-            cx.emit(Effect::Record(Record::Stacks(self.known.report.worker, Cause::Hung)));
+            cx.emit(Effect::Record(Record::Stacks(self.supervised.report.worker, Cause::Hung)));
         }
         self.kill(cx, cause);
     }
@@ -456,9 +469,9 @@ impl Worker {
     fn kill(&mut self, cx: &mut Context, cause: String) {
         if self.is_alive() {
             self.cause = Some(cause);
-            self.known.dying(self.explain("SIGKILL".into()));
+            self.supervised.dying(self.explain("SIGKILL".into()));
         }
-        cx.emit(Effect::Kill(self.known.report.worker));
+        cx.emit(Effect::Kill(self.supervised.report.worker));
     }
 
     fn explain(&self, status: String) -> String {
@@ -469,12 +482,7 @@ impl Worker {
     }
 }
 
-fn newest_checkpoint(cx: &Context) -> Step {
-    cx.job.checkpoints.keys().next_back().copied().unwrap_or_default()
-}
-
-/// Restarts of a worker: at once after a long life, later and later after short
-/// ones.
+/// The pause before a worker's restart: none after a long life, and growing after short lives.
 #[derive(Clone, Copy, Debug, Default)]
 struct Backoff {
     short_lives: u32,

@@ -1,7 +1,7 @@
-//! A seal that leaves out silent ranks is first named in the storage heartbeat (GRAY-1).
+//! Delays a seal that leaves out silent ranks until the storage heartbeat names the seal (GRAY-1).
 //!
-//! If the leader pauses right after it, those ranks then know that they are behind, and start no
-//! era from their old state. A folder that fails or hangs delays the seal only briefly (STORE-1).
+//! If the leader pauses right after sealing, the silent ranks still learn that they are behind, and
+//! start no era from their old state. A failing folder delays the seal only briefly (STORE-1).
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use super::Context;
 
 #[derive(Default)]
 pub(super) struct WriteAhead {
-    /// The seal that waits, and since when.
-    wanted: (SealId, Duration),
+    delayed: SealId,
+    delayed_since: Duration,
     /// The newest seal in a storage heartbeat whose write has ended.
     pub(super) written: SealId,
 }
@@ -23,7 +23,7 @@ pub(super) struct WriteAhead {
 impl Context {
     /// The seal that the next storage heartbeat names.
     pub(super) fn next_seal(&self) -> SealId {
-        era::newest_seal(&self.job).max(self.write_ahead.wanted.0)
+        era::newest_seal(&self.job).max(self.write_ahead.delayed)
     }
 
     /// Whether the newest plan may be sealed now. If not, the next storage heartbeat names it.
@@ -32,10 +32,11 @@ impl Context {
         if !self.job.has_silent_ranks() {
             return true;
         }
-        if self.write_ahead.wanted.0 != seal {
-            self.write_ahead.wanted = (seal, self.now());
+        if self.write_ahead.delayed != seal {
+            self.write_ahead.delayed = seal;
+            self.write_ahead.delayed_since = self.now();
         }
         self.write_ahead.written >= seal
-            || self.since(self.write_ahead.wanted.1) > Deadline::WriteAhead.of(&self.timeouts)
+            || self.since(self.write_ahead.delayed_since) > Deadline::WriteAhead.of(&self.timeouts)
     }
 }

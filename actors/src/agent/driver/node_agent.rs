@@ -33,7 +33,7 @@ use crate::{
             notice::Notice,
         },
         ending::{Ended, Ending, Error},
-        folder::{fate, probe, storage::TaskResult, survivors},
+        folder::{job_status, probe, storage::TaskResult, survivors},
         joining::{
             Entered,
             endpoint::Endpoint,
@@ -411,7 +411,7 @@ impl EraState {
                 let job = Arc::clone(self.core.job());
                 let boot = self.core.me().boot;
                 self.offload(myself, move || {
-                    Message::Core(Input::Fate(fate::look_up(&*folder, &job, boot)))
+                    Message::Core(Input::Fate(job_status::look_up(&*folder, &job, boot)))
                 });
             }
             Effect::Probe { checks_owner } => {

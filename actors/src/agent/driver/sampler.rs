@@ -6,7 +6,7 @@ use job::plan::Timestamp;
 use serde_json::json;
 
 use crate::{
-    agent::core::{AgentCore, vitals::Vitals},
+    agent::core::{AgentCore, status::Vitals},
     clock,
     observer::Recorder,
 };
@@ -24,7 +24,7 @@ impl Sampler {
     pub(super) fn sample(&mut self, agent: &AgentCore) -> Option<Vitals> {
         (clock::now() >= self.due).then(|| {
             self.due = clock::now() + INTERVAL;
-            agent.vitals()
+            agent.sample_status()
         })
     }
 

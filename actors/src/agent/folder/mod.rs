@@ -4,8 +4,8 @@
 pub(crate) mod assembly;
 pub mod checkpoints;
 pub(crate) mod command_position;
-pub(crate) mod fate;
 pub(crate) mod history;
+pub(crate) mod job_status;
 pub mod ledger;
 pub(crate) mod meeting;
 pub(crate) mod new_era;
@@ -18,3 +18,5 @@ pub(crate) mod settings;
 pub(crate) mod sidecar;
 pub(crate) mod storage;
 pub(crate) mod survivors;
+
+pub(crate) use job_status as fate;

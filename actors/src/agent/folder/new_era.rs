@@ -1,4 +1,5 @@
-//! Claims a new era in the ledger. It blocks.
+//! Claims a new era after a quorum loss: survivors race to append the era's record to the ledger,
+//! and the winner builds the era's first state. These functions block.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
@@ -6,7 +7,7 @@ use dcp::folder::Record;
 use job::{Era, NodeId, plan::Timestamp, reforming::Pulse, unstable::JobState};
 
 use super::{
-    fate,
+    job_status,
     ledger::{self, Contest, Founder},
     storage::SharedFolder,
 };
@@ -15,16 +16,17 @@ use super::{
 pub struct NewEra {
     /// The era to claim.
     pub era: Era,
-    /// The survivors that begin it.
+    /// The survivors that begin the era.
     pub members: BTreeSet<NodeId>,
-    /// The attempt is void if the storage heartbeat has moved on from this.
+    /// The last storage heartbeat that this node saw. The claim fails if the heartbeat has changed.
     pub last_pulse: Option<Pulse>,
-    /// The state that it continues.
+    /// The state that the era continues.
     pub previous: Arc<JobState>,
 }
 
 impl NewEra {
-    /// Claims the era in the ledger, where one contender wins, and returns its first state.
+    /// Claims the era, and returns its first state. `authority` is the era's certificate authority
+    /// with its private key, and `ca_pin` is that authority's fingerprint.
     pub fn claim(
         &self,
         shared: &impl SharedFolder,
@@ -33,11 +35,12 @@ impl NewEra {
         at: Timestamp,
     ) -> Result<JobState, String> {
         let check = |records: &[(u64, Record)]| {
-            if let Some(why) = fate::replacement(shared.folder(), records, &self.previous) {
+            if let Some(why) = job_status::why_replaced(shared.folder(), records, &self.previous) {
                 return Err(why);
             }
-            let pulse = shared.read_pulse().filter(|pulse| pulse.era.0 + 1 >= self.era.0);
-            if pulse != self.last_pulse {
+            // A heartbeat from before the previous era is from a group that is already replaced.
+            let heartbeat = shared.read_pulse().filter(|beat| beat.era.0 + 1 >= self.era.0);
+            if heartbeat != self.last_pulse {
                 let why =
                     "a node with a quorum has just written a heartbeat to the checkpoint folder";
                 return Err(why.into());
@@ -46,10 +49,12 @@ impl NewEra {
         };
         let nodes = self.members.iter().map(NodeId::to_string).collect();
         let founder = Founder { nodes, address: address.to_string(), ca_pin };
-        match ledger::claim_era(shared.folder(), self.era, &founder, None, check)? {
+        let new_settings = None;
+        match ledger::claim_era(shared.folder(), self.era, &founder, new_settings, check)? {
             Contest::Won { checkpoints } => {
                 let mut job =
                     ledger::next_era(&self.previous, self.era, authority, checkpoints, at);
+                // The marks say which checkpoints are recovery checkpoints.
                 ledger::load_marks(shared.folder(), &mut job);
                 Ok(job)
             }
@@ -58,7 +63,7 @@ impl NewEra {
     }
 }
 
-/// [`ledger::reform`] for the simulator, which restarts a job with the configuration of `spec`.
+/// Claims `era` for a restart with the configuration of `spec`. Only the simulator calls this.
 ///
 /// # Errors
 /// As [`ledger::reform`].

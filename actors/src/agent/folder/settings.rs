@@ -1,4 +1,4 @@
-//! The settings of an era, as the ledger records them.
+//! The job's settings as the ledger records them, with which a restart compares its own (RES-2).
 
 use dcp::{
     Folder,
@@ -11,19 +11,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
-    /// They apply to the steps after this one.
+    /// The settings apply to the steps after this one.
     pub(crate) step: u64,
+    /// What a restart has changed, in words for the user.
     pub(crate) changes: Vec<String>,
     pub(crate) config: serde_json::Value,
     pub(crate) config_digest: String,
+    /// The digest of the dataset.
     pub(crate) dataset: Option<String>,
-    /// The [`fresh_note`](super::restart::fresh_note) of a job that `--fresh` created.
+    /// The command line's note on the `--fresh` that created the job. The agent does not parse it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fresh: Option<serde_json::Value>,
 }
 
 impl Settings {
-    /// Those with which a job runs.
+    /// The settings with which `job` runs.
     pub(crate) fn of(job: &JobState) -> Self {
         Self {
             config: serde_json::from_str(&job.spec.config).unwrap_or_default(),
@@ -33,6 +35,7 @@ impl Settings {
         }
     }
 
+    /// The settings noted at the job's latest creation or restart, or else those in `genesis`.
     pub(crate) fn latest(
         folder: &Folder,
         records: &[(u64, Record)],
@@ -40,7 +43,8 @@ impl Settings {
     ) -> Result<Self, String> {
         for (seq, record) in records.iter().rev() {
             let has_settings = match record {
-                // One without founders was inferred from a commit, and shares its number and note.
+                // `Reform` begins an era. If that record was deleted, the reader infers one without
+                // founders from a checkpoint's commit, and the note at `seq` is the commit's.
                 Record::Reform { founders, .. } => !founders.is_empty(),
                 record => matches!(record, Record::Genesis(_)),
             };

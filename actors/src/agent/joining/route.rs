@@ -28,7 +28,7 @@ use crate::{
         ending::{Error, Outcome},
         folder::{
             checkpoints,
-            fate::{self, Fate, STOPPED_MEANWHILE},
+            job_status::{self, Fate, STOPPED_MEANWHILE},
             ledger,
             preparing::Preparations,
             probe, pulse,
@@ -373,8 +373,8 @@ impl Arrival<'_> {
         if self.policy.may_resume() || !found.has_ended {
             return None;
         }
-        let fate = fate::look_up(self.folder, self.stored?, self.endpoint.control.boot());
-        if !matches!(fate, Fate::Stopped(_) | Fate::StoppedEarlier) {
+        let status = job_status::look_up(self.folder, self.stored?, self.endpoint.control.boot());
+        if !matches!(status, Fate::Stopped(_) | Fate::StoppedEarlier) {
             return None;
         }
         self.tell(STOPPED_MEANWHILE.into());

@@ -1,11 +1,11 @@
 //! Workers outlive a lost quorum, so that the next era can continue from their memory (LG-3).
 //!
 //! Generations restart at 1 in each era. To tell a worker's old messages from new ones, the agent
-//! sends it an empty plan of generation 0, and discards its reports up to the answer.
+//! sends an empty plan of generation 0, and discards the worker's reports up to the answer.
 
 use job::{
     Era, Generation,
-    report::{WorkerReport, WorkerState},
+    report::WorkerReport,
     supervised::{Lost, Supervised},
     unstable::{
         Assignment, FromWorker, JobState, ToWorker, era::empty_plan, supervised::record_message,
@@ -17,10 +17,10 @@ use super::{Context, Worker, Workers};
 pub(super) const OBSOLETE: &str = "the new era starts from a checkpoint";
 
 impl Workers {
-    /// Makes each rank leave its generation. If the quorum returns, they ask for a new plan.
+    /// Makes each rank leave its generation. If the quorum returns, the ranks ask for a new plan.
     pub(in crate::agent::core) fn suspend(&mut self, cx: &mut Context) {
         for (id, worker) in &mut self.running {
-            if let Some(sealed) = &worker.known.report.sealed
+            if let Some(sealed) = &worker.supervised.report.sealed
                 && worker.timed_out < sealed.generation
             {
                 worker.timed_out = sealed.generation;
@@ -29,8 +29,8 @@ impl Workers {
         }
     }
 
-    /// An era that does not continue the history of `previous` may have other settings, and gets
-    /// new workers, unless it wants their state (STORE-5).
+    /// Moves the workers into a new era. Workers are replaced if the configuration has changed, or
+    /// if the era neither continues `previous` nor wants the state that they hold (STORE-5).
     pub(in crate::agent::core) fn enter_era(
         &mut self,
         cx: &mut Context,
@@ -38,24 +38,28 @@ impl Workers {
         is_wanted: bool,
     ) {
         let continues = cx.job.chain.first().is_some_and(|link| link.era <= previous.era);
-        if !(continues || is_wanted) || cx.job.spec.config != previous.spec.config {
+        let needs_state = continues || is_wanted;
+        if !needs_state || cx.job.spec.config != previous.spec.config {
             self.last_obsolete = self.last_id;
         }
         self.lost = Lost::default();
         self.indexes.clear();
         self.recovery_saves.clear();
         self.meter.on_new_era();
-        (self.stops_after_save, self.diagnosis) = (None, None);
-        self.slots
-            .iter_mut()
-            .for_each(|slot| (slot.restart_at, slot.failed_starts) = (cx.now(), 0));
+        self.stops_after_save = None;
+        self.diagnosis = None;
+        for slot in &mut self.slots {
+            slot.restart_at = cx.now();
+            slot.failed_starts = 0;
+        }
         for (id, worker) in &mut self.running {
-            let WorkerReport { slot, pid, address, digests, .. } = worker.known.report;
-            let old = std::mem::replace(&mut worker.known, Supervised::new(*id, slot, pid));
-            (worker.unanswered, worker.timed_out) = (None, Generation(0));
+            let WorkerReport { slot, pid, address, digests, .. } = worker.supervised.report;
+            let was_alive = worker.is_alive();
+            worker.supervised = Supervised::new(*id, slot, pid);
+            worker.pending_plan = None;
+            worker.timed_out = Generation(0);
             worker.check_silence(cx, true);
-            let works = matches!(old.report.state, WorkerState::Starting | WorkerState::Ready);
-            if !works || id.0 <= self.last_obsolete {
+            if !was_alive || id.0 <= self.last_obsolete {
                 worker.kill(cx, OBSOLETE.into());
             } else if let Some((address, digests)) = address.zip(digests) {
                 worker.rejoining = Some(FromWorker::Ready { address, digests });
@@ -67,7 +71,7 @@ impl Workers {
 }
 
 impl Worker {
-    /// Returns whether a message belongs to this era. The answer to the empty plan is the first.
+    /// Returns whether a message counts in this era, which begins with the empty plan's answer.
     pub(super) fn accept(&mut self, era: Era, message: &FromWorker) -> bool {
         match message {
             // A background write may end at any time.
@@ -75,7 +79,7 @@ impl Worker {
             FromWorker::SaveFailed(failed) => failed.era == era,
             FromWorker::Sealed(sealed) if sealed.generation == Generation(0) => {
                 if let Some(ready) = self.rejoining.take() {
-                    record_message(&mut self.known, ready);
+                    record_message(&mut self.supervised, ready);
                 }
                 true
             }

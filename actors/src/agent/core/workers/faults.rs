@@ -1,4 +1,4 @@
-//! What the leader needs to know to exclude this node: crashes, and failed health checks.
+//! Keeps this node's crashes and failed health checks, for which the leader may exclude the node.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -15,33 +15,36 @@ use crate::agent::core::io::WorkerEvent;
 
 const MAX_CRASHES: usize = 16;
 /// The shortest and the longest pause before an excluded node is checked again.
-const RECHECK: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Default)]
 pub(super) struct Faults {
     /// The latest workers that crashed.
     crashed: VecDeque<WorkerId>,
-    /// A worker that the health check kept from starting, until the job has recorded that.
-    stopped: Option<(FailureKind, WorkerReport)>,
+    /// A worker that the health check kept from starting, until the job has recorded the failure.
+    blocked: Option<(FailureKind, WorkerReport)>,
     failed_checks: u32,
     recheck_at: Duration,
 }
 
 impl Faults {
-    /// `worker` is the state before the event, if the process has started.
+    /// `state` is the worker's state before the event, or `None` if the process has not started.
     pub(super) fn on_event(
         &mut self,
         cx: &Context,
-        (id, slot): (WorkerId, u32),
-        worker: Option<&WorkerState>,
+        id: WorkerId,
+        slot: u32,
+        state: Option<&WorkerState>,
         event: &WorkerEvent,
     ) {
-        match (worker, event) {
+        match (state, event) {
             // A worker that its agent kills is no longer ready when it dies.
             (Some(WorkerState::Ready), WorkerEvent::Dying(death) | WorkerEvent::Exited(death))
                 if death.is_crash =>
             {
-                self.on_crash(id)
+                self.crashed.push_front(id);
+                self.crashed.truncate(MAX_CRASHES);
             }
             (None, WorkerEvent::Message(FromWorker::Failed(kind, why))) => {
                 let mut report = Supervised::new(id, slot, 0).report;
@@ -50,8 +53,9 @@ impl Faults {
                     None => WorkerState::Fatal(why.clone()),
                 };
                 // All slots that start together share one check.
-                if self.stopped.replace((*kind, report)).is_none() {
-                    self.recheck_at = cx.now() + backoff(RECHECK.0, RECHECK.1, self.failed_checks);
+                if self.blocked.replace((*kind, report)).is_none() {
+                    self.recheck_at =
+                        cx.now() + backoff(FIRST_PAUSE, MAX_PAUSE, self.failed_checks);
                     self.failed_checks += 1;
                 }
             }
@@ -60,32 +64,27 @@ impl Faults {
         }
     }
 
-    fn on_crash(&mut self, worker: WorkerId) {
-        self.crashed.push_front(worker);
-        self.crashed.truncate(MAX_CRASHES);
-    }
-
     /// Forgets a failed check that the job has recorded.
     pub(super) fn reconcile(&mut self, cx: &Context) {
         let recorded = cx.job.exclusions().get(&cx.me.node).map(|exclusion| exclusion.cause);
-        self.stopped
+        self.blocked
             .take_if(|(kind, _)| Cause::of_check(*kind).is_some_and(|it| recorded >= Some(it)));
     }
 
-    /// Whether workers may start, each of which means a health check. A readmission ends the pause.
+    /// Whether workers may start. A start runs the health check, so an excluded node pauses first.
     pub(super) fn allows_start(&self, cx: &Context) -> bool {
-        self.stopped.is_none()
+        self.blocked.is_none()
             && (cx.now() >= self.recheck_at || !cx.job.exclusions().contains_key(&cx.me.node))
     }
 
     pub(super) fn report(&self) -> Option<&WorkerReport> {
-        self.stopped.as_ref().map(|(_, report)| report)
+        self.blocked.as_ref().map(|(_, report)| report)
     }
 
     pub(super) fn kind(&self, report: &WorkerReport) -> Option<(WorkerId, FailureKind)> {
-        let kind = match (&report.state, &self.stopped) {
+        let kind = match (&report.state, &self.blocked) {
             (WorkerState::Fatal(_), _) => return None,
-            (_, Some((kind, stopped))) if stopped.worker == report.worker => *kind,
+            (_, Some((kind, blocked))) if blocked.worker == report.worker => *kind,
             _ => self.crashed.contains(&report.worker).then_some(FailureKind::Crashed)?,
         };
         Some((report.worker, kind))

@@ -1,4 +1,4 @@
-//! What the agent does with each message of a worker.
+//! Handles each message from a worker: updates the agent's state, and informs the user and the log.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use job::{
     unstable::{FromWorker, supervised::record_message},
 };
 
-use super::{Context, Workers};
+use super::{Context, ShardIndex, Workers};
 use crate::agent::{
     core::{
         io::{Effect, Record},
@@ -18,11 +18,11 @@ use crate::agent::{
     folder::storage::Write,
 };
 
-/// Recovery checkpoints that may be waiting for their commit.
+/// How many recovery checkpoints may be waiting for their commit.
 const MAX_RECOVERY_SAVES: usize = 4;
 
 impl Workers {
-    /// Acts on a message, and then takes it into the worker's report.
+    /// Acts on a message, and then updates the worker's report for the heartbeat.
     pub(super) fn on_message(
         &mut self,
         cx: &mut Context,
@@ -39,26 +39,25 @@ impl Workers {
             return Urgency::Routine;
         }
         if let FromWorker::Health(health) = message {
-            worker.findings.update(cx, worker.known.rank_in(cx.job.generation()), health);
+            worker.findings.update(cx, worker.supervised.rank_in(cx.job.generation()), health);
             return Urgency::Now;
         }
         self.act_on(cx, id, &mut message);
-        self.running
-            .get_mut(&id)
-            .map_or(Urgency::Routine, |worker| record_message(&mut worker.known, message))
+        let Some(worker) = self.running.get_mut(&id) else { return Urgency::Routine };
+        record_message(&mut worker.supervised, message)
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
     fn act_on(&mut self, cx: &mut Context, id: WorkerId, message: &mut FromWorker) {
         let Some(worker) = self.running.get_mut(&id) else { return };
-        let rank = worker.known.rank_in(cx.job.generation());
+        let rank = worker.supervised.rank_in(cx.job.generation());
         match *message {
             FromWorker::Sealed(ref sealed) => {
-                worker.unanswered.take_if(|generation| *generation <= sealed.generation);
+                worker.pending_plan.take_if(|generation| *generation <= sealed.generation);
             }
             FromWorker::Saved(ref mut shard) => self.on_saved(cx, id, shard),
             FromWorker::Step(progress) => {
-                let rank = worker.known.rank_in(progress.generation);
+                let rank = worker.supervised.rank_in(progress.generation);
                 self.on_step(cx, rank, progress);
             }
             FromWorker::Restored(timing) => self.pace.on_restored(&timing, cx.now()),
@@ -78,11 +77,11 @@ impl Workers {
             }
             FromWorker::Diagnosed(ref diagnosis) => diagnosis.clone().update(&mut self.diagnosis),
             FromWorker::Profile(ref profile) => {
-                self.meter.on_profile(worker.known.report.slot, (**profile).clone())
+                self.meter.on_profile(worker.supervised.report.slot, (**profile).clone())
             }
             FromWorker::FirstProfile(ref profile) => {
                 let profile = profile.clone().upgrade(cx.me.node.clone());
-                self.meter.on_profile(worker.known.report.slot, profile)
+                self.meter.on_profile(worker.supervised.report.slot, profile)
             }
             FromWorker::ScriptMemory(memory) => self.meter.on_script_memory(memory),
             FromWorker::LinkRate(rate) => self.meter.on_link(rate),
@@ -90,19 +89,55 @@ impl Workers {
             FromWorker::LossRise(rise) => worker.findings.rise = rise,
             FromWorker::Failed(kind, ref why) => {
                 tracing::error!(rank, why, "worker cannot run");
-                self.slots[worker.known.report.slot as usize].failure = Some((id, kind));
+                self.slots[worker.supervised.report.slot as usize].failure = Some((id, kind));
+            }
+            // The next messages are for the user, the event files or the log.
+            FromWorker::SpikeSkipped(step) if rank == Some(0) => {
+                cx.warn(format!("step {step} skipped as a spike (training.spike_sigma)"));
+            }
+            FromWorker::SaveInterrupted(step, ref why) => {
+                let seconds = cx.settings.storage_timeout.as_secs_f64();
+                let line = format!(
+                    "checkpoint of step {step} is not saved yet: {why}; holding the state and \
+                     retrying for {seconds} s (elastic.storage_timeout_s)"
+                );
+                cx.on_save_error(step, line);
+            }
+            FromWorker::SaveFailed(SaveFailed { step, ref why, .. }) => {
+                cx.on_save_error(step, format!("checkpoint of step {step} was not saved: {why}"))
+            }
+            FromWorker::Probed(ref probe) => {
+                if rank == Some(0) {
+                    for warning in probe.failures().into_iter().chain(probe.slow_links()) {
+                        cx.warn(warning);
+                    }
+                }
+                cx.emit(Effect::Record(Record::Probed(probe.clone())));
+            }
+            FromWorker::TurnedAway { strangers, stale, late, crowded } => {
+                let counts = [
+                    ("strangers", strangers),
+                    ("stale", stale),
+                    ("late", late),
+                    ("crowded", crowded),
+                ];
+                cx.emit(Effect::Record(Record::Rejected(counts)));
+            }
+            FromWorker::Validated { step, loss } => {
+                cx.emit(Effect::Notice(Notice::Validated { step, loss }))
+            }
+            FromWorker::TaskProgress { ref task, done, total } => {
+                cx.emit(Effect::Notice(Notice::TaskProgress { task: task.clone(), done, total }))
+            }
+            FromWorker::Broke(ref broken) => cx.emit(Effect::Record(Record::Broke(broken.clone()))),
+            FromWorker::Accuses { generation, ref why, .. } => {
+                tracing::info!(generation = generation.0, why, "a collective broke")
+            }
+            FromWorker::Unloadable { generation, ref why } => {
+                tracing::warn!(generation = generation.0, why, "a checkpoint cannot be loaded")
             }
             FromWorker::SpikeSkipped(_)
-            | FromWorker::SaveInterrupted(..)
-            | FromWorker::SaveFailed(_)
-            | FromWorker::Probed(_)
-            | FromWorker::TurnedAway { .. }
-            | FromWorker::Validated { .. }
-            | FromWorker::TaskProgress { .. }
-            | FromWorker::Broke(_)
-            | FromWorker::Accuses { .. }
-            | FromWorker::Unloadable { .. } => publish(cx, rank, message),
-            FromWorker::Ready { .. }
+            | FromWorker::Ready { .. }
             | FromWorker::Beat
             | FromWorker::Activity(_)
             | FromWorker::Health(_)
@@ -119,8 +154,8 @@ impl Workers {
             let ShardSaved { era, generation, step, .. } = *shard;
             cx.write(Write::Discard { era, generation, step });
         }
-        let index = std::mem::take(&mut shard.index);
-        self.indexes.insert((id, shard.generation, shard.step), (index, false));
+        let index = ShardIndex { bytes: std::mem::take(&mut shard.index), is_sent: false };
+        self.indexes.insert((id, shard.generation, shard.step), index);
     }
 
     fn on_step(&mut self, cx: &mut Context, rank: Option<u32>, progress: Progress) {
@@ -141,52 +176,5 @@ impl Workers {
         self.recovery_saves.retain(|save| *save != (generation, step));
         self.recovery_saves.insert(0, (generation, step));
         self.recovery_saves.truncate(MAX_RECOVERY_SAVES);
-    }
-}
-
-/// Passes a message on to the user, the event files or the log.
-fn publish(cx: &mut Context, rank: Option<u32>, message: &FromWorker) {
-    match *message {
-        FromWorker::SpikeSkipped(step) if rank == Some(0) => {
-            cx.warn(format!("step {step} skipped as a spike (training.spike_sigma)"));
-        }
-        FromWorker::SaveInterrupted(step, ref why) => {
-            let seconds = cx.settings.storage_timeout.as_secs_f64();
-            let line = format!(
-                "checkpoint of step {step} is not saved yet: {why}; holding the state and \
-                 retrying for {seconds} s (elastic.storage_timeout_s)"
-            );
-            cx.on_save_error(step, line);
-        }
-        FromWorker::SaveFailed(SaveFailed { step, ref why, .. }) => {
-            cx.on_save_error(step, format!("checkpoint of step {step} was not saved: {why}"))
-        }
-        FromWorker::Probed(ref probe) => {
-            if rank == Some(0) {
-                for warning in probe.failures().into_iter().chain(probe.slow_links()) {
-                    cx.warn(warning);
-                }
-            }
-            cx.emit(Effect::Record(Record::Probed(probe.clone())));
-        }
-        FromWorker::TurnedAway { strangers, stale, late, crowded } => {
-            let counts =
-                [("strangers", strangers), ("stale", stale), ("late", late), ("crowded", crowded)];
-            cx.emit(Effect::Record(Record::Rejected(counts)));
-        }
-        FromWorker::Validated { step, loss } => {
-            cx.emit(Effect::Notice(Notice::Validated { step, loss }))
-        }
-        FromWorker::TaskProgress { ref task, done, total } => {
-            cx.emit(Effect::Notice(Notice::TaskProgress { task: task.clone(), done, total }))
-        }
-        FromWorker::Broke(ref broken) => cx.emit(Effect::Record(Record::Broke(broken.clone()))),
-        FromWorker::Accuses { generation, ref why, .. } => {
-            tracing::info!(generation = generation.0, why, "a collective broke")
-        }
-        FromWorker::Unloadable { generation, ref why } => {
-            tracing::warn!(generation = generation.0, why, "a checkpoint cannot be loaded")
-        }
-        _ => {}
     }
 }

@@ -1,5 +1,5 @@
-//! A silent or hung worker is left out of the mesh, and lives until the leader says that its state
-//! is not needed (GRAY-1).
+//! Handles *suspects*: workers that are silent or hung. A suspect is reported as dying, so the mesh
+//! goes on without it, but is killed only when the leader no longer needs its state (GRAY-1).
 
 use std::time::Duration;
 
@@ -12,53 +12,48 @@ const MAX_UNREAD_TICKS: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Suspicion {
-    /// When it was last heard, or when this agent last began to listen.
-    heard: Duration,
-    spoke: bool,
+    /// When the worker's latest message arrived, or when this agent last woke from a pause.
+    heard_at: Duration,
+    /// Whether a message has arrived since the previous tick.
+    was_heard: bool,
     silent_ticks: u32,
-    /// Where it hangs.
-    hang: Option<Activity>,
-    /// Why it is left out.
-    why: Option<String>,
+    /// The activity in which the worker hangs.
+    pub(super) hang: Option<Activity>,
+    /// Why the worker is a suspect, if it is one.
+    pub(super) why: Option<String>,
 }
 
 impl Suspicion {
     pub(super) fn new(now: Duration) -> Self {
-        Self { heard: now, spoke: false, silent_ticks: 0, hang: None, why: None }
+        Self { heard_at: now, was_heard: false, silent_ticks: 0, hang: None, why: None }
     }
 
     pub(super) fn hear(&mut self, now: Duration) {
-        (self.heard, self.spoke) = (now, true);
+        self.heard_at = now;
+        self.was_heard = true;
     }
 
-    /// It changes only in a tick, so a worker that wakes up gets the newest plan before a lease.
+    /// Whether to send the worker plans and leases. The answer changes only in a tick, so a worker
+    /// that wakes up gets the newest plan before a lease (LS-1).
     pub(super) fn listens(&self) -> bool {
         self.silent_ticks < MAX_UNREAD_TICKS
     }
 
-    /// It leaves out the time in which this agent was not running.
+    /// How long the worker has been silent, without the time in which this agent was paused.
     fn silence(&self, cx: &Context) -> Duration {
         cx.timeouts.beat.saturating_mul(self.silent_ticks)
     }
 
-    pub(super) fn is_hung(&self) -> bool {
-        self.hang.is_some()
-    }
-
-    pub(super) fn why(&self) -> Option<&String> {
-        self.why.as_ref()
-    }
-
-    /// An abort changes other fields of a sample, but is no progress.
+    /// Ends a hang on progress. An abort changes other fields of the sample, and is no progress.
     pub(super) fn sample(&mut self, activity: &Activity) {
-        let position = |of: &Activity| (of.phase, of.step, of.counter);
+        let position = |sample: &Activity| (sample.phase, sample.step, sample.counter);
         self.hang.take_if(|hang| position(hang) != position(activity));
     }
 }
 
 impl Worker {
     pub(super) fn may_hold_state(&self) -> bool {
-        match self.known.report.state {
+        match self.supervised.report.state {
             WorkerState::Ready => true,
             WorkerState::Starting => self.rejoining.is_some(),
             WorkerState::Dying(_) | WorkerState::Lost(_) | WorkerState::Fatal(_) => false,
@@ -67,25 +62,27 @@ impl Worker {
 
     /// If this tick is `late`, the agent was not listening, and silence counts anew (LS-2).
     pub(super) fn check_silence(&mut self, cx: &mut Context, late: bool) {
-        let (may_hold_state, suspicion) = (self.may_hold_state(), &mut self.suspicion);
-        let spoke = std::mem::take(&mut suspicion.spoke);
-        suspicion.silent_ticks = if spoke { 0 } else { suspicion.silent_ticks.saturating_add(1) };
+        let may_hold_state = self.may_hold_state();
+        let suspicion = &mut self.suspicion;
+        let was_heard = std::mem::take(&mut suspicion.was_heard);
+        suspicion.silent_ticks =
+            if was_heard { 0 } else { suspicion.silent_ticks.saturating_add(1) };
         if late {
-            suspicion.heard = cx.now();
+            suspicion.heard_at = cx.now();
         }
-        let limit = match self.known.report.state {
+        let limit = match self.supervised.report.state {
             WorkerState::Starting if !may_hold_state => cx.timeouts.long_phase(),
             _ => cx.stretched().suspect,
         };
         // An agent that is late again and again has still listened between its ticks.
-        if cx.since(suspicion.heard) <= limit && suspicion.silence(cx) <= limit * 2 {
+        if cx.since(suspicion.heard_at) <= limit && suspicion.silence(cx) <= limit * 2 {
             return;
         }
         let why = format!("no heartbeat for {} ms", limit.as_millis());
         if !may_hold_state {
             self.kill_hung(cx, why);
         } else if suspicion.why.is_none() {
-            tracing::warn!(pid = self.known.report.pid, why, "worker is silent");
+            tracing::warn!(pid = self.supervised.report.pid, why, "worker is silent");
             suspicion.why = Some(why);
         }
     }
@@ -100,37 +97,37 @@ impl Worker {
         }
     }
 
-    /// A suspect is back once it has answered the newest plan, so it cannot delay the next. A
-    /// member of a plan that waits for the step boundary answers only there (GRAY-3).
+    /// Clears a suspect once it has answered the newest plan, and so cannot delay the next plan. If
+    /// the plan waits for the step boundary, a member need not have answered yet (GRAY-3).
     pub(super) fn check_return(&mut self, cx: &mut Context) {
         let finishes_step = cx.job.plan.as_ref().is_some_and(|plan| {
-            plan.stop == Stop::AtStepBoundary && self.known.rank_in(plan.generation).is_some()
+            plan.stop == Stop::AtStepBoundary && self.supervised.rank_in(plan.generation).is_some()
         });
-        let is_current = self.unanswered.is_none() || finishes_step;
+        let is_current = self.pending_plan.is_none() || finishes_step;
         let Suspicion { silent_ticks, hang, why, .. } = &mut self.suspicion;
         let is_back = *silent_ticks == 0 && hang.is_none() && is_current;
-        if let Some(why) = why.take_if(|_| is_back) {
-            tracing::info!(pid = self.known.report.pid, why, "worker responds again");
-            cx.doubt();
+        if is_back && let Some(why) = why.take() {
+            tracing::info!(pid = self.supervised.report.pid, why, "worker responds again");
+            cx.on_false_alarm();
         }
-    }
-
-    /// Whether it is a suspect, or halfway to becoming one.
-    pub(super) fn is_unresponsive(&self, cx: &Context) -> bool {
-        let lags = cx.since(self.suspicion.heard) > Deadline::WorkerLags.of(&cx.stretched());
-        self.may_hold_state() && (self.suspicion.why.is_some() || lags)
     }
 }
 
 impl Workers {
+    /// The workers that may hold state and are suspects, or halfway to becoming suspects.
     pub(in crate::agent::core) fn unresponsive(&self, cx: &Context) -> Vec<WorkerId> {
-        let workers = self.running.iter().filter(|(_, worker)| worker.is_unresponsive(cx));
+        let workers = self.running.iter().filter(|(_, worker)| {
+            let lags =
+                cx.since(worker.suspicion.heard_at) > Deadline::WorkerLags.of(&cx.stretched());
+            worker.may_hold_state() && (worker.suspicion.why.is_some() || lags)
+        });
         workers.map(|(id, _)| *id).collect()
     }
 
-    /// Restarts a worker that has been hung or silent for the step timeout.
+    /// Restarts a suspect whose state is not needed, if it hangs or is silent for the step timeout.
     pub(in crate::agent::core) fn on_unneeded(&mut self, cx: &mut Context, id: WorkerId) {
-        let Some(worker) = self.running.get_mut(&id).filter(|of| of.may_hold_state()) else {
+        let Some(worker) = self.running.get_mut(&id).filter(|worker| worker.may_hold_state())
+        else {
             return;
         };
         let silence = worker.suspicion.silence(cx);

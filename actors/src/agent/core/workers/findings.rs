@@ -1,4 +1,5 @@
-//! A worker's [`Health`] as its agent keeps it.
+//! Keeps what a worker has found out about stragglers, peer copies and the loss, for the heartbeat,
+//! and warns the user when a rank becomes slow or shards lose their copies.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use job::{
 
 use super::Context;
 
-/// Trying a slow worker again costs two reshardings, so its standby doubles, up to this factor.
+/// Trying a slow worker again costs two reshardings, so each standby doubles, up to this factor.
 const MAX_FACTOR: u32 = 32;
 
 #[derive(Debug, Default)]
@@ -19,8 +20,8 @@ pub(super) struct Findings {
     /// When the worker last had a rank.
     ranked_at: Duration,
     retries: u32,
-    /// In its latest mesh of several nodes, some shard was on one node only.
-    exposed: bool,
+    /// The worker's latest mesh has several nodes, but some shard is on only one of them.
+    lacks_copies: bool,
 }
 
 impl Findings {
@@ -42,22 +43,20 @@ impl Findings {
         self.check_copies(cx, rank);
     }
 
-    /// The nodes that its mesh can lose at once, unless it is being restored.
+    /// How many nodes the worker's mesh can lose at once. `None` during a restore.
     pub(super) fn tolerance(&self) -> Option<u32> {
         self.health.as_ref()?.protection.map(|(_, tolerance)| tolerance.nodes)
     }
 
-    /// Rank 0 tells the user when a single loss begins to mean a rollback (PEER-1).
+    /// Rank 0 tells the user when the loss of one node begins to mean a rollback (PEER-1).
     fn check_copies(&mut self, cx: &mut Context, rank: Option<u32>) {
-        let Some(tolerance) =
-            self.health.as_ref().and_then(|of| of.tolerance_in(cx.job.generation()))
-        else {
-            return;
-        };
+        let Some(health) = &self.health else { return };
+        let Some(tolerance) = health.tolerance_in(cx.job.generation()) else { return };
         let members = cx.job.plan.as_ref().map_or(&[][..], |plan| &plan.members);
-        let exposed =
+        let lacks_copies =
             tolerance.nodes == 0 && members.iter().any(|member| member.worker.node != cx.me.node);
-        if !std::mem::replace(&mut self.exposed, exposed) && exposed && rank == Some(0) {
+        let lacked_copies = std::mem::replace(&mut self.lacks_copies, lacks_copies);
+        if lacks_copies && !lacked_copies && rank == Some(0) {
             cx.warn(
                 "some shards have no copy on another node, so losing one node can roll the job back \
                  to its last checkpoint: elastic.peer_copies is off, or host memory is too small \
@@ -66,7 +65,7 @@ impl Findings {
         }
     }
 
-    /// A standby is not measured, so its slowdown expires (SLOW-1).
+    /// Lets a slowdown expire while the worker stands by, where nothing measures it (SLOW-1).
     pub(super) fn tick(&mut self, cx: &Context, rank: Option<u32>) {
         let first = Deadline::FirstStandby.of(&cx.timeouts);
         if rank.is_some() {

@@ -5,15 +5,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::{Generation, Step, unstable::Command};
+use job::{Step, unstable::Command};
 
-use super::Context;
+use super::{Context, assembly::SaveId};
 
 /// With more saves than this in the queue, the oldest no longer holds back the others.
 const MAX_QUEUED: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Commits(BTreeMap<(Step, Generation), Save>);
+pub(super) struct Commits(BTreeMap<SaveId, Save>);
 
 #[derive(Debug)]
 enum Save {
@@ -22,14 +22,14 @@ enum Save {
 }
 
 impl Commits {
-    pub(super) fn on_assembling(&mut self, cx: &Context, save: (Step, Generation)) {
+    pub(super) fn on_assembling(&mut self, cx: &Context, save: SaveId) {
         self.0.insert(save, Save::Assembling { since: cx.now() });
     }
 
     pub(super) fn on_assembled(
         &mut self,
         cx: &mut Context,
-        save: (Step, Generation),
+        save: SaveId,
         command: Option<Command>,
     ) {
         match command.map(Box::new) {
@@ -39,17 +39,13 @@ impl Commits {
         self.poll(cx);
     }
 
-    /// A repeated proposal could bring back a checkpoint that has been found damaged since.
+    /// Drops the saves up to `step`: a repeated proposal could bring back a damaged checkpoint.
     pub(super) fn on_committed(&mut self, cx: &mut Context, step: Step) {
-        self.0.retain(|save, _| save.0 > step);
+        self.0.retain(|(queued, _), _| *queued > step);
         self.poll(cx);
     }
 
-    pub(super) fn clear(&mut self) {
-        self.0.clear();
-    }
-
-    /// Proposes the oldest save, and repeats that until the proposal no longer applies.
+    /// Proposes the oldest save, again and again, until the proposal no longer applies.
     pub(super) fn poll(&mut self, cx: &mut Context) {
         while self.0.len() > MAX_QUEUED {
             self.0.pop_first();

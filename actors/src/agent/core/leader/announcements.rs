@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use job::{Era, NodeId, Step};
 
-use super::{Context, io::Effect, notice::Notice};
+use crate::agent::core::{Context, io::Effect, notice::Notice};
 
 /// What this leader has announced.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ impl Announcements {
     pub(super) fn tick(&mut self, cx: &mut Context) {
         let job = std::sync::Arc::clone(&cx.job);
         self.non_writers.retain(|name| job.non_writers().contains_key(name));
-        // The next leader speaks instead.
+        // A leader that cannot write leaves these alerts to its successor.
         if cx.is_non_writer() {
             return;
         }
@@ -32,13 +32,13 @@ impl Announcements {
         }
     }
 
-    /// Takes the step that a node had reached in an earlier era.
-    pub(super) fn on_reached(&mut self, cx: &mut Context, (era, reached): (Era, Step)) {
+    /// Alerts if a node had `reached` a step in an earlier `era` that no reported rollback covers.
+    pub(super) fn on_reached(&mut self, cx: &mut Context, era: Era, reached: Step) {
         let Some(restored) = restored_after(cx, era) else { return };
         let mut incidents = cx.job.incidents().iter().rev();
         let incident = incidents.find(|incident| incident.restore == Some(restored));
-        let known =
-            self.reached.0.max(restored.0 + incident.map_or(0, |incident| incident.steps_redone));
+        let known_redone = incident.map_or(0, |incident| incident.steps_redone);
+        let known = self.reached.0.max(restored.0 + known_redone);
         // A rank may be one step ahead of its mesh.
         if reached.0 > known + 1 {
             self.reached = reached;
@@ -52,7 +52,7 @@ impl Announcements {
     }
 }
 
-/// The step from which the job went on after `era`, once that is sealed.
-pub(super) fn restored_after(cx: &Context, era: Era) -> Option<Step> {
+/// The step from which the job went on after `era`, once a later era has a seal.
+pub(in crate::agent::core) fn restored_after(cx: &Context, era: Era) -> Option<Step> {
     cx.job.chain.iter().find(|link| link.era > era).map(|link| link.restore)
 }

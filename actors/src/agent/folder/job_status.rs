@@ -1,4 +1,4 @@
-//! What has become of a job, for a member that has lost its leader (RES-3). Blocking.
+//! Reads the job's status from the checkpoint folder, for a member without a leader (RES-3).
 
 use dcp::{Folder, folder::Record};
 use job::{
@@ -16,33 +16,33 @@ pub(crate) const STOPPED_MEANWHILE: &str =
 /// What the checkpoint folder says about a member's job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It may be running, or the folder cannot be read.
+    /// The job may be running, or the folder cannot be read.
     Unknown,
-    /// It has ended, and nobody has started it since.
+    /// The job has ended, and nobody has started it since.
     Ended,
-    /// The same, and `elastic stop` has ended it since this agent joined. If a newer era was
-    /// stopped, this is its last step.
+    /// `elastic stop` has ended the job since this agent joined. If a newer era was stopped, the
+    /// value is that era's last step.
     Stopped(Option<Step>),
-    /// The same, but this agent was no member at that time.
+    /// `elastic stop` has ended the job while this agent was not a member.
     StoppedEarlier,
-    /// It goes on in a form that this member can never join, for this reason.
+    /// The job goes on in a form that this member can never join, for this reason.
     Replaced(String),
 }
 
-/// `boot` is that of the member's agent.
+/// Reads the job's status, and blocks. `boot` is the boot ID of the member's agent.
 pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     let folder = shared.folder();
     let Ok(records) = folder.history() else { return Fate::Unknown };
-    if let Some(why) = replacement(folder, &records, job) {
+    if let Some(why) = why_replaced(folder, &records, job) {
         return Fate::Replaced(why);
     }
     let newest = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
     let Some(end) = End::read(shared, newest) else { return Fate::Unknown };
-    let Some(pulse) = shared.read_pulse() else { return Fate::Unknown };
-    if end.is_undone_by(pulse) {
+    let Some(heartbeat) = shared.read_pulse() else { return Fate::Unknown };
+    if end.is_undone_by(heartbeat) {
         return Fate::Unknown;
     }
-    let is_last_seal = |last| StorageHeartbeat::from(pulse).seal <= (end.era, last);
+    let is_last_seal = |last| StorageHeartbeat::from(heartbeat).seal <= (end.era, last);
     let was_member = job.era < end.era || end.boots.contains(&boot);
     // A job that is resumed in the same era may not have written a heartbeat yet.
     let is_restarted = job.stop_cause().is_some() && job.stop_in_force().is_none();
@@ -51,7 +51,7 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     };
     let is_stopped = end.stopped_in.is_some_and(|last| is_last_seal(last) && !has_gone_on(last));
     match (is_stopped, was_member) {
-        (true, true) if job.era < end.era => Fate::Stopped(end.overview.map(|of| of.step)),
+        (true, true) if job.era < end.era => Fate::Stopped(end.overview.map(|last| last.step)),
         (true, true) => Fate::Stopped(None),
         (true, false) => Fate::StoppedEarlier,
         (false, _) => Fate::Ended,
@@ -59,7 +59,7 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
 }
 
 /// Why a member of `job` can never enter the newer era in `records`, if that is so.
-pub(crate) fn replacement(
+pub(crate) fn why_replaced(
     folder: &Folder,
     records: &[(u64, Record)],
     job: &JobState,

@@ -1,7 +1,7 @@
 //! Nodes that an operator or a scheduler has declared dead, with `elastic evict`.
 //!
 //! A declaration must work without a quorum, so it is sent to all peers instead of being committed.
-//! It only ends waits for silent nodes. A wrong one can cost a rollback, but fences nothing.
+//! It only ends waits for silent nodes. A wrong declaration can cost a rollback, but fences nobody.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,9 +12,9 @@ use job::{
 
 /// When each node was declared dead.
 #[derive(Debug, Default)]
-pub(super) struct Declared(BTreeMap<NodeId, Duration>);
+pub(super) struct DeclaredDead(BTreeMap<NodeId, Duration>);
 
-impl Declared {
+impl DeclaredDead {
     pub(super) fn nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.0.keys()
     }
@@ -23,12 +23,12 @@ impl Declared {
         self.0.insert(node, now);
     }
 
-    /// Forgets nodes that no longer matter, and members that a leader has not evicted although they
-    /// were declared before `refuted`.
-    pub(super) fn prune(&mut self, job: &JobState, refuted: Duration) {
+    /// Forgets the nodes that the job no longer waits for, and the wrong declarations: those from
+    /// before `cutoff` whose node the leader has still not evicted.
+    pub(super) fn prune(&mut self, job: &JobState, cutoff: Duration) {
         self.0.retain(|node, at| {
-            let answers = *at < refuted && job.nodes.get(node).is_some_and(|of| of.is_live());
-            era::counts_on(job, node) && !answers
+            let is_wrong = *at < cutoff && job.nodes.get(node).is_some_and(|node| node.is_live());
+            era::counts_on(job, node) && !is_wrong
         });
     }
 }
