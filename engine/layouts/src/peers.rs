@@ -28,20 +28,20 @@ pub struct Host {
 /// The default of `elastic.max_peer_copies`.
 pub const DEFAULT_COPIES: u32 = 2;
 
-/// What the copies of a generation are placed for. All its ranks must use the same.
+/// The inputs of the placement of peer copies. All ranks of a generation must use the same policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Policy {
     /// Copies of each shard, as far as nodes and memory allow.
     pub copies: u32,
-    /// Every rank has memory for one copy, whatever its [`Host::capacity`].
+    /// Assumes that every rank has memory for one copy, whatever its [`Host::capacity`].
     pub required: bool,
     /// Ranks whose nodes are leaving. A shard that only they hold gets one more copy (STOP-1).
     pub leavers: Vec<u32>,
 }
 
 impl Policy {
-    /// So many copies, and these leavers.
+    /// A policy that places copies only where memory allows.
     #[must_use]
     pub fn new(copies: u32, leavers: Vec<u32>) -> Self {
         Self { copies, required: false, leavers }
@@ -79,7 +79,7 @@ impl Partners {
         Self::place(mesh, hosts, &Policy::new(1, Vec::new()))
     }
 
-    /// Places copies of each shard that lives on one node or in one failure domain only. `hosts` is in rank order.
+    /// Places copies of shards that are on only one node or failure domain. `hosts` is by rank.
     #[must_use]
     pub fn place(mesh: Mesh, hosts: &[Host], policy: &Policy) -> Self {
         let mut partners = Self::default();
@@ -132,7 +132,7 @@ impl Partners {
         [rank].into_iter().chain(owners).map(move |owner| mesh.shard(owner))
     }
 
-    /// The losses that replicas and copies absorb.
+    /// How many nodes, and how many failure domains, can be lost without losing a shard.
     #[must_use]
     pub fn tolerance(&self, mesh: Mesh, hosts: &[Host]) -> Tolerance {
         fn spare<T>(spread: &BTreeMap<Shard, BTreeSet<T>>) -> u32 {

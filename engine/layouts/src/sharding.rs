@@ -8,12 +8,11 @@ use serde::{Deserialize, Serialize};
 pub enum Sharding {
     /// Every rank holds everything.
     Replicated,
-    /// Every rank holds all weights and its own cut of the optimizer state and
-    /// of the fp32 master weights (ZeRO-1).
+    /// The optimizer state and the fp32 master weights are sharded (ZeRO-1).
     Zero1,
-    /// And sums its own cut of the gradient alone (ZeRO-2).
+    /// Gradients are sharded too (ZeRO-2).
     Zero2,
-    /// And holds other weights only while it computes with them (ZeRO-3).
+    /// Weights are sharded too, and gathered only while a rank computes with them (ZeRO-3).
     Zero3,
 }
 
@@ -24,8 +23,7 @@ impl Sharding {
         self != Self::Replicated
     }
 
-    /// Whether gradients are cut as they are computed, unit by unit, so that
-    /// micro-batches are dealt to the ranks in turn.
+    /// Whether gradients are reduce-scattered unit by unit during the backward pass, as in FSDP.
     #[must_use]
     pub fn cuts_gradients(self) -> bool {
         matches!(self, Self::Zero2 | Self::Zero3)

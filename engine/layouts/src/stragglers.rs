@@ -1,4 +1,5 @@
-//! Detects slow ranks from their compute times, and deals micro-batches around them (SLOW-1).
+//! Detects slow ranks from their compute times, and gives them fewer micro-batches (SLOW-1). A
+//! *pipeline* is the ranks that compute one micro-batch together: one data-parallel unit.
 //!
 //! Every rank runs this on the same measurements, so new shares need no new generation.
 
@@ -11,15 +12,15 @@ use crate::{Sharding, median::median, mesh::Mesh, shares::Shares};
 
 /// Compute times are in percent of the median of a pipeline stage's ranks.
 pub const NORMAL: u32 = 100;
-/// A rank is slow from this median of its last [`WINDOWS`] measurements on...
+/// A rank becomes slow when the median of its last [`WINDOWS`] measurements reaches this.
 const SLOW: u32 = 130;
-/// ...until it falls below this one.
+/// A slow rank has recovered when that median falls below this.
 const RECOVERED: u32 = 115;
-/// Blocks of different stages may differ in kind, so only this much counts between stages.
+/// The threshold for a whole stage. It is higher, because stages may have different blocks.
 const SLOW_STAGE: u64 = 200;
 const WINDOWS: usize = 5;
 const MAX_SLOWDOWN: u64 = 100_000;
-/// An idle pipeline computes in one of so many steps, to be measured again.
+/// An idle pipeline computes once in this many steps, so that it is measured again.
 pub const RETRY_STEPS: u64 = 32;
 
 /// The recent compute times of a mesh's ranks.
@@ -38,7 +39,7 @@ impl Detector {
         Self { mesh, history: vec![[NORMAL; WINDOWS]; ranks], slowdowns: vec![NORMAL; ranks] }
     }
 
-    /// By rank; [`NORMAL`] for all but the slow ones.
+    /// Each rank's compute time in percent. It is exactly [`NORMAL`] unless the rank is slow.
     #[must_use]
     pub fn slowdowns(&self) -> &[u32] {
         &self.slowdowns
@@ -86,7 +87,7 @@ impl Detector {
 /// Who computes a step's micro-batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Workload {
-    /// By pipeline or, under FSDP, by replica.
+    /// The micro-batches of each pipeline or, under FSDP, of each replica.
     pub shares: Shares,
     /// Pipelines that keep their shards but compute nothing. Those of an FSDP replica run in
     /// lockstep, so a slow one delays every turn in which it computes.
@@ -170,7 +171,7 @@ impl Group {
         u64::from(micro_batches.div_ceil(self.size)) * u64::from(self.slowest)
     }
 
-    /// With the slow pipelines idle, if that is faster.
+    /// The mean step time, with the slow pipelines idle between retries if that is faster.
     fn time(&self, micro_batches: u32) -> u64 {
         let all = self.time_of_all(micro_batches);
         if self.healthy == 0 {

@@ -3,12 +3,12 @@
 use super::{Costs, Speeds};
 use crate::mesh::Mesh;
 
-/// Traffic that needs this share of a step hides how long the compute takes.
+/// If traffic takes more than this share of a step, the step time does not reveal the compute time.
 const NETWORK_BOUND: f64 = 0.7;
 
 impl Costs {
-    /// The speeds at which the model predicts a measured `step`, given a probe's `link` rate.
-    /// A rank was `busy` outside of collectives for so many of its seconds.
+    /// Finds the speeds at which the cost model predicts the measured `step` seconds, of which a
+    /// rank spent `busy` outside collectives. `link` is the probed rate in bytes per second.
     ///
     /// Waiting has other causes too, such as a slow rank. So a long step can make the link look at
     /// most twice as slow as the probe found it.
@@ -16,22 +16,21 @@ impl Costs {
     pub fn calibrate(&self, mesh: Mesh, [step, busy]: [f64; 2], link: f64) -> Speeds {
         let price = self.price(mesh);
         let seconds = |turn, link| price.seconds(Speeds { turn, link });
-        let (wire, longest) = (seconds(0.0, link), step / price.turns);
+        let network_only = seconds(0.0, link);
+        let max_turn = step / price.turns;
         let turn = match self.model.gpu {
             None => (mesh.width() == 1).then(|| busy / price.turns),
-            // The host waits for its GPU in collectives too.
-            Some(_) => self.model.turn.filter(|_| wire > NETWORK_BOUND * step),
+            // On GPUs `busy` is not the compute time: the host awaits kernels in collectives too.
+            Some(_) => self.model.turn.filter(|_| network_only > NETWORK_BOUND * step),
         };
-        if let Some(turn) = turn.map(|turn| turn.min(longest)) {
-            let fastest = 4.0 * link * (wire / step).max(1.0);
-            return Speeds {
-                turn,
-                link: bisect(link / 2.0, fastest, |at| seconds(turn, at) < step),
-            };
+        if let Some(turn) = turn.map(|turn| turn.min(max_turn)) {
+            let fastest = 4.0 * link * (network_only / step).max(1.0);
+            let link = bisect(link / 2.0, fastest, |rate| seconds(turn, rate) < step);
+            return Speeds { turn, link };
         }
-        // In doubt the time is compute, which keeps more nodes training.
-        let link = link * (wire / (0.9 * step)).max(1.0);
-        Speeds { turn: bisect(0.0, longest, |turn| seconds(turn, link) > step), link }
+        // Attribute unexplained time to compute, which keeps more nodes training.
+        let link = link * (network_only / (0.9 * step)).max(1.0);
+        Speeds { turn: bisect(0.0, max_turn, |turn| seconds(turn, link) > step), link }
     }
 }
 

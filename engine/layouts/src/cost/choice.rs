@@ -1,4 +1,4 @@
-//! The search for the fastest layout that fits.
+//! Chooses the fastest mesh that fits in memory, explains the choice, and suggests better settings.
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
@@ -7,7 +7,7 @@ use crate::{estimate::Rates, mesh::Mesh};
 
 /// Estimates that differ by less than this share count as equal.
 const TIE: f64 = 0.02;
-/// The assumed share of the time that further rollbacks cost a [fragile](Costs::is_fragile) layout.
+/// The assumed share of time that a [fragile](Costs::is_fragile) layout loses to extra rollbacks.
 const RISK: f64 = 0.05;
 /// Scheduling noise hides a gain of fewer seconds per step.
 pub(super) const MIN_GAIN: f64 = 0.1;
@@ -15,7 +15,7 @@ pub(super) const MIN_GAIN: f64 = 0.1;
 const AUTO_HINT: f64 = 0.25;
 /// The share of a step, or of a nearly full GPU's memory, that bfloat16 sums must save.
 const SUMS_HINT: f64 = 0.15;
-/// So many of the largest node counts are all tried.
+/// The search tries each of this many largest node counts.
 const NEARBY_NODES: usize = 8;
 /// A script's later batches may need more memory than those so far.
 pub(super) const ACTIVATION_MARGIN: f64 = 1.5;
@@ -33,7 +33,7 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    /// Those of a new job.
+    /// The conditions of a job that has not trained yet.
     #[must_use]
     pub fn new(speeds: Speeds) -> Self {
         Self { speeds, current: None, activations: None, lifetime: 3600.0 }
@@ -47,8 +47,8 @@ pub fn saves(before: f64, after: f64, share: f64) -> bool {
 }
 
 impl Costs {
-    /// The best layout for a number of ranks in this range. Of equally fast ones it is the largest.
-    /// If none fits with a margin, all ranks share the state.
+    /// Returns the best layout with a rank count in this range, preferring the largest on a tie. If
+    /// none fits with a margin, it falls back to the configured layout on all ranks.
     #[must_use]
     pub fn choose(&self, ranks: RangeInclusive<u32>, given: &Conditions) -> Option<Mesh> {
         let all = self.fit(*ranks.end())?;
@@ -65,8 +65,8 @@ impl Costs {
         for base in sizes.filter_map(|size| self.fit(size)) {
             let is_too_small = base.ranks() < *ranks.start() || base.stages < all.stages;
             let turns = f64::from(self.micro_batches_on(base).div_ceil(base.degree()));
-            let least = (1.0 - TIE) * turns * given.speeds.turn;
-            if is_too_small || best.is_some_and(|(score, _)| least >= score) {
+            let lower_bound = (1.0 - TIE) * turns * given.speeds.turn;
+            if is_too_small || best.is_some_and(|(score, _)| lower_bound >= score) {
                 break;
             }
             let is_better =
@@ -93,7 +93,7 @@ impl Costs {
             + Rates::H100.contention * between_zones
     }
 
-    /// Why `auto` has chosen `mesh` out of so many `ranks`. Times need speeds that are `known`.
+    /// Explains why `auto` chose `mesh` for `ranks` ranks. Gives times only if speeds are `known`.
     #[must_use]
     pub fn explain(&self, mesh: Mesh, ranks: u32, given: &Conditions, known: bool) -> String {
         let describe = |mesh| {
@@ -117,10 +117,8 @@ impl Costs {
         };
         let homes = self.price(mesh).tolerance.nodes + 1;
         if homes <= self.wanted_copies(mesh) {
-            text += &format!(
-                "; each shard is on only {homes} node{}",
-                if homes > 1 { "s" } else { "" }
-            );
+            let plural = if homes > 1 { "s" } else { "" };
+            text += &format!("; each shard is on only {homes} node{plural}");
         }
         text
     }
@@ -168,13 +166,13 @@ impl Costs {
         hints
     }
 
-    /// The mesh that the keys give for so many ranks. Under `auto` it is fully sharded.
+    /// The configured mesh for `ranks` ranks. Under `auto` it is fully sharded.
     fn fit(&self, ranks: u32) -> Option<Mesh> {
         self.parallel.fit(self.model.run.sharding, ranks, self.micro_batches)
     }
 
-    /// The numbers of ranks below `all` that are worth trying: the nearest, and the fewest for each
-    /// number of turns that makes few waves, in whole groups of nodes.
+    /// Rank counts from `least` to below `all` that are worth trying: the largest ones, and the
+    /// smallest for each turn count rounded to a multiple of 2^k (few waves), in whole node groups.
     fn sizes(&self, all: Mesh, least: u32, given: &Conditions) -> BTreeSet<u32> {
         let total = self.micro_batches_on(all);
         let mut sizes = BTreeSet::from_iter(given.current.map(|mesh| mesh.ranks()));
@@ -208,8 +206,8 @@ impl Costs {
         self.model.max_copies.min(mesh.ranks().div_ceil(self.machine.ranks) - 1)
     }
 
-    /// Whether it survives fewer losses than peer copies are meant to. Replicas on several nodes get
-    /// none, and a host may lack the memory.
+    /// Whether `mesh` survives fewer node or zone losses than peer copies should ensure. Shards
+    /// with replicas on several nodes get no copies, and a host may lack the memory for them.
     fn is_fragile(&self, mesh: Mesh) -> bool {
         let (tolerance, wanted) = (self.price(mesh).tolerance, self.wanted_copies(mesh));
         tolerance.nodes < wanted || (wanted > 0 && tolerance.domains == Some(0))
@@ -218,7 +216,7 @@ impl Costs {
     /// Whether the nodes have the memory for `mesh`, with a margin, and for its peer copies.
     #[must_use]
     pub fn fits(&self, mesh: Mesh, given: &Conditions) -> bool {
-        // It trains, and these ranks have no alternative that needs less memory.
+        // The current mesh evidently fits, and these ranks have no layout that needs less memory.
         if given.current == Some(mesh) && (mesh.replicas == 1 || !self.model.auto) {
             return true;
         }

@@ -1,7 +1,7 @@
-//! Evaluates one layout on given nodes.
+//! Evaluates one layout on given nodes: its memory, traffic, step time and fault tolerance.
 
 use super::{
-    Candidate, Costs, HEADROOM, HOST_COPY, Model, Node, Speeds, USABLE_HOST, order, tenants,
+    Candidate, Costs, HEADROOM, HOST_COPY, Model, Node, Speeds, USABLE_HOST, machine_ranks, order,
     zone_numbers,
 };
 use crate::{
@@ -31,7 +31,7 @@ pub struct Evaluation {
     /// Whether ZeRO-3 frees a unit's weights after each pass. Under `auto` or LoRA it keeps them,
     /// as ZeRO-2 does, if they fit and that saves traffic.
     pub reshards: bool,
-    /// The micro-batches that a rank runs together, and the bytes that it may take for that.
+    /// The micro-batches of a rank's round, and the extra bytes of memory that a round may take.
     pub round: u32,
     pub round_budget: u64,
     /// A rank's peak on its device: with one micro-batch at a time, and in rounds.
@@ -49,7 +49,7 @@ pub struct Evaluation {
     /// The ranks that share the link of the largest node.
     pub on_node: u32,
     step: Step,
-    /// See `Muon::cost`.
+    /// Muon's local seconds, and the bytes that it makes a rank send to other nodes.
     muon: [f64; 2],
 }
 
@@ -64,8 +64,8 @@ struct Schedule<'a> {
 }
 
 impl Costs {
-    /// Evaluates `mesh` on these nodes, which have its ranks between them, in the order that the
-    /// planner gives a new job.
+    /// Evaluates `mesh` on nodes that together have its ranks. The nodes are first put into the
+    /// rank order that the planner gives a new job.
     #[must_use]
     pub fn evaluate(&self, mesh: Mesh, nodes: &[Node]) -> Evaluation {
         let candidates = nodes.iter().map(|of| Candidate {
@@ -88,20 +88,21 @@ impl Costs {
         let sites = Sites { nodes: ranks.collect(), zones: zone_numbers(nodes) };
         let Schedule { model, memory, peak, round, round_budget, mut transfers } =
             self.best_schedule(mesh, &sites);
-        let (run, host_memory) = (&model.run, model.host_memory(mesh, &memory));
+        let run = &model.run;
+        let host_memory = model.host_memory(mesh, &memory);
 
         let capacity = |(node, ranks): (&Node, u32)| {
-            model
-                .copy_room(mesh, node.host_bytes / u64::from(ranks), host_memory)
-                .saturating_mul(ranks)
+            let host_bytes = node.host_bytes / u64::from(ranks);
+            model.copy_room(mesh, host_bytes, host_memory).saturating_mul(ranks)
         };
-        let capacities = Vec::from_iter(nodes.iter().zip(tenants(nodes)).map(capacity));
+        let capacities = Vec::from_iter(nodes.iter().zip(machine_ranks(nodes)).map(capacity));
         let hosts = Vec::from_iter(sites.nodes.iter().map(|at| nodes[*at].host(capacities[*at])));
         let policy =
             Policy { required: model.requires_copies, ..Policy::new(model.max_copies, Vec::new()) };
         let partners = Partners::place(mesh, &hosts, &policy);
         let owners = |rank| partners.rounds(rank).iter().filter_map(|round| round.owner);
         let copies = (0..mesh.ranks()).map(|rank| owners(rank).count()).max().unwrap_or(0) as u32;
+        // The gradient is a third of the size of the weights and both moments.
         let gradient = run.offloaded_bytes(mesh) / 3.0;
         transfers.count(Purpose::Copies, |bytes| {
             for rank in 0..mesh.ranks() {
@@ -111,9 +112,8 @@ impl Costs {
 
         let mut wire = Wire::new(&transfers, run, mesh, (round, backend(&model)));
         if model.is_script {
-            wire.overlap_as_script(
-                run.model.embedding.part(1) / run.model.parameters.max(1) as f64,
-            );
+            let root_share = run.model.embedding.part(1) / run.model.parameters.max(1) as f64;
+            wire.overlap_as_script(root_share);
         }
         let rates = if model.gpu.is_some() {
             self.machine.rates
@@ -155,8 +155,8 @@ impl Costs {
         }
     }
 
-    /// Whether a rank's device has room for this peak and for so many bytes `besides`. Running out
-    /// of memory is fatal, so there must be room for one more gradient.
+    /// Whether a rank's device has room for `memory` plus `besides` bytes. Running out of memory is
+    /// fatal, so there must be room for one more gradient.
     pub(super) fn has_room(&self, mesh: Mesh, memory: &Memory, besides: f64) -> bool {
         let host = USABLE_HOST * self.machine.host_bytes as f64 - self.model.state(mesh);
         let needs =
@@ -164,6 +164,7 @@ impl Costs {
         needs <= self.machine.gpu_bytes.map_or(host, |bytes| bytes as f64)
     }
 
+    /// Keeps the weights gathered instead of resharding, if that is allowed, fits and sends less.
     fn best_schedule<'a>(&self, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
         let mut model = self.model.clone();
         let batch = (self.micro_batches_on(mesh), self.machine.ranks);
@@ -194,7 +195,7 @@ impl Costs {
         let (run, memory, backend) = (&model.run, model.memory(mesh, 1), backend(&model));
         let round_budget = self.machine.round_budget(memory.total());
         let round = match model.max_round {
-            // A script has this limit by default, and only for rounds that interleave.
+            // Scripts default to a limit of 1, but it applies only to rounds that interleave.
             ..=1 if kept.is_some() => model.kept_round(mesh, &run.sampled(mesh), u32::MAX),
             ..=1 => 1,
             limit if kept.is_some() => model.kept_round(mesh, &run.sampled(mesh), limit),
@@ -226,7 +227,7 @@ fn backend(model: &Model) -> Backend {
 }
 
 impl Node {
-    /// The nodes of a mesh, from a node of one rank for each of its ranks.
+    /// Merges a list with one entry per rank into one entry per node.
     #[must_use]
     pub fn merge(ranks: &[Self]) -> Vec<Self> {
         let node = |ranks: &[Self]| Self {
@@ -237,7 +238,7 @@ impl Node {
         ranks.chunk_by(|a, b| a.name == b.name).map(node).collect()
     }
 
-    /// One of its ranks, on a machine with this `capacity` for peer copies.
+    /// The [`Host`] of each of this node's ranks, if its machine can hold `capacity` peer copies.
     #[must_use]
     pub fn host(&self, capacity: u32) -> Host {
         Host {

@@ -5,13 +5,13 @@
 
 use crate::estimate::Rates;
 
-/// Bytes per second between two GPUs without NVLink, through PCIe and the host. It is an assumption.
+/// The assumed bytes per second between two GPUs without NVLink, through PCIe and the host.
 const WITHOUT_NVLINK: f64 = 5e9;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GpuModel {
     pub name: &'static str,
-    /// False for a GPU that is only assumed to have this one's rates.
+    /// False for an unlisted GPU, which is only assumed to have the rates of `name`.
     pub is_known: bool,
     /// Its compute capability, as in `sm_90`.
     pub sm: u32,
@@ -113,8 +113,8 @@ impl GpuModel {
         found.ok_or_else(|| format!("choose one of {}", GPUS.map(|gpu| gpu.name).join(", ")))
     }
 
-    /// The GPU that the driver calls so, such as `NVIDIA A100-SXM4-40GB`, with so much memory. Any
-    /// other has no NVLink, and the rates of the GPU whose name its own contains, or else an H100's.
+    /// Looks up a driver name such as `NVIDIA A100-SXM4-40GB`, with `bytes` of memory. An unlisted
+    /// GPU gets no NVLink, and the rates of a listed GPU that its name mentions, or else an H100's.
     #[must_use]
     pub fn detected(driver_name: &str, bytes: u64) -> Self {
         let listed = DRIVER_NAMES.iter().find(|(known, _)| *known == driver_name);
@@ -135,7 +135,7 @@ impl GpuModel {
         self.bandwidth[1] > 0.0
     }
 
-    /// What it is estimated to sustain.
+    /// The estimated sustained rates: the H100's, scaled by the ratio of the peak figures.
     #[must_use]
     pub fn rates(&self) -> Rates {
         let (h100, fitted) = (&GPUS[0], Rates::H100);

@@ -1,5 +1,5 @@
-//! The evaluation of a layout: the order of its nodes, its peer copies, the losses that it
-//! tolerates, and its memory, bytes and time.
+//! The cost model. It evaluates a layout's node order, peer copies, fault tolerance, memory,
+//! traffic and time. A *price* is a cached [`Evaluation`] on typical nodes ([`Machine`]).
 //!
 //! [`Costs::evaluate`] is the only place that combines these. `elastic plan`, the planner, the
 //! simulator and the workers all use its value, and [`Costs::choose`] searches with it.
@@ -51,9 +51,9 @@ pub const HEADROOM: f64 = 1.05;
 pub const USABLE_HOST: f64 = 0.8;
 /// The part of a device's spare memory that rounds may take. The rest is for errors of the
 /// estimate, which grow with the round, and for fragmentation.
-const OF_SPARE: f64 = 0.75;
-/// The part of a machine's memory that they may take on CPUs. Peer copies leave a fifth.
-const OF_HOST: f64 = 0.125;
+const ROUND_SHARE_OF_SPARE: f64 = 0.75;
+/// The part of host memory that rounds may take on CPUs. Peer copies leave a fifth free.
+const ROUND_SHARE_OF_HOST: f64 = 0.125;
 /// Bytes per second that a rank copies into new host memory. It is an assumption.
 const HOST_COPY: f64 = 5e9;
 /// Bytes per second that collectives reach for each Gbit/s of a link. It is an assumption.
@@ -70,7 +70,7 @@ pub struct Node {
     /// All ranks on one machine share its `host_bytes`.
     pub machine: String,
     pub host_bytes: u64,
-    /// What tensors can use of its smallest GPU.
+    /// The bytes that tensors can use on the node's smallest GPU.
     pub gpu_bytes: Option<u64>,
 }
 
@@ -78,13 +78,13 @@ pub struct Node {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Machine {
     pub ranks: u32,
-    /// What tensors can use of a GPU.
+    /// The bytes that tensors can use on each GPU. `None` on CPUs.
     pub gpu_bytes: Option<u64>,
     /// Host memory per rank.
     pub host_bytes: u64,
-    /// Of its GPUs, and of the links between them.
+    /// The speeds of the node's GPUs, and of the links between them.
     pub rates: Rates,
-    /// The zones that such nodes are spread over.
+    /// The number of zones that the nodes are spread over.
     pub zones: u32,
 }
 
@@ -96,8 +96,8 @@ pub struct Speeds {
     pub link: f64,
 }
 
-/// The shape of a mesh, and the ranks of each of its nodes unless those are typical.
-/// The rest are the settings that hints vary.
+/// The mesh's shape, the ranks of each node (empty for typical nodes), and the settings that hints
+/// vary: `auto`, `bfloat16_sums`, `max_round` and `micro_batches`.
 type PriceKey = ([usize; 5], Vec<u32>, (bool, bool, u32, Option<u32>));
 
 /// Evaluates the layouts of one job. Clones share their cache.
@@ -121,20 +121,18 @@ impl Machine {
         Self { ranks, gpu_bytes, host_bytes, rates: Rates::H100, zones: 1 }
     }
 
-    /// A node of the usual size among these, with the least memory of any.
+    /// Summarizes `nodes`: their median rank count, and their smallest GPU and host memory.
     #[must_use]
     pub fn of(nodes: &[Node]) -> Option<Self> {
         let ranks = median(nodes.iter().map(|node| node.ranks))?;
         let gpu_bytes = nodes.iter().filter_map(|node| node.gpu_bytes).min();
-        let host_bytes = nodes
-            .iter()
-            .zip(tenants(nodes))
-            .map(|(node, ranks)| node.host_bytes / u64::from(ranks));
+        let per_rank = |(node, ranks): (&Node, u32)| node.host_bytes / u64::from(ranks);
+        let host_bytes = nodes.iter().zip(machine_ranks(nodes)).map(per_rank);
         let zones = zone_numbers(nodes).into_iter().max()? as u32 + 1;
         Some(Self { zones, ..Self::new(ranks, gpu_bytes, host_bytes.min()?) })
     }
 
-    /// Such nodes with so many ranks in all.
+    /// Makes synthetic nodes of this type with `ranks` ranks in total.
     #[must_use]
     pub fn nodes(&self, ranks: u32) -> Vec<Node> {
         let node = |number: u32| {
@@ -151,19 +149,19 @@ impl Machine {
         (0..ranks.div_ceil(self.ranks)).filter_map(node).collect()
     }
 
-    /// The bytes that rounds may take on a rank that `needs` so many for one micro-batch.
+    /// The extra bytes that rounds may take on a rank that uses `needs` bytes for one micro-batch.
     #[must_use]
     pub fn round_budget(&self, needs: f64) -> u64 {
         let (host, needs) = (self.host_bytes as f64, HEADROOM * needs);
         (match self.gpu_bytes {
-            Some(usable) => OF_SPARE * (usable as f64 - needs),
-            None => (OF_SPARE * (host - needs)).min(OF_HOST * host),
+            Some(usable) => ROUND_SHARE_OF_SPARE * (usable as f64 - needs),
+            None => (ROUND_SHARE_OF_SPARE * (host - needs)).min(ROUND_SHARE_OF_HOST * host),
         }) as u64
     }
 }
 
 /// For each node, the ranks on its machine.
-fn tenants(nodes: &[Node]) -> Vec<u32> {
+fn machine_ranks(nodes: &[Node]) -> Vec<u32> {
     let mut ranks = BTreeMap::<&str, u32>::new();
     nodes.iter().for_each(|node| *ranks.entry(&node.machine).or_default() += node.ranks);
     nodes.iter().map(|node| ranks[&*node.machine].max(1)).collect()
@@ -221,7 +219,7 @@ impl Costs {
         self.cached(mesh, Vec::new())
     }
 
-    /// The evaluation of `mesh` on typical nodes that have so many of its ranks each, in rank order.
+    /// Like [`Self::price`], but `sizes` gives the rank count of each node, in rank order.
     #[must_use]
     pub fn price_on(&self, mesh: Mesh, sizes: Vec<u32>) -> Arc<Evaluation> {
         let is_typical = sizes.iter().all(|ranks| *ranks == self.machine.ranks);

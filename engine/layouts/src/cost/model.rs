@@ -1,4 +1,5 @@
-//! A job, as far as its cost depends on the layout.
+//! The cost model's description of a job, and the memory that it needs on a mesh. "Script" means a
+//! Python training script, as opposed to the built-in engine.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,7 @@ use crate::{
     stragglers::Workload,
 };
 
-/// The turns over which the time of one is averaged, so that the optimizer hardly counts.
+/// A turn's time is averaged over this many turns, so that the optimizer hardly counts.
 const SAMPLE_TURNS: u32 = 64;
 /// The elements that the engine packs for one round of Muon, unless a single matrix has more.
 const MUON_ROUND: f64 = (64 << 20) as f64;
@@ -21,7 +22,7 @@ const MUON_BYTES: f64 = 135.0;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Model {
-    /// The trained weights.
+    /// The estimator for the trained weights.
     pub run: Estimator,
     pub frozen: Option<Frozen>,
     /// `None` on CPUs.
@@ -46,7 +47,7 @@ pub struct Model {
     pub gathered_in_float8: f64,
     /// An estimate of [`Speeds::turn`](super::Speeds::turn).
     pub turn: Option<f64>,
-    /// A script's sizes. The encoding of a model is released, so they travel in their own message.
+    /// A script's sizes. They have their own message, as this struct's encoding must not change.
     #[serde(skip)]
     pub script: Option<ScriptMemory>,
 }
@@ -123,12 +124,12 @@ impl Model {
         self.frozen.as_ref().map_or(0.0, |of| of.run.offloaded_bytes(mesh) / 3.0)
     }
 
-    /// The peak of the fullest rank on its device, in rounds of so many micro-batches.
+    /// The highest peak device memory of any rank, with `round` micro-batches per round.
     #[must_use]
     pub fn memory(&self, mesh: Mesh, round: u32) -> Memory {
         match &self.script {
             Some(script) => script.peak(&self.run, mesh, &self.run.sampled(mesh), round),
-            None => self.complete(mesh, self.run.memory_in_rounds(mesh, self.gpu_kernels(), round)),
+            None => self.adjust(mesh, self.run.memory_in_rounds(mesh, self.gpu_kernels(), round)),
         }
     }
 
@@ -144,9 +145,9 @@ impl Model {
         self.run.largest_round(mesh, workload, (limit, budget), peak)
     }
 
-    /// The peak of a script's rank if it keeps its weights gathered on such a `machine`: the frozen
-    /// ones for a generation, and the trained ones for a step. That takes the memory of rounds, and
-    /// like them it needs a script that can repeat a step after running out of memory.
+    /// A script's peak memory if it keeps its weights gathered: frozen ones for a generation, and
+    /// trained ones for a step. `None` if that is not allowed or exceeds the budget for rounds.
+    /// Like rounds, it needs a script that can repeat a step after running out of memory.
     #[must_use]
     pub fn kept_memory(&self, mesh: Mesh, machine: &Machine) -> Option<Memory> {
         let script = self.script.filter(|script| script.max_round > 1 && !self.always_reshards)?;
@@ -155,19 +156,19 @@ impl Model {
         (kept.total() <= needs + machine.round_budget(needs) as f64).then_some(kept)
     }
 
-    /// The micro-batches that share a reduce-scatter on such a rank: all of its own, up to `limit`.
+    /// The round size with weights kept gathered: all of a rank's micro-batches, up to `limit`.
     #[must_use]
     pub fn kept_round(&self, mesh: Mesh, workload: &Workload, limit: u32) -> u32 {
         self.run.largest_round(mesh, workload, (limit, 0), |_| Memory::default())
     }
 
-    /// What a rank needs on any GPU and with any documents. Only this may refuse a job.
+    /// A lower bound for any GPU and any data. Only this estimate may be used to refuse a job.
     #[must_use]
     pub fn least_gpu_memory(&self, mesh: Mesh) -> Memory {
-        self.complete(mesh, self.run.least_gpu_memory(mesh, self.gpu.unwrap_or_default()))
+        self.adjust(mesh, self.run.least_gpu_memory(mesh, self.gpu.unwrap_or_default()))
     }
 
-    /// The memory of so many ranks on CPUs, those that need most.
+    /// The total memory of the `ranks` ranks that need most, on CPUs.
     #[must_use]
     pub fn memory_of_ranks(&self, mesh: Mesh, ranks: u32) -> Memory {
         let memory = self.run.memory_of_ranks(mesh, ranks);
@@ -210,27 +211,27 @@ impl Model {
     }
 
     fn frozen_memory(&self, mesh: Mesh) -> f64 {
-        let memory = |of: &Frozen| {
-            of.run.memory_in_rounds(mesh, self.gpu_kernels(), 1).weights + of.dequantized
+        let memory = |frozen: &Frozen| {
+            frozen.run.memory_in_rounds(mesh, self.gpu_kernels(), 1).weights + frozen.dequantized
         };
         self.frozen.as_ref().map_or(0.0, memory)
     }
 
     /// Corrects the memory of the `trained` weights for float8, Muon and the frozen weights.
-    fn complete(&self, mesh: Mesh, mut trained: Memory) -> Memory {
-        let is_released = self.run.sharding == Sharding::Zero3 && self.run.reshards;
+    fn adjust(&self, mesh: Mesh, mut trained: Memory) -> Memory {
+        let reshards = self.run.sharding == Sharding::Zero3 && self.run.reshards;
         // With resharding, only two blocks are gathered at a time.
-        if mesh.cuts() > 1 && !is_released {
+        if mesh.cuts() > 1 && !reshards {
             let saved = f64::from(self.run.compute_bytes - 1) * self.gathered_in_float8;
             trained.weights -= saved / f64::from(mesh.stages * mesh.tensor);
         }
         if let Some(muon) = self.muon {
-            let (shard, [elements, largest]) =
-                (self.run.offloaded_bytes(mesh) / 3.0, share(muon.elements, mesh));
+            let shard = self.run.offloaded_bytes(mesh) / 3.0;
+            let [elements, largest] = share(muon.elements, mesh);
             // The directions and a round in bfloat16, and two float32 copies of one matrix.
             let working = 2.0 * (elements + elements.min(MUON_ROUND).max(largest)) + 8.0 * largest;
             let muon = Memory {
-                weights: if is_released { trained.weights.min(shard) } else { trained.weights },
+                weights: if reshards { trained.weights.min(shard) } else { trained.weights },
                 optimizer: trained.optimizer + working,
                 gradients: shard,
                 activations: 0.0,
@@ -242,7 +243,7 @@ impl Model {
 }
 
 impl Experts {
-    /// What a rank sends within the mesh's tensor dimension, where a `dense` model would send so much.
+    /// The bytes that a rank sends in the tensor dimension, if a dense model sends `dense` bytes.
     pub(super) fn traffic(&self, run: &Estimator, mesh: Mesh, dense: f64) -> f64 {
         let (ranks, stages) = (f64::from(mesh.tensor), f64::from(mesh.stages));
         let keeps = run.recompute.blocks(&run.model, mesh.tensor);
@@ -274,10 +275,12 @@ impl Muon {
         (on_node, copies): (u32, u32),
         rates: &Rates,
     ) -> [f64; 2] {
-        let ([elements, largest], [flops, most]) =
-            (share(self.elements, mesh), share(self.flops, mesh));
-        let seconds = flops.max(most) / rates.matmul + MUON_BYTES * elements / rates.memory;
-        let (gathered, copied) = (4.0 * elements.max(largest), 2.0 * elements * f64::from(copies));
+        let [elements, largest] = share(self.elements, mesh);
+        let [flops, largest_flops] = share(self.flops, mesh);
+        let seconds =
+            flops.max(largest_flops) / rates.matmul + MUON_BYTES * elements / rates.memory;
+        let gathered = 4.0 * elements.max(largest);
+        let copied = 2.0 * elements * f64::from(copies);
         match mesh.ranks() / mesh.copies() <= on_node {
             true => [seconds + gathered / rates.nvlink, copied],
             false => [seconds, gathered + copied],

@@ -12,17 +12,18 @@ use crate::mesh::Mesh;
 pub struct Candidate<'a> {
     pub ranks: u32,
     pub zone: Option<&'a str>,
-    /// What its first rank holds now.
+    /// The shard that the node's first rank holds now.
     pub shard: Option<Shard>,
 }
 
-/// The indexes of `nodes` in rank order. Those whose ranks are no multiple of `on_node` come last.
+/// Sorts the indexes of `nodes` into rank order. `on_node` is the usual rank count of a node, and
+/// nodes without a multiple of it come last.
 #[must_use]
 pub fn order(mesh: Mesh, on_node: u32, nodes: &[Candidate]) -> Vec<usize> {
     let (mut whole, odd): (Vec<_>, Vec<_>) =
         (0..nodes.len()).partition(|at| nodes[*at].ranks.is_multiple_of(on_node));
     whole.sort_by_key(|at| nodes[*at].zone);
-    // The ranks and the nodes that hold one stage's state once.
+    // One copy of a stage's state spans `width` ranks, or `group` nodes.
     let width = (mesh.cuts() * mesh.tensor) as usize;
     let (group, stages) = ((width / on_node as usize).max(1), mesh.stages as usize);
     let is_regular = nodes.iter().all(|node| node.ranks == on_node)
@@ -39,7 +40,7 @@ pub fn order(mesh: Mesh, on_node: u32, nodes: &[Candidate]) -> Vec<usize> {
     for at in whole.drain(..).rev() {
         pool.entry(nodes[at].zone).or_default().entry(slot(at)).or_default().push(at);
     }
-    // What no zone has a whole replica for is mixed.
+    // Nodes that do not fill a replica within their zone form replicas across zones.
     let mut rest = BTreeMap::<_, Vec<_>>::new();
     for mut slots in pool.into_values() {
         whole.extend(replicas(&mut slots, stages * group));
@@ -52,7 +53,8 @@ pub fn order(mesh: Mesh, on_node: u32, nodes: &[Candidate]) -> Vec<usize> {
     (0..stages).flat_map(of_stage).chain(odd).collect()
 }
 
-/// Takes whole replicas of `group` nodes. Nodes are listed by their former place in a replica.
+/// Takes whole replicas of `group` nodes from `slots`, whose key is a node's position in its old
+/// replica. A node keeps that position where possible.
 fn replicas<T>(slots: &mut BTreeMap<Option<usize>, Vec<T>>, group: usize) -> Vec<T> {
     let count = slots.values().map(Vec::len).sum::<usize>() / group * group;
     let kept = Vec::from_iter((0..count).map(|at| slots.get_mut(&Some(at % group))?.pop()));

@@ -1,12 +1,11 @@
-//! The keys that would spare a sharded script its traffic.
+//! Suggests settings that would reduce the network traffic of a sharded Python script.
 
 use super::{Conditions, Costs, Model, Speeds, choice::ACTIVATION_MARGIN, saves};
 use crate::{estimate::script::Activations, mesh::Mesh};
 
 /// The share of a step that a key must save to be suggested.
 const HINT: f64 = 0.25;
-/// The largest round that is suggested.
-const MOST_MICRO_BATCHES: u32 = 32;
+const MAX_SUGGESTED_ROUND: u32 = 32;
 
 impl Costs {
     /// Suggests rounds and larger micro-batches. Without the time of a turn, it compares bytes.
@@ -35,7 +34,7 @@ impl Costs {
 
         let mut hints = Vec::new();
         if self.model.max_round <= 1 && script.max_round > 1 {
-            let size = turns.min(MOST_MICRO_BATCHES).next_power_of_two();
+            let size = turns.min(MAX_SUGGESTED_ROUND).next_power_of_two();
             let model = Model { max_round: size, ..self.model.clone() };
             let other = Self { model, micro_batches: Some(total), ..self.clone() };
             hints.extend(gain(&other, given.speeds).map(|gain| {
@@ -55,7 +54,9 @@ impl Costs {
                 && total.is_multiple_of(*factor)
                 && self.has_room(mesh, &now.memory, besides)
         };
-        if let Some(factor) = [4, 2].into_iter().find(fits).filter(|_| now.round == 1) {
+        if let Some(factor) = [4, 2].into_iter().find(fits)
+            && now.round == 1
+        {
             let model = Model { max_round: 1, ..self.model.clone() };
             let other = Self { model, micro_batches: Some(total / factor), ..self.clone() };
             let speeds = Speeds { turn: f64::from(factor) * given.speeds.turn, ..given.speeds };

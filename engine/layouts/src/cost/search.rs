@@ -12,10 +12,10 @@ use std::{
 use super::{Conditions, Costs, Evaluation, MAX_CACHED, lock};
 use crate::mesh::Mesh;
 
-/// A whole choice for so many ranks takes a few milliseconds.
+/// Meshes up to this size are evaluated inline: a whole choice takes a few milliseconds.
 pub(super) const MAX_INLINE_RANKS: u32 = 64;
 
-/// The first cache miss. Later ones may only be a result of its placeholder.
+/// The first cache miss. Later misses are ignored, because its placeholder may have caused them.
 #[derive(Debug)]
 pub(super) struct Deferred {
     pub(super) search: Option<Search>,
@@ -23,7 +23,7 @@ pub(super) struct Deferred {
     is_done: Arc<OnceLock<()>>,
 }
 
-/// Finds a missing price, and all others of the choice that needed it.
+/// A task that caches a missing evaluation, and all others of the choice that needed it.
 #[derive(Debug)]
 pub struct Search {
     costs: Box<Costs>,
@@ -56,7 +56,7 @@ impl Costs {
         lock(&self.deferred).as_mut()?.search.take()
     }
 
-    /// Call it before each decision. It bounds the cache, but never drops what a search has just found.
+    /// Call before each decision. Ends a finished search and bounds the cache, sparing new results.
     pub fn poll_search(&self) {
         if !self.awaits_search() && lock(&self.prices).len() >= MAX_CACHED {
             lock(&self.prices).clear();

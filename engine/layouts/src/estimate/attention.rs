@@ -1,9 +1,10 @@
-//! FlashAttention-2's deterministic backward pass, whose shape the engine and the estimate share.
+//! Models FlashAttention-2's deterministic backward pass. The engine pads the heads with zeros
+//! where that is faster, and the memory estimate counts that padding.
 //!
-//! It gives each head of each sequence `ceil(SMs / (sequences · heads))` thread
-//! blocks, which take turns among its tiles of keys (`flash_bwd_launch_template.h`). An SM runs
-//! one block at a time. So 32 heads on 132 SMs are 160 long blocks, which take two waves, and a
-//! call with five or more documents leaves its longest one to 32 SMs.
+//! The kernel gives each head of each sequence `ceil(SMs / (sequences · heads))` thread blocks,
+//! which take turns among its tiles of keys (`flash_bwd_launch_template.h`). An SM runs one block
+//! at a time. So 32 heads on 132 SMs are 160 long blocks, which take two waves, and a call with
+//! five or more documents leaves its longest one to 32 SMs.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -16,13 +17,13 @@ pub const TILE: i64 = 128;
 pub(super) const SMS: i64 = 132;
 
 impl Estimator {
-    /// The 16-bit elements that the pass allocates for each token on a GPU with so many `sms`, if
-    /// each sequence is one document.
+    /// The 16-bit elements that the pass allocates per token on a GPU with `sms` SMs, if each
+    /// sequence is one document.
     pub(super) fn attention_workspace(&self, mesh: Mesh, sms: i64) -> f64 {
         let facts = &self.model.facts;
         let all = facts.divided(Dimension::QueryHeads).unwrap_or(facts.queries / 128);
         let heads = (all as i64 / i64::from(mesh.tensor)).max(1);
-        // Longer sequences choose the same heads.
+        // The cap bounds the simulation: longer sequences get the same padding.
         let tiles = ceil((self.seq_len / mesh.context).into(), TILE).min(1 << 12);
         let launch =
             Launch { sms, batch: self.local_batch.into(), tiles: [tiles; 2], causal: true };
@@ -41,22 +42,22 @@ impl Estimator {
 pub struct Launch {
     /// The GPU's streaming multiprocessors.
     pub sms: i64,
-    /// Sequences.
+    /// The number of sequences.
     pub batch: i64,
-    /// Of queries and of keys.
+    /// The number of query tiles and of key tiles.
     pub tiles: [i64; 2],
     /// Whether a query sees only earlier keys.
     pub causal: bool,
 }
 
 impl Launch {
-    /// The launches that add heads of zeros.
+    /// The time to launch the kernels that pad the heads.
     const LAUNCH_TIME: i64 = 8;
-    /// The tiles that they copy in one unit of time.
+    /// The tiles that those kernels copy in one unit of time.
     const COPY_RATE: i64 = 64;
 
-    /// The number of heads with which the pass is fastest. It depends only on the shapes and the
-    /// SM count, which the canary covers, so all ranks round alike (TRAJ-1).
+    /// The padded head count with which the pass is fastest. It depends only on the shapes and the
+    /// SM count, which the hardware canary covers, so all ranks round alike (TRAJ-1).
     #[must_use]
     pub fn fastest(&self, heads: i64) -> i64 {
         let padded = |heads| {

@@ -1,4 +1,5 @@
-//! The released [`Run`], which sums its gradients in float32. An [`Estimator`] computes for it.
+//! Keeps the public [`Run`] API of earlier releases working. It delegates to the internal
+//! [`Estimator`], and always assumes float32 gradient sums.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ use crate::{
     stragglers,
 };
 
-/// A run, as far as its cost depends on it.
+/// The settings of a training run that determine its memory, traffic and time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     /// The model.
@@ -37,13 +38,13 @@ pub struct Run {
     pub schedule: Schedule,
     /// Chunks of the model on each rank of a pipeline.
     pub chunks: u32,
-    /// How blocks are dealt to stages.
+    /// How blocks are partitioned among pipeline stages.
     pub deal: Deal,
-    /// Which blocks compute activations again.
+    /// Which blocks use activation checkpointing.
     pub recompute: Recompute,
-    /// Whether ZeRO-3 gives weights up between forward and backward.
+    /// Whether ZeRO-3 frees gathered weights between forward and backward.
     pub reshards: bool,
-    /// Ranks of a node, which are neighbours in the mesh.
+    /// The number of ranks per node. They are consecutive in the mesh.
     pub node: u32,
 }
 
@@ -68,7 +69,7 @@ impl From<Run> for Estimator {
 }
 
 impl Estimator {
-    /// For the released functions and encodings. It loses [`Self::bfloat16_sums`].
+    /// Converts to the public [`Run`], which drops [`Self::bfloat16_sums`].
     #[must_use]
     pub fn into_released(self) -> Run {
         Run {
@@ -121,7 +122,7 @@ impl Run {
         self.estimator().survives_live(mesh)
     }
 
-    /// Passes of a pipeline in a step, a replica's ranks taking turns or not.
+    /// The turns of a step: its micro-batches per data-parallel rank, rounded up.
     #[must_use]
     pub fn turns(&self, mesh: Mesh) -> u32 {
         self.estimator().turns(mesh)
@@ -145,7 +146,7 @@ impl Run {
         self.estimator().memory(mesh)
     }
 
-    /// Memory of so many ranks together, those that need most.
+    /// The total memory of the `ranks` ranks that need most.
     #[must_use]
     pub fn memory_of_ranks(&self, mesh: Mesh, ranks: u32) -> Memory {
         self.estimator().memory_of_ranks(mesh, ranks)

@@ -1,4 +1,5 @@
-//! The run on which all estimates are computed, and how its state is spread over a mesh.
+//! A training run's settings, and how its state is spread over a mesh. `mesh.cuts()` is the number
+//! of shards of that state, and `unit.part(n)` a unit's elements on one of n tensor-parallel ranks.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,7 @@ use crate::{
     recompute::{Keeps, Recompute},
 };
 
-/// A run, as far as its cost depends on it. The order of the fields is that of its encoding.
+/// The inputs of all estimates. The field order is part of the serialized format.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Estimator {
     /// The model.
@@ -30,13 +31,13 @@ pub struct Estimator {
     pub schedule: Schedule,
     /// Chunks of the model on each rank of a pipeline.
     pub chunks: u32,
-    /// How blocks are dealt to stages.
+    /// How blocks are partitioned among pipeline stages.
     pub deal: Deal,
-    /// Which blocks compute activations again.
+    /// Which blocks use activation checkpointing.
     pub recompute: Recompute,
-    /// Whether ZeRO-3 gives weights up between forward and backward.
+    /// Whether ZeRO-3 frees gathered weights between forward and backward.
     pub reshards: bool,
-    /// Ranks of a node, which are neighbours in the mesh.
+    /// The number of ranks per node. They are consecutive in the mesh.
     pub node: u32,
     /// `training.mixed_precision_reduce = "bfloat16"`
     pub bfloat16_sums: bool,
@@ -60,22 +61,22 @@ impl Estimator {
         self.memory_of_ranks(mesh, 1)
     }
 
-    /// Memory of so many ranks together, those that need most.
+    /// The total memory of the `ranks` ranks that need most.
     #[must_use]
     pub fn memory_of_ranks(&self, mesh: Mesh, ranks: u32) -> Memory {
         let mut stages: Vec<Memory> =
             (0..mesh.stages).map(|stage| self.peak(mesh, stage, None)).collect();
         stages.sort_by(|a, b| b.total().total_cmp(&a.total()));
-        let (each, mut left) = (mesh.ranks() / mesh.stages, ranks);
+        let (per_stage, mut left) = (mesh.ranks() / mesh.stages, ranks);
         stages.into_iter().fold(Memory::default(), |sum, stage| {
-            let ranks = left.min(each);
+            let ranks = left.min(per_stage);
             left -= ranks;
-            let of = |sum: f64, one: f64| sum + one * f64::from(ranks);
+            let add = |sum: f64, one: f64| sum + one * f64::from(ranks);
             Memory {
-                weights: of(sum.weights, stage.weights),
-                optimizer: of(sum.optimizer, stage.optimizer),
-                gradients: of(sum.gradients, stage.gradients),
-                activations: of(sum.activations, stage.activations),
+                weights: add(sum.weights, stage.weights),
+                optimizer: add(sum.optimizer, stage.optimizer),
+                gradients: add(sum.gradients, stage.gradients),
+                activations: add(sum.activations, stage.activations),
             }
         })
     }
@@ -90,17 +91,17 @@ impl Estimator {
     /// for a parameter, each divided as the sharding says.
     #[must_use]
     pub fn state_bytes(&self, mesh: Mesh) -> f64 {
-        let (model, lanes) = (&self.model, f64::from(mesh.tensor));
+        let (model, tensor) = (&self.model, f64::from(mesh.tensor));
         // Without FSDP, expert parallelism replicates everything but the experts.
-        let copies =
-            if self.divides_only_experts() && !self.shards_dense(mesh) { lanes - 1.0 } else { 0.0 };
+        let replicates = self.divides_only_experts() && !self.shards_dense(mesh);
+        let copies = if replicates { tensor - 1.0 } else { 0.0 };
         let dense = model.embedding.copied + model.layers * model.block.copied + model.head.copied;
         let own =
-            (model.parameters as f64 + copies * dense as f64) / f64::from(mesh.stages) / lanes;
-        let cut = |is_cut| if is_cut { own / f64::from(mesh.cuts()) } else { own };
-        F32 * cut(self.sharding == Sharding::Zero3)
-            + F32 * cut(self.sharding.cuts_gradients())
-            + 2.0 * F32 * cut(self.sharding.is_sharded())
+            (model.parameters as f64 + copies * dense as f64) / f64::from(mesh.stages) / tensor;
+        let shard = |is_sharded| if is_sharded { own / f64::from(mesh.cuts()) } else { own };
+        F32 * shard(self.sharding == Sharding::Zero3)
+            + F32 * shard(self.sharding.cuts_gradients())
+            + 2.0 * F32 * shard(self.sharding.is_sharded())
     }
 
     /// Whether a lost rank's state is always held by another one, so that nothing
@@ -110,7 +111,7 @@ impl Estimator {
         mesh.copies() > 1
     }
 
-    /// Passes of a pipeline in a step, a replica's ranks taking turns or not.
+    /// The turns of a step: its micro-batches per data-parallel rank, rounded up.
     #[must_use]
     pub fn turns(&self, mesh: Mesh) -> u32 {
         self.micro_batches.div_ceil(mesh.degree().max(1))
@@ -131,12 +132,12 @@ impl Estimator {
         facts.divides.len() == 1 && facts.divided(Dimension::Experts).is_some()
     }
 
-    /// Whether the state of the parameters outside the experts is sharded over that dimension too.
+    /// Whether the state of non-expert parameters is sharded over the expert-parallel ranks too.
     pub(super) fn shards_dense(&self, mesh: Mesh) -> bool {
         mesh.tensor > 1 && self.sharding.cuts_gradients() && self.divides_only_experts()
     }
 
-    /// Elements of a stage of which a rank has the master weights and moments.
+    /// The number of elements whose master weights and moments a rank of `stage` holds.
     pub(crate) fn held(&self, mesh: Mesh, stage: u32) -> f64 {
         let copies = if self.shards_dense(mesh) { f64::from(mesh.tensor) } else { 1.0 };
         let part =
@@ -144,7 +145,7 @@ impl Estimator {
         self.units_by(mesh, stage, part).iter().sum::<f64>() / f64::from(mesh.cuts())
     }
 
-    /// Elements of each unit of a stage that a rank has a part of.
+    /// For each unit of a stage, its elements on one tensor-parallel rank.
     pub(super) fn units(&self, mesh: Mesh, stage: u32) -> Vec<f64> {
         self.units_by(mesh, stage, |unit| unit.part(mesh.tensor))
     }
@@ -165,7 +166,7 @@ impl Estimator {
         units
     }
 
-    /// Parts of the model on a stage: which, of how many, and what their blocks keep.
+    /// A stage's model chunks: (chunk index, chunks in the model, activations kept by each block).
     pub(super) fn parts(&self, mesh: Mesh, stage: u32) -> Vec<(u32, u32, Vec<Keeps>)> {
         let chunks = if mesh.stages == 1 { 1 } else { self.chunks };
         let parts = mesh.stages * chunks;

@@ -18,7 +18,7 @@ pub struct GpuOptions {
 }
 
 impl Estimator {
-    /// What the fullest GPU holds with the smallest workspace that attention has on any GPU and data.
+    /// A lower bound on the highest GPU peak. It assumes one SM, for the least attention workspace.
     #[must_use]
     pub fn least_gpu_memory(&self, mesh: Mesh, options: GpuOptions) -> Memory {
         let mut least = self.clone();

@@ -23,7 +23,7 @@ pub(crate) struct Group {
 #[derive(Debug)]
 pub(crate) struct Bytes<'a> {
     sites: &'a Sites,
-    /// By rank, what it sends within its node and to other nodes.
+    /// By rank, the bytes sent within its node (`near`) and to other nodes (`far`).
     pub(super) near: Vec<f64>,
     pub(super) far: Vec<f64>,
     /// By node, what it receives from others.
@@ -48,7 +48,7 @@ impl Sites {
 }
 
 impl Group {
-    /// All groups of this shape among so many `ranks`.
+    /// Partitions `ranks` ranks into groups of this shape. Yields nothing for groups of one.
     pub(crate) fn all(ranks: u32, stride: u32, size: u32) -> impl Iterator<Item = Self> {
         let firsts =
             (0..ranks).step_by((stride * size) as usize).flat_map(move |at| at..at + stride);
@@ -98,9 +98,9 @@ impl<'a> Bytes<'a> {
         self.scatter(group, &Vec::from_iter(0..=group.size), |_| whole, false);
     }
 
-    /// One hop of a reduce-scatter among the teams with these `bounds`. Each team holds `bytes`,
-    /// and every member ends up with an equal part of those of all teams. `reversed`, the same
-    /// bytes travel back, as in an all-gather.
+    /// Counts one hop of a reduce-scatter among *teams*: the runs of members between `bounds`. Each
+    /// team holds `bytes(team)`, and every member ends up with an equal part of all teams' bytes.
+    /// If `reversed`, the same bytes travel back, as in an all-gather.
     pub(super) fn scatter(
         &mut self,
         group: Group,
@@ -125,9 +125,9 @@ impl<'a> Bytes<'a> {
         for on_node in members.chunk_by(|a, b| nodes[a.0] == nodes[b.0]) {
             let (node, size, here) = (nodes[on_node[0].0], on_node.len() as f64, held(on_node));
             for &(rank, team, own) in on_node {
-                let leaves = own * (1.0 - size.max(team) / count);
-                let arrives = (total - if team > size { own * team } else { here }) / count;
-                let (sent, received) = if reversed { (arrives, leaves) } else { (leaves, arrives) };
+                let egress = own * (1.0 - size.max(team) / count);
+                let ingress = (total - if team > size { own * team } else { here }) / count;
+                let (sent, received) = if reversed { (ingress, egress) } else { (egress, ingress) };
                 self.near[rank] += own * (size - team).max(0.0) / count;
                 self.far[rank] += sent;
                 self.received[node] += received;

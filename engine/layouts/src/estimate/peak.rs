@@ -1,4 +1,4 @@
-//! The peak memory of a rank's tensors. CPUs and GPUs run the same engine, so they share the model.
+//! Estimates the peak memory of a rank's tensors, on CPUs or GPUs, with one micro-batch at a time.
 //!
 //! A backward pass frees activations as it allocates gradients, so the peak is at one of its ends.
 
@@ -12,24 +12,26 @@ use crate::{
 pub(super) const SEARCHED_RANKS: usize = 16;
 const SEARCHED_TURNS: u32 = 256;
 
-/// What the memory of a rank depends on in a [`Workload`].
-struct Dealt {
+/// How ranks accumulate gradients under a [`Workload`], which decides their memory.
+struct Accumulation {
     /// The most turns of any rank.
     turns: u32,
-    /// The turns of each rank, with the partial sums of the tree order that it holds before them.
+    /// For each turn of each rank: its index, and the partial gradient sums held before it.
     sums: Vec<(u32, f64)>,
 }
 
 impl Estimator {
     /// What a rank of a stage holds at its peak; on a CPU if `gpu` is `None`.
     pub(super) fn peak(&self, mesh: Mesh, stage: u32, gpu: Option<GpuOptions>) -> Memory {
-        self.peak_of(mesh, stage, (gpu, SMS), &self.dealt(mesh, &self.even(mesh), SEARCHED_RANKS))
+        let accumulation = self.accumulation(mesh, &self.even(mesh), SEARCHED_RANKS);
+        self.peak_of(mesh, stage, (gpu, SMS), &accumulation)
     }
 
-    /// The largest peak of any stage, on GPUs with so many `sms`.
+    /// The largest peak of any stage, on GPUs with `sms` streaming multiprocessors.
     pub(super) fn fullest(&self, mesh: Mesh, gpu: Option<GpuOptions>, sms: i64) -> Memory {
-        let dealt = self.dealt(mesh, &self.even(mesh), SEARCHED_RANKS);
-        let peaks = (0..mesh.stages).map(|stage| self.peak_of(mesh, stage, (gpu, sms), &dealt));
+        let accumulation = self.accumulation(mesh, &self.even(mesh), SEARCHED_RANKS);
+        let peaks =
+            (0..mesh.stages).map(|stage| self.peak_of(mesh, stage, (gpu, sms), &accumulation));
         peaks.max_by(|a, b| a.total().total_cmp(&b.total())).unwrap_or_default()
     }
 
@@ -38,9 +40,9 @@ impl Estimator {
     #[must_use]
     pub fn extra_memory(&self, mesh: Mesh, gpu: Option<GpuOptions>, workload: &Workload) -> f64 {
         let [uneven, even] = [workload, &self.even(mesh)].map(|workload| {
-            let dealt = self.dealt(mesh, workload, usize::MAX);
-            let peaks =
-                (0..mesh.stages).map(|stage| self.peak_of(mesh, stage, (gpu, SMS), &dealt).total());
+            let accumulation = self.accumulation(mesh, workload, usize::MAX);
+            let peaks = (0..mesh.stages)
+                .map(|stage| self.peak_of(mesh, stage, (gpu, SMS), &accumulation).total());
             peaks.fold(0.0, f64::max)
         });
         (uneven - even).max(0.0)
@@ -51,23 +53,26 @@ impl Estimator {
         mesh: Mesh,
         stage: u32,
         (gpu, sms): (Option<GpuOptions>, i64),
-        dealt: &Dealt,
+        accumulation: &Accumulation,
     ) -> Memory {
         let GpuOptions { fast_reduction, .. } = gpu.unwrap_or_default();
         let units = self.units(mesh, stage);
-        let (all, largest) = (units.iter().sum::<f64>(), units.iter().copied().fold(0.0, f64::max));
-        // A rank accumulates its whole cut, even where it holds only a part of that.
-        let (cut, held) = (all / f64::from(mesh.cuts()), self.held(mesh, stage));
-        let (compute, scatters) = (f64::from(self.compute_bytes), self.scatters(mesh));
+        let all = units.iter().sum::<f64>();
+        let largest = units.iter().copied().fold(0.0, f64::max);
+        // A rank accumulates its whole gradient shard, even if it holds the state of only a part.
+        let shard = all / f64::from(mesh.cuts());
+        let held = self.held(mesh, stage);
+        let compute = f64::from(self.compute_bytes);
+        let scatters = self.scatters(mesh);
         let bytes = self.sum_bytes();
         let has_two_hops = mesh.ranks() > self.node && self.node > mesh.team() as u32;
         // Elements of one partial sum, and bytes per element of a reduction's buffers.
         let (sum, in_flight) = match (scatters, fast_reduction) {
             (true, false) => (
-                cut * f64::from(mesh.context),
+                shard * f64::from(mesh.context),
                 2.0 * self.gradient_bytes() + self.relay_bytes(mesh),
             ),
-            (true, true) => (cut, bytes + bytes / f64::from(mesh.cuts())),
+            (true, true) => (shard, bytes + bytes / f64::from(mesh.cuts())),
             // A sum within each node first receives a whole bucket, beside the result.
             (false, false) if mesh.degree() > 1 && has_two_hops => (all, 2.0 * bytes),
             (false, _) if mesh.degree() > 1 => (all, F32),
@@ -75,13 +80,13 @@ impl Estimator {
         };
         let state = self.state(mesh, stage, gpu);
         let working = gpu.map(|gpu| self.working_bytes(mesh, gpu, sms));
-        let activations = self.activations(mesh, stage, dealt.turns, working);
-        let first = self.kept_bytes(Keeps::All, mesh, gpu.is_some()) + working.unwrap_or(0.0);
+        let activations = self.activations(mesh, stage, accumulation.turns, working);
+        let first_block = self.kept_bytes(Keeps::All, mesh, gpu.is_some()) + working.unwrap_or(0.0);
         let block = self.model.block.part(mesh.tensor);
         // While the first block works, it and the embedding have no float32 gradients yet.
         let late = block + if stage == 0 { self.model.embedding.part(mesh.tensor) } else { 0.0 };
         let late = working.map_or(0.0, |_| late * held / all.max(1.0));
-        let moments = dealt.sums.iter().flat_map(|&(turn, sums)| {
+        let candidates = accumulation.sums.iter().flat_map(|&(turn, sums)| {
             let accumulated = bytes * sum * if fast_reduction { sums.min(1.0) } else { sums };
             // The last reduce-scatter of a micro-batch is awaited in the next backward pass.
             let pending = units.first().filter(|_| scatters && turn > 0).unwrap_or(&0.0);
@@ -89,11 +94,11 @@ impl Estimator {
             // The pass ends with a block, and then with the embedding, which has no activations.
             [
                 (accumulated + in_flight * pending, activations(turn)),
-                (end(held - late, block), first),
+                (end(held - late, block), first_block),
                 (end(held, largest), 0.0),
             ]
         });
-        moments
+        candidates
             .map(|(gradients, activations)| Memory { gradients, activations, ..state })
             .max_by(|a, b| a.total().total_cmp(&b.total()))
             .unwrap_or(state)
@@ -114,20 +119,21 @@ impl Estimator {
         }
     }
 
-    /// Searches the first `owners` shares of a workload.
-    fn dealt(&self, mesh: Mesh, Workload { shares, idle }: &Workload, owners: usize) -> Dealt {
+    /// Counts the turns and partial sums of the first `owners` shares of a workload.
+    fn accumulation(&self, mesh: Mesh, workload: &Workload, owners: usize) -> Accumulation {
+        let Workload { shares, idle } = workload;
         // Under FSDP a rank accumulates its shard of the micro-batches of its whole replica.
         let pipelines = mesh.degree() / shares.ranks() as u32;
-        let mut dealt = Dealt { turns: 0, sums: Vec::new() };
+        let mut accumulation = Accumulation { turns: 0, sums: Vec::new() };
         for owner in (0..shares.ranks()).take(owners) {
             let (own, first) = (shares.of(owner), owner as u32 * pipelines);
             let active = (pipelines as usize - idle.range(first..first + pipelines).count()).max(1);
-            dealt.turns = dealt.turns.max(own.len().div_ceil(active) as u32);
+            accumulation.turns = accumulation.turns.max(own.len().div_ceil(active) as u32);
             let turns = (0..SEARCHED_TURNS).zip(own.clone().step_by(active));
             let sums = |next| covering(own.start..next, shares.total()).count() as f64;
-            dealt.sums.extend(turns.map(|(turn, next)| (turn, sums(next))));
+            accumulation.sums.extend(turns.map(|(turn, next)| (turn, sums(next))));
         }
-        dealt
+        accumulation
     }
 
     /// Bytes of the master weights on the device, and of their copies in the compute dtype.
@@ -200,8 +206,8 @@ impl Estimator {
         if is_gated { width } else { 0 }
     }
 
-    /// Bytes of activations when the backward pass of a turn starts. On a GPU, it has
-    /// [`Self::working_bytes`].
+    /// Returns a function from a turn to the bytes of activations at the start of its backward
+    /// pass. `working` is [`Self::working_bytes`] on a GPU, and `None` on a CPU.
     pub(super) fn activations(
         &self,
         mesh: Mesh,
@@ -213,17 +219,17 @@ impl Estimator {
         let kept = |keeps: &Keeps| self.kept_bytes(*keeps, mesh, on_gpu);
         let blocks = || parts.iter().flat_map(|(.., blocks)| blocks);
         let recomputed = blocks().map(|keeps| kept(&Keeps::All) - kept(keeps)).fold(0.0, f64::max);
-        let flight = match (mesh.stages, self.schedule) {
+        let in_flight = match (mesh.stages, self.schedule) {
             (1, _) => 1,
             (_, Schedule::GPipe) => turns * self.chunks,
-            // As many as there ever are, after a few rounds.
+            // The micro-batches in flight reach their maximum within four turns per stage.
             (stages, schedule) => {
                 let turns = turns.min(4 * stages);
                 schedule.timeline(stages, self.chunks, turns).kept(stage)
             }
         };
-        let flight = f64::from(flight) / parts.len() as f64;
-        let head = parts.iter().any(|(part, parts, _)| part + 1 == *parts);
+        let in_flight = f64::from(in_flight) / parts.len() as f64;
+        let has_head = parts.iter().any(|(part, parts, _)| part + 1 == *parts);
         let vocabulary = self.model.facts.vocab_size as f64 / f64::from(mesh.tensor);
         // The log-probabilities, their gradient and that of the logits, in float32. The
         // vocabulary-parallel loss has two such tensors, and one in the compute dtype.
@@ -237,10 +243,10 @@ impl Estimator {
         // The head's input, and the norm's output and its gradient for all tokens.
         let normed = self.model.facts.dim as f64 * (2.0 + 1.0 / f64::from(mesh.tensor));
         let per_token = per_logit * vocabulary + if on_gpu { compute * normed } else { 0.0 };
-        let loss = if head { per_token * self.tokens(mesh) } else { 0.0 };
+        let loss = if has_head { per_token * self.tokens(mesh) } else { 0.0 };
         let recomputed = recomputed + working.unwrap_or(0.0);
         let each = blocks().map(kept).sum::<f64>();
         // A pipeline drains in its last turns. The loss is freed before a block is recomputed.
-        move |turn| flight.min(turns.saturating_sub(turn).into()) * each + recomputed.max(loss)
+        move |turn| in_flight.min(turns.saturating_sub(turn).into()) * each + recomputed.max(loss)
     }
 }

@@ -1,4 +1,4 @@
-//! What it costs and saves when FSDP runs several micro-batches through each gathered unit.
+//! Sizes FSDP's rounds and estimates their memory. A round's micro-batches share each all-gather.
 
 use std::cell::LazyCell;
 
@@ -30,8 +30,8 @@ impl Estimator {
         })
     }
 
-    /// All micro-batches of a rank, up to `limit`, or else the largest power of two whose `peak`
-    /// is at most `spare` bytes above that of one micro-batch at a time.
+    /// Returns the largest round size whose `peak` is at most `spare` bytes above `peak(1)`. It
+    /// tries all of a rank's micro-batches, up to `limit`, and then smaller powers of two.
     pub(crate) fn largest_round(
         &self,
         mesh: Mesh,
@@ -45,7 +45,7 @@ impl Estimator {
         let turns = replicas(mesh, workload).map(|(own, ranks)| (own.len() as u32).div_ceil(ranks));
         let most = turns.max().unwrap_or(1).min(limit).max(1);
         let smaller = (1..=most.ilog2()).rev().map(|level| 1 << level);
-        // Most layouts have no rounds, and the planner asks about all of them.
+        // Computed lazily: the planner evaluates many layouts, and most have no rounds.
         let available = LazyCell::new(|| peak(1).total() + spare as f64);
         let fits = |size| peak(size).total() <= *available;
         [most].into_iter().chain(smaller).find(|size| *size > 1 && fits(*size)).unwrap_or(1)
@@ -73,8 +73,7 @@ impl Estimator {
         Workload { shares: crate::shares::uneven(&Vec::from_iter(counts)), idle }
     }
 
-    /// The rounds of each [sampled](Self::sampled) replica.
-    pub(super) fn dealt_rounds(
+    pub(super) fn sampled_rounds(
         &self,
         mesh: Mesh,
         size: u32,
@@ -110,22 +109,23 @@ impl Estimator {
         let model = &self.model;
         let [embedding, block, head] =
             [&model.embedding, &model.block, &model.head].map(|unit| unit.part(mesh.tensor));
-        let lanes = if fast { 1.0 } else { f64::from(mesh.context) };
+        let cp_sums = if fast { 1.0 } else { f64::from(mesh.context) };
         let (bytes, cut) = (self.sum_bytes(), units.iter().sum::<f64>() / f64::from(mesh.cuts()));
-        let shard = bytes * lanes * cut;
+        let shard = bytes * cp_sums * cut;
         let (state, relay) = (self.state(mesh, 0, gpu), self.relay_bytes(mesh));
         let working = gpu.map(|gpu| self.working_bytes(mesh, gpu, SMS));
-        let one = self.activations(mesh, 0, 1, working);
-        let (transient, kept) = (one(1), one(0) - one(1));
+        let activations_at = self.activations(mesh, 0, 1, working);
+        // After the only turn, just the transient activations remain.
+        let (transient, kept) = (activations_at(1), activations_at(0) - activations_at(1));
         let recomputed = self.kept_bytes(Keeps::All, mesh, gpu.is_some());
         // Of each micro-batch, the embedding's output and what flows between two units.
         let hidden = compute * self.tokens(mesh) * model.facts.dim as f64;
         let flowing = 2.0 * hidden / f64::from(mesh.tensor);
-        // On a GPU, these two are part of what a block keeps and works with.
+        // On a GPU, `kept` and `working` already include these two tensors.
         let recomputed = recomputed + working.map_or(0.0, |working| working - flowing);
         let each = kept + if gpu.is_some() { flowing / 2.0 } else { flowing };
 
-        let mut moments = Vec::new();
+        let mut peaks = Vec::new();
         for (own, ranks) in replicas(mesh, workload) {
             let sums = |end| {
                 let count = covering(own.start..end, self.micro_batches).count();
@@ -150,23 +150,21 @@ impl Estimator {
                 };
                 let activations = count * each;
                 let last = (filling * embedding + in_flight * block).max(in_flight * embedding);
-                moments.extend([
-                    (before + pending + filling * head, activations + transient),
-                    (
-                        before + in_flight * head.max(block) + filling * block,
-                        activations + recomputed,
-                    ),
-                    (before.max(after) + last, count * flowing),
-                    (
-                        before.max(after) + (in_flight + filling) * block,
-                        count * flowing + recomputed,
-                    ),
+                let at_head = before + pending + filling * head;
+                let at_last_block = before + in_flight * head.max(block) + filling * block;
+                let at_embedding = before.max(after) + last;
+                let at_first_block = before.max(after) + (in_flight + filling) * block;
+                peaks.extend([
+                    (at_head, activations + transient),
+                    (at_last_block, activations + recomputed),
+                    (at_embedding, count * flowing),
+                    (at_first_block, count * flowing + recomputed),
                 ]);
                 (pending, before) = (in_flight * embedding, after);
             }
         }
         let memory = |(gradients, activations)| Memory { gradients, activations, ..state };
-        moments
+        peaks
             .into_iter()
             .map(memory)
             .max_by(|a, b| a.total().total_cmp(&b.total()))
@@ -174,7 +172,7 @@ impl Estimator {
     }
 }
 
-/// The micro-batches of each replica, and its data-parallel ranks that compute.
+/// For each replica, its micro-batches and the number of its data-parallel ranks that are not idle.
 pub(super) fn replicas(
     mesh: Mesh,
     workload: &Workload,

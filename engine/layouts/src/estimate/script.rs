@@ -25,7 +25,7 @@ pub struct UnitBytes {
     pub gradients: u64,
 }
 
-/// What a micro-batch needs on its device. Only a run shows it.
+/// The activation memory of one micro-batch, which is measured while the script runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activations {
     /// The bytes that it holds from its forward to its backward pass.
@@ -59,7 +59,7 @@ impl Activations {
 }
 
 impl ScriptMemory {
-    /// A built-in model, as transformers would run it with AdamW.
+    /// Estimates the sizes of a built-in model, as if transformers ran it with AdamW.
     #[must_use]
     pub fn like(run: &Estimator) -> Self {
         let model = &run.model;
@@ -95,8 +95,8 @@ impl ScriptMemory {
         self.state as f64 / f64::from(mesh.cuts())
     }
 
-    /// The peak of the fullest rank, in rounds of so many micro-batches. `optimizer` has the whole
-    /// state, and `weights` the gathered units.
+    /// The highest peak of any rank, with `size` micro-batches per round. In the result,
+    /// `optimizer` counts the rank's whole state, and `weights` only the gathered units.
     #[must_use]
     pub fn peak(&self, run: &Estimator, mesh: Mesh, workload: &Workload, size: u32) -> Memory {
         let optimizer = self.state_on(mesh);
@@ -107,7 +107,7 @@ impl ScriptMemory {
         // One unit computes while the next is gathered.
         let weights = (self.root.weights + 2 * self.unit.weights) as f64;
         let shard = elements(run, self.whole.gradients) / f64::from(mesh.cuts());
-        let mut moments = Vec::new();
+        let mut peaks = Vec::new();
         for (own, ranks) in replicas(mesh, workload) {
             let mut before = 0.0;
             let rounds = scatter::rounds(own.clone(), run.micro_batches, ranks, size);
@@ -119,13 +119,13 @@ impl ScriptMemory {
                     // The complete sum is widened to float32.
                     after = after.max(F32 * shard);
                 }
-                moments.extend(self.moments(run, mesh, round, [before, after.max(before)]));
+                peaks.extend(self.peaks(run, mesh, round, [before, after.max(before)]));
                 before = after;
             }
         }
         let memory =
             |(gradients, activations)| Memory { weights, optimizer, gradients, activations };
-        let peak = moments.into_iter().map(memory).max_by(|a, b| a.total().total_cmp(&b.total()));
+        let peak = peaks.into_iter().map(memory).max_by(|a, b| a.total().total_cmp(&b.total()));
         peak.unwrap_or(memory((0.0, 0.0)))
     }
 
@@ -149,9 +149,9 @@ impl ScriptMemory {
         (gradients <= weights / 2).then_some(kept)
     }
 
-    /// The bytes of gradients and of activations at the head, at the last and the first block, and
-    /// at the end of a round. The step's sums take so many bytes `before` and `after` it.
-    fn moments(
+    /// Candidate peaks as (gradient bytes, activation bytes): at the head, the last block, the
+    /// first block and the round's end. `before` and `after` are the bytes of accumulated sums.
+    fn peaks(
         &self,
         run: &Estimator,
         mesh: Mesh,
@@ -163,19 +163,19 @@ impl ScriptMemory {
         let count: u32 = round.iter().map(|wave| wave.size).sum();
         let kept = f64::from(count) * self.activations.kept as f64;
 
-        // These are bytes for each element.
+        // The following values are in bytes per gradient element.
         let compute = f64::from(run.compute_bytes);
-        let is_alone = count == 1;
+        let is_single = count == 1;
         let packed = |wave: &Wave| if wave.size > 1 { run.sum_bytes() } else { compute };
         let sums: f64 = round.iter().map(packed).sum();
         let widest = round.iter().map(packed).fold(0.0, f64::max);
         let levels = round.iter().map(|wave| wave.size.ilog2()).max().unwrap_or(0);
         let partial = run.sum_bytes() * f64::from(levels.saturating_sub(1));
-        let adding = if is_alone { 0.0 } else { partial + compute };
+        let adding = if is_single { 0.0 } else { partial + compute };
         let relay = if mesh.cuts() > 1 { run.relay_bytes(mesh) } else { 0.0 };
         let in_flight = 2.0 * sums + relay * round.len() as f64;
 
-        let at_head = if is_alone { 0.0 } else { (sums + partial) * head };
+        let at_head = if is_single { 0.0 } else { (sums + partial) * head };
         let at_block = sums * head + (sums + adding.max(widest) + in_flight) * unit;
         // The root's waves are packed and sent one after the other.
         let at_end = sums * root + (adding * head).max((widest + relay) * root);

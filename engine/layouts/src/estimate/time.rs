@@ -16,7 +16,7 @@ const LOGIT_PASSES: f64 = 3.0;
 const BUFFER_BYTES: f64 = 11.5;
 /// Bytes per parameter of the shard for AdamW and the gradient norm.
 const UPDATE_BYTES: f64 = 42.0;
-/// Bytes that float8's scales and casts move per kept activation, and per weight gathered in float8.
+/// Bytes that float8's scales and casts move: per kept activation, and per gathered float8 weight.
 const FLOAT8_BYTES: [f64; 2] = [6.0, 5.3];
 /// Bytes that dequantizing an NF4 weight reads. It writes one element of the compute dtype.
 const NF4_BYTES: f64 = 0.5625;
@@ -82,7 +82,7 @@ impl Rates {
 pub struct Workload {
     /// The whole model. With LoRA, the [`Run`](super::Run) has only the adapters.
     pub model: Footprint,
-    /// Including experts and frozen weights.
+    /// The bytes that a rank sends, including those for experts and frozen weights.
     pub traffic: Traffic,
     /// The reduction and CPU offload.
     pub options: GpuOptions,
@@ -102,13 +102,12 @@ impl Workload {
     /// Full training of a dense model, without float8 or peer copies.
     #[must_use]
     pub fn new(model: Footprint, traffic: Traffic, options: GpuOptions) -> Self {
-        let (inactive, float8) = (0.0, 0.0);
         Self {
             model,
             traffic,
             options,
-            inactive,
-            float8,
+            inactive: 0.0,
+            float8: 0.0,
             frozen: false,
             peer_copies: 0,
             round_size: 1,
@@ -116,7 +115,7 @@ impl Workload {
     }
 }
 
-/// What the kernels of a step depend on besides its [`Estimator`]. The fields are those of [`Workload`].
+/// The inputs of the kernel times besides the [`Estimator`]. See [`Workload`] for the fields.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "only reachable through `job::unstable`")]
 pub struct Kernels {
@@ -126,8 +125,8 @@ pub struct Kernels {
     pub frozen: bool,
     /// Attention need not be deterministic.
     pub fast: bool,
-    /// The blocks' frozen weights are dequantized for every pass. The encoding is released, so this
-    /// reaches the leader only through the estimated time of a micro-batch.
+    /// The blocks' frozen weights are dequantized for every pass. The serialized format must not
+    /// change, so this reaches the leader only through the estimated time of a micro-batch.
     #[serde(skip)]
     pub quantized: bool,
     /// `None` for whole sequences. Only `elastic plan` sets it.
@@ -135,14 +134,14 @@ pub struct Kernels {
     pub fill: Option<Fill>,
 }
 
-/// What a fine-tune computes of its sequences.
+/// How much of its padded sequences a fine-tuning job really computes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Fill {
     /// The mean length of a sequence on the rank that the others wait for.
     pub length: f64,
     /// The mean length of the example that a token belongs to, and attends within.
     pub context: f64,
-    /// The share of the tokens that an undivided head computes.
+    /// The share of tokens with a label. Without tensor parallelism, the head computes only those.
     pub labelled: f64,
 }
 
@@ -174,7 +173,7 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    /// A rank updates so many peer `copies`. On CPUs, where `gpu` is `None`, that counts as compute.
+    /// Each rank updates `copies` peer copies. On CPUs (`gpu` is `None`), that counts as compute.
     pub(crate) fn new(
         run: &Estimator,
         mesh: Mesh,
@@ -208,7 +207,7 @@ impl Step {
         time.communication = exposed(false);
         time.bubble = time.total() * (1.0 / (1.0 - self.bubble) - 1.0);
         time.host_optimizer = self.offload;
-        // Gradients travel during the backward pass, and the update has the next step's time.
+        // A peer copy's gradients travel in the backward pass. Its update overlaps the next step.
         let late = (self.copies - time.total()).max(0.0);
         time.host_optimizer += exposed(true) - time.communication + late;
         time
@@ -253,7 +252,7 @@ impl StepTime {
         ]
     }
 
-    /// All of it.
+    /// The seconds of the whole step.
     #[must_use]
     pub fn total(&self) -> f64 {
         self.parts().iter().map(|(_, seconds)| seconds).sum()
@@ -281,7 +280,7 @@ impl Estimator {
         let (model, parts) = (&work.model, self.parts(mesh, stage));
         let (tensor, item) = (f64::from(mesh.tensor), f64::from(self.compute_bytes));
         let blocks = || parts.iter().flat_map(|(.., blocks)| blocks);
-        let again = blocks().filter(|keeps| **keeps == Keeps::Input).count() as f64;
+        let recomputed = blocks().filter(|keeps| **keeps == Keeps::Input).count() as f64;
         let blocks = blocks().count() as f64;
         let head = f64::from(u8::from(parts.iter().any(|(part, parts, _)| part + 1 == *parts)));
         let turns = f64::from(self.turns(mesh));
@@ -293,7 +292,7 @@ impl Estimator {
 
         let active = model.block.part(1) - work.inactive / model.layers.max(1) as f64;
         let passes = if work.frozen { 2.0 } else { 3.0 };
-        let weights = (passes * blocks + again) * active + passes * head * model.head.part(1);
+        let weights = (passes * blocks + recomputed) * active + passes * head * model.head.part(1);
         let flops = 2.0 * tokens * weights / tensor;
         // Two matmuls over half of the sequence, and five in the backward pass.
         let scores = 2.0 * tokens * fill.context * model.facts.queries as f64 / tensor;
@@ -303,12 +302,12 @@ impl Estimator {
             (false, false) => (rates.matmul, rates.flash_attention / DETERMINISM),
         };
 
-        let kept = (blocks + again / 3.0) * tokens * model.kept(Keeps::All, mesh.tensor);
+        let kept = (blocks + recomputed / 3.0) * tokens * model.kept(Keeps::All, mesh.tensor);
         let logits = head * tokens * model.facts.vocab_size as f64 / tensor;
         let trained: f64 = self.units(mesh, stage).iter().sum();
         let casts = FLOAT8_BYTES[0] * kept + FLOAT8_BYTES[1] * turns * blocks * active / tensor;
         let packed = if work.quantized { model.block.part(mesh.tensor) } else { 0.0 };
-        let dequantized = turns * (2.0 * blocks + again) * packed;
+        let dequantized = turns * (2.0 * blocks + recomputed) * packed;
         let bytes = item * (ACTIVATION_PASSES * kept + LOGIT_PASSES * logits)
             + trained * BUFFER_BYTES * turns
             + self.held(mesh, stage) * UPDATE_BYTES
@@ -316,7 +315,7 @@ impl Estimator {
             + work.float8 * casts;
         StepTime {
             matmuls: flops * (work.float8 / rates.float8 + (1.0 - work.float8) / matmul),
-            attention: scores * (3.5 * blocks + again) / attention,
+            attention: scores * (3.5 * blocks + recomputed) / attention,
             other_kernels: bytes / (0.88 * rates.memory),
             ..StepTime::default()
         }

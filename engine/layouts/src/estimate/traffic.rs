@@ -1,4 +1,4 @@
-//! The collectives of a step, counted along the routes that the engine takes.
+//! Counts the bytes of a step's collectives on each link, along the routes that the engine takes.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     Sharding,
-    mesh::Mesh,
+    mesh::{Mesh, Place},
     model::Footprint,
     pipeline::{Action, Pass, Schedule},
     recompute::Keeps,
@@ -31,7 +31,7 @@ pub(crate) enum Purpose {
     Scatter,
     /// The accumulated gradients of DDP and ZeRO-1.
     Reduce,
-    /// Those of HSDP.
+    /// HSDP's accumulated gradients, between replicas.
     Replicas,
     Pipeline,
     Tensor,
@@ -43,7 +43,7 @@ pub(crate) enum Purpose {
 /// How collectives run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Backend {
-    /// The backend's own reductions.
+    /// Uses the backend's own reductions instead of the fixed tree order.
     pub(crate) fast: bool,
     /// NCCL gathers in rings, and the host backend sends to each peer.
     rings: bool,
@@ -109,7 +109,7 @@ impl<'a> Transfers<'a> {
         Traffic { to_other_nodes, ..busiest }
     }
 
-    /// Makes the busiest rank send so many bytes of each kind.
+    /// Scales the counts so that the busiest rank sends the `wanted` bytes of each kind.
     pub(crate) fn scale_to(&mut self, wanted: &Traffic) {
         let (mut counted, mut wanted) = (self.traffic(), *wanted);
         for (purpose, bytes) in self.all.iter_mut().filter(|(of, _)| *of != Purpose::Copies) {
@@ -118,8 +118,8 @@ impl<'a> Transfers<'a> {
         }
     }
 
-    /// Counts a reduce-scatter of each FSDP group of `mesh`, hop by hop. `held` has the bytes of a
-    /// team, given the group's first rank, its teams and the hop.
+    /// Counts a reduce-scatter of each FSDP group of `mesh`, hop by hop. `held` returns the bytes
+    /// that a team holds, given the group's first rank, its [`Teams`], the hop and the team.
     fn route(
         &mut self,
         (purpose, reversed): (Purpose, bool),
@@ -131,9 +131,9 @@ impl<'a> Transfers<'a> {
             let group = Group { first, stride: mesh.tensor, size: mesh.cuts() };
             hops.resize_with(teams.hops(), || Bytes::new(sites));
             for (hop, (levels, counted)) in teams.levels.windows(2).zip(&mut hops).enumerate() {
-                let index = |rank: u32| levels[0].partition_point(|start| *start < rank);
                 for team in levels[1].windows(2) {
-                    let bounds = &levels[0][index(team[0])..=index(team[1])];
+                    let lower = scatter::route::within(&levels[0], &(team[0]..team[1]));
+                    let bounds = &levels[0][lower.start..=lower.end];
                     counted.scatter(group, bounds, |of| held(first, &teams, hop, of), reversed);
                 }
             }
@@ -153,7 +153,7 @@ fn part(traffic: &mut Traffic, purpose: Purpose) -> &mut f64 {
     }
 }
 
-/// The share of a buffer that a rank of such a group does not own.
+/// The share of a buffer that one of `ranks` ranks does not own.
 fn others(ranks: u32) -> f64 {
     f64::from(ranks - 1) / f64::from(ranks)
 }
@@ -211,20 +211,15 @@ impl Estimator {
                 .map(|of| each * of)
         };
         let (shares, total) = (self.even(mesh).shares, self.micro_batches);
-        let mut known = BTreeMap::new();
+        let mut cache = BTreeMap::new();
         let groups = Vec::from_iter(Group::all(mesh.ranks(), stride, ranks).map(|group| {
-            let place = mesh.place(group.first);
-            let rounds = match reshards {
-                true => {
-                    scatter::rounds(shares.of(place.replica as usize), total, mesh.shards, size)
-                        .len() as u32
-                }
-                false => 0,
+            let Place { stage, replica, .. } = mesh.place(group.first);
+            let rounds = if reshards {
+                scatter::rounds(shares.of(replica as usize), total, mesh.shards, size).len() as u32
+            } else {
+                0
             };
-            (
-                group,
-                *known.entry((place.stage, rounds)).or_insert_with(|| bytes(place.stage, rounds)),
-            )
+            (group, *cache.entry((stage, rounds)).or_insert_with(|| bytes(stage, rounds)))
         }));
         for (at, purpose) in [Purpose::GatherOnce, Purpose::Gather].into_iter().enumerate() {
             transfers.count(purpose, |counted| {
@@ -259,7 +254,7 @@ impl Estimator {
         actions.windows(2).filter_map(shared_unit).sum()
     }
 
-    /// FSDP's reduce-scatters. A rank has so many `elements` of a gradient.
+    /// Counts FSDP's reduce-scatters. `elements(rank)` is the size of a rank's unsharded gradient.
     fn count_scatters(
         &self,
         transfers: &mut Transfers,
@@ -275,11 +270,8 @@ impl Estimator {
             return transfers.count(Purpose::Scatter, |counted| {
                 for group in Group::all(mesh.ranks(), mesh.tensor, mesh.cuts()) {
                     let sums = counts[replica(group.first)] * elements(group.first);
-                    backend.collective(
-                        counted,
-                        group,
-                        sums * self.sum_bytes() * others(group.size),
-                    );
+                    let sent = sums * self.sum_bytes() * others(group.size);
+                    backend.collective(counted, group, sent);
                 }
             });
         }
@@ -302,22 +294,19 @@ impl Estimator {
         backend: Backend,
         elements: impl Fn(u32) -> f64,
     ) {
-        let (groups, is_fsdp) =
-            (all_reduce_groups(mesh, self.sharding), self.sharding.cuts_gradients());
+        let groups = all_reduce_groups(mesh, self.sharding);
+        let is_fsdp = self.sharding.cuts_gradients();
         let purpose = if is_fsdp { Purpose::Replicas } else { Purpose::Reduce };
         // ZeRO-1 has no all-gather of gradients.
         let passes = if self.sharding == Sharding::Zero1 { 1.0 } else { 2.0 };
-        let lanes = if backend.fast { 1 } else { mesh.context };
-        let part = if is_fsdp { f64::from(lanes) / f64::from(mesh.cuts()) } else { 1.0 };
+        let cp_sums = if backend.fast { 1 } else { mesh.context };
+        let part = if is_fsdp { f64::from(cp_sums) / f64::from(mesh.cuts()) } else { 1.0 };
         let bytes = |rank| self.sum_bytes() * part * elements(rank);
         if backend.fast {
             transfers.count(purpose, |counted| {
                 for group in Group::all(mesh.ranks(), groups.tensor, groups.shards) {
-                    backend.collective(
-                        counted,
-                        group,
-                        passes * bytes(group.first) * others(group.size),
-                    );
+                    let sent = passes * bytes(group.first) * others(group.size);
+                    backend.collective(counted, group, sent);
                 }
             });
         } else if groups.shards > 1 {
@@ -347,11 +336,13 @@ impl Estimator {
             f64::from(self.compute_bytes) * self.tokens(mesh) * self.model.facts.dim as f64;
         let stages = Vec::from_iter((0..mesh.stages).map(|stage| self.parts(mesh, stage)));
         let parts = |rank: u32| &stages[mesh.place(rank).stage as usize];
-        let (ranks, stage) = (mesh.ranks(), mesh.ranks() / mesh.stages);
+        let ranks = mesh.ranks();
+        let per_stage = ranks / mesh.stages;
         transfers.count(Purpose::Pipeline, |counted| {
             for rank in 0..ranks {
                 for (part, parts, _) in parts(rank) {
-                    let boundaries = [(*part > 0, ranks - stage), (part + 1 < *parts, stage)];
+                    let boundaries =
+                        [(*part > 0, ranks - per_stage), (part + 1 < *parts, per_stage)];
                     for (_, distance) in boundaries.into_iter().filter(|(exists, _)| *exists) {
                         let other = (rank + distance) % ranks;
                         counted.send(rank as usize, other as usize, turns * hidden / tensor);
@@ -380,9 +371,9 @@ impl Estimator {
             let width = self.model.facts.keys as f64 / self.model.facts.dim as f64;
             let round = f64::from(mesh.context) * F32 / f64::from(self.compute_bytes);
             for group @ Group { first, .. } in Group::all(ranks, mesh.tensor, mesh.context) {
-                let (blocks, again) =
-                    (blocks(first).count() as f64, count(first, Keeps::Input) as f64);
-                let visits = (2.0 * blocks + again) * f64::from(mesh.context - 1);
+                let blocks = blocks(first).count() as f64;
+                let recomputed = count(first, Keeps::Input) as f64;
+                let visits = (2.0 * blocks + recomputed) * f64::from(mesh.context - 1);
                 let pairs = 2.0 * width * hidden / tensor;
                 counted.direct(group, turns * pairs * (visits + blocks * round));
             }
@@ -390,7 +381,7 @@ impl Estimator {
     }
 }
 
-/// About `most` of the waves, each with the number that it stands for. The last ones are shorter.
+/// Samples about `most` waves, with weights. The last waves are shorter, so each of them is kept.
 fn sample(mut waves: Vec<Wave>, most: usize) -> Vec<(Wave, f64)> {
     let last = waves.split_off(waves.len().saturating_sub(most / 2));
     let runs = waves.chunks(waves.len().div_ceil(most / 2).max(1));

@@ -1,4 +1,4 @@
-//! The time that a step's collectives add, given the compute that can hide them.
+//! Estimates a step's exposed communication: the time of collectives that compute does not hide.
 
 use super::{
     Estimator, Rates,
@@ -43,7 +43,7 @@ pub(crate) struct Wire {
     flows: Vec<Flow>,
     /// Never empty.
     rounds: Vec<Rounds>,
-    /// Passes through a unit. The traffic of one has nothing to overlap with.
+    /// The units times the turns of a step. One such share of the traffic cannot be overlapped.
     units: f64,
     /// What the busiest node sends to the others.
     pub(crate) between_nodes: f64,
@@ -52,7 +52,7 @@ pub(crate) struct Wire {
 }
 
 impl Wire {
-    /// Of a step in rounds of `size`.
+    /// Summarizes the transfers of a step with `size` micro-batches per round.
     pub(crate) fn new(
         Transfers { sites, all }: &Transfers,
         run: &Estimator,
@@ -114,15 +114,15 @@ impl Wire {
         self.rounds.iter().map(|of| of.count).sum()
     }
 
-    /// The seconds that communication adds to a step with `compute` seconds, with or without peer
-    /// `copies`. A node's `link` carries so many bytes per second.
+    /// The seconds that communication adds to `compute` seconds of compute. `link` is a node's
+    /// bytes per second, and `copies` includes the traffic of peer copies.
     pub(crate) fn exposed(&self, compute: f64, (rates, link): (&Rates, f64), copies: bool) -> f64 {
         let mut seconds = [0.0; 5];
         for flow in self.flows.iter().filter(|flow| copies || flow.purpose != Purpose::Copies) {
             seconds[flow.during as usize] += (flow.near / rates.nvlink).max(flow.far / link);
         }
-        let [first, every, reduce, last, blocking] = seconds;
-        let gather = every / 2.0 / self.round_count();
+        let [first_forward, every_pass, reduce, last_backward, blocking] = seconds;
+        let gather = every_pass / 2.0 / self.round_count();
         let pass = |share: f64, wire: f64| {
             let compute = share * compute;
             (wire - compute).max(wire / self.units + rates.contention * wire.min(compute))
@@ -134,8 +134,8 @@ impl Wire {
         let (head, tail) = (&self.rounds[0], &self.rounds[self.rounds.len() - 1]);
         let rounds = self.rounds.iter().map(|of| of.count * (forward(of, 0.0) + backward(of, 0.0)));
         rounds.sum::<f64>()
-            + (forward(head, first) - forward(head, 0.0))
-            + (backward(tail, last) - backward(tail, 0.0))
+            + (forward(head, first_forward) - forward(head, 0.0))
+            + (backward(tail, last_backward) - backward(tail, 0.0))
             + blocking
     }
 }
@@ -143,7 +143,7 @@ impl Wire {
 impl Estimator {
     /// The rounds of the replica with the most reduce-scatters.
     fn rounds(&self, mesh: Mesh, size: u32, fast: bool) -> Vec<Rounds> {
-        let busiest = (size > 1).then(|| self.dealt_rounds(mesh, size));
+        let busiest = (size > 1).then(|| self.sampled_rounds(mesh, size));
         let busiest = busiest.and_then(|all| all.max_by_key(|of| of.iter().flatten().count()));
         let Some(busiest) = busiest else {
             let count = f64::from(self.turns(mesh).max(1));

@@ -1,5 +1,5 @@
-//! [`Facts::divides`] is released, and stored with a job. It tells its entries apart only by the
-//! labels that errors print.
+//! Typed access to [`Facts::divides`], the sizes that tensor parallelism divides. That list is
+//! public and stored with jobs, so its entries stay keyed by the labels that errors print.
 
 use super::Facts;
 

@@ -7,7 +7,7 @@ use super::{
     qwen2, qwen3, qwen3_moe, smollm3,
 };
 
-/// The built-in families. The first one of a `model_type` loads such models.
+/// The built-in families. If several share a `model_type`, the first one loads such models.
 pub static FAMILIES: &[&Family] = &[
     &llama3::FAMILY,
     &qwen3::FAMILY,
@@ -48,7 +48,7 @@ pub struct Family {
     pub interleaved_in_hugging_face: bool,
     pub(super) shape: fn(&str) -> Option<Shape>,
     pub(super) outline: fn(&Shape) -> Result<Outline, Error>,
-    /// Those of a flavor, for a sequence length.
+    /// Returns a flavor's features for a sequence length.
     pub(super) features: fn(&Shape, usize) -> Features,
     /// Adds what all models of the family have, and no key changes.
     pub(super) specialize: fn(&mut Extensions),

@@ -115,7 +115,7 @@ impl Default for Features {
 }
 
 impl Features {
-    /// Those of the flavor of `shape`, for sequences of `seq_len` tokens.
+    /// The features of the flavor of `shape`, for sequences of `seq_len` tokens.
     #[must_use]
     pub fn of(shape: &Shape, seq_len: usize) -> Self {
         let family = Family::named(&shape.name).ok().filter(|_| shape.flavor != PRETRAINED);
@@ -165,7 +165,7 @@ impl Features {
         own.keys().into_iter().filter(|(key, _)| own.disabled_by(key).is_none()).collect()
     }
 
-    /// What the engine needs to compute them on sequences of at most `seq_len` tokens.
+    /// Converts the settings into the engine's form, for sequences of at most `seq_len` tokens.
     ///
     /// # Errors
     /// [`Error::Invalid`] for settings that exclude each other.
@@ -193,17 +193,18 @@ impl Features {
         excludes("yarn_factor", self.yarn_factor, 1.0, &[norm, scaling])?;
         let nope = ("nope_layers", !self.nope_layers.is_empty());
         excludes("kv_lora_rank", self.kv_lora_rank as f64, 0.0, &[norm, nope])?;
+        let longrope = ("longrope_short_factor", !self.longrope_short_factor.is_empty());
         let others = [
             ("partial_rotary_factor", self.partial_rotary_factor != 1.0),
-            ("longrope_short_factor", !self.longrope_short_factor.is_empty()),
+            longrope,
             ("sliding_rope_theta", self.sliding_rope_theta > 0.0),
             ("attention_multiplier", self.attention_multiplier > 0.0),
         ];
         excludes("kv_lora_rank", self.kv_lora_rank as f64, 0.0, &others)?;
-        excludes("yarn_factor", self.yarn_factor, 1.0, &others[1..2])?;
+        excludes("yarn_factor", self.yarn_factor, 1.0, &[longrope])?;
         excludes("partial_rotary_factor", self.partial_rotary_factor, 1.0, &[norm])?;
         let factor = shape.rope_scaling.map_or(1.0, |scaling| scaling.factor);
-        excludes("rope_scaling_factor", factor, 1.0, &others[1..2])?;
+        excludes("rope_scaling_factor", factor, 1.0, &[longrope])?;
         let rule = "must exceed 1, or be 0 for the RoPE of the other layers";
         let theta = self.sliding_rope_theta;
         check(theta == 0.0 || theta > 1.0, "sliding_rope_theta", theta, rule)?;
@@ -212,12 +213,8 @@ impl Features {
         let Family { block, variant, .. } = Family::named(&shape.name)?;
         let has_norm = variant.joint_qk_norm || matches!(block, Block::Llama { qk_norm: true, .. });
         let rule = "latent attention has norms of its own";
-        check(
-            self.kv_lora_rank == 0 || !variant.post_norms,
-            "kv_lora_rank",
-            self.kv_lora_rank,
-            rule,
-        )?;
+        let is_compatible = self.kv_lora_rank == 0 || !variant.post_norms;
+        check(is_compatible, "kv_lora_rank", self.kv_lora_rank, rule)?;
         let rule = "the model already normalizes queries and keys";
         check(!(self.qk_l2_norm && has_norm), "qk_l2_norm", true, rule)
     }

@@ -92,7 +92,7 @@ pub(super) fn config_defaults() -> Value {
     }))
 }
 
-/// Reads what both generations share. `sliding` are the layers of a file without `layer_types`.
+/// Reads the keys that Gemma 2 and 3 share. `sliding` is the default for an absent `layer_types`.
 pub(super) fn read_config(keys: &Keys, sliding: String) -> Result<Pretrained, String> {
     keys.only("hidden_activation", &[json!("gelu_pytorch_tanh"), json!("gelu_new")])?;
     keys.only("attention_bias", &[json!(false)])?;

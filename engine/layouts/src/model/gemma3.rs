@@ -18,7 +18,7 @@ pub(super) const FAMILY: Family = Family {
     features: |shape, _| Features {
         attention_multiplier: if shape.flavor == "27B" { 168_f64.powf(-0.5) } else { 0.0 },
         sliding_window: if ["270M", "1B"].contains(&&*shape.flavor) { 512 } else { 1024 },
-        sliding_layers: layers::all_but_every(shape.n_layers, PATTERN),
+        sliding_layers: layers::all_but_every(shape.n_layers, FULL_ATTENTION_PERIOD),
         sliding_rope_theta: LOCAL_THETA,
         ..Features::default()
     },
@@ -33,7 +33,7 @@ pub(super) const FAMILY: Family = Family {
     ..gemma2::FAMILY
 };
 
-const PATTERN: usize = 6;
+const FULL_ATTENTION_PERIOD: usize = 6;
 const LOCAL_THETA: f64 = 1e4;
 
 fn shape(flavor: &str) -> Option<Shape> {
@@ -45,6 +45,7 @@ fn shape(flavor: &str) -> Option<Shape> {
         "27B" => ([5376, 62, 32, 16, 21504, 262_208], 128, true),
         _ => (llama3::small_sizes(flavor)?, 16, false),
     };
+    // An `original_context` of 0 means linear scaling.
     let rope_scaling = is_scaled.then_some(RopeScaling { original_context: 0, ..LLAMA_3_1 });
     Some(Shape { rope_scaling, ..gemma2::sized(sizes, head_dim, 1e6) })
 }
@@ -55,7 +56,7 @@ fn defaults() -> Value {
         "max_position_embeddings": 131_072,
         "rope_theta": 1e6,
         "rope_local_base_freq": LOCAL_THETA,
-        "sliding_window_pattern": PATTERN,
+        "sliding_window_pattern": FULL_ATTENTION_PERIOD,
     });
     merged(gemma2::config_defaults(), own)
 }

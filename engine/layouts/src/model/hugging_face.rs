@@ -77,7 +77,7 @@ impl Pretrained {
         }
     }
 
-    /// Reads the window, and the layers that have it: those of `layer_types`, or else the `default`.
+    /// Reads the sliding window and its layers, which are `default` if `layer_types` is absent.
     pub(super) fn read_sliding_layers(
         &mut self,
         keys: &Keys,
@@ -110,7 +110,7 @@ pub fn imported(config: &Value) -> Value {
     };
     if let Some(keys) = config.as_object_mut() {
         keys.remove("quantization_config");
-        // Code files are not copied.
+        // `auto_map` names Python files of the repository, which an import does not copy.
         if keys.get("model_type").is_some_and(|kind| kind == "deepseek_v3" || kind == "phi3") {
             keys.remove("auto_map");
             keys.entry("num_nextn_predict_layers").and_modify(|count| *count = json!(0));
@@ -146,15 +146,13 @@ pub fn check_quantization(config: &Value) -> Result<(), String> {
 /// Names a `model_type` that no family has.
 pub fn family(config: &Value) -> Result<&'static Family, String> {
     let kind = &imported(config)["model_type"];
-    let types = FAMILIES.iter().map(|family| family.hugging_face.model_type);
-    FAMILIES.iter().copied().find(|family| kind == family.hugging_face.model_type).ok_or_else(
-        || {
-            let mut types: Vec<_> = types.collect();
-            types.sort_unstable();
-            types.dedup();
-            format!("model_type = {kind}: the supported types are {}", types.join(", "))
-        },
-    )
+    let found = FAMILIES.iter().copied().find(|family| kind == family.hugging_face.model_type);
+    found.ok_or_else(|| {
+        let mut types: Vec<_> = FAMILIES.iter().map(|it| it.hugging_face.model_type).collect();
+        types.sort_unstable();
+        types.dedup();
+        format!("model_type = {kind}: the supported types are {}", types.join(", "))
+    })
 }
 
 /// Reads a `config.json`.
@@ -250,7 +248,7 @@ impl Keys {
             .map_err(|_| self.refuse(key, "must be a list of non-negative integers"))
     }
 
-    /// The layers of a `kind`, if the file lists the kinds of its `count` layers.
+    /// The layers that `layer_types` lists as `kind`, in the syntax of [`layers`]. `None` if unset.
     pub(super) fn layer_types(&self, kind: &str, count: usize) -> Result<Option<String>, String> {
         let is_known = |given: &Value| given == "full_attention" || given == kind;
         match self.get("layer_types") {
@@ -289,7 +287,7 @@ impl Keys {
         Self(merged(self.0.clone(), json!({key: value})))
     }
 
-    /// A list of positive numbers, separated by commas.
+    /// Reads a list of positive numbers, and joins them with commas.
     pub(super) fn numbers(&self, key: &str) -> Result<String, String> {
         let numbers = serde_json::from_value::<Vec<f64>>(self.get(key).clone()).ok();
         let numbers = numbers.filter(|all| !all.is_empty() && all.iter().all(|it| *it > 0.0));

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-/// Every layer.
 pub(super) const ALL: &str = "0:";
 
-/// The layers of a model with `count` of them; none if `text` is invalid.
+/// Parses a set of layers for a model with `count` layers. `None` if `text` is invalid.
 pub(super) fn parse(text: &str, count: usize) -> Option<BTreeSet<usize>> {
     let mut layers = BTreeSet::new();
     for item in text.split(',').filter(|item| !item.trim().is_empty()) {

@@ -20,10 +20,8 @@ pub(super) const FAMILY: Family = Family {
         defaults,
         read,
         write: |model| {
-            llama3::write_config(
-                model,
-                json!({"sliding_window": nonzero(model.features.sliding_window)}),
-            )
+            let window = nonzero(model.features.sliding_window);
+            llama3::write_config(model, json!({"sliding_window": window}))
         },
     },
     ..llama3::FAMILY

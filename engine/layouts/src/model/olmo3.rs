@@ -43,7 +43,7 @@ pub(super) const FAMILY: Family = Family {
 };
 
 const PATTERN: usize = 4;
-/// transformers gives it to the sliding layers, whatever `rope_theta` says.
+/// The RoPE base that transformers gives the sliding layers, whatever `rope_theta` says.
 const THETA: f64 = 5e5;
 
 fn shape(flavor: &str) -> Option<Shape> {

@@ -82,7 +82,7 @@ fn read(keys: &Keys) -> Result<Pretrained, String> {
     };
     match rope.get("rope_type").as_str() {
         Some("default") => Ok(()),
-        // The first files have the other two names.
+        // Early Phi-3 files call LongRoPE `su` or `yarn`.
         Some("longrope" | "su" | "yarn") => read_long_rope(),
         _ => Err(rope.refuse("rope_type", "only default and longrope are supported")),
     }

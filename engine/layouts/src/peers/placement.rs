@@ -1,9 +1,9 @@
-//! Where the copies of each shard go.
+//! Chooses the ranks (*holders*) that keep peer copies of the shard of each rank (its *owner*).
 //!
 //! Nodes form groups of one more than the number of copies, and copy each other's shards. State is
-//! then lost only with a whole group: with two copies on 24 nodes, 8 of the 2,024 triples are fatal,
-//! against 24 in one ring. A group takes every n-th node in the order of failure domains, which
-//! spreads it over them. Left-over nodes enlarge the first groups, which form rings.
+//! then lost only with a whole group: with two copies on 24 nodes, 8 of the 2,024 triples are
+//! fatal, against 24 in one ring. A group takes every n-th node in the order of failure domains,
+//! which spreads it over them. Left-over nodes enlarge the first groups, which form rings.
 //!
 //! Nodes of different sizes are first cut into blocks of equally many ranks. A copy that cannot go
 //! to its place in the group, for lack of memory or because that is on a node with the same shard,
@@ -17,34 +17,34 @@ use crate::mesh::Mesh;
 /// Each copy's owner and holder.
 pub(super) fn copies(mesh: Mesh, hosts: &[Host], policy: &Policy) -> Vec<(u32, u32)> {
     let mut placement = Placement::new(mesh, hosts, policy.required.into());
-    let roomiest = placement.room.iter().copied().max().unwrap_or(0);
-    let copies = policy.copies.min(roomiest) as usize;
+    let max_room = placement.room.iter().copied().max().unwrap_or(0);
+    let copies = policy.copies.min(max_room) as usize;
     let owners = placement.sole_owners();
     let groups = Groups::new(hosts, copies + 1);
     for copy in 1..=copies {
         // Each copy costs its holder an optimizer step, so only first copies may pile up.
         let limit = if copy == 1 { usize::MAX } else { 2 * copies };
-        let mut homeless = Vec::new();
+        let mut unplaced = Vec::new();
         for &owner in &owners {
             match groups.partner(owner, copy) {
                 holder if placement.fits(owner, holder) => placement.add(owner, holder),
-                _ => homeless.push(owner),
+                _ => unplaced.push(owner),
             }
         }
-        for owner in homeless {
+        for owner in unplaced {
             placement.add_anywhere(owner, |_, load| load < limit);
         }
     }
     placement.spread_over_domains(copies);
-    // These come last, so that a departure moves no other copy unless memory is short.
-    let mut leaves = vec![false; hosts.len()];
-    leaves.iter_mut().zip(0..).for_each(|(leaves, rank)| *leaves = policy.leavers.contains(&rank));
+    // Leaving ranks' shards come last, so a departure moves no other copy unless memory is short.
+    let leaving =
+        Vec::from_iter((0..hosts.len() as u32).map(|rank| policy.leavers.contains(&rank)));
     let first_owners = placement.holders.iter().filter_map(|ranks| ranks.first().copied());
     for owner in Vec::from_iter(first_owners) {
-        if placement.holders(owner).iter().all(|rank| leaves[*rank])
-            && !placement.add_anywhere(owner, |rank, _| !leaves[rank])
+        if placement.holders(owner).iter().all(|rank| leaving[*rank])
+            && !placement.add_anywhere(owner, |rank, _| !leaving[rank])
         {
-            placement.replace_spare_copy(owner, &leaves);
+            placement.replace_spare_copy(owner, &leaving);
         }
     }
     placement.copies
@@ -73,8 +73,8 @@ impl Groups {
 
     /// The rank that is `distance` blocks further in the same group.
     fn partner(&self, rank: usize, distance: usize) -> usize {
-        let (block, offset) =
-            (self.positions[rank] / self.block, self.positions[rank] % self.block);
+        let block = self.positions[rank] / self.block;
+        let offset = self.positions[rank] % self.block;
         let (member, group) = (block / self.count, block % self.count);
         let size = (self.order.len() / self.block - group).div_ceil(self.count);
         self.order[(group + (member + distance) % size * self.count) * self.block + offset]
@@ -98,15 +98,15 @@ struct Placement<'a> {
 
 impl<'a> Placement<'a> {
     fn new(mesh: Mesh, hosts: &'a [Host], least_room: u32) -> Self {
-        let mut tenants: BTreeMap<&str, u32> = BTreeMap::new();
+        let mut ranks_on: BTreeMap<&str, u32> = BTreeMap::new();
         let mut holders = Vec::<Vec<usize>>::new();
         for (rank, host) in hosts.iter().enumerate() {
-            *tenants.entry(&host.machine).or_default() += 1;
+            *ranks_on.entry(&host.machine).or_default() += 1;
             let shard = mesh.shard(rank as u32).index as usize;
             holders.resize_with(holders.len().max(shard + 1), Vec::new);
             holders[shard].push(rank);
         }
-        let room = |host: &Host| least_room.max(host.capacity / tenants[&*host.machine]);
+        let room = |host: &Host| least_room.max(host.capacity / ranks_on[&*host.machine]);
         let room = hosts.iter().map(room).collect();
         Self { mesh, hosts, room, load: vec![0; hosts.len()], holders, copies: Vec::new() }
     }
@@ -144,11 +144,11 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Copies a shard to a rank that stays, in place of one that another such rank holds too.
-    fn replace_spare_copy(&mut self, owner: usize, leaves: &[bool]) {
+    /// Copies `owner`'s shard to a staying rank, evicting a copy that another staying rank has too.
+    fn replace_spare_copy(&mut self, owner: usize, leaving: &[bool]) {
         let is_spare = |&(of, holder): &(u32, u32)| {
-            let staying = self.holders(of as usize).iter().filter(|rank| !leaves[**rank]);
-            !leaves[holder as usize] && staying.count() > 1
+            let staying = self.holders(of as usize).iter().filter(|rank| !leaving[**rank]);
+            !leaving[holder as usize] && staying.count() > 1
         };
         let Some(index) = self.copies.iter().rposition(is_spare) else { return };
         let (displaced, holder) = self.remove(index);

@@ -25,7 +25,7 @@ pub use self::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Wave {
-    /// Those of all ranks.
+    /// The micro-batches of all ranks in this wave.
     pub micro_batches: Range<u32>,
     /// The leaves of each subtree, a power of two. The last may have fewer.
     pub size: u32,
@@ -40,12 +40,14 @@ impl Wave {
     }
 }
 
-/// Deals the micro-batches `own`, of a step's `total`, to `ranks` ranks in rounds of at most `most`
-/// for each. The sizes of all waves add up to ⌈micro-batches ÷ ranks⌉, so grouping costs no turn.
+/// Splits a replica's micro-batches `own`, out of a step's `total`, into rounds with at most `most`
+/// for each of `ranks` ranks. The wave sizes add up to ⌈`own` ÷ `ranks`⌉, so no turn is added.
 #[must_use]
 pub fn rounds(own: Range<u32>, total: u32, ranks: u32, most: u32) -> Vec<Vec<Wave>> {
     let (ranks, most) = (ranks.max(1), most.max(1));
-    let (mut rounds, mut room, mut start) = (Vec::<Vec<Wave>>::new(), 0, own.start);
+    let mut rounds = Vec::<Vec<Wave>>::new();
+    let mut room = 0;
+    let mut start = own.start;
     while start < own.end {
         let end = |size: u32| own.end.min(start.saturating_add(size.saturating_mul(ranks)));
         let ends_with_subtree =
@@ -55,9 +57,9 @@ pub fn rounds(own: Range<u32>, total: u32, ranks: u32, most: u32) -> Vec<Vec<Wav
         let size = levels.rev().map(|level| 1 << level).find(ends_with_subtree).unwrap_or(1);
         let wave = Wave { micro_batches: start..end(size), size };
         start = wave.micro_batches.end;
-        match rounds.last_mut().filter(|_| size <= room) {
-            Some(round) => round.push(wave),
-            None => {
+        match rounds.last_mut() {
+            Some(round) if size <= room => round.push(wave),
+            _ => {
                 rounds.push(vec![wave]);
                 room = most;
             }

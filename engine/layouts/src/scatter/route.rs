@@ -1,4 +1,5 @@
-//! One rank's transfers and additions for a wave.
+//! Plans one rank's transfers and additions in a wave's reduce-scatter. A *team* is a run of ranks
+//! that have added their gradients ([`Teams`]), and each hop merges teams into larger ones.
 //!
 //! Between hops, a team holds the fewest subtree sums that cover its micro-batches, and each member
 //! has an equal run of the group's shards of each sum. The last team is the whole group, whose
@@ -16,11 +17,11 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Route {
-    /// The micro-batches whose sum this rank brings; it may have none.
+    /// The micro-batches whose gradient sum this rank contributes. The range may be empty.
     pub own: Range<u32>,
-    /// Whether ranks bring sums, instead of single gradients in the compute dtype.
+    /// Whether ranks contribute sums, instead of single gradients in the compute dtype.
     pub is_summed: bool,
-    /// In order. All but the first carry sums.
+    /// The hops in order. All but the first always carry sums.
     pub hops: Vec<Hop>,
 }
 
@@ -33,15 +34,15 @@ pub struct Route {
 pub struct Hop {
     /// The shards of this rank's sums before the hop.
     pub before: Range<u32>,
-    /// And after it.
+    /// The shards of this rank's sums after the hop.
     pub after: Range<u32>,
-    /// In rank order, this rank included.
+    /// What this rank sends, in rank order, including to itself.
     pub sends: Vec<Transfer>,
-    /// Likewise.
+    /// What this rank receives, in rank order, including from itself.
     pub receives: Vec<Transfer>,
-    /// The rows that arrive in each all-to-all. All ranks of the group make equally many.
+    /// The number of rows that arrive in each all-to-all. All ranks make equally many calls.
     pub rows: Vec<usize>,
-    /// By context-parallel rank, and then in micro-batch order.
+    /// The additions, ordered by context-parallel rank and then by micro-batch.
     pub sums: Vec<Sum>,
 }
 
@@ -67,13 +68,13 @@ pub struct Sum {
     pub micro_batches: Range<u32>,
     /// The all-to-all in which they arrive.
     pub call: usize,
-    /// Every [`Self::step`]-th of these.
+    /// The range of rows, of which every [`Self::step`]-th is added.
     pub rows: Range<usize>,
-    /// See [`Self::rows`].
+    /// The stride within [`Self::rows`].
     pub step: usize,
 }
 
-/// The lane and the micro-batches of a subtree's sum.
+/// The context-parallel rank and the micro-batches of a subtree's sum.
 type Subtree = (u32, Range<u32>);
 
 impl Teams {
@@ -83,7 +84,7 @@ impl Teams {
     pub fn route(&self, wave: &Wave, active: &[u32], total: u32) -> Route {
         let ranks = self.levels[0].len() as u32 - 1;
         let share = |rank: u32| match active.binary_search(&(rank / self.context)) {
-            Ok(seat) => self.share(wave, seat, active.len()),
+            Ok(index) => self.share(wave, index, active.len()),
             Err(_) => 0..0,
         };
         let brings = |rank| Some((rank % self.context, share(rank))).filter(|of| !of.1.is_empty());
@@ -106,8 +107,8 @@ impl Teams {
     /// The route of a wave in which every rank has one micro-batch. It names all possible peers.
     #[must_use]
     pub fn full_route(&self) -> Route {
-        let seats = (self.levels[0].len() as u32 - 1) / self.context;
-        self.route(&Wave { micro_batches: 0..seats, size: 1 }, &Vec::from_iter(0..seats), seats)
+        let degree = (self.levels[0].len() as u32 - 1) / self.context;
+        self.route(&Wave { micro_batches: 0..degree, size: 1 }, &Vec::from_iter(0..degree), degree)
     }
 
     /// `held` has the sums of each team of the level `lower`.
@@ -159,8 +160,8 @@ impl Route {
     }
 }
 
-/// The teams of a `level` that make up a team of the next.
-fn within(level: &[u32], team: &Range<u32>) -> Range<usize> {
+/// The indexes of the teams of `level` that make up `team`, a team of the next level.
+pub(crate) fn within(level: &[u32], team: &Range<u32>) -> Range<usize> {
     let index = |rank: u32| level.partition_point(|start| *start < rank);
     index(team.start)..index(team.end)
 }

@@ -1,4 +1,5 @@
-//! Which ranks of an FSDP group add their gradients before they send them further.
+//! The hierarchy of FSDP's reduce-scatter. A *team* is a run of ranks that add their gradients
+//! before sending them on: a single rank, a node, about √nodes nodes, and finally the whole group.
 
 use std::ops::Range;
 
@@ -80,28 +81,28 @@ impl Teams {
         self.levels.len() - 1
     }
 
-    /// The micro-batches of a wave that the `seat`-th of `seats` computing ranks has.
+    /// The micro-batches of a wave for the `index`-th of `ranks` computing ranks.
     ///
-    /// The last ranks take the first micro-batches, as many as let the teams start on a subtree.
-    /// Otherwise each team would send several sums whenever the ranks are no power of two.
+    /// The assignment is rotated so that each team starts on a subtree boundary. Otherwise each
+    /// team would send several sums whenever the rank count is not a power of two.
     #[must_use]
-    pub fn share(&self, wave: &Wave, seat: usize, seats: usize) -> Range<u32> {
-        let subtree = ((seat + self.head(wave) as usize) % seats) as u32;
+    pub fn share(&self, wave: &Wave, index: usize, ranks: usize) -> Range<u32> {
+        let subtree = ((index + self.rotation(wave) as usize) % ranks) as u32;
         wave.subtrees(subtree..subtree + 1)
     }
 
     /// How many sums of a wave a team of these ranks sends, if all ranks compute.
     pub(crate) fn sums(&self, wave: &Wave, team: Range<u32>, total: u32) -> usize {
-        let seats = (self.levels[0].len() as u32 - 1) / self.context;
-        let first = (team.start / self.context + self.head(wave)) % seats;
+        let ranks = (self.levels[0].len() as u32 - 1) / self.context;
+        let first = (team.start / self.context + self.rotation(wave)) % ranks;
         let end = first + (team.len() as u32).div_ceil(self.context);
         let count = |subtrees| covering(wave.subtrees(subtrees), total).count();
-        let lanes = team.len().min(self.context as usize);
-        lanes * (count(first..end.min(seats)) + count(0..end.saturating_sub(seats)))
+        let cp_ranks = team.len().min(self.context as usize);
+        cp_ranks * (count(first..end.min(ranks)) + count(0..end.saturating_sub(ranks)))
     }
 
-    /// The subtrees that the last ranks take.
-    fn head(&self, wave: &Wave) -> u32 {
+    /// The number of leading subtrees that go to the last ranks.
+    fn rotation(&self, wave: &Wave) -> u32 {
         (wave.micro_batches.start / wave.size).wrapping_neg() % self.period
     }
 }
@@ -129,8 +130,8 @@ fn widths_of<N: PartialEq>(mesh: Mesh, node: &impl Fn(u32) -> N) -> [Option<u32>
     widths(mesh.shards, most_nodes, widest)
 }
 
-/// The data-parallel ranks of a node's team and of a team of nodes, where those levels exist, for
-/// a group of `shards` on `nodes` nodes with up to `on_node` each.
+/// Returns the sizes, in data-parallel ranks, of a node's team and of a team of nodes, or `None`
+/// for a level that is skipped. The group has `shards` ranks on `nodes` nodes of up to `on_node`.
 pub(crate) fn widths(shards: u32, nodes: u32, on_node: u32) -> [Option<u32>; 2] {
     let node = (nodes > 1 && on_node > 1).then_some(on_node);
     let count = if node.is_some() { nodes } else { shards };

@@ -16,25 +16,25 @@ pub struct Attention {
     pub bias: bool,
     /// Each head has a learned logit that takes part in the softmax.
     pub sinks: bool,
-    /// What the tokens of these layers see, instead of all before them.
+    /// Local attention, and the layers that use it instead of full causal attention.
     pub local: Option<(Local, BTreeSet<usize>)>,
     /// Layers without RoPE.
     pub nope_layers: BTreeSet<usize>,
-    /// Scales the queries of those layers.
+    /// Scales the queries of the layers without RoPE.
     pub temperature: Option<Temperature>,
-    /// In the other layers, queries and keys pass an RMSNorm without weights.
+    /// In layers with RoPE, queries and keys pass an RMSNorm without weights.
     pub qk_l2_norm: bool,
     /// Stretches RoPE, in place of [`Shape::rope_scaling`].
     pub yarn: Option<Yarn>,
-    /// The same in another way.
+    /// Stretches RoPE with LongRoPE instead.
     #[doc(hidden)]
     #[serde(default)]
     pub long_rope: Option<LongRope>,
-    /// These layers have unscaled RoPE with this base.
+    /// A RoPE base, and the layers that use it without scaling.
     #[doc(hidden)]
     #[serde(default)]
     pub local_rope: Option<(f64, BTreeSet<usize>)>,
-    /// RoPE rotates only so many of the first elements of a head.
+    /// The number of leading elements of a head that RoPE rotates, if not all.
     #[doc(hidden)]
     #[serde(default)]
     pub rotary_dim: Option<usize>,
@@ -75,7 +75,7 @@ pub struct Latent {
 /// Attention to nearby tokens only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Local {
-    /// The last so many tokens, a token itself included.
+    /// A sliding window of this many tokens, including the token itself.
     Window(usize),
     /// The tokens of the same chunk of this size.
     Chunks(usize),
@@ -95,11 +95,11 @@ pub struct Temperature {
 pub struct Yarn {
     /// How far long wavelengths are stretched.
     pub factor: f64,
-    /// The context length before that.
+    /// The context length before stretching.
     pub original_context: usize,
-    /// Frequencies with more rotations in it are kept.
+    /// Frequencies with more rotations than this in the original context are kept.
     pub beta_fast: f64,
-    /// Those with fewer are stretched fully.
+    /// Frequencies with fewer rotations than this are stretched fully.
     pub beta_slow: f64,
     /// Rounds both limits outwards to whole frequency indexes.
     pub truncate: bool,
@@ -124,21 +124,15 @@ impl Attention {
             ("wo", shape.dim, Split::Copied),
         ];
         for (layer, block) in outline.blocks.iter_mut().enumerate() {
-            for (name, size, split) in biases.into_iter().filter(|_| self.bias) {
-                block.push(Declaration::new(
-                    &format!("attention.{name}.bias"),
-                    &[size],
-                    split,
-                    Initial::Zeros,
-                ));
+            if self.bias {
+                for (projection, size, split) in biases {
+                    let name = format!("attention.{projection}.bias");
+                    block.push(Declaration::new(&name, &[size], split, Initial::Zeros));
+                }
             }
             if self.sinks {
-                block.push(Declaration::new(
-                    "attention.sinks",
-                    &[shape.n_heads],
-                    Split::Rows,
-                    deep(layer),
-                ));
+                let heads = [shape.n_heads];
+                block.push(Declaration::new("attention.sinks", &heads, Split::Rows, deep(layer)));
             }
         }
         Ok(())
@@ -153,19 +147,11 @@ impl Latent {
         let fits = |size| (1..=head_dim).contains(&size);
         let rule = format!("must be even, and from 2 to head_dim = {head_dim}");
         check(fits(rope) && rope.is_multiple_of(2), "qk_rope_head_dim", rope, &rule)?;
-        check(
-            fits(v_head_dim),
-            "v_head_dim",
-            v_head_dim,
-            &format!("must be from 1 to head_dim = {head_dim}"),
-        )?;
+        let rule = format!("must be from 1 to head_dim = {head_dim}");
+        check(fits(v_head_dim), "v_head_dim", v_head_dim, &rule)?;
         check(kv_lora_rank > 0, "kv_lora_rank", 0, "must be positive")?;
-        check(
-            shape.n_kv_heads == heads,
-            "n_kv_heads",
-            shape.n_kv_heads,
-            "must equal n_heads with latent attention",
-        )?;
+        let rule = "must equal n_heads with latent attention";
+        check(shape.n_kv_heads == heads, "n_kv_heads", shape.n_kv_heads, rule)?;
         let declare = |name: &str, shape: &[usize], split, initial| {
             Declaration::new(&format!("attention.{name}.weight"), shape, split, initial)
         };
@@ -179,15 +165,11 @@ impl Latent {
                     declare("wq_b", &[heads * head_dim, rank], Rows, SHALLOW),
                 ]),
             }
+            let kv_rows = heads * (head_dim - rope + v_head_dim);
             block.extend([
                 declare("wkv_a", &[kv_lora_rank + rope, dim], Copied, SHALLOW),
                 declare("kv_norm", &[kv_lora_rank], Copied, Initial::Ones),
-                declare(
-                    "wkv_b",
-                    &[heads * (head_dim - rope + v_head_dim), kv_lora_rank],
-                    Rows,
-                    SHALLOW,
-                ),
+                declare("wkv_b", &[kv_rows, kv_lora_rank], Rows, SHALLOW),
                 declare("wo", &[dim, heads * v_head_dim], Columns, deep(layer)),
             ]);
         }
@@ -200,7 +182,7 @@ impl Latent {
 /// torchtitan's initialization of most matrices.
 pub(super) const SHALLOW: Initial = Initial::Truncated { std: 0.02, bound: 2.0 };
 
-/// That of the matrices that shrink with depth.
+/// torchtitan's depth-scaled initialization, whose deviation shrinks in later layers.
 pub(super) fn deep(layer: usize) -> Initial {
     Initial::Truncated { std: 0.02 / (2.0 * (layer + 1) as f64).sqrt(), bound: 2.0 }
 }

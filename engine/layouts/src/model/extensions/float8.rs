@@ -15,7 +15,7 @@ pub struct Float8 {
     pub recipe: Float8Recipe,
     /// Layers whose name contains one of these keep the compute dtype.
     pub filter_fqns: Vec<String>,
-    /// With tensorwise scaling, sharded weights are all-gathered in float8. No bit depends on it.
+    /// With tensorwise scaling, sharded weights are all-gathered in float8. Results do not change.
     pub all_gather: bool,
     /// Multiplies the float8 values in float32, on any device.
     pub emulate: bool,
@@ -34,7 +34,7 @@ pub enum Float8Recipe {
 }
 
 impl Float8 {
-    /// Whether a parameter of a block or the head, which has its full name, is converted.
+    /// Whether a parameter of a block or the head computes in float8. It must have its full name.
     #[must_use]
     pub fn converts(&self, param: &Declaration) -> bool {
         let (Some(module), &[n, k]) = (param.linear_module(), &param.shape[..]) else {
@@ -51,7 +51,7 @@ impl Float8 {
 }
 
 /// Checks that the converted matrices stay multiples of 16 when `tensor` ranks divide them.
-/// Leaving the others out would make the model depend on the degree.
+/// Skipping the misaligned matrices would make the model depend on the tensor-parallel degree.
 pub fn check_float8_shards(float8: &Float8, model: &Outline, tensor: usize) -> Result<(), String> {
     for param in model.units().skip(1).flatten().filter(|param| float8.converts(param)) {
         let (size, what) = match param.split {

@@ -55,12 +55,12 @@ impl Lora {
     /// # Errors
     /// Names a target that the model does not have.
     pub fn adapters(&self, model: &Outline) -> Result<Outline, String> {
-        let names = |module: &str, target: &str| {
+        let matches = |module: &str, target: &str| {
             module.strip_suffix(target).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
         };
         let params = model.blocks.iter().chain([&model.head]).flatten();
         let known: BTreeSet<&str> = params.filter_map(Declaration::linear_module).collect();
-        let is_known = |target: &String| known.iter().any(|module| names(module, target));
+        let is_known = |target: &String| known.iter().any(|module| matches(module, target));
         if self.target_modules.is_empty() || !self.target_modules.iter().all(is_known) {
             let known = Vec::from_iter(known).join(", ");
             return Err(format!(
@@ -71,7 +71,7 @@ impl Lora {
         let adapters = |unit: &Vec<Declaration>| {
             let linear = unit.iter().filter_map(|param| Some((param.linear_module()?, param)));
             let targets = linear.filter(|(module, _)| {
-                self.target_modules.iter().any(|target| names(module, target))
+                self.target_modules.iter().any(|target| matches(module, target))
             });
             targets.flat_map(|(module, matrix)| self.declare(module, matrix)).collect()
         };
@@ -107,28 +107,19 @@ impl Lora {
     fn declare(&self, module: &str, matrix: &Declaration) -> [Declaration; 2] {
         let (outputs, inputs) = (matrix.shape[0], matrix.shape[1]);
         let split = |own| if matrix.split == own { own } else { Split::Copied };
-        // PEFT draws uniformly within this bound, as a much wider normal distribution does.
+        // PEFT draws uniformly within this bound. A very wide truncated normal approximates that.
         let bound = 1.0 / (inputs as f64).sqrt();
         let uniform = Initial::Truncated { std: 1e3 * bound, bound };
+        let name = |factor: &str| format!("{module}.lora_{factor}.weight");
         [
-            Declaration::new(
-                &format!("{module}.lora_A.weight"),
-                &[self.r, inputs],
-                split(Split::Columns),
-                uniform,
-            ),
-            Declaration::new(
-                &format!("{module}.lora_B.weight"),
-                &[outputs, self.r],
-                split(Split::Rows),
-                Initial::Zeros,
-            ),
+            Declaration::new(&name("A"), &[self.r, inputs], split(Split::Columns), uniform),
+            Declaration::new(&name("B"), &[outputs, self.r], split(Split::Rows), Initial::Zeros),
         ]
     }
 }
 
 impl BaseFormat {
-    /// Parameters are stored in records that can be sharded: the elements and the bytes of one.
+    /// Returns the elements and the bytes of one record, the unit in which a parameter is sharded.
     #[must_use]
     pub fn record(self, element_bytes: usize) -> (usize, usize) {
         match self {

@@ -46,12 +46,8 @@ impl Extensions {
         let is_plain = self.moe.is_none()
             && self.attention == Attention::default()
             && self.scales == Scales::default();
-        check(
-            is_llama || is_plain,
-            "name",
-            &shape.name,
-            "it has no experts or attention variants",
-        )?;
+        let rule = "it has no experts or attention variants";
+        check(is_llama || is_plain, "name", &shape.name, rule)?;
         let rule = "float8 needs trained weights, and LoRA freezes them: use quantize.base instead";
         check(self.float8.is_none() || self.lora.is_none(), "converters", "float8", rule)?;
         let has_gelu = Family::named(&shape.name).is_ok_and(|of| of.variant.gelu);
@@ -64,7 +60,7 @@ impl Extensions {
     }
 }
 
-/// Into how many parts a tensor dimension of `ranks` divides the sequences of a micro-batch.
+/// The number of groups among which `ranks` expert-parallel ranks divide a micro-batch's sequences.
 #[must_use]
 pub fn expert_batches(extensions: &Extensions, ranks: usize) -> usize {
     match &extensions.moe {

@@ -32,7 +32,7 @@ pub struct Moe {
     pub score_func: Scores,
     /// A token's chosen scores are scaled to add up to 1.
     pub route_norm: bool,
-    /// A factor on them after that.
+    /// A factor on the chosen scores, after any normalization.
     pub route_scale: Option<f64>,
     /// Scores weight the experts' inputs instead of their outputs.
     pub score_before_experts: bool,
@@ -50,8 +50,8 @@ pub struct Moe {
     /// The mesh's tensor dimension always divides the experts. With this, it divides the sequences
     /// of a micro-batch instead of the other matrices: expert parallelism.
     pub expert_parallel: bool,
-    /// Under expert parallelism, so many neighbors still share their sequences and divide the other
-    /// matrices. 0 counts as 1.
+    /// The tensor-parallel degree within expert parallelism: this many neighboring ranks share
+    /// their sequences and divide the non-expert matrices. 0 counts as 1.
     #[doc(hidden)]
     #[serde(default)]
     pub tensor_parallel: usize,
@@ -98,7 +98,7 @@ impl Moe {
             block.extend(self.declare(shape.dim, deep(layer)));
         }
         let (facts, shared) = (&mut outline.facts, self.hidden_dim * self.num_shared_experts);
-        // The mean over layers, with an even load.
+        // Correct the activation sizes per token, as a mean over layers with evenly loaded experts.
         let mean = |elements: usize| elements * self.layers.len() / shape.n_layers;
         let routed = self.top_k * (4 * self.hidden_dim + 2 * shape.dim) + 2 * shape.dim;
         facts.kept.divided += mean(routed + 4 * shared);
@@ -108,7 +108,7 @@ impl Moe {
         facts.divides.extend((shared > 0).then(|| ("shared expert columns".into(), shared)));
         if self.expert_parallel {
             let tensor = self.tensor_parallel.max(1);
-            // What remains is refused by `Footprint::check`.
+            // Keep only the sizes that `tensor` does not divide, for `Footprint::check` to refuse.
             facts.divides.retain(|(_, width)| !width.is_multiple_of(tensor));
             for elements in [&mut facts.kept, &mut facts.cheap] {
                 *elements =
@@ -158,12 +158,8 @@ impl Moe {
 
     fn validate(&self, shape: &Shape) -> Result<(), Error> {
         let Self { num_experts: experts, top_k, .. } = *self;
-        check(
-            (1..=MAX_EXPERTS).contains(&experts),
-            "num_experts",
-            experts,
-            &format!("must be from 1 to {MAX_EXPERTS}"),
-        )?;
+        let rule = format!("must be from 1 to {MAX_EXPERTS}");
+        check((1..=MAX_EXPERTS).contains(&experts), "num_experts", experts, &rule)?;
         let has_layers = self.layers.last().is_none_or(|last| *last < shape.n_layers);
         check(has_layers, "n_layers", shape.n_layers, "must include the layers with experts")?;
         for (field, size) in [("dim", shape.dim), ("moe_inter_dim", self.hidden_dim)] {
@@ -174,25 +170,13 @@ impl Moe {
         let mut choices = experts;
         if let Some((groups, limited)) = self.groups {
             let rule = format!("must divide the {experts} experts into groups of at least 2");
-            check(
-                experts.is_multiple_of(groups) && experts > groups,
-                "num_expert_groups",
-                groups,
-                &rule,
-            )?;
-            check(
-                (1..=groups).contains(&limited),
-                "num_limited_groups",
-                limited,
-                &format!("must be from 1 to {groups}"),
-            )?;
+            let divides = experts.is_multiple_of(groups) && experts > groups;
+            check(divides, "num_expert_groups", groups, &rule)?;
+            let rule = format!("must be from 1 to {groups}");
+            check((1..=groups).contains(&limited), "num_limited_groups", limited, &rule)?;
             choices = experts / groups * limited;
         }
-        check(
-            (1..=choices).contains(&top_k),
-            "top_k",
-            top_k,
-            &format!("must be from 1 to {choices}"),
-        )
+        let rule = format!("must be from 1 to {choices}");
+        check((1..=choices).contains(&top_k), "top_k", top_k, &rule)
     }
 }

@@ -8,8 +8,8 @@ use crate::model::{Features, LLAMA_3_1, RopeScaling};
 const ORIGINAL: &str = "original_max_position_embeddings";
 
 impl Keys {
-    /// The name of the key with the parameters of RoPE, and all of those, in the spelling of
-    /// transformers 4 or 5.
+    /// Returns the name of the RoPE section (`rope_scaling` in transformers 4, `rope_parameters` in
+    /// 5) and its parameters, with defaults from the top-level keys.
     pub(in crate::model) fn rope_section(&self) -> Result<(&'static str, Self), String> {
         let is_set = |key: &&str| ![Value::Null, json!({})].contains(self.get(key));
         let section = ["rope_scaling", "rope_parameters"].into_iter().find(is_set);
@@ -28,8 +28,8 @@ impl Keys {
         Ok((section, Self(merged(inherited, given))))
     }
 
-    /// For a family with parameters for each type of layer: a copy with only those of full
-    /// attention, and the base of the sliding layers, which is `theta` unless the file has one.
+    /// Splits RoPE parameters that are given per layer type. Returns the keys with only the
+    /// parameters of full attention, and the sliding layers' base, which defaults to `theta`.
     pub(in crate::model) fn rope_by_layer_type(&self, theta: f64) -> Result<(Self, f64), String> {
         let (all, types) = (self.get("rope_parameters"), ["full_attention", "sliding_attention"]);
         if all.as_object().is_some_and(|keys| keys.keys().any(|key| !types.contains(&&**key))) {
@@ -46,7 +46,7 @@ impl Keys {
         Ok((self.with("rope_parameters", full).with("rope_scaling", Value::Null), theta))
     }
 
-    /// Base and scaling of RoPE.
+    /// Returns RoPE's base, its scaling (linear if `original_context` is 0), and the YaRN settings.
     pub(in crate::model) fn rope(&self) -> Result<(f64, Option<RopeScaling>, Features), String> {
         let (section, rope) = self.rope_section()?;
         rope.only("partial_rotary_factor", &[json!(1.0), json!(1), Value::Null])?;
