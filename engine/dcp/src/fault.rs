@@ -46,8 +46,8 @@ pub(crate) fn before_write() -> io::Result<()> {
     inject(FAILING, Errno::IO)
 }
 
-/// The response that takes the place of the store's. It passes through the client's own parsing
-/// and retries.
+/// Applies the active bucket faults. A returned response replaces the store's, and passes through
+/// the client's own parsing and retries.
 pub(crate) async fn before_request(request: &HttpRequest) -> Option<HttpResponse> {
     let hang = FOLDER.as_ref()?.join(BUCKET_HANG);
     if hit(BUCKET_HANG) {

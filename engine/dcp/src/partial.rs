@@ -7,8 +7,8 @@ use crate::error::Error;
 use crate::index::{self, Chunk, TensorEntry, Wanted};
 use crate::storage::Dir;
 
-/// [`Checkpoint::open`] for a reader of only the `wanted` shards. If we wrote the index, it holds
-/// no others but whole tensors, and reading them is an error.
+/// Like [`Checkpoint::open`], for reading only the `wanted` shards. If this crate wrote the index,
+/// only those and unsharded tensors are loaded from it, and reading any other shard is an error.
 pub fn open_part(path: &Path, wanted: Wanted<'_>) -> Result<Checkpoint, Error> {
     open(path, Some(wanted))
 }
@@ -32,13 +32,13 @@ pub fn open_part_in(dir: Dir, wanted: Wanted<'_>) -> Result<Checkpoint, Error> {
     Ok(Checkpoint::of(dir, index))
 }
 
-/// About the bytes that the index holds for tensors, shards and files. For benchmarks.
+/// Estimates the bytes of memory that the index takes. For benchmarks.
 #[must_use]
 pub fn index_bytes(checkpoint: &Checkpoint) -> usize {
     let name = |name: &str| size_of::<String>() + name.len();
     let tensor = |(fqn, entry): (&String, &TensorEntry)| {
         let chunk = size_of::<Chunk>() + 2 * size_of_val(&entry.shape[..]);
-        // Its path repeats the key twice.
+        // The name counts three times, because `Index::paths` repeats it twice.
         3 * name(fqn) + size_of::<TensorEntry>() + entry.chunks.len() * chunk
     };
     checkpoint.index.tensors.iter().map(tensor).chain(checkpoint.files().map(name)).sum()

@@ -13,7 +13,7 @@ pub use crate::staging::cancel::{cancel_write, unwritten_percent};
 /// and one in fifty 20 s.
 pub const BUCKET_SLOW: &str = "bucket-slow";
 
-/// Hugging Face's name for one of ours, in an architecture whose layers have `extra` tensors.
+/// Translates the parameter name `own` to Hugging Face's. `extra` maps further tensors of a layer.
 #[must_use]
 pub fn hugging_face_name(family: Family, own: &str, extra: &'static [Row]) -> Option<String> {
     family.hf_name(own, extra).map(|(name, ..)| name)

@@ -8,7 +8,7 @@ use super::{Error, Reader, Source, Tensor};
 use crate::load::convert::{convert, is_possible};
 use crate::{Dtype, Region};
 
-/// A source whose floating-point tensors are the means of those of others.
+/// A state dict whose floating-point tensors are the weighted means of those of its sources.
 pub struct Average<'a> {
     sources: Vec<&'a dyn Source>,
     terms: Terms,
@@ -27,7 +27,8 @@ pub fn average<'a>(weighted: &[(f64, &'a dyn Source)]) -> Result<Average<'a>, Er
     let by_name = |source: &dyn Source| -> BTreeMap<_, _> {
         source.tensors().into_iter().map(|tensor| (tensor.fqn.clone(), tensor)).collect()
     };
-    let terms: Vec<_> = weighted.iter().map(|(weight, of)| (*weight, by_name(*of))).collect();
+    let terms: Vec<_> =
+        weighted.iter().map(|(weight, source)| (*weight, by_name(*source))).collect();
     let first = terms.first().map(|(_, first)| first).filter(|first| !first.is_empty());
     let first = first.ok_or_else(|| Error::Missing("tensor to average".into()))?;
     for (number, (_, other)) in (1..).zip(&terms) {
@@ -65,16 +66,19 @@ impl Terms {
         into: &mut [u8],
     ) -> Result<(), Error> {
         let mut parts = Vec::new();
-        for ((weight, own), read) in self.0.iter().zip(reads) {
-            let own = own.get(&tensor.fqn).ok_or_else(|| Error::Missing(tensor.fqn.clone()))?;
-            parts.push((*weight, own, *read));
+        for ((weight, stored), read) in self.0.iter().zip(reads) {
+            let stored =
+                stored.get(&tensor.fqn).ok_or_else(|| Error::Missing(tensor.fqn.clone()))?;
+            parts.push((*weight, stored, *read));
         }
-        if let Some((_, own, read)) = parts.last().filter(|_| !is_averaged(tensor.dtype)) {
-            return read(own, region, into);
+        if !is_averaged(tensor.dtype)
+            && let Some((_, stored, read)) = parts.last()
+        {
+            return read(stored, region, into);
         }
         let mut sums = vec![0.0_f64; region.elements() as usize];
-        for (weight, own, read) in &parts {
-            add(&mut sums, *weight, own.dtype, read_bytes(*read, own, region)?);
+        for (weight, stored, read) in &parts {
+            add(&mut sums, *weight, stored.dtype, read_bytes(*read, stored, region)?);
         }
         let total: f64 = parts.iter().map(|(weight, ..)| weight).sum();
         let means = sums.into_iter().map(|sum| sum / total);

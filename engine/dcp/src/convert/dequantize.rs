@@ -15,7 +15,7 @@ const FP8_BLOCK: u64 = 128;
 const FP8_SCALES: &str = "_scale_inv";
 /// Values that share an MXFP4 exponent.
 const MX_BLOCK: u64 = 32;
-/// The values of E2M1.
+/// The value of each 4-bit E2M1 code.
 const FP4: [f32; 16] =
     [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0];
 
@@ -24,6 +24,7 @@ pub(super) struct Dequantized<'a> {
     formats: Formats,
 }
 
+/// By name: each tensor as callers see it, and how the source stores it.
 struct Formats(BTreeMap<String, (Tensor, Stored)>);
 
 enum Stored {
@@ -34,20 +35,17 @@ enum Stored {
 
 impl<'a> Dequantized<'a> {
     pub(super) fn new(source: Views<'a>) -> Result<Self, Error> {
-        let mut left: BTreeMap<_, _> =
-            source.tensors().into_iter().map(|own| (own.fqn.clone(), own)).collect();
-        let has_scales = left.keys().any(|fqn| fqn.ends_with(FP8_SCALES));
+        let mut remaining: BTreeMap<_, _> =
+            source.tensors().into_iter().map(|tensor| (tensor.fqn.clone(), tensor)).collect();
+        let has_scales = remaining.keys().any(|fqn| fqn.ends_with(FP8_SCALES));
         let mut tensors = BTreeMap::new();
         // Values sort before their scales.
-        while let Some((fqn, values)) = left.pop_first() {
-            let mut take = |fqn: String| left.remove(&fqn).ok_or(Error::Missing(fqn));
+        while let Some((fqn, values)) = remaining.pop_first() {
+            let mut take = |fqn: String| remaining.remove(&fqn).ok_or(Error::Missing(fqn));
             let experts = fqn.strip_suffix("_blocks").and_then(|name| name.split_once(".experts."));
             let entry = if let Some((module, name)) = experts {
-                mxfp4(
-                    &stacked_name(module, name),
-                    values,
-                    take(format!("{module}.experts.{name}_scales"))?,
-                )?
+                let scales = take(format!("{module}.experts.{name}_scales"))?;
+                mxfp4(&stacked_name(module, name), values, scales)?
             } else if has_scales && values.dtype == Dtype::F8E4M3Fn {
                 fp8(values, take(format!("{fqn}{FP8_SCALES}"))?)?
             } else {

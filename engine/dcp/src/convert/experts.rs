@@ -1,4 +1,4 @@
-//! The ways in which Hugging Face models store experts, and one form for all of them:
+//! Converts between the ways in which Hugging Face models store experts and one *stacked* form:
 //! `MODULE.experts.*.PROJECTION.weight`, of shape `[experts, outputs, inputs]`.
 //!
 //! | Model | Tensors below `experts` |
@@ -17,7 +17,7 @@ use super::views::{Matrix, View, Views};
 use super::{Error, Source, Tensor};
 
 const EXPERTS: &str = ".experts.";
-/// Bounds the index of a file with absurd shapes.
+/// Bounds the views that are built for a file with absurd shapes.
 const MAX_EXPERTS: u64 = 1 << 16;
 
 /// The language model of a Hugging Face repository, dequantized and with stacked experts. Vision
@@ -45,12 +45,8 @@ pub fn stack<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
         let dtype = all[0].dtype;
         let matrix = |tensor| vec![Matrix { tensor, index: None, transposed: false, first_row: 0 }];
         let view = View::Stack(all.into_iter().map(matrix).collect());
-        views.add(
-            &format!("{module}{EXPERTS}*.{name}"),
-            dtype,
-            vec![count as u64, rows, columns],
-            view,
-        )?;
+        let shape = vec![count as u64, rows, columns];
+        views.add(&format!("{module}{EXPERTS}*.{name}"), dtype, shape, view)?;
     }
     Ok(views)
 }
@@ -63,8 +59,10 @@ pub fn unstack<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
     let mut views = Views::of(source);
     for Tensor { fqn, dtype, .. } in views.tensors() {
         let found = fqn.strip_suffix(".weight").and_then(|name| name.split_once(".experts.*."));
+        // A fused `up_proj` is already gone: it was taken together with its `gate_proj`.
         let Some((module, mut name)) = found.filter(|_| views.contains(&fqn)) else { continue };
-        let (transposed, mut parts) = (is_transposed(&views, module), vec![views.take(&fqn)?]);
+        let transposed = is_transposed(&views, module);
+        let mut parts = vec![views.take(&fqn)?];
         if transposed && name == "gate_proj" {
             parts.push(views.take(&stacked_name(module, "up_proj"))?);
             name = "gate_up_proj";
@@ -97,7 +95,7 @@ fn language_model<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
     let omitted = omitted(&views);
     views.retain(|fqn| !omitted.iter().any(|part| fqn.starts_with(part)));
     for own in views.tensors() {
-        // transformers stores the first prefix, and has the second one in memory.
+        // transformers has `language_model.` in files, and `model.language_model.` in memory.
         let inner = own.fqn.strip_prefix("model.language_model.").map(|it| format!("model.{it}"));
         if let Some(name) = own.fqn.strip_prefix("language_model.").or(inner.as_deref()) {
             let view = View::Whole(views.take(&own.fqn)?);
@@ -107,7 +105,7 @@ fn language_model<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
     Ok(views)
 }
 
-/// Replaces a tensor of all experts by its projections.
+/// Replaces a fused `gate_up_proj` or `down_proj` tensor by its projections in stacked form.
 fn split(views: &mut Views<'_>, module: &str, name: &str) -> Result<(), Error> {
     let tensor = views.take(&format!("{module}{EXPERTS}{name}"))?;
     let transposed = is_transposed(views, module);

@@ -1,4 +1,4 @@
-//! LitGPT's `lit_model.pth` in terms of Hugging Face's names, in both directions, for models with
+//! Converts between the tensors of LitGPT's `lit_model.pth` and Hugging Face's, for models with
 //! Llama's layers. LitGPT stacks the query, key and value projections into one matrix.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,9 @@ use super::views::named;
 use super::{Error, Reader, Source, Tensor};
 use crate::Region;
 
-/// Prefixes of layers, in LitGPT and in Hugging Face.
+/// The columns of the name tables below.
+const LITGPT: usize = 0;
+const HF: usize = 1;
 const LAYERS: [&str; 2] = ["transformer.h.", "model.layers."];
 /// Modules outside of the layers.
 const OUTER: [[&str; 2]; 3] = [
@@ -31,13 +33,13 @@ const INNER: [[&str; 2]; 6] = [
 const MLP: [[&str; 2]; 3] = [["fc_1", "gate_proj"], ["fc_2", "up_proj"], ["proj", "down_proj"]];
 const QKV: [&str; 3] = ["self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"];
 
-/// A source whose tensors consist of rows of another's.
+/// A source whose tensors are assembled from row ranges of another source's tensors.
 pub struct Restacked<'a> {
     source: Box<dyn Source + 'a>,
     table: Table,
 }
 
-/// Rows of tensors of the source, one behind the other.
+/// The row ranges that are concatenated into one tensor.
 type Parts = Vec<(Tensor, Range<u64>)>;
 
 #[derive(Default)]
@@ -57,12 +59,13 @@ pub fn from_litgpt<'a>(source: impl Source + 'a, groups: u64) -> Result<Restacke
     });
     let (model, mut table) = (BTreeMap::from_iter(model), Table::default());
     for (name, own) in &model {
-        let fused = in_layer(name, LAYERS[0]).filter(|it| matches!(it.1, "attn.qkv" | "attn.attn"));
+        let fused = in_layer(name, LAYERS[LITGPT])
+            .filter(|(_, module, _)| matches!(*module, "attn.qkv" | "attn.attn"));
         let Some((layer, module, kind)) = fused else {
-            table.add(&rename(name, 0).ok_or_else(|| foreign(own))?, vec![whole(own)])?;
+            table.add(&rename(name, LITGPT).ok_or_else(|| unsupported(own))?, vec![whole(own)])?;
             continue;
         };
-        let output = format!("{}{layer}.attn.proj.weight", LAYERS[0]);
+        let output = format!("{}{layer}.attn.proj.weight", LAYERS[LITGPT]);
         let queries = model.get(&output).and_then(|output| output.shape.get(1).copied());
         let queries = queries.ok_or(Error::Missing(output))?;
         let rows = whole(own).1.end;
@@ -77,7 +80,7 @@ pub fn from_litgpt<'a>(source: impl Source + 'a, groups: u64) -> Result<Restacke
         for (part, size) in QKV.into_iter().zip(sizes.map(|size| size / groups)) {
             let starts = (0..groups).map(|group| group * (rows / groups) + first);
             let parts = starts.map(|start| (Tensor::clone(own), start..start + size)).collect();
-            table.add(&format!("{}{layer}.{part}.{kind}", LAYERS[1]), parts)?;
+            table.add(&format!("{}{layer}.{part}.{kind}", LAYERS[HF]), parts)?;
             first += size;
         }
     }
@@ -95,15 +98,16 @@ pub fn to_litgpt<'a>(source: impl Source + 'a) -> Result<Restacked<'a>, Error> {
     let find = |name: String| model.get(&*name).map(|own| whole(own)).ok_or(Error::Missing(name));
     let mut table = Table::default();
     for own in &all {
-        match in_layer(&own.fqn, LAYERS[1]).filter(|it| QKV.contains(&it.1)) {
+        match in_layer(&own.fqn, LAYERS[HF]).filter(|it| QKV.contains(&it.1)) {
             Some((layer, module, kind)) if module == QKV[0] => {
-                let parts = QKV.map(|part| find(format!("{}{layer}.{part}.{kind}", LAYERS[1])));
+                let parts = QKV.map(|part| find(format!("{}{layer}.{part}.{kind}", LAYERS[HF])));
                 let parts = parts.into_iter().collect::<Result<_, _>>()?;
-                table.add(&format!("{}{layer}.attn.qkv.{kind}", LAYERS[0]), parts)?;
+                table.add(&format!("{}{layer}.attn.qkv.{kind}", LAYERS[LITGPT]), parts)?;
             }
             Some(_) => {}
             None => {
-                table.add(&rename(&own.fqn, 1).ok_or_else(|| foreign(own))?, vec![whole(own)])?;
+                let name = rename(&own.fqn, HF).ok_or_else(|| unsupported(own))?;
+                table.add(&name, vec![whole(own)])?;
             }
         }
     }
@@ -113,7 +117,7 @@ pub fn to_litgpt<'a>(source: impl Source + 'a) -> Result<Restacked<'a>, Error> {
     Ok(Restacked { source: Box::new(source), table })
 }
 
-/// The layer, the module in it, and `weight` or `bias`.
+/// Splits a tensor name into its layer number, its module, and `weight` or `bias`.
 fn in_layer<'n>(name: &'n str, prefix: &str) -> Option<(u32, &'n str, &'n str)> {
     let (layer, rest) = name.strip_prefix(prefix)?.split_once('.')?;
     let (module, kind) = rest.rsplit_once('.')?;
@@ -142,7 +146,7 @@ fn whole(tensor: &Tensor) -> (Tensor, Range<u64>) {
     (tensor.clone(), 0..tensor.shape.first().copied().unwrap_or(0))
 }
 
-fn foreign(tensor: &Tensor) -> Error {
+fn unsupported(tensor: &Tensor) -> Error {
     let detail = "is not a tensor of a LitGPT model with Llama's layers and without adapters";
     Error::Name { fqn: tensor.fqn.clone(), detail: detail.into() }
 }

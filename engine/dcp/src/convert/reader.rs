@@ -1,4 +1,4 @@
-//! Reads a source from several threads, ahead of whoever consumes the pieces.
+//! Reads a state dict ([`Source`]) ahead on several threads, in *pieces*: regions of its tensors.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use crate::threads::in_order;
 /// [`Source::read`] as a function.
 pub type ReadFn<'a> = dyn Fn(&Tensor, &Region, &mut [u8]) -> Result<(), Error> + Sync + 'a;
 
-/// The same, for one thread.
+/// A borrowed [`ReadFn`] that need not be `Sync`.
 pub(super) type Read<'a> = &'a dyn Fn(&Tensor, &Region, &mut [u8]) -> Result<(), Error>;
 
-/// The tensors of a [`Source`], for several threads at once.
+/// A thread-safe read function for the tensors of a [`Source`].
 pub struct Reader<'a> {
     read: Box<ReadFn<'a>>,
     threads: usize,
@@ -33,14 +33,15 @@ impl<'a> Reader<'a> {
 
     pub(super) fn of(checkpoint: &'a Checkpoint) -> Self {
         let session = Arc::new(Session::new(checkpoint));
-        let (threads, kept) = (session.threads(), vec![Arc::clone(&session)]);
+        let threads = session.threads();
+        let sessions = vec![Arc::clone(&session)];
         let reader = Self::new(threads, move |tensor, region, into| {
             Ok(session.read(&tensor.fqn, region, into)?)
         });
-        Self { sessions: kept, checkpoint: Some(checkpoint), ..reader }
+        Self { sessions, checkpoint: Some(checkpoint), ..reader }
     }
 
-    /// The reader of a source that is computed from this one. `read` gets this one's function.
+    /// Wraps this reader for a derived source. `read` receives the inner read function first.
     #[must_use]
     pub fn map(
         self,
@@ -68,7 +69,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The elements of one piece after the other.
+/// Yields the bytes of each piece, in order.
 pub type Stream<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Error>>;
 
 /// Gives `consume` the elements of `pieces` in order, and meanwhile reads the next ones: at most
@@ -106,7 +107,7 @@ pub fn read_merged<E>(
     Ok(())
 }
 
-/// [`read_ahead`], which then also checks the shards that the pieces cover in part.
+/// Like [`read_ahead`], but afterwards also verifies the shards that were only partly read.
 pub(super) fn read_checked<'t, T>(
     source: &dyn Source,
     pieces: impl Iterator<Item = (&'t Tensor, Region)>,
@@ -131,7 +132,7 @@ fn stream<'t, R>(
     in_order(*threads, pieces, |(tensor, region)| read_bytes(read, tensor, &region), consume)
 }
 
-/// [`Source::read`] of a source.
+/// Wraps [`Source::read`] in a closure.
 pub(super) fn plain(
     source: &dyn Source,
 ) -> impl Fn(&Tensor, &Region, &mut [u8]) -> Result<(), Error> {

@@ -1,4 +1,4 @@
-//! Tensors that are stacked, sliced or transposed from the matrices of another source.
+//! Lazy views that stack, slice or transpose the matrices of a state dict ([`Source`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,7 +7,7 @@ use super::reader::{Read, plain, read_bytes};
 use super::{Error, Object, Reader, Source, Tensor};
 use crate::{Dtype, Region, value::Value};
 
-/// A transposed view has at most so many matrices side by side.
+/// The size of the cache: a transposed view has at most two matrices side by side, gate and up.
 const CACHED: usize = 2;
 
 /// A source with tensors added, removed or rearranged.
@@ -30,7 +30,7 @@ pub(super) enum View {
     /// A tensor of the source.
     Whole(Tensor),
     Zeros,
-    /// For each index of the first of three dimensions, matrices side by side.
+    /// A stack of matrices along dimension 0. Each consists of one or more [`Matrix`] side by side.
     Stack(Vec<Vec<Matrix>>),
 }
 
@@ -38,15 +38,14 @@ pub(super) enum View {
 #[derive(Clone, PartialEq)]
 pub(super) struct Matrix {
     pub(super) tensor: Tensor,
-    /// Which one, in a tensor of three dimensions.
+    /// The index along dimension 0, if the tensor has three dimensions.
     pub(super) index: Option<u64>,
     pub(super) transposed: bool,
     pub(super) first_row: u64,
 }
 
 impl Matrix {
-    /// Its rows and columns in the source.
-    fn stored(&self) -> [u64; 2] {
+    fn stored_shape(&self) -> [u64; 2] {
         self.tensor.shape.last_chunk().copied().unwrap_or_default()
     }
 
@@ -82,11 +81,8 @@ impl<'a> Views<'a> {
     }
 
     pub(super) fn take(&mut self, fqn: &str) -> Result<Tensor, Error> {
-        self.table
-            .views
-            .remove(fqn)
-            .map(|(tensor, _)| tensor)
-            .ok_or_else(|| Error::Missing(fqn.into()))
+        let removed = self.table.views.remove(fqn);
+        removed.map(|(tensor, _)| tensor).ok_or_else(|| Error::Missing(fqn.into()))
     }
 
     pub(super) fn add(
@@ -144,9 +140,12 @@ impl Table {
         let slot = self.slot(matrix);
         let whole = match &mut *slot.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(whole) => Arc::clone(whole),
-            empty => Arc::clone(empty.insert(matrix.read(read, [0, 0], matrix.stored())?.into())),
+            empty => {
+                Arc::clone(empty.insert(matrix.read(read, [0, 0], matrix.stored_shape())?.into()))
+            }
         };
-        let (item, width) = (matrix.tensor.dtype.size(), matrix.stored()[1] as usize);
+        let item = matrix.tensor.dtype.size();
+        let width = matrix.stored_shape()[1] as usize;
         let [row, column, rows, columns] = [at[0], at[1], size[0], size[1]].map(|n| n as usize);
         let mut out = vec![0; rows * columns * item];
         for (to, line) in whole.chunks_exact(width * item).skip(column).take(columns).enumerate() {
@@ -159,7 +158,7 @@ impl Table {
         Ok(out)
     }
 
-    /// The place of a matrix in the cache. Older ones go unless a thread is using them.
+    /// Returns a matrix's cache slot. Evicts older slots unless a thread is using them.
     fn slot(&self, matrix: &Matrix) -> Arc<Slot> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, slot)) = cache.iter().find(|(known, _)| known == matrix) {
@@ -187,7 +186,7 @@ impl Table {
         let mut start = 0;
         for matrix in matrices {
             let bytes = |elements: u64| elements as usize * matrix.tensor.dtype.size();
-            let end = start + matrix.stored()[usize::from(!matrix.transposed)];
+            let end = start + matrix.stored_shape()[usize::from(!matrix.transposed)];
             let (from, to) = (column.max(start), (column + columns).min(end));
             if from < to {
                 let part =

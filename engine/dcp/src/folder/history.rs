@@ -1,5 +1,6 @@
-//! The ledger in memory: the newest snapshot and the records after it. Neither a start nor a save
-//! costs more as the job ages, and old records may be deleted (LG-4).
+//! Caches the ledger in memory: the newest snapshot and the records after it, by sequence number
+//! (`seq`). So starts and saves do not slow down as the job ages, and old records may be deleted
+//! (LG-4). A *note* is JSON that a caller attached to a record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -12,7 +13,7 @@ use crate::digest::Digest;
 
 /// Records of retired checkpoints are kept while they are among this many latest records.
 const RECENT: u64 = 256;
-/// One in so many calls of [`Folder::poll`] looks beyond the next record.
+/// One in this many empty [`Folder::poll`] calls refreshes the history, to detect deleted records.
 const POLLS: u32 = 16;
 
 type Records = Arc<Vec<(u64, Record)>>;
@@ -47,14 +48,14 @@ impl Folder {
         Ok(Arc::clone(&self.refreshed()?.records))
     }
 
-    /// For frequent callers who have seen the records before `seq`: the further ones, usually for
-    /// one request. If those were deleted, a later call returns the whole [`history`](Self::history).
+    /// Returns the records from `seq` on, usually with one request, so it suits frequent calls. If
+    /// those records were deleted, a later call returns the whole [`history`](Self::history).
     ///
     /// # Errors
     /// As [`history`](Self::history).
     pub fn poll(&self, seq: u64) -> Result<Vec<(u64, Record)>, Error> {
         let new = self.records_since(seq)?;
-        // A save holds the cache for as long as the storage stalls.
+        // Do not wait for the lock: a save holds it for as long as the storage stalls.
         let is_due = new.is_empty()
             && self.cache.try_lock().is_ok_and(|mut cache| {
                 cache.polls = (cache.polls + 1) % POLLS;
@@ -69,7 +70,7 @@ impl Folder {
     /// # Errors
     /// When the record cannot be read, or its note is not a `T`.
     pub fn note<T: DeserializeOwned>(&self, seq: u64) -> Result<Option<T>, Error> {
-        let cache = self.known()?;
+        let cache = self.cached()?;
         let note = match cache.records.iter().any(|(known, _)| *known == seq) {
             true => cache.notes.get(&seq).cloned(),
             false => ledger::read_one(&self.ledger, seq)?.note,
@@ -90,7 +91,7 @@ impl Folder {
             let entry = |commit| Entry { record: Record::Commit(commit), note: None };
             cache.extend((0..).zip(self.unrecorded()?.into_iter().map(entry)).collect());
             salvage::imply_era(Arc::make_mut(&mut cache.records));
-            // Until it is written, these records must not count.
+            // The rebuilt records must not stay in the cache unless their snapshot is written.
             self.save_snapshot(&mut cache, listed).inspect_err(|_| *cache = Cache::default())?;
         }
         Ok(())
@@ -98,7 +99,7 @@ impl Folder {
 
     /// Creates record `seq`, which must be the next one (LG-1), and the snapshot that ends in it.
     pub(super) fn write_record(&self, seq: u64, entry: &Entry) -> Result<(), Error> {
-        let mut cache = self.known()?;
+        let mut cache = self.cached()?;
         if seq > next_seq(&cache.records) {
             self.refresh(&mut cache)?;
         }
@@ -116,7 +117,7 @@ impl Folder {
         if seq > next {
             return Err(Error::Hole { path: ledger::path(&self.ledger, seq - 1) });
         }
-        // An empty mount point has no records, and gets no ledger.
+        // Recreate a deleted ledger folder, but not on an empty mount point, which has no records.
         if next > 0 {
             self.ledger.make()?;
         }
@@ -142,7 +143,7 @@ impl Folder {
             ledger::remove(&self.ledger, seq)?;
             return Err(Error::Taken { seq });
         }
-        // The record counts without it, and the next snapshot covers this one's records.
+        // The record is valid without a snapshot, and the next snapshot will cover it.
         if let Err(error) = self.save_snapshot(&mut cache, listed) {
             tracing::warn!(%error, "cannot write a snapshot of the ledger");
         }
@@ -170,8 +171,9 @@ impl Folder {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A file system is always read again: that is cheap, and it may have been unmounted.
-    fn known(&self) -> Result<MutexGuard<'_, Cache>, Error> {
+    /// Locks the cache, and refreshes it unless it holds a bucket's snapshot. A file system is
+    /// always read again: that is cheap, and it may have been unmounted.
+    fn cached(&self) -> Result<MutexGuard<'_, Cache>, Error> {
         let mut cache = self.lock();
         if !self.is_bucket() || !matches!(cache.base, Some(Base::Snapshot(_))) {
             self.refresh(&mut cache)?;
@@ -238,7 +240,7 @@ impl Folder {
         let after_gap = gaps.last().map(|(_, (seq, _))| *seq);
         cache.extend(entries);
         if let Some(seq) = after_gap {
-            self.bridge(Arc::make_mut(&mut cache.records), seq)?;
+            self.repair_gap(Arc::make_mut(&mut cache.records), seq)?;
         }
         Ok(cache)
     }
@@ -276,5 +278,5 @@ fn compact(records: &mut Vec<(u64, Record)>, recent_from: u64) {
 /// # Errors
 /// As [`history`](Folder::history).
 pub fn known_history(folder: &Folder) -> Result<Arc<Vec<(u64, Record)>>, Error> {
-    Ok(Arc::clone(&folder.known()?.records))
+    Ok(Arc::clone(&folder.cached()?.records))
 }

@@ -1,5 +1,5 @@
-//! Commits that are rebuilt from the checkpoints themselves, for records that were lost without a
-//! snapshot (LG-4).
+//! Rebuilds the ledger's commit records from the checkpoints themselves, if they were lost without
+//! a snapshot (LG-4). A *stage* is a save's staging folder, named by era, generation and step.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use crate::index::METADATA;
 use crate::storage::Dir;
 use crate::threads::look_up;
 
-/// A line for each data file.
+/// The size limit of a checkpoint's digest list, which has a line for each data file.
 const SUMS_LIMIT: u64 = 64 << 20;
 
 impl Folder {
-    /// The complete checkpoints in the folder, as far as they show without the ledger.
+    /// Finds the complete checkpoints by listing the folder, without the ledger.
     ///
     /// # Errors
     /// When the folder cannot be read.
     pub fn unrecorded(&self) -> Result<Vec<Commit>, Error> {
-        // Generation 0 is what a founder stages before it creates the job.
-        self.complete(|commit| commit.generation > 0)
+        // Generation 0 is the checkpoint that a bootstrap node stages before it creates the job.
+        self.find_complete(|commit| commit.generation > 0)
     }
 
     /// The files of a complete stage, with the digests that their writers computed.
@@ -41,8 +41,9 @@ impl Folder {
             .any(|dir| has_index(commit, dir))
     }
 
-    /// Makes `records` agree with the folder. The last lost record comes before `after_gap`.
-    pub(super) fn bridge(
+    /// Retires the commits whose checkpoints are gone or marked, and adds commits for unrecorded
+    /// checkpoints. `after_gap` is the number of the first record after the last lost one.
+    pub(super) fn repair_gap(
         &self,
         records: &mut Vec<(u64, Record)>,
         after_gap: u64,
@@ -55,7 +56,7 @@ impl Folder {
                 .any(|key| names.contains(key));
             if is_there && !self.is_marked(commit)? { held.push(step) } else { gone.push(step) }
         }
-        // Saves are recorded in step order, so a later one than this never had a record.
+        // Saves are recorded in step order, so lost commits precede the first one after the gap.
         let limit = records.iter().find_map(|(seq, record)| match record {
             Record::Commit(commit) if *seq >= after_gap => Some(commit.step),
             _ => None,
@@ -63,19 +64,19 @@ impl Folder {
         let is_lost = |commit: &Commit| {
             !held.contains(&commit.step) && limit.is_none_or(|limit| commit.step < limit)
         };
-        let lost = self.complete(is_lost)?.into_iter().map(Record::Commit);
+        let lost = self.find_complete(is_lost)?.into_iter().map(Record::Commit);
         let retired = gone.into_iter().map(|step| Record::Retire { step });
         records.extend(retired.chain(lost).map(|record| (last, record)));
         imply_era(records);
         Ok(())
     }
 
-    fn complete(&self, is_wanted: impl Fn(&Commit) -> bool) -> Result<Vec<Commit>, Error> {
+    fn find_complete(&self, is_wanted: impl Fn(&Commit) -> bool) -> Result<Vec<Commit>, Error> {
         let names = self.root.list()?;
         let is_marked = |stage: &str| {
             ["quarantine", "kept"].iter().any(|mark| names.contains(&format!("{mark}-{stage}")))
         };
-        // The name `step-N` does not tell who saved it.
+        // The name `step-N` has no era or generation, so assume era 0 and generation 1.
         let parse = |name: &String| match self.root.storage().renames() {
             true => Some((0, 1, name.strip_prefix("step-")?.parse().ok()?)),
             false => parse_stage(name.strip_prefix(".stage-").filter(|stage| !is_marked(stage))?),
@@ -97,7 +98,7 @@ impl Folder {
     }
 }
 
-/// Adds the record of the newest era, without founders, if only a commit shows that era.
+/// If a commit has a newer era than any era record, inserts a `Reform` record without founders.
 pub(super) fn imply_era(records: &mut Vec<(u64, Record)>) {
     let commits = records.iter().enumerate().rev().filter_map(|(at, (seq, record))| match record {
         Record::Commit(commit) => Some((commit.era, at, *seq)),
@@ -115,8 +116,8 @@ pub(super) fn has_index(commit: &Commit, dir: &Dir) -> bool {
     commit.files.iter().any(|file| file.name == METADATA && file.check(dir).is_ok())
 }
 
-/// The files that the digests of a checkpoint list, if it has those and an index. A missing file
-/// gets the size 0, and fails its verification.
+/// Lists a checkpoint's files from its digest list. `None` if the list or the index is missing. A
+/// missing data file gets the size 0, and fails its verification.
 fn files_of(dir: &Dir) -> Result<Option<Vec<FileDigest>>, crate::Error> {
     if !dir.file_exists(METADATA)? || !dir.file_exists(SUMS)? {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Snapshots of the ledger: what its records amount to, written after each of them (LG-4).
+//! Snapshots of the ledger: all records that still matter, written after each append (LG-4).
 //!
 //! The newest snapshot is younger than every checkpoint, so a purge by age takes it last. The
 //! records up to its number are never read again, and their numbers are never given out again.
@@ -12,7 +12,7 @@ use crate::storage::Dir;
 /// Within the checkpoint folder, and outside `ledger`, which may be deleted as a whole.
 pub(super) const FOLDER: &str = "ledger-snapshots";
 
-/// With two, a listing that races with a writer still shows one.
+/// Two snapshots are kept, so that a listing that races with a writer still shows one.
 const KEPT: usize = 2;
 /// A snapshot has about 100 bytes for each file of each kept checkpoint.
 const LIMIT: u64 = 4 << 30;

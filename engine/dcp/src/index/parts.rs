@@ -1,9 +1,9 @@
-//! A copy of a large index in parts, of which a rank reads only those with its shards.
+//! A copy of a large checkpoint index (`.metadata`) in parts, so a rank reads only those it needs.
 //!
-//! The file holds [`MAGIC`], the length of the [`Directory`] as 8 little-endian bytes, the directory
-//! as JSON, and the parts, which are pickled like `.metadata`. The directory and each part are gzip
-//! streams, so each has a CRC-32. The first part has all keys, the objects and the unsharded tensors.
-//! Each other part has the shards of a group of data files.
+//! The file holds [`MAGIC`], the length of the [`Directory`] as 8 little-endian bytes, the
+//! directory as JSON, and the parts, which are pickled like `.metadata`. The directory and each
+//! part are gzip streams, so each has a CRC-32. The first part has all keys, the objects and the
+//! unsharded tensors. Each other part has the shards of a group of data files.
 //!
 //! It is only a cache: if it is missing, damaged or stale, readers use `.metadata`.
 
@@ -28,7 +28,7 @@ pub(crate) const SMALL_INDEX: usize = 1 << 20;
 const MAGIC: &[u8; 8] = b"ELASIDX1";
 /// The end of `.metadata` holds its save ID, which is a digest of all data files.
 const TAIL: u64 = 4096;
-/// The largest part, compressed or not. One of Llama 70B on 4,096 ranks has 2 MB.
+/// The size limit of a part, compressed or not. A part of Llama 70B on 4,096 ranks has 2 MB.
 const PART_LIMIT: u64 = 256 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -39,7 +39,7 @@ struct Directory {
     parts: Vec<(u64, BTreeMap<String, Region>)>,
 }
 
-/// The file for an index, whose pickle is `metadata`.
+/// Encodes `index.parts`. `metadata` is the `.metadata` file of the same index.
 pub(crate) fn encode(index: Index, metadata: &dyn Object) -> io::Result<Vec<u8>> {
     let encode_part = |part: &Index| gzip(&pickle(part, "").map_err(io::Error::other)?);
     let bounds = |(fqn, tensor): (&String, &TensorEntry)| {
@@ -83,7 +83,7 @@ pub(super) fn read(dir: &Dir, file: &dyn Object, wanted: Wanted<'_>) -> io::Resu
     find::merge(dir, parts.into_iter().map(Ok)).map_err(io::Error::other)
 }
 
-/// Makes √n groups of n files, so that the directory is about as large as a part.
+/// Splits n data files into √n groups, so that the directory is about as large as a part.
 fn split(mut index: Index) -> Vec<Index> {
     // Files whose first shards are adjacent tend to be adjacent in all tensors. Ranks do not:
     // under tensor parallelism, consecutive ones hold distant rows or columns.

@@ -1,8 +1,8 @@
-//! Reads an index that [`write`](super::write) wrote, front to back, and keeps only some shards.
+//! A streaming parser for the pickled indexes of [`write`](super::write). It keeps wanted shards.
 //!
-//! The pickle machine holds 2 kB for every shard, because any value may be referred to later. Our
-//! own indices refer only to names. At the first byte that `write` would not have written, this
-//! gives up, and [`read`](super::read) takes the index or says what is wrong with it.
+//! The general unpickler holds 2 kB per shard, because any value may be referred to later. Our own
+//! indexes refer only to names. This parser expects exactly the opcodes that `write` emits (see
+//! Python's `pickletools`), and otherwise returns `None`. [`read`](super::read) then takes over.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,11 +13,10 @@ use crate::dtype::Dtype;
 use crate::region::Region;
 use crate::value::{Segment, joins_to};
 
-/// Bytes of a name, and items of a tuple.
-const LONGEST_NAME: usize = 1024;
-const LONGEST_TUPLE: usize = 64;
+const MAX_NAME_BYTES: usize = 1024;
+const MAX_TUPLE_ITEMS: usize = 64;
 
-/// The index whose bytes are `pieces`, with the `wanted` shards and those that are a whole tensor.
+/// Parses the index in `pieces`. Keeps the `wanted` shards, and those that are a whole tensor.
 pub(super) fn scan(pieces: &mut dyn Iterator<Item = Vec<u8>>, wanted: Wanted<'_>) -> Option<Index> {
     let (piece, memo, files) = Default::default();
     let mut s = Scanner { pieces, piece, at: 0, memo, files };
@@ -56,11 +55,11 @@ pub(super) fn scan(pieces: &mut dyn Iterator<Item = Vec<u8>>, wanted: Wanted<'_>
     s.ops(b"ub.")?.peek().is_none().then_some(Index { files: s.files.names, ..index })
 }
 
-/// A tensor whose shards have no places yet.
+/// A tensor whose shards' file locations ([`Place`]) have not been parsed yet.
 struct Listed {
     entry: TensorEntry,
     shards: u64,
-    /// By their number in the list.
+    /// The regions of the kept shards, by their position in the tensor's list of shards.
     kept: BTreeMap<u64, Region>,
 }
 
@@ -71,7 +70,7 @@ enum Memo {
     Properties(Dtype),
 }
 
-/// The methods that return `self` pass over what must come next.
+/// Methods that return `self` consume the expected bytes, or return `None` on a mismatch.
 struct Scanner<'a> {
     pieces: &'a mut dyn Iterator<Item = Vec<u8>>,
     piece: Vec<u8>,
@@ -101,7 +100,7 @@ impl Scanner<'_> {
     }
 
     fn properties(&mut self) -> Option<Dtype> {
-        match self.remembered(|s| s.new_global(TYPES))? {
+        match self.memoized(|s| s.new_global(TYPES))? {
             Memo::Properties(dtype) => return Some(dtype),
             Memo::Global(TYPES, class) if &*class == "TensorProperties" => {}
             _ => return None,
@@ -109,10 +108,10 @@ impl Scanner<'_> {
         let dtype = Dtype::from_torch_name(&self.ops(b")\x81(")?.global("torch")?)?;
         self.class("torch.serialization", "_get_layout")?.ops(b"(")?.key("torch.strided")?;
         self.ops(b"tR\x89")?.class(TYPES, "_MEM_FORMAT_ENCODING")?.ops(b"(K\0tR\x89tb")?;
-        self.remember(Memo::Properties(dtype)).map(|_| dtype)
+        self.memoize(Memo::Properties(dtype)).map(|_| dtype)
     }
 
-    /// The places come in the order of the list, which is that of the offsets.
+    /// Parses the shards' locations, which must be in list order, with ascending offsets.
     fn places(&mut self, fqn: &str, listed: Listed) -> Option<TensorEntry> {
         let (Listed { mut entry, shards, mut kept }, mut before) = (listed, None);
         entry.chunks.reserve_exact(kept.len());
@@ -146,12 +145,12 @@ impl Scanner<'_> {
     fn tuple<T>(&mut self, item: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let mut items = self.eat(b'(').then(Vec::new)?;
         while !self.eat(b't') {
-            items.push(item(self).filter(|_| items.len() < LONGEST_TUPLE)?);
+            items.push(item(self).filter(|_| items.len() < MAX_TUPLE_ITEMS)?);
         }
         Some(items)
     }
 
-    /// Up to its first field.
+    /// Consumes the start of an instance of this class, up to its first field.
     fn object(&mut self, module: &'static str, name: &str) -> Option<&mut Self> {
         self.class(module, name)?.ops(b")\x81}(")
     }
@@ -161,7 +160,7 @@ impl Scanner<'_> {
     }
 
     fn global(&mut self, module: &'static str) -> Option<Rc<str>> {
-        let Memo::Global(of, name) = self.remembered(|s| s.new_global(module))? else {
+        let Memo::Global(of, name) = self.memoized(|s| s.new_global(module))? else {
             return None;
         };
         (of == module).then_some(name)
@@ -170,7 +169,7 @@ impl Scanner<'_> {
     fn new_global(&mut self, module: &'static str) -> Option<Memo> {
         self.ops(b"c")?.ops(module.as_bytes())?.ops(b"\n")?;
         let line = std::iter::from_fn(|| self.peek().filter(|&it| it != b'\n' && self.eat(it)));
-        let name = String::from_utf8(line.take(LONGEST_NAME).collect()).ok()?;
+        let name = String::from_utf8(line.take(MAX_NAME_BYTES).collect()).ok()?;
         self.eat(b'\n').then(|| Memo::Global(module, name.into()))
     }
 
@@ -179,25 +178,25 @@ impl Scanner<'_> {
     }
 
     fn name(&mut self) -> Option<Rc<str>> {
-        let Memo::Name(name) = self.remembered(|s| s.text().map(Memo::Name))? else { return None };
+        let Memo::Name(name) = self.memoized(|s| s.text().map(Memo::Name))? else { return None };
         Some(name)
     }
 
     fn text(&mut self) -> Option<Rc<str>> {
-        let length = self.ops(b"X")?.number(4).filter(|length| *length <= LONGEST_NAME as u64)?;
+        let length = self.ops(b"X")?.number(4).filter(|length| *length <= MAX_NAME_BYTES as u64)?;
         let bytes = (0..length).map(|_| self.byte()).collect::<Option<_>>()?;
         String::from_utf8(bytes).ok().map(Rc::from)
     }
 
-    /// A reference to a value, or its `first` occurrence.
-    fn remembered(&mut self, first: impl FnOnce(&mut Self) -> Option<Memo>) -> Option<Memo> {
+    /// Parses a reference to pickle's memo (BINGET), or else a new value with `first`.
+    fn memoized(&mut self, first: impl FnOnce(&mut Self) -> Option<Memo>) -> Option<Memo> {
         match self.slot(b'h', b'j') {
             Some(slot) => self.memo.get(slot).cloned(),
-            None => first(self).and_then(|value| self.remember(value)),
+            None => first(self).and_then(|value| self.memoize(value)),
         }
     }
 
-    fn remember(&mut self, value: Memo) -> Option<Memo> {
+    fn memoize(&mut self, value: Memo) -> Option<Memo> {
         self.slot(b'q', b'r').filter(|slot| *slot == self.memo.len())?;
         self.memo.push(value.clone());
         Some(value)

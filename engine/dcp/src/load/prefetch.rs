@@ -1,7 +1,7 @@
 //! Merges the many small reads of a load into few requests to a bucket.
 //!
-//! Only the source of the bytes changes: a read parses and checks them as ever, and goes to the
-//! bucket for any that were not fetched.
+//! Prefetched ranges are kept in the [`Checkpoint`]. A read still parses and verifies them, and
+//! goes to the bucket for any bytes that were not fetched.
 
 use std::collections::HashSet;
 use std::sync::{Arc, PoisonError};
@@ -13,14 +13,13 @@ use crate::item::EDGE;
 use crate::region::{Layout, Region};
 use crate::threads::look_up;
 
-/// The most bytes and reads of a batch.
-const BATCH: u64 = 128 << 20;
-const READS: usize = 1024;
+const MAX_BATCH_BYTES: u64 = 128 << 20;
+const MAX_BATCH_READS: usize = 1024;
 /// The most bytes of a request. A longer read makes its own requests.
-const REQUEST: u64 = 16 << 20;
+const MAX_SPAN: u64 = 16 << 20;
 /// The longest gap that is read to save a request. A rank's part of a layer of Llama 70B, with both
 /// moments, has 2.5 MB at 4,096 ranks.
-const GAP: u64 = 3 << 20;
+const MAX_GAP: u64 = 3 << 20;
 
 /// The number of a data file, and the start and end of a range in it.
 type Span = (u32, u64, u64);
@@ -54,7 +53,7 @@ impl<'a> Prefetch<'a> {
                 let place = chunk.place;
                 let at = |byte: u64| place.offset + byte.min(place.length);
                 let mut add = |start, end| spans.push((place.file, at(start), at(end)));
-                // The elements begin somewhere within the first edge.
+                // The elements follow a header of unknown length, at most `EDGE` bytes.
                 let elements = Layout::packed(&chunk.region).span(&part);
                 add(elements.start * size, elements.end * size + EDGE);
                 if place.form == Form::Archive && located.insert((place.file, place.offset)) {
@@ -62,28 +61,28 @@ impl<'a> Prefetch<'a> {
                     add(place.length.saturating_sub(EDGE), place.length);
                 }
             }
-            spans.retain(|(_, start, end)| end - start <= REQUEST && checkpoint.is_remote());
+            spans.retain(|(_, start, end)| end - start <= MAX_SPAN && checkpoint.is_remote());
             spans
         };
         Self { checkpoint, reads: reads.map(spans).collect(), end: 0 }
     }
 
-    /// Fetches a batch that begins with this read, unless the current one has it. Returns the
-    /// first read after the batch.
+    /// Fetches a batch that starts at the read of index `read`, unless the current batch has it.
+    /// Returns the index of the first read after the batch.
     pub fn advance_to(&mut self, read: usize) -> Result<usize, Error> {
         if read < self.end {
             return Ok(self.end);
         }
-        let mut count = READS.min(self.reads.len() - read);
+        let mut count = MAX_BATCH_READS.min(self.reads.len() - read);
         let spans = loop {
             let spans = merge(self.reads[read..][..count].concat());
             match spans.iter().map(|(_, start, end)| end - start).sum::<u64>() {
-                ..=BATCH => break spans,
-                bytes => count = (count as u64 * BATCH / bytes) as usize,
+                ..=MAX_BATCH_BYTES => break spans,
+                bytes => count = (count as u64 * MAX_BATCH_BYTES / bytes) as usize,
             }
         };
-        self.hold(Vec::new());
-        self.hold(look_up(self.checkpoint.dir(), spans, |span| self.fetch(span))?);
+        self.set_batch(Vec::new());
+        self.set_batch(look_up(self.checkpoint.dir(), spans, |span| self.fetch(span))?);
         self.end = read + count.max(1);
         Ok(self.end)
     }
@@ -99,22 +98,23 @@ impl<'a> Prefetch<'a> {
         Ok(Arc::new(Fetched { file, start, bytes }))
     }
 
-    fn hold(&self, batch: Vec<Arc<Fetched>>) {
+    fn set_batch(&self, batch: Vec<Arc<Fetched>>) {
         *self.checkpoint.fetched.lock().unwrap_or_else(PoisonError::into_inner) = batch;
     }
 }
 
 impl Drop for Prefetch<'_> {
     fn drop(&mut self) {
-        self.hold(Vec::new());
+        self.set_batch(Vec::new());
     }
 }
 
-/// Each of the spans lies within a single one of the result.
+/// Merges nearby spans. Each input span lies entirely within one merged span.
 fn merge(mut spans: Vec<Span>) -> Vec<Span> {
     spans.sort_unstable();
     spans.dedup_by(|&mut (file, start, end), (last_file, last_start, last_end)| {
-        let joins = file == *last_file && start <= *last_end + GAP && end - *last_start <= REQUEST;
+        let joins =
+            file == *last_file && start <= *last_end + MAX_GAP && end - *last_start <= MAX_SPAN;
         if joins {
             *last_end = end.max(*last_end);
         }

@@ -1,5 +1,5 @@
-//! Many loads from one checkpoint. A shard that is read in pieces is located once, and its CRC-32
-//! is combined from theirs, so that checking it costs no second read.
+//! State shared by many partial loads from one checkpoint. A shard ([`Chunk`]) that is read in
+//! pieces is located once, and its CRC-32 is combined from the pieces' CRCs without a second read.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,24 +12,23 @@ use crate::index::{Chunk, Form, Place};
 use crate::region::Region;
 use crate::threads::in_parallel;
 
-/// Requests to a bucket for one load, whose region may span many small shards.
+/// Concurrent requests to a bucket within one load, whose region may span many small shards.
 const REQUESTS: usize = 4;
 
 pub(crate) struct Session<'a> {
     checkpoint: &'a Checkpoint,
-    /// Loads at once.
-    threads: usize,
+    concurrent_loads: usize,
     shards: Mutex<Shards>,
 }
 
-/// By the address of their entry in the index.
+/// Each shard's verification state, keyed by the memory address of its [`Chunk`] in the index.
 #[derive(Default)]
 struct Shards {
-    begun: HashMap<usize, Begun>,
+    partial: HashMap<usize, PartlyRead>,
     checked: HashSet<usize>,
 }
 
-struct Begun {
+struct PartlyRead {
     fqn: String,
     place: Place,
     bytes: u64,
@@ -41,49 +40,50 @@ impl<'a> Session<'a> {
         let mut chunks = checkpoint.index.tensors.values().flat_map(|entry| &entry.chunks);
         // A compressed shard can only be read front to back.
         let is_serial = chunks.any(|chunk| chunk.place.form == Form::Zstd);
-        let threads = if is_serial { 1 } else { checkpoint.threads() };
-        Self { checkpoint, threads, shards: Mutex::default() }
+        let concurrent_loads = if is_serial { 1 } else { checkpoint.threads() };
+        Self { checkpoint, concurrent_loads, shards: Mutex::default() }
     }
 
-    /// Loads that are worth running at the same time.
+    /// How many loads the caller should run concurrently.
     pub(crate) fn threads(&self) -> usize {
-        self.threads
+        self.concurrent_loads
     }
 
     /// As [`Checkpoint::read`].
     pub(crate) fn read(&self, fqn: &str, region: &Region, into: &mut [u8]) -> Result<(), Error> {
-        let threads = match self.threads {
+        let threads_per_load = match self.concurrent_loads {
             1 => self.checkpoint.threads(),
             _ if self.checkpoint.is_remote() => REQUESTS,
             _ => 1,
         };
         let targets = vec![Target::new(fqn, region.clone(), into)];
-        self.checkpoint.load_in(Some(self), threads, targets).map(drop)
+        self.checkpoint.load_in(Some(self), threads_per_load, targets).map(drop)
     }
 
-    /// What earlier loads know of a shard; `None` if it needs no check.
+    /// Returns a shard's location and CRCs so far. `None` if it is verified, or raw and has no CRC.
     pub(super) fn reading(&self, fqn: &str, chunk: &Chunk, bytes: u64) -> Option<Arc<Reading>> {
         let mut shards = self.shards();
         if chunk.place.form == Form::Raw || shards.checked.contains(&key(chunk)) {
             return None;
         }
         let begin =
-            || Begun { fqn: fqn.into(), place: chunk.place, bytes, reading: Arc::default() };
-        Some(Arc::clone(&shards.begun.entry(key(chunk)).or_insert_with(begin).reading))
+            || PartlyRead { fqn: fqn.into(), place: chunk.place, bytes, reading: Arc::default() };
+        Some(Arc::clone(&shards.partial.entry(key(chunk)).or_insert_with(begin).reading))
     }
 
-    /// Notes that a shard has passed its check.
+    /// Marks a shard as verified.
     pub(super) fn close(&self, part: &Part<'_>) {
         let mut shards = self.shards();
-        shards.begun.remove(&key(part.chunk));
+        shards.partial.remove(&key(part.chunk));
         shards.checked.insert(key(part.chunk));
     }
 
-    /// Reads and checks the shards that loads have touched, but not covered.
+    /// Verifies the partly read shards by reading them in full. Skips those never located.
     pub(crate) fn check_rest(&self) -> Result<(), Error> {
-        let (checkpoint, begun) = (self.checkpoint, std::mem::take(&mut self.shards().begun));
-        in_parallel(checkpoint.threads(), begun.into_values().collect(), |shard| {
-            let Begun { fqn, place, bytes, reading } = shard;
+        let checkpoint = self.checkpoint;
+        let partial = std::mem::take(&mut self.shards().partial);
+        in_parallel(checkpoint.threads(), partial.into_values().collect(), |shard| {
+            let PartlyRead { fqn, place, bytes, reading } = shard;
             let Some(source) = reading.source() else { return Ok(()) };
             let item = checkpoint.item(&fqn, place, bytes)?;
             source.read_through(&item).map_err(|why| checkpoint.bad_slice(&fqn, place, why))

@@ -1,5 +1,5 @@
-//! Ends the write of a snapshot from another thread. Trainers wrap their snapshots in types of their
-//! own, so the request is process-wide and names the staging folder.
+//! Cancels the background write of a checkpoint snapshot. Trainers wrap snapshots in their own
+//! types, so the request is process-wide and names the staging folder.
 
 use std::{
     path::Path,

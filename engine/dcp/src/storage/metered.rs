@@ -19,7 +19,7 @@ pub struct Traffic {
     pub bytes: u64,
 }
 
-/// Writes are not counted. Zeros become holes, so that files may be larger than the disk.
+/// A storage that counts reads. Written zeros become holes, so files may be larger than the disk.
 #[derive(Clone, Debug)]
 pub struct Metered {
     local: Local,

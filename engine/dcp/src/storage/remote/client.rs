@@ -40,8 +40,7 @@ macro_rules! impl_store {
 impl_store!(AmazonS3, GoogleCloudStorage, MicrosoftAzure);
 impl Store for InMemory {}
 
-/// How often the thread that renews credentials looks whether they are due.
-const TICK: Duration = Duration::from_secs(1);
+const RENEWAL_POLL: Duration = Duration::from_secs(1);
 
 pub(super) struct Client {
     store: Mutex<Arc<dyn Store>>,
@@ -60,7 +59,7 @@ struct Renewal {
     credentials: Options,
     due: Option<Instant>,
     cooldown: Duration,
-    /// When the last renewal that a refusal caused has ended.
+    /// When the last renewal after a refused request ended. The next one waits for `cooldown`.
     forced: Option<Instant>,
     /// Why the last renewal failed.
     failure: Option<String>,
@@ -81,7 +80,8 @@ impl Client {
         Arc::clone(&lock(&self.store))
     }
 
-    /// Whether there are newer credentials than those of `refused`, or why that is unknown. Blocks.
+    /// Renews the credentials after a request through `refused` was denied. Blocks. Returns whether
+    /// there are newer ones to retry with, or why the renewal failed.
     pub(super) fn renew_after(&self, refused: &Arc<dyn Store>) -> Result<bool, String> {
         let Some(mut renewal) = self.renewal.as_ref().map(lock) else { return Ok(false) };
         let is_replaced = || !Arc::ptr_eq(refused, &self.store());
@@ -99,7 +99,7 @@ impl Client {
             {
                 client.renew(&mut renewal);
             }
-            std::thread::sleep(TICK);
+            std::thread::sleep(RENEWAL_POLL);
         }
     }
 
@@ -208,7 +208,7 @@ impl Location {
         &self,
         options: impl IntoIterator<Item = (String, String)>,
     ) -> io::Result<Arc<dyn Store>> {
-        // The first provider stays; this is the one of the whole workspace.
+        // This fails harmlessly if a TLS provider is installed: the whole workspace uses ring.
         let _ = rustls::crypto::ring::default_provider().install_default();
         // The builders have the same methods, but share no trait.
         macro_rules! build {

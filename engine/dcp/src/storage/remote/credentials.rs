@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use super::environment::{Options, Profile, check_header_values, invalid};
 use super::retry::Pending;
 
-/// How often files are reread, and how long a program rests after a failure or a forced run.
+/// How often files are reread, and the pause of `credential_process` after a failure or a refusal.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT: u64 = 1 << 20;
@@ -36,7 +36,7 @@ pub(super) enum Source {
 pub(super) struct Credentials {
     /// Options of the client. They differ whenever the credentials do.
     pub(super) options: Options,
-    /// When to read them again. `None` means only after a refusal.
+    /// When to read the credentials again. `None` means only after the store refuses a request.
     pub(super) renew_in: Option<Duration>,
     /// The least time between two reads that refusals cause.
     pub(super) cooldown: Duration,
@@ -69,7 +69,7 @@ fn aws(profile: &Profile) -> io::Result<Credentials> {
         });
     }
     keys.retain(|key, _| AWS_KEY.iter().any(|(known, _)| key == known));
-    // Also while the file is being rewritten.
+    // A key may also be missing because the file is being rewritten.
     if let Some((missing, _)) = AWS_KEY[..2].iter().find(|(key, _)| !keys.contains_key(*key)) {
         return Err(invalid(format!("AWS profile {name:?} has no {missing}")));
     }
@@ -87,7 +87,7 @@ pub(super) async fn run(command: String, timeout: Duration) -> io::Result<Vec<u8
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // A Ctrl-C must not take the credentials from the save that it starts.
+        // Its own process group shields it from Ctrl-C, whose final save needs the credentials.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
@@ -130,8 +130,8 @@ fn parse(output: &[u8]) -> io::Result<Credentials> {
     let expiration = expiration
         .transpose()
         .map_err(|_| invalid("its Expiration is not a time such as 2030-01-02T03:04:00Z"))?;
-    // At half of the time left, because a program may repeat its answer until shortly before the
-    // end. Only the store knows whether they have expired: this machine's clock may be wrong.
+    // Renew after half of the time left, because a program may return the same credentials until
+    // shortly before they expire. Expired ones are still used: this machine's clock may be wrong.
     let renew_in = expiration
         .map(|end| Duration::try_from((end - OffsetDateTime::now_utc()) / 2).unwrap_or(INTERVAL));
     Ok(Credentials { options, renew_in, cooldown: INTERVAL })
@@ -143,7 +143,7 @@ fn google(path: &str) -> io::Result<Credentials> {
     let json: Value = serde_json::from_str(&text)
         .map_err(|error| invalid(format!("{path} is not a JSON key file: {error}")))?;
     match json["type"].as_str() {
-        // The client ignores this option, and reads the file itself.
+        // The client reads the file itself. This dummy option only makes a changed key noticeable.
         None | Some("service_account" | "authorized_user") => {
             Ok(Credentials::from_file([("key file".into(), text)].into()))
         }

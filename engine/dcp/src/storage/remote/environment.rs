@@ -1,4 +1,4 @@
-//! A store's options from the variables and files that its vendor's own tools read.
+//! Builds `object_store` options from the variables and files that the vendor's own tools read.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,7 +42,7 @@ pub(super) fn options(
             Some("http") => set_default(&mut options, &format!("{prefix}allow_http"), "true"),
             _ => {
                 let name = name.to_ascii_uppercase();
-                // Its value may have a password.
+                // The message omits the value, which may contain a password.
                 return Err(invalid(format!("{name} is not an http(s):// URL")));
             }
         }
@@ -51,7 +51,7 @@ pub(super) fn options(
     Ok((options, source))
 }
 
-/// The client panics on what does not fit into a header or a host name.
+/// Rejects values that are invalid in a header or a host name, on which the client would panic.
 pub(super) fn check_header_values(options: &Options) -> io::Result<()> {
     for name in ["aws_access_key_id", "aws_session_token", "aws_region", "aws_default_region"] {
         if options.get(name).is_some_and(|value| !value.bytes().all(|b| b.is_ascii_graphic())) {
@@ -99,7 +99,7 @@ impl Profile {
     }
 }
 
-/// Fills in from the profile what the variables leave open. Returns it if it has the credentials.
+/// Fills unset options from the AWS profile. Returns the profile if it supplies the credentials.
 fn add_aws_profile(options: &mut Options) -> io::Result<Option<Profile>> {
     let source = Profile::new(options);
     let (profile, name) = (source.read()?, &source.name);
@@ -151,9 +151,11 @@ fn google_key_file(options: &mut Options) -> Option<String> {
     names.iter().find_map(|name| options.get(*name).cloned())
 }
 
-/// The keys of `[NAME]` or `[profile NAME]`. Nested keys count only below `s3 =`.
+/// Parses the INI section `[NAME]` or `[profile NAME]`. Nested keys count only below `s3 =`.
 fn section(text: &str, name: &str) -> Options {
-    let (mut keys, mut inside, mut skips_nested) = (Options::new(), false, false);
+    let mut keys = Options::new();
+    let mut inside = false;
+    let mut skips_nested = false;
     for raw in text.trim_start_matches('\u{feff}').split(['\n', '\r']) {
         let line = raw.trim();
         if line.starts_with(['#', ';']) || skips_nested && raw.starts_with([' ', '\t']) {
@@ -162,7 +164,7 @@ fn section(text: &str, name: &str) -> Options {
         if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             inside = header.trim().trim_start_matches("profile ").trim().trim_matches('"') == name;
             skips_nested = false;
-        } else if let Some((key, value)) = line.split_once('=').filter(|_| inside) {
+        } else if inside && let Some((key, value)) = line.split_once('=') {
             let (key, value) = (key.trim().to_ascii_lowercase(), value.trim());
             skips_nested = value.is_empty() && key != "s3";
             keys.extend((!value.is_empty()).then(|| (key, value.to_owned())));

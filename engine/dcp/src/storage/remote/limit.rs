@@ -1,8 +1,8 @@
-//! How long an attempt at a request may take before it is repeated.
+//! Adaptive timeouts for requests to an object store.
 //!
-//! A store answers a few requests very late or never, and then takes the same request again at once.
-//! So an attempt is cancelled once it has taken several times as long as recent ones. Each repeat
-//! gets twice the time, so a store or a link that has become slow is not taken for a broken one.
+//! A store answers a few requests very late or never, but answers their retries at once. So an
+//! attempt is cancelled once it has taken several times as long as recent ones. Each retry gets
+//! twice the time, so a store or a link that has become slow is not taken for a broken one.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -24,9 +24,9 @@ pub(super) const COMPLETION: Limit = Limit { shortest: Duration::from_secs(30), 
 const SLOWEST: u64 = 128 << 10;
 /// The bytes per second that are expected until a transfer has been timed.
 const ASSUMED: u64 = 1 << 20;
-/// The time of a request for up to so many bytes is mostly latency.
+/// The time of a request of up to this many bytes is mostly latency.
 const SMALL: usize = 1 << 20;
-/// An attempt is late after so many times the upper quartile of the recent ones.
+/// An attempt times out after this multiple of the upper quartile of recent attempts' times.
 const FACTOR: u32 = 4;
 const RECENT: usize = 16;
 
@@ -39,7 +39,7 @@ pub(super) struct Limit {
     shortest: Duration,
     /// An attempt that takes this long has failed.
     pub(super) longest: Duration,
-    /// Whether its time says anything about other requests of its size.
+    /// Whether this request's time is recorded, to predict other requests of its size.
     is_typical: bool,
 }
 
@@ -60,7 +60,7 @@ impl Limit {
     }
 }
 
-/// The sizes and times of a client's latest successful attempts: small ones, downloads and uploads.
+/// The bytes and times of recent successful attempts, in three classes: small, download and upload.
 #[derive(Default)]
 pub(super) struct Timings([Mutex<VecDeque<(usize, Duration)>>; 3]);
 
@@ -69,17 +69,17 @@ impl Timings {
         if !limit.is_typical {
             return;
         }
-        let mut recent = self.like(limit);
+        let mut recent = self.recent_of_class(limit);
         recent.push_front((limit.bytes, time));
         recent.truncate(RECENT);
     }
 
-    /// The time for an attempt that follows so many `cancelled` ones.
+    /// The timeout of an attempt, after `cancelled` earlier attempts have timed out.
     pub(super) fn allowed(&self, limit: Limit, cancelled: u32) -> Duration {
         let scale = |&(bytes, time): &(usize, Duration)| {
             time.mul_f64((limit.bytes as f64 / bytes.max(SMALL) as f64).max(1.0))
         };
-        let mut times = Vec::from_iter(self.like(limit).iter().map(scale));
+        let mut times = Vec::from_iter(self.recent_of_class(limit).iter().map(scale));
         times.sort_unstable();
         let first = match times.get(times.len() * 3 / 4) {
             Some(quartile) => *quartile * FACTOR,
@@ -89,7 +89,7 @@ impl Timings {
         doubled.min(limit.longest)
     }
 
-    fn like(&self, limit: Limit) -> MutexGuard<'_, VecDeque<(usize, Duration)>> {
+    fn recent_of_class(&self, limit: Limit) -> MutexGuard<'_, VecDeque<(usize, Duration)>> {
         let kind = if limit.bytes <= SMALL { 0 } else { 1 + usize::from(limit.is_upload) };
         self.0[kind].lock().unwrap_or_else(PoisonError::into_inner)
     }

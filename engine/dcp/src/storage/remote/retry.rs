@@ -27,7 +27,7 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A request that has been retried for this long is reported.
 const OUTAGE_AFTER: Duration = Duration::from_secs(10);
-/// How often a running attempt is compared with those that have ended meanwhile.
+/// How often a running attempt's timeout is recomputed from the attempts that ended meanwhile.
 const LATE_CHECK: Duration = Duration::from_millis(250);
 
 /// Makes this process retry a request to a bucket for 15 minutes instead of 20 s. For processes
@@ -50,12 +50,14 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
     limit: Limit,
     attempt: impl Fn(Arc<dyn Store>) -> F,
 ) -> io::Result<T> {
-    let (started, mut backoff) = (Instant::now(), FIRST_BACKOFF);
-    let (mut warn_after, mut is_renewed) = (OUTAGE_AFTER, false);
+    let started = Instant::now();
+    let mut backoff = FIRST_BACKOFF;
+    let mut warn_after = OUTAGE_AFTER;
+    let mut is_renewed = false;
     let mut cancelled = 0;
     loop {
         let store = client.store();
-        let result = unless_late(&client, limit, cancelled, attempt(Arc::clone(&store))).await;
+        let result = with_timeout(&client, limit, cancelled, attempt(Arc::clone(&store))).await;
         // An attempt that was cancelled early may only have been slow.
         let has_failed = !matches!(result, Err(waited) if waited < limit.longest);
         let why = match result {
@@ -104,7 +106,7 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
 }
 
 /// Runs an attempt, or cancels it and returns how long it has run.
-async fn unless_late<T>(
+async fn with_timeout<T>(
     client: &Client,
     limit: Limit,
     cancelled: u32,
@@ -125,7 +127,7 @@ async fn unless_late<T>(
     }
 }
 
-/// An error that [`retry`] does not give up on.
+/// Makes an error that [`retry`] treats as transient.
 pub(super) fn transient(why: &str) -> Error {
     Error::Generic { store: "object store", source: Box::new(http_error(why.into())) }
 }
@@ -165,7 +167,7 @@ pub(super) fn is_refusal(error: &Error) -> bool {
 fn describe(error: &Error) -> String {
     let text = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
     let element = |tag: &str| Some(text.split_once(tag)?.1.split_once('<')?.0);
-    // The other elements may repeat the session token.
+    // Quote only the code and the message: other XML elements may contain the session token.
     if let Some(code) = element("<Code>") {
         return element("<Message>").map_or(code.into(), |message| format!("{message} ({code})"));
     }
@@ -270,7 +272,7 @@ fn explain(mut response: HttpResponse, feature: Option<&str>, has_range: bool) -
 pub(super) struct Pending<T>(mpsc::Receiver<io::Result<T>>);
 
 impl<T: Send + 'static> Pending<T> {
-    /// Starts it on this module's threads, so that callers need no runtime and may run in one.
+    /// Spawns the request on this module's runtime, so callers need none and may run in another.
     pub(super) fn start(
         request: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<Self> {
@@ -330,7 +332,7 @@ fn runtime() -> io::Result<&'static Runtime> {
     static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
     let build = || {
         Builder::new_multi_thread()
-            // They sign and encrypt all bytes.
+            // These threads sign and encrypt all transferred bytes.
             .worker_threads(crate::threads::cores().clamp(2, 8))
             .thread_name("object-store")
             .enable_all()

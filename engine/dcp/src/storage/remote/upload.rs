@@ -14,12 +14,12 @@ use crate::storage::{Upload, count_transfer};
 /// Parts in flight, besides the one that is being filled.
 const IN_FLIGHT: usize = 4;
 
-/// Stores allow 10,000 parts of at most 4,000 MiB, and the size of a file is not known in advance.
+/// Parts grow, as stores allow 10,000 parts of at most 4,000 MiB and the file's size is unknown.
 fn part_size(index: usize) -> usize {
     (16 << 20) << (index / 1000).min(7)
 }
 
-/// Nothing is visible before it is finished.
+/// An upload in progress. The object is not visible until it is finished.
 pub(super) struct Multipart {
     key: Key,
     id: Option<MultipartId>,
