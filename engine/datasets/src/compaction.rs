@@ -1,11 +1,11 @@
 //! Removes the padding from a micro-batch of fine-tuning examples.
 //!
 //! Its sequences are joined into one row, in which the examples still do not attend to each other.
-//! The shape follows from the examples and from degrees that change the rounding anyway (TRAJ-1).
+//! The shape depends only on the examples and on degrees that change the rounding anyway (TRAJ-1).
 
 use crate::examples::{MASKED, STARTS, split, widen};
 
-/// Float8 matmuls need a multiple of so many tokens on each rank.
+/// Float8 matmuls need each rank's token count to be a multiple of this.
 pub const ALIGNMENT: usize = 16;
 
 /// How a job's micro-batches lose their padding.
@@ -19,24 +19,24 @@ pub struct Compaction {
 }
 
 impl Compaction {
-    /// For micro-batches of so many `sequences`, which expert parallelism divides among `groups`.
-    /// `team` ranks compute a micro-batch together, and `context` is their context-parallel degree.
+    /// A micro-batch has `sequences` sequences, which expert parallelism divides among `groups`.
+    /// `ranks` ranks compute it together, and `context` is their context-parallel degree.
     #[must_use]
     pub fn new(
         seq_len: usize,
         sequences: usize,
         groups: usize,
-        team: usize,
+        ranks: usize,
         context: usize,
     ) -> Self {
         // Context-parallel attention masks whole rows, so a longer row would cost it more.
         let per_row = if context > 1 { 1 } else { (sequences / groups).max(1) };
-        // The least multiple of the team that gives each rank of a group aligned tokens.
-        let multiple = team * (ALIGNMENT >> groups.trailing_zeros().min(ALIGNMENT.ilog2()));
+        // The least multiple of `ranks` that gives each rank of a group an aligned token count.
+        let multiple = ranks * (ALIGNMENT >> groups.trailing_zeros().min(ALIGNMENT.ilog2()));
         Self { seq_len, per_row, multiple }
     }
 
-    /// The rows that are computed and their length, given each sequence's [`used_tokens`].
+    /// Returns `[rows, row length]` after compaction, given each sequence's [`used_tokens`].
     #[must_use]
     pub fn shape(&self, used: &[usize]) -> [usize; 2] {
         let rows = used.chunks(self.per_row);
@@ -70,7 +70,7 @@ impl Compaction {
     }
 }
 
-/// The tokens of a sample up to its last label. Those behind it cannot change the loss.
+/// Counts a sample's tokens up to its last label. Later tokens cannot change the loss.
 #[must_use]
 pub fn used_tokens(sample: &[i64]) -> usize {
     sample.iter().rposition(|token| split(*token).1 & MASKED == 0).map_or(0, |last| last + 1)

@@ -33,7 +33,7 @@ impl Corpus {
         self.train.files().iter().chain(self.validation.iter().flat_map(Mixture::files))
     }
 
-    /// Identifies the tokens and the weights, wherever they are stored (CG).
+    /// A digest of the tokens and the mixture weights, independent of their location (CG).
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
         let mut hash = Sha256::new();

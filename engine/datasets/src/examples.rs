@@ -1,6 +1,6 @@
 //! Version 2 of the token file: fine-tuning examples, packed into sequences of one length.
 //!
-//! The header is that of [`job_types::tokens`], with the sequence length in place of the token width.
+//! The header is [`job_types::tokens`]'s, with the sequence length in place of the token width.
 //! A token has four bytes: its id in the low 30 bits, and the flags [`STARTS`] and [`MASKED`].
 //! Padding is a masked example. One token of it follows the last sequence, because a sample
 //! includes the first token of the next one.
@@ -13,7 +13,7 @@ pub const STARTS: u32 = 1 << 30;
 pub const MASKED: u32 = 1 << 31;
 
 const VERSION: u32 = 2;
-/// Version 1, and a width of four bytes.
+/// Header bytes 8..16 of version 1 with four-byte tokens, which `Header::decode` accepts.
 const PLAIN: [u8; 8] = [1, 0, 0, 0, 4, 0, 0, 0];
 
 /// The header of a file with sequences of `seq_len` tokens.
@@ -25,7 +25,7 @@ pub fn encode_header(header: &Header, seq_len: u32) -> [u8; HEADER_BYTES] {
     bytes
 }
 
-/// A header of either version, and the sequence length of version 2.
+/// Decodes a header of either version. Version 2 also gives its sequence length.
 pub(crate) fn decode_header(
     start: &mut [u8],
     file_bytes: u64,
@@ -42,7 +42,7 @@ pub(crate) fn decode_header(
     Ok((Header::decode(start, file_bytes)?, seq_len))
 }
 
-/// Moves the flags of a stored token into the upper half, where the id of plain text has no bits.
+/// Moves a stored token's flags into the upper 32 bits, because version 1 ids may use all lower 32.
 pub(crate) fn widen(stored: i64) -> i64 {
     let flags = stored & i64::from(STARTS | MASKED);
     (stored ^ flags) | (flags << 32)

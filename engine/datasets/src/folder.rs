@@ -10,7 +10,6 @@ use std::{
 
 use dcp::storage::{Object, Storage, is_url, retry_read};
 
-/// The largest file that is read whole.
 const MAX_READ_BYTES: u64 = 1 << 30;
 
 /// Where a dataset's files are. Unlike a checkpoint folder, it may contain symlinks.

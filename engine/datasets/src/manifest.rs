@@ -1,6 +1,6 @@
 //! The list of shards of a large dataset.
 //!
-//! Each shard is a token file ([`job_types::tokens`]), and a split is the concatenation of its shards.
+//! Each shard is a token file ([`job_types::tokens`]). A split is the concatenation of its shards.
 //! A dataset with one shard per split has no manifest, only `train.tok` and `validation.tok`.
 
 use job_types::tokens::{Header, TRAIN_FILE, VALIDATION_FILE, Width};

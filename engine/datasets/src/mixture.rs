@@ -1,8 +1,8 @@
 //! Weighted mixtures of datasets (DATA-1).
 //!
-//! The dataset of each position follows from the weights alone. The list is halved, with the
-//! shorter half first. Of the first p positions, the first half gets ⌊p·a/w + ½⌋, where a is its
-//! weight and w that of both. Each half divides its positions in the same way. So every prefix
+//! The weights alone decide which dataset supplies each sample position. The list of datasets is
+//! halved, shorter half first. Of the first p positions, the first half gets ⌊p·a/w + ½⌋, where a
+//! is its weight and w the total. Each half divides its positions in the same way. So every prefix
 //! holds each of k datasets' share to within ⌈log₂ k⌉/2 samples.
 
 use std::{
@@ -27,7 +27,7 @@ pub fn parse(spec: &Path) -> io::Result<Vec<(f64, PathBuf)>> {
         Some((weight.trim().parse::<f64>().ok()?, PathBuf::from(path.trim())))
     };
     let is_mixture = |text: &&str| text.split(',').any(|text| entry(text).is_some());
-    let Some(text) = spec.to_str().filter(is_mixture).filter(|_| !spec.exists()) else {
+    let Some(text) = spec.to_str().filter(|text| is_mixture(text) && !spec.exists()) else {
         return Ok(vec![(1.0, spec.to_owned())]);
     };
     let mut entries = Vec::new();
@@ -47,13 +47,13 @@ pub fn parse(spec: &Path) -> io::Result<Vec<(f64, PathBuf)>> {
     Ok(entries)
 }
 
-/// Whether none is negative or huge, and one is above 0.
+/// Whether the weights are valid: none is negative or huge, and at least one is above 0.
 #[must_use]
 pub fn are_weights(weights: &[f64]) -> bool {
     weights.iter().all(|weight| (0.0..1e30).contains(weight)) && weights.iter().any(|x| *x > 0.0)
 }
 
-fn parts(weights: &[f64]) -> Vec<u64> {
+fn integer_weights(weights: &[f64]) -> Vec<u64> {
     let total: f64 = weights.iter().sum();
     let parts = |weight: &f64| ((weight / total * PARTS + 0.5) as u64).max((*weight > 0.0).into());
     weights.iter().map(parts).collect()
@@ -88,18 +88,18 @@ impl Mixture {
         for (_, path) in &entries {
             let file = TokenFile::open_split(path, split)?;
             let digest = file.header().payload_sha256;
-            let twin = files.iter().position(|other| other.header().payload_sha256 == digest);
-            if let (Some(twin), Split::Train) = (twin, split) {
+            let duplicate = files.iter().position(|other| other.header().payload_sha256 == digest);
+            if let (Some(duplicate), Split::Train) = (duplicate, split) {
                 return Err(failed(invalid(format!(
                     "{} and {} hold the same tokens: list one, with the sum of their weights",
-                    entries[twin].1.display(),
+                    entries[duplicate].1.display(),
                     path.display()
                 ))));
             }
             files.push(file);
         }
         let weights: Vec<f64> = entries.iter().map(|(weight, _)| *weight).collect();
-        Ok(Self { files: files.into(), weights: parts(&weights) })
+        Ok(Self { files: files.into(), weights: integer_weights(&weights) })
     }
 
     /// The same datasets with other weights, of which some may be 0. Returns `None` unless there is
@@ -107,7 +107,7 @@ impl Mixture {
     #[must_use]
     pub fn reweighted(&self, weights: &[f64]) -> Option<Self> {
         (weights.len() == self.files.len() && are_weights(weights))
-            .then(|| Self { files: Arc::clone(&self.files), weights: parts(weights) })
+            .then(|| Self { files: Arc::clone(&self.files), weights: integer_weights(weights) })
     }
 
     /// The datasets, in the order given. There is at least one.
@@ -122,7 +122,7 @@ impl Mixture {
         counts(&self.weights, end)
     }
 
-    /// The dataset at a position, and how many earlier positions it has.
+    /// Returns the index of the dataset at `position`, and how many earlier positions it supplies.
     #[must_use]
     pub fn locate(&self, position: u64) -> (usize, u64) {
         locate(&self.weights, position)

@@ -12,7 +12,8 @@ use std::{
 use crate::Error;
 
 const ABORT_POLL: Duration = Duration::from_millis(20);
-const PAUSES: (Duration, Duration) = (Duration::from_millis(40), Duration::from_millis(5120));
+const FIRST_BACKOFF: Duration = Duration::from_millis(40);
+const MAX_BACKOFF: Duration = Duration::from_millis(5120);
 
 /// Holds the bytes of the samples that were last requested, and no others.
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub struct Prefetcher(Arc<Shared>);
 /// Why [`Prefetcher::wait`] gave up.
 #[derive(Debug, PartialEq, Eq)]
 pub enum WaitError {
-    /// The caller asked for it.
+    /// The caller's `abort` function returned true.
     Aborted,
     /// A sample did not arrive in time.
     TimedOut {
@@ -121,7 +122,7 @@ impl Prefetcher {
         Ok(())
     }
 
-    /// A sample that has arrived. Otherwise the caller reads it, and so learns of any error.
+    /// Returns a fetched sample. On `None`, the caller reads it directly, which reports any error.
     #[must_use]
     pub fn get(&self, sample: u64) -> Option<Vec<u8>> {
         self.0.lock().done.get(&sample)?.clone()
@@ -168,7 +169,7 @@ impl Shared {
             failures = if transient.is_some() { failures + 1 } else { 0 };
             if let Some(error) = transient {
                 tracing::warn!(%error, "retrying a dataset read");
-                thread::sleep(job_types::backoff(PAUSES.0, PAUSES.1, failures - 1));
+                thread::sleep(job_types::backoff(FIRST_BACKOFF, MAX_BACKOFF, failures - 1));
             }
             let mut state = self.lock();
             state.in_flight.remove(&sample);

@@ -1,4 +1,4 @@
-//! Reads a token file (the format is [`job_types::tokens`]'s), or the shards of a split as if they were one.
+//! Reads a token file (see [`job_types::tokens`]), or the shards of a split as one file.
 //!
 //! Tokens are read by position, one system call per sample, not through a memory
 //! map: a file that shrinks or a disk that fails under a map kills the process
@@ -28,9 +28,9 @@ use crate::{
 
 /// Bytes per read of a whole shard.
 const CHUNK_BYTES: u64 = 8 << 20;
-/// With more shards, most samples come from one that the process has not read before.
+/// Above this shard count, most samples come from a shard that the process has not opened yet.
 const MANY_SHARDS: usize = 1024;
-/// In a bucket, only one in so many of those checks the shard's header, which takes two requests.
+/// In a bucket, one in this many such reads checks the shard's header, which takes two requests.
 const HEADER_INTERVAL: u64 = 32;
 
 /// Why tokens cannot be read.
@@ -162,14 +162,11 @@ impl TokenFile {
                 read.and_then(|json| Ok(serde_json::from_slice(&json)?)).map_err(failed(&path))?
             }
         };
-        let (mut shards, mut start) = (Vec::new(), 0);
+        let mut shards = Vec::new();
+        let mut start = 0;
         for (index, &header) in manifest.shards(split).iter().enumerate() {
-            shards.push(Shard {
-                name: split.shard_file(index),
-                header,
-                start,
-                object: OnceLock::new(),
-            });
+            let name = split.shard_file(index);
+            shards.push(Shard { name, header, start, object: OnceLock::new() });
             start += header.count;
         }
         let path = folder.path(&split.file().replace('.', "-*."));
@@ -238,7 +235,7 @@ impl TokenFile {
         digest.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte)) ^ seq_len
     }
 
-    /// The length of its sequences, if it holds [`examples`]. Their ids are read with flags.
+    /// The sequence length, if the file holds packed [`examples`], whose token ids carry flags.
     #[must_use]
     pub fn seq_len(&self) -> Option<u32> {
         self.seq_len
