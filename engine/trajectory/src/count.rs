@@ -1,4 +1,4 @@
-//! A vote that is counted up to some micro-batch.
+//! A partial tally of a step's vote, which one rank can pass to the next (see [`crate::relay`]).
 
 use job_types::codec;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256, digest::common::hazmat::SerializableState};
 
 use crate::vote::{Ballot, Error};
 
-/// Ballots whose digests have been hashed.
+/// The ballots so far. Their micro-batches' token digests have been moved into `hash`, in order.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Count {
     pub(crate) ballots: Vec<Ballot>,
@@ -34,13 +34,13 @@ impl Hasher {
 }
 
 impl Count {
-    /// What a rank votes with after a relay, given the count that it is left with.
+    /// Encodes a rank's vote after a relay: the final count if the rank has it, or else no bytes.
     #[must_use]
     pub fn ballot(count: Option<Self>) -> Vec<u8> {
         count.as_ref().map(codec::encode).unwrap_or_default()
     }
 
-    /// Adds the ballots of the next micro-batches, of `expected` in all.
+    /// Adds the ballots of the next micro-batches. `expected`, the step's total, is for the error.
     pub(crate) fn add(&mut self, mut ballots: Vec<Ballot>, expected: u32) -> Result<(), Error> {
         let mut consumed = Vec::from_iter(ballots.iter_mut().flat_map(|b| b.consumed.drain(..)));
         consumed.sort_unstable();

@@ -1,3 +1,5 @@
+//! A running SHA-256 of every step's loss. Equal chains mean bit-identical loss curves.
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};

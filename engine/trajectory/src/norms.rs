@@ -1,9 +1,9 @@
-//! Shortens the ballots of a large mesh.
+//! Pre-reduces the gradient norm on a large mesh, to shorten the ballots of a step's vote.
 //!
-//! A rank has partial sums of the gradient norm's tree for its cut of every unit: kilobytes, which
-//! every rank would get from every other. Instead, the tree is divided into aligned sections, one
-//! per rank. Ranks [`scatter`] their sums to the sections' owners, which [`merge`] them and vote
-//! with the result. Only siblings are ever added, so the norm keeps its bits (TRAJ-1).
+//! A rank has partial sums of the gradient norm's tree for its shard of every unit. Sending those
+//! kilobytes to all ranks is slow, so the tree is divided into aligned sections, one per rank.
+//! Ranks [`scatter`] their sums to the sections' owners, which [`merge`] them and vote with the
+//! result. Only siblings are ever added, so the norm stays bit-identical (TRAJ-1).
 
 use std::ops::Add;
 
@@ -32,7 +32,7 @@ pub fn scatter(sums: &[(TreeNode, f64)], blocks: u32, ranks: usize) -> Vec<Vec<u
     parts
 }
 
-/// The fewest sums that stand for those that this rank received. Gaps and overlaps remain for
+/// Adds the received partial sums wherever they are siblings. Gaps and overlaps remain for
 /// [`Verdict::of`](crate::vote::Verdict::of) to find.
 ///
 /// # Errors

@@ -1,9 +1,9 @@
-//! Bounds the vote on a step of many micro-batches.
+//! Bounds the message size of the [vote](crate::vote) that ends a step of many micro-batches.
 //!
-//! Ballots list a loss and a digest for each micro-batch, and the digests go through one SHA-256 in
-//! order. So the micro-batches are counted in consecutive legs. In each, one rank receives that part
-//! of all ballots, together with the [`Count`] of the legs before. Rank 0 counts last and votes with
-//! the result, and the others vote with no bytes. The verdict keeps its bits (TRAJ-1).
+//! Ballots list a loss and a digest per micro-batch, and the digests go through one SHA-256 in
+//! order. So consecutive ranges of micro-batches (*legs*) are counted in turn. One rank receives a
+//! leg's part of all ballots, with the [`Count`] of the earlier legs. Rank 0 counts last and votes
+//! with the result, and the others vote with no bytes. The verdict stays bit-identical (TRAJ-1).
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::{
     vote::{Ballot, Error},
 };
 
-/// The losses and norms in a leg. Each takes at most about 110 bytes, with its digest and its framing.
+/// The losses and norms per leg. Each takes at most about 110 bytes, with its digest and framing.
 const LEG: u64 = 1792;
 
 /// The legs of a vote. They are the same on all ranks.
@@ -44,7 +44,7 @@ impl Relay {
         (0..self.legs).rev().map(move |left| left % self.ranks).enumerate()
     }
 
-    /// What `rank` sends in a leg, which may be nothing. It has a `count` if it counted the leg before.
+    /// Encodes `rank`'s message in a leg, if any. `count` is set if it counted the previous leg.
     #[must_use]
     pub fn message(&self, leg: usize, rank: usize, own: &Ballot, count: Option<Count>) -> Vec<u8> {
         let total = self.micro_batches;
@@ -53,7 +53,7 @@ impl Relay {
         sent.step = own.step;
         sent.losses.extend(own.losses.iter().filter(|(node, _)| is_due(node.range(total).start)));
         sent.consumed.extend(own.consumed.iter().filter(|(index, _)| is_due(*index)));
-        // Neighbors have neighboring sections of the norm's tree, which then join.
+        // Adjacent ranks send their norms in the same leg, so their sections of the tree merge.
         if rank * self.legs / self.ranks == leg {
             (sent.norms, sent.max_loss, sent.tokens) =
                 (own.norms.clone(), own.max_loss, own.tokens);

@@ -1,6 +1,8 @@
 //! Watches the loss for spikes, which can be skipped, and for explosions (DIV-2).
 //!
-//! The monitor is training state, and a pure function of the verdicts so far (TRAJ-1).
+//! A step is *high* if its loss exceeds a limit that follows from the recent losses, and enough
+//! high steps make an explosion. The monitor is training state, and a pure function of the steps'
+//! results ([`Verdict`]) so far (TRAJ-1).
 
 #[cfg(test)]
 mod error_rates;
@@ -14,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use self::history::History;
 use crate::vote::Verdict;
 
-/// An ordinary step takes so many off the count of high ones, so that noise never adds up.
+/// An ordinary step lowers the count of high steps by this much, so that noise never adds up.
 const RECOVERY: u32 = 2;
 
 /// What to look for. The default is nothing.
@@ -24,9 +26,9 @@ pub struct Policy {
     /// Skips a step whose loss or gradient norm is this many standard deviations above the mean of
     /// the `window` steps before it, as OLMo-core's `SkipStepOptimizer` does.
     pub sigma: Option<f64>,
-    /// Steps. Nothing is skipped until half of them have been seen.
+    /// The window's length in steps. Nothing is skipped until it is half full.
     pub window: usize,
-    /// High steps that make an explosion; 0 looks for none.
+    /// The count of high steps that makes an explosion. 0 disables the detection.
     pub patience: u32,
 }
 
@@ -38,11 +40,11 @@ pub struct LossMonitor {
     /// lasting change is soon no spike.
     window: VecDeque<[u32; 2]>,
     history: History,
-    /// The bits of the lowest limit that `history` has given, and of its baseline.
+    /// The lowest limit that `history` has given, and its baseline, as `f32` bits.
     levels: Option<[u32; 2]>,
-    /// Whether that history was full.
+    /// Whether `levels` has been set from a full history.
     settled: bool,
-    /// Identifies the data that those were measured on.
+    /// Identifies the data that `history` and `levels` were measured on.
     pub(crate) data: u64,
     /// The count of high steps, and the steps at which it left 0 and reached the patience.
     high: u32,
@@ -79,7 +81,7 @@ impl LossMonitor {
         is_far(0, verdict.loss) || is_far(1, norm(verdict))
     }
 
-    /// Takes in a step. Losses on different `data` are not compared.
+    /// Records a step. `data` identifies the data, because losses on other data are not comparable.
     pub fn observe(&mut self, policy: Policy, verdict: &Verdict, data: u64) {
         if !verdict.updates() {
             return;
@@ -92,7 +94,7 @@ impl LossMonitor {
             *self = Self { window: std::mem::take(&mut self.window), ..Self::default() };
         }
         self.data = data;
-        // An older checkpoint may be in a rise, and has no history.
+        // An older release's checkpoint has no history. If it is in a rise, trust its levels.
         self.settled |= self.high > 0 && self.history.is_empty();
         let (loss, step) = (verdict.loss, verdict.step.next());
         if self.limit().is_some_and(|limit| loss > limit) {
@@ -111,7 +113,8 @@ impl LossMonitor {
         }
     }
 
-    /// A noisy loss that climbs also crosses its limit several times, but it does not jump there.
+    /// Whether the limit may be too low: it comes from a short history, and the loss jumped over
+    /// it. A noisy loss that climbs gradually also crosses its limit several times.
     fn doubts_levels(&self) -> bool {
         let has_climbed = |levels: [u32; 2]| self.history.has_climbed(levels.map(f32::from_bits));
         !self.settled && !self.levels.is_some_and(has_climbed)

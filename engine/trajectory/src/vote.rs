@@ -1,7 +1,6 @@
-//! What the ranks tell each other at the end of a step, and what follows from
-//! it (ST-2). A ballot says what one rank's gradient is like; the verdict is a
-//! pure function of all ballots, so that every rank reaches the same one, on
-//! any mesh (TRAJ-1).
+//! The vote that ends a step (ST-2). Each rank sends a [`Ballot`] with its partial sums of the loss
+//! and the gradient norm. The [`Verdict`] has the totals. It is a pure function of all ballots, so
+//! every rank reaches the same one, on any mesh (TRAJ-1).
 
 use job_types::{Step, codec};
 use layouts::{
@@ -18,18 +17,17 @@ use crate::count::Count;
 pub struct Ballot {
     /// The step that the gradient is for.
     pub step: Step,
-    /// Sums of squares of the rank's cut of the summed gradient.
+    /// Sums of squares of the rank's shard of the summed gradient, by node of the reduction tree.
     pub norms: Vec<(TreeNode, f64)>,
-    /// Which part of the sequences the losses are of.
+    /// Which part of the sequences the losses cover, if ranks split them.
     pub part: u32,
     /// Loss sums of the rank's micro-batches.
     pub losses: Vec<(TreeNode, f32)>,
-    /// The largest mean loss of one of them.
+    /// The largest mean loss of one of the rank's micro-batches.
     pub max_loss: f32,
     /// Target tokens of the rank's micro-batches.
     pub tokens: u64,
-    /// The micro-batches that the rank answers for, and the SHA-256 of the tokens
-    /// of each (DATA-1).
+    /// The index of each micro-batch that the rank reports, and the SHA-256 of its tokens (DATA-1).
     pub consumed: Vec<(u32, [u8; 32])>,
 }
 
@@ -52,7 +50,7 @@ pub struct Verdict {
     pub consumed: [u8; 32],
 }
 
-/// Ballots that do not make a vote.
+/// Why the ballots cannot be combined.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Not a ballot, or not a verdict.
@@ -87,7 +85,7 @@ pub enum Error {
 }
 
 impl Ballot {
-    /// The ballot of `rank`, if it is one on `step`.
+    /// Checks that this ballot, from `rank`, is for `step`.
     pub(crate) fn on(self, step: Step, rank: usize) -> Result<Self, Error> {
         let given = self.step;
         (given == step).then_some(self).ok_or(Error::Step { rank, given, expected: step })
@@ -95,9 +93,9 @@ impl Ballot {
 }
 
 impl Verdict {
-    /// The verdict of all ballots. Their parts are joined in the order of what
-    /// they are about, whoever sent them. `divisor` is what the losses
-    /// were divided by, and the gradient norm has `blocks` leaves.
+    /// Combines the encoded ballots in tree order, whichever rank sent each sum. Sequences are
+    /// split into `parts`, losses were divided by `divisor`, and the norm's tree has `blocks`
+    /// leaves.
     ///
     /// # Errors
     /// [`Error`]: the ranks do not agree on what they vote.
@@ -110,7 +108,7 @@ impl Verdict {
     ) -> Result<Self, Error> {
         let mut count = Count::default();
         let ballots = match ballots {
-            // A relay has counted them.
+            // After a `Relay`, rank 0 sends the count of all ballots and the others send nothing.
             [first, rest @ ..] if !rest.is_empty() && rest.iter().all(Vec::is_empty) => {
                 count = codec::decode(first)?;
                 std::mem::take(&mut count.ballots)

@@ -1,29 +1,29 @@
-//! The usual level of the loss, and its noise.
+//! Estimates the usual level and noise of the loss, and from them the limit for a high loss.
 
 use std::collections::VecDeque;
 
 use job_types::explosion::Rise;
 use serde::{Deserialize, Serialize};
 
-/// Fewer losses are too often easy ones by chance: k random ones are all below the next n with a
-/// probability of 1 / C(n + k, k).
+/// With fewer blocks, the baseline is too often low by chance: k random losses are all below the
+/// next n with a probability of 1 / C(n + k, k).
 const MIN_BLOCKS: usize = 3;
 const BLOCKS: usize = 64;
 const CLIMB_BLOCKS: usize = 10;
 const MAX_BLOCK_STEPS: u64 = 64;
-/// The least margin until the history is full: a language model's usual loss stays
-/// within that of its easiest batches, and random guessing does not.
+/// The least margin above the baseline until the history is full. A language model's usual loss is
+/// within this distance of its easiest batches, and the loss of random guessing is not.
 const EARLY_MARGIN: f32 = 4.0;
-/// The margin is at least so many times the noise.
+/// The margin is at least this multiple of the noise.
 const NOISE_MARGIN: f32 = 3.0;
 
 /// Mean losses of consecutive blocks of steps. The blocks grow with the run, so that they cover
 /// about its last two fifths, from 64 to 4096 steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
-    /// Their bits, oldest first.
+    /// The blocks' mean losses as `f32` bits, oldest first.
     means: VecDeque<u32>,
-    /// The bits of the unfinished block's sum, and its steps.
+    /// The unfinished block's sum as `f64` bits. It has `count` steps, out of `steps` in total.
     sum: u64,
     count: u64,
     steps: u64,
@@ -59,9 +59,9 @@ impl History {
         means.filter(|mean| between.contains(mean)).count() >= CLIMB_BLOCKS
     }
 
-    /// The loss above which a step is high, and the baseline. That is the upper quartile, which
-    /// neither easy batches nor outliers move. The noise is the median difference between
-    /// neighboring blocks, which a trend hardly affects.
+    /// Returns `[limit, baseline]`. A loss above the limit is high. The baseline is the upper
+    /// quartile, which neither easy batches nor outliers move. The noise is the median difference
+    /// between neighboring blocks, which a trend hardly affects.
     pub(super) fn levels(&self) -> Option<[f32; 2]> {
         if self.means.len() < MIN_BLOCKS {
             return None;
