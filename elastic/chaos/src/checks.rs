@@ -1,4 +1,5 @@
-//! The guarantees that a run under faults must keep.
+//! Checks a run under faults against the guarantees in `docs/internals/protocol.md`, such as
+//! TRAJ-1. The `reference` is a run of the same job without faults.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,24 +23,24 @@ use crate::{
     unstable::{Injected, Kind},
 };
 
-/// The result of a check, or of all.
+/// The result of one check, or of a whole experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// The guarantee held.
     Pass,
-    /// It did not.
+    /// The guarantee was violated.
     Fail,
-    /// It does not apply to this job, or could not be checked.
+    /// The guarantee does not apply to this job, or could not be checked.
     Skipped,
 }
 
-/// One guarantee.
+/// The result of checking one guarantee.
 #[derive(Clone, Debug, Serialize)]
 pub struct Check {
-    /// Its label in `docs/internals/protocol.md`.
+    /// The guarantee's label in `docs/internals/protocol.md`.
     pub promise: &'static str,
-    /// What it says.
+    /// A short description of the guarantee.
     pub name: &'static str,
     /// Whether it held.
     pub result: Verdict,
@@ -55,7 +56,7 @@ impl fmt::Display for Verdict {
 
 pub(crate) type Finding = (Verdict, String);
 
-/// TRAJ-1.
+/// TRAJ-1: the final digests and the loss of each step equal those of the reference.
 pub(crate) fn digests(job: &LocalJob, reference: &LocalJob, faults: &[Injected]) -> Finding {
     if !job.experiment.exact {
         return (Verdict::Skipped, "elastic.reduction = \"fast\" is not reproducible".into());
@@ -78,10 +79,8 @@ pub(crate) fn digests(job: &LocalJob, reference: &LocalJob, faults: &[Injected])
         if found.iter().any(String::is_empty) {
             return (Verdict::Skipped, "this worker program does not report all digests".into());
         }
-        return (
-            Verdict::Pass,
-            format!("weights {:.16}, state and losses match the reference", found[0]),
-        );
+        let detail = format!("weights {:.16}, state and losses match the reference", found[0]);
+        return (Verdict::Pass, detail);
     }
     let pairs = ["weights", "state", "losses"].iter().zip(found.iter().zip(&expected));
     let mut differences: Vec<_> = pairs
@@ -94,7 +93,7 @@ pub(crate) fn digests(job: &LocalJob, reference: &LocalJob, faults: &[Injected])
     (Verdict::Fail, differences.join(", "))
 }
 
-/// The last thing that the harness did to the job before it computed `step`.
+/// Describes the last fault or restart before the job computed `step`.
 fn event_before(step: u64, job: &LocalJob, faults: &[Injected]) -> String {
     if let Some(stopped) = job.stopped_early.filter(|stopped| *stopped < step) {
         return format!("after the last stop and restart at step {stopped}");
@@ -109,7 +108,7 @@ fn event_before(step: u64, job: &LocalJob, faults: &[Injected]) -> String {
     }
 }
 
-/// DATA-1, and whether it applies but lacks evidence.
+/// DATA-1: each sample was read once, in order. Also returns whether a sample log lost lines.
 pub(crate) fn samples(job: &LocalJob, reference: &LocalJob) -> (Finding, bool) {
     let (found, expected) = (Reads::of(job), Reads::of(reference));
     let has_gaps = found.has_gaps || expected.has_gaps;
@@ -133,13 +132,13 @@ struct Reads {
     first_step: u64,
     micro_batches: u32,
     samples: usize,
-    /// Whether a ledger says that lines are missing.
+    /// Whether a sample log says that lines are missing.
     has_gaps: bool,
     /// A hash of each read, by step and micro-batch.
     batches: BTreeMap<(u64, u32), Vec<u64>>,
 }
 
-/// A line of a sample ledger. Steps count from 0.
+/// A line of a sample log, in a node's `ledger` folder. Steps count from 0.
 #[derive(Deserialize)]
 struct Read {
     era: u32,
@@ -153,13 +152,13 @@ struct Read {
 impl Reads {
     fn of(job: &LocalJob) -> Self {
         let mut reads = Self::default();
-        // The generation whose steps count, by its first step.
-        let mut official = BTreeMap::new();
+        // Maps a step to the era and generation whose results were kept from that step on.
+        let mut kept_from = BTreeMap::new();
         for event in job.events.iter() {
             match event {
                 Event::Sealed { era, generation, restore, .. } => {
-                    official.retain(|step, _| *step < restore.0);
-                    official.insert(restore.0, (era.0, generation.0));
+                    kept_from.retain(|step, _| *step < restore.0);
+                    kept_from.insert(restore.0, (era.0, generation.0));
                 }
                 Event::Planned { shares, .. } => {
                     reads.micro_batches = reads.micro_batches.max(shares.iter().sum());
@@ -167,16 +166,15 @@ impl Reads {
                 _ => {}
             }
         }
-        reads.first_step = official.keys().next().copied().unwrap_or(0);
+        reads.first_step = kept_from.keys().next().copied().unwrap_or(0);
         let nodes = node_folders(job.cluster.folder());
-        for file in
-            nodes.iter().flat_map(|node| fs::read_dir(node.join("ledger"))).flatten().flatten()
-        {
+        let sample_logs = nodes.iter().flat_map(|node| fs::read_dir(node.join("ledger")));
+        for file in sample_logs.flatten().flatten() {
             reads.has_gaps |= file.path().extension().is_some_and(|end| end == "incomplete");
             for line in fs::read(file.path()).unwrap_or_default().split(|byte| *byte == b'\n') {
                 reads.has_gaps |= line.starts_with(br#"{"kind":"lines_dropped""#);
                 let Ok(read) = serde_json::from_slice::<Read>(line) else { continue };
-                let owner = official.range(..=read.step).next_back();
+                let owner = kept_from.range(..=read.step).next_back();
                 if owner.is_some_and(|(_, owner)| *owner == (read.era, read.generation)) {
                     reads.samples += read.samples.len();
                     let hash = BuildHasherDefault::<DefaultHasher>::new()
@@ -194,18 +192,15 @@ impl Reads {
         }
         for step in expected.first_step..steps {
             for batch in 0..expected.micro_batches.max(self.micro_batches) {
+                let in_reference = expected.batches.contains_key(&(step, batch));
                 let problem = match self.batches.get(&(step, batch)) {
                     None if self.has_gaps => continue,
                     // Under a batch size schedule, both runs end the step's batch here.
-                    None if batch > 0 && !expected.batches.contains_key(&(step, batch)) => continue,
+                    None if batch > 0 && !in_reference => continue,
                     None => "was never read".into(),
                     Some(reads) if reads.len() > 1 => format!("was read {} times", reads.len()),
                     reads if reads == expected.batches.get(&(step, batch)) => continue,
-                    Some(_)
-                        if expected.has_gaps && !expected.batches.contains_key(&(step, batch)) =>
-                    {
-                        continue;
-                    }
+                    Some(_) if expected.has_gaps && !in_reference => continue,
                     Some(_) => "has other samples than in the reference".to_owned(),
                 };
                 return Err(format!("micro-batch {batch} of step {} {problem}", step + 1));
@@ -225,9 +220,8 @@ pub(crate) fn checkpoints(job: &LocalJob, reference: &LocalJob, faults: &[Inject
         )
     };
     let verify = || -> Result<usize, Box<dyn std::error::Error>> {
-        if let Some(fault) =
-            faults.iter().find(|fault| fault.took_effect && fault.damaged.is_some())
-        {
+        let loaded = faults.iter().find(|fault| fault.took_effect && fault.damaged.is_some());
+        if let Some(fault) = loaded {
             return Err(fault.detail.as_str().into());
         }
         let folder = Folder::open(&job.checkpoints())?;
@@ -285,8 +279,8 @@ pub(crate) fn steps(job: &LocalJob, faults: &[Injected]) -> Finding {
     if fired().next().is_none() {
         return (Verdict::Skipped, "no storage fault took effect".into());
     }
-    match (rollback(job.events.iter(), &job.steps, fired().any(|kind| kind.is_disk())), &job.result)
-    {
+    let may_have_gaps = fired().any(|kind| kind.is_disk());
+    match (rollback(job.events.iter(), &job.steps, may_have_gaps), &job.result) {
         (Some(why), _) => (Verdict::Fail, why),
         (None, None) => (Verdict::Skipped, "the job did not finish".into()),
         (None, Some(report)) => {
@@ -295,7 +289,7 @@ pub(crate) fn steps(job: &LocalJob, faults: &[Injected]) -> Finding {
     }
 }
 
-/// The first sign of a lost step. After a disk fault, the logs may have `gaps`.
+/// Describes the first sign of a lost step. After a disk fault, the logs may have `gaps`.
 fn rollback<'a>(
     events: impl Iterator<Item = &'a Event>,
     steps: &[Step],
@@ -323,7 +317,7 @@ fn rollback<'a>(
             _ => {}
         }
     }
-    // The seal itself may be missing from the logs.
+    // The `Sealed` event may be missing, so also look for a step number that goes backwards.
     let mut newest = BTreeMap::new();
     steps.iter().find_map(|line| {
         let (generation, step) = newest.insert(line.node, (line.generation, line.step))?;
@@ -332,8 +326,8 @@ fn rollback<'a>(
     })
 }
 
-/// Whether the run tested what was asked: each kind took effect in each of its phases, and the
-/// job outlasted the scenario. If that `has_duration`, it may cut the last faults off.
+/// Checks that each kind of fault took effect in each of its phases, and that the job outlasted the
+/// scenario. A scenario with a fixed duration may end before its last faults fire.
 pub(crate) fn coverage(faults: &[Injected], has_duration: bool) -> Finding {
     let effective = || faults.iter().filter(|fault| fault.took_effect);
     let tested: BTreeSet<_> = effective().map(Injected::name).collect();
@@ -350,10 +344,8 @@ pub(crate) fn coverage(faults: &[Injected], has_duration: bool) -> Finding {
             Progress::CutOff => "raise the duration, or let the faults fire earlier",
             Progress::Due => "configure the job so that it gets there, or leave this fault out",
         };
-        return (
-            Verdict::Skipped,
-            format!("{count}; {}: {}; {advice}", fault.name(), fault.detail),
-        );
+        let detail = format!("{count}; {}: {}; {advice}", fault.name(), fault.detail);
+        return (Verdict::Skipped, detail);
     }
     let untested: BTreeSet<_> = faults.iter().map(Injected::name).collect();
     let untested: Vec<_> = untested.difference(&tested).map(String::as_str).collect();
@@ -364,7 +356,7 @@ pub(crate) fn coverage(faults: &[Injected], has_duration: bool) -> Finding {
     }
 }
 
-/// LIVE-2, of a job whose nodes have had their time to exit.
+/// LIVE-2: no process outlives the job. Call this after waiting for the nodes to exit.
 pub(crate) fn leftovers(job: &mut LocalJob) -> Result<Finding, Error> {
     let began = Instant::now();
     while !job.cluster.processes().is_empty() && began.elapsed() < job.experiment.timeouts.fence {

@@ -1,4 +1,5 @@
-//! The processes and folders of one run. No other process is ever signaled.
+//! Finds and kills the processes of one local run. An environment variable with the run's dump
+//! folder identifies them, so no other process is ever signaled.
 
 use std::{
     collections::BTreeMap,
@@ -111,14 +112,14 @@ impl Cluster {
         self.kill(&[node], Target::Node).0
     }
 
-    /// Sends SIGKILL. Returns to how many processes, and when in microseconds since the Unix epoch.
+    /// Sends SIGKILL. Returns the number of processes killed, and the Unix time in microseconds.
     pub(crate) fn kill(&self, nodes: &[impl AsRef<str>], target: Target) -> (usize, u64) {
         let find = |node: &str| match target {
             Target::Worker => Vec::from_iter(self.workers(node).pop()),
             Target::Agent => Vec::from_iter(self.agent(node)),
             Target::Node => self.node(node),
         };
-        // Found first, so that no node lives to react to the loss of another.
+        // Find all processes before the first kill, so that no node can react to another's loss.
         let found: Vec<_> = nodes.iter().flat_map(|node| find(node.as_ref())).collect();
         let at = actors::clock::timestamp().0;
         (found.iter().filter(|process| process.signal(SIGKILL)).count(), at)
@@ -150,7 +151,7 @@ impl Cluster {
         self.kill_everything_after(|| ())
     }
 
-    /// [`Self::kill_everything`], which also waits for the processes that `first` brings down.
+    /// Calls `first`, then kills everything. Also waits for the processes that `first` killed.
     pub(crate) fn kill_everything_after(&self, first: impl FnOnce()) -> bool {
         let watch = |process: &Process| Some((process.pid, process.pidfd()?));
         let mut exits: BTreeMap<_, _> = self.processes().iter().filter_map(watch).collect();

@@ -1,4 +1,4 @@
-//! A run under faults, its reference run, and the verdict.
+//! Runs a job under faults, runs it again without faults (the reference), and compares the two.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,7 +55,7 @@ pub enum Error {
     Job(String),
     /// The harness cannot use a file or port.
     Io(String),
-    /// See [`Experiment::interrupted`].
+    /// [`Experiment::interrupted`] was set.
     Interrupted,
 }
 
@@ -87,7 +87,7 @@ pub struct Outcome {
     pub duration_s: f64,
     /// The last step.
     pub steps: u64,
-    /// How often the state was restored from each tier in that period.
+    /// Restores in that period, counted by the source of the state, such as `checkpoint`.
     pub recoveries: BTreeMap<String, usize>,
     /// The scenario's seed.
     pub seed: u64,
@@ -122,7 +122,7 @@ pub fn run(
     let launched = Instant::now();
     let started = job.wait(&mut |job, new| injector.tick(job, new), |job| !job.steps.is_empty());
     let started = match started {
-        // An outage is to blame only if the job starts without it.
+        // Blame the storage outage only if the job can take one step without it.
         Err(Error::Job(why)) if job.outage_at.is_some() => {
             job.kill();
             experiment.reference(folder, bucket, "reference", 1, false)?;
@@ -133,12 +133,13 @@ pub fn run(
 
     injector.begin();
     job.conditions.startup = launched.elapsed();
-    let (mut available, first) = (0.0, job.furthest);
+    let mut available = 0.0;
+    let first_step = job.max_step;
     let survived = started.and_then(|()| inject(&mut job, &mut injector, &mut available));
     let duration_s = injector.elapsed().as_secs_f64();
-    injector.leave_outages(&mut job);
+    injector.keep_only_outages(&mut job);
     scenario.replay(&injector.results).write(&file)?;
-    let ((kept, step), recoveries) = costs(&job, first, &injector.results);
+    let ((kept_steps, step_node_seconds), recoveries) = costs(&job, first_step, &injector.results);
 
     let survived = survived.and_then(|()| {
         job.finish_early(&mut |job, new| injector.tick(job, new))?;
@@ -159,16 +160,16 @@ pub fn run(
         checks,
         faults,
         // Steps are timed by the workers and availability by polling, which may differ a little.
-        goodput: job::unstable::cost::goodput(kept, step, available),
+        goodput: job::unstable::cost::goodput(kept_steps, step_node_seconds, available),
         duration_s,
-        steps: job.furthest,
+        steps: job.max_step,
         recoveries,
         seed: scenario.seed,
     })
 }
 
 impl Experiment {
-    /// The guarantees, and whether one of them lacks evidence.
+    /// Runs the reference and all checks. Also returns whether a sample log lost lines.
     fn check(
         &self,
         job: &mut LocalJob,
@@ -209,11 +210,8 @@ impl Experiment {
         ];
         checks.extend(outputs.map(|found| check("OUTPUTS", "equal files and variables", found)));
         if faults.iter().any(|fault| fault.kind.is_storage()) {
-            checks.push(check(
-                "STORE-1",
-                "storage faults cost no step",
-                checks::steps(job, faults),
-            ));
+            let finding = checks::steps(job, faults);
+            checks.push(check("STORE-1", "storage faults cost no step", finding));
         }
         let lost = lost_steps::check(job.events.iter(), &job.steps, faults);
         checks.push(check("GRAY-1", "only deaths cost steps", lost));
@@ -225,7 +223,7 @@ impl Experiment {
             has_bucket: bucket.is_some(),
         };
         let pauses = run.check(job.events.iter());
-        // The pause in which a job is stuck has no seal, so it was not measured.
+        // Only pauses that ended were measured, so a job that is stuck must not pass.
         let pauses = if has_finished || pauses.0 == Verdict::Fail { pauses } else { skipped() };
         checks.push(check("LIVE-4", "pauses are bounded", pauses));
         Ok((checks, has_gaps))
@@ -258,17 +256,18 @@ impl Experiment {
 
 /// Plays the scenario and waits for the last recovery. Adds up the `available` node-seconds.
 fn inject(job: &mut LocalJob, injector: &mut Injector, available: &mut f64) -> Result<(), Error> {
-    let (mut polled, mut is_over) = (Instant::now(), false);
-    while job.result.is_none() && !(is_over && injector.has_recovered(job)) {
+    let (mut polled, mut has_wound_down) = (Instant::now(), false);
+    while job.result.is_none() && !(has_wound_down && injector.has_recovered(job)) {
         let has_steps_left = job.latest.step < job.experiment.steps;
-        let (events, is_done) = (job.poll()?, injector.is_done(job));
+        let events = job.poll()?;
+        let is_done = injector.is_done(job);
         let nodes = job.all().filter(|node| job.is_wanted(*node) || job.is_running(*node)).count();
         let elapsed = std::mem::replace(&mut polled, Instant::now()).elapsed();
         if has_steps_left {
             *available += nodes as f64 * elapsed.as_secs_f64();
         }
         injector.tick(job, &events)?;
-        if is_done && !std::mem::replace(&mut is_over, true) {
+        if is_done && !std::mem::replace(&mut has_wound_down, true) {
             injector.wind_down(job);
             for node in job.all() {
                 if !job.is_present(node) && job.wanted().count() < job.experiment.min_nodes {
@@ -280,7 +279,7 @@ fn inject(job: &mut LocalJob, injector: &mut Injector, available: &mut f64) -> R
     Ok(())
 }
 
-/// The [useful](goodput::useful) steps after step `first`, and recoveries by tier.
+/// Returns [`goodput::useful`] for the steps after `first`, and [`Outcome::recoveries`].
 fn costs(job: &LocalJob, first: u64, faults: &[Injected]) -> ((u64, f64), BTreeMap<String, usize>) {
     let (mut saves, mut recoveries) = (BTreeSet::new(), BTreeMap::new());
     for event in job.events.iter().skip_while(|event| !matches!(event, Event::Resumed { .. })) {

@@ -1,4 +1,4 @@
-//! Useful node time.
+//! Measures the useful work of a run, from which `elastic chaos` computes its goodput.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +23,7 @@ pub(crate) fn useful(
         attempt.retain(|_, other| other.generation == line.generation);
         attempt.insert(line.node, line);
     }
+    // Step times by (undisturbed, number of nodes), so the last entry is the best sample.
     let mut times = BTreeMap::<(bool, usize), Vec<u64>>::new();
     for (nodes, line) in kept.values().flat_map(|all| all.values().map(|line| (all.len(), line))) {
         let overlaps = |&(from, to): &(u64, u64)| from < line.seen && line.seen < to + line.micros;

@@ -18,8 +18,8 @@ use nix::{
 
 use crate::{Cluster, Nodes, Target, nodes::node_name, record::newest_line};
 
-/// The shortest and the longest pause between polls.
-const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+const MIN_POLL: Duration = Duration::from_millis(5);
+const MAX_POLL: Duration = Duration::from_millis(50);
 
 /// A local job that the caller drives. Errors say what did not happen. Dropping it kills all of
 /// its processes.
@@ -100,7 +100,7 @@ impl Group {
     ) -> Result<T, String> {
         let began = Instant::now();
         loop {
-            // Read first: what is awaited may come with the end.
+            // Check for the exit first: the awaited condition may come true just as the job ends.
             let (ended, polled) = (self.ended(), Instant::now());
             match (seen(), ended) {
                 (Some(found), _) => return Ok(found),
@@ -108,8 +108,8 @@ impl Group {
                     return Err(format!("the run ended with {status} before {what}"));
                 }
                 _ if began.elapsed() > limit => return Err(format!("no {what} within {limit:?}")),
-                // A poll that reads whole logs must leave the CPU to the job.
-                _ => std::thread::sleep((polled.elapsed() * 10).clamp(POLL.0, POLL.1)),
+                // Back off after a slow poll, such as one that reads whole logs, to save CPU.
+                _ => std::thread::sleep((polled.elapsed() * 10).clamp(MIN_POLL, MAX_POLL)),
             }
         }
     }
@@ -122,8 +122,8 @@ impl Group {
         self.wait(&format!("step {step}"), limit, || (self.cluster.step() >= step).then_some(()))
     }
 
-    /// Waits until all `nodes` have applied several steps in one generation after `after`, and
-    /// returns that generation.
+    /// Waits until all `nodes` have applied several steps in the same generation, which must be
+    /// greater than `after`. Returns that generation.
     ///
     /// # Errors
     /// As [`Self::wait`].
@@ -145,7 +145,7 @@ impl Group {
         })
     }
 
-    /// At least two nodes that have a worker, the victim first. Each `turn` picks the next one.
+    /// Waits for two or more nodes with a worker, and lists them, victim first. `turn` rotates it.
     ///
     /// # Errors
     /// As [`Self::wait`].
@@ -234,7 +234,7 @@ pub fn voters(group: &Group, node: &str) -> Option<Vec<String>> {
     Some(voters)
 }
 
-/// Sends SIGSTOP to all processes of these nodes, which then close no connection. Returns when.
+/// Sends SIGSTOP to these nodes, whose connections stay open. Returns Unix time in microseconds.
 ///
 /// # Errors
 /// If a node was not running.

@@ -1,4 +1,5 @@
-//! One run of the user's job. It plays the scheduler, and follows the nodes' logs.
+//! One run of the user's job on this machine. Like a cluster scheduler, it starts, restarts and
+//! replaces nodes, which are given by index. It follows the job's progress in the nodes' logs.
 
 use std::{
     fs,
@@ -33,14 +34,15 @@ pub(crate) const NOTICE: &str = "preemption-notice";
 const FAULTS: &str = "faults";
 const POLL: Duration = Duration::from_millis(20);
 const REQUEUE_DELAY: Duration = Duration::from_secs(1);
-const USAGE: i32 = 2;
-const DO_NOT_REQUEUE: i32 = 3;
+const EXIT_USAGE: i32 = 2;
+const EXIT_DO_NOT_REQUEUE: i32 = 3;
 
 /// A line of `metrics.jsonl`.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub(crate) struct Step {
     #[serde(skip)]
     pub(crate) node: usize,
+    /// When the step was logged, in microseconds since the Unix epoch. `micros` is its duration.
     pub(crate) seen: u64,
     pub(crate) generation: u64,
     pub(crate) step: u64,
@@ -52,10 +54,10 @@ pub(crate) struct Step {
 pub(crate) type Tick<'a> = dyn FnMut(&mut LocalJob, &[Event]) -> Result<(), String> + 'a;
 
 struct Machine {
-    /// It is part of the allocation.
+    /// Whether the machine is allocated to the job. It may still be down.
     present: bool,
-    /// Faults that keep it from starting.
-    outages: u32,
+    /// The number of faults that keep the node from starting.
+    holds: u32,
     exited: Option<Instant>,
     metrics: LogReader,
     log: LogReader,
@@ -74,15 +76,15 @@ pub(crate) struct LocalJob<'a> {
     pub(crate) events: Events,
     pub(crate) steps: Vec<Step>,
     pub(crate) latest: Step,
-    pub(crate) furthest: u64,
+    pub(crate) max_step: u64,
     pub(crate) result: Option<FinalReport>,
-    /// The step at which [`Self::finish_early`] has stopped it.
+    /// The step at which [`Self::finish_early`] stopped the job.
     pub(crate) stopped_early: Option<u64>,
-    /// Since when a step is expected.
+    /// The start of the current wait for a step, which [`Experiment::timeout`] limits.
     pub(crate) waiting_since: Instant,
     /// When a disk or a bucket last had an outage.
     pub(crate) outage_at: Option<Instant>,
-    /// The dump folder, if it is to have outages.
+    /// Intercepts I/O in the dump folder, if the scenario has disk faults.
     pub(crate) disk: Option<Arc<Disk>>,
     /// The URL of the checkpoint folder, unless that is in the dump folder.
     pub(crate) bucket: Option<String>,
@@ -120,7 +122,7 @@ impl<'a> LocalJob<'a> {
             let present = node < nodes;
             machines.push(Machine {
                 present,
-                outages: 0,
+                holds: 0,
                 exited: None,
                 metrics,
                 log,
@@ -133,7 +135,7 @@ impl<'a> LocalJob<'a> {
             events: Events::default(),
             steps: Vec::new(),
             latest: Step::default(),
-            furthest: 0,
+            max_step: 0,
             result: None,
             stopped_early: None,
             waiting_since: Instant::now(),
@@ -208,19 +210,18 @@ impl<'a> LocalJob<'a> {
         if self.experiment.interrupted.load(Relaxed) {
             return Err(Error::Interrupted);
         }
-        // Before the logs are read, which then are complete.
+        // Check for exits before reading the logs, so that the logs of exited nodes are complete.
         let have_exited = self.nodes.as_ref().is_some_and(|nodes| {
             self.wanted().count() > 0 && self.wanted().all(|node| nodes.exit_code(node) == Some(0))
         });
         let mut events = Vec::new();
         for (node, machine) in self.machines.iter_mut().enumerate() {
-            events.extend(
-                self.events.read(&self.cluster.node_folder(&name(&self.replacements, node)))?,
-            );
+            let folder = self.cluster.node_folder(&name(&self.replacements, node));
+            events.extend(self.events.read(&folder)?);
             machine.metrics.read(|line| {
                 let Ok(step) = serde_json::from_str::<Step>(line) else { return };
                 self.steps.push(Step { node, ..step });
-                self.furthest = self.furthest.max(step.step);
+                self.max_step = self.max_step.max(step.step);
                 self.latest = std::cmp::max_by_key(self.latest, step, |step| step.seen);
                 self.waiting_since = Instant::now();
             })?;
@@ -300,7 +301,9 @@ impl<'a> LocalJob<'a> {
         let stops = |job: &Self| {
             job.events.iter().filter(|e| matches!(e, Event::JobStopped { .. })).count()
         };
-        let (before, began, grace) = (stops(self), Instant::now(), self.experiment.timeouts.join);
+        let before = stops(self);
+        let began = Instant::now();
+        let grace = self.experiment.timeouts.join;
         self.wait(tick, |job| job.have_all_joined() || began.elapsed() > grace)?;
         while self.result.is_none() && stops(self) == before {
             self.ask_to_stop();
@@ -310,7 +313,7 @@ impl<'a> LocalJob<'a> {
                 return Err(self.stuck("the job did not stop when asked to"));
             }
         }
-        self.all().for_each(|node| self.begin_outage(node));
+        self.all().for_each(|node| self.keep_down(node));
         self.waiting_since = Instant::now();
         let stopped = Instant::now();
         self.wait(tick, |job| !job.any_running() || job.undisturbed_since(stopped) > grace)?;
@@ -319,16 +322,16 @@ impl<'a> LocalJob<'a> {
         }
         self.nodes = None;
         self.poll()?;
-        self.all().for_each(|node| self.end_outage(node));
+        self.all().for_each(|node| self.allow_start(node));
         // A full disk may have kept the last steps out of the metrics.
         let saved = self.events.iter().filter_map(|event| match event {
             Event::CheckpointCommitted { step, .. } => Some(step.0),
             _ => None,
         });
-        let last = (saved.fold(self.furthest, u64::max) + 1).min(self.experiment.steps);
+        let last = (saved.fold(self.max_step, u64::max) + 1).min(self.experiment.steps);
         self.stopped_early = Some(last.saturating_sub(1));
         self.launch(vec![format!("--training.steps={last}")])?;
-        self.wait(tick, |job| job.furthest > last)?;
+        self.wait(tick, |job| job.max_step > last)?;
         match self.result {
             Some(_) => Ok(()),
             None => Err(self.stuck(&format!("the restarted job ignored training.steps = {last}"))),
@@ -367,7 +370,7 @@ impl<'a> LocalJob<'a> {
         }
         if self.machines[node].exited.get_or_insert_with(Instant::now).elapsed() > REQUEUE_DELAY {
             self.machines[node].exited = None;
-            if matches!(code, USAGE | DO_NOT_REQUEUE) {
+            if matches!(code, EXIT_USAGE | EXIT_DO_NOT_REQUEUE) {
                 (self.experiment.log)(&format!("{name} exited with code {code}, and is replaced"));
                 self.replace(node);
             }
@@ -388,11 +391,11 @@ impl<'a> LocalJob<'a> {
         self.machines[node].present
     }
 
+    /// Whether the node should be running.
     pub(crate) fn is_wanted(&self, node: usize) -> bool {
-        self.is_present(node) && self.machines[node].outages == 0
+        self.is_present(node) && self.machines[node].holds == 0
     }
 
-    /// The nodes that should be running.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = usize> {
         self.all().filter(|node| self.is_wanted(*node))
     }
@@ -414,7 +417,6 @@ impl<'a> LocalJob<'a> {
         mesh.into_iter().flatten().any(|name| name.as_str() == self.name(node))
     }
 
-    /// The leader, as this node sees it.
     pub(crate) fn leader(&self, node: usize) -> Option<usize> {
         node_index(&self.cluster.leader(&self.name(node))?)
     }
@@ -426,7 +428,7 @@ impl<'a> LocalJob<'a> {
         }
     }
 
-    /// Hides the coming death of a node from the others.
+    /// Makes the proxy hide the node's coming death: its peers get no TCP reset.
     pub(crate) fn silence(&self, node: usize) {
         if let Some(network) = self.network() {
             network.vanish(node);
@@ -434,7 +436,7 @@ impl<'a> LocalJob<'a> {
     }
 
     /// The file that switches a fault on for a node.
-    pub(crate) fn switch(&self, node: usize, name: &str) -> PathBuf {
+    pub(crate) fn fault_file(&self, node: usize, name: &str) -> PathBuf {
         fault_folder(self.cluster.folder(), node).join(name)
     }
 
@@ -443,12 +445,11 @@ impl<'a> LocalJob<'a> {
         self.cluster.folder().join(FAULTS)
     }
 
-    /// What only the processes of this node have in their environment.
-    pub(crate) fn mark(&self, node: usize) -> String {
+    /// The `NAME=value` that only the processes of this node have in their environment.
+    pub(crate) fn env_entry(&self, node: usize) -> String {
         format!("{}={}", dcp::fault::VARIABLE, fault_folder(self.cluster.folder(), node).display())
     }
 
-    /// The checkpoint folder.
     pub(crate) fn checkpoints(&self) -> PathBuf {
         self.bucket.as_ref().map_or_else(|| self.cluster.folder().join("checkpoint"), PathBuf::from)
     }
@@ -463,15 +464,15 @@ impl<'a> LocalJob<'a> {
         self.schedule(node);
     }
 
-    /// From now on, the node has a new name and an empty disk.
+    /// Kills the node, and lets it start again with a new name and an empty disk.
     fn replace(&mut self, node: usize) {
-        self.begin_outage(node);
+        self.keep_down(node);
         self.cluster.kill_node(&self.name(node));
         self.replacements[node].fetch_add(1, Relaxed);
         let folder = self.cluster.node_folder(&self.name(node));
         let machine = &mut self.machines[node];
         [machine.metrics, machine.log] = readers(&folder);
-        self.end_outage(node);
+        self.allow_start(node);
     }
 
     pub(crate) fn name(&self, node: usize) -> String {
@@ -483,16 +484,17 @@ impl<'a> LocalJob<'a> {
         self.schedule(node);
     }
 
-    pub(crate) fn begin_outage(&mut self, node: usize) {
-        self.machines[node].outages += 1;
+    pub(crate) fn keep_down(&mut self, node: usize) {
+        self.machines[node].holds += 1;
         self.schedule(node);
     }
 
-    pub(crate) fn end_outage(&mut self, node: usize) {
-        self.machines[node].outages -= 1;
+    pub(crate) fn allow_start(&mut self, node: usize) {
+        self.machines[node].holds -= 1;
         self.schedule(node);
     }
 
+    /// Lets the node start if it is wanted and the job has not finished, or else holds it back.
     fn schedule(&self, node: usize) {
         if let Some(network) = self.network().filter(|_| self.is_wanted(node)) {
             network.reappear(node);
@@ -502,7 +504,6 @@ impl<'a> LocalJob<'a> {
         }
     }
 
-    /// Kills whatever still runs.
     pub(crate) fn kill(&mut self) {
         self.nodes = None;
         self.cluster.kill_everything();

@@ -1,4 +1,5 @@
-//! GRAY-1: a job loses steps only after a fault has killed a process or corrupted its state.
+//! Checks GRAY-1: a job loses steps only after a fault has killed a process or corrupted its state.
+//! Each generation starts with a seal, which names the step to `restore` and its source (`tier`).
 
 use job::unstable::Event;
 
@@ -14,8 +15,9 @@ pub(crate) fn check<'a>(
 ) -> Finding {
     // The previous seal's generation, step and time.
     let mut previous: Option<(u64, u64, u64)> = None;
-    // The seal of the latest generation that completed a step. Earlier deaths were overcome.
-    let (mut whole_at, mut explained) = (0_u64, 0);
+    // When the last generation to complete a step was sealed. Earlier faults excuse no rollback.
+    let mut recovered_at = 0_u64;
+    let mut explained = 0;
     let mut has_stopped = false;
     let mut unsaved_stop = None;
     for event in events {
@@ -25,19 +27,20 @@ pub(crate) fn check<'a>(
             Event::Sealed { generation, restore, tier, at, .. } => {
                 let follows_stop = std::mem::take(&mut has_stopped);
                 let seal = (generation.0, restore.0, at.0);
-                let Some((generation, began, sealed)) = previous.replace(seal) else { continue };
-                // Each era counts its generations anew.
-                let is_its = |line: &&Step| {
+                let Some((generation, start, sealed)) = previous.replace(seal) else { continue };
+                // Generation numbers restart in each era, so the time must match too.
+                let in_generation = |line: &&Step| {
                     line.generation == generation && (sealed..at.0).contains(&line.seen)
                 };
-                let applied = steps.iter().filter(is_its).map(|line| line.step).max();
-                whole_at = applied.map_or(whole_at, |_| sealed);
-                let reached = applied.unwrap_or(began);
+                let applied = steps.iter().filter(in_generation).map(|line| line.step).max();
+                recovered_at = applied.map_or(recovered_at, |_| sealed);
+                let reached = applied.unwrap_or(start);
                 // A rank that is left out may have applied one step more than the others.
                 if reached <= restore.0 + u64::from(tier == "live") {
                     continue;
                 }
-                let (from, to) = (whole_at.saturating_sub(CLOCK_TOLERANCE), at.0 + CLOCK_TOLERANCE);
+                let from = recovered_at.saturating_sub(CLOCK_TOLERANCE);
+                let to = at.0 + CLOCK_TOLERANCE;
                 if !faults.iter().any(|fault| fault.destroyed_state(from, to)) {
                     let why = format!(
                         "the job went back from step {reached} to {restore} ({tier}), although no \
@@ -54,7 +57,7 @@ pub(crate) fn check<'a>(
             _ => {}
         }
     }
-    // This check cannot tell whether that stop was able to save.
+    // This check cannot tell whether the job was able to save when it was stopped.
     if let Some(why) = unsaved_stop {
         return (Verdict::Skipped, why);
     }

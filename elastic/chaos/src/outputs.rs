@@ -1,4 +1,4 @@
-//! Compares what a Python script leaves behind: its files, and the variables that training changed.
+//! Compares a Python script's files and changed variables with those of a run without faults.
 //!
 //! The script's side is `elastic/_base/rehearsal.py`. The two share one folder for each run.
 
@@ -10,15 +10,15 @@ use crate::{Error, Verdict, checks::Finding, local_job::LocalJob};
 pub(crate) const VARIABLE: &str = "ELASTIC_REHEARSAL";
 /// While this file exists, each process that starts behaves as one that joins a running job.
 const LATE: &str = "late";
-/// Written by the process that ends the script.
+/// The file of [`Digests`], written by the process that runs the script to its end.
 const DIGESTS: &str = "digests.json";
 const MAX_NAMED: usize = 10;
 
 /// Digests by name, such as `file out/model.pt`.
 type Digests = BTreeMap<String, String>;
 
-/// Makes every later main process a joiner. Otherwise a short job could end before a real joiner
-/// has started, and the last restart would keep joiners from running the code after the loop.
+/// Makes each new process act as if it had joined a running job. Otherwise that case could go
+/// untested: a short job may end before a node joins, and the last restart replaces all processes.
 pub(crate) fn treat_new_processes_as_late(job: &LocalJob) -> Result<(), String> {
     let path = job.script_folder().join(LATE);
     fs::write(&path, "").map_err(|error| format!("cannot create {}: {error}", path.display()))

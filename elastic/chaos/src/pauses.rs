@@ -1,7 +1,7 @@
-//! LIVE-4: the next generation is sealed within a bounded time of the last fault.
+//! Checks LIVE-4: the next generation is sealed (started) within a bounded time of the last fault.
 //!
-//! The guarantee leaves out worker start-up and the step, and stretches with the timeouts. All three
-//! are measured in the run itself, so a loaded machine gets a higher limit.
+//! The bound excludes worker start-up and the step, and grows when agents stretch their timeouts.
+//! All three are measured in the run itself, so a loaded machine gets a higher limit.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
     unstable::{Injected, Kind},
 };
 
-/// The bounds, in failure budgets.
+/// The longest pauses, in multiples of the job's failure budget (`Timeouts::budget`).
 const WITH_QUORUM: u32 = 5;
 const WITHOUT_QUORUM: u32 = 15;
 const BUCKET_DELAY: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ impl Run<'_> {
                 }
                 (Event::Sealed { era, restore, tier, at, .. }, _) => {
                     let next = Period { era: era.0, began: at.0, ..Period::default() };
-                    // A rollback may follow a wait for state that only silent nodes hold.
+                    // Rollbacks are exempt: the job may first wait for silent nodes with the state.
                     let is_rollback = ["checkpoint", "initial"].contains(&tier.as_str());
                     let ended = period.replace(next).filter(|_| !is_rollback);
                     let pause = ended.and_then(|ended| self.pause(&ended, era.0, at.0));
@@ -83,10 +83,9 @@ impl Run<'_> {
         };
         let verdict = if length > limit { Verdict::Fail } else { Verdict::Pass };
         let [length, limit] = [length, limit].map(|time| time.as_secs_f64());
-        (
-            verdict,
-            format!("the worst took {length:.1} s, at step {step}; its limit was {limit:.1} s"),
-        )
+        let why =
+            format!("the worst took {length:.1} s, at step {step}; its limit was {limit:.1} s");
+        (verdict, why)
     }
 
     /// The length and the limit of the pause that a seal of `era` ended, if the bound applies.
@@ -98,7 +97,7 @@ impl Run<'_> {
         let faults: Vec<_> = faults.filter(|(_, until)| *until >= since).collect();
         let last_fault = faults.iter().map(|(_, until)| *until).max()?;
         let step = self.steps.iter().filter(|it| it.seen < sealed).max_by_key(|it| it.seen)?;
-        // A planned change waits for saves and validation, and a failed write for its next retry.
+        // Storage retries are exempt. So are planned changes, which await saves and validation.
         let awaits_storage =
             faults.iter().any(|(it, until)| it.kind.is_storage() && *until >= step.seen);
         if awaits_storage || (!period.has_failure && era == period.era) {
@@ -135,10 +134,10 @@ fn is_kill(fault: &Injected) -> bool {
 fn disturbed_until(fault: &Injected, now: u64) -> Option<u64> {
     let fired = fault.timestamp.filter(|fired| *fired <= now)?;
     match fault.kind {
-        // It ends with the node's admission, which a pause delays.
+        // This fault lasts until the node is admitted, so it would hide the pause.
         Kind::AddNode => None,
         _ if (1..=now).contains(&fault.ended) => Some(fault.ended),
-        // The others must not wait for the node's restart.
+        // The pause counts from the kill: the other nodes must not wait for the restart.
         Kind::KillNode | Kind::KillLeader => Some(fired),
         _ => Some(now),
     }

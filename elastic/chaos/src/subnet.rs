@@ -12,7 +12,7 @@ use crate::{Place, Random};
 pub(crate) struct Subnet {
     prefix: [u8; 2],
     port: u16,
-    /// Keeps other runs out, and shows that nothing listens on the port at all addresses.
+    /// Bound on host 254 to reserve the subnet. It also proves that the port is free on 0.0.0.0.
     _lock: TcpListener,
 }
 
@@ -29,8 +29,8 @@ impl Subnet {
         (0..20).find_map(|_| attempt().ok()).map_or_else(attempt, Ok)
     }
 
-    pub(crate) fn address(&self, host: u8, port: u16) -> SocketAddr {
-        ([127, self.prefix[0], self.prefix[1], host], self.port + port).into()
+    pub(crate) fn address(&self, host: u8, port_offset: u16) -> SocketAddr {
+        ([127, self.prefix[0], self.prefix[1], host], self.port + port_offset).into()
     }
 
     pub(crate) fn place(&self, node: usize) -> Place {

@@ -4,7 +4,7 @@ use std::{fs::File, io::Read, path::Path};
 
 const MAX_BYTES: u64 = 64 << 20;
 
-/// UTF-8, or UTF-16 with a byte order mark. Lines end in `\n`.
+/// Reads UTF-8, or UTF-16 with a byte order mark, and converts all line endings to `\n`.
 pub(crate) fn read(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes));

@@ -1,4 +1,4 @@
-//! Traces of spot instances, in the two formats that the Bamboo project published.
+//! Turns a trace of spot instances, in either format of the Bamboo project, into a scenario.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -140,11 +140,8 @@ impl Row {
                 (third.parse().ok().filter(|count| *count <= MAX_COUNT)).ok_or_else(|| {
                     format!("`{third:.40}` is not a node count from 0 to {MAX_COUNT}")
                 })?;
-            return Ok(Self {
-                millis: time.assume_utc().unix_timestamp() * 1000,
-                count,
-                name: None,
-            });
+            let millis = time.assume_utc().unix_timestamp() * 1000;
+            return Ok(Self { millis, count, name: None });
         }
         let millis = (first.trim_end_matches(".0").parse().ok().filter(|millis| *millis >= 0))
             .ok_or_else(|| {
@@ -160,7 +157,7 @@ impl Row {
         Ok(Self { millis, count: live.len(), name: Some(third.into()) })
     }
 
-    /// Checks this row against those before it.
+    /// Checks this row against the earlier `rows`, and clamps a time that is slightly out of order.
     fn after(self, rows: &[Self]) -> Result<Self, String> {
         let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Ok(self) };
         if last.name.is_some() != self.name.is_some() {

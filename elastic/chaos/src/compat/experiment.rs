@@ -1,4 +1,5 @@
-//! Running and shrinking released scenarios, and their results.
+//! The stable API for running and shrinking scenarios. It converts to and from `live`, the internal
+//! types that do the work.
 
 use std::{collections::BTreeMap, fmt, path::Path};
 
@@ -26,7 +27,7 @@ pub struct Outcome {
     pub duration_s: f64,
     /// The last step.
     pub steps: u64,
-    /// How often the state was restored from each tier in that period.
+    /// Restores in that period, counted by the source of the state, such as `checkpoint`.
     pub recoveries: BTreeMap<String, usize>,
     /// The scenario's seed.
     pub seed: u64,
@@ -75,7 +76,7 @@ impl Experiment {
     }
 }
 
-/// What became of a fault.
+/// The result of injecting one fault.
 #[derive(Clone, Debug, Default)]
 pub struct Injected {
     /// Its kind. Faults that [`Kind`] lacks have the closest one: see [`Self::kind_ext`].
@@ -86,7 +87,7 @@ pub struct Injected {
     pub phase: Option<Phase>,
     /// When it fired, in seconds since the first step.
     pub at_s: Option<f64>,
-    /// The same in microseconds since the Unix epoch, as in the nodes' logs.
+    /// When it fired, in microseconds since the Unix epoch, as in the nodes' logs.
     pub timestamp: Option<u64>,
     /// Steps completed by then.
     pub step: Option<u64>,
@@ -94,6 +95,7 @@ pub struct Injected {
     pub took_effect: bool,
     /// That evidence, or why there is none.
     pub detail: String,
+    /// The exact kind, if [`Kind`] has no variant for it. Likewise `added_phase` for [`Phase`].
     added_kind: Option<KindExt>,
     added_phase: Option<PhaseExt>,
 }

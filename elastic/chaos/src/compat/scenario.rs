@@ -1,4 +1,5 @@
-//! Scenarios with the kinds and phases of the first release.
+//! The scenario types of the first release, kept unchanged for programs that use them. They convert
+//! to and from `live`, the internal types, which have more fault kinds and phases.
 
 use std::{fmt, path::Path, str::FromStr, time::Duration};
 
@@ -11,7 +12,7 @@ use crate::{
     unstable as live,
 };
 
-/// What happens to a job.
+/// A schedule of faults to inject into a job.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Scenario {
     /// Nodes at the start.
@@ -27,19 +28,19 @@ pub struct Scenario {
     pub faults: Vec<Fault>,
 }
 
-/// One fault. It fires once all of `at`, `step` and `phase` that are set hold.
+/// One fault. It fires once all triggers that are set (`at`, `step`, `phase`) are met.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
     /// What happens.
     pub kind: Kind,
-    /// To which node.
+    /// The node to hit.
     pub node: Option<Node>,
-    /// Time since the first step.
+    /// Fires this long after the first step.
     pub at: Option<Time>,
-    /// Steps completed.
+    /// Fires once this many steps are complete.
     pub step: Option<u64>,
-    /// A worker of the node enters this phase.
+    /// Fires when a worker of the node enters this phase.
     pub phase: Option<Phase>,
     /// How long the fault lasts, or the node stays down.
     #[serde(rename = "for")]
@@ -48,7 +49,7 @@ pub struct Fault {
     pub notice: Option<Time>,
     /// How many times slower the node is.
     pub factor: Option<f64>,
-    /// Added in each direction.
+    /// The network delay that is added in each direction.
     pub latency: Option<Time>,
 }
 

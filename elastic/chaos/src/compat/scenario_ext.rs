@@ -1,4 +1,5 @@
-//! Scenarios with the kinds and phases that later releases added.
+//! The stable scenario types with the fault kinds and phases added after the first release, whose
+//! enums cannot gain variants. They convert to and from `live`, the internal types.
 
 use std::{fmt, path::Path, str::FromStr, time::Duration};
 
@@ -13,7 +14,7 @@ use crate::{
     unstable as live,
 };
 
-/// A [`Scenario`] that may also have gray faults, and faults of disks and buckets.
+/// A [`Scenario`] that may also have the fault kinds of [`KindExt`] and the phases of [`PhaseExt`].
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "documented there")]
@@ -151,7 +152,7 @@ impl ScenarioExt {
         self.to_live().write(path)
     }
 
-    /// The scenario with the nodes that these results of its faults name.
+    /// Returns the scenario with each fault pinned to the node that it hit in `results`.
     #[must_use]
     pub fn replay(&self, results: &[Injected]) -> Self {
         let results: Vec<_> = results.iter().map(Injected::to_live).collect();
@@ -176,7 +177,7 @@ impl ScenarioExt {
         Ok(Self { nodes, seed, duration, paced, faults })
     }
 
-    /// Converts a scenario that was made from released faults.
+    /// Converts back a scenario whose faults all came from [`FaultExt`], which cannot fail.
     pub(super) fn from_derived(scenario: &live::Scenario) -> Self {
         Self::from_live(scenario).expect("it has only released kinds and phases")
     }
@@ -218,19 +219,8 @@ impl From<&Fault> for FaultExt {
         let Fault { kind, node, at, step, phase, lasts, notice, factor, latency } = *fault;
         let kind = KindExt::Base(kind);
         let phase = phase.map(PhaseExt::Base);
-        Self {
-            kind,
-            node,
-            at,
-            step,
-            phase,
-            lasts,
-            notice,
-            factor,
-            latency,
-            loss: None,
-            silent: false,
-        }
+        let loss = None;
+        Self { kind, node, at, step, phase, lasts, notice, factor, latency, loss, silent: false }
     }
 }
 

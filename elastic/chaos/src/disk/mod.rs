@@ -1,5 +1,5 @@
-//! A disk that fills up, fails or hangs, without root and without a hook in the job: the system
-//! calls on files in the dump folder return ENOSPC or EIO, or block.
+//! Makes a disk fill up, fail or hang, without root and without a hook in the job. seccomp passes
+//! system calls to a server thread, which fails or blocks those on files in the dump folder.
 //!
 //! `RLIMIT_FSIZE` would be simpler, but it also fails shared memory, and has the wrong error.
 
@@ -25,7 +25,7 @@ use rustix::{
 
 use ffi::Listener;
 
-/// The calls that need space, and then those that only a failing disk refuses.
+/// The intercepted calls. Only the first [`WRITES`] need space, and so fail on a full disk.
 const CALLS: [c_long; 16] = [
     libc::SYS_write,
     libc::SYS_writev,
@@ -46,7 +46,7 @@ const CALLS: [c_long; 16] = [
 ];
 const WRITES: usize = 8;
 
-/// How often the server looks whether its disk or an outage was dropped.
+/// How often the server checks whether its `Disk` or an `Outage` was dropped.
 const POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
 /// The files below a folder, as the processes of [`Disk::attach`] see them.
@@ -66,11 +66,11 @@ pub(crate) enum Answer {
     Hold,
 }
 
-/// Lasts until it is dropped.
+/// A disk fault, which lasts until this value is dropped.
 pub(crate) struct Outage {
     answer: Answer,
     /// Only processes with this `NAME=value` in their environment are affected.
-    mark: Option<String>,
+    env_entry: Option<String>,
     affected: AtomicU64,
 }
 
@@ -88,7 +88,7 @@ impl Disk {
         start: impl FnOnce() -> T + Send,
     ) -> io::Result<T> {
         let (disk, (sender, listener)) = (Arc::downgrade(self), mpsc::channel());
-        // Started first, so that it does not intercept itself.
+        // Start the server before installing the filter, or its own calls would be intercepted.
         let server = move || listener.recv().map(|listener| serve(&disk, &listener));
         thread::Builder::new().name("disk".into()).spawn(server)?;
         let attached = move || {
@@ -99,8 +99,8 @@ impl Disk {
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    pub(crate) fn fail(&self, answer: Answer, mark: Option<String>) -> Arc<Outage> {
-        let outage = Arc::new(Outage { answer, mark, affected: AtomicU64::new(0) });
+    pub(crate) fn fail(&self, answer: Answer, env_entry: Option<String>) -> Arc<Outage> {
+        let outage = Arc::new(Outage { answer, env_entry, affected: AtomicU64::new(0) });
         self.outages().push(Arc::downgrade(&outage));
         outage
     }
@@ -109,7 +109,7 @@ impl Disk {
         self.outages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn decide(&self, call: &libc::seccomp_notif) -> Option<Arc<Outage>> {
+    fn outage_for(&self, call: &libc::seccomp_notif) -> Option<Arc<Outage>> {
         let mut outages = self.outages();
         outages.retain(|outage| outage.strong_count() > 0);
         if outages.is_empty() {
@@ -121,13 +121,13 @@ impl Disk {
         if !file.starts_with(&self.folder) || self.spared.iter().any(|own| file.starts_with(own)) {
             return None;
         }
-        let has = |mark: &String| {
+        let has_env = |env_entry: &String| {
             let environment = fs::read(format!("/proc/{thread}/environ")).unwrap_or_default();
-            environment.split(|byte| *byte == 0).any(|pair| pair == mark.as_bytes())
+            environment.split(|byte| *byte == 0).any(|pair| pair == env_entry.as_bytes())
         };
         let outage = outages.iter().filter_map(Weak::upgrade).find(|outage| {
             (outage.answer != Answer::Fail(Errno::NOSPC) || CALLS[..WRITES].contains(&number))
-                && outage.mark.as_ref().is_none_or(has)
+                && outage.env_entry.as_ref().is_none_or(has_env)
         })?;
         outage.affected.fetch_add(1, Relaxed);
         Some(outage)
@@ -147,7 +147,7 @@ impl Outage {
 
 /// Answers calls until the disk is dropped or no process is left.
 fn serve(disk: &Weak<Disk>, listener: &Listener) {
-    // By thread: one that a signal interrupts repeats its call.
+    // Blocked calls by thread ID: a thread that a signal interrupts repeats its call.
     let mut held: BTreeMap<u32, (libc::seccomp_notif, Weak<Outage>)> = BTreeMap::new();
     while let Some(disk) = disk.upgrade() {
         let mut ready = [PollFd::new(&listener.0, PollFlags::IN)];
@@ -164,7 +164,7 @@ fn serve(disk: &Weak<Disk>, listener: &Listener) {
             return;
         }
         for call in calls {
-            match disk.decide(&call).map(|outage| (outage.answer, Arc::downgrade(&outage))) {
+            match disk.outage_for(&call).map(|outage| (outage.answer, Arc::downgrade(&outage))) {
                 None => listener.answer(&call, None),
                 Some((Answer::Fail(error), _)) => listener.answer(&call, Some(error)),
                 Some((Answer::Hold, outage)) => _ = held.insert(call.pid, (call, outage)),

@@ -1,4 +1,5 @@
-//! What each kind of fault does, and the evidence that it took effect.
+//! Starts, advances and ends each kind of fault, and records in an [`Injected`] whether it took
+//! effect. Nodes are given by index. Some faults are switched on by a file that the job looks for.
 
 use std::{
     fs, io,
@@ -37,7 +38,7 @@ const DEFAULT_CPU_LATENCY: Duration = Duration::from_secs(2);
 
 /// A fault in progress.
 pub(super) struct Effect {
-    /// None if it ends on an event.
+    /// When the fault ends, or `None` if it waits for an event of the job.
     until: Option<Instant>,
     state: State,
 }
@@ -49,7 +50,7 @@ enum State {
         down: Duration,
         silent: bool,
     },
-    /// Processes are stopped, except for `share` of the time.
+    /// The processes run for `share` of the time: while `credit`, in seconds, is positive.
     Throttled {
         processes: Vec<OwnedFd>,
         share: f64,
@@ -61,16 +62,16 @@ enum State {
         nodes: Range<usize>,
         way: Way,
         condition: Condition,
-        affected: u64,
+        count_before: u64,
     },
-    /// The files that switch it on, one for each node.
+    /// The files that switch the storage fault on, one for each node.
     Storage(Vec<PathBuf>),
     Disk(Arc<Outage>),
     Flipping {
         node: usize,
         last_step: u64,
     },
-    /// The nodes are down until `restart`, and then meet the damage.
+    /// The checkpoint of `step` is corrupt, and the nodes stay down until `restart`.
     Damaged {
         step: u64,
         down: Vec<usize>,
@@ -80,7 +81,7 @@ enum State {
         node: usize,
         deadline: Instant,
     },
-    /// The nodes exit when the job has stopped, and then stay down for a while.
+    /// After `elastic stop`, the nodes exit and then stay down for the time `down`.
     Stopping {
         asked: Option<Instant>,
         down: Duration,
@@ -97,7 +98,7 @@ impl Effect {
         let now = Instant::now();
         let or = |time: Option<Time>, default| time.map_or(default, |time| time.0);
         let timed = |time, state| Self { until: Some(now + time), state };
-        let instant = timed(Duration::ZERO, State::Down(Vec::new()));
+        let already_over = timed(Duration::ZERO, State::Down(Vec::new()));
         // By default, long enough for an eviction.
         let lasts = or(fault.lasts, job.experiment.timeouts.budget * 2);
         let down = or(fault.lasts, Duration::ZERO);
@@ -110,7 +111,8 @@ impl Effect {
             }
             (Kind::KillAll, _) => timed(down, State::Down(kill(job, job.all(), result))),
             (Kind::DamageShard, _) => {
-                let (restart, down) = (now + down, kill(job, job.all(), result));
+                let restart = now + down;
+                let down = kill(job, job.all(), result);
                 result.damaged = latest_shard(job)
                     .filter(|(_, path)| flip_bit(path).is_ok())
                     .map(|(step, _)| step);
@@ -153,23 +155,23 @@ impl Effect {
             }
             (Kind::AddNode, _) => {
                 result.set(false, "the node was already there");
-                instant
+                already_over
             }
-            (_, None) => instant,
+            (_, None) => already_over,
             (Kind::KillWorker, Some(node)) => {
                 if job.cluster.kill(&[job.name(node)], Target::Worker).0 > 0 {
                     result.set(true, "killed 1 process");
                 }
-                instant
+                already_over
             }
             (Kind::KillNode | Kind::KillLeader | Kind::Preempt | Kind::RemoveNode, Some(node)) => {
                 if kind == Kind::RemoveNode {
                     job.remove(node);
                 }
                 if (kind == Kind::Preempt || fault.notice.is_some()) && job.is_running(node) {
-                    job.begin_outage(node);
+                    job.keep_down(node);
                     let notice = or(fault.notice, DEFAULT_NOTICE);
-                    warn(job, node, notice)?;
+                    send_notice(job, node, notice)?;
                     timed(notice, State::Warned { node, down, silent: fault.silent })
                 } else {
                     if fault.silent {
@@ -185,15 +187,15 @@ impl Effect {
                 Kind::Partition | Kind::PartitionIn | Kind::PartitionOut | Kind::Delay,
                 Some(node),
             ) => {
-                let effect = timed(lasts, cut_or_delay(job, fault, node));
+                let effect = timed(lasts, cut_or_delay_links(job, fault, node));
                 effect.impair(job);
                 effect
             }
             (Kind::FlipGradient, Some(node)) => {
-                create(&job.switch(node, FLIP))?;
+                create(&job.fault_file(node, FLIP))?;
                 result.set(false, "the node computed no gradient, or its worker cannot flip bits");
                 let checks = job.experiment.sdc_check_interval.saturating_mul(4);
-                let last_step = job.furthest.saturating_add(checks.max(3));
+                let last_step = job.max_step.saturating_add(checks.max(3));
                 let until = fault.lasts.map(|lasts| now + lasts.0);
                 Self { until, state: State::Flipping { node, last_step } }
             }
@@ -204,7 +206,7 @@ impl Effect {
         self.until.is_some()
     }
 
-    /// Applies a network fault, again after one on the same links has ended.
+    /// Applies a network fault. Call it again after another fault ends, which may reset the links.
     pub(super) fn impair(&self, job: &LocalJob) {
         if let (State::Impaired { nodes, way, condition, .. }, Some(network)) =
             (&self.state, job.network())
@@ -213,7 +215,7 @@ impl Effect {
         }
     }
 
-    /// Advances the fault.
+    /// Advances the fault with the job's new `events`, and returns whether it is over.
     pub(super) fn is_over(
         &mut self,
         job: &mut LocalJob,
@@ -222,7 +224,7 @@ impl Effect {
     ) -> bool {
         let now = Instant::now();
         let expired = self.until.is_some_and(|until| now >= until);
-        let is = |name: &job::NodeId, node: usize| node_index(name.as_str()) == Some(node);
+        let names = |name: &job::NodeId, node: usize| node_index(name.as_str()) == Some(node);
         match self.state {
             State::Down(_) | State::Impaired { .. } => {}
             State::Warned { node, down, silent } => {
@@ -248,33 +250,30 @@ impl Effect {
             }
             State::Disk(ref outage) => count_failures(outage.affected(), result),
             State::Flipping { node, last_step } => {
-                if hits(&job.switch(node, FLIP)) > 0 {
+                if hits(&job.fault_file(node, FLIP)) > 0 {
                     result.set(true, "flipped bits, and the job kept the node");
                     result.is_undetected = true;
                 }
-                if events
-                    .iter()
-                    .any(|e| matches!(e, Event::NodeRefused { node: n, .. } if is(n, node)))
-                {
+                let is_refusal =
+                    |e: &Event| matches!(e, Event::NodeRefused { node: n, .. } if names(n, node));
+                if events.iter().any(is_refusal) {
                     result.set(true, "flipped bits until the job removed the node");
                     result.is_undetected = false;
                     return true;
                 }
-                return expired || (!self.is_timed() && job.furthest > last_step);
+                return expired || (!self.is_timed() && job.max_step > last_step);
             }
             State::Damaged { step, ref mut down, restart } => {
                 if now >= restart {
-                    down.drain(..).for_each(|node| job.end_outage(node));
+                    down.drain(..).for_each(|node| job.allow_start(node));
                 } else {
                     job.waiting_since = now;
                 }
                 for event in events {
                     match event {
                         Event::CheckpointDistrusted { step: found, .. } if found.0 == step => {
-                            result.set(
-                                true,
-                                format!("the job rejected the checkpoint of step {step}"),
-                            );
+                            let detail = format!("the job rejected the checkpoint of step {step}");
+                            result.set(true, detail);
                             result.damaged = None;
                             return true;
                         }
@@ -289,25 +288,24 @@ impl Effect {
                 }
             }
             State::Joining { node, deadline } => {
-                if events
-                    .iter()
-                    .any(|e| matches!(e, Event::NodeAdmitted { node: n, .. } if is(n, node)))
-                {
+                let is_admission =
+                    |e: &Event| matches!(e, Event::NodeAdmitted { node: n, .. } if names(n, node));
+                if events.iter().any(is_admission) {
                     result.set(true, "the node was admitted");
                 }
                 return result.took_effect || !job.is_present(node) || now > deadline;
             }
             State::Stopping { ref mut asked, down } => {
-                let patience = job.experiment.timeouts.join;
+                let timeout = job.experiment.timeouts.join;
                 let has_stopped = events.iter().any(|e| matches!(e, Event::JobStopped { .. }));
                 if has_stopped && !result.took_effect {
-                    let step = job.furthest;
+                    let step = job.max_step;
                     result.step = Some(step);
                     result.set(true, format!("the job stopped after step {step}, and restarted"));
-                    job.all().for_each(|node| job.begin_outage(node));
+                    job.all().for_each(|node| job.keep_down(node));
                     *asked = Some(now);
                 }
-                let is_overdue = asked.is_none_or(|asked| now > asked + patience);
+                let is_overdue = asked.is_none_or(|asked| now > asked + timeout);
                 if !result.took_effect && is_overdue && job.have_all_joined() {
                     job.ask_to_stop();
                     *asked = Some(now);
@@ -327,20 +325,20 @@ impl Effect {
     pub(super) fn end(self, job: &mut LocalJob, result: &mut Injected) {
         match self.state {
             State::Down(down) | State::Damaged { down, .. } => {
-                down.into_iter().for_each(|node| job.end_outage(node));
+                down.into_iter().for_each(|node| job.allow_start(node));
             }
             State::Warned { node, silent, .. } => {
                 reclaim(job, node, silent, result);
-                job.end_outage(node);
+                job.allow_start(node);
             }
             State::Throttled { processes, .. } => _ = signal(&processes, Signal::CONT),
             State::Starved(starvation) => starvation.end(),
-            State::Impaired { nodes, way, condition, affected } => {
+            State::Impaired { nodes, way, condition, count_before } => {
                 let Some(network) = job.network() else { return };
-                nodes
-                    .clone()
-                    .for_each(|node| network.between(&BOTH, &[node], way, Condition::FINE));
-                let count = affected_packets(job, nodes) - affected;
+                for node in nodes.clone() {
+                    network.between(&BOTH, &[node], way, Condition::FINE);
+                }
+                let count = affected_packets(job, nodes) - count_before;
                 let verb = match condition {
                     Condition { open: false, .. } => "dropped",
                     Condition { lost_per_mille: 0, .. } => "delayed",
@@ -349,9 +347,9 @@ impl Effect {
                 result.set(count > 0, format!("control packets {verb}: {count}"));
             }
             State::Storage(paths) => paths.iter().for_each(|path| _ = fs::remove_file(path)),
-            State::Flipping { node, .. } => _ = fs::remove_file(job.switch(node, FLIP)),
+            State::Flipping { node, .. } => _ = fs::remove_file(job.fault_file(node, FLIP)),
             State::Stopping { .. } if result.took_effect => {
-                job.all().for_each(|node| job.end_outage(node));
+                job.all().for_each(|node| job.allow_start(node));
             }
             State::Disk(_) | State::Joining { .. } | State::Stopping { .. } => {}
         }
@@ -390,8 +388,7 @@ fn throttle(
     State::Throttled { processes, share, credit: 0.0, updated: now }
 }
 
-/// Cuts or delays the links of a node.
-fn cut_or_delay(job: &LocalJob, fault: &Fault, node: usize) -> State {
+fn cut_or_delay_links(job: &LocalJob, fault: &Fault, node: usize) -> State {
     let delay = fault.latency.map_or(DEFAULT_LATENCY, |time| time.0);
     let (way, condition) = match fault.kind {
         Kind::PartitionIn => (Way::Inward, Condition::CUT),
@@ -402,7 +399,7 @@ fn cut_or_delay(job: &LocalJob, fault: &Fault, node: usize) -> State {
     impaired(job, node..node + 1, way, condition)
 }
 
-/// Begins a gray fault of one node, or of all.
+/// Pauses or starves processes, or drops packets, on one node or else on all.
 fn degrade(
     job: &LocalJob,
     fault: &Fault,
@@ -415,12 +412,8 @@ fn degrade(
         Kind::NetworkDown => return impaired(job, nodes, Way::Each, Condition::CUT),
         Kind::PacketLoss => {
             let lost_per_mille = (fault.loss.unwrap_or(DEFAULT_LOSS) * 1000.0).round() as u32;
-            return impaired(
-                job,
-                nodes,
-                Way::Each,
-                Condition { lost_per_mille, ..Condition::FINE },
-            );
+            let lossy = Condition { lost_per_mille, ..Condition::FINE };
+            return impaired(job, nodes, Way::Each, lossy);
         }
         _ => {}
     }
@@ -440,13 +433,13 @@ fn degrade(
     }
     if fault.kind == Kind::Starve {
         let latency = fault.latency.map_or(DEFAULT_CPU_LATENCY, |time| time.0);
-        return State::Starved(Starvation::new(processes, latency, job.furthest));
+        return State::Starved(Starvation::new(processes, latency, job.max_step));
     }
     State::Throttled { processes, share: 0.0, credit: 0.0, updated: Instant::now() }
 }
 
 fn impaired(job: &LocalJob, nodes: Range<usize>, way: Way, condition: Condition) -> State {
-    State::Impaired { affected: affected_packets(job, nodes.clone()), nodes, way, condition }
+    State::Impaired { count_before: affected_packets(job, nodes.clone()), nodes, way, condition }
 }
 
 /// Among several nodes, the proxy counts each packet at both ends.
@@ -469,11 +462,11 @@ fn fail_storage(
             Kind::DiskHang => Answer::Hold,
             _ => Answer::Fail(Errno::IO),
         };
-        return Ok(State::Disk(disk.fail(answer, node.map(|node| job.mark(node)))));
+        return Ok(State::Disk(disk.fail(answer, node.map(|node| job.env_entry(node)))));
     }
-    // The files of `dcp::fault` have the names of the kinds.
+    // `dcp::fault` looks for a file that is named after the fault's kind.
     let nodes = node.map_or(job.all(), |node| node..node + 1);
-    let paths: Vec<_> = nodes.map(|node| job.switch(node, &kind.to_string())).collect();
+    let paths: Vec<_> = nodes.map(|node| job.fault_file(node, &kind.to_string())).collect();
     paths.iter().try_for_each(|path| create(path))?;
     Ok(State::Storage(paths))
 }
@@ -486,7 +479,7 @@ fn count_failures(failed: u64, result: &mut Injected) {
 
 /// Kills nodes and keeps them down.
 fn kill(job: &mut LocalJob, nodes: Range<usize>, result: &mut Injected) -> Vec<usize> {
-    nodes.clone().for_each(|node| job.begin_outage(node));
+    nodes.clone().for_each(|node| job.keep_down(node));
     let names: Vec<_> = nodes.clone().map(|node| job.name(node)).collect();
     match job.cluster.kill(&names, Target::Node).0 {
         0 => {}
@@ -497,12 +490,12 @@ fn kill(job: &mut LocalJob, nodes: Range<usize>, result: &mut Injected) -> Vec<u
 }
 
 /// Announces a preemption in the way that the job would learn of a real one.
-fn warn(job: &LocalJob, node: usize, notice: Duration) -> Result<(), String> {
+fn send_notice(job: &LocalJob, node: usize, notice: Duration) -> Result<(), String> {
     if !job.experiment.notices {
         send(job.cluster.agent(&job.name(node)), SIGTERM);
         return Ok(());
     }
-    let path = job.switch(node, NOTICE);
+    let path = job.fault_file(node, NOTICE);
     let partial = path.with_extension("partial");
     let deadline = UNIX_EPOCH + Duration::from_micros(actors::clock::timestamp().0) + notice;
     fs::write(&partial, humantime::format_rfc3339_millis(deadline).to_string())
@@ -510,12 +503,12 @@ fn warn(job: &LocalJob, node: usize, notice: Duration) -> Result<(), String> {
         .map_err(|error| format!("cannot create {}: {error}", path.display()))
 }
 
-/// Ends a preemption notice.
+/// Kills a preempted node at the end of its notice.
 fn reclaim(job: &LocalJob, node: usize, silent: bool, result: &mut Injected) {
     if silent {
         job.silence(node);
     }
-    _ = fs::remove_file(job.switch(node, NOTICE));
+    _ = fs::remove_file(job.fault_file(node, NOTICE));
     match job.cluster.kill_node(&job.name(node)) {
         0 => result.set(true, "the node exited within its notice"),
         _ => result.set(true, "the node was killed before it had left"),

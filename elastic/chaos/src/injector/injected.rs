@@ -9,7 +9,7 @@ use crate::{
     unstable::{Fault, Kind, Phase},
 };
 
-/// What became of a fault.
+/// When and where a fault fired, and whether it took effect.
 #[derive(Clone, Debug, Serialize)]
 pub struct Injected {
     /// Its kind.
@@ -20,7 +20,7 @@ pub struct Injected {
     pub phase: Option<Phase>,
     /// When it fired, in seconds since the first step.
     pub at_s: Option<f64>,
-    /// The same in microseconds since the Unix epoch, as in the nodes' logs.
+    /// When it fired, in microseconds since the Unix epoch, as in the nodes' logs.
     pub timestamp: Option<u64>,
     /// Steps completed by then.
     pub step: Option<u64>,
@@ -30,7 +30,7 @@ pub struct Injected {
     pub detail: String,
     #[serde(skip)]
     pub(crate) progress: Progress,
-    /// When it ended, or 0 until then.
+    /// When it ended, on the clock of `timestamp`, or 0 if it has not ended.
     #[serde(skip)]
     pub(crate) ended: u64,
     /// The step of a checkpoint that it damaged and the job did not reject.
@@ -44,11 +44,11 @@ pub struct Injected {
 /// How far a fault got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// The job ended before its time or step.
+    /// The fault's time or step was not reached.
     Pending,
-    /// The scenario's duration did.
+    /// The scenario's duration ended before the fault was due.
     CutOff,
-    /// It fired, or waited for a phase or a checkpoint.
+    /// The fault fired, or waited for a phase or a checkpoint.
     Due,
 }
 
@@ -93,7 +93,7 @@ impl Injected {
                 | FlipGradient
                 | Stop
         );
-        // It kills all nodes even if the job then restores another checkpoint.
+        // `DamageShard` kills all nodes, even if its damage has no effect.
         ((destroys && self.took_effect) || self.kind == DamageShard)
             && self.timestamp.is_some_and(|fired| fired <= to)
             && (self.ended == 0 || self.ended >= from || self.is_undetected)

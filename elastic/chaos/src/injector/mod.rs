@@ -1,4 +1,5 @@
-//! Decides when each fault of a scenario fires, and on which node.
+//! Decides when each fault of a scenario fires, and on which node. A fault, given by its index in
+//! the scenario, goes from `pending` to `armed` to `active`. An outage is a disk or bucket fault.
 
 mod effect;
 mod injected;
@@ -34,20 +35,20 @@ pub(crate) struct Injector<'a> {
     armed: Vec<Armed>,
     active: Vec<(usize, Effect)>,
     last_fired: Instant,
-    /// Reaching this step shows a recovery from the last fault.
-    recovered_at: u64,
+    /// The job has recovered from the last fault once it reaches this step.
+    recovery_step: u64,
 }
 
 struct Armed {
     index: usize,
     since: Instant,
-    /// Its breakpoints, by node.
+    /// For each node, a file that makes its processes wait at the start of the fault's phase.
     breakpoints: Vec<(usize, PathBuf)>,
 }
 
 impl<'a> Injector<'a> {
     pub(crate) fn new(scenario: &'a Scenario) -> Self {
-        // An outage with nothing but a phase waits for it from the launch on.
+        // An outage whose only trigger is a phase is armed from the launch on.
         let (armed, pending): (Vec<_>, _) = (0..scenario.faults.len()).partition(|index| {
             let fault = &scenario.faults[*index];
             fault.kind.is_outage() && fault.at.is_none() && fault.step.is_none()
@@ -60,7 +61,7 @@ impl<'a> Injector<'a> {
             armed: armed.into_iter().map(Armed::new).collect(),
             active: Vec::new(),
             last_fired: Instant::now(),
-            recovered_at: 0,
+            recovery_step: 0,
         }
     }
 
@@ -96,10 +97,10 @@ impl<'a> Injector<'a> {
                 self.armed.push(armed);
             }
         }
-        // LIVE-1 promises nothing during a fault, or while the scenario withholds nodes.
-        let last = self.pending.iter().filter_map(|index| self.scenario.faults[*index].at);
+        // The job need not make progress (LIVE-1) during a fault, or while it lacks nodes.
+        let fault_times = self.pending.iter().filter_map(|index| self.scenario.faults[*index].at);
         let withheld = job.wanted().count() < job.experiment.min_nodes
-            && last.chain(self.scenario.duration).any(|time| self.elapsed() < time.0);
+            && fault_times.chain(self.scenario.duration).any(|time| self.elapsed() < time.0);
         if withheld || self.active.iter().any(|(_, effect)| effect.is_timed()) {
             job.waiting_since = Instant::now();
         }
@@ -114,29 +115,29 @@ impl<'a> Injector<'a> {
             return self.elapsed() > duration.0;
         }
         let given_up = |armed: &Armed| {
-            self.scenario.faults[armed.index].is_rare()
+            self.scenario.faults[armed.index].is_one_off()
                 || armed.since.elapsed() > job.experiment.timeout
         };
         self.pending.is_empty() && self.active.is_empty() && self.armed.iter().all(given_up)
     }
 
-    /// Ends the faults that only wait for their time. From now on, only outages fire whose phase
-    /// may come with the end of the run.
+    /// Ends the faults that have a fixed length, and cancels those that have not fired, except for
+    /// outages in a phase that may still come, such as the final save.
     pub(crate) fn wind_down(&mut self, job: &mut LocalJob) {
         for index in self.pending.drain(..) {
             self.results[index].progress = Progress::CutOff;
         }
-        self.armed.retain(|armed| self.scenario.faults[armed.index].is_rare());
+        self.armed.retain(|armed| self.scenario.faults[armed.index].is_one_off());
         let timed: Vec<_> = self.active.extract_if(.., |(_, effect)| effect.is_timed()).collect();
         timed.into_iter().for_each(|(index, effect)| self.end(job, index, effect));
     }
 
     pub(crate) fn has_recovered(&self, job: &LocalJob) -> bool {
-        self.active.is_empty() && job.furthest >= self.recovered_at
+        self.active.is_empty() && job.max_step >= self.recovery_step
     }
 
     /// Ends the measured period. Only outages go on, into the last save and the export.
-    pub(crate) fn leave_outages(&mut self, job: &mut LocalJob) {
+    pub(crate) fn keep_only_outages(&mut self, job: &mut LocalJob) {
         let is_outage = |index: usize| self.scenario.faults[index].kind.is_outage();
         self.pending.clear();
         self.armed.retain(|armed| is_outage(armed.index));
@@ -161,12 +162,12 @@ impl<'a> Injector<'a> {
         let fault = &self.scenario.faults[index];
         if self.began.is_none()
             || fault.at.is_some_and(|at| self.elapsed() < at.0)
-            || fault.step.is_some_and(|step| job.furthest < step)
+            || fault.step.is_some_and(|step| job.max_step < step)
         {
             return false;
         }
         let has_target = || match fault.node {
-            // It takes the other nodes to outvote it.
+            // Corruption is found by comparing ranks, so all nodes must be training.
             _ if fault.kind == Kind::FlipGradient => {
                 self.active.is_empty() && job.wanted().all(|node| job.is_training(node))
             }
@@ -178,11 +179,11 @@ impl<'a> Injector<'a> {
         !self.scenario.paced || (self.may_continue(job) && (has_target() || overdue))
     }
 
-    /// Whether a paced scenario may go on. Lasting faults overlap, unless one awaits evidence or is
-    /// an outage, which would never end if the next one always began within it.
+    /// Whether a paced scenario may fire its next fault. Faults may overlap, except with one that
+    /// waits for an event, or with an outage: overlapping outages would never let storage recover.
     fn may_continue(&self, job: &LocalJob) -> bool {
         let is_short = job.all().filter(|n| job.is_present(*n)).count() < job.experiment.min_nodes;
-        (job.furthest >= self.recovered_at || is_short)
+        (job.max_step >= self.recovery_step || is_short)
             && self.active.iter().all(|(_, effect)| effect.is_timed())
             && !self.has_outage()
     }
@@ -204,7 +205,7 @@ impl<'a> Injector<'a> {
             _ if !self.scenario.paced => None,
             // A check finds corruption only while the faulty node trains.
             _ if self.active.iter().any(flips) => Some("a node was flipping bits"),
-            kind if kind.waits_for_outage() && !fault.is_rare() && self.has_outage() => {
+            kind if kind.waits_for_outage() && !fault.is_one_off() && self.has_outage() => {
                 Some("another outage had not ended")
             }
             Kind::DamageShard if !self.may_continue(job) => Some("the job had not recovered"),
@@ -223,8 +224,8 @@ impl<'a> Injector<'a> {
         }
         let mut node = fault.node.map(|node| node.0);
         if let Some(phase) = fault.phase.filter(|phase| *phase != Phase::Launching) {
-            let of_agent = matches!(phase, Phase::Committing | Phase::Exporting);
-            let who = if of_agent { "node" } else { "worker" };
+            let is_agent_phase = matches!(phase, Phase::Committing | Phase::Exporting);
+            let who = if is_agent_phase { "node" } else { "worker" };
             self.results[index].detail = format!("no {who} entered the phase {phase}");
             let joins = fault.kind == Kind::AddNode;
             let Some(reached) = armed.reached(job, node.filter(|_| !joins), phase)? else {
@@ -244,22 +245,23 @@ impl<'a> Injector<'a> {
         if job.is_rehearsal && fault.kind == Kind::Preempt {
             outputs::treat_new_processes_as_late(job)?;
         }
-        let (now, at_s) = (actors::clock::timestamp().0, self.elapsed().as_secs_f64());
+        let now = actors::clock::timestamp().0;
+        let at_s = self.elapsed().as_secs_f64();
         let result = &mut self.results[index];
         (result.node, result.step) = (node.map(Node), Some(job.latest.step));
         (result.at_s, result.timestamp) = (Some(at_s), Some(now));
         self.active.push((index, Effect::begin(job, fault, node, result)?));
         // The step in flight may complete without a recovery.
-        (self.last_fired, self.recovered_at) = (Instant::now(), job.furthest + 2);
+        (self.last_fired, self.recovery_step) = (Instant::now(), job.max_step + 2);
         Ok(true)
     }
 
     fn end(&mut self, job: &mut LocalJob, index: usize, effect: Effect) {
         let result = &mut self.results[index];
         effect.end(job, result);
-        // The next fault waits for steps after one that held up the whole job.
+        // After a fault that stalled the whole job, the next one waits for new steps.
         if result.kind.hits_all() {
-            self.recovered_at = job.furthest + 2;
+            self.recovery_step = job.max_step + 2;
         }
         result.ended = actors::clock::timestamp().0;
         (job.experiment.log)(&result.to_string());
@@ -275,7 +277,7 @@ impl Armed {
         self.breakpoints.drain(..).for_each(|(_, path)| _ = fs::remove_file(path));
     }
 
-    /// The node of a thread that waits at the start of `phase`, until this is dropped.
+    /// Sets breakpoints at `phase`, and returns a node that waits at one. It waits until `release`.
     fn reached(
         &mut self,
         job: &LocalJob,
@@ -284,7 +286,7 @@ impl Armed {
     ) -> Result<Option<usize>, String> {
         if self.breakpoints.is_empty() {
             let nodes = node.map_or(job.all(), |node| node..node + 1);
-            let paths: Vec<_> = nodes.map(|n| (n, job.switch(n, &phase.to_string()))).collect();
+            let paths: Vec<_> = nodes.map(|n| (n, job.fault_file(n, &phase.to_string()))).collect();
             // Faults that wait for the same phase take turns.
             if !paths.iter().any(|(_, path)| path.exists()) {
                 paths.iter().try_for_each(|(_, path)| create(path))?;
@@ -302,7 +304,7 @@ impl Drop for Armed {
     }
 }
 
-/// Switches a fault on.
+/// Creates the file that switches a fault or a breakpoint on.
 fn create(path: &Path) -> Result<(), String> {
     let file = fs::File::options().create(true).append(true).open(path);
     file.map(drop).map_err(|error| format!("cannot create {}: {error}", path.display()))

@@ -10,20 +10,20 @@ use rustix::process::{Signal, pidfd_send_signal};
 use crate::Random;
 
 pub(super) struct Starvation {
-    /// Each process, and until when it is stopped. Without a time, it is running.
+    /// Each process's pidfd, and until when it is stopped, or `None` while it runs.
     processes: Vec<(OwnedFd, Option<Instant>)>,
     latency: Duration,
     random: Random,
 }
 
 impl Starvation {
-    /// Each process waits for up to `latency` between two turns.
+    /// Each process is stopped for random periods of up to `latency`.
     pub(super) fn new(processes: Vec<OwnedFd>, latency: Duration, seed: u64) -> Self {
         let processes = processes.into_iter().map(|process| (process, None)).collect();
         Self { processes, latency, random: Random::from(seed) }
     }
 
-    /// A turn lasts from one call to the next.
+    /// Stops the running processes, and resumes those whose wait is over until the next call.
     pub(super) fn advance(&mut self, now: Instant) {
         for (process, stopped_until) in &mut self.processes {
             *stopped_until = match *stopped_until {

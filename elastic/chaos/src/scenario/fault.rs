@@ -9,20 +9,20 @@ use super::{
     kind::{Kind, Phase},
 };
 
-/// One fault. It fires once all of `at`, `step` and `phase` that are set hold.
+/// One fault. It fires once all triggers that are set (`at`, `step`, `phase`) are met.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
     /// What happens.
     #[serde(deserialize_with = "kind_by_name")]
     pub kind: Kind,
-    /// To which node.
+    /// The node to hit.
     pub node: Option<Node>,
-    /// Time since the first step.
+    /// Fires this long after the first step.
     pub at: Option<Time>,
-    /// Steps completed.
+    /// Fires once this many steps are complete.
     pub step: Option<u64>,
-    /// A worker of the node enters this phase.
+    /// Fires when a worker of the node enters this phase.
     #[serde(default, deserialize_with = "phase_by_name")]
     pub phase: Option<Phase>,
     /// How long the fault lasts, or the node stays down.
@@ -32,7 +32,7 @@ pub struct Fault {
     pub notice: Option<Time>,
     /// How many times slower the node is.
     pub factor: Option<f64>,
-    /// Added in each direction.
+    /// The network delay in each direction, or a starved process's longest wait for a CPU.
     pub latency: Option<Time>,
     /// The fraction of packets that are lost.
     pub loss: Option<f64>,
@@ -60,9 +60,8 @@ impl Fault {
         }
     }
 
-    /// Whether it is an outage in a phase that may come only with the job's start, or with the
-    /// stop and restart that end a run.
-    pub(crate) fn is_rare(&self) -> bool {
+    /// Whether this is a disk or bucket fault in a phase that does not recur during training.
+    pub(crate) fn is_one_off(&self) -> bool {
         self.kind.is_outage() && self.phase.is_some_and(|phase| !phase.recurs())
     }
 

@@ -8,7 +8,7 @@ use toml::Spanned;
 use super::{MAX_NODES, Node, Time, fault::Fault, kind::Kind};
 use crate::{Random, unstable::Injected};
 
-/// What happens to a job.
+/// A schedule of faults to inject into a job.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Scenario {
     /// Nodes at the start.
@@ -65,8 +65,8 @@ impl Scenario {
             return Err(at(0, "the scenario is empty: add a [[fault]]".into()));
         }
         let faults = file.fault.iter().map(|fault| fault.get_ref().clone()).collect();
-        let (seed, duration, paced) = (file.seed.into(), file.duration, file.paced);
-        let scenario = Self { nodes, seed, duration, paced, faults };
+        let seed = file.seed.into();
+        let scenario = Self { nodes, seed, duration: file.duration, paced: file.paced, faults };
         let capacity = scenario.capacity();
         for fault in &file.fault {
             fault.get_ref().check(capacity).map_err(|why| at(fault.span().start, why))?;
@@ -79,8 +79,11 @@ impl Scenario {
     /// that does not recur in training, such as the final save, is not drawn: it is added once.
     #[must_use]
     pub fn random(nodes: usize, seed: u64, kinds: &[Fault], every: Duration, count: usize) -> Self {
-        let (mut faults, kinds): (Vec<_>, Vec<_>) = kinds.iter().cloned().partition(Fault::is_rare);
-        let (mut random, mut round, mut grown) = (Random::from(seed), Vec::new(), false);
+        let (mut faults, kinds): (Vec<_>, Vec<_>) =
+            kinds.iter().cloned().partition(Fault::is_one_off);
+        let mut random = Random::from(seed);
+        let mut round = Vec::new();
+        let mut has_extra_node = false;
         let draw = |number: u32| {
             if round.is_empty() {
                 round = kinds.clone();
@@ -88,8 +91,8 @@ impl Scenario {
             }
             let mut fault = Fault { at: Some(Time(every * number)), ..round.pop()? };
             if matches!(fault.kind, Kind::AddNode | Kind::RemoveNode) {
-                grown = !grown;
-                fault.kind = if grown { Kind::AddNode } else { Kind::RemoveNode };
+                has_extra_node = !has_extra_node;
+                fault.kind = if has_extra_node { Kind::AddNode } else { Kind::RemoveNode };
                 fault.node = Some(Node(nodes));
             }
             Some(fault)
@@ -116,7 +119,7 @@ impl Scenario {
             .map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    /// The scenario with the nodes that these results of its faults name.
+    /// Returns the scenario with each fault pinned to the node that it hit in `results`.
     #[must_use]
     pub fn replay(&self, results: &[Injected]) -> Self {
         let mut replay = self.clone();
