@@ -1,4 +1,5 @@
-//! The real agent core, together with a Raft member that the simulator steps.
+//! A simulated agent: the real agent core and Raft member, without threads or I/O. The simulator
+//! feeds it inputs, runs the member in single steps ("turns"), and performs each resulting [`Do`].
 
 use std::{
     task::{Context, Poll, Waker},
@@ -19,8 +20,8 @@ use tokio::sync::watch;
 
 use crate::replica::{Facts, Replica};
 
-/// More entries than a member applies in one turn, which at its start is its whole log.
-const EVENTS: usize = 1024;
+/// Capacity for the entries applied in one turn. A member's first turn applies its whole log.
+const EVENT_BUFFER: usize = 1024;
 
 /// What the simulator has to do for an agent.
 pub(crate) enum Do {
@@ -33,13 +34,13 @@ pub(crate) enum Do {
     Facts(u64, Vec<Facts>),
 }
 
-/// The CPU time of the inputs that led to a decision or a search.
+/// The leader's CPU time for the inputs that led to a planner decision or a layout search.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Planning {
     pub(crate) decisions: u32,
     pub(crate) spent: Duration,
     pub(crate) longest: Duration,
-    /// Of the searches, which a real agent runs on another thread.
+    /// The time in the layout searches themselves, which a real agent runs on another thread.
     pub(crate) searching: Duration,
 }
 
@@ -67,7 +68,7 @@ impl Agent {
             tick: timeouts.tick,
             election_ticks: timeouts.election_ticks.0 as usize,
             read_deadline: timeouts.lease,
-            event_buffer: EVENTS,
+            event_buffer: EVENT_BUFFER,
             ..Options::default()
         };
         let (member, group, applied) =
@@ -75,22 +76,21 @@ impl Agent {
         let job = group.state().borrow().state.job();
         let raft = group.status().borrow().clone();
         let setup = Setup { me, timeouts, job, raft, recorded: Step(0), entropy: || [0; 32] };
-        let (core, (planning, calls, results)) = (AgentCore::new(setup, at), Default::default());
         Ok(Self {
-            core,
+            core: AgentCore::new(setup, at),
             status: group.status(),
             group,
-            planning,
+            planning: Planning::default(),
             fixed_members: false,
             member,
             applied,
-            calls,
-            results,
+            calls: Vec::new(),
+            results: Vec::new(),
         })
     }
 
-    /// Membership changes never finish, for a job in which only the voters have Raft members.
-    /// Only such an agent measures its [`Planning`].
+    /// Ignores Raft membership changes and measures [`Planning`]. This is for the scale benchmark,
+    /// in which only the voters have Raft members.
     pub(crate) fn with_fixed_members(self) -> Self {
         Self { fixed_members: true, ..self }
     }
@@ -136,9 +136,9 @@ impl Agent {
         if !outbound.is_empty() {
             todo.push(Do::Raft(outbound));
         }
-        // The status includes the applied index.
+        // The status includes the applied index, so it changes whenever entries were applied.
         if self.status.has_changed().unwrap_or(false) {
-            self.catch_up(at, todo);
+            self.deliver_applied(at, todo);
         }
         self.poll();
         for result in std::mem::take(&mut self.results) {
@@ -147,7 +147,7 @@ impl Agent {
         Ok(next)
     }
 
-    fn catch_up(&mut self, at: Moment, todo: &mut Vec<Do>) {
+    fn deliver_applied(&mut self, at: Moment, todo: &mut Vec<Do>) {
         let mut inputs = vec![Input::State(self.group.state().borrow().state.job())];
         while let Ok(entry) = self.applied.try_recv() {
             if let Applied::Events { index, events } = &*entry {

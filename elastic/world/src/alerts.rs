@@ -1,20 +1,20 @@
-//! What a host needs to check stall alerts.
+//! Lets simulation tests check the alerts that nodes send when a job stalls.
 
 use job::timeouts::Timeouts;
 
 use crate::world::World;
 
-/// Stall alerts, and the facts against which they are checked.
+/// Enables stall alerts, and exposes the true state of the simulation to check them against.
 pub trait Alerts {
-    /// From now on, alerts are observed, and nodes tell each other of them. Those messages draw
-    /// random numbers, so a seed gives another world with them than without.
+    /// From now on, records alerts and delivers the nodes' messages about them. Those messages draw
+    /// random numbers, so the same seed then gives a different run.
     fn enable_alerts(&mut self);
 
     /// The job's timeouts.
     #[must_use]
     fn timeouts(&self) -> Timeouts;
 
-    /// Identifies a node's agent process across eras, until it begins to exit.
+    /// An ID of a node's agent process that is stable across eras. `None` once it begins to exit.
     #[must_use]
     fn agent_process(&self, node: usize) -> Option<u64>;
 
@@ -38,11 +38,11 @@ impl Alerts for World {
 
     fn agent_process(&self, node: usize) -> Option<u64> {
         let node = &self.nodes[node];
-        let first = node.former_boots.first().copied();
+        let first_boot = node.former_boots.first().copied();
         match &node.agent {
             Some(agent) if agent.core.is_exiting() => None,
-            Some(agent) => first.or(Some(agent.core.me().boot)),
-            None => first,
+            Some(agent) => first_boot.or(Some(agent.core.me().boot)),
+            None => first_boot,
         }
     }
 

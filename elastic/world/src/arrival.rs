@@ -1,4 +1,5 @@
-//! A node without a store whose `--join` names the first node, as `actors::agent::arrival` runs it.
+//! Simulates `actors::agent::arrival`: a new node without Raft state, whose `--join` names the
+//! first node, watches the checkpoint folder and restarts the job if nothing changes there.
 
 use std::time::Duration;
 
@@ -7,13 +8,14 @@ use job::{Era, reforming::Pulse, unstable::era::Claim};
 
 use crate::{queue::Micros, views::StorageViews, world::World};
 
-/// What shows that a job is running: its newest era, and the storage heartbeats.
+/// Signs of a running job: its newest era, its storage heartbeat, and the number of heartbeats
+/// written by nodes that have lost their quorum.
 type Signs = (Option<Era>, Option<Pulse>, u64);
 
 pub(crate) struct Arrival {
     signs: Option<Signs>,
     changed_at: Micros,
-    /// The folder is in use, so the addresses in it are not those of a copy.
+    /// Whether the folder has changed. Then it is no stale copy, and its addresses may be dialed.
     pub(crate) trusts_folder: bool,
 }
 
@@ -27,7 +29,7 @@ impl World {
     /// Looks at the checkpoint folder, and returns whether the node restarts the job now.
     pub(crate) fn restarts_job(&mut self, node: usize) -> bool {
         let can_write = self.can_write(node);
-        // A bucket's heartbeat may show late, and each look at it takes several requests.
+        // A bucket may show a heartbeat late, and each poll takes several requests.
         let slack = if self.memory.is_bucket() { 5_000_000 + 10 * self.latency.typical } else { 0 };
         let node = &mut self.nodes[node];
         let Some(arrival) = &mut node.arrival else { return false };

@@ -1,4 +1,5 @@
-//! `checkpoint.command` in a world: a process that takes a while, and may fail or get a signal.
+//! Simulates `checkpoint.command`: a process that takes a while, and may fail or get a signal. The
+//! agent's real [`Backlog`] decides when to scan for checkpoints and when to run the command.
 
 use std::collections::BTreeMap;
 
@@ -17,17 +18,17 @@ use crate::{
 };
 
 const POLL: Micros = 50_000;
-/// How long an exit waits for commands, unless the job has finished.
-const FLUSH: Micros = 10_000_000;
+/// How long an exiting node waits for commands. After a finished job, there is no limit.
+const DRAIN_TIMEOUT: Micros = 10_000_000;
 
 /// What happens to the commands of one node.
 #[derive(Clone, Copy, Debug)]
 pub enum CommandEvent {
     /// A command has started.
     Started(Position),
-    /// It has succeeded or failed by itself.
+    /// The command has succeeded or failed by itself.
     Completed(Position),
-    /// A signal or the end of its node has cut it short.
+    /// A signal or the death of its node has ended the command.
     Interrupted(Position),
     /// The node exits from a finished job with nothing left to run.
     Drained,
@@ -43,13 +44,13 @@ pub(crate) struct Commands {
 /// The command thread of a node's process.
 #[derive(Default)]
 struct Runner {
-    /// `None` while an agent has it.
+    /// `None` while the node's agent owns the backlog.
     backlog: Option<Backlog>,
     /// The task in flight, and when it ends.
     task: Option<(Task, Micros)>,
     /// How the running command reacts to the signal that it got.
     signalled: Option<Exit>,
-    /// When the process exits at the latest, once its agent has ended.
+    /// The process's exit deadline, set when its agent ends. `Micros::MAX` if the job has finished.
     exits_at: Option<Micros>,
 }
 
@@ -88,10 +89,8 @@ impl CheckpointCommands for World {
 
     fn awaits_commands(&self) -> bool {
         self.commands.runners.keys().any(|node| {
-            self.nodes[*node]
-                .agent
-                .as_ref()
-                .is_none_or(|it| it.core.leads() || it.core.is_exiting())
+            let agent = self.nodes[*node].agent.as_ref();
+            agent.is_none_or(|agent| agent.core.leads() || agent.core.is_exiting())
         })
     }
 
@@ -121,7 +120,8 @@ impl World {
         if let Some((backlog, ended)) = runner.backlog.as_mut().zip(ended) {
             backlog.close(ended);
             let is_finished = ended.outcome == Outcome::Finished;
-            runner.exits_at = Some(if is_finished { Micros::MAX } else { self.now + FLUSH });
+            runner.exits_at =
+                Some(if is_finished { Micros::MAX } else { self.now + DRAIN_TIMEOUT });
         }
     }
 

@@ -1,4 +1,5 @@
-//! What a world shows to hosts that know only the released events.
+//! The stable API for observing a simulation. It converts the internal ("live") events and states
+//! to the types that releases have published, and omits events that those cannot represent.
 
 use std::sync::Arc;
 
@@ -9,45 +10,45 @@ use crate::{History, Micros, Place, World, unstable::Seen as LiveSeen, world::Ho
 /// Something that a test may want to know.
 #[derive(Clone, Debug)]
 pub enum Seen {
-    /// A fact of an era, and the state after the entry that it came with.
+    /// An event was committed to the Raft log.
     Fact {
         /// The era.
         era: Era,
-        /// The fact.
+        /// The event.
         event: Fact,
-        /// The state.
+        /// The job's state after the event's log entry.
         state: Arc<JobState>,
     },
     /// A worker has the state with which its generation begins.
     Began {
-        /// Its number.
+        /// The worker's index.
         worker: usize,
-        /// Its place then.
+        /// Its era, generation and rank.
         at: Place,
         /// Its state then.
         state: History,
     },
     /// A worker applied a step.
     Applied {
-        /// Its number.
+        /// The worker's index.
         worker: usize,
-        /// Its place then.
+        /// Its era, generation and rank.
         at: Place,
         /// Its state then.
         state: History,
-        /// When the first rank voted for it.
+        /// When the first rank voted for the step.
         voted: Micros,
-        /// When it had looked at its lease.
+        /// When the worker checked its lease.
         leased: Micros,
     },
-    /// An era was begun by a node.
+    /// A node began a new era.
     EraBegun {
         /// The era.
         era: Era,
         /// The node's number.
         node: usize,
     },
-    /// What must be impossible whatever was decided.
+    /// An internal invariant was violated. The text says which.
     Broken(String),
 }
 
@@ -58,10 +59,10 @@ impl World {
         self.state().map(|state| self.released_truth.get_or_init(|| state.to_released()))
     }
 
-    /// What a checkpoint of a state holds, published or still in its stage.
+    /// Loads the checkpoint of `step` that `state` lists, whether published or still in staging.
     ///
     /// # Errors
-    /// Says what is wrong with it.
+    /// If the checkpoint is missing or damaged.
     pub fn checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
         self.load_checkpoint(&state.into(), step)
     }

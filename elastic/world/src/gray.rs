@@ -1,4 +1,4 @@
-//! Gray faults: processes, links and disks that are slow or silent for a while, but not dead.
+//! Simulates gray faults: processes, links and disks that are slow or silent, but not dead.
 
 use actors::unstable::agent::Input;
 
@@ -8,7 +8,7 @@ use crate::{
     world::{Event, World},
 };
 
-/// Between two checks for idle connections.
+/// The interval between checks for idle connections.
 const KEEP_ALIVE: Micros = 250_000;
 
 /// A process that can be paused.
@@ -25,7 +25,7 @@ pub trait GrayFaults {
     /// Sets the workers per node. Call it before the first [`World::step`].
     fn set_slots(&mut self, slots: u32);
 
-    /// Makes the workers that start from now on report this model, so that the leader prices it.
+    /// Makes new workers report this model and hardware, for the leader's cost model.
     fn set_hardware(&mut self, hardware: std::sync::Arc<crate::hardware::Hardware>);
 
     /// From now on, a control connection closes when it has been idle, as QUIC's does, and is
@@ -100,6 +100,7 @@ impl GrayFaults for World {
 }
 
 impl World {
+    /// Pauses a process until `until`. With `gap`, it runs briefly after pauses of up to that long.
     pub(crate) fn deschedule(&mut self, process: Process, until: Micros, gap: Option<Micros>) {
         if self.now >= until {
             return;
@@ -128,7 +129,8 @@ impl World {
                 let me = self.nodes[node].agent.as_ref()?.core.me();
                 Some((me.boot, me.store))
             };
-            let Some((of_a, of_b)) = identity(a).zip(identity(b)) else { continue };
+            let Some((boot_a, store_a)) = identity(a) else { continue };
+            let Some((boot_b, store_b)) = identity(b) else { continue };
             let ran = |node: usize| {
                 self.runs(node) || self.nodes[node].stopped_since + KEEP_ALIVE > self.now
             };
@@ -138,12 +140,12 @@ impl World {
             if is_heard {
                 connection.heard = self.now;
                 if connection.is_closed {
-                    self.link(a, b, of_a);
+                    self.link(a, b, (boot_a, store_a));
                 }
             } else if !connection.is_closed && self.now > connection.heard + IDLE {
                 connection.is_closed = true;
-                self.input_later(0, (a, of_a.0), Input::LinkDown(of_b.1));
-                self.input_later(0, (b, of_b.0), Input::LinkDown(of_a.1));
+                self.input_later(0, (a, boot_a), Input::LinkDown(store_b));
+                self.input_later(0, (b, boot_b), Input::LinkDown(store_a));
             }
         }
     }

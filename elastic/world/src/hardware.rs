@@ -1,4 +1,4 @@
-//! The times of a simulated job, from the cost model that its planner uses too.
+//! Derives the durations of simulated steps, saves and transfers from the planner's cost model.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use job::{
 use crate::{Micros, World};
 
 /// The most bytes per second between a node and the checkpoint storage. It is an assumption.
-const STORAGE: f64 = 2e9;
+const STORAGE_RATE: f64 = 2e9;
 
 /// A model on a cluster of equal nodes.
 #[derive(Debug)]
@@ -25,22 +25,22 @@ pub struct Hardware {
     pub speeds: Speeds,
 }
 
-/// The shards of the newest sealed generation.
+/// The shard that each worker holds in the newest sealed generation.
 pub(crate) type Held = BTreeMap<WorkerRef, Shard>;
 
 impl Hardware {
-    /// The seconds of a step on so many nodes, and of its compute if that were spread evenly.
+    /// Seconds per step on `nodes` nodes: in total, and for perfectly balanced compute alone.
     #[must_use]
     pub fn step(&self, nodes: u32) -> Option<[f64; 2]> {
         let ranks = nodes * self.costs.machine.ranks;
         let given = Conditions { activations: Some(0.0), ..Conditions::new(self.speeds) };
         let mesh = self.costs.choose(ranks..=ranks, &given)?;
-        let turns =
+        let batches_per_rank =
             f64::from(self.costs.micro_batches?) * f64::from(mesh.width()) / f64::from(ranks);
-        Some([self.costs.price(mesh).seconds(self.speeds), turns * self.speeds.turn])
+        Some([self.costs.price(mesh).seconds(self.speeds), batches_per_rank * self.speeds.turn])
     }
 
-    /// What a worker on this node finds out by itself.
+    /// The measurements that a real worker on this node would send to its agent.
     pub(crate) fn reports(&self, name: &NodeId, zone: Option<String>) -> Vec<FromWorker> {
         let Costs { model, machine, .. } = &self.costs;
         let node = Node {
@@ -63,9 +63,10 @@ impl Hardware {
         reports
     }
 
-    /// Sets the times and the memory of the generation that `job` has just sealed.
-    pub(crate) fn charge(&self, world: &mut World, job: &JobState, held: &mut Held) {
-        let (machine, link, mesh) = (&self.costs.machine, self.speeds.link, job.mesh());
+    /// Sets the phase durations and the room for peer copies for the job's new generation.
+    pub(crate) fn apply_costs(&self, world: &mut World, job: &JobState, held: &mut Held) {
+        let link = self.speeds.link;
+        let mesh = job.mesh();
         let price = self.costs.price(mesh);
         let shards = job.sealed_members.iter().cloned().zip((0..).map(|rank| mesh.shard(rank)));
         let before = std::mem::replace(held, shards.collect());
@@ -75,7 +76,7 @@ impl Hardware {
             0 => 0.0,
             _ => price.transfer_seconds(link) * (receivers as f64 / senders.max(1) as f64).max(1.0),
         };
-        let read = price.state * f64::from(machine.ranks) / STORAGE.min(link / 2.0);
+        let read = price.state * f64::from(self.costs.machine.ranks) / STORAGE_RATE.min(link / 2.0);
         let write = read / f64::from(mesh.copies());
         let copy = if price.copies > 0 { price.transfer_seconds(link) } else { 0.0 };
         let times = [
@@ -84,7 +85,7 @@ impl Hardware {
             (Phase::Saving, write),
             // The weights are a third of the state.
             (Phase::Initializing, read / 3.0 + copy),
-            // The nodes first verify the checkpoint between them.
+            // The nodes first verify the checkpoint together, which takes as long as writing it.
             (Phase::Loading, write + read + copy),
             (Phase::Validating, price.check_seconds(self.speeds)),
         ];

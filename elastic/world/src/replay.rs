@@ -1,4 +1,4 @@
-//! Replays hours of a spot trace with given times for steps, saves and transfers.
+//! Simulates a job over hours of a spot trace, with given times for steps, saves and transfers.
 //!
 //! Nearly all of that time, devices work and agents only exchange heartbeats. Such periods are
 //! skipped: all agents pause together, which they tolerate (LS-2), while the devices work on. So
@@ -29,7 +29,7 @@ use unstable::Pause;
 /// The most nodes at once.
 pub const MAX_NODES: usize = Nodes::BITS as usize;
 
-/// The longest skip while a node has a deadline, which only its agent's timers know.
+/// The longest skip while a node has a preemption notice, whose deadline only its agent tracks.
 const SKIP_WHILE_WARNED: Micros = 1_000_000;
 
 /// What happens to a node.
@@ -37,7 +37,7 @@ const SKIP_WHILE_WARNED: Micros = 1_000_000;
 pub enum Change {
     /// A new machine takes its place.
     Add,
-    /// It is told that it will be removed after this time.
+    /// The node gets a preemption notice of this length.
     Warn(Micros),
     /// Its machine is gone.
     Remove,
@@ -46,8 +46,8 @@ pub enum Change {
 /// A job and its trace.
 #[derive(Clone, Debug)]
 pub struct Replay {
-    /// The job. `step_micros` is the time of a step on `max_nodes`. A step takes as many turns
-    /// as its busiest rank has micro-batches.
+    /// The job. `step_micros` is the time of a step on `max_nodes`. On fewer nodes, that time grows
+    /// with the number of micro-batches of the busiest rank.
     pub settings: Settings,
     /// Its timeouts.
     pub timeouts: Timeouts,
@@ -95,23 +95,23 @@ pub struct Replayed {
     pub steps: u64,
     /// Steps that were rolled back.
     pub steps_redone: u64,
-    /// Restores by tier, after the first start.
+    /// Restores after the first start, counted by the source of the state, such as `checkpoint`.
     pub recoveries: BTreeMap<String, usize>,
 }
 
 struct Player<'a> {
     replay: &'a Replay,
-    /// Those that are yet to come.
+    /// The pauses that have not begun yet.
     pauses: &'a [Pause],
     world: World,
     result: Replayed,
     /// Nothing is skipped until then, because the control plane has work.
     busy_until: Micros,
-    /// The same for a loss, unless a seal comes first.
+    /// After the loss of a node, nothing is skipped until then, or until a generation is sealed.
     recovering_until: Micros,
-    /// Skips are short while one of these runs.
+    /// The nodes with a preemption notice. Skips are short while one of them runs.
     warned: Vec<usize>,
-    machines: usize,
+    lost_machines: usize,
     held: Held,
 }
 
@@ -153,7 +153,7 @@ impl Replay {
         Ok(Replayed { goodput, ..player.result })
     }
 
-    /// The goodput of so many `steps`, if one takes these `seconds` on `max_nodes`.
+    /// The goodput of completing `steps`, where a step takes `seconds` on `max_nodes`.
     fn goodput(&self, steps: u64, seconds: f64) -> f64 {
         let mut available = self.settings.nodes as f64 * self.length as f64;
         for &(at, _, change) in &self.changes {
@@ -179,7 +179,7 @@ impl Replay {
 
 impl<'a> Player<'a> {
     fn new(replay: &'a Replay, options: Options, pauses: &'a [Pause]) -> Self {
-        // A skip is no starvation, so it must not stretch the timeouts (GRAY-2).
+        // Agents must not take a skip for CPU starvation and stretch their timeouts (GRAY-2).
         let timeouts = Timeouts { fence: replay.timeouts.suspect, ..replay.timeouts };
         let mut world = World::new(replay.seed, replay.settings.clone(), timeouts);
         let turn = replay.step_time(1) / Micros::from(replay.micro_batches());
@@ -205,7 +205,7 @@ impl<'a> Player<'a> {
             busy_until: 0,
             recovering_until: 0,
             warned: Vec::new(),
-            machines: 0,
+            lost_machines: 0,
             held: Held::new(),
         };
         player.stay_busy(3);
@@ -249,7 +249,7 @@ impl<'a> Player<'a> {
                 if self.world.runs(node) {
                     // Long enough for a recovery from quorum loss.
                     self.recovering_until = self.recovering_until.max(self.after_budgets(20));
-                    // The job may also wait for a silent rank, and a skip would not count (GRAY-1).
+                    // The job may wait for the silent rank (GRAY-1), not counting skipped time.
                     let mut ranks =
                         self.world.state().into_iter().flat_map(|job| &job.sealed_members);
                     if ranks.any(|rank| rank.node == *self.world.name(node)) {
@@ -259,9 +259,10 @@ impl<'a> Player<'a> {
                 }
                 self.warned.retain(|other| *other != node);
                 self.world.vanish(node);
-                self.machines += 1;
-                // The job must not hold this loss against the next machine.
-                let name = format!("n{:02}-m{}", self.world.random.range(0, 99), self.machines);
+                self.lost_machines += 1;
+                // Rename the node, or the job would blame its replacement for this loss.
+                let name =
+                    format!("n{:02}-m{}", self.world.random.range(0, 99), self.lost_machines);
                 self.world.nodes[node].name = NodeId::new(name).expect("a valid name");
             }
         }
@@ -280,7 +281,7 @@ impl<'a> Player<'a> {
             workers = world.workers_on(node);
             world.pause(Process::Agent(node), until);
         }
-        // Their work stands still, so the step takes that much longer.
+        // Delay the work of the paused workers, so that the step takes that much longer.
         let events: Vec<_> = std::iter::from_fn(|| world.queue.pop()).collect();
         for (at, event) in events {
             let is_held =
@@ -300,7 +301,7 @@ impl<'a> Player<'a> {
             Seen::Broken(what) => return Err(what),
             Seen::Fact { event, state, .. } => {
                 match event {
-                    // No timer follows these.
+                    // These events start no timer, so a few heartbeats are enough.
                     Fact::Sealed { .. }
                     | Fact::Resumed { .. }
                     | Fact::CheckpointCommitted { .. }
@@ -315,7 +316,7 @@ impl<'a> Player<'a> {
                 }
                 if let Fact::Sealed { restore, tier, era, generation, .. } = event {
                     if let Some(hardware) = self.world.hardware.clone() {
-                        hardware.charge(&mut self.world, &state, &mut self.held);
+                        hardware.apply_costs(&mut self.world, &state, &mut self.held);
                     } else {
                         let step = self.replay.step_time(state.mesh().ranks());
                         self.world.exact.insert(Phase::Computing, step);
@@ -333,9 +334,11 @@ impl<'a> Player<'a> {
         Ok(())
     }
 
-    /// Skips towards the end of the next work of a device or disk, or to `end`.
+    /// Advances the clock to just before the next device or disk work completes, or towards `end`.
+    /// All other events are delayed by the skipped time.
     fn skip(&mut self, end: Micros) {
-        let (now, beat) = (self.world.now, self.replay.timeouts.beat.as_micros() as Micros);
+        let now = self.world.now;
+        let beat = self.replay.timeouts.beat.as_micros() as Micros;
         let events: Vec<_> = std::iter::from_fn(|| self.world.queue.pop()).collect();
         let is_work = |world: &World, at: Micros, event: &Event| match event {
             Event::Worker(w, what) => world.ends_work(*w, what),
@@ -346,28 +349,30 @@ impl<'a> Player<'a> {
         // Without any work, the job waits for nodes or for a timer.
         let next = events.iter().find(|(at, event)| is_work(&self.world, *at, event));
         let until = next.map_or(now, |(at, _)| end.min(*at));
-        // The leases need some heartbeats after the pause, and the leader one after the work.
-        let mut by = until.saturating_sub(now + 3 * beat);
+        // Leave three heartbeats to renew leases before the work ends, and two to report it.
+        let mut jump = until.saturating_sub(now + 3 * beat);
         self.busy_until = until.max(now) + 2 * beat;
-        if by > SKIP_WHILE_WARNED && self.warned.iter().any(|node| self.world.runs(*node)) {
-            (by, self.busy_until) = (SKIP_WHILE_WARNED, now + SKIP_WHILE_WARNED + 2 * beat);
+        if jump > SKIP_WHILE_WARNED && self.warned.iter().any(|node| self.world.runs(*node)) {
+            jump = SKIP_WHILE_WARNED;
+            self.busy_until = now + SKIP_WHILE_WARNED + 2 * beat;
         }
         let computes = |(at, event): &(Micros, Event)| {
             matches!(event, Event::Worker(_, Happening::Wake(_)))
                 && is_work(&self.world, *at, event)
         };
-        // The ranks have stopped for a plan. Its seal must not wait for a write or a start.
+        // The ranks have stopped for a plan. Its seal must not wait for a save or a worker start.
         if self.awaits_seal() && !events.iter().any(computes) {
-            (by, self.busy_until) = (0, now + beat);
+            jump = 0;
+            self.busy_until = now + beat;
         }
         let has_started =
             matches!(next, Some((at, Event::Worker(_, Happening::Built))) if *at < self.busy_until);
         for (at, event) in events {
-            let delay = if is_work(&self.world, at, &event) { 0 } else { by };
+            let delay = if is_work(&self.world, at, &event) { 0 } else { jump };
             self.world.queue.push(at + delay, event);
         }
-        self.world.nodes.iter_mut().flat_map(|node| &mut node.turn_at).for_each(|at| *at += by);
-        self.world.now += by;
+        self.world.nodes.iter_mut().flat_map(|node| &mut node.turn_at).for_each(|at| *at += jump);
+        self.world.now += jump;
         if has_started {
             self.stay_busy(3);
         }
@@ -379,12 +384,12 @@ impl<'a> Player<'a> {
         plan.is_some_and(|plan| !plan.members.is_empty())
     }
 
-    fn after_budgets(&self, budgets: u32) -> Micros {
-        self.world.now + (self.replay.timeouts.budget * budgets).as_micros() as Micros
+    fn after_budgets(&self, failure_budgets: u32) -> Micros {
+        self.world.now + (self.replay.timeouts.budget * failure_budgets).as_micros() as Micros
     }
 
-    fn stay_busy(&mut self, budgets: u32) {
-        self.busy_until = self.busy_until.max(self.after_budgets(budgets));
+    fn stay_busy(&mut self, failure_budgets: u32) {
+        self.busy_until = self.busy_until.max(self.after_budgets(failure_budgets));
     }
 }
 

@@ -1,10 +1,10 @@
-//! A spot fleet: machines that vanish without a reset, their replacements, and operators' commands.
+//! Simulates a spot fleet: machines that vanish silently, replacements, and operators' commands.
 
 use actors::unstable::agent::{AgentCore, Input, Request};
 
 use crate::{gray::GrayFaults, queue::Micros, views::StorageViews, volume::Volume, world::World};
 
-/// Between two writes of the job's record, while only its step changes.
+/// The interval between writes of the job's record while only the step changes.
 const RECORD_INTERVAL: Micros = 10_000_000;
 
 /// What a new machine takes over from the one that it replaces.
@@ -20,13 +20,13 @@ pub struct Inheritance {
 
 /// Zones, machines that vanish, and operators' commands.
 pub trait SpotFleet {
-    /// Spreads the nodes over failure domains in turn. Call it before the first [`World::step`].
+    /// Assigns nodes to failure domains round-robin. Call it before the first [`World::step`].
     fn set_zones(&mut self, zones: usize);
 
     /// Makes the leader keep the job's record in the checkpoint folder, for a restart.
     fn keep_record(&mut self);
 
-    /// Gives the state a size. This implies [`Self::keep_record`].
+    /// Sets the size of the training state. This implies [`Self::keep_record`].
     fn set_volume(&mut self, volume: Volume);
 
     /// A node's `--failure-domain`.
@@ -94,19 +94,19 @@ impl SpotFleet for World {
         let Some(gone) = self.nodes[old].last_process.take().filter(|_| takes.address) else {
             return;
         };
-        (0..new).for_each(|peer| self.tell(peer, Input::PeerDied(gone.store, gone.boot)));
+        (0..new).for_each(|peer| self.send_input(peer, Input::PeerDied(gone.store, gone.boot)));
     }
 
     fn request_drain(&mut self, via: usize, node: usize) {
         let name = self.name(node).clone();
         let known = self.nodes[via].agent.as_ref().and_then(|of| of.core.job().nodes.get(&name));
         if let Some(incarnation) = known.map(|known| known.incarnation) {
-            self.tell(via, Input::Request(0, Request::Drain(name, incarnation)));
+            self.send_input(via, Input::Request(0, Request::Drain(name, incarnation)));
         }
     }
 
     fn declare_dead(&mut self, via: usize, node: usize) {
-        self.tell(via, Input::DeclareDead(vec![self.name(node).clone()]));
+        self.send_input(via, Input::DeclareDead(vec![self.name(node).clone()]));
     }
 
     fn agent(&self, node: usize) -> Option<&AgentCore> {
@@ -117,7 +117,7 @@ impl SpotFleet for World {
 }
 
 impl World {
-    /// The leader writes the job's history when that changes, and its last step now and then.
+    /// If `node` leads, writes the job's record when the history has changed or a write is due.
     pub(crate) fn write_record(&mut self, node: usize) {
         let Some(core) = self.agent(node).filter(|_| self.keeps_record) else { return };
         let job = core.job();
@@ -125,13 +125,14 @@ impl World {
         let is_due = self.record.as_ref().is_none_or(|(written, at)| {
             written.version() < version || self.now >= at + RECORD_INTERVAL
         });
-        let works = self.can_write(node) && self.now >= self.nodes[node].folder_hangs_until;
-        if is_due && works && core.leads() && core.member().is_some() && !core.has_lost_quorum() {
+        let storage_works = self.can_write(node) && self.now >= self.nodes[node].folder_hangs_until;
+        let leads = core.leads() && core.member().is_some() && !core.has_lost_quorum();
+        if is_due && storage_works && leads {
             self.record = Some((core.history(), self.now));
         }
     }
 
-    fn tell(&mut self, node: usize, input: Input) {
+    fn send_input(&mut self, node: usize, input: Input) {
         if let Some(boot) = self.agent(node).map(|agent| agent.me().boot) {
             self.input_later(0, (node, boot), input);
         }

@@ -1,7 +1,7 @@
-//! Each node's own view of the checkpoint folder: whether it works, and how long a request takes.
+//! Simulates each node's access to the checkpoint folder: whether it works, and its latency.
 //!
-//! A task runs at once after its first request's latency, and its result arrives after that of all
-//! others. So other nodes see its writes earlier than they would on a real bucket.
+//! A storage task does all its I/O after one request's latency, and its result is delayed by that
+//! of the remaining requests. So other nodes see its writes earlier than on a real bucket.
 
 use std::sync::{
     Mutex, PoisonError,
@@ -27,17 +27,17 @@ pub enum Access {
 /// The time that a request takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latency {
-    /// Of most requests.
+    /// The latency of most requests.
     pub typical: Micros,
     /// One request in fifty takes up to this much longer.
     pub tail: Micros,
 }
 
-/// Shared by all processes of a node.
+/// One node's access to the folder, shared by all its processes.
 #[derive(Default)]
 pub(crate) struct View {
     access: Mutex<Access>,
-    /// Requests that a bucket would have got, except those that overlap with another.
+    /// Counts the requests that a real bucket would get. Concurrent requests count as one.
     requests: AtomicU64,
 }
 
@@ -71,7 +71,7 @@ pub trait StorageViews {
     #[must_use]
     fn can_write(&self, node: usize) -> bool;
 
-    /// Sets the latency of one node's requests, or that of all other nodes.
+    /// Sets the latency of one node's requests, or with `None`, the default for all nodes.
     fn set_latency(&mut self, node: Option<usize>, latency: Latency);
 }
 
@@ -103,7 +103,7 @@ impl StorageViews for World {
 }
 
 impl World {
-    /// The time for so many requests in a row.
+    /// Draws the total latency of a node's sequential `requests`.
     pub(crate) fn request_time(&mut self, node: usize, requests: u64) -> Micros {
         let Latency { typical, tail } = self.nodes[node].latency.unwrap_or(self.latency);
         let mut time = typical * requests;

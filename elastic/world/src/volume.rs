@@ -1,25 +1,25 @@
-//! A training state that takes time to move and memory to hold.
+//! The size of a simulated training state, expressed as transfer time, save time and memory.
 
 use job::plan::Shard;
 
 use crate::queue::Micros;
 
-/// The parts in which shards of different layouts are compared. Most shard counts divide it.
+/// The state is split into this many parts to compare layouts. Most shard counts divide it.
 const PARTS: u32 = 1680;
 
 /// The size of the whole state, relative to the hardware of one rank.
 #[derive(Clone, Copy, Debug)]
 pub struct Volume {
-    /// The time in which one rank receives it.
+    /// The time for one rank to receive the whole state.
     pub transfer: Micros,
-    /// The time in which one rank writes it to the storage. The ranks of a mesh share that work.
+    /// The time for one rank to save the whole state. The ranks of a mesh share that work.
     pub save: Micros,
-    /// The percentage of it that fits into a rank's host memory, as peer copies.
+    /// The percentage of the state that fits into a rank's host memory, as peer copies.
     pub room: u32,
 }
 
 impl Volume {
-    /// The peer copies that a rank has room for, if the state has so many shards.
+    /// The number of peer copies that fit on a rank, if the state is split into `shards` shards.
     #[must_use]
     pub fn copies(&self, shards: u32) -> u32 {
         self.room * shards / 100

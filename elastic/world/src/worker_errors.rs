@@ -1,4 +1,4 @@
-//! Fatal errors of workers that depend on their node, their rank or neither.
+//! Injects fatal errors into simulated workers: on one node, on one sample's rank, or everywhere.
 
 use job::Step;
 
@@ -7,25 +7,25 @@ use crate::world::World;
 /// A fatal error that workers report.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkerError {
-    /// Which workers have it.
+    /// The affected workers.
     pub scope: ErrorScope,
-    /// It occurs in each step that begins at this one or later. `None` is before a worker is ready.
+    /// The error occurs once this many steps are complete. With `None`, it occurs at start-up.
     pub from: Option<Step>,
-    /// It disappears after it has occurred once.
+    /// Whether the error occurs only once.
     pub is_transient: bool,
-    /// In a step, the worker crashes instead of reporting it, as with a dead CUDA context.
+    /// Whether an error in a step crashes the worker without a report, as a dead CUDA context does.
     pub crashes: bool,
 }
 
 /// The workers that have a [`WorkerError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorScope {
-    /// Those of one node, as with a bad GPU.
+    /// The workers of one node, as with a bad GPU.
     Node(usize),
-    /// The one that computes a certain sample, as with a bad token id. The value is the sample's
+    /// The worker that computes a certain sample, as with a bad token id. The value is the sample's
     /// position in the batch, in percent.
     Sample(usize),
-    /// All, as with a model that does not fit.
+    /// All workers, as with a model that does not fit.
     All,
 }
 
@@ -54,7 +54,7 @@ impl WorkerErrors for World {
 }
 
 impl World {
-    /// The error of worker `w` in the step that begins at `step`, or with `None`, at its start.
+    /// The error that worker `w` raises after `step` completed steps, or with `None`, at start-up.
     pub(crate) fn take_error(&mut self, w: usize, step: Option<Step>) -> Option<WorkerError> {
         let error = self.worker_error?;
         let worker = &self.workers[w];

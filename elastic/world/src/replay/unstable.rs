@@ -1,4 +1,4 @@
-//! Replays with pauses, and on modelled hardware.
+//! Extensions of [`Replay`] outside the stable API: paused ranks, and times from a cost model.
 
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ pub struct Pause {
     pub whole_node: bool,
 }
 
-/// [`Replay::run_with`], with `pauses` in order of time. With `hardware`, that sets the times of
-/// steps, saves and transfers.
+/// Like [`Replay::run_with`], but also injects `pauses`, which must be sorted by time. If given,
+/// `hardware` determines the durations of steps, saves and transfers.
 ///
 /// # Errors
 /// If the job fails.
@@ -30,7 +30,7 @@ pub fn run_replay(
     replay.play(hardware, options, pauses, true)
 }
 
-/// The goodput of so many `steps`, if one takes these `seconds` on `max_nodes`.
+/// The goodput of completing `steps` in the trace, where a step takes `seconds` on `max_nodes`.
 #[must_use]
 pub fn replay_goodput(replay: &Replay, steps: u64, seconds: f64) -> f64 {
     replay.goodput(steps, seconds)

@@ -1,4 +1,5 @@
-//! What the nodes of the measured job report: Llama 70B on H100s, under `sharding = "auto"`.
+//! Synthetic worker messages and heartbeats for the benchmark of the control plane's scaling. They
+//! describe Llama 70B on H100s, under `sharding = "auto"`.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::hardware::Hardware;
 /// The micro-batches of a rank in a step.
 pub(super) const TURNS: u32 = 4;
 
-/// Eight, and fewer beyond 1,024 nodes, so that the largest jobs can still be simulated.
+/// Eight GPUs, or fewer beyond 1,024 nodes, so that the largest jobs can still be simulated.
 #[must_use]
 pub fn gpus_per_node(nodes: usize) -> u32 {
     (8192 / nodes.max(1)).clamp(1, 8) as u32
@@ -77,7 +78,7 @@ impl Cluster {
         Some(Self { gpus, mesh, hardware: Hardware { costs, speeds }, partners })
     }
 
-    /// What a worker has told its agent, once it has trained for long enough to time a step.
+    /// The messages that a worker has sent to its agent by the time it has measured its step time.
     pub(super) fn messages(&self, node: usize, me: &Identity, worker: WorkerId) -> Vec<FromWorker> {
         let price = self.hardware.costs.price(self.mesh);
         let progress = |step| Progress {
@@ -102,7 +103,7 @@ impl Cluster {
         messages
     }
 
-    /// What an agent makes of those messages.
+    /// The heartbeat that an agent builds from the [`Self::messages`] of its workers.
     pub(super) fn heartbeat(&self, node: usize, me: &Identity) -> Heartbeat {
         let report = NodeReport {
             node: me.node.clone(),
@@ -138,7 +139,7 @@ impl Cluster {
         Heartbeat { measurements: meter.latest, ..heartbeat }
     }
 
-    /// A worker's answer to a plan.
+    /// The state that a worker reports once it has stopped for the plan of `generation`.
     pub(super) fn sealed(&self, node: usize, worker: WorkerId, generation: Generation) -> Sealed {
         Sealed {
             generation,

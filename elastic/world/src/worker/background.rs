@@ -1,4 +1,5 @@
-//! Communicators that simulated workers create in the background (GN-6).
+//! Simulates workers that create the next generation's communicators while they train (GN-6). `w`
+//! is a worker's index, and `confused` reports a violation of the protocol.
 
 use std::time::Duration;
 
@@ -10,13 +11,13 @@ use crate::world::Event;
 
 /// The percentage of [`Phase::Connecting`] that needs the device: freeing the old communicators,
 /// and first contact with each peer. It is an assumption.
-const FOREGROUND: Micros = 30;
+const FOREGROUND_PERCENT: Micros = 30;
 
 pub(super) fn foreground(connect: Micros) -> Micros {
-    connect * FOREGROUND / 100
+    connect * FOREGROUND_PERCENT / 100
 }
 
-/// A worker's attempt for a generation.
+/// A worker's attempt to connect a generation in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Background((Era, Generation), Stage);
 
@@ -31,15 +32,15 @@ impl World {
     pub(super) fn connect_in_background(
         &mut self,
         w: usize,
-        of: (Era, Generation),
+        key: (Era, Generation),
         timeout: Duration,
     ) {
-        let (waiting, running) =
-            (Background(of, Stage::AwaitingPeers), Background(of, Stage::Running));
+        let waiting = Background(key, Stage::AwaitingPeers);
+        let running = Background(key, Stage::Running);
         if self.workers[w].device.background.replace(waiting).is_some() {
             return self.confused(w, "GN-6: it connects two generations in the background");
         }
-        let ranks = self.workers_of(of);
+        let ranks = self.workers_of(key);
         let takes_part = |peer: &usize| {
             self.workers[*peer].device.background == Some(waiting)
                 && self.cut_from(*peer, &ranks).is_none()
@@ -51,54 +52,54 @@ impl World {
         for peer in ranks {
             self.workers[peer].device.background = Some(running);
             let after = connect - foreground(connect) + self.random.range(100, 2_000);
-            // It may fail on one rank alone, when the others are done.
+            // The attempt may fail on one rank and succeed on the others.
             let fails = self.random.percent(self.background_failures);
             self.end_later(after, peer, running, !fails);
         }
     }
 
-    fn workers_of(&self, of: (Era, Generation)) -> Vec<usize> {
-        self.meshes.get(&of).map(|mesh| mesh.workers.clone()).unwrap_or_default()
+    fn workers_of(&self, key: (Era, Generation)) -> Vec<usize> {
+        self.meshes.get(&key).map(|mesh| mesh.workers.clone()).unwrap_or_default()
     }
 
-    fn end_later(&mut self, after: Micros, w: usize, from: Background, succeeds: bool) {
-        self.later(after, Event::Worker(w, Happening::Background(from, succeeds)));
+    fn end_later(&mut self, after: Micros, w: usize, expected: Background, succeeds: bool) {
+        self.later(after, Event::Worker(w, Happening::Background(expected, succeeds)));
     }
 
-    pub(super) fn end_background(&mut self, w: usize, from: Background, succeeded: bool) {
-        let (background, Background(of, _)) = (&mut self.workers[w].device.background, from);
-        if *background == Some(from) {
-            *background = Some(Background(of, Stage::Ended(succeeded)));
-            self.drive(w, Input::Connected(of.0, of.1, succeeded));
+    pub(super) fn end_background(&mut self, w: usize, expected: Background, succeeded: bool) {
+        let (background, Background(key, _)) = (&mut self.workers[w].device.background, expected);
+        if *background == Some(expected) {
+            *background = Some(Background(key, Stage::Ended(succeeded)));
+            self.drive(w, Input::Connected(key.0, key.1, succeeded));
         }
     }
 
-    /// The ranks that are not done yet see the connections close.
+    /// Cancels the attempt. Peers that are still connecting see their connections close, and fail.
     pub(super) fn cancel_background(&mut self, w: usize) {
-        let Some(Background(of, _)) = self.workers[w].device.background.take() else { return };
-        for peer in self.workers_of(of) {
+        let Some(Background(key, _)) = self.workers[w].device.background.take() else { return };
+        for peer in self.workers_of(key) {
             let after = self.random.range(100, 5_000);
-            self.end_later(after, peer, Background(of, Stage::Running), false);
+            self.end_later(after, peer, Background(key, Stage::Running), false);
         }
     }
 
-    /// Whether the backend starts from the communicators of an attempt. Ranks that differ in that
-    /// would wait for each other for ever.
+    /// Whether the worker uses the communicators that it created in the background. All ranks must
+    /// agree on this, or they would deadlock.
     pub(super) fn adopts_background(&mut self, w: usize) -> bool {
         let background = self.workers[w].device.background.take();
-        let Some(of) = self.workers[w].at.map(|at| (at.era, at.generation)) else { return false };
-        if background.is_some_and(|it| it != Background(of, Stage::Ended(true))) {
+        let Some(key) = self.workers[w].at.map(|at| (at.era, at.generation)) else { return false };
+        if background.is_some_and(|it| it != Background(key, Stage::Ended(true))) {
             self.confused(w, "GN-6: it takes communicators that are not ready, or not its mesh's");
         }
         let adopts = background.is_some();
-        let first = self.meshes.get_mut(&of).map(|mesh| *mesh.adopts.get_or_insert(adopts));
+        let first = self.meshes.get_mut(&key).map(|mesh| *mesh.adopts.get_or_insert(adopts));
         if first != Some(adopts) {
             self.confused(w, "GN-6: only some ranks take the communicators from the background");
         }
         adopts
     }
 
-    /// Whether a generation has taken communicators from the background, once a rank knows.
+    /// Whether a generation uses background communicators. `None` until a rank starts its backend.
     #[must_use]
     pub fn connected_in_background(&self, era: Era, generation: Generation) -> Option<bool> {
         self.meshes.get(&(era, generation))?.adopts

@@ -1,4 +1,6 @@
-//! A simulated device. An operation is a sequence of local work and collectives.
+//! A simulated GPU, which runs each operation of the real worker protocol as a sequence of parts:
+//! local work and collectives. `w` is a worker's index, `drive` passes an input to its protocol,
+//! and `confused` reports a violation of the protocol.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -26,19 +28,19 @@ use crate::{
     world::{Event, Hosting, Seen},
 };
 
-/// Compute polls the abort flag between blocks, in the forward and the backward pass.
-const POLLS_PER_TURN: Micros = 64;
+/// How often a micro-batch checks the abort flag: between model blocks, forward and backward.
+const POLLS_PER_MICRO_BATCH: Micros = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Device {
-    /// Its current or next local work never ends.
+    /// An injected fault: the current or next local work never ends.
     pub(crate) hangs: bool,
-    /// Its reads of samples fail.
+    /// An injected fault: reading samples fails.
     pub(crate) has_no_data: bool,
     /// Whether its generation trains, or only saves.
     trains: bool,
     pub(super) built: bool,
-    /// Identifies the wait in progress.
+    /// Identifies the current wait. A scheduled event with an older ticket is ignored.
     pub(super) ticket: u64,
     /// The running operation, and when it began.
     running: Option<(Operation, Micros)>,
@@ -67,7 +69,7 @@ enum Part {
 }
 
 impl Device {
-    /// Connecting has timeouts of its own.
+    /// A hang never affects `Connecting`, which has timeouts of its own.
     fn is_hung(&self) -> bool {
         self.hangs
             && matches!(self.parts.front(), Some(Part::Atomic(phase) | Part::Blocks(phase)) if *phase != Phase::Connecting)
@@ -75,7 +77,7 @@ impl Device {
 }
 
 impl World {
-    /// Draws the length of a phase on one rank.
+    /// Draws the duration of a phase on one rank.
     pub(crate) fn length(&mut self, phase: Phase) -> Micros {
         if let Some(length) = self.exact.get(&phase) {
             return *length;
@@ -92,19 +94,20 @@ impl World {
         self.random.range(shortest, longest)
     }
 
-    /// Work shows its progress only now and then, as a large model block does.
-    fn block(&self) -> Micros {
+    /// The interval at which work shows progress. It is long, as with a large model block.
+    fn block_time(&self) -> Micros {
         self.step_limit() / 3
     }
 
+    /// The progress counters that the worker's hang detection reads.
     pub(super) fn sample(&self, w: usize) -> Sample {
         let device = &self.workers[w].device;
         let in_collective = matches!(device.parts.front(), Some(Part::Collective(_) | Part::Stuck));
-        let works =
+        let is_computing =
             !device.built || !(device.parts.is_empty() || in_collective || device.is_hung());
-        let blocks = if device.is_hung() { 0 } else { self.now / self.block() };
+        let blocks = if device.is_hung() { 0 } else { self.now / self.block_time() };
         Sample {
-            compute: if works { blocks } else { 0 },
+            compute: if is_computing { blocks } else { 0 },
             storage: blocks,
             in_collective,
             lazy_backend: false,
@@ -120,26 +123,21 @@ impl World {
         let (worker, phase) = (&mut self.workers[w], operation.phase());
         let parts = match &operation {
             Operation::Connect { plan, rank, .. } => {
-                worker.at = Some(Place {
-                    era: plan.era,
-                    generation: plan.generation,
-                    rank: *rank as usize,
-                });
+                let rank = *rank as usize;
+                worker.at = Some(Place { era: plan.era, generation: plan.generation, rank });
                 worker.device.aborted = false;
                 vec![Part::Collective(What::Connect)]
             }
             Operation::Restore(from) => match &**from {
                 Restore::Live { sources, receivers, .. } => {
-                    let (rank, shards) =
-                        (worker.at.map_or(0, |at| at.rank as u32), &mut worker.device.shards);
+                    let rank = worker.at.map_or(0, |at| at.rank as u32);
+                    let shards = &mut worker.device.shards;
                     if receivers.contains(&rank) {
                         (worker.state, worker.lineage, shards.held) = (None, None, Vec::new());
                     }
                     shards.prune(sources[0].shard.layout());
-                    if sources
-                        .iter()
-                        .any(|source| source.rank == rank && !shards.held.contains(&source.shard))
-                    {
+                    let mut to_send = sources.iter().filter(|source| source.rank == rank);
+                    if to_send.any(|source| !shards.held.contains(&source.shard)) {
                         return self
                             .confused(w, "it is the source of a shard that it does not hold");
                     }
@@ -194,10 +192,8 @@ impl World {
             }
             Some(Part::Collective(what)) => {
                 if let Some((Operation::Connect { timeout, .. }, _)) = device.running {
-                    self.later(
-                        timeout.as_micros() as Micros,
-                        Event::Worker(w, Happening::Broke(ticket, None)),
-                    );
+                    let timed_out = Event::Worker(w, Happening::Broke(ticket, None));
+                    self.later(timeout.as_micros() as Micros, timed_out);
                 }
                 self.enter(w, what);
             }
@@ -239,8 +235,8 @@ impl World {
         self.workers[w].device.aborted = true;
         let longest = match self.workers[w].device.parts.front().copied() {
             Some(Part::Blocks(phase)) => match self.turn {
-                Some(turn) => turn / POLLS_PER_TURN,
-                None => (self.length(phase) / 4).min(self.block()),
+                Some(turn) => turn / POLLS_PER_MICRO_BATCH,
+                None => (self.length(phase) / 4).min(self.block_time()),
             },
             Some(Part::Collective(_) | Part::Stuck) => 2_000,
             Some(Part::Atomic(_)) | None => return,
@@ -257,7 +253,7 @@ impl World {
         self.workers[w].device.parts.clear();
         self.workers[w].device.running = None;
         self.leave_mesh(w);
-        self.drive(w, Input::Done(Err(lost(peer))));
+        self.drive(w, Input::Done(Err(lost_peer(peer))));
     }
 
     pub(super) fn wake(&mut self, w: usize, after: Micros) {
@@ -265,6 +261,7 @@ impl World {
         self.later(after, Event::Worker(w, Happening::Wake(ticket)));
     }
 
+    /// Schedules the failure of the worker's collective, caused by the loss of `rank`.
     pub(super) fn breaks(&mut self, w: usize, rank: u32, after: Micros) {
         let ticket = self.next_ticket(w);
         self.later(after, Event::Worker(w, Happening::Broke(ticket, Some(rank))));
@@ -303,13 +300,8 @@ impl World {
                             .rposition(|node| self.zones > 0 && node.name == of.worker.node)?;
                         Some((node % self.zones).to_string())
                     };
-                    worker.device.shards.enter(
-                        &plan,
-                        mesh,
-                        rank,
-                        (self.max_peer_copies, capacity),
-                        zone,
-                    );
+                    let copy_limits = (self.max_peer_copies, capacity);
+                    worker.device.shards.enter(&plan, mesh, rank, copy_limits, zone);
                 }
                 worker.prepared &= !discard;
                 worker.device.trains = plan.purpose == job::plan::Purpose::Train;
@@ -317,11 +309,11 @@ impl World {
             }
             Operation::Agree(_) => {
                 let agreed = self.agreed(w);
-                // A generation that trains has only agreed on a validation or on its backend.
+                // A generation that only saves can begin here. One that trains begins in `restore`.
                 let worker = &self.workers[w];
                 let has_begun = worker.lineage == worker.at.map(|at| (at.era, at.generation));
                 if agreed && !worker.device.trains && !has_begun {
-                    self.began(w);
+                    self.begin_generation(w);
                 }
                 Output::Agreed(agreed)
             }
@@ -336,7 +328,7 @@ impl World {
                 if worker.device.has_no_data {
                     return Err(Failure::Data("the dataset cannot be read".into()));
                 }
-                // After a load, the first step creates the copies.
+                // After loading a checkpoint, the first step creates the peer copies.
                 worker.device.shards.commit();
                 worker.prepared = true;
                 Output::Ballot(Vec::new())
@@ -346,13 +338,9 @@ impl World {
             Operation::Apply(verdict) => {
                 let (output, voted) = (self.apply(w, &verdict), self.voted_at(w));
                 let state = self.workers[w].state.clone().unwrap_or_default();
-                self.seen.extend(at.map(|at| Seen::Applied {
-                    worker: w,
-                    at,
-                    state,
-                    voted,
-                    leased: began,
-                }));
+                if let Some(at) = at {
+                    self.seen.push(Seen::Applied { worker: w, at, state, voted, leased: began });
+                }
                 output
             }
             Operation::Snapshot { save, .. } => {
@@ -390,7 +378,8 @@ impl World {
 
     fn apply(&mut self, w: usize, verdict: &[u8]) -> Output {
         let worker = &mut self.workers[w];
-        let (fits, step) = (verdict == worker.step().0.to_le_bytes(), worker.step().next());
+        let fits = verdict == worker.step().0.to_le_bytes();
+        let step = worker.step().next();
         match (std::mem::take(&mut worker.prepared) && fits, &mut worker.state, worker.lineage) {
             (true, Some(state), Some((era, generation))) => state.reach(step.0, era, generation),
             _ => self.confused(w, "it applies a step that it has not prepared"),
@@ -422,7 +411,7 @@ impl World {
             Restore::Live { .. } if worker.device.shards.is_complete() => worker.state.clone(),
             Restore::Live { sources, .. } => {
                 match sources.iter().find(|source| self.has_left(w, source.rank)) {
-                    Some(source) => return Err(lost(Some(source.rank))),
+                    Some(source) => return Err(lost_peer(Some(source.rank))),
                     None => self.given(w),
                 }
             }
@@ -434,11 +423,11 @@ impl World {
             worker.device.shards.held.truncate(1);
         }
         let step = worker.state.as_ref().map(|_| worker.step());
-        self.began(w);
+        self.begin_generation(w);
         Ok(Output::Restored(step))
     }
 
-    fn began(&mut self, w: usize) {
+    fn begin_generation(&mut self, w: usize) {
         let worker = &mut self.workers[w];
         let Some(at) = worker.at else { return };
         worker.lineage = Some((at.era, at.generation));
@@ -447,6 +436,6 @@ impl World {
     }
 }
 
-fn lost(peer: Option<u32>) -> Failure {
+fn lost_peer(peer: Option<u32>) -> Failure {
     Failure::Collective { peer, reason: String::new(), operations: Vec::new(), stuck: false }
 }

@@ -1,4 +1,4 @@
-//! Writes a rank's shard of a checkpoint.
+//! Writes the checkpoint shard of simulated worker `w`. It holds a [`History`] instead of tensors.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ impl World {
         self.drive(w, Input::Written(report.into()));
     }
 
-    /// A killed process leaves nothing of its shard, or a part of it.
+    /// Simulates a kill during a write, which leaves either no shard file or an incomplete one.
     pub(super) fn tear(&mut self, w: usize, save: SaveId) {
         if self.random.percent(50) {
             drop(self.shard_writer(w, save));

@@ -10,20 +10,20 @@ use job::{
 
 #[derive(Debug, Default)]
 pub(super) struct Shards {
-    /// Its own first.
+    /// The shards in memory, the device's own shard first.
     pub(super) held: Vec<Shard>,
-    /// What its rank needs, its own first.
+    /// The shards that the rank must hold in its generation, its own shard first.
     pub(super) wanted: Vec<Shard>,
     /// The leaving ranks of the newest sealed generation.
     pub(super) leavers: Vec<u32>,
-    /// What the generation's copies give once they exist.
+    /// The failures that the generation tolerates once its peer copies exist.
     protection: Option<(Generation, Tolerance)>,
     committed: bool,
     reported: Health,
 }
 
 impl Shards {
-    /// Each rank has memory for `capacity` copies.
+    /// Sets `wanted` for a new plan, with up to `copies` per shard and `capacity` copies per rank.
     pub(super) fn enter(
         &mut self,
         plan: &Plan,
@@ -52,7 +52,7 @@ impl Shards {
         self.wanted.iter().all(|shard| self.held.contains(shard))
     }
 
-    /// A transfer from shards of this layout begins.
+    /// Before a transfer from `layout`, drops the copies of other layouts that are not wanted.
     pub(super) fn prune(&mut self, layout: (u32, u32)) {
         let own = self.held.first().copied();
         self.held.retain(|shard| {
@@ -60,7 +60,7 @@ impl Shards {
         });
     }
 
-    /// The new shards have arrived.
+    /// Adds the received shards. The old ones stay until [`Self::commit`].
     pub(super) fn stage(&mut self) {
         for shard in &self.wanted {
             if !self.held.contains(shard) {
@@ -74,7 +74,7 @@ impl Shards {
         self.committed = true;
     }
 
-    /// The device's health, if the agent does not know it yet.
+    /// The device's health report, if it has changed since the last call.
     pub(super) fn news(&mut self) -> Option<Health> {
         let protection = self.protection.filter(|_| self.committed);
         (self.reported.shards != self.held || self.reported.protection != protection).then(|| {
