@@ -1,4 +1,4 @@
-//! `job.json` in a node's folder: the settings that the page needs and events do not carry.
+//! `job.json` in a node's folder: the settings that the dashboard needs and events do not carry.
 
 use std::{fs, io, path::Path};
 
@@ -21,7 +21,7 @@ pub struct About {
     pub(crate) description: String,
     pub(crate) model: String,
     pub(crate) total_steps: u64,
-    /// Only events need these two.
+    /// With `parallel`, gives the mesh of a `Planned` event. `None` if there are no logs.
     pub(crate) sharding: Option<Sharding>,
     pub(crate) parallel: Parallel,
 }

@@ -1,4 +1,5 @@
-//! The event logs as released events.
+//! The stable API of the event reader. It wraps the internal (`live`) reader, and omits the events
+//! that the published (`released`) [`Event`] enum cannot represent.
 
 use std::{io, path::Path};
 
@@ -12,13 +13,14 @@ pub struct Events {
 }
 
 impl Events {
-    /// Reads on in the log of the node with this folder. Returns the events that were not known.
+    /// Reads the new lines of the log in a node's folder, and returns the events not seen before.
     /// Torn lines and unknown kinds are skipped.
     ///
     /// # Errors
     /// Names the file that cannot be read.
     pub fn read(&mut self, node: &Path) -> io::Result<Vec<Event>> {
         let new = self.live.read(node);
+        // Rebuild the list: new events may belong in its middle, and a failed read may add some.
         if !new.as_ref().is_ok_and(Vec::is_empty) {
             self.released =
                 self.live.iter().filter_map(|event| event.clone().try_into().ok()).collect();
@@ -26,7 +28,7 @@ impl Events {
         Ok(new?.into_iter().filter_map(|event| event.try_into().ok()).collect())
     }
 
-    /// In commit order.
+    /// Iterates over the events in commit order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.released.iter()
     }

@@ -23,7 +23,7 @@ use serde::Deserialize;
 
 use crate::{About, observations::Observations};
 
-/// Nodes whose events are read even if no generation is missing.
+/// The number of nodes whose events are always read. More are read if a generation is missing.
 const READERS: usize = 8;
 
 /// The folders of the nodes in a dump folder, by name.
@@ -35,7 +35,7 @@ pub fn node_folders(dump: &Path) -> Vec<PathBuf> {
     folders
 }
 
-/// The newest copy of the job's history in a dump folder. It includes what no log there has.
+/// The newest copy of the job's history in a dump folder. It may cover more than the logs there.
 #[must_use]
 pub fn latest_history(dump: &Path) -> Option<History> {
     let mut nodes = node_folders(dump);
@@ -52,6 +52,7 @@ pub struct Events {
     pub(crate) observations: Observations,
 }
 
+/// An event's position in the Raft log. Each era has its own log, so `log` is the era.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 struct Position {
     #[serde(default)]
@@ -60,7 +61,7 @@ struct Position {
 }
 
 impl Events {
-    /// Reads on in the log of the node with this folder. Returns the events that were not known.
+    /// Reads the new lines of the log in a node's folder, and returns the events not seen before.
     /// Torn lines and unknown kinds are skipped.
     ///
     /// # Errors
@@ -84,7 +85,7 @@ impl Events {
         Ok(new)
     }
 
-    /// In commit order.
+    /// Iterates over the events in commit order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.with_eras().map(|(_, event)| event)
     }
@@ -114,7 +115,7 @@ impl Events {
 /// A line of `metrics.jsonl`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Step {
-    /// When it ended: `at` on the job's clock, or in older logs the host's time.
+    /// When the step ended. `at`, on the job's clock, replaces this host time if it was logged.
     pub(crate) seen: u64,
     at: Option<u64>,
     generation: u64,
@@ -126,7 +127,7 @@ pub(crate) struct Step {
     pub(crate) learning_rate: Option<f32>,
     pub(crate) tokens: u64,
     pub(crate) micros: u64,
-    /// Set for a point of the job's record, which stands for the steps since the previous one.
+    /// Set if this is a point of the record's curve, which covers all steps since the previous one.
     #[serde(skip)]
     pub(crate) sample: Option<Sample>,
 }
@@ -162,7 +163,7 @@ struct Metrics {
 /// What the nodes of a dump folder have logged so far.
 #[derive(Debug)]
 pub struct Journal {
-    /// `None` if no logs of the job are at hand.
+    /// The dump folder, or `None` if the job's logs are not available.
     dump: Option<PathBuf>,
     /// The last part of `dump`, or of the checkpoint folder.
     pub(crate) folder: Option<String>,
@@ -171,7 +172,7 @@ pub struct Journal {
     pub(crate) history: Option<History>,
     metrics: BTreeMap<String, Metrics>,
     pub(crate) record: Option<JobRecord>,
-    /// What a node of the running job has answered.
+    /// The status that a node of the running job has reported.
     pub(crate) live: Option<Overview>,
     /// The points of the record's curve.
     pub(crate) recorded_steps: Vec<Step>,
@@ -189,7 +190,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Reads what was logged since.
+    /// Reads what was logged since the last read.
     ///
     /// # Errors
     /// Names the file that cannot be read.
@@ -222,13 +223,13 @@ impl Journal {
                 break;
             }
         }
-        // Only the nodes that have had rank 0 record observations.
-        let firsts = self.events.iter().filter_map(|event| match event {
+        // Only nodes that have had rank 0 log validations and storage outages.
+        let rank_0_nodes = self.events.iter().filter_map(|event| match event {
             Event::Planned { mesh, .. } => Some(dump.join("nodes").join(mesh.first()?.as_str())),
             _ => None,
         });
-        let firsts: BTreeSet<_> = firsts.collect();
-        for node in nodes.iter().filter(|node| firsts.contains(*node)) {
+        let rank_0_nodes: BTreeSet<_> = rank_0_nodes.collect();
+        for node in nodes.iter().filter(|node| rank_0_nodes.contains(*node)) {
             self.events.read(node)?;
         }
         self.follow_one_node_per_mesh(&dump, &nodes);
@@ -260,7 +261,7 @@ impl Journal {
         }
     }
 
-    /// The steps of a generation. Older lines name no era, so the era's start and end select them.
+    /// The steps of a generation in the era that lasted `from`..`to`. Older logs name no era.
     pub(crate) fn steps(&self, generation: u64, (from, to): (u64, u64)) -> &[Step] {
         let logged = self.metrics.values().filter_map(|node| node.by_generation.get(&generation));
         let in_era = logged.filter_map(|steps| {
@@ -270,13 +271,13 @@ impl Journal {
         in_era.max_by_key(|steps| steps.len()).unwrap_or_default()
     }
 }
-/// What a [`Journal`] takes besides logs: the job's record, and the answer of a running node.
+/// Feeds a [`Journal`] from sources besides logs: the job's record, and a running node's status.
 pub trait JobSources {
-    /// For a job of which only the record in this checkpoint folder is at hand.
+    /// Creates an empty journal for a job of which only this checkpoint folder is available.
     #[must_use]
     fn without_logs(folder: &Path) -> Self;
 
-    /// Whether it follows a dump folder.
+    /// Whether the journal reads the logs of a dump folder.
     #[must_use]
     fn has_logs(&self) -> bool;
 
@@ -284,10 +285,10 @@ pub trait JobSources {
     #[must_use]
     fn belongs_to(&self, record: &JobRecord) -> bool;
 
-    /// Takes a running node's view of the job, which is newer than any file.
+    /// Sets the status that a running node has reported, which is newer than any file.
     fn set_live(&mut self, overview: Option<Overview>);
 
-    /// Takes the job's latest record. One of another job than the logs' is dropped.
+    /// Sets the job's latest record. Drops it if the logs belong to another job.
     fn set_record(&mut self, record: JobRecord);
 }
 

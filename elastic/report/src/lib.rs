@@ -1,8 +1,8 @@
 //! The page of `elastic dashboard`, `elastic report` and `elastic chaos --report`.
 //!
-//! A [`Journal`] follows the logs in a dump folder, and takes the job's record where they have
-//! gaps. [`Journal::view`] reduces them to what fits on
-//! a screen, and [`html`] embeds that in a self-contained page. Nothing here talks to a job.
+//! A [`Journal`] follows the logs in a dump folder, and fills their gaps from the job's record.
+//! [`Journal::view`] reduces them to what fits on a screen, and [`html`] embeds that in a
+//! self-contained page. Nothing here talks to a job.
 
 mod about;
 mod compat;

@@ -1,4 +1,5 @@
-//! What the node with rank 0 records beside the committed events. Times are on the job's clock.
+//! Validation losses and storage outages, which the node with rank 0 logs in `events.jsonl` without
+//! going through Raft. Times are microseconds on the job's clock.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +7,17 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
-    /// The loss by its time; none if it is not finite.
+    /// Validation losses by time. `None` is a loss that is not finite.
     pub(crate) validations: BTreeMap<u64, Option<f64>>,
-    /// By their start.
+    /// Outages by start time.
     pub(crate) outages: BTreeMap<u64, Outage>,
 }
 
-/// A time in which writes failed.
+/// A period in which writes to storage failed.
 #[derive(Debug, Serialize)]
 pub(crate) struct Outage {
     start: u64,
-    /// None while it lasts, and if its node was lost meanwhile.
+    /// `None` if the outage continues, or if the reporting node was lost before its end.
     end: Option<u64>,
     why: String,
 }

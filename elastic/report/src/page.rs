@@ -39,7 +39,7 @@ pub fn redact(value: &mut Value) {
     }
 }
 
-/// Removes a URL's credentials and query, and generated join tokens.
+/// Removes a URL's credentials and query, and generated join tokens, which start with `E1.`.
 fn redact_word(word: &str) -> String {
     if let Some((scheme, rest)) = word.split_once("://") {
         let location = rest.split('?').next().and_then(|rest| rest.rsplit('@').next());

@@ -1,4 +1,5 @@
-//! Reduces a journal to the data of the page. Times are microseconds since the Unix epoch.
+//! Reduces a job's logs to the data that the dashboard and the report show. Times are microseconds
+//! since the Unix epoch.
 
 mod nodes;
 mod recorded;
@@ -25,9 +26,9 @@ use nodes::Nodes;
 use series::Series;
 use wall_time::WallTime;
 
-/// The latest checkpoints and incidents that are listed.
+/// The most checkpoints, incidents or outages that the page lists. The latest are kept.
 const MAX_ROWS: usize = 2000;
-/// The latest steps, whose pace gives the time left. They should include saves and validations.
+/// How many recent steps estimate the time left. They should span saves and validations.
 const PACE_STEPS: usize = 1000;
 
 /// Everything that the page shows. Its size does not grow with the number of steps.
@@ -47,11 +48,11 @@ pub struct View<'a> {
     validation_loss: Option<f64>,
     time_left: Option<u64>,
     node_hours: Option<f64>,
-    /// The latest first.
+    /// Storage outages, the latest first.
     outages: Vec<&'a Outage>,
-    /// For how long a job that has not ended has shown no sign of life, once that is too long.
+    /// How long an unfinished job has been unresponsive, once that exceeds the dashboard's limit.
     silent_for: Option<u64>,
-    /// Its last record, if it has neither ended nor shown a sign of life since.
+    /// The time of the job's last record, if the job has vanished without recording an end.
     silent_since: Option<u64>,
     /// What a live job is doing instead of steps.
     doing: Option<String>,
@@ -86,10 +87,12 @@ impl Journal {
         let mut view = View { about: self.about.as_ref(), state: "starting", ..View::default() };
         view.folder = self.folder.as_deref();
         view.time.history = self.history.as_ref();
-        let (mut eras, mut saved, mut restores) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        let mut era_starts = BTreeMap::new();
+        let mut saved = BTreeSet::new();
+        let mut restores = Vec::new();
         for (era, event) in self.events.with_eras() {
             match event {
-                Event::NodeAdmitted { at, .. } => _ = eras.entry(era).or_insert(at.0),
+                Event::NodeAdmitted { at, .. } => _ = era_starts.entry(era).or_insert(at.0),
                 Event::CheckpointCommitted { step, .. } => _ = saved.insert(step.0),
                 Event::Sealed { restore, .. } => restores.push(restore.0),
                 _ => {}
@@ -101,10 +104,11 @@ impl Journal {
             view.nodes.event(era, event);
             view.event(event);
             if let Event::Sealed { generation, .. } = event {
-                let from = eras.get(&era).copied().unwrap_or(0);
-                let to = eras.iter().find(|(later, _)| **later > era).map(|(_, at)| *at);
+                let from = era_starts.get(&era).copied().unwrap_or(0);
+                let to = era_starts.iter().find(|(later, _)| **later > era).map(|(_, at)| *at);
                 let steps = self.steps(generation.0, (from, to.unwrap_or(u64::MAX)));
                 generations.push(steps);
+                // Steps beyond the lowest step that a later generation restored were rolled back.
                 let kept = restores[generations.len()..].iter().copied().min();
                 view.time.steps(steps, kept.unwrap_or(u64::MAX), &saved);
                 if let Some(last) = steps.last() {
@@ -149,7 +153,7 @@ impl<'a> View<'a> {
         !["stopped", "finished", "failed"].contains(&self.state)
     }
 
-    /// `steps` are those of the current mesh.
+    /// Estimates the remaining time from the `steps` of the current generation.
     fn time_left(&self, steps: &[Step]) -> Option<u64> {
         let (first, last) = (steps.get(steps.len().saturating_sub(PACE_STEPS))?, steps.last()?);
         let pace =
@@ -164,10 +168,10 @@ impl<'a> View<'a> {
             Event::Planned { mesh, shares, .. } => {
                 self.state = if mesh.is_empty() { "waiting for nodes" } else { "running" };
                 (self.ranks, self.error, self.validation_loss) = (mesh, None, None);
-                let degree = shares.len() as u32;
-                let width = (mesh.len() as u32).checked_div(degree);
+                let dp_degree = shares.len() as u32;
+                let width = (mesh.len() as u32).checked_div(dp_degree);
                 self.mesh = (self.about.zip(width)).and_then(|(about, width)| {
-                    Some(about.parallel.over(about.sharding?, width, degree))
+                    Some(about.parallel.over(about.sharding?, width, dp_degree))
                 });
             }
             Event::LayoutChosen { layout, .. } => self.mesh = Some(*layout),
@@ -176,8 +180,10 @@ impl<'a> View<'a> {
                 let (step, at) = (step.0, at.0);
                 self.checkpoints.push(Checkpoint { step, at, state: "kept", error: None });
             }
-            Event::CheckpointRetired { step } => self.mark(step.0, "deleted", None),
-            Event::CheckpointDistrusted { step, why } => self.mark(step.0, "rejected", Some(why)),
+            Event::CheckpointRetired { step } => self.mark_checkpoint(step.0, "deleted", None),
+            Event::CheckpointDistrusted { step, why } => {
+                self.mark_checkpoint(step.0, "rejected", Some(why))
+            }
             Event::JobStopped { .. } => self.state = "stopped",
             Event::JobFinished { report, .. } => {
                 (self.state, self.step) = ("finished", report.step.0);
@@ -207,14 +213,14 @@ impl<'a> View<'a> {
         }
     }
 
-    fn mark(&mut self, step: u64, state: &'static str, error: Option<&'a String>) {
+    fn mark_checkpoint(&mut self, step: u64, state: &'static str, error: Option<&'a String>) {
         if let Some(checkpoint) = self.checkpoints.iter_mut().rfind(|saved| saved.step == step) {
             (checkpoint.state, checkpoint.error) = (state, error.map(String::as_str));
         }
     }
 }
 
-/// Adds what only a live dashboard knows.
+/// Adds what only a live dashboard knows: how long the job has been silent, or what it is doing.
 pub fn set_liveness(view: &mut View, silent_for: Option<Duration>, doing: Option<String>) {
     if view.is_going() {
         view.silent_for = silent_for.map(|time| time.as_secs() * 1_000_000);

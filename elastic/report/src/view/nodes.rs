@@ -1,4 +1,4 @@
-//! The timeline of each node.
+//! Builds the page's timeline of when each node trained, stood by or was absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +21,12 @@ enum State {
 pub(super) struct Nodes<'a> {
     #[serde(skip)]
     era: u32,
-    /// The ranks of the newest plan.
+    /// The node of each rank in the newest plan.
     #[serde(skip)]
     mesh: &'a [NodeId],
     #[serde(skip)]
     incarnations: BTreeMap<&'a NodeId, Incarnation>,
-    /// Time, new state and cause.
+    /// Each node's state changes, as (time, new state, cause).
     changes: BTreeMap<&'a NodeId, Vec<(u64, State, String)>>,
 }
 
@@ -87,7 +87,7 @@ impl<'a> Nodes<'a> {
         }
     }
 
-    /// Without logs, the meshes of the kept incidents tell when each node trained.
+    /// If there were no logs, derives the timeline from the meshes before and after each incident.
     pub(super) fn fill_from(&mut self, history: &'a History, end: Option<u64>) {
         if !self.changes.is_empty() {
             return;
@@ -103,9 +103,9 @@ impl<'a> Nodes<'a> {
             for node in incident.mesh_before.iter().filter(|node| !after.contains(node)) {
                 self.set(node, incident.noticed.0, State::Absent, cause);
             }
-            after
-                .into_iter()
-                .for_each(|node| self.set(node, incident.planned.0, State::Training, ""));
+            for node in after {
+                self.set(node, incident.planned.0, State::Training, "");
+            }
         }
         if let Some(end) = end {
             self.remove_all(end, "");

@@ -1,4 +1,4 @@
-//! What the job's record adds to the logs at hand, which may be none (OBS-2).
+//! Fills in the page from the job's record where the logs are incomplete or missing (OBS-2).
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ impl Journal {
         }
     }
 
-    /// The recorded validations, each at the time of the last of `steps` up to its own.
+    /// The record's validations. It has no times for them, so each gets that of the step before it.
     pub(super) fn recorded_validations(&self, steps: &[&Step]) -> Vec<Validation> {
         let Some(record) = &self.record else { return Vec::new() };
         let validations = record.curve.validations();
@@ -36,7 +36,7 @@ impl Journal {
         dated.filter_map(|(time, (_, loss))| Some((time?, *loss))).collect()
     }
 
-    /// A running node's, the record's, or else that of a node's copy of the history.
+    /// The job's status: from a running node, else the record, else a node's copy of the history.
     pub(super) fn overview(&self) -> Option<&Overview> {
         let recorded = self.record.as_ref().map(|record| &record.overview);
         self.live.as_ref().or(recorded).or_else(|| Overview::recorded_in(self.history.as_ref()?))
@@ -44,7 +44,7 @@ impl Journal {
 }
 
 impl<'a> View<'a> {
-    /// Shows the job as `overview` has it, unless the logs are ahead of that.
+    /// Shows the status in `overview`, unless the logs are newer.
     pub(super) fn apply(&mut self, overview: &'a Overview) {
         self.node_hours = overview.node_hours();
         let condition = overview.condition;
@@ -79,12 +79,8 @@ impl<'a> View<'a> {
         if let Some((step, at)) = overview.checkpoint.zip(overview.saved_at)
             && self.checkpoints.iter().all(|known| known.step != step.0)
         {
-            self.checkpoints.push(Checkpoint {
-                step: step.0,
-                at: at.0,
-                state: "kept",
-                error: None,
-            });
+            let latest = Checkpoint { step: step.0, at: at.0, state: "kept", error: None };
+            self.checkpoints.push(latest);
         }
     }
 }

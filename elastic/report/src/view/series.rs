@@ -1,4 +1,4 @@
-//! The values of the charts. A point stands for consecutive steps.
+//! Downsamples a job's steps for the page's charts. Each point summarizes consecutive steps.
 
 use serde::Serialize;
 
@@ -6,7 +6,7 @@ use crate::journal::Step;
 
 const POINTS: usize = 4000;
 
-/// Its time, and its loss if that is finite.
+/// A validation's time, and its loss if that is finite.
 pub(super) type Validation = (u64, Option<f64>);
 
 #[derive(Debug, Default, Serialize)]
@@ -15,13 +15,13 @@ pub(super) struct Series {
     time: Vec<u64>,
     step: Vec<u64>,
     loss: Vec<Option<f32>>,
-    /// Keeps spikes visible.
+    /// The highest loss of each point, because the mean in `loss` hides spikes.
     max_loss: Vec<Option<f32>>,
     validation_loss: Vec<Option<f64>>,
     tokens_per_s: Vec<f32>,
-    /// Of a point's last step. Empty if the job logs none.
+    /// The learning rate of each point's last step. Empty if the job logs none.
     learning_rate: Vec<Option<f32>>,
-    /// The largest of a point's steps. Empty if the job logs none.
+    /// The largest gradient norm of each point's steps. Empty if the job logs none.
     grad_norm: Vec<Option<f32>>,
 }
 
@@ -29,23 +29,25 @@ impl Series {
     pub(super) fn of(steps: &[&Step], validations: &[Validation]) -> Self {
         let steps_per_point = steps.len().div_ceil(POINTS).max(1);
         let mut series = Self { steps_per_point, ..Self::default() };
-        let mut logged = steps.first().map_or(0, |first| first.step);
-        let mut previous = steps.first().map_or(0, |first| first.seen.saturating_sub(first.micros));
+        let mut previous_step = steps.first().map_or(0, |first| first.step);
+        let mut previous_time =
+            steps.first().map_or(0, |first| first.seen.saturating_sub(first.micros));
+        // A `sample` from the job's record is already a summary, so it gets a point of its own.
         let runs = steps.chunk_by(|a, b| a.sample.is_none() && b.sample.is_none());
         for chunk in runs.flat_map(|run| run.chunks(steps_per_point)) {
             let Some(last) = chunk.last() else { continue };
             let losses = chunk.iter().filter_map(|step| step.loss);
             let count = losses.clone().count() as f32;
             let sum = |of: fn(&Step) -> u64| chunk.iter().map(|step| of(step) as f32).sum::<f32>();
-            // Lost time lowers the throughput. Lines that were logged in a burst do not raise it.
+            // Start from the step times, so that lines logged in a burst do not raise throughput.
             let mut micros = sum(|step| step.micros);
-            // Nor do steps that are missing from the log lower it.
-            if last.step <= logged + chunk.len() as u64 {
-                micros = micros.max(last.seen.saturating_sub(previous) as f32);
+            // Count pauses between steps too, unless steps are missing from the log.
+            if last.step <= previous_step + chunk.len() as u64 {
+                micros = micros.max(last.seen.saturating_sub(previous_time) as f32);
             }
-            logged = last.step;
-            previous = previous.max(last.seen);
-            series.time.push(previous);
+            previous_step = last.step;
+            previous_time = previous_time.max(last.seen);
+            series.time.push(previous_time);
             series.step.push(last.step);
             series.loss.push(losses.clone().reduce(|a, b| a + b).map(|total| total / count));
             let peak = last.sample.and_then(|sample| sample.peak_loss);
@@ -61,12 +63,12 @@ impl Series {
         }
         series.validation_loss.resize(series.time.len(), None);
         for (at, loss) in validations {
-            series.validated(*at, *loss);
+            series.add_validation(*at, *loss);
         }
         series
     }
 
-    /// Leaves out the steps that were rolled back, with their validations. None if there are none.
+    /// The series without rolled-back steps and their validations. `None` if there was no rollback.
     pub(super) fn without_rolled_back(steps: &[&Step], validations: &[Validation]) -> Option<Self> {
         let mut kept: Vec<usize> = Vec::new();
         for (index, step) in steps.iter().enumerate() {
@@ -86,7 +88,7 @@ impl Series {
     }
 
     /// Adds a validation to the last point before it.
-    fn validated(&mut self, at: u64, loss: Option<f64>) {
+    fn add_validation(&mut self, at: u64, loss: Option<f64>) {
         let index = self.time.partition_point(|time| *time <= at).saturating_sub(1);
         if let Some(point) = self.validation_loss.get_mut(index) {
             *point = loss;

@@ -1,6 +1,6 @@
-//! Assigns every moment to one kind of time (OBS-1), and lost time to incidents. The totals are
-//! the job's own as far as its history goes, and come from the logs after that. So does an incident
-//! that the job has not measured, because it is still open or an older release has logged it.
+//! Splits a job's wall time into kinds, such as "productive" or "restore" (OBS-1), and attributes
+//! lost time to incidents (changes of the mesh). The job's own measurements in its [`History`] come
+//! first. Later time, open incidents and those of older releases are estimated from the logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +17,14 @@ use serde::Serialize;
 use super::MAX_ROWS;
 use crate::journal::Step;
 
-type Kinds = BTreeMap<&'static str, u64>;
+type MicrosByKind = BTreeMap<&'static str, u64>;
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct WallTime<'a> {
     start: u64,
     /// Time is accounted for up to here.
     end: u64,
-    accounting: Kinds,
+    accounting: MicrosByKind,
     incidents: Vec<Incident<'a>>,
     incident_count: usize,
     /// The sum of `accounting`. It exceeds `end - start` if the logs do not cover the whole job.
@@ -33,7 +33,7 @@ pub(super) struct WallTime<'a> {
     pub(super) history: Option<&'a History>,
     /// The part of `accounting` that `history` does not cover.
     #[serde(skip)]
-    since_history: Kinds,
+    since_history: MicrosByKind,
     /// The incidents that the job has measured, by when they were noticed.
     #[serde(skip)]
     measured: BTreeMap<u64, Incident<'a>>,
@@ -49,7 +49,7 @@ pub(super) struct WallTime<'a> {
 enum Doing {
     #[default]
     Starting,
-    /// `logged` if the steps are in the logs at hand.
+    /// `logged` is set if the available logs contain the steps.
     Training {
         logged: bool,
     },
@@ -62,20 +62,21 @@ struct Incident<'a> {
     start: u64,
     end: u64,
     causes: Vec<String>,
-    /// The first cause is a lost quorum that the logs only suggest.
+    /// Whether the first cause is a quorum loss that was only inferred from the logs.
     #[serde(skip)]
     is_cause_assumed: bool,
     failure: bool,
+    /// The number of ranks before and after.
     ranks: (usize, usize),
     tier: &'a str,
     step: u64,
     steps_redone: u64,
     steps_redone_is_lower_bound: bool,
-    phases: Kinds,
+    phases: MicrosByKind,
 }
 
 impl<'a> Incident<'a> {
-    /// `end - start` is the pause. An open one has lasted `until` then.
+    /// Converts an incident that the job has measured. If it is still open, it ends at `until`.
     fn measured(incident: &'a incident::Incident, pause: Pause, until: u64) -> Self {
         let resumed = incident.resumed.map(|at| at.0.saturating_sub(incident.timing.step_micros));
         let start = resumed.unwrap_or(until).saturating_sub(pause.micros());
@@ -123,7 +124,7 @@ impl<'a> WallTime<'a> {
                     self.incidents.push(Incident { start, ranks, step, ..Incident::default() });
                     self.doing = Doing::Recovering("agree");
                     match failure {
-                        true if generation.0 == 1 || noticed.0 <= start && noticed < at => {
+                        true if generation.0 == 1 || (noticed.0 <= start && noticed < at) => {
                             self.spend("wait_for_nodes", at.0);
                         }
                         true => self.spend("detect", noticed.0),
@@ -132,7 +133,7 @@ impl<'a> WallTime<'a> {
                 }
                 self.continue_to(at.0);
                 self.ranks = mesh.len();
-                if let Some(incident) = self.open() {
+                if let Some(incident) = self.open_incident() {
                     if generation.0 == 1 {
                         incident.is_cause_assumed |= incident.causes.is_empty();
                         incident.causes.push(LOST_QUORUM.to_owned());
@@ -146,7 +147,7 @@ impl<'a> WallTime<'a> {
             }
             Event::Sealed { restore, tier, at, .. } => {
                 self.continue_to(at.0);
-                if let Some(incident) = self.open() {
+                if let Some(incident) = self.open_incident() {
                     incident.tier = tier;
                     incident.steps_redone = incident.step.saturating_sub(restore.0);
                     incident.steps_redone_is_lower_bound = incident.failure && tier != "live";
@@ -155,8 +156,8 @@ impl<'a> WallTime<'a> {
             }
             Event::Resumed { timing, incident, pause, step, at, .. } => {
                 if let (Some(incident), Some(pause)) = (incident, pause) {
-                    self.measured
-                        .insert(incident.noticed.0, Incident::measured(incident, *pause, at.0));
+                    let measured = Incident::measured(incident, *pause, at.0);
+                    self.measured.insert(incident.noticed.0, measured);
                 }
                 if !matches!(self.doing, Doing::Training { .. }) {
                     self.continue_to(at.0.saturating_sub(timing.step_micros));
@@ -208,7 +209,7 @@ impl<'a> WallTime<'a> {
         }
     }
 
-    /// The steps of the generation that was just sealed. Those after `kept` were rolled back.
+    /// Accounts for the steps of the latest generation. Steps after `kept` were rolled back.
     pub(super) fn steps(&mut self, steps: &[Step], kept: u64, saved: &BTreeSet<u64>) {
         let Some(first) = steps.first() else { return };
         self.continue_to(first.seen.saturating_sub(first.micros));
@@ -224,7 +225,7 @@ impl<'a> WallTime<'a> {
         }
     }
 
-    /// `now` is the time of the job's latest record.
+    /// Merges the history into the totals. `now` is the time of a running job's last status, or 0.
     pub(super) fn finish(&mut self, now: u64) {
         let later = self.prefer_measured();
         self.incident_count = self.incidents.len();
@@ -281,7 +282,7 @@ impl<'a> WallTime<'a> {
         self.spend(kind, to);
     }
 
-    /// Clocks of hosts differ, so time that seems to run backwards counts as none.
+    /// Charges the time from `self.end` until `to` to `kind`. Clock skew never makes it negative.
     fn spend(&mut self, kind: &'static str, to: u64) {
         if self.start == 0 {
             (self.start, self.end) = (to, to);
@@ -293,13 +294,13 @@ impl<'a> WallTime<'a> {
             let uncovered = end.saturating_sub(history.incidents.until().0);
             *self.since_history.entry(kind).or_default() += spent.min(uncovered);
         }
-        if let Some(incident) = self.open() {
+        if let Some(incident) = self.open_incident() {
             *incident.phases.entry(kind).or_default() += spent;
             incident.end = end;
         }
     }
 
-    fn open(&mut self) -> Option<&mut Incident<'a>> {
+    fn open_incident(&mut self) -> Option<&mut Incident<'a>> {
         self.incidents.last_mut().filter(|_| matches!(self.doing, Doing::Recovering(_)))
     }
 }
