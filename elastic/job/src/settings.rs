@@ -11,7 +11,7 @@ use crate::storage::DEFAULT_TIMEOUT_S;
 pub const DEFAULT_MAX_NODES: u32 = 1024;
 
 /// Parsed once from a configuration's JSON. The JSON omits newer keys that have their default, so
-/// [`Self::DEFAULT`] and the schema's defaults must agree.
+/// the schema takes their defaults from [`Self::DEFAULT`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobSettings {
     /// `job.script` is set.

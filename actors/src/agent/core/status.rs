@@ -171,7 +171,7 @@ impl AgentCore {
         self.cx.at.clock
     }
 
-    /// Whether this node prints the job's summary: the node with rank 0, or else the leader.
+    /// Whether this node reports for the job: the node with rank 0, or else the leader.
     pub(crate) fn speaks(&self) -> bool {
         shutdown::prints_summary(&self.cx, self.leads())
     }

@@ -64,6 +64,7 @@ impl Leader {
         (step > found.trusted).then(|| found.to_string())
     }
 
+    /// The steps of the checkpoints that passed verification.
     pub fn intact_checkpoints(&self) -> impl Iterator<Item = Step> {
         self.view.verified.iter().filter(|(_, found)| found.is_ok()).map(|(step, _)| *step)
     }

@@ -32,8 +32,8 @@ pub(super) fn culprits(
 const MAX_LINK_FAILURES: u32 = 2;
 
 /// LS-2: picks one end of each connection that a rank reports as broken. It prefers the ranks with
-/// the most broken connections, and then the higher one. Links that a diagnosis has `proven` broken
-/// need no second failure (LINK-1).
+/// the most broken connections, then one on probation, then the higher one. Links that a diagnosis
+/// has `proven` broken need no second failure (LINK-1).
 fn worst_linked(
     state: &JobState,
     view: &View,

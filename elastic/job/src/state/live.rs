@@ -65,7 +65,7 @@ pub struct JobState {
     pub sealed_members: Vec<WorkerRef>,
     /// Committed checkpoints that are not retired.
     pub checkpoints: BTreeMap<Step, CheckpointRecord>,
-    /// The furthest step that any generation has reached. Redoing steps up to it is no progress.
+    /// The furthest step reached before the newest plan. Redoing steps up to it is no progress.
     pub furthest: Step,
     /// Failures without progress between them.
     pub failures_in_a_row: u32,

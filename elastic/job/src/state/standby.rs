@@ -23,11 +23,11 @@ impl JobState {
     /// Whether these nodes, with so many workers each, are enough to train (LIVE-1). A node counts
     /// towards `min_nodes` if it could take part in a mesh, even if it stands by.
     pub(crate) fn is_enough<'a>(&self, nodes: impl Iterator<Item = (&'a Node, u32)>) -> bool {
-        let ranks_per_stage = self.spec.parallel.team();
+        let team_size = self.spec.parallel.team();
         let mut counted = 0;
         let mut ranks = 0;
         for (node, workers) in nodes {
-            counted += u32::from(workers >= node.slots.min(ranks_per_stage));
+            counted += u32::from(workers >= node.slots.min(team_size));
             ranks += workers;
         }
         counted >= self.spec.min_nodes.max(1)

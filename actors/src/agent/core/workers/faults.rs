@@ -72,6 +72,7 @@ impl Faults {
     }
 
     /// Whether workers may start. A start runs the health check, so an excluded node pauses first.
+    /// A readmission ends the pause.
     pub(super) fn allows_start(&self, cx: &Context) -> bool {
         self.blocked.is_none()
             && (cx.now() >= self.recheck_at || !cx.job.exclusions().contains_key(&cx.me.node))
