@@ -417,6 +417,7 @@ impl<'a> LocalJob<'a> {
         mesh.into_iter().flatten().any(|name| name.as_str() == self.name(node))
     }
 
+    /// The leader, as `node` sees it.
     pub(crate) fn leader(&self, node: usize) -> Option<usize> {
         node_index(&self.cluster.leader(&self.name(node))?)
     }

@@ -9,7 +9,7 @@ use crate::world::World;
 pub struct WorkerError {
     /// The affected workers.
     pub scope: ErrorScope,
-    /// The error occurs once this many steps are complete. With `None`, it occurs at start-up.
+    /// The error occurs in every step after this many. With `None`, it occurs at start-up.
     pub from: Option<Step>,
     /// Whether the error occurs only once.
     pub is_transient: bool,

@@ -136,7 +136,7 @@ impl Balancer {
 }
 
 /// Takes `(time, work)` of each rank of a stage, and scales down the times of ranks with more than
-/// the median work. None is scaled up: a small micro-batch may take as long as a usual one.
+/// the median work. No result is below the median time: a small micro-batch may take as long.
 fn at_usual_work(ranks: &[Option<(u64, u64)>]) -> Vec<Option<u64>> {
     let usual_time = median(ranks.iter().flatten().map(|(time, _)| *time)).unwrap_or(0);
     let usual_work = median(ranks.iter().flatten().map(|(_, work)| *work)).unwrap_or(0);

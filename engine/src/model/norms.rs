@@ -15,9 +15,12 @@ impl Unit<'_> {
         let (_, weight) = self.parameter(module)?;
         // Selective activation checkpointing recomputes what `cheap` wraps.
         self.cheap(&[x, weight], move |inputs| {
-            let x = widened(&inputs[0])?;
-            let scale = widened(&inputs[1])?.f_add_scalar(1.0)?;
-            Ok(fused::rms_norm(&x, &scale, eps)?.f_to_kind(inputs[0].kind())?)
+            let normed = {
+                let x = widened(&inputs[0])?;
+                let scale = widened(&inputs[1])?.f_add_scalar(1.0)?;
+                fused::rms_norm(&x, &scale, eps)?
+            };
+            Ok(normed.f_to_kind(inputs[0].kind())?)
         })
     }
 

@@ -32,7 +32,7 @@ pub(crate) struct Linear {
     pub(crate) peaks: Option<Peaks>,
 }
 
-/// A small matrix in which a fused kernel records an operand's amax (largest magnitude).
+/// A small matrix in which a fused kernel records the largest magnitude, for tensorwise scales.
 #[derive(Debug)]
 pub(crate) enum Peaks {
     Input(Tensor),

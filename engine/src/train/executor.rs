@@ -165,10 +165,10 @@ impl Executor<'_> {
             }?;
             for (pass, &index) in passes.iter_mut().zip(indices) {
                 if let Some((checksums, output)) = self.checksums.as_mut().zip(pass.output()) {
-                    let (stage, _) = self.comms.parallel.part(chunk);
+                    let (part, _) = self.comms.parallel.part(chunk);
                     match kind {
-                        Kind::Forward => checksums.forward(stage, output)?,
-                        _ => checksums.backward(stage, output)?,
+                        Kind::Forward => checksums.forward(part, output)?,
+                        _ => checksums.backward(part, output)?,
                     }
                 }
                 transfers.after(slot, pass, &mut self.comms)?;

@@ -13,6 +13,7 @@ use crate::Region;
 /// The columns of the name tables below.
 const LITGPT: usize = 0;
 const HF: usize = 1;
+/// The prefixes of the layers.
 const LAYERS: [&str; 2] = ["transformer.h.", "model.layers."];
 /// Modules outside of the layers.
 const OUTER: [[&str; 2]; 3] = [

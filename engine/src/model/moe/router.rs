@@ -70,9 +70,11 @@ fn choose(moe: &Moe, mut scores: Tensor) -> Result<Tensor, Error> {
     if let Some((groups, top_groups)) = moe.groups {
         let grouped = scores.f_unflatten(1, [groups as i64, -1])?;
         let group_scores = top(&grouped, 2)?.0.f_sum_dim_intlist([2].as_slice(), false, None)?;
-        let penalty = group_scores.f_full_like(f64::NEG_INFINITY)?;
-        let (_, best_groups) = top(&group_scores, top_groups)?;
-        let penalty = penalty.f_scatter_value(1, &best_groups, 0.0)?;
+        let penalty = group_scores.f_full_like(f64::NEG_INFINITY)?.f_scatter_value(
+            1,
+            &top(&group_scores, top_groups)?.1,
+            0.0,
+        )?;
         scores = grouped.f_add(&penalty.f_unsqueeze(2)?)?.f_flatten(1, 2)?;
     }
     Ok(top(&scores, moe.top_k)?.1)

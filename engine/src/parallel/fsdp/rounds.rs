@@ -43,7 +43,7 @@ impl RoundLimit {
 impl Engine {
     /// Finds out which ranks share a node, so that they add their gradients before sending them.
     /// All ranks call it together, on GPUs before [`Self::connect_groups`]. Returns the number of
-    /// ranks on this rank's machine, or 1 if no gradients are sharded.
+    /// ranks on this rank's machine, or 1 if no gradients are sharded. Lasts for one generation.
     ///
     /// # Errors
     /// [`Error::Collective`].
@@ -109,12 +109,13 @@ impl Engine {
 }
 
 /// Makes ZeRO-3 keep its weights gathered during each step, as ZeRO-2 does. All ranks must agree.
+/// Lasts for one generation.
 pub fn keep_weights_gathered(engine: &mut Engine, keeps: bool) {
     engine.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
 }
 
 /// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer. The bits
-/// are the same. All ranks must agree.
+/// are the same. All ranks must agree. Lasts for one generation.
 pub fn all_reduce_in_one_hop(engine: &mut Engine) {
     engine.parallel.iter_mut().for_each(|parallel| parallel.flatten_replicas());
 }
