@@ -22,7 +22,7 @@ pub fn name(phase: Phase) -> String {
     format!("{phase:?}").to_lowercase()
 }
 
-/// A breakpoint that is no phase of a worker.
+/// A breakpoint at a place other than the start of a worker's [`Phase`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Point {

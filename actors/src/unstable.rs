@@ -3,7 +3,7 @@
 
 pub use crate::agent::core::duration::format_duration;
 pub use crate::agent::core::notice::Notice;
-pub use crate::agent::core::vitals::{Leader, Vitals};
+pub use crate::agent::core::status::{Leader, Vitals};
 pub use crate::agent::driver::serve::serve;
 pub use crate::agent::ending::{Ended, Ending};
 pub use crate::agent::folder::preparing::{Preparations, announced};
@@ -61,13 +61,13 @@ pub mod agent {
         io::{Death, Effect, Input, Record, Request, Setup, WorkerEvent},
     };
     pub use crate::agent::{
-        folder::fate::{Fate, look_up as look_up_fate},
+        folder::job_status::{Fate, look_up as look_up_fate},
         folder::new_era::{NewEra, restart_as},
         folder::probe::{ProbeError, probe},
         folder::storage::Task as StorageTask,
     };
 
-    /// Records that a job has stopped, finished or failed. `boot` is the recording agent's.
+    /// Records that a job has stopped, finished or failed. `boot` is the recording agent's boot ID.
     pub fn record_end(
         shared: &impl crate::agent::storage::SharedFolder,
         job: &job::unstable::JobState,

@@ -1,4 +1,5 @@
-//! The released ways to run an agent.
+//! The API of published releases for running and querying an agent. It converts between their
+//! frozen (*released*) types and the current internal (*live*) ones.
 
 use std::{net::SocketAddr, path::Path, pin::pin, sync::Arc};
 
@@ -25,11 +26,11 @@ use crate::{
     unstable::{self, EntryPolicy, Notice as LiveNotice, admin::Request as LiveRequest},
 };
 
-/// What a person asks.
+/// An admin request to an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub enum Request {
-    /// How things are.
+    /// Asks for the agent's [`Status`].
     Status,
     /// A node is to leave without losing a step.
     Drain {
@@ -38,7 +39,7 @@ pub enum Request {
     },
     /// Save and stop the whole job.
     Stop,
-    /// About join tokens.
+    /// Manages join tokens.
     Token(TokenRequest),
 }
 
@@ -61,7 +62,7 @@ pub async fn request(folder: &Path, request: &Request) -> Result<Response, Admin
 pub struct Status {
     /// The answering node.
     pub node: NodeId,
-    /// Its process.
+    /// The agent's process ID.
     pub pid: u32,
     /// The node that leads, if one is known.
     pub leader: Option<NodeId>,
@@ -80,10 +81,10 @@ pub struct Status {
     pub health: job::health::NodeHealth,
 }
 
-/// Something worth a line for the person who watches.
+/// A message for the user's console.
 #[derive(Clone, Debug)]
 pub enum Notice {
-    /// The control endpoint stands: others join with this.
+    /// This node has created the job, and accepts joining nodes.
     Founded {
         /// Where this node listens.
         address: SocketAddr,
@@ -111,9 +112,9 @@ pub enum Notice {
         /// Mean loss.
         loss: f64,
     },
-    /// A committed fact.
+    /// An event that Raft has committed.
     Event {
-        /// The fact.
+        /// The event.
         event: Event,
         /// The job after it.
         state: Arc<JobState>,
@@ -122,7 +123,7 @@ pub enum Notice {
     },
     /// What a leading node waits for, when that changes.
     Waiting(String),
-    /// Something that went wrong here without ending anything.
+    /// A problem on this node that is not fatal.
     Warning(String),
 }
 
@@ -133,11 +134,11 @@ pub struct Ended {
     pub outcome: Outcome,
     /// The last known state of the job, if it was ever known.
     pub state: Option<Arc<JobState>>,
-    /// Whether this node spoke for the group at the end: it led, or it held rank 0.
+    /// Whether this node prints the job's summary: it was the leader, or had rank 0.
     pub speaks: bool,
 }
 
-/// [`Ended`], and what has been added to it.
+/// [`Ended`], with the fields that later releases have added.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Ending {
@@ -161,7 +162,7 @@ pub(super) fn released_state(state: &LiveState) -> Arc<JobState> {
     Arc::new(state.to_released())
 }
 
-/// The job in an era that was just begun: what its nodes had agreed in stays.
+/// The first state of a new era, which inherits what the nodes had agreed on in `old`.
 #[must_use]
 pub fn succeed(
     old: &JobState,
@@ -226,7 +227,7 @@ impl Policy for SameDigest {
     }
 }
 
-/// A released policy, with the default rules of entry.
+/// Adapts a [`Policy`] to [`EntryPolicy`], with that trait's default methods.
 struct Released<'a>(&'a dyn Policy);
 
 impl EntryPolicy for Released<'_> {}
@@ -257,8 +258,8 @@ impl Policy for Released<'_> {
     }
 }
 
-/// Runs an agent to its end. `wishes` comes from signals, `notices` goes to the
-/// person who watches; a watcher that does not keep up misses notices.
+/// Runs an agent to its end. `wishes` carries stop requests, such as signals. `notices` carries
+/// messages for the user, which are dropped if the receiver does not keep up.
 ///
 /// # Errors
 /// When the agent could not start; each is one line that says what to do.

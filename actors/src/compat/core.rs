@@ -1,4 +1,5 @@
-//! The agent core in released inputs and effects. The live types of the same names document them.
+//! Wraps the agent core in the API of published releases. It converts between their frozen
+//! (*released*) types and the current (*live*) types of the same names, which have the docs.
 
 #![allow(missing_docs, reason = "only reachable through a hidden module")]
 
@@ -91,7 +92,7 @@ pub enum Effect {
     Exit(Option<Ended>),
 }
 
-/// Extends [`Input`].
+/// Later inputs. Adding them to the exhaustive [`Input`] would have broken its users.
 #[non_exhaustive]
 pub enum InputExt {
     Peer(StoreId, AnyAgentMessage),
@@ -101,7 +102,7 @@ pub enum InputExt {
     AssemblyInterrupted(Step, Generation, String),
 }
 
-/// Extends [`Effect`].
+/// Later effects, likewise kept out of [`Effect`].
 #[non_exhaustive]
 pub enum EffectExt {
     Send(StoreId, AnyAgentMessage),
@@ -151,7 +152,6 @@ impl NewEra {
     }
 }
 
-/// What an agent starts with.
 pub struct Setup {
     pub me: Identity,
     pub timeouts: Timeouts,
@@ -273,7 +273,7 @@ impl Agent {
         }
         let before = self.core.job().loss_explosion();
         let mut effects = self.core.on_input(live(input), at);
-        // A released driver knows no probes.
+        // A driver of the released API cannot probe the storage, so report a success for it.
         if effects.iter().any(|effect| matches!(effect, LiveEffect::Probe { .. })) {
             effects.extend(self.core.on_input(LiveInput::Probed(Ok(())), at));
         }
@@ -284,7 +284,7 @@ impl Agent {
             }
             effect => Vec::from_iter(released(effect)),
         });
-        // The released events do not include explosions.
+        // The released `Event` has no loss explosion, so an effect reports its start and its end.
         let now = self.core.job().loss_explosion();
         let change = if now == before { None } else { now.or(before) };
         let explosion = change.map(|rise| Envelope::Ext(EffectExt::Explosion(rise, now.is_some())));
@@ -333,7 +333,7 @@ fn live(input: AnyInput) -> LiveInput {
     }
 }
 
-/// A released driver asks for a readmission as the released messages do.
+/// The released API encodes a readmission as a drain of the incarnation `u64::MAX`.
 fn live_request(request: Request) -> LiveRequest {
     match request {
         Request::Drain(node, Incarnation(u64::MAX)) => LiveRequest::Readmit(node),
@@ -342,7 +342,7 @@ fn live_request(request: Request) -> LiveRequest {
     }
 }
 
-/// A released driver passes only a text. The literals are what released agents wrote.
+/// The released API has only a text for a worker's exit. The literals are what its agents wrote.
 fn death(status: String) -> Death {
     const BLAMELESS: [&str; 4] =
         ["out of host memory", "exited because its lease", "its supervising actor", "exit code 0"];

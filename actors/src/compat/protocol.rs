@@ -1,5 +1,5 @@
-//! The worker protocol in released inputs and effects. The live types of the same names document
-//! them.
+//! Wraps the worker protocol in the API of published releases. It converts between their frozen
+//! (*released*) types and the current (*live*) types of the same names, which have the docs.
 
 #![allow(missing_docs, reason = "only reachable through a hidden module")]
 
@@ -40,7 +40,7 @@ pub enum Effect {
     Exit(i32),
 }
 
-/// Extends [`Input`].
+/// Later inputs. Adding them to the exhaustive [`Input`] would have broken its users.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum InputExt {
@@ -50,7 +50,7 @@ pub enum InputExt {
     Connected(Era, Generation, bool),
 }
 
-/// Extends [`Effect`].
+/// Later effects, likewise kept out of [`Effect`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum EffectExt {

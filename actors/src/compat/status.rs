@@ -1,16 +1,16 @@
-//! An agent's status travels as the released struct. Its readers convert it to the live state.
+//! Converts the status that agents send, in the format of published releases, to the current types.
 
 use job::{NodeId, health::NodeHealth, unstable::JobState};
 use serde::{Serialize, Serializer};
 
 use crate::agent::{Status as Released, WorkerStatus};
 
-/// How things are at one agent. Its JSON is that of the released status.
+/// The job as one agent sees it. Only the type of `job` differs from the released `Status`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Status {
     /// The answering node.
     pub node: NodeId,
-    /// Its process.
+    /// The agent's process ID.
     pub pid: u32,
     /// The node that leads, if one is known.
     pub leader: Option<NodeId>,

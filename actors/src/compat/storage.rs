@@ -1,4 +1,5 @@
-//! The released tasks on the checkpoint folder. The live types of the same names document them.
+//! Wraps the tasks on the checkpoint folder in the API of published releases. It converts between
+//! their frozen (*released*) types and the current (*live*) ones, which have the docs.
 
 #![allow(missing_docs, reason = "only reachable through a hidden module")]
 
@@ -97,9 +98,8 @@ impl Task {
     }
 }
 
-/// Merges the shards' indexes into the checkpoint's own, durably, and says what
-/// to propose: the checkpoint exists once that is committed. Nothing, when a newer
-/// era was begun: this one's nodes find it in the ledger and enter it (LG-3).
+/// Durably merges the shards' indexes into the checkpoint's index, and returns the Raft command
+/// that commits the checkpoint. Returns `None` if the ledger shows a newer era (LG-3).
 ///
 /// # Errors
 /// When the shards do not make a checkpoint, or the folder cannot be written.
@@ -132,7 +132,6 @@ fn released_assembly(
     Ok(command.and_then(|command| command.try_into().ok()))
 }
 
-/// The result of a save that failed in this way.
 pub(super) fn failed_assembly(
     step: Step,
     generation: Generation,

@@ -1,4 +1,4 @@
-//! Output that never blocks its producer.
+//! Writes a worker's log on a background thread. A slow disk delays a write by at most 0.5 s.
 
 use std::{
     io::{self, Write},

@@ -1,5 +1,4 @@
-//! `history.json` in a node's folder: the job's incidents and wall time, including those from
-//! before the node joined.
+//! `history.json` in a node's folder: the incidents and wall time of the job since its creation.
 
 use std::{
     fs::{self, File},
@@ -12,7 +11,7 @@ use job::incident::History;
 /// The name of the file.
 pub const HISTORY_FILE: &str = "history.json";
 
-/// The kept incidents name at most 2^17 nodes.
+/// Enough for the largest history, whose incidents name at most 2^17 nodes.
 pub(crate) const MAX_HISTORY_BYTES: u64 = 64 << 20;
 
 /// `None` if the file is missing or damaged.

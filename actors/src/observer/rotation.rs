@@ -16,7 +16,7 @@ pub struct LogReader {
     path: PathBuf,
     /// The last segment that was read to its end.
     finished: u64,
-    /// Bytes read of the file after it.
+    /// The bytes already read of the file that follows that segment.
     offset: u64,
 }
 
@@ -72,14 +72,14 @@ pub(super) struct LogWriter {
     path: PathBuf,
     max_bytes: u64,
     file: LogFile,
-    /// Remembered, because segments may be archived.
+    /// Remembered so that no number is reused if the user moves segments away.
     last_segment: u64,
 }
 
 impl LogWriter {
     pub(super) fn new(path: &Path, max_bytes: u64) -> Self {
         let mut file = LogFile::text(path);
-        // The first write reports an error.
+        // If this fails, the first write reports the error.
         let _ = file.open();
         Self { path: path.into(), max_bytes, file, last_segment: last_segment(path).unwrap_or(0) }
     }

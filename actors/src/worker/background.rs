@@ -14,13 +14,13 @@ use transport::collective::{
 
 use super::Connector;
 
-/// Communicators that are ready, and what other threads need of them.
+/// Communicators that are ready, and the flight recorder of their collectives.
 pub(super) struct Connected {
     pub(super) mesh: Box<dyn Communicator>,
     pub(super) recorder: Recorder,
 }
 
-/// What an attempt needs of the device thread, which is busy when one begins.
+/// Starts attempts to connect. It has its own handles, because the device thread is busy training.
 #[derive(Clone)]
 pub(super) struct Dialer {
     pub(super) job: JobId,
@@ -29,7 +29,7 @@ pub(super) struct Dialer {
     pub(super) connector: Connector,
 }
 
-/// The latest attempt. Each one waits for its predecessor, so one at most holds GPU memory.
+/// The latest attempt. Each waits for its predecessor, so at most one attempt holds GPU memory.
 pub(super) struct Connecting {
     pub(super) abort: AbortHandle,
     thread: JoinHandle<Option<Connected>>,
@@ -50,7 +50,7 @@ impl Dialer {
                 let spec = mesh_spec(self.job, &plan, rank);
                 let host =
                     self.listener.connect_in_background(spec, self.topology, timeout, &handle);
-                // Only now: an abort may take longer than the peers wait for a connection.
+                // Wait only after connecting: aborting `previous` may outlast the peers' timeout.
                 drop(previous.map(Connecting::join));
                 let host = host?;
                 let recorder = host.recorder().clone();

@@ -96,7 +96,6 @@ impl Driver {
     fn connect(&self, plan: Arc<Plan>, rank: u32, timeout: Duration) {
         let (actor, era, generation) = (self.rank.clone(), plan.era, plan.generation);
         let report = move |succeeded| {
-            // Without the actor the process exits.
             let _ = actor.send_message(rank::Message::Connected(era, generation, succeeded));
         };
         let Background { dialer: Some(dialer), connecting } = &mut *self.background() else {
@@ -144,7 +143,7 @@ impl Driver {
     }
 
     pub(super) fn tell_rank(&self, message: rank::Message) {
-        // Without the actor the process exits.
+        // Sending fails only while the process exits.
         let _ = self.rank.send_message(message);
     }
 
@@ -194,7 +193,7 @@ impl Driver {
         self.background.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The latest generation that follows a collective failure without a culprit.
+    /// The generation that must probe its links, because a collective failed for an unknown reason.
     pub(super) fn to_probe(&self) -> MutexGuard<'_, Option<(job::Era, job::Generation)>> {
         self.to_probe.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -29,24 +29,23 @@ struct Shared {
     count: AtomicU64,
     aborted: AtomicBool,
     stages: Mutex<Stages>,
-    /// The way to the agent, and when the next line about a task is due.
+    /// The channel to the agent, and when the next line about a task is due.
     console: Mutex<(mpsc::WeakSender<FromWorker>, Duration)>,
 }
 
 #[derive(Debug, Default)]
 struct Stages {
-    /// By model chunk.
+    /// The pipeline stages' actors, indexed by model chunk.
     actors: Vec<ActorRef<stage::Message>>,
     active: Option<usize>,
 }
 
 impl Monitor {
     pub(super) fn new(reports: mpsc::WeakSender<FromWorker>) -> Self {
-        let (count, aborted, stages) = Default::default();
         Self(Arc::new(Shared {
-            count,
-            aborted,
-            stages,
+            count: AtomicU64::new(0),
+            aborted: AtomicBool::new(false),
+            stages: Mutex::default(),
             console: Mutex::new((reports, Duration::ZERO)),
         }))
     }

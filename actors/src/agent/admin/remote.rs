@@ -28,9 +28,8 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Head start of each address over the next one.
 const STAGGER: Duration = Duration::from_millis(200);
-/// Bytes of the event log in one response.
-const PAGE: usize = 8 << 20;
-const MAX_EVENTS: usize = 1 << 30;
+const PAGE_BYTES: usize = 8 << 20;
+const MAX_LOG_BYTES: usize = 1 << 30;
 const MAX_ADDRESSES: usize = 16;
 
 #[derive(Serialize, Deserialize)]
@@ -62,11 +61,11 @@ pub(crate) async fn answer(node_folder: PathBuf, ask: JoinAsk) {
     });
 }
 
-/// Whole lines from byte `offset` of the log on, until they fill a page.
+/// Whole lines of the event log from byte `offset` on, until they fill one response.
 fn events(node_folder: &Path, offset: usize) -> io::Result<Vec<u8>> {
     let (mut page, mut at) = (Vec::new(), 0);
     LogReader::new(node_folder.join("events.jsonl")).read(|line| {
-        if at >= offset && page.len() < PAGE {
+        if at >= offset && page.len() < PAGE_BYTES {
             page.extend(line.bytes().chain([b'\n']));
         }
         at += line.len() + 1;
@@ -74,7 +73,7 @@ fn events(node_folder: &Path, offset: usize) -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
-/// Where the nodes of a checkpoint folder's job listen or listened, the leader first.
+/// The addresses that the job's nodes have recorded in the checkpoint folder, the leader's first.
 #[must_use]
 pub fn addresses(folder: &Folder) -> Vec<SocketAddr> {
     folder.peers_of(&client_name()).into_iter().take(MAX_ADDRESSES).collect()
@@ -98,7 +97,7 @@ impl Client {
     /// Picks the first of these agents that accepts the token.
     ///
     /// # Errors
-    /// Says why none did.
+    /// Says why no agent accepted it.
     pub async fn connect(addresses: &[SocketAddr], token: &JoinToken) -> Result<Self, String> {
         let mut attempts = JoinSet::new();
         for (turn, &address) in (0..).zip(addresses.iter().take(MAX_ADDRESSES)) {
@@ -115,8 +114,8 @@ impl Client {
                 Err(error) => errors.push(error),
             }
         }
-        let telling = errors.iter().min_by_key(|e| matches!(e, JoinError::Unreachable { .. }));
-        Err(telling.map_or_else(|| "no node has recorded its address".into(), text))
+        let best_error = errors.iter().min_by_key(|e| matches!(e, JoinError::Unreachable { .. }));
+        Err(best_error.map_or_else(|| "no node has recorded its address".into(), text))
     }
 
     /// The client of another agent of the same job.
@@ -137,10 +136,10 @@ impl Client {
     /// When the agent does not answer.
     pub async fn events(&self) -> Result<String, String> {
         let mut log = Vec::new();
-        while log.len() < MAX_EVENTS {
+        while log.len() < MAX_LOG_BYTES {
             let page = self.send(&Query::Events { offset: log.len() }).await.map_err(text)?;
             log.extend(&page);
-            if page.len() < PAGE {
+            if page.len() < PAGE_BYTES {
                 return Ok(String::from_utf8_lossy(&log).into_owned());
             }
         }

@@ -60,5 +60,4 @@ use context::Context;
 pub use context::Identity;
 pub use io::{RaftCall, RaftFuture, RaftResult};
 use leader::Leadership;
-pub(crate) use status as vitals;
 use workers::Workers;

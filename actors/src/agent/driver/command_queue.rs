@@ -1,4 +1,5 @@
-//! Passes the tasks of a [`Backlog`] to the thread that runs `checkpoint.command`.
+//! Passes tasks to the thread that runs the user's `checkpoint.command`. The [`Backlog`] decides
+//! which task is next. The agent owns it while it runs, and hands it to the thread at its exit.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ pub trait Executor {
 
 /// The agent's end of the queue.
 pub struct Client {
-    /// `None` while an agent has it.
+    /// `None` while the backlog is lent to the agent core.
     backlog: Option<Backlog>,
     requests: mpsc::Sender<Request>,
     results: mpsc::Receiver<TaskResult>,
@@ -46,7 +47,7 @@ pub struct Server {
 
 enum Request {
     Execute(Task),
-    /// The receiver may still hold the last task's result.
+    /// The agent has ended. Its receiver may still hold the last task's result.
     Drain(Box<Backlog>, mpsc::Receiver<TaskResult>),
 }
 

@@ -26,7 +26,7 @@ type Mailbox = ActorRef<Message>;
 pub(super) fn spawn(
     agent: &Mailbox,
     sources: Sources,
-    wishes: Arc<Mutex<mpsc::Receiver<Wish>>>,
+    stop_requests: Arc<Mutex<mpsc::Receiver<Wish>>>,
 ) -> JoinSet<()> {
     let Sources { links, group, applied, beat, node_folder } = sources;
     let mut tasks = JoinSet::new();
@@ -34,7 +34,7 @@ pub(super) fn spawn(
     tasks.spawn(forward_applied(agent.clone(), applied));
     tasks.spawn(forward_status(agent.clone(), group.status()));
     tasks.spawn(tick(agent.clone(), beat));
-    tasks.spawn(forward_wishes(agent.clone(), wishes));
+    tasks.spawn(forward_stop_requests(agent.clone(), stop_requests));
     let agent = agent.clone();
     tasks.spawn(admin::serve(node_folder, move |request, reply| {
         agent.send_message(Message::Admin(request, reply)).is_ok()
@@ -83,8 +83,8 @@ async fn tick(agent: Mailbox, interval: Duration) {
     }
 }
 
-async fn forward_wishes(agent: Mailbox, wishes: Arc<Mutex<mpsc::Receiver<Wish>>>) {
-    while let Some(wish) = wishes.lock().await.recv().await {
+async fn forward_stop_requests(agent: Mailbox, stop_requests: Arc<Mutex<mpsc::Receiver<Wish>>>) {
+    while let Some(wish) = stop_requests.lock().await.recv().await {
         if agent.send_message(Message::Core(Input::Wish(wish))).is_err() {
             return;
         }

@@ -1,4 +1,5 @@
-//! Writes the job's record while the agent runs (OBS-1, OBS-2).
+//! Writes the job's record while the agent runs (OBS-1, OBS-2): the incident history, to both the
+//! checkpoint folder and the node's folder, and the latest status, to the checkpoint folder.
 //!
 //! Every write runs on a thread of its own, and nothing but the exit waits for one: without the
 //! files, a restarted job's history begins anew.
@@ -34,27 +35,25 @@ use crate::{
 };
 
 const LAST_STEP_INTERVAL: Duration = Duration::from_secs(10);
-/// Between two looks at whether the job's condition has changed.
+/// How often the job's condition is checked for a change.
 const CONDITION_INTERVAL: Duration = Duration::from_millis(200);
-/// A job without steps rewrites the file too, which tells readers since when it is silent.
+/// The status is rewritten even without new steps, so that readers can tell when the job died.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(60);
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// An unchanged file is written again, so that a purge of old files spares it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
-/// How long an exit waits for the last writes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Writes the files in the background, for one era.
 pub(super) struct HistoryWriter {
     folder: Arc<Folder>,
     node_folder: PathBuf,
     shared: File<Version>,
     local: File<Version>,
     latest: File<(Headline, Option<LastStep>)>,
-    /// Set while this node keeps the record.
-    tenure: Option<Tenure>,
-    next_look: Duration,
+    /// Set while this node writes the status: as the leader, or as one survivor of a lost quorum.
+    term: Option<WriterTerm>,
+    next_check: Duration,
 }
 
 type Version = (Era, Generation, Timestamp);
@@ -62,11 +61,11 @@ type Version = (Era, Generation, Timestamp);
 /// The part of an overview that readers should see without delay.
 type Headline = (Condition, Capacity, Option<Step>);
 
-/// A time in which one node keeps the record. Its first write reads its predecessors' record.
+/// One node's term as the status writer. Its first write reads what earlier writers have `stored`.
 #[derive(Default)]
-struct Tenure {
+struct WriterTerm {
     stored: Arc<OnceLock<Latest>>,
-    is_recalled: bool,
+    is_merged: bool,
 }
 
 impl HistoryWriter {
@@ -77,8 +76,8 @@ impl HistoryWriter {
             shared: File::new(REFRESH_INTERVAL),
             local: File::new(REFRESH_INTERVAL),
             latest: File::new(ALIVE_INTERVAL),
-            tenure: None,
-            next_look: Duration::ZERO,
+            term: None,
+            next_check: Duration::ZERO,
         }
     }
 
@@ -93,7 +92,7 @@ impl HistoryWriter {
         if agent.is_exiting() {
             // The leader of an ended job loses its quorum as the others exit, and stays the writer.
             if leads {
-                self.tenure.get_or_insert_default();
+                self.term.get_or_insert_default();
             }
             return;
         }
@@ -107,22 +106,22 @@ impl HistoryWriter {
         if agent.keeps_record() {
             self.poll_latest(agent);
         } else {
-            self.tenure = None;
+            self.term = None;
         }
     }
 
     fn poll_latest(&mut self, agent: &mut AgentCore) {
-        let tenure = self.tenure.get_or_insert_default();
-        if !tenure.is_recalled
-            && let Some(stored) = tenure.stored.get()
+        let term = self.term.get_or_insert_default();
+        if !term.is_merged
+            && let Some(stored) = term.stored.get()
         {
             agent.recall_record(&stored.curve, stored.node_micros());
-            tenure.is_recalled = true;
+            term.is_merged = true;
         }
-        if clock::now() < self.next_look {
+        if clock::now() < self.next_check {
             return;
         }
-        self.next_look = clock::now() + CONDITION_INTERVAL;
+        self.next_check = clock::now() + CONDITION_INTERVAL;
         let overview = agent.overview();
         let headline = (overview.condition, overview.capacity, overview.checkpoint);
         let interval = match self.latest.written {
@@ -137,18 +136,18 @@ impl HistoryWriter {
         }
     }
 
-    /// Writes the final record when the agent exits. `speaks` is that of its `Ended`.
+    /// Writes the final record at the exit. `speaks` is set if this node prints the job's summary.
     pub(super) async fn close(mut self, agent: &AgentCore, speaks: bool) {
-        if !self.local.has_begun() {
+        if self.local.written.is_none() {
             return;
         }
         let has_ended = !agent.job().is_going();
         let leads = agent.leads() && agent.has_quorum();
-        // The leader may have died as the job ended. If it lives, its own earlier write must not
-        // be the last.
-        let shares = if has_ended { speaks || self.tenure.is_some() } else { leads };
+        // The leader may have died as the job ended, so the node that `speaks` writes too. A live
+        // leader writes again, so that its earlier write is not the last to arrive.
+        let writes_shared = if has_ended { speaks || self.term.is_some() } else { leads };
         let local = self.write_local(agent);
-        let shared = shares.then(|| self.write_shared(agent));
+        let shared = writes_shared.then(|| self.write_shared(agent));
         let latest = if has_ended || leads { self.write_latest(agent) } else { None };
         let all = async {
             tokio::join!(
@@ -162,9 +161,9 @@ impl HistoryWriter {
 
     /// `None` unless this node keeps the record.
     fn write_latest(&self, agent: &AgentCore) -> Option<impl FnOnce() -> io::Result<()> + use<>> {
-        let tenure = self.tenure.as_ref()?;
-        let stored = Arc::clone(&tenure.stored);
-        let is_recalled = tenure.is_recalled;
+        let term = self.term.as_ref()?;
+        let stored = Arc::clone(&term.stored);
+        let is_merged = term.is_merged;
         let folder = Arc::clone(&self.folder);
         let job = agent.job().spec.job;
         let last_step = agent.last_step();
@@ -179,8 +178,8 @@ impl HistoryWriter {
                     stored.get_or_init(|| read)
                 }
             };
-            // Once the agent has them, it drops those that a rollback undoes.
-            if !is_recalled {
+            // Merge only until the agent has the stored losses: it drops some in a rollback.
+            if !is_merged {
                 curve.merge(&stored.curve);
                 node_time.recall(stored.node_micros());
                 overview.node_micros = node_time.total();
@@ -203,7 +202,7 @@ impl HistoryWriter {
 
 /// A file that is overwritten, by one write at a time.
 struct File<V> {
-    /// The version and the start of the latest write.
+    /// The version and the start time of the latest write.
     written: Option<(V, Duration)>,
     /// After this time, an unchanged version is written again.
     refresh: Duration,
@@ -214,10 +213,6 @@ struct File<V> {
 impl<V: Copy + PartialEq> File<V> {
     fn new(refresh: Duration) -> Self {
         Self { written: None, refresh, task: None, failed: Arc::default() }
-    }
-
-    fn has_begun(&self) -> bool {
-        self.written.is_some()
     }
 
     fn is_due(&self, version: V, interval: Duration) -> bool {
@@ -235,7 +230,7 @@ impl<V: Copy + PartialEq> File<V> {
         self.task = Some(self.spawn(write));
     }
 
-    /// Waits for the write in progress, which must not overwrite the last one.
+    /// Runs `last` after the write in progress, which could otherwise overwrite it.
     async fn finish(&mut self, last: Option<impl FnOnce() -> io::Result<()> + Send + 'static>) {
         let Some(last) = last else { return };
         if let Some(task) = self.task.take() {

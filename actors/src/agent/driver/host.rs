@@ -17,13 +17,12 @@ use crate::agent::{
     options::Options,
 };
 
-/// How long the endpoint may take to close its links.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Keeps what outlives an era.
+/// Keeps what outlives an era: the actor with its workers, and the `checkpoint.command` queue.
 pub(super) struct Host {
     /// The actor, and the core of the previous era.
-    previous: Option<(Running, AgentCore)>,
+    previous: Option<(ActorGuard, AgentCore)>,
     commands: Option<Client>,
 }
 
@@ -50,7 +49,7 @@ impl Host {
                 era.core.inherit(core);
                 actor
             }
-            None => Running::spawn().await?,
+            None => ActorGuard::spawn().await?,
         };
 
         let (reply, exited) = oneshot::channel();
@@ -66,7 +65,7 @@ impl Host {
                 self.previous = ending.is_none().then_some((actor, era.core));
                 ending
             }
-            // The actor failed, which killed its workers. The job recovers as from the loss of the node.
+            // The actor failed, which killed its workers. The job treats that as a lost node.
             Err(_) => {
                 let outcome = Outcome::Fenced("its agent panicked".into());
                 Some(Ending::of_no_kind(Ended { outcome, state: None, speaks: false }))
@@ -79,7 +78,7 @@ impl Host {
         Ok(ending)
     }
 
-    /// Ends the last era.
+    /// Hands the remaining checkpoint commands to their thread, after the last era.
     pub(super) fn close(self, ended: &Ended) {
         if let Some(commands) = self.commands {
             commands.close(ended);
@@ -87,10 +86,10 @@ impl Host {
     }
 }
 
-/// Dropping it stops the actor, which kills its workers.
-struct Running(ActorRef<Message>);
+/// Stops the actor when dropped, which kills its workers.
+struct ActorGuard(ActorRef<Message>);
 
-impl Running {
+impl ActorGuard {
     async fn spawn() -> Result<Self, Error> {
         match Actor::spawn(None, NodeAgent, ()).await {
             Ok((actor, _)) => Ok(Self(actor)),
@@ -99,7 +98,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ActorGuard {
     fn drop(&mut self) {
         self.0.stop(None);
     }

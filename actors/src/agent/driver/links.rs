@@ -18,14 +18,15 @@ use crate::{
     clock,
 };
 
-/// Nodes of other releases that are remembered, so that each is reported once.
+/// Bounds `other_releases`, the nodes of incompatible releases that the user has been warned of.
 const MAX_REPORTED: usize = 1024;
 
 pub(super) struct Links {
     linked: BTreeMap<StoreId, SocketAddr>,
-    /// When each link was last used or needed. An entry outlasts its link, as the TCP watch does.
+    /// When each link was last used or needed. An entry outlasts its link, because the TCP
+    /// connection that detects the peer's death does too, and must be closed.
     needed_at: BTreeMap<StoreId, Duration>,
-    /// Dialed while there is no link at all.
+    /// The hosts to dial while there is no link at all, as from `--join` or the discovery script.
     seeds: Vec<String>,
     /// Addresses from the checkpoint folder, or from the node that admitted this one.
     pub(super) hints: Vec<SocketAddr>,
@@ -90,14 +91,14 @@ impl Links {
         None
     }
 
-    /// Closes the links between non-voters once the quorum has been back for `idle`. A peer that
-    /// still lacks it keeps sending, and so keeps its link.
+    /// Closes the links between two Raft non-voters once the quorum has been back for `idle`. A
+    /// peer that still lacks a quorum keeps sending, and so keeps its link.
     pub(super) fn close_unneeded(&mut self, agent: &AgentCore, control: &Control, idle: Duration) {
         let now = clock::now();
-        let votes = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
-        let needs_all = !agent.has_quorum() || votes(agent.me().store);
+        let is_voter = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
+        let needs_all = !agent.has_quorum() || is_voter(agent.me().store);
         self.needed_at.retain(|store, needed_at| {
-            if needs_all || votes(*store) {
+            if needs_all || is_voter(*store) {
                 *needed_at = now;
                 return self.linked.contains_key(store);
             }
@@ -114,19 +115,19 @@ impl Links {
     /// only to voters, so links do not grow quadratically. Without a quorum all nodes link.
     pub(super) fn dial(&mut self, agent: &AgentCore, control: &Control, pause: Duration) {
         let (me, now) = (agent.me(), clock::now());
-        let votes = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
-        let everybody = agent.has_lost_quorum() || votes(me.store);
+        let is_voter = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
+        let dials_all = agent.has_lost_quorum() || is_voter(me.store);
         let nodes = agent.job().live_nodes().map(|(_, node)| node);
         let members = nodes
             .filter(|node| node.store != me.store && !self.linked.contains_key(&node.store))
-            .filter(|node| everybody || votes(node.store))
+            .filter(|node| dials_all || is_voter(node.store))
             .map(|node| (node.address.to_string(), Some(node.store)));
         let linked: BTreeSet<&SocketAddr> = self.linked.values().collect();
         let seeds = self.seeds.iter().filter(|_| linked.is_empty()).cloned();
-        // The folder lists every member, also during a mere election.
+        // The hints may list all members during a mere election, which is no reason to dial them.
         let known = BTreeSet::from_iter(agent.job().live_nodes().map(|(_, node)| &node.address));
         let is_wanted = |hint: &&SocketAddr| {
-            !linked.contains(hint) && (everybody || linked.is_empty() || !known.contains(hint))
+            !linked.contains(hint) && (dials_all || linked.is_empty() || !known.contains(hint))
         };
         let hints = self.hints.iter().filter(is_wanted).map(SocketAddr::to_string);
         self.dialed.retain(|_, due| now < *due);

@@ -1,4 +1,4 @@
-//! Samples how the job is doing, which no event says: a job that stands still has none.
+//! Samples the job's status at intervals. Events cannot replace this: a stalled job emits none.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl Sampler {
         })
     }
 
-    /// Records the start and the end of a storage outage, for the page.
+    /// Records the start and the end of a storage outage in the event log.
     pub(super) fn record_outage(&mut self, agent: &AgentCore, recorder: &mut Recorder) {
         match (agent.storage_error(), self.outage) {
             (Some(error), None) if agent.speaks() => {

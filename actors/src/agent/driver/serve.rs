@@ -1,4 +1,4 @@
-//! An agent's life, from era to era.
+//! The agent's main loop: enters the job, serves one era, and repeats until the job or node ends.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -18,8 +18,8 @@ use crate::{
     clock,
 };
 
-/// Runs an agent to its end. A receiver of `notices` that does not keep up misses some.
-/// `commands` runs `checkpoint.command`, and may go on after this returns.
+/// Runs an agent to its end. `wishes` carries stop requests. A slow receiver of `notices` misses
+/// some. `commands` runs `checkpoint.command`, and may go on after this returns.
 ///
 /// # Errors
 /// When the agent could not start.
@@ -50,8 +50,8 @@ async fn serve_eras(
     loop {
         let entered = tokio::select! {
             biased;
-            entered = enter_patiently(&options, policy, &occasion, &notices) => entered?,
-            // A node outside the job has nothing to hand over, except between two eras (STOP-2).
+            entered = enter_with_retries(&options, policy, &occasion, &notices) => entered?,
+            // Leave at once on a stop request, unless workers hold state between two eras (STOP-2).
             Some(_) = async {
                 if occasion.is_new_era() {
                     tokio::time::sleep(options.timeouts.join).await;
@@ -64,11 +64,8 @@ async fn serve_eras(
         let entered = match entered {
             ControlFlow::Continue(entered) => entered,
             ControlFlow::Break(outcome) => {
-                return Ok(Ending::of_no_kind(Ended {
-                    outcome,
-                    state: None,
-                    speaks: options.founds,
-                }));
+                let ended = Ended { outcome, state: None, speaks: options.founds };
+                return Ok(Ending::of_no_kind(ended));
             }
         };
         let folder = Arc::clone(&entered.checkpoints);
@@ -104,7 +101,7 @@ async fn serve_eras(
 }
 
 /// GRAY-1: between two eras the workers hold state, so a failing disk is waited out.
-async fn enter_patiently(
+async fn enter_with_retries(
     options: &Options,
     policy: &dyn EntryPolicy,
     occasion: &Occasion,
@@ -126,6 +123,6 @@ async fn enter_patiently(
 
 /// Whether the ledger records the job's end, as far as it can be read within `limit`.
 async fn is_finished(folder: Arc<dcp::Folder>, limit: Duration) -> bool {
-    let sight = tokio::task::spawn_blocking(move || ledger::look(&folder, 0));
-    matches!(tokio::time::timeout(limit, sight).await, Ok(Ok(Ok(sight))) if sight.finished)
+    let read = tokio::task::spawn_blocking(move || ledger::look(&folder, 0));
+    matches!(tokio::time::timeout(limit, read).await, Ok(Ok(Ok(read))) if read.finished)
 }

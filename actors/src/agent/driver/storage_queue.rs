@@ -23,12 +23,12 @@ use crate::{
     clock,
 };
 
-/// Between two reads of a bucket by a follower that holds a lease. It cannot miss a newer era: the
-/// leader would find it and stop renewing leases (LG-3).
+/// How often a follower with a lease reads a bucket's ledger. The follower cannot miss a newer era:
+/// the leader would find that era and stop renewing leases (LG-3).
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(60);
-/// So many reads come first at full rate, to learn whether the bucket is the leader's.
+/// A follower's first reads are not delayed, so that it soon learns if it has the leader's bucket.
 const FIRST_READS: u32 = 3;
-/// Between two listings of the nodes' addresses, which cost ten times as much as a read.
+/// How often the nodes' addresses are listed. A listing costs ten times as much as a read.
 const PEERS_INTERVAL: Duration = Duration::from_secs(3);
 /// The leader repeats its address, because a former leader's write may have arrived late.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -38,11 +38,11 @@ pub(super) struct StorageQueue {
     tasks: VecDeque<Task>,
     reads: u32,
     read_at: Duration,
-    pulsed_at: Duration,
+    heartbeat_at: Duration,
     /// The Raft term in which this node last wrote its address as the leader's, and when.
     announced: (u64, Duration),
     pruner: meeting::Pruner,
-    /// The last listing, and when it expires.
+    /// The last listing of addresses, and when it expires: never, while a new listing is running.
     peers: Arc<Mutex<(Vec<SocketAddr>, Duration)>>,
 }
 
@@ -50,16 +50,15 @@ type Work = Box<dyn FnOnce() -> Input + Send>;
 
 impl StorageQueue {
     pub(super) fn new(folder: Arc<Folder>) -> Self {
-        let (tasks, read_at, pulsed_at, announced, peers) = Default::default();
         Self {
             folder,
-            tasks,
+            tasks: VecDeque::new(),
             reads: 0,
-            read_at,
-            pulsed_at,
-            announced,
+            read_at: Duration::ZERO,
+            heartbeat_at: Duration::ZERO,
+            announced: (0, Duration::ZERO),
             pruner: meeting::Pruner::new(),
-            peers,
+            peers: Arc::default(),
         }
     }
 
@@ -73,9 +72,9 @@ impl StorageQueue {
         let due = self.tasks.iter().position(|task| self.is_due(task, agent, now))?;
         let (task, folder) = (self.tasks.remove(due)?, Arc::clone(&self.folder));
         match task {
-            Task::Pulse(_) if agent.leads() => return Some(self.pulse(task, agent, now)),
+            Task::Pulse(_) if agent.leads() => return Some(self.write_heartbeat(task, agent, now)),
             Task::Look { from, .. } if folder.is_bucket() => {
-                return Some(self.look(from, agent, now));
+                return Some(self.read_ledger(from, agent, now));
             }
             _ => {}
         }
@@ -85,7 +84,7 @@ impl StorageQueue {
     fn is_due(&self, task: &Task, agent: &AgentCore, now: Duration) -> bool {
         match task {
             _ if !self.folder.is_bucket() => true,
-            Task::Pulse(_) => now >= self.pulsed_at + BUCKET_INTERVAL,
+            Task::Pulse(_) => now >= self.heartbeat_at + BUCKET_INTERVAL,
             Task::Look { .. } if agent.leads() || now >= agent.lease_until() => true,
             Task::Look { .. } => {
                 self.reads < FIRST_READS || now >= self.read_at + FOLLOWER_INTERVAL
@@ -94,8 +93,8 @@ impl StorageQueue {
         }
     }
 
-    fn pulse(&mut self, task: Task, agent: &AgentCore, now: Duration) -> Work {
-        self.pulsed_at = now;
+    fn write_heartbeat(&mut self, task: Task, agent: &AgentCore, now: Duration) -> Work {
+        self.heartbeat_at = now;
         self.pruner.poll(&self.folder, agent.job(), now);
         let (term, at) = self.announced;
         let announces = term != agent.raft().term || now >= at + ANNOUNCE_INTERVAL;
@@ -112,10 +111,12 @@ impl StorageQueue {
         })
     }
 
-    /// Without `--join`, the bucket is the only source of addresses for a node without a lease.
-    fn look(&mut self, from: u64, agent: &AgentCore, now: Duration) -> Work {
+    /// Reads a bucket's ledger from record `from` on. A node without a lease also gets the other
+    /// nodes' addresses: without `--join`, the bucket is its only source of them.
+    fn read_ledger(&mut self, from: u64, agent: &AgentCore, now: Duration) -> Work {
         let has_lease = now < agent.lease_until();
-        (self.read_at, self.reads) = (now, self.reads.saturating_add(has_lease.into()));
+        self.read_at = now;
+        self.reads = self.reads.saturating_add(has_lease.into());
         let (folder, cache) = (Arc::clone(&self.folder), Arc::clone(&self.peers));
         if !has_lease {
             self.list_peers(agent.me().node.clone(), now);
@@ -129,7 +130,7 @@ impl StorageQueue {
         })
     }
 
-    /// Renews the listing on a thread of its own, so that no look waits for its three requests.
+    /// Renews the listing on its own thread, so that no ledger read waits for its three requests.
     fn list_peers(&self, node: NodeId, now: Duration) {
         let mut listing = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         if now < listing.1 {

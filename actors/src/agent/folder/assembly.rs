@@ -21,8 +21,8 @@ pub(crate) enum AssemblyErrorKind {
     Invalid,
 }
 
-/// Merges the shards' indexes into the checkpoint's own, durably, and returns the command that
-/// commits it. Returns none if a newer era has begun, which the nodes find in the ledger (LG-3).
+/// Durably merges the shards' indexes into the checkpoint's index, and returns the Raft command
+/// that commits the checkpoint. Returns `None` if the ledger shows a newer era (LG-3).
 pub(crate) fn assemble(
     folder: &Folder,
     era: Era,

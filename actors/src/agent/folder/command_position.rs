@@ -1,7 +1,7 @@
 //! Stores how far `checkpoint.command` has come, and finds the next checkpoint for it. Blocking.
 //!
 //! Commands run in the order of the saves, so one [`Position`] says which are done. It is stored
-//! beside the ledger, where every later leader finds it. A stale one only repeats commands.
+//! beside the ledger, where every later leader finds it. A stale position only repeats commands.
 
 use std::{
     io::{self, ErrorKind},
@@ -21,7 +21,7 @@ use super::{
 
 const FILE: &str = ".command";
 
-/// A checkpoint's place among a job's saves. Steps alone go back in a rollback.
+/// Orders a job's saves. The step alone would not, because it goes back in a rollback.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
     /// The era of the save.
@@ -51,7 +51,7 @@ pub struct Scan {
     pub(crate) done: Position,
     /// Replaces a missing stored position.
     pub(crate) fallback: Option<Position>,
-    /// Whether to write an unchanged position.
+    /// Whether to write the position even if it is unchanged.
     pub(crate) rewrites: bool,
 }
 
@@ -120,7 +120,7 @@ impl Scan {
     }
 }
 
-/// The checkpoints that get the command, oldest first.
+/// The checkpoints to run the command for, oldest first: all but initial and recovery checkpoints.
 pub(crate) fn due(job: &JobState) -> impl DoubleEndedIterator<Item = Position> {
     job.checkpoints.iter().filter_map(|(step, saved)| {
         let position = Position { era: saved.era.0, generation: saved.generation.0, step: step.0 };

@@ -1,8 +1,7 @@
-//! Keeps the job's record in files, so that it outlasts all nodes (OBS-1, OBS-2).
+//! Reads the files of the job's record, which outlasts all nodes (OBS-1, OBS-2). Blocking.
 //!
-//! The leader writes it beside the ledger, where a restart and `record` find it: the incidents in
-//! one file, and what changes with each step in another. Each node also keeps a copy of the
-//! incidents in its own folder.
+//! The leader writes two files beside the ledger: [`HISTORY`] has the incidents, and [`LAST_STEP`]
+//! the latest status. Each node also keeps a copy of the incidents in its own folder.
 
 use std::{io, path::Path};
 
@@ -46,20 +45,20 @@ pub(crate) struct Latest {
 }
 
 impl Latest {
-    /// Zero for a new job, and for one of a release that did not count node time.
+    /// The node time used so far. Zero for a new job, or if its release did not count node time.
     pub(crate) fn node_micros(&self) -> u64 {
         self.overview.as_ref().and_then(|overview| overview.node_micros).unwrap_or(0)
     }
 }
 
 impl Shared {
-    /// Blocking.
+    /// Treats an unreadable file as missing.
     pub(crate) fn read(folder: &Folder) -> Self {
         let history = sidecar::dir(folder).read(HISTORY, observer::MAX_HISTORY_BYTES).ok();
         Self::parse(history, sidecar::read(folder, LAST_STEP))
     }
 
-    /// Tells files that cannot be read from those that are missing or damaged. Blocking.
+    /// Fails on an unreadable file. A missing or damaged file is no error.
     pub(super) fn try_read(folder: &Folder) -> io::Result<Self> {
         let history = sidecar::read_large(folder, HISTORY, observer::MAX_HISTORY_BYTES)?;
         Ok(Self::parse(history, sidecar::read_if_present(folder, LAST_STEP)?))
@@ -73,8 +72,8 @@ impl Shared {
     }
 }
 
-/// What earlier leaders have recorded. A read that may work later is an error, because
-/// the next write replaces it. Blocking.
+/// The status that earlier leaders have recorded. A failed read is an error, not an empty status,
+/// because the caller's next write would overwrite the stored one.
 pub(crate) fn stored_latest(folder: &Folder, job: JobId) -> io::Result<Latest> {
     let bytes = sidecar::read_if_present(folder, LAST_STEP)?.unwrap_or_default();
     Ok(match serde_json::from_slice::<(JobId, Latest)>(&bytes) {
@@ -83,8 +82,8 @@ pub(crate) fn stored_latest(folder: &Folder, job: JobId) -> io::Result<Latest> {
     })
 }
 
-/// Makes the first state of an era continue the newest history that can be found. `known` is the
-/// job as this node last saw it. Blocking.
+/// Makes `state`, the first state of an era, continue the newest history that can be found. `known`
+/// is the job as this node last saw it, and `cause` names the incident that ended the last era.
 pub(crate) fn inherit(
     state: &mut JobState,
     known: Option<&JobState>,

@@ -18,5 +18,3 @@ pub(crate) mod settings;
 pub(crate) mod sidecar;
 pub(crate) mod storage;
 pub(crate) mod survivors;
-
-pub(crate) use job_status as fate;

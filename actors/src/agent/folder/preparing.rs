@@ -1,5 +1,5 @@
-//! A sign of life from a node that downloads or prepares data before its agent starts. Joining
-//! nodes wait for as long as it changes.
+//! A heartbeat file in the checkpoint folder, written by a node that downloads or prepares data
+//! before its agent starts. Joining nodes keep waiting for as long as the file changes.
 
 use std::{
     path::PathBuf,
@@ -17,8 +17,8 @@ const NAME: &str = ".preparing";
 const DELAY: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs `work`, and meanwhile tells the nodes that share the checkpoint `folder` that this one is
-/// `doing` it.
+/// Runs `work`, and meanwhile writes the heartbeat to the checkpoint `folder`. `doing` describes
+/// the work to the users of the waiting nodes.
 pub fn announced<T>(
     doing: &str,
     folder: impl FnOnce() -> Option<PathBuf> + Send,
@@ -26,25 +26,25 @@ pub fn announced<T>(
 ) -> T {
     let (done, ended) = mpsc::channel::<()>();
     let announce = move || {
-        let goes_on = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-        let folder = Folder::open(&goes_on(DELAY).then(folder)??).ok()?;
+        let still_works_after = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+        let folder = Folder::open(&still_works_after(DELAY).then(folder)??).ok()?;
         loop {
             let line = format!("{} {doing}", uuid::Uuid::new_v4());
             let _ = sidecar::write(&folder, NAME, line.as_bytes());
-            if !goes_on(INTERVAL) {
+            if !still_works_after(INTERVAL) {
                 return sidecar::dir(&folder).remove(NAME).ok();
             }
         }
     };
     thread::scope(|scope| {
-        // Without the thread, the others only wait for a shorter time.
+        // If the thread cannot start, the other nodes merely give up sooner.
         let _ = thread::Builder::new().name("preparing".into()).spawn_scoped(scope, announce);
         let _done = done;
         work()
     })
 }
 
-/// Follows the sign of life.
+/// Watches the heartbeat of another node that prepares data.
 #[derive(Debug)]
 pub struct Preparations<'a> {
     folder: &'a Folder,

@@ -12,8 +12,8 @@ use job::unstable::{BUCKET_INTERVAL, JobState};
 use super::{ledger, sidecar};
 use crate::clock;
 
-/// The names of this process's earlier probes, and when each may be used again. A versioned bucket
-/// keeps a delete marker for every name, and some stores throttle frequent writes to the same one.
+/// Earlier probes' file names, and when each may be reused. A versioned bucket keeps a delete
+/// marker for every new name, but some stores throttle frequent writes to the same name.
 static NAMES: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
 
 /// Why a probe has failed.
@@ -39,18 +39,18 @@ impl ProbeError {
     }
 }
 
-/// Writes and removes a small file, and checks whose ledger the folder has. On a bucket, that takes
-/// two requests.
+/// Writes and removes a small file, which takes two requests on a bucket. With `checks_owner`, or
+/// if the ledger's directory is missing, also checks that the folder belongs to `job`.
 pub fn probe(folder: &Folder, job: &JobState, checks_owner: bool) -> Result<(), ProbeError> {
     let root = folder.root().display();
-    // Without the file's name, which may change.
+    // The message omits the file's name, which may change from probe to probe.
     let failed = |error: dcp::Error| match error {
         dcp::Error::Io { source, .. } => {
             ProbeError::Failed(format!("cannot write to {root}: {source}"))
         }
         other => ProbeError::Failed(other.to_string()),
     };
-    // A write fails at once, whereas a read is retried.
+    // Write first: a write fails at once, whereas a read is retried.
     let is_missing = match write(folder) {
         Err(dcp::Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => true,
         written => written.map(|()| false).map_err(failed)?,

@@ -1,9 +1,9 @@
 //! Reads a job's record from its checkpoint folder, on any machine (OBS-2). Blocking.
 //!
-//! Its files are overwritten without a condition, so a former leader's write may arrive late. The
-//! reader therefore ranks them: the ledger decides on the job, the era, the checkpoint and whether
-//! it has finished; the note of the job's end holds until a heartbeat undoes it; and of the other
-//! overviews the newest one counts.
+//! The record's files are overwritten unconditionally, so a former leader's write may arrive late.
+//! The reader therefore ranks its sources. The ledger decides the job, the era, the checkpoint and
+//! whether the job has finished. Next comes the [`End`] file, unless a later heartbeat shows that
+//! the job runs again. Otherwise the newest [`Overview`] (a summary of the status) counts.
 
 use dcp::Folder;
 use job::{
@@ -25,7 +25,7 @@ use crate::clock;
 pub struct JobRecord {
     /// The job.
     pub job: JobId,
-    /// As its last writer saw it. [`restart::is_running`] tells whether it has fallen silent since.
+    /// The last recorded status. [`restart::is_running`] tells whether the job is still alive.
     pub overview: Overview,
     /// Its incidents and wall time.
     pub history: Option<History>,
@@ -64,9 +64,9 @@ impl JobRecord {
         let newest = written.chain(&latest.overview).max_by_key(|overview| overview.version());
         let mut overview = match newest {
             Some(newest) => newest.clone(),
-            None => unrecorded(&config, history.as_ref(), &latest),
+            None => infer_overview(&config, history.as_ref(), &latest),
         };
-        // Only a restart makes a later plan.
+        // A generation after the recorded end means that the job was restarted.
         let plan = (overview.era, overview.generation);
         end.take_if(|end| {
             end.overview.as_ref().is_some_and(|last| (last.era, last.generation) < plan)
@@ -108,7 +108,7 @@ impl JobRecord {
         }
         overview.add_losses(&latest.curve);
         if let Some(history) = &mut history {
-            // It is written only when something happens, so a long wait is not in it yet.
+            // The history is written only when something happens, so it lacks a wait in progress.
             history.incidents.observe(latest.last_step);
             if Overview::recorded_in(history)
                 .is_some_and(|then| then.condition != Condition::Training)
@@ -119,7 +119,7 @@ impl JobRecord {
         Ok(Some(Self { job, overview, history, curve: latest.curve, config }))
     }
 
-    /// From a node's own copy of the history, if that shows the job's end.
+    /// Builds the record from a node's own copy of the history, if that copy shows the job's end.
     #[must_use]
     pub fn of_ended(history: History) -> Option<Self> {
         let mut overview =
@@ -135,8 +135,12 @@ impl JobRecord {
     }
 }
 
-/// For a job of an older release, or one that has not had a leader yet.
-fn unrecorded(config: &serde_json::Value, history: Option<&History>, latest: &Latest) -> Overview {
+/// For a job that has recorded no overview: its release is older, or it has had no leader yet.
+fn infer_overview(
+    config: &serde_json::Value,
+    history: Option<&History>,
+    latest: &Latest,
+) -> Overview {
     let last = history.and_then(|history| history.incidents.last_step()).max(latest.last_step);
     let min_nodes = config["elastic"]["min_nodes"].as_u64();
     let mut overview = Overview::default();

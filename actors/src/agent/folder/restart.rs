@@ -1,5 +1,4 @@
-//! What a restart finds in a checkpoint folder: the job, how it ended, and whether it is running
-//! (RES-1). Blocking.
+//! Tells a restart which job a checkpoint folder has, how it ended, and whether it runs (RES-1).
 
 use dcp::{
     Folder,
@@ -80,28 +79,28 @@ pub fn fresh_note(folder: &Folder) -> Option<serde_json::Value> {
 pub(crate) struct Found {
     pub(crate) era: Era,
     pub(crate) job: Previous,
-    /// Whether that era has recorded its end.
+    /// Whether an [`End`] is recorded for `era`, which is the job's latest era.
     pub(crate) has_ended: bool,
     /// The checkpoint at which the settings last changed.
     changed_at: Option<u64>,
-    /// The staging names of a diverged job's recovery checkpoints. Their steps depend on timing,
-    /// so it never returns to one.
+    /// The staging names of a diverged job's recovery checkpoints. Their steps depend on timing, so
+    /// the job never rolls back to one.
     recovery: Vec<String>,
 }
 
 impl Found {
-    /// Whether a restart may resume from a checkpoint. The one that the job started from
-    /// (generation 0) is not blamed for a divergence, nor the one at which its settings changed.
+    /// Whether a restart may resume from a checkpoint. After a divergence, only healthy regular
+    /// ones qualify, the initial one (generation 0), and an earlier one at which settings changed.
     pub(crate) fn is_usable(&self, commit: &Commit) -> bool {
         let Some(divergence) = self.job.divergence else { return true };
-        divergence.is_healthy(Step(commit.step)) && !self.recovery.contains(&commit.stage)
+        (divergence.is_healthy(Step(commit.step)) && !self.recovery.contains(&commit.stage))
             || commit.generation == 0
-            || self.changed_at == Some(commit.step) && commit.step < divergence.first.0
+            || (self.changed_at == Some(commit.step) && commit.step < divergence.first.0)
     }
 }
 
-/// Reads the ledger. `stored` is the job in this node's store, which knows more if it belongs to
-/// the latest era. Returns `None` if the folder has no job, or another one than the store.
+/// Reads the ledger. `stored`, the job in this node's Raft store, adds to it if both are in the
+/// same era. Returns `None` if the folder has no job, or a job other than `stored`.
 pub(crate) fn find(folder: &Folder, stored: Option<&JobState>) -> Result<Option<Found>, String> {
     let records = folder.history().map_err(|error| error.to_string())?;
     let Some(genesis) = ledger::genesis(&records) else { return Ok(None) };
@@ -147,8 +146,8 @@ pub(crate) fn check_not_purged(folder: &Folder) -> Result<(), String> {
     let records = folder.history().map_err(|error| error.to_string())?;
     let Some(step) = live(&records).into_keys().next_back() else { return Ok(()) };
     let names = folder.dir().list().map_err(|error| error.to_string())?;
-    let kinds = ["step-", ".stage-", "quarantine-"];
-    if names.iter().any(|name| kinds.iter().any(|kind| name.starts_with(kind))) {
+    let prefixes = ["step-", ".stage-", "quarantine-"];
+    if names.iter().any(|name| prefixes.iter().any(|prefix| name.starts_with(prefix))) {
         return Ok(());
     }
     Err(format!(
@@ -162,14 +161,14 @@ pub(crate) fn check_not_purged(folder: &Folder) -> Result<(), String> {
 #[derive(Serialize, Deserialize)]
 pub(super) struct End {
     pub(crate) era: Era,
-    /// The agents at that time. A heartbeat of any other one means that the job runs again.
+    /// The agents' boot IDs at the end. A heartbeat with another ID means that the job runs again.
     pub(super) boots: Vec<u64>,
     pub(super) failure: Option<String>,
-    /// Of the failure. Older releases wrote none.
+    /// The kind of `failure`. Older releases wrote none.
     kind: Option<FailureKind>,
-    /// Its last generation, if `elastic stop` ended it.
+    /// The job's last generation, if `elastic stop` ended the job.
     pub(super) stopped_in: Option<job::Generation>,
-    /// No former leader's late write can replace this copy. Older releases wrote none.
+    /// The final status, safe here from a former leader's late write. Older releases wrote none.
     pub(super) overview: Option<Overview>,
 }
 
@@ -180,7 +179,7 @@ impl End {
         Self::parse(&shared.read_sidecar(Self::NAME)?, era)
     }
 
-    /// Tells a note that cannot be read from one that is missing or damaged.
+    /// Fails on an unreadable file. A missing or damaged file yields `None`.
     pub(super) fn try_read(folder: &Folder, era: Era) -> std::io::Result<Option<Self>> {
         let bytes = super::sidecar::read_if_present(folder, Self::NAME)?;
         Ok(bytes.and_then(|bytes| Self::parse(&bytes, era)))
@@ -191,8 +190,8 @@ impl End {
         (end.era == era).then_some(end)
     }
 
-    /// Whether a leader has written this heartbeat since, so that the job runs again. One that
-    /// wakes up in an older era may write one more.
+    /// Whether this storage heartbeat shows that the job runs again. A heartbeat of an older era
+    /// does not: a suspended leader may wake up and write one more.
     pub(super) fn is_undone_by(&self, pulse: Pulse) -> bool {
         pulse.era >= self.era && !self.boots.contains(&pulse.boot)
     }
@@ -202,7 +201,7 @@ impl End {
     }
 }
 
-/// Records that a job has stopped, finished or failed. `boot` is this agent's.
+/// Records that a job has stopped, finished or failed. `boot` is this agent's boot ID.
 pub(crate) fn record_end(shared: &impl SharedFolder, job: &JobState, boot: u64) {
     let failure = match &job.phase {
         Phase::Running | Phase::Stopping => return,
@@ -220,19 +219,18 @@ pub(crate) fn record_end(shared: &impl SharedFolder, job: &JobState, boot: u64) 
     }
 }
 
-/// Whether the job of a checkpoint folder has a leader, or survivors that hold its state. Unless the
-/// job recorded its end, the answer `false` takes [`Timeouts::reform`], and a few seconds more in a
-/// bucket.
+/// Whether the folder's job has a leader, or survivors that hold its state. Unless the job recorded
+/// its end, the answer `false` takes [`Timeouts::reform`], and a few seconds more in a bucket.
 pub async fn is_running(folder: &Folder, timeouts: &Timeouts) -> bool {
     let era = || Some(ledger::begun(&folder.history().ok()?)?.era);
-    let signs = || (era(), pulse::read(folder), survivors::read(folder));
-    let first = signs();
+    let signs_of_life = || (era(), pulse::read(folder), survivors::read(folder));
+    let first = signs_of_life();
     let is_alive = || {
         let end = End::read(folder, first.0.unwrap_or(Era(0)));
         if end.is_some_and(|end| first.1.is_none_or(|pulse| end.boots.contains(&pulse.boot))) {
             return Some(false);
         }
-        (signs() != first).then_some(true)
+        (signs_of_life() != first).then_some(true)
     };
     pulse::watch(folder, timeouts, is_alive).await
 }

@@ -20,7 +20,7 @@ pub(crate) fn write(folder: &Folder, name: &str, bytes: &[u8]) -> io::Result<()>
     let draft = dir.path_of(&format!(".draft-{}", uuid::Uuid::new_v4()));
     let write = || fs::write(&draft, bytes).and_then(|()| fs::rename(&draft, dir.path_of(name)));
     let written = write().or_else(|error| {
-        // The directory was purged, unless this is an empty mount point.
+        // Recreate a purged directory, but not on an empty mount point, which has no history.
         let is_purged = error.kind() == io::ErrorKind::NotFound
             && folder.history().is_ok_and(|records| !records.is_empty());
         if is_purged { fs::create_dir_all(dir.path()).and_then(|()| write()) } else { Err(error) }
@@ -38,7 +38,7 @@ pub(super) fn read_if_present(folder: &Folder, name: &str) -> io::Result<Option<
     if_present(|| try_read(folder, name))
 }
 
-/// The same for a file of up to `limit` bytes.
+/// Like [`read_if_present`], for a file of up to `limit` bytes.
 pub(super) fn read_large(folder: &Folder, name: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
     if_present(|| dir(folder).read(name, limit).map_err(into_io))
 }

@@ -1,4 +1,6 @@
-//! Runs the agent core's tasks on the checkpoint folder. Everything here blocks.
+//! Runs the agent core's tasks on the checkpoint folder, and blocks. A `Pulse` is the leader's
+//! storage heartbeat. A checkpoint is *assembled* from its ranks' shards, committed by Raft,
+//! *published* in the ledger, and finally *retired* (deleted). A failed save is *discarded*.
 
 #![allow(missing_docs, reason = "only reachable through hidden modules")]
 
@@ -27,13 +29,11 @@ pub trait SharedFolder {
     fn folder(&self) -> &Folder;
     fn read_pulse(&self) -> Option<Pulse>;
     fn write_pulse(&self, pulse: Pulse) -> io::Result<()>;
-    /// The addresses that the other nodes left.
+    /// The addresses that the nodes other than `node` have recorded.
     fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr>;
-    /// Reads a small file beside the ledger.
     fn read_sidecar(&self, name: &str) -> Option<Vec<u8>> {
         super::sidecar::read(self.folder(), name)
     }
-    /// Replaces such a file.
     fn write_sidecar(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         super::sidecar::write(self.folder(), name, bytes)
     }
@@ -60,7 +60,7 @@ impl SharedFolder for Folder {
 
 pub enum Task {
     Write(Write),
-    /// Reads the storage heartbeat, and the ledger from this record on.
+    /// Reads the storage heartbeat, the ledger from record `from` on, and optionally addresses.
     Look {
         from: u64,
         peers_of: Option<NodeId>,
@@ -123,14 +123,14 @@ pub enum TaskResult {
 /// A result that only a leader needs.
 pub enum LeaderResult {
     Assembled(Step, Generation, Result<Option<Command>, AssemblyError>),
-    /// The encoded file list, which is empty after a failure. `None` stands for that of the task.
+    /// The encoded file list, which is empty after a failure. `None` means the task's own list.
     Published(Step, Option<Vec<u8>>),
-    /// Also the checkpoint before it in the folder.
+    /// The step, the result of its verification, and the previous checkpoint in the folder.
     Examined(Step, Result<(), Doubt>, Option<(Step, CheckpointRecord)>),
 }
 
 impl LeaderResult {
-    /// Whether it is a failed save that a later tick tries again.
+    /// Whether this result is a failed save that a later tick tries again.
     pub(crate) fn is_retried(&self) -> bool {
         matches!(self, Self::Assembled(_, _, Err(error)) if error.kind != AssemblyErrorKind::Invalid)
     }
@@ -185,11 +185,9 @@ impl Task {
             Self::Quarantine(job, step, record, why) => {
                 let quarantined = checkpoints::record_older(folder, &job)
                     .and_then(|()| checkpoints::quarantine(folder, step, &record));
-                TaskResult::Leader(LeaderResult::Examined(
-                    step,
-                    quarantined.and(Err(Doubt::Damaged(why))),
-                    checkpoints::predecessor(folder, step),
-                ))
+                let result = quarantined.and(Err(Doubt::Damaged(why)));
+                let previous = checkpoints::predecessor(folder, step);
+                TaskResult::Leader(LeaderResult::Examined(step, result, previous))
             }
             Self::Examine(step, record) => TaskResult::Leader(LeaderResult::Examined(
                 step,

@@ -22,11 +22,8 @@ impl Heartbeat {
 }
 
 pub(crate) fn write(folder: &Folder, address: SocketAddr) -> io::Result<()> {
-    sidecar::write(
-        folder,
-        &address_file(folder, NAME),
-        format!("{address} {}", uuid::Uuid::new_v4()).as_bytes(),
-    )
+    let heartbeat = format!("{address} {}", uuid::Uuid::new_v4());
+    sidecar::write(folder, &address_file(folder, NAME), heartbeat.as_bytes())
 }
 
 pub(crate) fn read(folder: &Folder) -> Option<Heartbeat> {

@@ -1,4 +1,4 @@
-//! What joining a job and creating one both result in.
+//! What a node needs to start as a member, whether it has joined the job or created it.
 
 use std::net::SocketAddr;
 
@@ -7,11 +7,11 @@ use transport::control::Identity;
 
 use crate::{agent::ending::Error, control_group::Founding};
 
-/// What a node needs to start as a member.
 pub(super) struct Admission {
     pub(super) identity: Identity,
+    /// The first Raft snapshot of the era.
     pub(super) founding: Founding,
-    /// Where the voters listen.
+    /// The addresses of the Raft voters.
     pub(super) voters: Vec<SocketAddr>,
 }
 

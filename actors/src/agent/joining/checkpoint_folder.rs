@@ -7,14 +7,13 @@ use tokio::sync::mpsc;
 
 use crate::agent::{core::notice::Notice, ending::Error, folder::restart};
 
-/// Opens the checkpoint folder. `None` after an outage, which the user is told of.
+/// Opens the folder. In a storage outage, which may pass, warns the user and returns `None`.
 pub(super) fn open(
     path: &Path,
     notices: &mpsc::Sender<Notice>,
 ) -> Result<Option<dcp::Folder>, Error> {
-    let checkpoints = match open_checkpoints(path) {
+    let checkpoints = match open_even_if_full(path) {
         Ok(checkpoints) => checkpoints,
-        // An outage, so the same command may work later.
         Err(FolderError::Checkpoint(ref error @ dcp::Error::Io { ref source, .. }))
             if source.kind() == io::ErrorKind::TimedOut =>
         {
@@ -38,8 +37,8 @@ pub(super) fn open(
     Ok(Some(checkpoints))
 }
 
-/// A job trains on while its folder is full or failing, so that must not keep a node out of it.
-fn open_checkpoints(path: &Path) -> Result<dcp::Folder, FolderError> {
+/// Accepts a full or failing folder that has a job: the job keeps training, so nodes may join it.
+fn open_even_if_full(path: &Path) -> Result<dcp::Folder, FolderError> {
     let opened = dcp::Folder::open(path);
     if let Err(FolderError::NotWritable { source, .. }) = &opened
         && matches!(source.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT | libc::EIO))
@@ -53,7 +52,7 @@ fn open_checkpoints(path: &Path) -> Result<dcp::Folder, FolderError> {
     opened
 }
 
-/// A job in a bucket would overlook checkpoints that were copied from a file system.
+/// Refuses a bucket with `step-N` folders copied from a file system: a job would overlook them.
 fn check_layout(folder: &dcp::Folder) -> Result<(), Error> {
     if !folder.is_bucket() {
         return Ok(());

@@ -17,10 +17,9 @@ use crate::{
 };
 
 /// The file in the node's folder that holds the address of its last start.
-const ADDRESS: &str = "address";
+const ADDRESS_FILE: &str = "address";
 
-/// Between two attempts to bind.
-const RETRY: Duration = Duration::from_millis(200);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) struct Endpoint {
     pub(crate) control: Control,
@@ -30,12 +29,11 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// `again` is set if this process has had an endpoint before.
-    pub(super) async fn open(options: &Options, again: bool) -> Result<Self, Error> {
+    pub(super) async fn open(options: &Options, is_reopening: bool) -> Result<Self, Error> {
         let node_folder = options.node_folder();
-        let (control, events) = bind(options, &node_folder, again).await?;
+        let (control, events) = bind(options, &node_folder, is_reopening).await?;
         let bound = control.local_addr().map_err(Error::control)?;
-        let path = node_folder.join(ADDRESS);
+        let path = node_folder.join(ADDRESS_FILE);
         fs::write(&path, bound.to_string()).map_err(Error::file("cannot write", &path))?;
         let address = match options.advertise {
             Some(address) => address,
@@ -44,8 +42,8 @@ impl Endpoint {
         Ok(Self { control, events, address })
     }
 
-    /// Writes the address to the checkpoint folder. Between two eras it does so `in_background`,
-    /// so that the pause includes no request to the storage.
+    /// Writes the address to the checkpoint folder. The caller sets `in_background` between two
+    /// eras, so that training does not wait for the storage.
     pub(super) fn record_address(
         &self,
         node: &NodeId,
@@ -75,17 +73,17 @@ impl Endpoint {
     }
 }
 
-/// Opens the node's ports. In an era that is begun again, others know the address
-/// of the one before, whose sockets may still be closing.
+/// Opens the node's ports. When this process reopens them, the other nodes still know the previous
+/// port, so this waits for the previous sockets to close before it takes another port.
 async fn bind(
     options: &Options,
     folder: &Path,
-    again: bool,
+    is_reopening: bool,
 ) -> Result<(Control, LinkEvents), Error> {
-    let until = clock::now() + CLOSING;
+    let until = clock::now() + CLOSE_TIMEOUT;
     loop {
         let listen = listen_address(options, folder);
-        let waits = again && clock::now() < until;
+        let waits = is_reopening && clock::now() < until;
         if !(waits && listen.port() == 0) {
             let control_options =
                 ControlOptions { advertise: options.advertise, ..ControlOptions::default() };
@@ -94,35 +92,35 @@ async fn bind(
                 bound => return bound.map_err(Error::control),
             }
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     }
 }
 
-/// Sockets of an endpoint that was closed are gone long before this.
-const CLOSING: Duration = Duration::from_secs(10);
+/// How long to wait for the previous endpoint's sockets to close. They need far less.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The port of the last start, if it is this node's own choice: the others know it.
+/// The configured address. Port 0 becomes the last start's port if that is free: others know it.
 fn listen_address(options: &Options, folder: &Path) -> SocketAddr {
     if options.listen.port() != 0 {
         return options.listen;
     }
-    let last = fs::read_to_string(folder.join(ADDRESS)).ok();
+    let last = fs::read_to_string(folder.join(ADDRESS_FILE)).ok();
     let last = last.and_then(|text| text.trim().parse::<SocketAddr>().ok());
-    let free = |address: &SocketAddr| {
+    let is_free = |address: &SocketAddr| {
         std::net::UdpSocket::bind(address).is_ok() && std::net::TcpListener::bind(address).is_ok()
     };
     last.map(|last| SocketAddr::new(options.listen.ip(), last.port()))
-        .filter(free)
+        .filter(is_free)
         .unwrap_or(options.listen)
 }
 
-/// An address that others can dial, for a wildcard: that of the default route, or else of the
-/// route to a peer. The compute nodes of a cluster often have no default route.
+/// Replaces a wildcard IP with one that others can dial: the source address of the default route,
+/// or else of the route to a peer. The compute nodes of a cluster often have no default route.
 async fn reachable(bound: SocketAddr, peers: &[String]) -> SocketAddr {
     if !bound.ip().is_unspecified() {
         return bound;
     }
-    // No packet is sent: connecting a datagram socket asks for a route.
+    // Connecting a UDP socket sends nothing. The reserved address below selects the default route.
     let route = |to: SocketAddr| {
         let socket = std::net::UdpSocket::bind((bound.ip(), 0)).ok()?;
         socket.connect(to).ok()?;

@@ -1,4 +1,4 @@
-//! Creates a job, or a new era of one, with this node as its only member. Blocking.
+//! Bootstraps (*founds*) a job, or a new era of one, with this node as its only member. Blocking.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -43,7 +43,7 @@ pub(super) struct Prepared {
     pub(super) initial: Option<Commit>,
 }
 
-/// Stages what a new job starts from, if this node is the one that founds it.
+/// Takes the lock and stages the initial checkpoint. `None` if this node does not create the job.
 pub(super) async fn prepare(
     options: &Options,
     folder: &dcp::Folder,
@@ -63,8 +63,8 @@ pub(super) async fn prepare(
         return Ok(None);
     };
     let failed = |error: FolderError| Error::Checkpoints(error.to_string());
-    // `options.initial` adopts a lone `step-N`, which may be another program's, after stricter
-    // checks.
+    // Adopt checkpoints that the ledger lacks. A lone `step-N` on a file system may be another
+    // program's, so it is left to the stricter checks of `options.initial`.
     if options.proposal.checkpoints
         && folder.unrecorded().map_err(failed)?.len() > usize::from(!folder.is_bucket())
     {
@@ -108,8 +108,8 @@ impl Founder<'_> {
             config: settings.config.clone(),
         });
         let first = next_seq(&records);
-        // It fences the nodes of whatever job was here before.
-        let reform = (era.0 > 0).then(|| self.as_recorded(&authority).record(folder, era, first));
+        // The record of a new era fences the nodes of whatever job was here before.
+        let reform = (era.0 > 0).then(|| self.ledger_entry(&authority).record(folder, era, first));
         for (seq, record) in (first..).zip(reform.iter().chain([&genesis])) {
             match folder.append_with_note(seq, record, &settings) {
                 Err(FolderError::Taken { .. }) => return Ok(None),
@@ -120,7 +120,7 @@ impl Founder<'_> {
         self.admit(state, commits, &authority).map(Some)
     }
 
-    /// Begins the era after `found`. Returns `None` if another node was faster.
+    /// Begins the next era of the job `found` in the folder. `None` if another node was faster.
     pub(super) fn restart(
         &self,
         found: &Found,
@@ -136,7 +136,7 @@ impl Founder<'_> {
         if let Some(stored) = stored {
             self.inherit_tokens(&mut state, stored);
         }
-        let founder = self.as_recorded(&authority);
+        let founder = self.ledger_entry(&authority);
         let initial = match found.job.checkpoint {
             None if found.job.divergence.is_none() => {
                 (options.initial)(&revision.proposal.config, folder).map_err(Error::Refused)?
@@ -157,14 +157,14 @@ impl Founder<'_> {
         }
         commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
         state.checkpoints = checkpoints::recorded(commits.clone());
-        let home = options.node_folder();
+        let node_folder = options.node_folder();
         let at = state.founded;
         let shared = history::Shared::read(folder);
-        history::inherit(&mut state, stored, (shared, &home), history::LOST_ALL_NODES, at);
+        history::inherit(&mut state, stored, (shared, &node_folder), history::LOST_ALL_NODES, at);
         self.admit(state, commits, &authority).map(Some)
     }
 
-    fn as_recorded(&self, authority: &Authority) -> ledger::Founder {
+    fn ledger_entry(&self, authority: &Authority) -> ledger::Founder {
         ledger::Founder {
             nodes: vec![self.options.node.to_string()],
             address: self.address.to_string(),
@@ -185,15 +185,15 @@ impl Founder<'_> {
         };
         let spec = proposal.spec(job, authority.to_pem(), token);
         let mut state = JobState::found(spec, era, clock::timestamp());
-        // Nodes that were admitted after the quorum was lost know only this state. If they could
-        // not begin an era, they would go on admitting others to a group that never trains.
+        // Enable quorum recovery at once. Nodes admitted after a quorum loss know only this state.
+        // If they could not begin an era, they would keep admitting others to a dead group.
         if self.folder.is_bucket() && proposal.checkpoints {
             state.reforming = Reforming::on();
         }
         Ok(state)
     }
 
-    /// Tokens stay valid, or revoked. A token that is new replaces the founding one.
+    /// Keeps the stored job's join tokens and revocations. A new `--token` replaces the first.
     fn inherit_tokens(&self, state: &mut JobState, stored: &JobState) {
         let given = state.tokens.remove(FOUNDING).filter(|token| {
             self.options.founds

@@ -1,8 +1,8 @@
 //! Picks one of the nodes that want to create or restart a job at the same time.
 //!
 //! The ledger alone would pick one too, but only after each had copied the initial checkpoint into
-//! the same staging folder. The holder writes the storage heartbeat, so that the others wait for
-//! as long as it works, and take over when it dies.
+//! the same staging folder. The lock is a file beside the ledger. Its holder writes the storage
+//! heartbeat (`Pulse`), so the others wait while the holder works, and take over when it dies.
 
 use std::{
     sync::mpsc::{self, RecvTimeoutError},
@@ -31,28 +31,28 @@ impl FounderLock {
         mut on_wait: impl FnMut(),
     ) -> Result<Option<Self>, Error> {
         let has_begun = || -> Result<bool, Error> {
-            let records = folder.history().map_err(failed)?;
+            let records = folder.history().map_err(folder_error)?;
             let latest = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
             Ok(ledger::genesis(&records).is_some() && latest >= era)
         };
         let boot = uuid::Uuid::new_v4().as_u64_pair().0;
-        // A dead holder's file stays, and the next number takes its place.
+        // A dead holder's lock file stays, and the file with the next number becomes the lock.
         let mut number = 0;
         while !has_begun()? {
             let name = format!(".founder-{era}-{number}");
             let holder = sidecar::read(folder, &name);
-            // A job whose ledger is lost may be running all the same.
+            // A heartbeat without a lock holder comes from a running job that has lost its ledger.
             if era == Era(0)
                 && holder.is_none()
                 && pulse::read(folder).is_some()
-                && !ledger::started_over(&folder.history().map_err(failed)?)
+                && !ledger::started_over(&folder.history().map_err(folder_error)?)
                 && pulse::changes(folder, timeouts).await
                 && sidecar::read(folder, &name).is_none()
             {
                 break;
             }
             if holder.is_none()
-                && sidecar::dir(folder).claim(&name, &boot.to_le_bytes()).map_err(failed)?
+                && sidecar::dir(folder).claim(&name, &boot.to_le_bytes()).map_err(folder_error)?
             {
                 let lock = Self::hold(folder, name, Pulse { era, boot, count: 0 }, timeouts)?;
                 return Ok((!has_begun()?).then_some(lock));
@@ -79,10 +79,10 @@ impl FounderLock {
                     tracing::warn!(%error, "no storage heartbeat");
                 }
             }
-            // A file that stays only delays the next node.
+            // If the removal fails, the next node merely waits longer.
             let _ = sidecar::dir(&folder).remove_file(&name);
         });
-        Ok(Self(Some((release, thread.map_err(failed)?))))
+        Ok(Self(Some((release, thread.map_err(folder_error)?))))
     }
 }
 
@@ -95,7 +95,7 @@ impl Drop for FounderLock {
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> Error {
+fn folder_error(error: impl std::fmt::Display) -> Error {
     Error::Checkpoints(error.to_string())
 }
 

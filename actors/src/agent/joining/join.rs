@@ -25,8 +25,7 @@ use crate::{
     control_group::Founding,
 };
 
-/// Time between two requests. They overlap, so a node that is gone delays the next one by no
-/// more than this.
+/// The time between two requests. Requests overlap, so a dead node delays the next only this long.
 pub(super) const STAGGER: Duration = Duration::from_millis(100);
 
 pub(super) struct Joiner<'a> {
@@ -36,7 +35,7 @@ pub(super) struct Joiner<'a> {
     pub(super) knocking: &'a Knocking,
     pub(super) store: StoreId,
     pub(super) tokens: &'a [JoinToken],
-    /// It joins only the survivors of a lost quorum, and no job that is training.
+    /// Join only the survivors of a lost quorum, and no job that is training.
     pub(super) only_survivors: bool,
 }
 
@@ -49,9 +48,11 @@ impl Joiner<'_> {
         let (mut queue, mut pending) = (VecDeque::new(), BTreeSet::new());
         let mut requests = JoinSet::new();
         let mut refused_since = None;
-        // A copy of a folder names the original's nodes, but none of them writes to it.
+        // The folder may be a copy, whose addresses belong to the original's job. A changing
+        // heartbeat proves that it is not. Until then, requests to those addresses are conditional.
         let mut is_original = false;
-        let (first_pulse, first_call) = (pulse::read(self.folder), survivors::read(self.folder));
+        let first_pulse = pulse::read(self.folder);
+        let first_survivors = survivors::read(self.folder);
         let (mut next_round, mut known_pins) = (Duration::ZERO, Vec::new());
         let mut ticks = tokio::time::interval(STAGGER);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -67,7 +68,7 @@ impl Joiner<'_> {
                 }
                 if queue.is_empty() && clock::now() >= next_round {
                     is_original = self.folder.is_bucket()
-                        || survivors::read(self.folder) != first_call
+                        || survivors::read(self.folder) != first_survivors
                         || (!self.only_survivors && pulse::read(self.folder) != first_pulse);
                     queue = self.round(&listed).await;
                     known_pins = ledger::pins(self.folder);
@@ -75,8 +76,8 @@ impl Joiner<'_> {
                 }
                 let mut next = std::iter::from_fn(|| queue.pop_front());
                 if let Some((request, is_listed)) = next.find(|(next, _)| pending.insert(*next)) {
-                    let (address, token) =
-                        (request.0, self.token(request.1, is_listed, &known_pins));
+                    let (address, token_index) = request;
+                    let token = self.token(token_index, is_listed, &known_pins);
                     let (endpoint, node) = (self.endpoint.clone(), options.node.clone());
                     let (limit, sent) = (options.timeouts.join, clock::now());
                     let condition = if is_listed || is_original { &[] } else { ONLY_IF_STRANDED };
@@ -103,7 +104,7 @@ impl Joiner<'_> {
                 error,
                 JoinError::Unreachable { .. } | JoinError::Busy { .. } | JoinError::Timeout { .. }
             );
-            // A refusal may pass: an earlier start of this node still holds its name, or a
+            // A refusal may be temporary: this node's previous process still holds its name, or a
             // member that has just started knows no token yet.
             if is_listed
                 && !is_absent
@@ -126,8 +127,8 @@ impl Joiner<'_> {
         }
     }
 
-    /// The requests of one round as (address, index of the token), and whether the user listed
-    /// the address. The checkpoint folder supplies the others: the listed nodes may have left.
+    /// Each pair of an address and a token index, and whether the user listed the address. The
+    /// checkpoint folder supplies further addresses, because the listed nodes may have left.
     async fn round(&self, listed: &[String]) -> VecDeque<((SocketAddr, usize), bool)> {
         let mut addresses = Vec::new();
         for name in listed {
@@ -146,9 +147,8 @@ impl Joiner<'_> {
         (0..self.tokens.len()).flat_map(with).collect()
     }
 
-    /// Each era has its own certificate authority. A token that pins an earlier one of this job
-    /// is good for the latest. An address from the folder must have the latest in any case: it may
-    /// belong to another job by now.
+    /// Pins a token to the latest of `pins`, the fingerprints of the eras' certificate authorities,
+    /// if it pins an earlier one, or if the address is from the folder and may be another job's.
     fn token(&self, index: usize, is_listed: bool, pins: &[Fingerprint]) -> JoinToken {
         let token = &self.tokens[index];
         let latest = pins.iter().skip_while(|pin| is_listed && Some(**pin) != token.pin()).last();

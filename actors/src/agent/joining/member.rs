@@ -1,4 +1,4 @@
-//! Starts a node's member of the control group, and the tasks that connect it to the endpoint.
+//! Starts this node's Raft member, and the tasks that send its messages and answer join requests.
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
@@ -21,11 +21,11 @@ use crate::{
     control_group::{Applied, ControlGroup, Handle as Group, Options, Outbound},
 };
 
-/// Raft messages on their way to the links; beyond it Raft sends again.
-const OUTBOUND: usize = 1024;
-/// Joiners that may wait for an answer.
-const JOINERS: usize = 16;
-/// The request of a joiner that has this node's address from a folder which may be a copy.
+/// Raft sends a message again if it does not fit into this queue.
+const OUTBOUND_QUEUE: usize = 1024;
+const MAX_WAITING_JOINERS: usize = 16;
+/// Sent by a joiner that sees no heartbeat in its checkpoint folder, which may thus be a copy. It
+/// is admitted only if [`Contact::is_stranded`] explains the silence.
 pub(super) const ONLY_IF_STRANDED: &[u8] = b"only if stranded";
 
 /// A running member that admits other nodes.
@@ -37,12 +37,12 @@ pub(crate) struct Member {
     pub(crate) contact: watch::Sender<Contact>,
 }
 
-/// What the agent knows about its place in the job.
+/// What the agent tells the task that answers join requests.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Contact {
-    /// A Raft learner never notices by itself that its leader is gone.
+    /// Raft cannot tell this: a learner never notices by itself that its leader is gone.
     pub(crate) has_lost_quorum: bool,
-    /// Neither it nor its group can write to the checkpoint folder.
+    /// Neither this node nor its group can write a heartbeat to the checkpoint folder.
     pub(crate) is_stranded: bool,
 }
 
@@ -65,9 +65,9 @@ pub(super) fn start(home: Home, control: &Control, timeouts: &Timeouts) -> Resul
         read_deadline: timeouts.lease,
         ..Options::default()
     };
-    let (outbound, outbox) = mpsc::channel(OUTBOUND);
+    let (outbound, outbox) = mpsc::channel(OUTBOUND_QUEUE);
     let (group, applied) = ControlGroup::start(options, store, founding, outbound)?;
-    tokio::spawn(carry(outbox, control.clone(), group.clone()));
+    tokio::spawn(send_raft_messages(outbox, control.clone(), group.clone()));
     Ok(Started { store: id, group, applied })
 }
 
@@ -88,26 +88,26 @@ impl Started {
         let authority = Authority::from_pem(&job.spec.authority).map_err(Error::control)?;
         let token: JoinToken = job.spec.join_secret.parse().map_err(Error::control)?;
         let token = token.pinned(authority.fingerprint()).to_string();
-        let (asks, questions) = mpsc::channel(JOINERS);
+        let (asks, requests) = mpsc::channel(MAX_WAITING_JOINERS);
         let mut gate = Gatekeeper::new(authority, asks);
         gate.keep(control, job, clock::timestamp());
         let contact = watch::Sender::new(Contact::default());
-        tokio::spawn(welcome(questions, group.clone(), contact.subscribe(), node_folder));
+        tokio::spawn(answer_joiners(requests, group.clone(), contact.subscribe(), node_folder));
         Ok((Member { store, group, applied, gate, contact }, token))
     }
 }
 
-/// Answers joiners: any member can, the founding snapshot is the same everywhere.
-async fn welcome(
-    mut questions: mpsc::Receiver<JoinAsk>,
+/// Any member can admit a joiner, because all members have the era's first snapshot.
+async fn answer_joiners(
+    mut requests: mpsc::Receiver<JoinAsk>,
     group: Group<ReplicatedJob>,
     contact: watch::Receiver<Contact>,
     folder: PathBuf,
 ) {
-    while let Some(ask) = questions.recv().await {
+    while let Some(ask) = requests.recv().await {
         let contact = *contact.borrow();
         let only_if_stranded = ask.request.opaque == ONLY_IF_STRANDED;
-        // The gate limits how many are answered at a time.
+        // Any other payload is a remote admin request. The gate limits how many run at a time.
         if !ask.request.opaque.is_empty() && !only_if_stranded {
             tokio::spawn(remote::answer(folder.clone(), ask));
             continue;
@@ -115,13 +115,13 @@ async fn welcome(
         let snapshot = group.state().borrow().clone();
         let job = &snapshot.state.0;
         let request = &ask.request;
-        // Without a leader nobody finds out that the one before is gone, and its disk may be
-        // one of those for which the group has to be formed again (LG-3).
-        let led = !contact.has_lost_quorum && group.status().borrow().leader.is_some();
+        // A name is only refused while there is a leader. Without one, nobody evicts the name's
+        // dead owner, and the job may need the replacement to recover its quorum (LG-3).
+        let has_leader = !contact.has_lost_quorum && group.status().borrow().leader.is_some();
         let taken = job
             .nodes
             .get(&request.node)
-            .filter(|node| led && node.is_live() && node.store != request.store);
+            .filter(|node| has_leader && node.is_live() && node.store != request.store);
         let answer = match taken {
             _ if only_if_stranded && !contact.is_stranded => {
                 Err("this node does not write to that checkpoint folder".to_owned())
@@ -143,8 +143,7 @@ async fn welcome(
     }
 }
 
-/// Carries Raft's messages to the links.
-async fn carry(
+async fn send_raft_messages(
     mut outbox: mpsc::Receiver<Outbound>,
     control: Control,
     group: Group<ReplicatedJob>,

@@ -41,10 +41,10 @@ use route::{Arrival, Route};
 
 /// Why a node enters.
 pub(crate) enum Occasion {
-    /// Its process has started.
+    /// The agent's process has started.
     Start,
-    /// It has made a store in a newer era. Its workers hold state, so it goes on with the folder that
-    /// it has open, whether or not that works now.
+    /// The node has made a Raft store in a newer era. Its workers hold state, so it keeps this open
+    /// checkpoint folder, even if the storage is failing now.
     NewEra(Arc<dcp::Folder>),
     /// The job has failed and restarts by itself.
     Retry,
@@ -61,7 +61,7 @@ pub(crate) struct Entered {
     pub(crate) member: Member,
     pub(crate) endpoint: Endpoint,
     pub(crate) checkpoints: Arc<dcp::Folder>,
-    /// Whom to dial before the group's own list is known.
+    /// The hosts to dial until the members' addresses are known.
     pub(crate) seeds: Vec<String>,
     /// Where the voters listen, according to the node that admitted this one.
     pub(crate) voters: Vec<SocketAddr>,

@@ -36,7 +36,7 @@ pub trait Policy: Send + Sync {
     }
 }
 
-/// A [`Policy`] that also has a say when its node enters a job.
+/// A [`Policy`] with further checks for the moment when this node enters a job.
 pub trait EntryPolicy: Policy {
     /// The error of a node whose configuration has this `difference` from the job's.
     fn mismatch(&self, difference: String) -> String {
@@ -84,7 +84,7 @@ impl Revision {
     }
 }
 
-/// One job, one configuration.
+/// Refuses a node whose configuration differs from the job's.
 pub(super) fn check_configuration(
     options: &Options,
     policy: &dyn EntryPolicy,

@@ -1,5 +1,4 @@
-//! Chooses how a node gets into its job: with its store, by joining, or by creating or
-//! restarting the job (RES-1).
+//! Chooses how a node enters its job: from its Raft store, by joining, or in a new era (RES-1).
 
 use std::{fs, path::Path, time::Duration};
 
@@ -42,13 +41,13 @@ use crate::{
 };
 
 pub(super) enum Route {
-    /// As the member that its store says.
+    /// The node continues as the member that its Raft store records.
     Stored,
-    /// Admitted by a member.
+    /// A member has admitted the node.
     Joined(Admission),
-    /// As the first member of an era.
+    /// The node has created or restarted the job, and is the first member of an era.
     Founded(Admission),
-    /// Not at all.
+    /// The node does not enter, and exits with this outcome.
     Ended(Outcome),
 }
 
@@ -63,7 +62,7 @@ pub(super) struct Arrival<'a> {
 }
 
 impl Arrival<'_> {
-    /// The route of a node with a store. Unless it is [`Route::Stored`], `store` is replaced.
+    /// The route of a former member. If the node joins or begins an era, `store` is replaced.
     pub(super) async fn of_member(
         &self,
         stored: &JobState,
@@ -97,13 +96,13 @@ impl Arrival<'_> {
         let resumes = match stored.phase {
             Phase::Finished(_) => found.era == stored.era,
             _ if found.era > stored.era && found.has_ended => false,
-            // RES-1: if no node outlived the stop, the old group would only complete it and exit.
-            // But a crash must not undo a stop, and survivors that cannot start an era write no
-            // heartbeat, so they would be taken for dead.
+            // RES-1: if no node outlived the stop, the old group would only complete it and exit,
+            // so begin a new era. Two exceptions: a restart after a crash must not undo a stop, and
+            // survivors without quorum recovery write no heartbeat, so they would look dead.
             Phase::Stopping if stored.reforming.automatic && self.policy.may_resume() => false,
             _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
         };
-        // The nodes of a finished job exit before they elect a leader, who would do this.
+        // Publishing is the leader's task, but a finished job's nodes exit before they elect one.
         if resumes && matches!(stored.phase, Phase::Finished(_)) {
             match storage::publish(self.folder, stored) {
                 Ok(()) => {}
@@ -120,7 +119,7 @@ impl Arrival<'_> {
             return Ok(Route::Stored);
         }
         let home = home::of_era(node_folder, Era(stored.era.0 + 1));
-        // Left by an interrupted start.
+        // An interrupted start may have left this folder behind.
         let _ = fs::remove_dir_all(&home);
         let next = home::open_store(&home)?;
         let route = self.join_or_restart(next.id()).await;
@@ -155,8 +154,8 @@ impl Arrival<'_> {
     /// Asks to join, and meanwhile watches whether anybody runs the job at all.
     async fn join_or_restart(&self, store: StoreId) -> Result<Route, Error> {
         let Self { options, endpoint, folder, .. } = *self;
-        let patience = Deadline::Join.of(&options.timeouts);
-        let knocking = Knocking::new(options, patience, self.notices.clone());
+        let timeout = Deadline::Join.of(&options.timeouts);
+        let knocking = Knocking::new(options, timeout, self.notices.clone());
         let (tokens, only_survivors) = (self.tokens()?, !self.may_join());
         let joiner = Joiner {
             options,
@@ -170,19 +169,19 @@ impl Arrival<'_> {
         tokio::select! {
             route = self.join(&joiner) => route,
             route = self.restart_when_idle(store) => route,
-            () = self.give_up_after(patience) => {
+            () = self.give_up_after(timeout) => {
                 self.tell(format!("cannot join the job: {}", knocking.answer()));
                 Ok(Route::Ended(Outcome::Left))
             }
         }
     }
 
-    /// Time during which the first node prepares the initial checkpoint does not count.
-    async fn give_up_after(&self, patience: Duration) {
+    /// Sleeps for `timeout`, not counting time in which another node prepares the job.
+    async fn give_up_after(&self, timeout: Duration) {
         let has_job = || restart::has_job(self.folder);
         loop {
             let had_job = has_job();
-            self.sleep_while_none_prepares(patience).await;
+            self.sleep_while_none_prepares(timeout).await;
             if had_job || pulse::read(self.folder).is_none() {
                 return;
             }
@@ -195,17 +194,17 @@ impl Arrival<'_> {
         }
     }
 
-    /// Sleeps until no other node has been downloading or preparing data for `patience`.
-    async fn sleep_while_none_prepares(&self, patience: Duration) {
+    /// Sleeps until no other node has been downloading or preparing data for `timeout`.
+    async fn sleep_while_none_prepares(&self, timeout: Duration) {
         let mut other = Preparations::new(self.folder);
         let mut told = None;
-        let mut left = patience;
+        let mut left = timeout;
         while !left.is_zero() {
             let pause = left.min(self.options.timeouts.join);
             time::sleep(pause).await;
             left -= pause;
             if let Some(doing) = other.progress() {
-                left = patience;
+                left = timeout;
                 if told.replace(doing.clone()).as_ref() != Some(&doing) {
                     self.tell(format!("waiting for another node, which is {doing}"));
                 }
@@ -219,7 +218,7 @@ impl Arrival<'_> {
         self.stored.is_some() || finds_nodes && self.options.token.is_some()
     }
 
-    /// Such a command does replace a first node whose survivors are waiting for it.
+    /// Whether survivors of a lost quorum are waiting. A node joins them even without `--join`.
     async fn joins_survivors(&self) -> bool {
         let Self { options, folder, .. } = *self;
         let first = survivors::read(folder);
@@ -236,7 +235,7 @@ impl Arrival<'_> {
             let same_job = ledger::owner(self.folder) == Ok(Some(job.spec.job));
             let latest = self.find().ok().flatten().filter(|_| same_job);
             match self.stored {
-                // Admitted by a node that is about to leave its era.
+                // The admitting node is about to leave its era, so ask again.
                 _ if latest.is_some_and(|latest| latest.era > job.era) => {}
                 Some(stored) if stored.era == job.era && is_resumable(stored) => {
                     return Ok(Route::Stored);
@@ -252,16 +251,16 @@ impl Arrival<'_> {
         let Self { options, folder, .. } = *self;
         let timeouts = &options.timeouts;
         let delay = Claim::Restart { is_first: options.founds }.delay(timeouts);
-        let mut turn = time::Instant::now() + delay;
+        let mut restart_at = time::Instant::now() + delay;
         loop {
             let Some(Found { era, .. }) = self.find()? else {
                 time::sleep(pulse::paced(folder, timeouts.lease)).await;
                 continue;
             };
-            let was_full = !folder.is_bucket() && probe::write(folder).is_err();
+            let was_unwritable = !folder.is_bucket() && probe::write(folder).is_err();
             let running = restart::is_running(folder, timeouts).await;
-            // STORE-3: a leader could not write its heartbeats either.
-            if was_full && probe::write(folder).is_ok() {
+            // STORE-3: a live leader could not write its heartbeat either, so look again.
+            if was_unwritable && probe::write(folder).is_ok() {
                 continue;
             }
             if self.find()?.is_none_or(|found| found.era != era) {
@@ -280,9 +279,9 @@ impl Arrival<'_> {
                 )));
             }
             if running {
-                turn = time::Instant::now() + delay;
+                restart_at = time::Instant::now() + delay;
             }
-            if running || time::Instant::now() < turn {
+            if running || time::Instant::now() < restart_at {
                 time::sleep(pulse::paced(folder, timeouts.beat)).await;
                 continue;
             }
@@ -307,7 +306,7 @@ impl Arrival<'_> {
                 Ok(None) => {}
                 // The first node may still come, and replace or change that job.
                 Err(Error::Refused(why)) if !options.founds && self.stored.is_none() => {
-                    time::sleep_until(turn + Deadline::RefusalIsFinal.of(timeouts)).await;
+                    time::sleep_until(restart_at + Deadline::RefusalIsFinal.of(timeouts)).await;
                     return Err(Error::Refused(why));
                 }
                 Err(error) => return Err(error),

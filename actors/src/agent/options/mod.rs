@@ -17,43 +17,39 @@ pub struct Options {
     pub dump_folder: PathBuf,
     /// The checkpoints, a path or URL; shared by all nodes that survive the loss of their disks.
     pub checkpoint_folder: PathBuf,
-    /// Where control and liveness listen.
+    /// The address to listen on for other agents.
     pub listen: SocketAddr,
-    /// What other nodes are told instead, when they reach it otherwise.
+    /// The address that other nodes dial, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
-    /// Port of the first worker's tensor connections, the others follow; 0 is any.
+    /// The first worker's port for tensor connections. Further workers count up. 0 picks any port.
     pub tensor_port: u16,
-    /// Whether workers share memory with those of the same machine, or talk to
-    /// them over TCP too.
+    /// Whether workers on the same machine communicate through shared memory instead of TCP.
     pub shares_memory: bool,
-    /// Nodes to join, HOST:PORT each; empty to found. Names are looked up at each
-    /// try: machines come and go.
+    /// The nodes to join as HOST:PORT, resolved at each attempt. Empty to create a job.
     pub join: Vec<String>,
-    /// Asked for further ones to join, again while nobody is reached.
+    /// A script that lists further nodes to join. It runs again while no node is reached.
     pub discovery: Option<Script>,
     /// The join secret, with the authority's fingerprint if the user has it.
     pub token: Option<String>,
-    /// Whether this node founds the job when its store is empty.
+    /// Whether this node creates the job if its Raft store is empty.
     pub founds: bool,
-    /// Whether it may found again what a checkpoint folder holds: the user says
-    /// that no node of that job is left (LG-3).
+    /// Whether a non-member may restart the folder's job: the user says no node is left (LG-3).
     pub reforms: bool,
-    /// Device slots: workers of this node.
+    /// The number of workers on this node, one for each device.
     pub slots: u32,
-    /// What the job is if this node founds it, and what it must be to join.
+    /// The job that this node would create. A job that it joins must match.
     pub proposal: Proposal,
     /// The worker's program.
     pub worker: PathBuf,
     /// Added to the worker's environment.
     pub worker_environment: Vec<(String, String)>,
-    /// All limits.
+    /// The protocol's timeouts.
     pub timeouts: Timeouts,
     /// Names the keys in which two configurations differ, for a refusal.
     pub difference: fn(&str, &str) -> String,
-    /// This node's configuration under the job's: own paths, the job's numbers.
+    /// Merges this node's configuration, for its paths, with the job's, for the training settings.
     pub adopt: fn(&str, &str) -> String,
-    /// Stages the checkpoint that a new job of this configuration starts from; none
-    /// when it starts from initial weights.
+    /// Stages the checkpoint that a new job of this configuration starts from, if there is one.
     pub initial: fn(&str, &dcp::Folder) -> Result<Option<dcp::folder::Commit>, String>,
 }
 
@@ -69,15 +65,14 @@ pub fn node_folder(dump_folder: &std::path::Path, node: &NodeId) -> PathBuf {
     dump_folder.join("nodes").join(node.as_str())
 }
 
-/// The job as this node's configuration describes it: [`JobSpec`] without what
-/// only a founder can know.
+/// The job as this node's configuration describes it: a [`JobSpec`] without its ID and secrets.
 #[derive(Clone, Debug)]
 pub struct Proposal {
     /// The full configuration as JSON.
     pub config: String,
-    /// Digest of what defines the trajectory.
+    /// The digest of the settings that affect the training result.
     pub config_digest: [u8; 32],
-    /// The seed of everything random in it.
+    /// The random seed.
     pub seed: u64,
     /// See [`JobSpec`].
     pub min_nodes: u32,

@@ -1,4 +1,4 @@
-//! The node's `WorkerProcess` actors, as their supervisor keeps them.
+//! Starts this node's workers after a health check, and tracks their `WorkerProcess` actors.
 
 pub(crate) mod health;
 pub(crate) mod oom;
@@ -40,7 +40,7 @@ impl Processes {
         self.0.get(&worker)
     }
 
-    /// An actor ended, which kills its process. If it failed, nobody else will report the exit.
+    /// An actor's end kills its process. A failed actor cannot report that exit, so this does.
     pub(crate) fn on_actor_ended(
         &mut self,
         actor: ActorId,
@@ -72,7 +72,7 @@ pub(crate) fn spawn(
         log: options.node_folder().join(format!("worker-{slot}.log")),
     };
     let (job, advertise) = (core.job(), core.me().address.ip());
-    // An address that only others use cannot be bound.
+    // An explicitly advertised address may not be local, so it cannot be bound.
     let ip = if options.advertise.is_some() { options.listen.ip() } else { advertise };
     let port = match options.tensor_port {
         0 => 0,

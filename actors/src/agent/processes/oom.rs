@@ -127,7 +127,7 @@ pub fn cgroup_memory_limit() -> Option<u64> {
     limit_of(&memory_cgroup(Path::new("/"))?)
 }
 
-/// In cgroup v2 or v1. A container may have its own group mounted in place of an ancestor.
+/// The lowest limit of a v2 or v1 cgroup and its ancestors, where a container may mount its own.
 fn limit_of(cgroup: &Path) -> Option<u64> {
     let files = |group: &Path| ["memory.max", "memory.limit_in_bytes"].map(|name| group.join(name));
     cgroup.ancestors().flat_map(files).filter_map(|file| field(&file, "")).min()

@@ -1,7 +1,8 @@
-//! The worker's side. Whatever a signal handler reaches neither allocates nor takes a lock.
+//! Dumps a worker's stacks into memory shared with its agent, on a crash or on the agent's request.
+//! Code that a signal handler reaches neither allocates nor takes a lock.
 //!
-//! A dump is text, in any order: `@error MESSAGE`, a line `@thread ID ADDRESSES NAME` for each thread, a copy of
-//! `/proc/self/maps`, and faulthandler's output.
+//! A dump is text, in any order: `@error MESSAGE`, a line `@thread ID ADDRESSES NAME` for each
+//! thread, a copy of `/proc/self/maps`, and the output of Python's faulthandler.
 
 use std::{
     ffi::{CStr, c_int, c_void},
@@ -39,7 +40,7 @@ const FATAL: [Signal; 5] =
 const TRACE: Signal = Signal::SIGURG;
 const MAX_FRAMES: usize = 96;
 /// How long a dump waits for the threads, and then for the GIL.
-const PATIENCE: Duration = Duration::from_millis(400);
+const DUMP_TIMEOUT: Duration = Duration::from_millis(400);
 
 struct Output {
     memory: File,
@@ -58,7 +59,7 @@ static OUTPUT: OnceLock<Output> = OnceLock::new();
 static PYTHON: OnceLock<(extern "C" fn(c_int), WithGil)> = OnceLock::new();
 static PREVIOUS: OnceLock<[SigHandler; FATAL.len()]> = OnceLock::new();
 static mut CRASH_STACK: Stack = Stack([0; _]);
-static DEVICE: AtomicI32 = AtomicI32::new(0);
+static DEVICE_THREAD_ID: AtomicI32 = AtomicI32::new(0);
 /// Threads that have yet to answer [`TRACE`].
 static UNANSWERED: AtomicI32 = AtomicI32::new(0);
 
@@ -89,7 +90,7 @@ pub fn record_exit_reason(reason: &str) {
 /// Installs the handlers, and starts the thread that answers the agent.
 pub(crate) fn install(memory: OwnedFd) -> io::Result<()> {
     let (page, memory) = (Page::map(memory.as_fd())?, File::from(memory));
-    // An older agent, or one under `ulimit -f`, leaves no room.
+    // An older agent, or one under `ulimit -f`, provides too little memory for a dump.
     if memory.metadata()?.len() < 1 << 20 {
         return Ok(());
     }
@@ -113,7 +114,7 @@ pub(crate) fn install(memory: OwnedFd) -> io::Result<()> {
 
 /// Also gives the calling thread a larger signal stack: with AMX, the kernel nearly fills Rust's.
 pub(crate) fn register_device_thread() {
-    DEVICE.store(thread_id(), SeqCst);
+    DEVICE_THREAD_ID.store(thread_id(), SeqCst);
     let stack = vec![0_u8; 64 << 10].leak();
     let stack =
         libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
@@ -131,7 +132,7 @@ impl Output {
             match self.page.request().swap(0, SeqCst) {
                 0 => _ = futex::wait(self.page.request(), futex::Flags::empty(), 0, None),
                 request => {
-                    // First, because a signal may end the call in which Python hangs.
+                    // Python comes first, because a signal may end the call in which it hangs.
                     write_python(request);
                     self.trace_threads(request);
                     self.write_maps();
@@ -149,7 +150,7 @@ impl Output {
         UNANSWERED.store(0, SeqCst);
         let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
         let ids = threads.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-        for id in ids.filter(|id| request == ALL_THREADS || *id == DEVICE.load(SeqCst)) {
+        for id in ids.filter(|id| request == ALL_THREADS || *id == DEVICE_THREAD_ID.load(SeqCst)) {
             UNANSWERED.fetch_add(1, SeqCst);
             // SAFETY: a system call on plain values.
             unsafe { libc::syscall(libc::SYS_tgkill, self.pid, id, TRACE as c_int) };
@@ -157,7 +158,7 @@ impl Output {
         wait_until(|| UNANSWERED.load(SeqCst) <= 0);
     }
 
-    /// In one write, because threads do so at the same time.
+    /// Writes the calling thread's line in a single write, because threads do this concurrently.
     fn write_thread(&self) {
         let (mut frames, mut name) = ([std::ptr::null_mut(); MAX_FRAMES], [0_u8; 16]);
         // SAFETY: both buffers have the lengths that the calls expect.
@@ -191,8 +192,8 @@ impl Output {
     }
 }
 
-/// Without the GIL, faulthandler may crash on frames that change. If the GIL cannot be had,
-/// its holder is in native code, and they most likely do not.
+/// Dumps Python's stacks, under the GIL if possible: faulthandler may crash on changing frames. If
+/// the GIL cannot be had, its holder is in native code, and the frames most likely stand still.
 fn write_python(request: u32) {
     let Some(&(dump, with_gil)) = PYTHON.get() else { return };
     let (claimed, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
@@ -212,7 +213,7 @@ fn write_python(request: u32) {
 }
 
 fn wait_until(done: impl Fn() -> bool) {
-    let deadline = clock::now() + PATIENCE;
+    let deadline = clock::now() + DUMP_TIMEOUT;
     while !done() && clock::now() < deadline {
         thread::sleep(Duration::from_millis(1));
     }
@@ -278,7 +279,7 @@ fn die(signal: Signal) {
     let _ = raise(signal);
 }
 
-/// Returns the previous one.
+/// Returns the previous handler.
 fn set_handler(signal: Signal, handler: SigHandler) -> SigHandler {
     let flags = match signal {
         TRACE => SaFlags::SA_RESTART,

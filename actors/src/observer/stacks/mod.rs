@@ -1,9 +1,8 @@
 //! The stacks of a worker that hangs, crashes, or waits for one that hangs. Not a stable interface.
 //!
-//! The worker writes addresses and Python's frames into its lifeline's memory, which needs no
-//! disk and outlives the process (`ffi`). The agent looks up the symbols (`parse`), and records
-//! [`Stacks`] in `events.jsonl`. It asks through a futex and sends no signal, so a worker of an
-//! older release is not disturbed.
+//! The worker writes addresses and Python's frames into memory shared with its agent, which needs
+//! no disk and outlives the process (`ffi`). The agent looks up the symbols (`parse`), and records
+//! [`Stacks`] in `events.jsonl`. It asks through a futex: a signal would disturb an older worker.
 
 mod ffi;
 mod parse;
@@ -44,7 +43,7 @@ pub struct Stacks {
     pub cause: Cause,
     /// The signal, or the message of the panic or exception.
     pub error: Option<String>,
-    /// By thread, the most relevant first.
+    /// The Python frames of each thread, the most relevant thread first.
     pub python: Vec<Vec<String>>,
     pub native: Vec<Thread>,
 }
@@ -52,11 +51,11 @@ pub struct Stacks {
 /// A thread of the operating system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thread {
-    /// `main` for the first one.
+    /// The thread's name, which is `main` for the process's first thread.
     pub name: String,
-    /// Of a hung worker: the state and the wait channel in `/proc`, such as `D nfs_wait_on_request`.
+    /// If the worker hung: the state and wait channel in `/proc`, such as `D nfs_wait_on_request`.
     pub state: Option<String>,
-    /// Empty if it did not handle the signal.
+    /// Empty if the thread did not answer the signal that asks for its stack.
     pub frames: Vec<String>,
 }
 

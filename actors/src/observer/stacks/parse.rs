@@ -1,4 +1,4 @@
-//! The agent's side: turns a worker's dump into frames with names.
+//! Parses a worker's stack dump in the agent, and resolves its symbols. `ffi` describes the format.
 
 use std::{collections::BTreeMap, fs::File, ops::Range, path::Path};
 
@@ -29,7 +29,7 @@ impl Stacks {
                 maps.extend(Mapping::parse(line));
             }
         }
-        // The thread that crashed, and then from the oldest.
+        // Put the current (crashed) thread first, and then the others from the oldest on.
         python.reverse();
         python.sort_by_key(|(is_other, _)| *is_other);
         let python = python.into_iter().map(|(_, frames)| frames);
@@ -44,7 +44,7 @@ impl Stacks {
         }
         threads.entry(pid).and_modify(|thread| thread.name = "main".into());
         let mut threads = Vec::from_iter(threads.into_values());
-        // A crash has only one thread. A signal from outside may reach any, even the dump's own.
+        // Hide the dumping thread, except in a crash: a signal from outside may hit that one too.
         if self.cause != Cause::Crashed {
             threads.retain(|thread| thread.name != "stacks");
         }
@@ -89,7 +89,7 @@ impl<'a> Mapping<'a> {
         Some(Self { range: hex(start)?..hex(end)?, offset, path })
     }
 
-    /// Names the addresses in it. Those without a symbol keep their offset in the file.
+    /// Names the addresses in this mapping. An address without a symbol gets its file offset.
     fn resolve(&self, names: &mut BTreeMap<u64, String>) -> Option<()> {
         let file = self.path.file_name()?.to_string_lossy();
         let mut wanted: Vec<_> = names.iter_mut().filter(|it| self.range.contains(it.0)).collect();

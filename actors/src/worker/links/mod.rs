@@ -1,7 +1,8 @@
 //! Finds the nodes behind a collective failure or a slow network (LINK-1).
 //!
 //! NCCL does not say which peer a collective waited for. So the generation after such a failure
-//! first probes pairs of nodes, and ends at once if it finds a culprit for the leader to leave out.
+//! first *probes*: pairs of nodes exchange data. If that finds a culprit, the generation ends for
+//! the leader to leave the node out. Probes between steps only measure the bandwidth.
 
 mod pace;
 mod probe;
@@ -32,42 +33,40 @@ use transport::collective::{
 };
 
 use super::{Start, Trainer, driver::Driver};
-use pace::{Gauge, Pace, Wish};
+use pace::{ProbeRequest, RateTimer, SlowdownDetector};
 use probe::{Nodes, Prober, gather, shortened};
 use survey::{Pair, Survey, rounds_for, tournament};
 pub(super) use uploads::Upload;
 use uploads::Uploads;
 
-/// Rounds of a probe. Three give each node two partners, and up to four nodes all of them.
+/// Rounds of a probe. In three, each node meets at least two others, or all in a job of up to four.
 const ROUNDS: usize = 3;
 const THOROUGH_ROUNDS: usize = 32;
 
 /// An exchange may take a sixth of the step timeout, and at least this long.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// More than a round and an abort may take.
-const MIN_PATIENCE: Duration = Duration::from_secs(600);
+/// The least time that a rank waits for the others, which is more than a round and an abort take.
+const MIN_PEER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A rank's second error within this time makes its node the culprit.
-const REPEATED: Duration = Duration::from_secs(3600);
+const REPEAT_WINDOW: Duration = Duration::from_secs(3600);
 
 /// The most links that a diagnosis names, and that a rank remembers.
 const MAX_BROKEN: usize = 256;
 
-/// What each rank knows before a generation starts its backend.
+/// What each rank tells all others before the backend starts, so that all choose the same probe.
 #[derive(Serialize, Deserialize)]
 struct Hints {
-    /// Links of this plan that were broken when it last heard of them.
+    /// Links of this plan that were broken when this rank last heard of them.
     suspects: Vec<Pair>,
-    /// Its own error that ended the last generation, and whether it had one before.
+    /// This rank's own error that ended the last generation, and whether it had another recently.
     error: Option<(String, bool)>,
     /// The last probe blamed nobody, and no step has followed.
     missed: bool,
-    /// It is writing a checkpoint.
     is_uploading: bool,
 }
 
-/// The device thread's parts that a probe uses.
 pub(super) struct Context<'a> {
     pub(super) mesh: &'a mut dyn Communicator,
     pub(super) trainer: &'a mut dyn Trainer,
@@ -77,71 +76,68 @@ pub(super) struct Context<'a> {
 pub(super) struct Links {
     mode: Mode,
     step_timeout: Duration,
-    /// How long a rank waits for the others in a probe. One whose GPU hangs is then named.
-    patience: Duration,
+    /// How long a rank waits for the others in a probe, before it reports the one that hangs.
+    peer_timeout: Duration,
     plan: Option<Arc<Plan>>,
     suspects: Vec<[NodeId; 2]>,
     /// This rank's own error in the last generation.
     error: Option<String>,
-    /// When such an error last had no other explanation.
+    /// When this rank last had an error of its own in an unexplained failure.
     erred_at: Option<Instant>,
     missed: bool,
-    pace: Pace,
+    slowdown: SlowdownDetector,
     step_began: Instant,
     /// `None` if the trainer has no cost model.
-    gauge: Option<Gauge>,
-    /// The highest [`Wish`] in the last vote.
-    wish: u8,
+    rate_timer: Option<RateTimer>,
+    /// The highest [`ProbeRequest`] in the last vote.
+    request: u8,
     uploads: Uploads,
 }
 
 impl Links {
     pub(super) fn new(start: &Start, step_timeout: Duration, profile: Option<&Profile>) -> Self {
         let settings = JobSettings::parse(&start.config);
-        let patience = MIN_PATIENCE.max(step_timeout * 10);
+        let peer_timeout = MIN_PEER_TIMEOUT.max(step_timeout * 10);
         let mode = match start.spec.total_steps {
             SELF_MANAGED => Mode::Off,
             _ => settings.probe_links,
         };
-        let (plan, suspects, error, erred_at, missed, pace, wish) = Default::default();
         // On GPUs a probe creates communicators, which is not worth it for a short job.
         let delay = |of: &Profile| of.model.gpu.map_or(Duration::ZERO, |_| step_timeout);
-        let gauge = profile.map(delay).map(Gauge::new);
-        let step_began = Instant::now();
         Self {
             mode,
             step_timeout,
-            patience,
-            plan,
-            suspects,
-            error,
-            erred_at,
-            missed,
-            pace,
-            step_began,
-            gauge,
-            wish,
+            peer_timeout,
+            plan: None,
+            suspects: Vec::new(),
+            error: None,
+            erred_at: None,
+            missed: false,
+            slowdown: SlowdownDetector::default(),
+            step_began: Instant::now(),
+            rate_timer: profile.map(delay).map(RateTimer::new),
+            request: ProbeRequest::Nothing as u8,
             uploads: Uploads::default(),
         }
     }
 
-    /// Postpones measurements until the result is dropped.
+    /// Postpones measurements until the returned guard is dropped.
     pub(super) fn on_save(&self) -> Upload {
         self.uploads.begin()
     }
 
     pub(super) fn enter(&mut self, plan: Arc<Plan>) {
-        (self.plan, self.wish) = (Some(plan), Wish::Nothing as u8);
+        self.plan = Some(plan);
+        self.request = ProbeRequest::Nothing as u8;
     }
 
-    /// The gauge, if the nodes have a network between them. On one machine, a probe would only
-    /// measure how busy the CPUs are.
-    fn gauge(&mut self) -> Option<&mut Gauge> {
+    /// `None` if all nodes are on one machine, where a probe would only measure the CPUs' load.
+    fn rate_timer(&mut self) -> Option<&mut RateTimer> {
         let members = &self.plan.as_ref()?.members;
         let first = members.first()?.address.ip();
         let is_remote = |ip: IpAddr| ip != first && !ip.is_loopback();
         let has_network = members.iter().any(|member| is_remote(member.address.ip()));
-        self.gauge.as_mut().filter(|_| has_network || self.mode == Mode::Always)
+        self.rate_timer.as_mut().filter(|_| has_network || self.mode == Mode::Always)
     }
 
     /// Takes the error that ended a generation on GPUs, and returns what the console should show.
@@ -149,7 +145,7 @@ impl Links {
         let mut why = format!("{node}: {}", shortened(error));
         match error {
             Error::System { .. } if !is_remote_error(error) => self.error = Some(why.clone()),
-            // It names the rank that it comes from.
+            // The reason already names the rank that aborted.
             Error::Aborted { reason } => why.clone_from(reason),
             // Only the start of a backend has a deadline.
             Error::Deadline { waiting_for, .. } if waiting_for.is_empty() => {
@@ -170,19 +166,17 @@ impl Links {
         let nodes = Nodes::of(&plan);
         let unexplained = *cx.driver.to_probe() == Some((plan.era, plan.generation));
         let own = self.hints(&nodes, cx.mesh.rank(), unexplained);
-        let hints = gather(cx.mesh, &own, Instant::now() + self.patience)?;
+        let hints = gather(cx.mesh, &own, Instant::now() + self.peer_timeout)?;
         let (count, first) = (nodes.names.len(), plan.generation.0 as usize);
         let error_of = |node: usize| {
             let errors = nodes.ranks[node].iter().filter_map(|rank| hints[*rank].error.as_ref());
             Some((node, errors.max_by_key(|(_, repeated)| *repeated)?))
         };
         let errors = Vec::from_iter((0..count).filter_map(error_of));
+        // Blame without a probe if only one of several nodes has had an error, and repeatedly.
         if let ([(node, (why, true))], 2..) = (&errors[..], count) {
-            return self.blame(
-                cx,
-                vec![nodes.named((*node, *node))],
-                format!("repeatedly on {why}"),
-            );
+            let broken = vec![nodes.named((*node, *node))];
+            return self.blame(cx, broken, format!("repeatedly on {why}"));
         }
         let suspects = hints.iter().flat_map(|hints| hints.suspects.iter().copied());
         let suspects = BTreeSet::from_iter(suspects.filter(|(a, b)| a <= b && *b < count));
@@ -190,11 +184,8 @@ impl Links {
         let surveys = unexplained || self.mode == Mode::Always;
         let mut rounds = rounds_for(suspects);
         if surveys {
-            rounds.extend(tournament(
-                count,
-                first,
-                if thorough { THOROUGH_ROUNDS } else { ROUNDS },
-            ));
+            let max_rounds = if thorough { THOROUGH_ROUNDS } else { ROUNDS };
+            rounds.extend(tournament(count, first, max_rounds));
             rounds.extend((thorough && on_gpus).then(|| (0..count).map(|at| (at, at)).collect()));
         }
         if rounds.is_empty() {
@@ -207,31 +198,31 @@ impl Links {
             probe.links.iter().any(|Link { nodes, .. }| nodes.contains(a) && nodes.contains(b))
         };
         self.suspects.retain(|link| !is_tested(link));
-        // If no link works, the cause is the network or the probe, and leaving nodes out is no cure.
+        // If no link works, the cause is the network or the probe, and no node is to blame.
         let works = |((a, b), result): (&Pair, &Result<_, _>)| a != b && result.is_ok();
-        let is_shared = surveys && count != 2 && !survey.links.iter().any(works);
-        let Some(why) = probe.failures().filter(|_| !is_shared && count > 1) else {
+        let all_fail = surveys && count != 2 && !survey.links.iter().any(works);
+        let Some(why) = probe.failures().filter(|_| !all_fail && count > 1) else {
             self.missed = unexplained;
             return Ok(());
         };
-        // Of the two ends of a link, one that has had an error itself is the worse.
+        // If only one node has had an error, and all failed links end there, blame that node first.
         let fails = |node: &usize| survey.failed().all(|(a, b)| a == *node || b == *node);
-        let worse =
+        let culprit =
             errors.iter().map(|(node, _)| *node).filter(|_| errors.len() == 1).filter(fails);
-        let broken = worse.map(|node| (node, node)).chain(survey.failed()).take(MAX_BROKEN);
+        let broken = culprit.map(|node| (node, node)).chain(survey.failed()).take(MAX_BROKEN);
         self.blame(cx, broken.map(|link| nodes.named(link)).collect(), why)
     }
 
     fn hints(&mut self, nodes: &Nodes, rank: usize, unexplained: bool) -> Hints {
         let number = |name| nodes.names.iter().position(|node| node == name);
-        // The ranks at the ends of a link speak for it, so that the hints stay small.
+        // Only the first rank of each of its two nodes reports a link, so the hints stay small.
         let suspects = self.suspects.iter().filter_map(|[a, b]| Some((number(a)?, number(b)?)));
         let suspects =
             suspects.filter(|(a, b)| nodes.ranks[*a][0] == rank || nodes.ranks[*b][0] == rank);
         let suspects = suspects.map(|(a, b)| (a.min(b), a.max(b))).take(2).collect();
         let error = self.error.take().filter(|_| unexplained).map(|why| {
             let before = self.erred_at.replace(Instant::now());
-            (why, before.is_some_and(|before| before.elapsed() < REPEATED))
+            (why, before.is_some_and(|before| before.elapsed() < REPEAT_WINDOW))
         });
         Hints { suspects, error, missed: self.missed, is_uploading: self.uploads.is_active() }
     }
@@ -247,9 +238,10 @@ impl Links {
 
     /// Probes if the last vote asked for it. Training works, so no node is blamed.
     pub(super) fn before_step(&mut self, cx: &mut Context) -> Result<(), Error> {
-        let (mut probed, wish) = (Ok(()), std::mem::take(&mut self.wish));
-        let compares = wish == Wish::Probe as u8;
-        let is_due = compares || wish == Wish::Measure as u8;
+        let mut probed = Ok(());
+        let request = std::mem::take(&mut self.request);
+        let compares = request == ProbeRequest::Probe as u8;
+        let is_due = compares || request == ProbeRequest::Measure as u8;
         if !is_due {
             self.uploads.end_wait();
         }
@@ -258,48 +250,45 @@ impl Links {
             && !self.waits_for_upload(cx)?
         {
             let (nodes, began) = (Nodes::of(&plan), Instant::now());
-            // Comparing links with each other takes three nodes.
-            // In one round, a node of an odd number has no partner.
-            let (rounds, fewest) =
+            // Comparing links takes three nodes. Measuring an odd number of nodes takes two rounds.
+            let (rounds, min_nodes) =
                 if compares { (ROUNDS, 3) } else { (1 + nodes.names.len() % 2, 2) };
-            if nodes.names.len() >= fewest {
+            if nodes.names.len() >= min_nodes {
                 let first = cx.trainer.position().unwrap_or_default().0 as usize;
                 let rounds = tournament(nodes.names.len(), first, rounds);
                 probed = self.probe(cx, &nodes, &rounds, true).map(drop);
             }
             self.uploads.end_wait();
             if compares {
-                self.pace.on_probe(began.elapsed(), Instant::now());
+                self.slowdown.on_probe(began.elapsed(), Instant::now());
             }
         }
         self.step_began = Instant::now();
         probed
     }
 
-    /// Whether any rank postpones a probe that is due. The vote cannot tell, because a save begins
-    /// after it.
+    /// Whether any rank postpones a due probe. The vote cannot tell, because saves begin after it.
     fn waits_for_upload(&mut self, cx: &mut Context) -> Result<bool, Error> {
         let now = Instant::now();
-        let own = self.uploads.postpones(now, self.patience);
-        Ok(gather(cx.mesh, &own, now + self.patience)?.contains(&true))
+        let own = self.uploads.postpones(now, self.peer_timeout);
+        Ok(gather(cx.mesh, &own, now + self.peer_timeout)?.contains(&true))
     }
 
-    /// The byte that this rank adds to its ballot. A node that is leaving has no time for a probe.
+    /// This rank's [`ProbeRequest`] for the step's vote. A leaving node has no time for a probe.
     pub(super) fn on_prepared(&mut self, has_leavers: bool) -> u8 {
         self.missed = false;
         let now = Instant::now();
         let took = now - self.step_began;
-        let measures = self.gauge().is_some_and(|gauge| gauge.on_step(took));
-        let wish = match self.pace.on_step(took, self.step_timeout, now) {
-            Wish::Nothing if measures => Wish::Measure,
-            wish => wish,
+        let measures = self.rate_timer().is_some_and(|rate_timer| rate_timer.on_step(took));
+        let request = match self.slowdown.on_step(took, self.step_timeout, now) {
+            ProbeRequest::Nothing if measures => ProbeRequest::Measure,
+            request => request,
         };
-        (if has_leavers || self.mode == Mode::Off { Wish::NotNow } else { wish }) as u8
+        (if has_leavers || self.mode == Mode::Off { ProbeRequest::NotNow } else { request }) as u8
     }
 
-    /// Takes the bytes of all ranks.
-    pub(super) fn on_vote(&mut self, wishes: impl Iterator<Item = u8>) {
-        self.wish = wishes.max().unwrap_or_default();
+    pub(super) fn on_vote(&mut self, requests: impl Iterator<Item = u8>) {
+        self.request = requests.max().unwrap_or_default();
     }
 
     fn probe(
@@ -309,16 +298,17 @@ impl Links {
         rounds: &[Vec<Pair>],
         reports_rates: bool,
     ) -> Result<(Survey, Probe), Error> {
-        let (driver, rank, patience) = (cx.driver, cx.mesh.rank(), self.patience);
+        let (driver, rank, peer_timeout) = (cx.driver, cx.mesh.rank(), self.peer_timeout);
         let aborted = &|| {
             driver.monitor.progress();
             driver.is_aborted()
         };
-        // Also if it fails, so that a probe cannot end one generation after another.
-        let measures = reports_rates && self.gauge().map(Gauge::on_probe).is_some();
-        let (gpu, timeout) = (cx.trainer.gpu_for_probe(), MIN_TIMEOUT.max(self.step_timeout / 6));
+        // Reset the timer first, so that a failing probe cannot end one generation after another.
+        let measures = reports_rates && self.rate_timer().map(RateTimer::on_probe).is_some();
+        let gpu = cx.trainer.gpu_for_probe();
+        let timeout = MIN_TIMEOUT.max(self.step_timeout / 6);
         let (survey, probe) =
-            Prober { mesh: cx.mesh, gpu, nodes, timeout, aborted, patience }.run(rounds)?;
+            Prober { mesh: cx.mesh, gpu, nodes, timeout, aborted, peer_timeout }.run(rounds)?;
         let node = nodes.ranks.iter().position(|ranks| ranks[0] == rank);
         if let Some(node) = node.filter(|_| !probe.links.is_empty()) {
             driver.report(FromWorker::Probed(probe.clone()));

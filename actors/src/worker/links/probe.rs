@@ -1,4 +1,4 @@
-//! One probe: in each round, pairs of nodes exchange data and all ranks share the results.
+//! Tests the network: in each round, pairs of nodes exchange data and all ranks share the results.
 
 use std::time::{Duration, Instant};
 
@@ -17,19 +17,19 @@ use super::survey::{Pair, Rate, Survey, rounds_for};
 
 /// Bytes in each direction of the exchanges in host memory, and how often each is repeated.
 const HOST_EXCHANGES: [(usize, usize); 2] = [(512 << 10, 2), (4 << 20, 4)];
-/// After an exchange that takes this long at best, no larger one is needed.
+/// If even the fastest repeat of an exchange takes this long, no larger exchange is needed.
 const LONG_ENOUGH: Duration = Duration::from_millis(100);
 
-/// A busy CPU can slow an exchange down to this many bytes per second.
+/// No link above this many bytes per second counts as slow: a busy CPU could be the cause.
 const HOST_NOISE: f64 = 100e6;
 const GPU_NOISE: f64 = 5e9;
 
 /// A pair's communicator may take this many exchange timeouts to initialize.
-const START: u32 = 6;
+const INIT_TIMEOUTS: u32 = 6;
 
-/// The most that one rank says in a round, and the characters of an error in it.
+/// Limits the size of one rank's message in [`gather`].
 const MESSAGE_BYTES: usize = 4096;
-const ERROR_CHARS: usize = 400;
+const MAX_ERROR_CHARS: usize = 400;
 
 /// The nodes of a plan, numbered in the order of their ranks.
 pub(super) struct Nodes {
@@ -56,7 +56,7 @@ impl Nodes {
         [a, b].map(|node| self.names[node].clone())
     }
 
-    /// Each GPU may have its own network card, so all take part at once.
+    /// The ranks that test a link. Each GPU may have its own network card, so all run at once.
     fn pairs_of_ranks(&self, (a, b): Pair) -> Vec<[usize; 2]> {
         match a == b {
             true => self.ranks[a].as_chunks().0.to_vec(),
@@ -66,16 +66,16 @@ impl Nodes {
 }
 
 pub(super) struct Prober<'a> {
-    /// Only its host side is used.
+    /// Only its operations on host memory are used.
     pub(super) mesh: &'a mut dyn Communicator,
-    /// Without one, the mesh itself is timed, and a broken link ends it as in any collective.
+    /// Without a GPU, `mesh` itself is timed, and a broken link fails it as in any collective.
     pub(super) gpu: Option<Gpu>,
     pub(super) nodes: &'a Nodes,
-    /// Of one exchange between GPUs.
+    /// The timeout of one exchange between GPUs.
     pub(super) timeout: Duration,
     pub(super) aborted: &'a dyn Fn() -> bool,
     /// How long the other ranks may take to reach a collective.
-    pub(super) patience: Duration,
+    pub(super) peer_timeout: Duration,
 }
 
 /// Bytes per second or an error, or nothing if the rank did not take part.
@@ -109,20 +109,20 @@ impl Prober<'_> {
         let own = pairs.find(|pair| pair.contains(&rank));
         let all = match self.gpu.clone() {
             Some(gpu) => {
-                let mut end = None;
-                let all = self.between_gpus(&gpu, own, &mut end);
-                end.map_or(Ok(()), GpuPair::close)?;
+                let mut communicator = None;
+                let all = self.between_gpus(&gpu, own, &mut communicator);
+                communicator.map_or(Ok(()), GpuPair::close)?;
                 all?
             }
             None => {
                 let rate = own.map(|[a, b]| self.between_hosts(a + b - rank)).transpose()?;
-                gather(self.mesh, &rate.map(Ok), Instant::now() + self.patience)?
+                gather(self.mesh, &rate.map(Ok), Instant::now() + self.peer_timeout)?
             }
         };
         for link in links {
             let ends = nodes.pairs_of_ranks(*link).concat();
             let results = Vec::from_iter(ends.iter().filter_map(|rank| all[*rank].as_ref()));
-            // One end's timeout or error causes the other's, so each node's first is kept.
+            // Either end's error may have caused the other's, so keep each node's first error.
             let error = |node: usize| {
                 let error = nodes.ranks[node].iter().find_map(|rank| all[*rank].clone()?.err())?;
                 Some(format!("{}: {error}", nodes.names[node]))
@@ -139,12 +139,12 @@ impl Prober<'_> {
         Ok(())
     }
 
-    /// Leaves this rank's communicator in `end`.
+    /// Shares an NCCL ID within each pair, then measures. The caller must close `communicator`.
     fn between_gpus(
         &mut self,
         gpu: &Gpu,
         own: Option<[usize; 2]>,
-        end: &mut Option<GpuPair>,
+        communicator: &mut Option<GpuPair>,
     ) -> Result<Vec<Measured>, Error> {
         let (rank, timeout) = (self.mesh.rank(), self.timeout);
         let describe = |error| match error {
@@ -152,36 +152,31 @@ impl Prober<'_> {
             error => shortened(&error),
         };
         let offer = own.and_then(|[first, _]| {
-            let id = |end: &GpuPair| if rank == first { end.id() } else { Ok(Vec::new()) };
-            Some(
-                GpuPair::new(gpu)
-                    .transpose()?
-                    .and_then(|pair| id(end.insert(pair)))
-                    .map_err(describe),
-            )
+            let id = |pair: &GpuPair| if rank == first { pair.id() } else { Ok(Vec::new()) };
+            let created = GpuPair::new(gpu).transpose()?;
+            Some(created.and_then(|pair| id(communicator.insert(pair))).map_err(describe))
         });
         check_context(offer.as_ref())?;
-        let offers = gather(self.mesh, &offer, Instant::now() + self.patience)?;
+        let offers = gather(self.mesh, &offer, Instant::now() + self.peer_timeout)?;
         let measured = own.and_then(|[first, second]| {
             Some(match (offers[first].as_ref()?, offers[second].as_ref()?) {
                 (Ok(id), Ok(_)) => {
                     let place = (id.as_slice(), usize::from(rank == second));
-                    end.as_ref()?
-                        .measure(place, (START * timeout, timeout), self.aborted)
-                        .map_err(describe)
+                    let timeouts = (INIT_TIMEOUTS * timeout, timeout);
+                    communicator.as_ref()?.measure(place, timeouts, self.aborted).map_err(describe)
                 }
                 _ => Err(offer.clone()?.err()?),
             })
         });
         check_context(measured.as_ref())?;
-        gather(self.mesh, &measured, Instant::now() + self.patience)
+        gather(self.mesh, &measured, Instant::now() + self.peer_timeout)
     }
 
     fn between_hosts(&mut self, peer: usize) -> Result<f64, Error> {
         let mut exchange = |sent: &[u8], received: &mut [u8]| {
             let (send, receive) = ((peer, View::of(sent)), (peer, ViewMut::of(received)));
             let began = Instant::now();
-            self.mesh.send_receive(Some(send), Some(receive), began + self.patience)?;
+            self.mesh.send_receive(Some(send), Some(receive), began + self.peer_timeout)?;
             Ok::<_, Error>(began.elapsed())
         };
         let mut rate = 0.0;
@@ -214,7 +209,7 @@ fn check_context<T>(result: Option<&Result<T, String>>) -> Result<(), Error> {
 }
 
 pub(super) fn shortened(error: &Error) -> String {
-    error.to_string().chars().take(ERROR_CHARS).collect()
+    error.to_string().chars().take(MAX_ERROR_CHARS).collect()
 }
 
 /// Each rank's value, in rank order.

@@ -1,14 +1,13 @@
-//! Which pairs of nodes a probe tests, and what their results mean. Nodes are numbers here.
+//! Chooses the pairs of nodes that a network probe tests, and finds the broken and slow links.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Two nodes, the lower one first. The same node twice stands for the links between its GPUs.
+/// Two node indexes, the lower first. The same node twice stands for the links between its GPUs.
 pub(super) type Pair = (usize, usize);
 
 /// A link is slow below this fraction of a typical node's fastest link.
-const SLOW: f64 = 0.25;
+const SLOW_FRACTION: f64 = 0.25;
 
-/// Rounds that may be spent on particular links.
 const EXTRA_ROUNDS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -37,7 +36,7 @@ pub(super) fn tournament(nodes: usize, first: usize, count: usize) -> Vec<Vec<Pa
     (0..count.min(rounds)).map(|at| round((first % rounds + at) % rounds)).collect()
 }
 
-/// Rounds for these links, as far as a few rounds suffice.
+/// Packs links into rounds in which each node has one partner at most. Drops links that do not fit.
 pub(super) fn rounds_for(links: impl IntoIterator<Item = Pair>) -> Vec<Vec<Pair>> {
     let mut rounds = vec![(BTreeSet::new(), Vec::new()); EXTRA_ROUNDS];
     for (a, b) in links {
@@ -67,13 +66,14 @@ impl Survey {
     /// Links to test again. One failure proves nothing, unless it involves a node that has
     /// failed with several partners and passed with none.
     pub(super) fn doubtful(&self, noise: f64) -> Vec<Pair> {
-        let mut counts = BTreeMap::<usize, [usize; 2]>::new();
+        let mut passes_and_failures = BTreeMap::<usize, [usize; 2]>::new();
         for ((a, b), result) in self.links.iter().filter(|((a, b), _)| a != b) {
             for node in [a, b] {
-                counts.entry(*node).or_default()[usize::from(result.is_err())] += 1;
+                passes_and_failures.entry(*node).or_default()[usize::from(result.is_err())] += 1;
             }
         }
-        let is_dead = |node| matches!(counts.get(node), Some(&[0, failures]) if failures > 1);
+        let is_dead =
+            |node| matches!(passes_and_failures.get(node), Some(&[0, failures]) if failures > 1);
         let failed = Vec::from_iter(self.failed());
         let unproven = failed.iter().filter(|(a, b)| !is_dead(a) && !is_dead(b));
         let slow = self.slow(noise);
@@ -91,17 +91,15 @@ impl Survey {
         let suspects = BTreeSet::from_iter(slow.iter().flat_map(|(a, b)| [*a, *b]));
         let mut partners = fast.iter().cycle();
         let check = |node: &usize| {
-            let links = partners
-                .by_ref()
-                .take(fast.len())
-                .map(|other| (*node.min(other), *node.max(other)));
-            links.into_iter().find(|link| !self.links.contains_key(link))
+            let others = partners.by_ref().take(fast.len());
+            let mut links = others.map(|other| (*node.min(other), *node.max(other)));
+            links.find(|link| !self.links.contains_key(link))
         };
         suspects.difference(&fast).filter_map(check).collect()
     }
 
-    /// Only links with equally many pairs of ranks are compared, since they may share a network
-    /// card. Rates above `noise` cannot be told apart.
+    /// The slow links. Only links with equally many pairs of ranks are compared, since ranks may
+    /// share a network card. A link faster than `noise` bytes per second is never slow.
     pub(super) fn slow(&self, noise: f64) -> Vec<Pair> {
         let rates = || {
             let between = self.links.iter().filter(|((a, b), _)| a != b);
@@ -120,8 +118,8 @@ impl Survey {
             (pairs, rates[rates.len() / 2])
         };
         let typical: BTreeMap<_, _> = fastest.into_iter().map(median).collect();
-        let slow =
-            rates().filter(|(_, rate)| rate.slowest < noise.min(SLOW * typical[&rate.pairs]));
+        let slow = rates()
+            .filter(|(_, rate)| rate.slowest < noise.min(SLOW_FRACTION * typical[&rate.pairs]));
         slow.map(|(link, _)| link).collect()
     }
 }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A save of this rank, which lasts until this is dropped.
+/// A guard that counts as one running upload of this rank until it is dropped.
 pub(in crate::worker) struct Upload {
     _count: Arc<()>,
 }

@@ -1,7 +1,7 @@
 //! Communicators that are created while the previous generation still trains (GN-6).
 //!
 //! An attempt is only a shortcut. The ranks stop, seal and connect their host mesh as always, and
-//! then agree whether all of them have the communicators. If one has not, all create new ones.
+//! then agree whether every attempt has succeeded. If not, all ranks create new communicators.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,9 +15,9 @@ use super::{Operation, Protocol, State, io::Effect};
 
 #[derive(Debug, Default)]
 pub(super) struct Background {
-    /// The same on all ranks.
+    /// `elastic.background_connect`, if the driver supports it. The same on all ranks.
     pub(super) enabled: bool,
-    /// A step has hung beside an attempt, so this worker makes no more.
+    /// A step has hung during an attempt, so this worker makes no more attempts.
     has_hung: bool,
     attempt: Option<Attempt>,
 }
@@ -27,12 +27,12 @@ struct Attempt {
     plan: Arc<Plan>,
     began: Duration,
     took: Duration,
-    /// `None` while it runs.
+    /// `None` while the attempt runs.
     succeeded: Option<bool>,
 }
 
 impl Background {
-    /// After a failure there is no step to hide behind, and a save may need no communicators.
+    /// After a failure no step runs to overlap with, and a save may need no communicators.
     fn applies_to(&self, plan: &Plan) -> bool {
         self.enabled && (plan.stop, plan.purpose) == (Stop::AtStepBoundary, Purpose::Train)
     }
@@ -41,8 +41,8 @@ impl Background {
         if let Some(attempt) = &mut self.attempt
             && (attempt.plan.era, attempt.plan.generation) == of
         {
-            (attempt.succeeded, attempt.took) =
-                (Some(succeeded), now.saturating_sub(attempt.began));
+            attempt.succeeded = Some(succeeded);
+            attempt.took = now.saturating_sub(attempt.began);
         }
     }
 
@@ -52,15 +52,16 @@ impl Background {
 }
 
 impl Protocol {
-    /// Replaces the attempt for the previous plan.
+    /// Cancels the attempt for the previous plan, and starts one for `plan` if that is safe.
     pub(super) fn connect_in_background(&mut self, plan: &Plan, rank: Option<u32>) {
         self.cancel_background();
         let (Some(rank), Some(settings)) = (rank, self.settings) else { return };
         // Memory that looks free may be what a transfer or the first step is about to allocate.
-        let grows = |member: &super::Membership| member.restore.is_some() && !member.has_prepared;
+        let may_allocate =
+            |member: &super::Membership| member.restore.is_some() && !member.has_prepared;
         if !self.background.applies_to(plan)
             || self.background.has_hung
-            || self.member.as_ref().is_some_and(grows)
+            || self.member.as_ref().is_some_and(may_allocate)
             || matches!(self.state, State::Halted)
         {
             return;
@@ -82,7 +83,7 @@ impl Protocol {
     /// NCCL's initialization may synchronize the GPU, which can deadlock with running collectives
     /// (NVIDIA/nccl#1082).
     pub(super) fn on_timeout_beside_background(&mut self) {
-        // Without a lease, it is the agent that suspends its worker (LG-3).
+        // If the lease has expired, the agent has suspended the worker, and nothing hung (LG-3).
         if self.background.is_running() && self.now < self.lease_until {
             tracing::warn!(
                 "a step hung while communicators were created in the background: this worker now \
@@ -93,9 +94,9 @@ impl Protocol {
         self.cancel_background();
     }
 
-    /// Whether to take another step although a newer plan waits. Only a plan that just adds ranks
-    /// allows it, or one that has lost them again: then no node has to go, and every rank learns
-    /// when the attempt ends.
+    /// Whether to take another step while the attempt for a newer plan runs. That plan must keep
+    /// all current ranks, and add ranks or follow the failure of added ones. Then no node is
+    /// waiting to leave, and every rank learns when the attempt ends.
     pub(super) fn trains_until_connected(&self) -> bool {
         let (Some(member), Some(Attempt { plan, .. })) = (&self.member, &self.background.attempt)
         else {

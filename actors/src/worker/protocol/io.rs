@@ -14,12 +14,12 @@ use crate::worker::Settings;
 
 #[derive(Debug)]
 pub enum Input {
-    /// The driver performs [`Effect::Connect`]. Comes before [`Self::Built`].
+    /// The driver supports [`Effect::Connect`]. Comes before [`Self::Built`].
     ConnectsInBackground,
     /// The trainer is built, and accepts tensor connections at this address.
     Built(Settings, SocketAddr),
     Agent(ToWorker),
-    /// The running [`Operation::Validate`] is followed by a save, on every rank.
+    /// The trainer asks for a save after the running [`Operation::Validate`], on every rank.
     WantsSave,
     /// The running operation ended.
     Done(Result<Output, Failure>),

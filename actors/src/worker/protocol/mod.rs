@@ -1,8 +1,10 @@
 //! The worker's side of the protocol, without I/O: plans, seals, votes and leases.
 //!
-//! A driver passes each input to `Protocol::on_input` and performs the effects in order.
-//! The worker process and the simulator are the two drivers. One [`Operation`] runs at a time.
-//! This module is public for the simulator only.
+//! A driver (the worker process or the simulator, for which this module is public) passes each
+//! `io::Input` to `Protocol::on_input` and performs the effects in order. One [`Operation`] runs at
+//! a time. On a new plan, the worker stops and reports the state that it holds. The leader's *seal*
+//! then says which state to restore (`restore`). Each step is `Prepare`, `Vote` and `Apply`,
+//! perhaps followed by a save and a validation (`steps`).
 
 mod background;
 pub(crate) mod io;
@@ -32,6 +34,7 @@ pub use operation::{Failure, Operation, Output, SaveId};
 
 /// Heartbeat intervals between two samples.
 pub const BEATS_PER_SAMPLE: u32 = 3;
+const UNKNOWN_RANK: u32 = u32::MAX;
 
 /// What the driver sees of the running operation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,13 +60,13 @@ enum State {
     AwaitingBackground,
     /// A save waits for the previous one, since this time.
     AwaitingWriter(Duration),
-    /// A save is being written that is synchronous, or that no later step can replace.
+    /// Waiting for the write of a save that is synchronous, or that no later step can replace.
     Flushing,
     /// That write failed, and is repeated at this time (STORE-1).
     AwaitingRetry(Duration),
     /// The last save is written, and [`Operation::Finish`] waits for its commit until this time.
     AwaitingCommit(Duration),
-    /// It has no data, and keeps its connections until the plan for its node's departure.
+    /// The rank cannot read its data. It stays connected until the plan for its node's departure.
     OutOfData,
     /// After a fatal error or an exit.
     Halted,
@@ -75,13 +78,13 @@ struct Membership {
     plan: Arc<Plan>,
     rank: u32,
     timing: ResumeTiming,
-    /// Where the seal restores from.
+    /// The source of the state, once the seal has arrived.
     restore: Option<Arc<Restore>>,
     /// The ranks whose shards get a copy on the others, because they leave or cannot write.
     leavers: Vec<u32>,
     /// When the interval that is being timed began.
     mark: Duration,
-    /// It has computed a whole gradient, so its memory has reached its peak.
+    /// The rank has computed a whole gradient, so its memory use has reached its peak.
     has_prepared: bool,
     has_stepped: bool,
     /// The running [`Operation::Agree`] asks whether all have their communicators.
@@ -89,7 +92,7 @@ struct Membership {
     /// A newer plan, or a timeout, aborted the generation.
     aborted: bool,
     timed_out: bool,
-    /// The step in progress is abandoned at the first safe point.
+    /// A node is leaving, so the step in progress is abandoned at the first safe point.
     hurried: bool,
     /// The restored step's validation has not been reported, and is repeated.
     revalidates: bool,
@@ -116,17 +119,18 @@ pub struct Protocol {
     unanswered: Option<(Box<Plan>, Option<u32>)>,
     lease_until: Duration,
     held: Held,
+    /// A checkpoint write is running, even if it has been cancelled.
     writing: bool,
     /// The running write and its plan, until it is cancelled.
     upload: Option<(SaveId, Arc<Plan>)>,
     unwritten_percent: u32,
-    /// The latest write failed, and has not been reported as a failed save.
+    /// The latest write failed and will be retried, so it has not been reported as a failed save.
     interrupted: bool,
     /// The step of the job's newest checkpoint, once the agent has told it.
     committed: Option<Step>,
     background: background::Background,
     save_timer: save_timer::SaveTimer,
-    /// Of the save that training has stopped for.
+    /// The kind of the save that training has stopped for.
     save_kind: save_timer::Kind,
     step_times: step_times::StepTimes,
     operations: u64,
@@ -143,9 +147,9 @@ struct Held {
     prepared: bool,
     /// The generation in which the state was reached.
     lineage: Option<(Era, Generation)>,
-    /// The step of the latest restore that did not need live state.
+    /// The step of the latest restore from a checkpoint or from initial weights.
     loaded: Step,
-    /// The verdict of the newest applied step.
+    /// The vote's result for the newest applied step. A rank that missed it catches up with this.
     verdict: Option<Vec<u8>>,
     /// The highest step whose validation this worker has reported.
     validated: Step,
@@ -195,6 +199,7 @@ impl Protocol {
         match input {
             Input::Built(settings, address) => {
                 (self.settings, self.state) = (Some(settings), State::Idle);
+                // Asks the agent to name the leaving ranks in each seal.
                 self.report(FromWorker::HandsOver);
                 self.report(FromWorker::Ready { address, digests: settings.digests });
             }
@@ -221,9 +226,9 @@ impl Protocol {
         std::mem::take(&mut self.effects)
     }
 
-    /// Ranks learn of a plan at different times, so one may stop at a step boundary that another
-    /// has just passed. That step can never be voted on. Without a plan, the collective's own
-    /// error is awaited, because it names the peer.
+    /// Ranks learn of a plan at different times, so a peer may stop at a step boundary that this
+    /// rank has just passed. That step can never be voted on, so abort it. Without a new plan, wait
+    /// for the collective's own error, which names the peer.
     fn on_peer_left(&mut self) {
         if self.unanswered.is_some() && matches!(self.state, State::Running(Operation::Prepare)) {
             self.abort("another rank has stopped for the next generation".into());
@@ -274,7 +279,7 @@ impl Protocol {
         if probes_links {
             self.effects.push(io::Effect::ProbeLinks(plan.era, plan.generation));
         }
-        // `Trainer::enter` is released, and has no other argument that could carry the degree.
+        // The shard degree travels in the plan, because `Trainer::enter` cannot gain an argument.
         if let Some(shares) = &mut plan.shares {
             shares.set_shards(shards);
         }
@@ -308,17 +313,17 @@ impl Protocol {
                 self.held.prepared = true;
                 self.member.iter_mut().for_each(|member| member.has_prepared = true);
                 // ST-2: the vote depends on every rank, and only prepared ranks enter it.
-                let save_age = match self.is_leaver() {
+                let save_vote = match self.is_leaver() {
                     // STORE-4: a write that fails or hangs here must not decide when the others save.
                     true => crate::clock::micros(self.save_timer.own_age(self.now)),
-                    false => self.save_timer.age(self.writing, self.steps_to_save(), self.now),
+                    false => self.save_timer.vote(self.writing, self.steps_to_save(), self.now),
                 };
-                self.state = State::AwaitingLease(Operation::Vote(ballot, save_age));
+                self.state = State::AwaitingLease(Operation::Vote(ballot, save_vote));
             }
             (Operation::Prepare, Output::Done) => self.stop_early(),
             // ST-3: the optimizer starts only after the vote has passed.
-            (Operation::Vote(..), Output::Verdict(verdict, save_age)) => {
-                self.save_timer.on_vote(save_age, self.now);
+            (Operation::Vote(..), Output::Verdict(verdict, save_vote)) => {
+                self.save_timer.on_vote(save_vote, self.now);
                 self.state = State::AwaitingLease(Operation::Apply(verdict));
             }
             (Operation::Apply(verdict), Output::Applied(applied, communication)) => {
@@ -340,15 +345,13 @@ impl Protocol {
             }
             (Operation::Leave, _) => self.member = None,
             (operation, _) => {
-                self.halt(format!(
-                    "internal error: unexpected result in phase {:?}",
-                    operation.phase()
-                ));
+                let phase = operation.phase();
+                self.halt(format!("internal error: unexpected result in phase {phase:?}"));
             }
         }
     }
 
-    /// `kind` is that of a [`Failure::Fatal`].
+    /// `kind` only applies to a [`Failure::Fatal`].
     fn on_failure(&mut self, failure: Failure, kind: FailureKind) {
         match self.state {
             State::Halted => return,
@@ -379,15 +382,15 @@ impl Protocol {
         self.run(Operation::Leave);
     }
 
-    /// Asks for a new plan, unless there already is one.
+    /// Reports a failed generation and the `peer` at fault, unless there already is a new plan.
     fn accuse(&mut self, peer: Option<u32>, why: &str) {
         if let Some((generation, _)) = self.place().filter(|_| self.unanswered.is_none()) {
-            let rank = peer.unwrap_or(u32::MAX);
+            let rank = peer.unwrap_or(UNKNOWN_RANK);
             self.report(FromWorker::Accuses { generation, rank, why: why.into() });
         }
     }
 
-    /// Ends whichever wait is over.
+    /// Runs after each input: ends a wait that is over, or aborts an operation that is obsolete.
     fn advance(&mut self) {
         if self.is_fenced() {
             self.member.iter_mut().for_each(|member| member.timed_out = true);
@@ -450,7 +453,7 @@ impl Protocol {
         }
     }
 
-    /// GN-2: the worker has stopped, and reports what it holds.
+    /// GN-2: the worker has stopped, and reports its state, from which the leader makes the seal.
     fn answer_plan(&mut self, step: Option<Step>, shard: Shard) {
         let Some((plan, rank)) = self.unanswered.take() else { return };
         (self.held.step, self.held.shard) = (step.unwrap_or_default(), shard);
@@ -488,7 +491,7 @@ impl Protocol {
         let phase = match &self.state {
             State::Starting => Phase::Starting,
             State::Running(operation) => operation.phase(),
-            // Its peers may be in a collective, which must not time out.
+            // The other ranks may be in a collective, which must not time out.
             State::AwaitingBackground => Phase::Connecting,
             State::AwaitingRetry(_) => Phase::Saving,
             _ if self.writing => Phase::Saving,
@@ -526,8 +529,8 @@ impl Protocol {
         self.member.as_ref().is_some_and(|member| member.aborted)
     }
 
-    /// GEN-2: other ranks stop at their next vote, but a script under `elastic torchrun` would run
-    /// on and write its checkpoints.
+    /// GEN-2: whether a script under `elastic torchrun` has been without a lease for too long.
+    /// Other trainers stop at their next vote, but such a script would run on and keep saving.
     fn is_fenced(&self) -> bool {
         let lapsed = self.now.saturating_sub(self.lease_until);
         self.spec.total_steps == SELF_MANAGED
@@ -589,7 +592,7 @@ impl Protocol {
 }
 
 impl Membership {
-    /// Microseconds since the previous call.
+    /// Returns the microseconds since `mark`, and moves `mark` to `now`.
     fn lap(&mut self, now: Duration) -> u64 {
         crate::clock::micros(now.saturating_sub(std::mem::replace(&mut self.mark, now)))
     }

@@ -1,4 +1,5 @@
-//! The work that the protocol asks of a device, and its results.
+//! The work that the worker protocol asks of the device thread, and its results. A *ballot* is one
+//! rank's summary of a step. The vote combines all ballots into the *verdict* that each applies.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,11 +16,11 @@ use crate::{clock::micros, worker::Applied};
 /// Yields [`Output::Done`] unless it says otherwise.
 #[derive(Clone, Debug)]
 pub enum Operation {
-    /// Yields [`Output::Holding`].
+    /// Asks which step and shard the trainer holds. Yields [`Output::Holding`].
     Inspect,
     /// Connects the generation's host mesh.
     Connect { plan: Arc<Plan>, rank: u32, timeout: Duration },
-    /// Applies the step that an earlier generation committed. Yields [`Output::Applied`].
+    /// Applies the verdict that an earlier generation has reached. Yields [`Output::Applied`].
     CatchUp(Vec<u8>),
     /// Takes the new rank, after dropping a prepared gradient if `discard` is set.
     Enter { plan: Arc<Plan>, rank: u32, discard: bool },
@@ -27,15 +28,15 @@ pub enum Operation {
     Agree(bool),
     /// Starts the communicator for tensors.
     StartBackend,
-    /// Yields [`Output::Restored`].
+    /// Initializes, loads or transfers the state. Yields [`Output::Restored`].
     Restore(Arc<Restore>),
     /// Waits until every rank has its new shards, then frees the old ones.
     Barrier,
-    /// Yields [`Output::Ballot`], or [`Output::Done`] if the trainer stops early.
+    /// Computes a gradient. Yields [`Output::Ballot`], or [`Output::Done`] on an early stop.
     Prepare,
-    /// The ballot and the age of the last save. Yields [`Output::Verdict`], with the maximum age.
+    /// The ballot, and the last save's age or a save request. [`Output::Verdict`] has the maximum.
     Vote(Vec<u8>, u64),
-    /// Yields [`Output::Applied`].
+    /// Runs the optimizer with this verdict. Yields [`Output::Applied`].
     Apply(Vec<u8>),
     /// Looks for silent data corruption.
     CheckIntegrity,
@@ -129,16 +130,10 @@ impl SaveId {
         let Self { era, generation, step, rank, ranks } = self;
         match written {
             Ok(index) => {
-                let (index, stall_micros) = (job::codec::encode(&index), micros(stall));
-                FromWorker::Saved(ShardSaved {
-                    era,
-                    generation,
-                    step,
-                    rank,
-                    ranks,
-                    stall_micros,
-                    index,
-                })
+                let index = job::codec::encode(&index);
+                let stall_micros = micros(stall);
+                let saved = ShardSaved { era, generation, step, rank, ranks, stall_micros, index };
+                FromWorker::Saved(saved)
             }
             Err(why) => {
                 FromWorker::SaveFailed(SaveFailed { era, generation, step, rank, ranks, why })

@@ -1,4 +1,5 @@
-//! From a seal to the state that the generation starts with (GN-3, HEAL-1).
+//! Starts a generation once the leader's seal has named the state to restore (GN-3, HEAL-1). The
+//! order is `Connect`, `CatchUp`, `Enter`, `StartBackend`, `Restore` and `Barrier`, each if needed.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ impl Protocol {
         member.mark = self.now;
         let (plan, rank) = (Arc::clone(&member.plan), member.rank);
         if is_last_step {
-            // A new rank must know in time whether that step is saved.
+            // Ask for the newest checkpoint: a new rank must know in time if this step is saved.
             self.report(FromWorker::AskOutlook);
         }
         self.run(Operation::Connect { plan, rank, timeout: settings.connect });
@@ -48,8 +49,8 @@ impl Protocol {
         self.run(Operation::Enter { plan, rank, discard });
     }
 
-    /// If every rank already holds its shard and none hands over, a save needs no backend, which
-    /// may take minutes to start.
+    /// The ranks agree whether to repeat a validation or, in a generation that only saves, whether
+    /// all shards are in place. Such a save needs no backend, which may take minutes to start.
     pub(super) fn on_entered(&mut self) {
         let Some(member) = &self.member else { return };
         let plan = &member.plan;
@@ -99,7 +100,7 @@ impl Protocol {
         let (Some(member), Some(from)) = (&mut self.member, from) else { return self.leave() };
         member.timing.rebuild_micros = member.lap(self.now);
         if !matches!(*from, Restore::Live { .. }) {
-            // HEAL-1: a half-loaded state is nobody's.
+            // HEAL-1: a half-loaded state must not pass for the state of any generation.
             (self.held.lineage, self.held.verdict) = (None, None);
         }
         self.run(Operation::Restore(from));
@@ -129,8 +130,8 @@ impl Protocol {
         if transferred { self.run(Operation::Barrier) } else { self.on_transferred() }
     }
 
-    /// STOP-3: a wider mesh gives up the running save, if each rank has more left to write of it than
-    /// of the new one. The ranks decide together, or the job would have to wait for both.
+    /// STOP-3: a mesh with more ranks cancels the running save if each rank has more of it left
+    /// than its part of a new save. The ranks decide together, or the job would wait for both.
     pub(super) fn on_transferred(&mut self) {
         let Some(member) = &self.member else { return };
         let widens = widens_save(&member.plan);
@@ -138,14 +139,14 @@ impl Protocol {
             return self.begin();
         }
         let ranks = member.plan.members.len() as u32;
-        let is_sooner = match self.replaceable_save() {
+        let new_is_faster = match self.replaceable_save() {
             Some(save) => self.unwritten_percent * ranks > 100 * save.ranks,
             None => self.upload.is_none() || !widens,
         };
-        self.run(Operation::Agree(is_sooner));
+        self.run(Operation::Agree(new_is_faster));
     }
 
-    /// The running save, if this generation widens it, or if survivors began it at an earlier step.
+    /// The running save, if this generation repeats it on more ranks, or it was an earlier stop's.
     fn replaceable_save(&self) -> Option<SaveId> {
         let (save, plan) = self.upload.as_ref()?;
         let is_replaceable = if save.step == self.held.step {

@@ -1,7 +1,7 @@
-//! Checkpoints by time, and those that were postponed, failed or interrupted (CKPT-3).
+//! Decides when to save by time, and to repeat a postponed, failed or interrupted save (CKPT-3).
 //!
-//! All ranks must save the same step, but their clocks differ. So each sends the age of the last
-//! save with its ballot, and all go by the maximum. A rank that has just joined learns it that way.
+//! All ranks must save the same step, but their clocks differ. So each sends the last save's age,
+//! or a sentinel, in the step's vote, and all use the maximum. New ranks learn the age that way.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,11 +15,12 @@ const RECOVERY: u64 = u64::MAX - 2;
 
 /// The longest pause before a failed save is repeated. Each attempt stalls training for a snapshot.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(300);
-/// Until a rank has measured a save, it assumes that so many of them stall for one step.
+/// Until a rank has measured a save, it assumes that this many saves stall training for one step.
 const SAVES_PER_STEP: u32 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
+    /// An extra checkpoint that only limits the work lost in a rollback.
     Recovery,
     Regular,
 }
@@ -41,7 +42,7 @@ pub(super) struct SaveTimer {
     retry: Option<Retry>,
     /// This rank's latest save, with the ranks that write it.
     latest: Option<(Step, Kind, Arc<Plan>)>,
-    /// The agent's estimate.
+    /// The expected time between two rollbacks, as the agent estimates it.
     between_rollbacks: Option<Duration>,
     /// How long the latest save held up training, and how long it took to write.
     stall: Option<Duration>,
@@ -89,7 +90,7 @@ impl SaveTimer {
         }
     }
 
-    /// Takes the agent's answer. A save that has lost one of its writers will not be committed.
+    /// `saved` is the newest checkpoint. A later save that has lost a writer must be repeated.
     pub(super) fn on_outlook(&mut self, saved: Step, between_rollbacks: Duration, plan: &Plan) {
         self.between_rollbacks = Some(between_rollbacks);
         if let Some((step, kind, writers)) = &self.latest
@@ -103,19 +104,19 @@ impl SaveTimer {
         }
     }
 
-    /// This rank's contribution to a vote, in microseconds. The next scheduled save is `steps`
-    /// away, and no recovery checkpoint may still be in its way then.
-    pub(super) fn age(&self, writing: bool, steps: u64, now: Duration) -> u64 {
+    /// This rank's value for the vote: a sentinel, or the last save's age in microseconds. It asks
+    /// for no recovery checkpoint shortly before the next scheduled save, which is `steps` away.
+    pub(super) fn vote(&self, writing: bool, steps: u64, now: Duration) -> u64 {
         let age = self.own_age(now);
         let failed = self.retry.filter(|retry| now >= retry.due);
         let failed = failed.map(|_| self.latest.as_ref().map_or(Kind::Regular, |save| save.1));
         let by_user = self.interval.filter(|interval| age >= *interval).map(|_| Kind::Regular);
         let timed = self.recovery_interval().filter(|time| age >= *time).map(|_| Kind::Recovery);
-        let room = self.step_time.saturating_mul(steps.try_into().unwrap_or(u32::MAX));
+        let time_left = self.step_time.saturating_mul(steps.try_into().unwrap_or(u32::MAX));
         match self.outstanding.max(failed).max(by_user).max(timed) {
             _ if writing => WRITING,
             Some(Kind::Regular) => REGULAR,
-            Some(Kind::Recovery) if Some(room) >= self.recovery_interval() => RECOVERY,
+            Some(Kind::Recovery) if Some(time_left) >= self.recovery_interval() => RECOVERY,
             _ => crate::clock::micros(age),
         }
     }
@@ -124,7 +125,7 @@ impl SaveTimer {
         self.last.map_or(Duration::ZERO, |(age, at)| age + now.saturating_sub(at))
     }
 
-    /// `checkpoint.interval_minutes` replaces it. Storage is busy for at most half of the time.
+    /// `None` with `checkpoint.interval_minutes`. Keeps the storage busy for at most half the time.
     fn recovery_interval(&self) -> Option<Duration> {
         let is_on = self.saves_for_recovery && self.interval.is_none();
         let stall = self.stall.unwrap_or(self.step_time / SAVES_PER_STEP);
@@ -146,7 +147,7 @@ impl SaveTimer {
         }
     }
 
-    /// How the step of the latest vote is to be saved. `scheduled` says that it is by its number.
+    /// The kind of save for the step just voted on. `scheduled` is set if one is due by step count.
     pub(super) fn saves(&mut self, scheduled: bool, step_time: Duration) -> Option<Kind> {
         self.step_time = step_time;
         if scheduled && self.postpones() {

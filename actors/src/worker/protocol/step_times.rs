@@ -1,4 +1,4 @@
-//! The step time that a worker reports, if only some of the job's steps begin with a rollout.
+//! Smooths the reported step time in reinforcement learning, where only some steps run a rollout.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) struct StepTime {
 pub(super) struct StepTimes {
     /// The steps that train on one rollout, or 0 without rollouts.
     period: u64,
-    /// The latest time of each place in that period.
+    /// The latest time for each value of `step % period`.
     latest: BTreeMap<u64, StepTime>,
 }
 
@@ -24,10 +24,10 @@ impl StepTimes {
         Self { period: period.into(), latest: BTreeMap::new() }
     }
 
-    /// Returns the mean over a period, since speed, waits and growth all extrapolate from it.
+    /// Returns the mean over a period, because estimates assume that all steps take equally long.
     pub(super) fn record(&mut self, step: Step, time: StepTime, is_new_mesh: bool) -> StepTime {
-        let Some(place) = step.0.checked_rem(self.period) else { return time };
-        let known = self.latest.entry(place).or_default();
+        let Some(offset) = step.0.checked_rem(self.period) else { return time };
+        let known = self.latest.entry(offset).or_default();
         // The previous mesh may have done most of this step's rollout.
         if !is_new_mesh || time.total > known.total {
             *known = time;

@@ -30,16 +30,16 @@ impl Protocol {
         }
     }
 
-    /// The final digests may take minutes, so the last checkpoint is committed first (ST-4). The
-    /// wait is short: the leader may learn of an early stop only from the report, and a rank that
-    /// is ahead must not time out in a collective. But a save from before the stop may have to be
-    /// repeated, and finishing may change the state.
+    /// Waits for the last checkpoint's commit before the final digests, which may take minutes
+    /// (ST-4). The wait is short: the leader may learn of an early stop only from the final report,
+    /// and other ranks must not time out in a collective. It is longer if a save from before the
+    /// stop may have to be repeated, because finishing may change the state.
     fn finish(&mut self) {
         let short = self.settings.map_or(Duration::ZERO, |settings| settings.step / 4);
         let may_repeat = self.member.as_ref().is_some_and(|member| member.saved_before_stop);
-        let patience = if may_repeat { short + self.job.storage_timeout } else { short };
+        let timeout = if may_repeat { short + self.job.storage_timeout } else { short };
         match self.awaits_commit() {
-            true => self.state = State::AwaitingCommit(self.now + patience),
+            true => self.state = State::AwaitingCommit(self.now + timeout),
             false => self.proceed(Operation::Finish),
         }
     }
@@ -53,7 +53,7 @@ impl Protocol {
         if stopped { self.held.step } else { self.spec.total_steps }
     }
 
-    /// A generation saves a step at most once (LG-2).
+    /// The trainer has ended training. Saves the step, unless this generation already has (LG-2).
     pub(super) fn stop_early(&mut self) {
         let Some(member) = &mut self.member else { return };
         member.stopped_early = true;
@@ -88,8 +88,9 @@ impl Protocol {
             communication_micros: time.communication,
             usage,
         }));
+        let interval = settings.checkpoint_interval;
         let scheduled = (settings.checkpoint_first && step == Step(1))
-            || self.is_due(settings.checkpoint_interval);
+            || (interval > 0 && self.held.step.0.is_multiple_of(interval));
         let step_time = Duration::from_micros(time.total);
         match self.save_timer.saves(scheduled, step_time) {
             _ if step == self.spec.total_steps => self.save(Kind::Regular),
@@ -115,8 +116,8 @@ impl Protocol {
         self.state = State::AwaitingWriter(self.now);
     }
 
-    /// STOP-3: a save is repeated without a rank that has died or cannot write. The first attempt
-    /// would only hold it up. Ranks that merely make room for a handover still write their shards.
+    /// STOP-3: cancels a stop's save that is now repeated without a rank that died or cannot write.
+    /// Ranks that merely made room for a handover still write their shards, so their save goes on.
     fn cancel_replaced_save(&mut self) {
         let Some(member) = &self.member else { return };
         let replaced = self.upload.take_if(|(_, plan)| {
@@ -128,15 +129,16 @@ impl Protocol {
         self.effects.extend(replaced.map(|(save, _)| Effect::CancelWrite(save)));
     }
 
-    /// STORE-4: the write of a rank that cannot write may never end. Training does not wait for it,
-    /// and neither does the end of a job that the writers have saved. No rank repeats a last
-    /// checkpoint that is committed (ST-4).
+    /// Goes on to the save, or skips it. No rank repeats a committed last checkpoint (ST-4). A
+    /// leaver's write may never end (STORE-4), so a leaver also skips a save that the others have
+    /// committed, or for which training would have to wait on its previous write.
     pub(super) fn on_integrity_checked(&mut self) {
         let is_stuck = self.writing && !self.is_last_save();
         let is_saved = self.committed >= Some(self.held.step);
         // A job without a checkpoint reports step 0.
         let is_repeated = is_saved && self.is_last_save() && self.held.step > Step(0);
-        if !(is_repeated || self.is_leaver() && (is_stuck || is_saved)) {
+        let leaver_skips = self.is_leaver() && (is_stuck || is_saved);
+        if !is_repeated && !leaver_skips {
             return self.await_writer();
         }
         // What follows must be the same as on the ranks that save.
@@ -192,13 +194,13 @@ impl Protocol {
             return;
         }
         self.save_timer.on_written(true, self.now);
-        // The result may overtake that of the snapshot.
+        // The write's result may arrive before the snapshot's.
         let waits =
             matches!(self.state, State::Flushing | State::Running(Operation::Snapshot { .. }));
-        let (is_last, longest) = (self.is_last_save(), self.max_retry_pause());
+        let (is_last, max_pause) = (self.is_last_save(), self.max_retry_pause());
         let member = self.member.as_mut().filter(|member| !member.saved_before_stop);
         if let Some(member) = member.filter(|_| waits && is_last) {
-            let retry = *member.retry.insert(Retry::after(member.retry, self.now, longest));
+            let retry = *member.retry.insert(Retry::after(member.retry, self.now, max_pause));
             if self.now.saturating_sub(retry.since) < self.job.storage_timeout {
                 self.interrupted = true;
                 let (step, why) = (failed.step, failed.why.clone());
@@ -221,7 +223,7 @@ impl Protocol {
         self.after_save();
     }
 
-    /// Each attempt counts as progress for the watchdog.
+    /// Stays below the step timeout, because the watchdog counts each attempt as progress.
     fn max_retry_pause(&self) -> Duration {
         self.settings.map_or(MAX_RETRY_PAUSE, |settings| MAX_RETRY_PAUSE.min(settings.step / 2))
     }
@@ -252,15 +254,11 @@ impl Protocol {
         (Step(1)..self.last_step()).contains(&step) && step.0.is_multiple_of(freq)
     }
 
-    /// From the prepared step to the next one that is saved by its number.
+    /// The number of steps from the prepared step to the next scheduled save.
     pub(super) fn steps_to_save(&self) -> u64 {
         let step = self.held.step.next().0;
         let interval = self.settings.map_or(0, |settings| settings.checkpoint_interval);
         let next = step.checked_next_multiple_of(interval).unwrap_or(u64::MAX);
         next.min(self.spec.total_steps.0).saturating_sub(step)
-    }
-
-    fn is_due(&self, interval: u64) -> bool {
-        interval > 0 && self.held.step.0.is_multiple_of(interval)
     }
 }

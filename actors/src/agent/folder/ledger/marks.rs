@@ -1,8 +1,8 @@
-//! Records in the ledger which checkpoints are recovery checkpoints (CKPT-3), so that nodes without
-//! the job's Raft store know them.
+//! Records in the ledger which checkpoints are recovery checkpoints (CKPT-3): the extra saves that
+//! limit lost work. Nodes without the job's Raft store can only learn these *marks* here.
 //!
-//! Each commit record has a note that lists all of them, so only the latest one is read. Older
-//! releases wrote no such note: then the node's store and the job's history are the only sources.
+//! Each commit record has a note with all marks, so only the latest note is read. Older releases
+//! wrote no such note: then the node's store and the job's history are the only sources.
 
 use dcp::{
     Folder,
@@ -30,12 +30,12 @@ impl Marks {
     pub(crate) fn read(folder: &Folder, records: &[(u64, Record)]) -> Result<Option<Self>, String> {
         let Some((seq, _)) = latest_commit(records) else { return Ok(None) };
         let note = folder.note(seq).map_err(|error| error.to_string())?;
-        // A commit that was rebuilt from its files shares the number of another record.
+        // A commit that was rebuilt from its files shares `seq`, and the note, with another record.
         Ok(note.and_then(|note| serde_json::from_value(note).ok()))
     }
 }
 
-/// Gives the first state of an era the ledger's marks. Without any, it keeps those it inherited.
+/// Copies the ledger's marks into an era's first state. If there are none, `job` keeps its own.
 pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
     let records = dcp::unstable::known_history(folder).map_err(|error| error.to_string());
     match records.and_then(|records| Marks::read(folder, &records)) {
@@ -45,7 +45,7 @@ pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
     }
 }
 
-/// If the job has ended with a recovery checkpoint, repeats its commit record without the mark.
+/// A recovery checkpoint becomes regular if the job ends with it. Repeats its commit, unmarked.
 pub(crate) fn record_promotion(folder: &Folder, job: &JobState) -> Result<(), String> {
     let newest = job.checkpoints.last_key_value();
     let Some((&step, saved)) = newest.filter(|_| !job.is_going()) else { return Ok(()) };

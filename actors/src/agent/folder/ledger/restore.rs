@@ -1,4 +1,4 @@
-//! Writes again, from a node's copy of the job, what the ledger has lost with its snapshots (LG-4).
+//! Rewrites ledger records that were deleted, from a node's copy of the job's state (LG-4).
 
 use dcp::{
     Folder,
@@ -10,18 +10,18 @@ use transport::control::Authority;
 use super::{genesis, started_over};
 use crate::agent::folder::{checkpoints::commit_of, settings::Settings};
 
-/// Records the job and its era if the ledger lacks them. It reads only the history if not.
+/// Appends the job's `Genesis` record, and then its era's `Reform` record, if they are missing.
 pub(crate) fn restore(folder: &Folder, job: &JobState) -> Result<(), Error> {
     loop {
         let records = folder.history()?;
         let is_latest = newest_era(&records).is_none_or(|newest| newest <= job.era.0);
-        // A record without founders was inferred from a commit, and lacks the era's authority.
+        // A record without founders was inferred from a commit, and lacks the era's CA fingerprint.
         let has_era = records.iter().any(|(_, record)| match record {
             Record::Reform { era, founders, .. } => *era == job.era.0 && !founders.is_empty(),
             _ => false,
         });
         let lacks_era = job.era.0 > 0 && is_latest && !has_era;
-        let has_owner = match genesis(&records) {
+        let has_genesis = match genesis(&records) {
             Some(owner) if lacks_era && owner.job == job.spec.job.to_string() => true,
             None if !started_over(&records) && holds_checkpoint(folder, job) => false,
             _ => return Ok(()),
@@ -36,7 +36,7 @@ pub(crate) fn restore(folder: &Folder, job: &JobState) -> Result<(), Error> {
         let (seq, settings) = (next_seq(&records), Settings::of(job));
         let authority = Authority::from_pem(&job.spec.authority).ok().filter(|_| is_latest);
         let ca_pin = authority.map(|ca| ca.fingerprint().to_string()).unwrap_or_default();
-        let appended = if has_owner {
+        let appended = if has_genesis {
             let (era, parent, address) = (job.era.0, folder.parent_of(seq), String::new());
             let founders = vec!["(restored)".into()];
             let record = Record::Reform { era, parent, founders, address, ca_pin };
@@ -60,7 +60,7 @@ pub(crate) fn restore(folder: &Folder, job: &JobState) -> Result<(), Error> {
     }
 }
 
-/// Whether this is the job's folder: it has its ledger, or one of its checkpoints.
+/// Whether the ledger names `job` or, if it names no job, the folder has a checkpoint of `job`.
 pub(crate) fn is_of_job(folder: &Folder, job: &JobState) -> Result<bool, Error> {
     let records = dcp::unstable::known_history(folder)?;
     Ok(match genesis(&records) {

@@ -1,4 +1,4 @@
-//! Decides when the leader prunes the nodes' addresses.
+//! Decides when the leader deletes the addresses of former members from the checkpoint folder.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use job::{Incarnation, unstable::JobState};
 
 use crate::clock;
 
-/// The shortest time between two passes. The first waits too, until an era's nodes have joined.
+/// The least time between two passes. The first pass waits too, so that an era's nodes can join.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct Pruner {
@@ -21,7 +21,7 @@ pub(crate) struct Pruner {
     members: Vec<Incarnation>,
     /// How many nodes had been admitted by then. Some may come and go between two passes.
     admissions: u64,
-    /// That pass, which returns whether it succeeded.
+    /// The thread of the latest pass, which returns whether it succeeded.
     pass: Option<JoinHandle<bool>>,
 }
 
@@ -37,7 +37,7 @@ impl Pruner {
             return;
         }
         self.due = now + INTERVAL;
-        // An evicted node may still hold the newest state.
+        // Keep the nodes of the last sealed mesh: even an evicted one may hold the newest state.
         let holders = job.sealed_members.iter().filter_map(|it| job.nodes.get_key_value(&it.node));
         let nodes: BTreeMap<_, _> = job.live_nodes().chain(holders).collect();
         let members: Vec<_> = nodes.values().map(|node| node.incarnation).collect();

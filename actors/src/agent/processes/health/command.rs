@@ -15,7 +15,7 @@ use super::Problem;
 /// Bytes at the end of the output that become the reason.
 const TAIL: usize = 400;
 /// How long the output may stay open after the exit. A daemon may have inherited it.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(text: &str, node: &NodeId, limit: Duration) -> Result<(), Problem> {
     let mut tail = Vec::new();
@@ -36,10 +36,14 @@ pub(super) async fn run(text: &str, node: &NodeId, limit: Duration) -> Result<()
         Ok(None) => Problem::Unchecked(reason(format!("timed out after {limit:?}"))),
         Err(error) => {
             let reason = reason(format!("cannot be run: {error}"));
-            let is_wrong =
+            let is_misconfigured =
                 matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
                     || error.raw_os_error() == Some(libc::ENOEXEC);
-            if is_wrong { Problem::Misconfigured(reason) } else { Problem::Unchecked(reason) }
+            if is_misconfigured {
+                Problem::Misconfigured(reason)
+            } else {
+                Problem::Unchecked(reason)
+            }
         }
     })
 }
@@ -61,7 +65,7 @@ async fn execute(
     // SAFETY: one async-signal-safe system call. The runtime's threads last as long as the agent.
     unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
     let mut child = command.spawn()?;
-    // It holds the pipe's other end.
+    // `command` holds the pipe's write end, which would keep the reader from seeing the end.
     drop(command);
     let group = child.id().and_then(|pid| Pid::from_raw(pid as i32));
     let mut read = async || {
@@ -76,7 +80,7 @@ async fn execute(
         never = async { read().await; std::future::pending().await } => never,
     };
     let _ = group.map(|group| kill_process_group(group, Signal::KILL));
-    let _ = timeout(DRAIN, read()).await;
+    let _ = timeout(DRAIN_TIMEOUT, read()).await;
     status.transpose()
 }
 

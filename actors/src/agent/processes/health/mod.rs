@@ -33,7 +33,8 @@ pub fn has_dead_gpu() -> bool {
     HAS_DEAD_GPU.load(Ordering::Relaxed)
 }
 
-/// `settings` are this node's own: a command never comes from another machine.
+/// Checks the GPUs, then runs `elastic.health_command`. `settings` must be this node's own, so that
+/// no other machine can make it run a command.
 pub(super) async fn check(
     node: &NodeId,
     slots: u32,
@@ -44,10 +45,13 @@ pub(super) async fn check(
     if !settings.uses_gpus && settings.health_command.is_none() {
         return Ok(());
     }
-    // Workers that start together share one check.
+    // Workers that start together share one check: reuse a result that arrived during the wait.
     let asked = Instant::now();
     let mut latest = LATEST.lock().await;
-    if let Some((.., result)) = latest.as_ref().filter(|it| it.0 == *node && it.1 >= asked) {
+    if let Some((checked_node, checked_at, result)) = &*latest
+        && checked_node == node
+        && *checked_at >= asked
+    {
         return result.clone();
     }
     let mut result = Ok(());

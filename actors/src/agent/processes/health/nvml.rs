@@ -1,6 +1,7 @@
 //! Asks NVML about this node's GPUs. Names, values and layouts are those of `nvml.h`.
 //!
-//! A missing library or function, and a query that a GPU does not support, are no findings.
+//! A missing library or function, or an unsupported query, does not count as a problem. An XID is
+//! an error code of NVIDIA's driver. A recovery action is the driver's advice, such as a reset.
 
 use std::{
     ffi::{c_char, c_int, c_uint},
@@ -63,16 +64,15 @@ pub(super) struct Gpus {
     nvml: Library,
     events: Option<Handle>,
     gpus: Vec<Gpu>,
-    /// It stays, because the GPU cannot be reset while this process runs.
+    /// The first hardware XID. It is kept, because the GPU cannot be reset while this process runs.
     xid: Option<Problem>,
 }
 
 struct Gpu {
     handle: Handle,
-    /// Names it for the user too.
     bus_id: String,
-    /// Uncorrected ECC errors at the previous check. Those from before the first may have been
-    /// contained long ago, and the recovery action says if they were not.
+    /// The count of uncorrected ECC errors at the previous check. Errors before the first check are
+    /// ignored: they may be long contained, and the recovery action says if they are not.
     ecc_errors: Option<u64>,
 }
 
@@ -129,7 +129,7 @@ impl Gpus {
         self.xid.is_some()
     }
 
-    /// Empties the event queue, and returns the first XID that is the hardware's.
+    /// Empties the event queue, and returns the first XID that indicates a hardware fault.
     fn next_xid(&mut self) -> Option<Problem> {
         let (set, mut first) = (self.events?, None);
         for _ in 0..MAX_EVENTS {
@@ -187,7 +187,7 @@ impl Gpu {
                 return Some(Problem::GpuFault(gpu(&what)));
             }
             0 => return None,
-            // Such as draining peer-to-peer traffic, after which the action changes.
+            // Another `nvmlDeviceGpuRecoveryAction_t`, such as the temporary `DRAIN_P2P`.
             action => {
                 return Some(Problem::Unchecked(gpu(&format!("has recovery action {action}"))));
             }

@@ -1,4 +1,5 @@
-//! The thread that fetches one worker's stacks. Symbol tables are large and may be on a slow disk.
+//! The agent's thread that fetches one worker's stack traces from the [`Lifeline`], their shared
+//! memory. It is a thread because symbol tables are large and may be on a slow disk.
 
 use std::{
     collections::BTreeMap,
@@ -20,17 +21,17 @@ use crate::{
 /// How long a worker has to write its stacks.
 pub(super) const DEADLINE: Duration = Duration::from_millis(1200);
 
-/// Records of exceptions and panics that one process may cause.
+/// The most exceptions and panics that are recorded for one process.
 const MAX_ERRORS: u32 = 8;
 
 pub(super) enum Order {
     /// Takes the stacks of a rank that waits, and keeps them in memory.
     Sample,
-    /// Records that sample.
+    /// Records the stacks that the last `Sample` took.
     Keep(Cause),
     /// Takes and records all stacks. The sender is dropped once the process may be killed.
     Hung(oneshot::Sender<()>),
-    /// Records what the worker has written by itself.
+    /// Only records a crash that the worker has dumped by itself, as every order does first.
     Fetch,
 }
 
@@ -58,7 +59,7 @@ pub(super) fn spawn(
             }
             match order {
                 Order::Sample => {
-                    ask(&lifeline, DEVICE_THREAD);
+                    request_dump(&lifeline, DEVICE_THREAD);
                     let dump = lifeline.take_dump();
                     match dump.find("@error ") {
                         Some(at) => record(Cause::Crashed, place, &dump[at..], BTreeMap::new()),
@@ -73,8 +74,9 @@ pub(super) fn spawn(
                 Order::Hung(taken) => {
                     let threads = thread_states(pid);
                     let state = threads.get(&pid).and_then(|main| main.state.as_ref());
+                    // A stopped, traced or zombie process cannot answer.
                     if state.is_some_and(|state| !state.starts_with(['T', 't', 'Z'])) {
-                        ask(&lifeline, ALL_THREADS);
+                        request_dump(&lifeline, ALL_THREADS);
                     }
                     drop(taken);
                     sample = None;
@@ -87,17 +89,17 @@ pub(super) fn spawn(
     Ok(sender)
 }
 
-fn ask(lifeline: &Lifeline, request: u32) {
+fn request_dump(lifeline: &Lifeline, request: u32) {
     let (before, deadline) = (lifeline.dumps(), clock::now() + DEADLINE);
     lifeline.request(request);
-    // A worker that can answer has counted once at its start.
+    // A worker that can answer raises the count at its start, so do not wait if the count is 0.
     while before > 0 && lifeline.dumps() == before && clock::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }
     lifeline.request(0);
 }
 
-/// What the kernel knows, also of threads that cannot run.
+/// Each thread's name, state and wait channel from `/proc`, even if the thread cannot run.
 fn thread_states(pid: u32) -> BTreeMap<u32, Thread> {
     let thread = |entry: fs::DirEntry| {
         let read = |name| fs::read_to_string(entry.path().join(name)).unwrap_or_default();
