@@ -20,10 +20,10 @@ pub enum Fate {
     Unknown,
     /// The job has ended, and nobody has started it since.
     Ended,
-    /// `elastic stop` has ended the job since this agent joined. If a newer era was stopped, the
+    /// Like `Ended`, by `elastic stop` since this agent joined. If a newer era was stopped, the
     /// value is that era's last step.
     Stopped(Option<Step>),
-    /// `elastic stop` has ended the job while this agent was not a member.
+    /// Like `Ended`, by `elastic stop` while this agent was not a member.
     StoppedEarlier,
     /// The job goes on in a form that this member can never join, for this reason.
     Replaced(String),
