@@ -1,4 +1,4 @@
-//! Tells a restart which job a checkpoint folder has, how it ended, and whether it runs (RES-1).
+//! Tells a restart which job a folder has, how it ended, and whether it runs (RES-1). Blocking.
 
 use dcp::{
     Folder,

@@ -116,7 +116,8 @@ impl Protocol {
         self.state = State::AwaitingWriter(self.now);
     }
 
-    /// STOP-3: cancels a stop's save that is now repeated without a rank that died or cannot write.
+    /// STOP-3: cancels a stop's save that is now repeated without a rank that died or cannot write,
+    /// because the first attempt would only delay the second.
     /// Ranks that merely made room for a handover still write their shards, so their save goes on.
     fn cancel_replaced_save(&mut self) {
         let Some(member) = &self.member else { return };
