@@ -162,6 +162,7 @@ fn install() {
 fn test_tools() {
     pytest(&[
         "test_harness.py",
+        "test_release_script.py",
         "../../../scripts/test_campaigns.py",
         "../../../scripts/test_trainer_table.py",
     ]);
