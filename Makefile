@@ -37,7 +37,8 @@ LINT ?=
 MINUTES ?= 10
 $(if $(SLICE),$(warning SLICE has no effect: use make soak MINUTES=N))
 # 1: compile the workspace incrementally. Edits then build faster, and the programs run slower.
-INCREMENTAL ?=
+# It is the default if the only goals are `check` and `quick`.
+INCREMENTAL ?= $(if $(filter-out check quick,$(MAKECMDGOALS)),0,1)
 ifeq ($(INCREMENTAL),1)
 export CARGO_INCREMENTAL := 1
 export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 256
@@ -84,8 +85,8 @@ help:
 	@echo "make fuzz-smoke   the same inputs as ever and some new ones, 30 s"
 	@echo "make venv    make the PyTorch environment in $(VENV)"
 	@echo "make docs    build the manual as a site in target/site, and check its links"
-	@echo "make lint-code   rustfmt, clippy, ruff and mypy, as in CI"
-	@echo "make lint    the same, then documentation and licences"
+	@echo "make lint-code   rustfmt, clippy, rustdoc, ruff, mypy and actionlint, as in CI"
+	@echo "make lint    the same, then licences"
 	@echo "make clean   remove what was built; what was fetched stays"
 
 setup:
@@ -200,7 +201,6 @@ lint-code: setup venv
 	@scripts/lint.sh
 
 lint: lint-code
-	RUSTDOCFLAGS="--deny warnings" cargo doc --release --workspace --no-deps
 	@if cargo deny --version >/dev/null 2>&1; then cargo deny check bans licenses sources; \
 	else echo "lint: cargo-deny is not installed, licences are not checked"; fi
 
