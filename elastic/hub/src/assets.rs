@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
+use anyhow::{Context, Result, bail};
 use dcp::{Dir, convert::write_files, storage::is_url};
 
 /// The job's copy, within the checkpoint folder.
@@ -34,20 +35,17 @@ pub(super) fn is_asset(name: &str) -> bool {
 }
 
 /// The assets at a path or URL; none if there is no such folder.
-pub fn read(folder: &Path) -> Result<Assets, String> {
+pub fn read(folder: &Path) -> Result<Assets> {
     if !is_url(folder) && !folder.is_dir() {
         return Ok(Assets::new());
     }
-    let dir = Dir::at(folder).map_err(|error| error.to_string())?;
-    let names = list(&dir).map_err(|error| error.to_string())?;
-    let file = |name: String| {
-        let bytes = match is_url(folder) {
-            true => dir.read(&name, LIMIT).map_err(|error| error.to_string())?,
-            false => read_file(&folder.join(&name))?,
-        };
-        Ok((name, bytes))
-    };
-    let mut files = names.into_iter().map(file).collect::<Result<Assets, String>>()?;
+    let mut files = Assets::new();
+    let dir = Dir::at(folder)?;
+    for name in list(&dir)? {
+        let bytes =
+            if is_url(folder) { dir.read(&name, LIMIT)? } else { read_file(&folder.join(&name))? };
+        files.insert(name, bytes);
+    }
     if super::litgpt::is_model(folder) {
         super::litgpt::replace_config(folder, &mut files);
     } else if super::peft::is_adapter(folder)
@@ -61,7 +59,7 @@ pub fn read(folder: &Path) -> Result<Assets, String> {
 }
 
 /// The assets in a checkpoint, or else those of the job that saved it.
-pub fn of_checkpoint(path: &Path) -> Result<Assets, String> {
+pub fn of_checkpoint(path: &Path) -> Result<Assets> {
     match (read(path)?, path.parent()) {
         (own, Some(job)) if own.is_empty() => read(&job.join(FOLDER)),
         (own, _) => Ok(own),
@@ -85,13 +83,13 @@ pub fn overlay(mut base: Assets, over: Assets) -> Assets {
 }
 
 /// Reads a local file, following symbolic links.
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    let failed = |error| format!("cannot read {}: {error}", path.display());
-    let metadata = path.metadata().map_err(failed)?;
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>> {
+    let context = || format!("cannot read {}", path.display());
+    let metadata = path.metadata().with_context(context)?;
     if !metadata.is_file() || metadata.len() > LIMIT {
-        return Err(format!("{} must be a file of at most {} MiB", path.display(), LIMIT >> 20));
+        bail!("{} must be a file of at most {} MiB", path.display(), LIMIT >> 20);
     }
-    fs::read(path).map_err(failed)
+    fs::read(path).with_context(context)
 }
 
 /// Replaces the assets at a path or URL.

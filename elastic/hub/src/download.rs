@@ -1,7 +1,4 @@
 //! Downloads from the Hugging Face hub into the cache that its Python client also uses.
-//!
-//! `hf-hub` provides the API, the URLs and the cache layout. Its own downloader has no timeout,
-//! retry or checksum, and fails on mirrors that send the ETag only for HEAD requests.
 
 use std::{
     env,
@@ -12,12 +9,10 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::{console, print::bytes};
-use hf_hub::{
-    Cache, Repo, RepoType,
-    api::tokio::{Api, ApiBuilder},
-};
-use hub_reqwest::{Client, RequestBuilder, Response, StatusCode, header, redirect::Policy};
+use reqwest::{Client, RequestBuilder, Response, StatusCode, header, redirect::Policy};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Runtime;
@@ -31,6 +26,7 @@ use super::{
     weights,
 };
 
+const USER_AGENT: &str = concat!("elastic/", env!("CARGO_PKG_VERSION"));
 const DATASETS_OFFLINE: &str = "HF_DATASETS_OFFLINE";
 const PARALLEL_DOWNLOADS: usize = 4;
 /// Downloads of this many bytes are announced, and resumed by the next process.
@@ -81,36 +77,34 @@ pub(super) fn is_name(text: &str) -> bool {
 }
 
 /// The snapshot folder of a model, after downloading the `files` that it lacks.
-pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathBuf, String> {
-    if !is_relative(revision) {
-        return Err(format!("{revision:?} is not a branch, tag or commit"));
-    }
-    let cache = Cache::new(cache_folder()?);
+pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathBuf> {
+    ensure!(is_relative(revision), "{revision:?} is not a branch, tag or commit");
+    let repo = Repo { cache: cache_folder()?, kind: Kind::Model, name };
     if let Some(offline) = offline() {
-        let folder = cached(&cache, name, revision);
+        let folder = repo.cached(revision);
         // Other clients may have cached weights in any format that a local folder can have.
         let is_empty =
             |folder: &PathBuf| !weights::are_local(folder) && weights::open_files(folder).is_err();
         if files == Files::All && folder.as_ref().is_some_and(is_empty) {
-            return Err(format!(
+            bail!(
                 "its weights are not in the cache {}, and {offline} is set: unset it, or download \
                  them with `hf download {name}`",
-                cache.path().display()
-            ));
+                repo.cache.display()
+            );
         }
-        return folder.ok_or_else(|| {
+        return folder.with_context(|| {
             format!(
                 "there is no such folder, {offline} is set, and revision {revision} is not in the \
                  cache {}: download it with `hf download {name}`",
-                cache.path().display()
+                repo.cache.display()
             )
         });
     }
     // The caller may be on a thread of another runtime.
-    let fetch = || Hub::new(&cache, name, RepoType::Model)?.fetch(revision, files);
+    let fetch = || Hub::new(repo)?.fetch(revision, files);
     std::thread::scope(|scope| joined(scope.spawn(fetch))).map_err(|failure| match failure.retry {
-        Retry::Never => failure.why,
-        _ => format!("there is no such folder, and {}", failure.reported()),
+        Retry::Never => failure.into(),
+        _ => anyhow!("there is no such folder, and {}", failure.reported()),
     })
 }
 
@@ -128,18 +122,18 @@ pub(super) struct Listing {
 }
 
 /// Calls `read` with a dataset on the hub.
-pub(super) fn dataset<T: Send, E: From<Failure> + Send>(
+pub(super) fn dataset<T: Send>(
     name: &str,
     revision: &str,
-    read: impl FnOnce(&Dataset) -> Result<T, E> + Send,
-) -> Result<T, E> {
+    read: impl FnOnce(&Dataset) -> Result<T> + Send,
+) -> Result<T> {
     if let Some(offline) = offline() {
-        let why = format!(
+        let message = format!(
             "{offline} is set, and elastic's cache lacks the files of this path: run the command \
              once without {offline}, or run `hf download --repo-type dataset {name} --local-dir \
              DIR` elsewhere, and give the split's files in DIR"
         );
-        return Err(Failure::from(why).into());
+        return Err(Failure::from(message).into());
     }
     if is_true(DATASETS_OFFLINE) {
         console::err(&format!(
@@ -147,13 +141,13 @@ pub(super) fn dataset<T: Send, E: From<Failure> + Send>(
              {DATASETS_OFFLINE} is set: to forbid that, set HF_HUB_OFFLINE"
         ));
     }
-    let cache = Cache::new(cache_folder().map_err(Failure::from)?);
+    let cache = cache_folder().map_err(Failure::from)?;
     let fetch = || {
-        let hub = Hub::new(&cache, name, RepoType::Dataset)?;
+        let hub = Hub::new(Repo { cache, kind: Kind::Dataset, name })?;
         let info = retry(|| 0, || hub.info(revision))?;
-        Ok(read(&Dataset { hub, info }))
+        read(&Dataset { hub, info })
     };
-    std::thread::scope(|scope| joined(scope.spawn(fetch)))?
+    std::thread::scope(|scope| joined(scope.spawn(fetch)))
 }
 
 impl Dataset<'_> {
@@ -180,7 +174,7 @@ impl Dataset<'_> {
     pub(super) fn download(&self, names: &[String]) -> Result<PathBuf, Failure> {
         let commit = self.commit();
         self.hub.download_all(commit, names)?;
-        Ok(self.hub.cache.repo(self.hub.repo(commit)).pointer_path(commit))
+        Ok(self.hub.repo.snapshot(commit))
     }
 }
 
@@ -202,25 +196,51 @@ impl Failure {
     /// The message for a command that gives up.
     pub(super) fn reported(self) -> String {
         if !self.is_transient() {
-            return self.why;
+            return self.message;
         }
         UNAVAILABLE.store(true, Ordering::Relaxed);
-        format!("the hub is unavailable: {}; try again later", self.why)
+        format!("the hub is unavailable: {}; try again later", self.message)
     }
 }
 
-fn has_weights(folder: &Path) -> bool {
-    let exists = |name: &str| folder.join(name).exists();
-    let shards = weights::entry(exists).and_then(|entry| weights::shards(folder, entry));
-    shards.is_ok_and(|names| names.iter().all(|name| exists(name)))
+#[derive(PartialEq, Eq)]
+enum Kind {
+    Model,
+    Dataset,
 }
 
-fn cached(cache: &Cache, name: &str, revision: &str) -> Option<PathBuf> {
-    let model = cache.repo(Repo::with_revision(name.into(), RepoType::Model, revision.into()));
-    if is_commit(revision) {
-        return Some(model.pointer_path(revision)).filter(|path| path.join(CONFIG_FILE).exists());
+/// A repository, and its place in the cache.
+struct Repo<'a> {
+    cache: PathBuf,
+    kind: Kind,
+    name: &'a str,
+}
+
+impl Repo<'_> {
+    fn api_path(&self) -> String {
+        let kind = if self.kind == Kind::Dataset { "datasets" } else { "models" };
+        format!("{kind}/{}", self.name)
     }
-    Some(model.get(CONFIG_FILE)?.parent()?.to_owned())
+
+    fn folder_name(&self) -> String {
+        self.api_path().replace('/', "--")
+    }
+
+    fn path(&self, subfolder: &str, name: &str) -> PathBuf {
+        self.cache.join(self.folder_name()).join(subfolder).join(name)
+    }
+
+    fn snapshot(&self, commit: &str) -> PathBuf {
+        self.path("snapshots", commit)
+    }
+
+    fn cached(&self, revision: &str) -> Option<PathBuf> {
+        let folder = match is_commit(revision) {
+            true => self.snapshot(revision),
+            false => self.snapshot(&fs::read_to_string(self.path("refs", revision)).ok()?),
+        };
+        folder.join(CONFIG_FILE).exists().then_some(folder)
+    }
 }
 
 /// The description of a revision.
@@ -230,12 +250,11 @@ struct Info {
 }
 
 struct Hub<'a> {
-    cache: &'a Cache,
-    name: &'a str,
-    kind: RepoType,
+    repo: Repo<'a>,
     endpoint: String,
-    token: Option<String>,
-    api: Api,
+    has_token: bool,
+    /// Follows redirects. reqwest omits the token on each hop that changes the origin.
+    client: Client,
     /// Does not follow redirects to the CDN, whose ETags are not the hub's.
     metadata: Client,
     timeout: Duration,
@@ -243,34 +262,30 @@ struct Hub<'a> {
 }
 
 impl<'a> Hub<'a> {
-    fn new(cache: &'a Cache, name: &'a str, kind: RepoType) -> Result<Self, Failure> {
+    fn new(repo: Repo<'a>) -> Result<Self, Failure> {
         let endpoint = variable("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".into());
-        let (endpoint, token) = (endpoint.trim_end_matches('/').to_owned(), token());
-        let api = ApiBuilder::from_cache(cache.clone()).with_endpoint(endpoint.clone());
-        let api = api.with_token(token.clone()).build().map_err(|error| error.to_string())?;
-        let same_origin = Policy::custom(|attempt| {
-            let before = attempt.previous();
-            let stays = before.iter().all(|url| url.origin() == attempt.url().origin());
-            if stays && before.len() < 10 { attempt.follow() } else { attempt.stop() }
-        });
-        let metadata = Client::builder().redirect(same_origin).build()?;
+        let endpoint = endpoint.trim_end_matches('/').to_owned();
+        let token = token();
+        let client = http_client(token.as_deref(), Policy::default)?;
+        let metadata = http_client(token.as_deref(), same_origin)?;
         let seconds = variable("HF_HUB_DOWNLOAD_TIMEOUT").and_then(|text| text.parse().ok());
         let timeout = Duration::from_secs(seconds.unwrap_or(10));
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(PARALLEL_DOWNLOADS)
             .enable_all()
             .build()?;
-        Ok(Self { cache, name, kind, endpoint, token, api, metadata, timeout, runtime })
+        Ok(Self { repo, endpoint, has_token: token.is_some(), client, metadata, timeout, runtime })
     }
 
     fn fetch(&self, revision: &str, files: Files) -> Result<PathBuf, Failure> {
-        let is_complete = |folder: &PathBuf| files != Files::All || has_weights(folder);
-        let info = match cached(self.cache, self.name, revision).filter(is_complete) {
+        let is_complete = |folder: &PathBuf| files != Files::All || weights::are_complete(folder);
+        let info = match self.repo.cached(revision).filter(is_complete) {
             None => retry(|| 0, || self.info(revision))?,
             Some(folder) => match self.info(revision) {
                 Ok(info) => info,
-                Err(Failure { why, .. }) => {
-                    console::err(&format!("elastic: note: using the cached {}: {why}", self.name));
+                Err(failure) => {
+                    let name = self.repo.name;
+                    console::err(&format!("elastic: note: using the cached {name}: {failure}"));
                     return Ok(folder);
                 }
             },
@@ -278,17 +293,16 @@ impl<'a> Hub<'a> {
         let commit = &info.commit;
         let Listing { files: listed, warning } = self.files(&info)?;
         if let Some(warning) = warning {
-            console::err(&format!("elastic: warning: {}: {warning}", self.name));
+            console::err(&format!("elastic: warning: {}: {warning}", self.repo.name));
         }
-        let model = self.cache.repo(self.repo(revision));
-        let folder = model.pointer_path(commit);
+        let folder = self.repo.snapshot(commit);
         let has = |name: &str| listed.iter().any(|listed| listed == name);
         let needs_model = files == Files::All || files == Files::Assets && !has(CONFIG_FILE);
         if needs_model && has(peft::CONFIG_FILE) && weights::entry(has).is_err() {
             return Err(format!(
                 "it is a PEFT adapter, which is read only from a local folder: run `hf download {} \
                  --local-dir DIR`, and give DIR",
-                self.name
+                self.repo.name
             )
             .into());
         }
@@ -298,9 +312,10 @@ impl<'a> Hub<'a> {
             assets.cloned().partition(|name| name == CONFIG_FILE);
         self.download_all(commit, &others)?;
         self.download_all(commit, &config)?;
-        if cached(self.cache, self.name, revision).as_ref() != Some(&folder) {
+        if self.repo.cached(revision).as_ref() != Some(&folder) {
             // Only offline mode reads the ref, and the cache may be read-only.
-            let _ = model.create_ref(commit);
+            let file = self.repo.path("refs", revision);
+            let _ = create_parent(&file).and_then(|()| fs::write(&file, commit));
         }
         if files == Files::All {
             let entry = weights::entry(has)?;
@@ -310,13 +325,16 @@ impl<'a> Hub<'a> {
         Ok(folder)
     }
 
-    fn repo(&self, revision: &str) -> Repo {
-        Repo::with_revision(self.name.into(), self.kind, revision.into())
+    /// The repository's web page.
+    fn url(&self) -> String {
+        let prefix = if self.repo.kind == Kind::Dataset { "datasets/" } else { "" };
+        format!("{}/{prefix}{}", self.endpoint, self.repo.name)
     }
 
     fn info(&self, revision: &str) -> Result<Info, Failure> {
-        let request = self.api.repo(self.repo(revision)).info_request();
-        let info: Value = self.wait(self.send(request)?.json())?;
+        let revision = revision.replace('/', "%2F");
+        let url = format!("{}/api/{}/revision/{revision}", self.endpoint, self.repo.api_path());
+        let info: Value = self.json(self.send(self.client.get(url))?)?;
         let commit = info["sha"].as_str().unwrap_or_default();
         if !is_commit(commit) {
             return Err(format!("{} names the invalid commit {commit:?}", self.endpoint).into());
@@ -348,8 +366,7 @@ impl<'a> Hub<'a> {
     }
 
     fn tree(&self, commit: &str, files: &mut Vec<String>) -> Result<(), Failure> {
-        let kind = if matches!(self.kind, RepoType::Dataset) { "datasets" } else { "models" };
-        let tree = format!("{}/api/{kind}/{}/tree/{commit}", self.endpoint, self.name);
+        let tree = format!("{}/api/{}/tree/{commit}", self.endpoint, self.repo.api_path());
         let mut query = "recursive=true".to_owned();
         for _ in 0..MAX_PAGES {
             let (entries, next) = retry(|| 0, || self.page(&format!("{tree}?{query}")))?;
@@ -365,14 +382,14 @@ impl<'a> Hub<'a> {
     /// The entries of a page, and the query for the next one. A mirror may link to another host,
     /// which must not get the token.
     fn page(&self, url: &str) -> Result<(Vec<Value>, Option<String>), Failure> {
-        let response = self.send(self.api.client().get(url))?;
+        let response = self.send(self.client.get(url))?;
         let headers = response.headers().get_all(header::LINK).iter();
         let links =
             headers.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split('<'));
         let mut links = links.filter_map(|link| link.split_once('>'));
         let next = links.find(|(_, parameters)| parameters.replace('"', "").contains("rel=next"));
         let query = next.map(|(url, _)| url.split_once('?').unwrap_or_default().1.to_owned());
-        Ok((self.wait(response.json())?, query))
+        Ok((self.json(response)?, query))
     }
 
     fn download_all(&self, commit: &str, names: &[String]) -> Result<(), Failure> {
@@ -390,20 +407,15 @@ impl<'a> Hub<'a> {
     }
 
     fn download(&self, commit: &str, name: &str) -> Result<(), Failure> {
-        let repo = self.repo(commit);
-        let model = self.cache.repo(repo.clone());
-        let link = model.pointer_path(commit).join(name);
+        let link = self.repo.snapshot(commit).join(name);
         if link.exists() {
             return Ok(());
         }
-        let url = self.api.repo(repo.clone()).url(&percent_encoded(name));
+        let url = format!("{}/resolve/{commit}/{}", self.url(), percent_encoded(name));
         let (etag, size) = retry(|| 0, || self.head(&url))?;
-        let blob = model.blob_path(&etag);
-        let lock = self.cache.path().join(format!(".locks/{}/{etag}.lock", repo.folder_name()));
-        [&link, &blob, &lock]
-            .iter()
-            .filter_map(|path| path.parent())
-            .try_for_each(fs::create_dir_all)?;
+        let blob = self.repo.path("blobs", &etag);
+        let lock = self.repo.cache.join(format!(".locks/{}/{etag}.lock", self.repo.folder_name()));
+        [&link, &blob, &lock].into_iter().try_for_each(|path| create_parent(path))?;
         let _lock = cache_file::lock(&lock)?;
         if link.exists() {
             return Ok(());
@@ -418,8 +430,8 @@ impl<'a> Hub<'a> {
                 fs::copy(&blob, partial.path()).map(drop).map_err(Failure::from)
             } else {
                 if size >= LARGE {
-                    let size = bytes(size);
-                    console::err(&format!("elastic: downloading {}/{name} ({size})", self.name));
+                    let file = format!("{}/{name}", self.repo.name);
+                    console::err(&format!("elastic: downloading {file} ({})", bytes(size)));
                 }
                 self.complete(&url, &partial, &etag, size)
             };
@@ -439,11 +451,11 @@ impl<'a> Hub<'a> {
         let length = || file.metadata().map_or(0, |metadata| metadata.len());
         match retry(length, || self.append(url, &file, size)) {
             // A mirror may serve it, so it is tried first.
-            Err(Failure { why, .. }) if size > MAX_HTTP_SIZE && length() == 0 => {
+            Err(Failure { message, .. }) if size > MAX_HTTP_SIZE && length() == 0 => {
                 return Err(format!(
-                    "{why}; the hub serves files above 50 GB only through Xet: fill the cache with \
-                     `hf download {}`",
-                    self.name
+                    "{message}; the hub serves files above 50 GB only through Xet: fill the cache \
+                     with `hf download {}`",
+                    self.repo.name
                 )
                 .into());
             }
@@ -458,10 +470,7 @@ impl<'a> Hub<'a> {
 
     /// The ETag and size of a file.
     fn head(&self, url: &str) -> Result<(String, u64), Failure> {
-        let mut request = self.metadata.head(url).header(header::ACCEPT_ENCODING, "identity");
-        if let Some(token) = &self.token {
-            request = request.bearer_auth(token);
-        }
+        let request = self.metadata.head(url).header(header::ACCEPT_ENCODING, "identity");
         let response = self.send(request)?;
         let header = |names: [&str; 2]| {
             names.into_iter().find_map(|name| response.headers().get(name)?.to_str().ok())
@@ -479,7 +488,7 @@ impl<'a> Hub<'a> {
         if done >= size {
             return Ok(());
         }
-        let request = self.api.client().get(url).header(header::RANGE, format!("bytes={done}-"));
+        let request = self.client.get(url).header(header::RANGE, format!("bytes={done}-"));
         let mut response = self.send(request)?;
         if response.status() != StatusCode::PARTIAL_CONTENT {
             file.set_len(0)?;
@@ -496,27 +505,25 @@ impl<'a> Hub<'a> {
 
     fn send(&self, request: RequestBuilder) -> Result<Response, Failure> {
         let response = self.wait(async { request.send().await })?;
-        let (status, endpoint) = (response.status(), &self.endpoint);
+        let status = response.status();
+        let endpoint = &self.endpoint;
         let code = response.headers().get("x-error-code").and_then(|code| code.to_str().ok());
-        let access = match self.token {
-            Some(_) => "check that HF_TOKEN is valid and has access",
-            None => "set HF_TOKEN",
+        let access = match self.has_token {
+            true => "check that HF_TOKEN is valid and has access",
+            false => "set HF_TOKEN",
         };
-        let (what, page, key) = match self.kind {
-            RepoType::Dataset => ("dataset", "datasets/", "revision"),
-            _ => ("model", "", "model.revision"),
+        let (what, key) = match self.repo.kind {
+            Kind::Dataset => ("dataset", "revision"),
+            Kind::Model => ("model", "model.revision"),
         };
         let advice = match (status.as_u16(), code) {
             (..400, _) => return Ok(response),
             (408 | 429 | 500.., _) => {
                 let retry = requested_wait(status, response.headers());
-                return Err(Failure { why: format!("{endpoint} answers {status}"), retry });
+                return Err(Failure { message: format!("{endpoint} answers {status}"), retry });
             }
             (_, Some("GatedRepo")) => {
-                format!(
-                    "the {what} is gated; accept its terms at {endpoint}/{page}{} and {access}",
-                    self.name
-                )
+                format!("the {what} is gated; accept its terms at {} and {access}", self.url())
             }
             (_, Some("RevisionNotFound")) => format!("the {what} has no such {key}"),
             (_, Some("EntryNotFound")) => format!("the {what} has no such file"),
@@ -525,7 +532,12 @@ impl<'a> Hub<'a> {
         Err(format!("{endpoint} answers {status}: {advice}").into())
     }
 
-    fn wait<T>(&self, future: impl Future<Output = hub_reqwest::Result<T>>) -> Result<T, Failure> {
+    fn json<T: DeserializeOwned>(&self, response: Response) -> Result<T, Failure> {
+        serde_json::from_slice(&self.wait(response.bytes())?)
+            .map_err(|error| transient(format!("the request to {} failed: {error}", self.endpoint)))
+    }
+
+    fn wait<T>(&self, future: impl Future<Output = reqwest::Result<T>>) -> Result<T, Failure> {
         let Self { endpoint, timeout, .. } = self;
         match self.runtime.block_on(async { tokio::time::timeout(*timeout, future).await }) {
             Ok(result) => result.map_err(|error| {
@@ -536,6 +548,36 @@ impl<'a> Hub<'a> {
             ))),
         }
     }
+}
+
+fn http_client(token: Option<&str>, redirects: fn() -> Policy) -> Result<Client, Failure> {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut headers = header::HeaderMap::new();
+    if let Some(token) = token {
+        let value = format!("Bearer {token}").parse();
+        let value = value.map_err(|error| format!("Invalid header value {error}"))?;
+        headers.insert(header::AUTHORIZATION, value);
+    }
+    let builder = || {
+        Client::builder()
+            .user_agent(USER_AGENT)
+            .default_headers(headers.clone())
+            .redirect(redirects())
+    };
+    // A machine without root certificates can still use its cache, or a mirror without TLS.
+    Ok(builder().build().or_else(|_| builder().tls_certs_only([]).build())?)
+}
+
+fn same_origin() -> Policy {
+    Policy::custom(|attempt| {
+        let before = attempt.previous();
+        let stays = before.iter().all(|url| url.origin() == attempt.url().origin());
+        if stays && before.len() < 10 { attempt.follow() } else { attempt.stop() }
+    })
+}
+
+fn create_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)
 }
 
 /// The paths under a `key` of these entries, without those that would leave the cache.
@@ -582,10 +624,10 @@ fn home() -> Option<PathBuf> {
     path_variable("HF_HOME").or_else(|| Some(caches()?.join("huggingface")))
 }
 
-fn cache_folder() -> Result<PathBuf, String> {
+fn cache_folder() -> Result<PathBuf> {
     let folder = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(path_variable);
     let folder = folder.or_else(|| Some(home()?.join("hub")));
-    folder.ok_or_else(|| "there is no home folder for the cache: set HF_HOME".into())
+    folder.context("there is no home folder for the cache: set HF_HOME")
 }
 
 fn token() -> Option<String> {
@@ -595,8 +637,8 @@ fn token() -> Option<String> {
     Some(token.trim().to_owned()).filter(|token| !token.is_empty())
 }
 
-fn transient(why: String) -> Failure {
-    Failure { why, retry: Retry::Backoff }
+fn transient(message: String) -> Failure {
+    Failure { message, retry: Retry::Backoff }
 }
 
 impl From<io::Error> for Failure {
@@ -606,8 +648,8 @@ impl From<io::Error> for Failure {
     }
 }
 
-impl From<hub_reqwest::Error> for Failure {
-    fn from(error: hub_reqwest::Error) -> Self {
+impl From<reqwest::Error> for Failure {
+    fn from(error: reqwest::Error) -> Self {
         let mut cause: &dyn std::error::Error = &error;
         while let Some(source) = cause.source() {
             cause = source;

@@ -21,6 +21,7 @@ pub mod yaml;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail, ensure};
 use common::text::decode;
 use job_types::tokens::TOKENIZER_FILE;
 use layouts::model::{
@@ -37,51 +38,47 @@ pub use layouts::unstable::is_tied;
 pub const CONFIG_FILE: &str = "config.json";
 
 /// The local folder of a model, which `name` gives as a folder or else as a hub name.
-pub fn locate(name: &str, revision: Option<&str>, files: Files) -> Result<PathBuf, String> {
+pub fn locate(name: &str, revision: Option<&str>, files: Files) -> Result<PathBuf> {
     let path = expand_home(name);
     if !path.exists() {
-        return match download::is_name(name)
-            && !revision.is_some_and(|given| given.starts_with(weights::LOCAL))
-        {
-            true => download::snapshot(name, revision.unwrap_or("main"), files),
-            false => Err("there is no such folder (a hub name has the form OWNER/MODEL)".into()),
-        };
-    }
-    if !path.is_dir() {
-        return Err(format!("it is a file: give the folder with {CONFIG_FILE}"));
-    }
-    if !path.join(CONFIG_FILE).exists() && path.join("snapshots").is_dir() {
-        return Err("give the model's hub name, or one of the folders in snapshots/".into());
-    }
-    match revision.map(|asked| (asked, weights::revision(&path))) {
-        Some((asked, found)) if asked != found => {
-            Err(format!("the folder holds revision {found}, but model.revision is {asked}"))
+        let is_local = revision.is_some_and(|given| given.starts_with(weights::LOCAL));
+        if is_local || !download::is_name(name) {
+            bail!("there is no such folder (a hub name has the form OWNER/MODEL)");
         }
-        _ => Ok(path),
+        return download::snapshot(name, revision.unwrap_or("main"), files);
     }
+    ensure!(path.is_dir(), "it is a file: give the folder with {CONFIG_FILE}");
+    if !path.join(CONFIG_FILE).exists() && path.join("snapshots").is_dir() {
+        bail!("give the model's hub name, or one of the folders in snapshots/");
+    }
+    if let Some(asked) = revision {
+        let found = weights::revision(&path);
+        ensure!(asked == found, "the folder holds revision {found}, but model.revision is {asked}");
+    }
+    Ok(path)
 }
 
 /// The folder of the model that `name` stands for, if it is a model's file, a checkpoint or a job.
-pub fn model_behind(name: &str) -> Result<Option<PathBuf>, String> {
+pub fn model_behind(name: &str) -> Result<Option<PathBuf>> {
     let path = expand_home(name);
     if !path.exists() || path.join(CONFIG_FILE).exists() || weights::is_model(&path) {
         return Ok(None);
     }
     let saved = match saved::Saved::at(&path) {
         Err(saved::Error::AboveJobs(..)) => return Ok(None),
-        saved => saved.map_err(|error| error.to_string())?,
+        saved => saved?,
     };
     match (saved.model(), saved) {
-        (None, saved::Saved::Checkpoint(path)) if path.join(".metadata").exists() => Err(format!(
+        (None, saved::Saved::Checkpoint(path)) if path.join(".metadata").exists() => bail!(
             "it is a DCP checkpoint: convert it with `elastic ckpt to-hf {} DIR`, and give DIR",
             common::print::quoted(&path.to_string_lossy())
-        )),
+        ),
         (model, _) => Ok(model),
     }
 }
 
 /// A local folder with the configuration and tokenizer of a hub model or folder.
-pub fn assets_folder(name: &str) -> Result<PathBuf, String> {
+pub fn assets_folder(name: &str) -> Result<PathBuf> {
     match model_behind(name) {
         Ok(Some(folder)) => Ok(folder),
         _ => locate(name, None, Files::Tokenizer),
@@ -94,27 +91,26 @@ fn expand_home(path: &str) -> PathBuf {
 }
 
 /// Reads the `config.json` of a folder, or its counterpart for a LitGPT model or an adapter.
-pub fn read(folder: &Path) -> Result<Pretrained, String> {
+pub fn read(folder: &Path) -> Result<Pretrained> {
+    let model = |config: Value| format::read(&config).map_err(anyhow::Error::msg);
     if litgpt::is_model(folder) {
-        return format::read(&litgpt::read(folder)?);
+        return model(litgpt::read(folder)?);
     }
     if peft::is_adapter(folder) {
         let adapter = peft::Adapter::read(folder, Files::Assets)?;
-        return format::read(&parse(&adapter.assets[CONFIG_FILE])?);
+        return model(parse(&adapter.assets[CONFIG_FILE])?);
     }
     let file = folder.join(CONFIG_FILE);
-    format::read(&read_json(&file)?).map_err(|why| format!("{}: {why}", file.display()))
+    model(read_json(&file)?).with_context(|| file.display().to_string())
 }
 
-fn read_json(file: &Path) -> Result<Value, String> {
-    parse(&assets::read_file(file)?).map_err(|why| format!("{}: {why}", file.display()))
+fn read_json(file: &Path) -> Result<Value> {
+    parse(&assets::read_file(file)?).with_context(|| file.display().to_string())
 }
 
 /// Parses a JSON object.
-pub fn parse(bytes: &[u8]) -> Result<Value, String> {
-    let text = decode(bytes).map_err(|error| error.to_string())?;
-    let object = serde_json::from_str(&text).map_err(|why| format!("not a JSON object: {why}"))?;
-    Ok(Value::Object(object))
+pub fn parse(bytes: &[u8]) -> Result<Value> {
+    Ok(Value::Object(serde_json::from_str(&decode(bytes)?).context("not a JSON object")?))
 }
 
 /// The file for a model that was trained on sequences of `context` tokens.
@@ -154,9 +150,9 @@ pub fn new_config(
 }
 
 /// Makes a `config.json` describe the weights that [`weights::open`] gives.
-pub fn import_config(file: &mut Vec<u8>) -> Result<(), String> {
+pub fn import_config(file: &mut Vec<u8>) -> Result<()> {
     let config = parse(file)?;
-    format::check_quantization(&config)?;
+    format::check_quantization(&config).map_err(anyhow::Error::msg)?;
     let imported = format::imported(&config);
     if imported != config {
         *file = pretty(&imported);

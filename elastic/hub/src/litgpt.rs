@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use anyhow::{Context, Result, bail};
 use common::text::decode;
 use layouts::model::hugging_face::{self as format, Pretrained};
 use serde_json::{Value, json};
@@ -26,16 +27,15 @@ pub fn is_model(folder: &Path) -> bool {
 
 /// The `config.json` for the model in a folder. LitGPT copies that file from a tokenizer's folder,
 /// so the one that is there may describe another model.
-pub fn read(folder: &Path) -> Result<Value, String> {
+pub fn read(folder: &Path) -> Result<Value> {
     let file = folder.join(CONFIG_FILE);
     let bytes = assets::read_file(&file)?;
     let convert = || {
-        let text = decode(&bytes).map_err(|error| error.to_string())?;
         let mut settings = Settings::new();
-        flatten("", &yaml::load(&text)?, &mut settings);
+        flatten("", &yaml::load(&decode(&bytes)?)?, &mut settings);
         to_hugging_face(settings)
     };
-    convert().map_err(|why| format!("{}: {why}", file.display()))
+    convert().with_context(|| file.display().to_string())
 }
 
 /// Replaces the `config.json` among the files of a folder, but for its special tokens. A folder of
@@ -77,22 +77,22 @@ impl Fields {
         self.0.remove(key).unwrap_or(default)
     }
 
-    fn size(&mut self, key: &str, default: u64) -> Result<u64, String> {
+    fn size(&mut self, key: &str, default: u64) -> Result<u64> {
         let value = self.take(key, json!(default));
         let size = value.as_u64().filter(|size| (1..=1 << 31).contains(size));
-        size.ok_or_else(|| format!("{key} = {value}: must be an integer from 1 to 2147483648"))
+        size.with_context(|| format!("{key} = {value}: must be an integer from 1 to 2147483648"))
     }
 
     /// The index of a setting's value among the `supported` ones.
-    fn one_of(&mut self, key: &str, default: Value, supported: &[Value]) -> Result<usize, String> {
+    fn one_of(&mut self, key: &str, default: Value, supported: &[Value]) -> Result<usize> {
         let value = self.take(key, default);
         let is_same = |it: &Value| *it == value || it.is_number() && it.as_f64() == value.as_f64();
         let supported_text = || Vec::from_iter(supported.iter().map(Value::to_string)).join(" or ");
         let found = supported.iter().position(is_same);
-        found.ok_or_else(|| format!("{key} = {value}: only {} is supported", supported_text()))
+        found.with_context(|| format!("{key} = {value}: only {} is supported", supported_text()))
     }
 
-    fn flag(&mut self, key: &str) -> Result<bool, String> {
+    fn flag(&mut self, key: &str) -> Result<bool> {
         Ok(self.one_of(key, json!(false), &[json!(false), json!(true)])? == 1)
     }
 
@@ -115,7 +115,7 @@ impl Fields {
     }
 
     /// Requires the default of everything that is left.
-    fn finish(mut self) -> Result<(), String> {
+    fn finish(mut self) -> Result<()> {
         let off = "post_attention_norm post_mlp_norm shared_attention_norm rope_interleave \
                    scale_embeddings lm_head_bias attn_bias norm_qk";
         let defaults = off.split_whitespace().map(|key| (key, json!(false))).chain([
@@ -135,7 +135,7 @@ impl Fields {
             key.starts_with("hf_config.") || ["gelu_approximate", "norm_topk_prob"].contains(&key)
         };
         match self.0.iter().find(|(key, _)| !is_ignored(key)) {
-            Some((key, value)) => Err(format!("{} = {value} is not supported", key.escape_debug())),
+            Some((key, value)) => bail!("{} = {value} is not supported", key.escape_debug()),
             None => Ok(()),
         }
     }
@@ -143,7 +143,7 @@ impl Fields {
 
 /// The `config.json` of the same model. A setting that changes the computation is either honored
 /// or refused by name.
-pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
+pub fn to_hugging_face(settings: Settings) -> Result<Value> {
     let mut lit = Fields(settings);
     lit.one_of("norm_class_name", json!("LayerNorm"), &[json!("RMSNorm")])?;
     let mlps = [json!("LLaMAMLP"), json!("LLaMAMoE")];
@@ -152,7 +152,7 @@ pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
     lit.one_of("parallel_residual", json!(true), &[json!(false)])?;
     lit.one_of("bias", json!(true), &[json!(false)])?;
     if lit.take("name", Value::Null).as_str().is_some_and(|name| name.contains("Gemma")) {
-        return Err("a name with Gemma in it selects Gemma's norms, which are not supported".into());
+        bail!("a name with Gemma in it selects Gemma's norms, which are not supported");
     }
     let (dim, heads) = (lit.size("n_embd", 4096)?, lit.size("n_head", 32)?);
     let padded =
@@ -175,9 +175,7 @@ pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
     if lit.flag("norm_qk")? {
         config["model_type"] = json!(if has_experts { "qwen3_moe" } else { "qwen3" });
     } else if has_experts {
-        return Err(
-            "mlp_class_name = \"LLaMAMoE\" is only supported with norm_qk, as in Qwen3".into()
-        );
+        bail!("mlp_class_name = \"LLaMAMoE\" is only supported with norm_qk, as in Qwen3");
     } else if lit.flag("attn_bias")? {
         config["model_type"] = json!("qwen2");
     } else if let Some(window) = lit.0.remove("sliding_window_size") {
@@ -193,7 +191,8 @@ pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
         config["norm_topk_prob"] = json!(true);
     }
     lit.finish()?;
-    let (model, family) = (format::read(&config)?, format::family(&config)?);
+    let model = format::read(&config).map_err(anyhow::Error::msg)?;
+    let family = format::family(&config).map_err(anyhow::Error::msg)?;
     Ok(family.hugging_face.describe(&model, config))
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use common::console;
-use hub_reqwest::{StatusCode, header::HeaderMap};
+use common::{console, error::describe};
+use reqwest::{StatusCode, header::HeaderMap};
 
 /// Attempts for a request, or for a download that makes no progress.
 const ATTEMPTS: u32 = 5;
@@ -13,8 +13,11 @@ const MAX_WAIT: Duration = Duration::from_secs(16 * 60);
 /// The wait for a rate limit that does not say when it ends.
 const DEFAULT_WAIT: Duration = Duration::from_secs(60);
 
+/// A failure of the hub or the cache.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub(super) struct Failure {
-    pub(super) why: String,
+    pub(super) message: String,
     pub(super) retry: Retry,
 }
 
@@ -31,13 +34,19 @@ impl Failure {
     }
 
     pub(super) fn context(self, context: &str) -> Self {
-        Self { why: format!("{context}: {}", self.why), ..self }
+        Self { message: format!("{context}: {}", self.message), ..self }
     }
 }
 
 impl From<String> for Failure {
-    fn from(why: String) -> Self {
-        Self { why, retry: Retry::Never }
+    fn from(message: String) -> Self {
+        Self { message, retry: Retry::Never }
+    }
+}
+
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
+        describe(error).into()
     }
 }
 
@@ -74,7 +83,7 @@ pub(super) fn retry<T>(
         }
         let Some(pause) = spent.pause(failure.retry) else { return Err(failure) };
         if matches!(failure.retry, Retry::After(_)) {
-            console::err(&format!("elastic: {}: retrying in {} s", failure.why, pause.as_secs()));
+            console::err(&format!("elastic: {failure}: retrying in {} s", pause.as_secs()));
         }
         std::thread::sleep(pause);
     }

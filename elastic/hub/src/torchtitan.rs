@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, Result, bail};
 use dcp::{
     Region, Segment, Value,
     convert::{Error, Object, Reader, Source, Tensor},
@@ -61,8 +62,10 @@ pub fn is_fused(source: &dyn Source) -> bool {
 }
 
 /// A checkpoint of 0.4.0 under our keys, without its moving averages of the weights.
-pub fn split<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>, String> {
-    let (rules, all, mut new) = (rules(names)?, by_name(source), Repacked::empty(source));
+pub fn split<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> {
+    let rules = rules(names)?;
+    let all = by_name(source);
+    let mut new = Repacked::empty(source);
     let parts = |fqn: &str| {
         let found = rules.iter().find_map(|rule| Some((rule, around(fqn, rule.0)?)));
         let Some((rule, (before, after))) = found else {
@@ -75,7 +78,7 @@ pub fn split<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>, 
         for (part, name) in parts.into_iter().enumerate() {
             let groups = || head_groups(&all, &fused.fqn, fused.shape[0], names.heads);
             let view = View::part(fused, part, packing, groups);
-            new.add(name, view.ok_or_else(|| misfit(fused, names))?)?;
+            new.add(name, view.with_context(|| misfit(fused, names))?)?;
         }
     }
     for object in source.objects().iter().filter(|it| !it.fqn.starts_with("ema.")) {
@@ -85,8 +88,10 @@ pub fn split<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>, 
 }
 
 /// One of our checkpoints under the keys of 0.4.0.
-pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>, String> {
-    let (rules, all, mut new) = (rules(names)?, by_name(source), Repacked::empty(source));
+pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> {
+    let rules = rules(names)?;
+    let all = by_name(source);
+    let mut new = Repacked::empty(source);
     let whole = |fqn: &str| {
         let find = |rule: &Rule| rule.1.iter().find_map(|part| around(fqn, part));
         let Some((rule, (before, after))) = rules.iter().find_map(|it| Some((it, find(it)?)))
@@ -96,7 +101,7 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>, S
         let full = |name: &&str| format!("{before}{name}{after}");
         (full(&rule.0), rule.1.iter().map(full).collect(), rule.2)
     };
-    let get = |name: &str| all.get(name).cloned().ok_or_else(|| format!("it has no {name}"));
+    let get = |name: &str| all.get(name).cloned().with_context(|| format!("it has no {name}"));
     let embedding = get("tok_embeddings.weight")?;
     // torchtitan loads tied weights under both names.
     if !all.contains_key("output.weight") {
@@ -108,7 +113,7 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>, S
         if *fqn == keys[0] {
             let view =
                 View::fused(parts, packing, |rows| head_groups(&all, fqn, rows, names.heads));
-            new.add(name, view.ok_or_else(|| misfit(tensor, names))?)?;
+            new.add(name, view.with_context(|| misfit(tensor, names))?)?;
         }
     }
     for object in source.objects() {
@@ -117,16 +122,16 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>, S
     Ok(new)
 }
 
-fn rules(names: &Names) -> Result<Vec<Rule>, String> {
+fn rules(names: &Names) -> Result<Vec<Rule>> {
     match names.family.name {
         "gpt_oss" => Ok([&GPT_OSS[..], &RULES].concat()),
         // Latent attention has a `wq` that stays apart.
         "deepseek_v3" => Ok(RULES.into_iter().filter(|rule| rule.2 != Packing::Heads).collect()),
         name if FAMILIES.contains(&name) => Ok(RULES.into()),
-        name => Err(format!(
+        name => bail!(
             "torchtitan 0.4.0 has no {name} model: the model's name must be one of {}",
             FAMILIES.join(", ")
-        )),
+        ),
     }
 }
 
@@ -320,10 +325,10 @@ impl<'a> Repacked<'a> {
         Self { source, views: BTreeMap::new(), objects: BTreeMap::new() }
     }
 
-    fn add(&mut self, name: String, view: View) -> Result<(), String> {
+    fn add(&mut self, name: String, view: View) -> Result<()> {
         if let Some(other) = self.views.get(&name) {
             let [one, other] = [&view, other].map(|view| &view.sources[0].fqn);
-            return Err(format!("it has both {one} and {other}, which become {name}"));
+            bail!("it has both {one} and {other}, which become {name}");
         }
         self.views.insert(name, view);
         Ok(())

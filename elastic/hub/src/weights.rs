@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fs::File, os::unix::fs::FileExt, path::Path};
 
+use anyhow::{Context, Result, anyhow};
 use dcp::{
     Checkpoint,
     convert::{
@@ -46,9 +47,8 @@ impl Names {
     }
 
     /// Warns if [`Self::import`] leaves out an output projection that is not the embedding.
-    pub fn check_head(&self, source: &dyn Source) -> Result<(), String> {
-        let checked = if self.tied { left_out::check_tied_head(source) } else { Ok(()) };
-        checked.map_err(|error| error.to_string())
+    pub fn check_head(&self, source: &dyn Source) -> Result<()> {
+        if self.tied { Ok(left_out::check_tied_head(source)?) } else { Ok(()) }
     }
 
     /// The parameters that form one tensor with `weight` in transformers, in their order there.
@@ -107,8 +107,8 @@ pub fn lost_bias_warning(family: &Family) -> Option<String> {
 }
 
 /// The language model in a model's files: dequantized, and with stacked experts.
-pub fn stacked(source: impl Source + 'static) -> Result<Box<dyn Source>, String> {
-    Ok(Box::new(experts::stack(source).map_err(|error| error.to_string())?))
+pub fn stacked(source: impl Source + 'static) -> Result<Box<dyn Source>> {
+    Ok(Box::new(experts::stack(source)?))
 }
 
 /// Whether a local folder has a Hugging Face model, a LitGPT model or a PEFT adapter.
@@ -139,36 +139,35 @@ pub fn are_local(folder: &Path) -> bool {
 }
 
 /// Opens the language model in a folder, as [`stacked`]. Formats with checksums are verified.
-pub fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
+pub fn open(folder: &Path) -> Result<Box<dyn Source>> {
     if litgpt::is_model(folder) {
         let groups = super::read(folder)?.shape.n_kv_heads as u64;
-        let file = WeightFiles::open(&[folder.join(litgpt::WEIGHTS_FILE)]);
-        let model = file.and_then(|file| from_litgpt(file, groups));
-        return stacked(model.map_err(|error| error.to_string())?);
+        let file = WeightFiles::open(&[folder.join(litgpt::WEIGHTS_FILE)])?;
+        return stacked(from_litgpt(file, groups)?);
     }
     if peft::is_adapter(folder) {
         return peft::Adapter::read(folder, Files::All)?.merge();
     }
     if let Ok(entry) = local_entry(folder) {
         let paths: Vec<_> = shards(folder, entry)?.iter().map(|name| folder.join(name)).collect();
-        let files = WeightFiles::open(&paths).map_err(|error| error.to_string())?;
+        let files = WeightFiles::open(&paths)?;
         left_out::note_other_parts(&files);
         return stacked(files);
     }
     let weights = open_files(folder)?;
     left_out::note_other_parts(&weights);
     if !are_safetensors(&weights) {
-        weights.verify().map_err(|error| error.to_string())?;
+        weights.verify()?;
     }
     stacked(weights)
 }
 
 /// Reads the headers at a URL, of a single file, or of the output of PyTorch's sharded writer.
-pub fn open_files(folder: &Path) -> Result<Checkpoint, String> {
+pub fn open_files(folder: &Path) -> Result<Checkpoint> {
     Checkpoint::open(folder).map_err(|error| match (error, local_entry(folder)) {
         (dcp::Error::NoIndex(_), Err(missing)) if folder.exists() => missing,
-        (dcp::Error::NoIndex(_), _) => "there is no such folder".into(),
-        (error, _) => error.to_string(),
+        (dcp::Error::NoIndex(_), _) => anyhow!("there is no such folder"),
+        (error, _) => error.into(),
     })
 }
 
@@ -178,12 +177,12 @@ pub fn are_safetensors(weights: &Checkpoint) -> bool {
     weights.files().all(|name| name.ends_with(".safetensors"))
 }
 
-pub(super) fn entry(exists: impl Fn(&str) -> bool) -> Result<&'static str, String> {
+pub(super) fn entry(exists: impl Fn(&str) -> bool) -> Result<&'static str> {
     let entry = ENTRIES.into_iter().find(|name| exists(name));
-    entry.ok_or_else(|| format!("it has no weights: expected one of {}", ENTRIES.join(", ")))
+    entry.with_context(|| format!("it has no weights: expected one of {}", ENTRIES.join(", ")))
 }
 
-fn local_entry(folder: &Path) -> Result<&'static str, String> {
+fn local_entry(folder: &Path) -> Result<&'static str> {
     entry(|name| folder.join(name).symlink_metadata().is_ok())
 }
 
@@ -194,7 +193,7 @@ pub(super) fn are_complete(folder: &Path) -> bool {
 }
 
 /// The files that an index lists, or `entry` itself if it is no index.
-pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>, String> {
+pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>> {
     if !entry.ends_with(".json") {
         return Ok(vec![entry.to_owned()]);
     }
@@ -205,7 +204,7 @@ pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>, String> 
         names.collect::<Option<BTreeSet<_>>>()
     });
     let names =
-        names.ok_or_else(|| format!("{entry}: weight_map must name files in the folder"))?;
+        names.with_context(|| format!("{entry}: weight_map must name files in the folder"))?;
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use yaml_rust2::{Event, Yaml, YamlLoader, parser::Parser};
 
 /// The files of Accelerate and LitGPT have a few hundred values, three levels deep.
@@ -10,20 +11,19 @@ const VALUES: usize = 10_000;
 const DEPTH: usize = 32;
 
 /// The only document of a file.
-pub fn load(text: &str) -> Result<Yaml, String> {
+pub fn load(text: &str) -> Result<Yaml> {
     check_size(text)?;
-    let mut documents = YamlLoader::load_from_str(text).map_err(|why| invalid(text, &why))?;
+    let mut documents = YamlLoader::load_from_str(text).map_err(|error| invalid(text, &error))?;
     documents.retain(|document| !matches!(document, Yaml::Null | Yaml::BadValue));
-    let count = documents.len();
-    let only = documents.pop().filter(|_| count == 1);
-    only.ok_or_else(|| format!("expected one YAML document, found {count}"))
+    ensure!(documents.len() == 1, "expected one YAML document, found {}", documents.len());
+    Ok(documents.remove(0))
 }
 
-pub(crate) fn invalid(text: &str, why: &yaml_rust2::ScanError) -> String {
-    // Copying from a web page brings them in.
-    let line = text.lines().take(why.marker().line()).position(|line| line.contains('\u{a0}'));
+pub(crate) fn invalid(text: &str, error: &yaml_rust2::ScanError) -> anyhow::Error {
+    // Text that is copied from a web page may have no-break spaces.
+    let line = text.lines().take(error.marker().line()).position(|line| line.contains('\u{a0}'));
     let hint = line.map(|index| format!("; line {} has a no-break space (U+00A0)", index + 1));
-    format!("invalid YAML: {why}{}", hint.unwrap_or_default())
+    anyhow!("invalid YAML: {error}{}", hint.unwrap_or_default())
 }
 
 #[derive(Clone, Copy, Default)]
@@ -34,15 +34,15 @@ struct Size {
 }
 
 /// Measures the text with its aliases expanded. The loader copies them, and it recurses.
-fn check_size(text: &str) -> Result<(), String> {
-    if text.len() > BYTES {
-        return Err(format!("the YAML is larger than {BYTES} bytes"));
-    }
-    let (mut parser, mut total) = (Parser::new_from_str(text), Size::default());
+fn check_size(text: &str) -> Result<()> {
+    ensure!(text.len() <= BYTES, "the YAML is larger than {BYTES} bytes");
+    let mut parser = Parser::new_from_str(text);
+    let mut total = Size::default();
     // The anchor and the size so far of each unfinished list or map.
-    let (mut open, mut anchors) = (Vec::<(usize, Size)>::new(), BTreeMap::new());
+    let mut open = Vec::<(usize, Size)>::new();
+    let mut anchors = BTreeMap::new();
     loop {
-        let (event, place) = parser.next_token().map_err(|why| invalid(text, &why))?;
+        let (event, place) = parser.next_token().map_err(|error| invalid(text, &error))?;
         let finished = match event {
             Event::StreamEnd => return Ok(()),
             Event::Scalar(text, _, anchor, _) => {
@@ -69,10 +69,10 @@ fn check_size(text: &str) -> Result<(), String> {
             (depth, DEPTH, "levels of nesting"),
         ];
         if let Some((_, limit, what)) = limits.into_iter().find(|(found, limit, _)| found > limit) {
-            return Err(format!(
+            bail!(
                 "line {}: the YAML has more than {limit} {what}, counting what aliases repeat",
                 place.line()
-            ));
+            );
         }
     }
 }

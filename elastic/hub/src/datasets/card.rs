@@ -2,7 +2,8 @@
 
 mod tree;
 
-use common::text::decode;
+use anyhow::{Context, Result, anyhow, bail};
+use common::{error::describe, text::decode};
 
 use self::tree::Node;
 use super::choices;
@@ -47,12 +48,12 @@ pub(super) enum DataFiles {
 }
 
 impl Card {
-    pub(super) fn parse(readme: &[u8], standalone: &[u8]) -> Result<Self, String> {
-        let failed = |file: &str, why: String| {
-            format!("{file}: {why}: name the files instead, as in /data/*.parquet")
+    pub(super) fn parse(readme: &[u8], standalone: &[u8]) -> Result<Self> {
+        let failed = |file: &str, error: anyhow::Error| {
+            anyhow!("{file}: {}: name the files instead, as in /data/*.parquet", describe(error))
         };
-        let text = decode(standalone).map_err(|error| failed(STANDALONE, error.to_string()))?;
-        if let Some(configs) = configs(&text).map_err(|why| failed(STANDALONE, why))? {
+        let text = decode(standalone).map_err(|error| failed(STANDALONE, error.into()))?;
+        if let Some(configs) = configs(&text).map_err(|error| failed(STANDALONE, error))? {
             return Ok(Self { configs, warning: None });
         }
         let plain = String::from_utf8_lossy(readme);
@@ -67,7 +68,7 @@ impl Card {
             });
             return Ok(Self { configs: Vec::new(), warning });
         };
-        let configs = configs(header).map_err(|why| failed(README, why))?.unwrap_or_default();
+        let configs = configs(header).map_err(|error| failed(README, error))?.unwrap_or_default();
         let is_ignored_by_library = !configs.is_empty() && (!is_exact || text != plain);
         let warning = is_ignored_by_library.then(|| {
             format!(
@@ -79,7 +80,7 @@ impl Card {
     }
 
     /// The `wanted` configuration, or else the default one.
-    pub(super) fn configuration(&self, wanted: Option<&str>) -> Result<Configuration, String> {
+    pub(super) fn configuration(&self, wanted: Option<&str>) -> Result<Configuration> {
         self.find(wanted)?.map_or_else(|| Ok(Configuration::default()), Configuration::parse)
     }
 
@@ -89,14 +90,16 @@ impl Card {
     }
 
     /// A card without `configs` has no entry for the default configuration.
-    fn find(&self, wanted: Option<&str>) -> Result<Option<&Node>, String> {
+    fn find(&self, wanted: Option<&str>) -> Result<Option<&Node>> {
         if self.configs.is_empty() {
-            return match wanted {
-                None | Some("default") => Ok(None),
-                Some(other) => Err(format!(
+            if let Some(other) = wanted
+                && other != "default"
+            {
+                bail!(
                     "it has no configurations: leave out #{other}, or for a split, write #/{other}"
-                )),
-            };
+                );
+            }
+            return Ok(None);
         }
         let is_default = |config: &&Node| {
             let is_marked = config.get("default").is_some_and(Node::is_true);
@@ -108,7 +111,7 @@ impl Card {
         let Some(found) = found else {
             let names = self.configs.iter().map(|config| name(config).to_owned());
             let advice = wanted.map(|other| format!("; for a split, write #/{other}"));
-            return Err(choices("configurations", "#", names) + &advice.unwrap_or_default());
+            bail!(choices("configurations", "#", names) + &advice.unwrap_or_default());
         };
         Ok(Some(found))
     }
@@ -120,14 +123,14 @@ impl Card {
 }
 
 impl Configuration {
-    fn parse(config: &Node) -> Result<Self, String> {
+    fn parse(config: &Node) -> Result<Self> {
         let folder = config.get("data_dir").and_then(Node::text).unwrap_or_default();
         let parts = folder.split('/').filter(|part| !["", "."].contains(part));
         let files = match config.get("data_files") {
             None => Some(DataFiles::Unset),
             Some(files) => DataFiles::parse(files),
         };
-        let files = files.ok_or_else(|| {
+        let files = files.with_context(|| {
             format!(
                 "data_files of the configuration {:?} must be patterns, or a list of `split` and \
                  `path`: name the files instead, as in /data/*.parquet",
@@ -183,19 +186,19 @@ fn header(readme: &str) -> Option<(&str, bool)> {
 }
 
 /// The list `configs` of a YAML text, if it has one.
-fn configs(yaml: &str) -> Result<Option<Vec<Node>>, String> {
+fn configs(yaml: &str) -> Result<Option<Vec<Node>>> {
     if !yaml.contains("configs") {
         return Ok(None);
     }
     // PyYAML accepts some invalid texts, and a fault in another section does not matter.
-    let root = tree::parse(yaml).or_else(|why| {
+    let root = tree::parse(yaml).or_else(|error| {
         let mut lines = yaml.lines().skip_while(|line| !line.starts_with("configs:"));
-        let Some(first) = lines.next() else { return Err(why) };
+        let Some(first) = lines.next() else { return Err(error) };
         let rest = lines.take_while(|line| !line.starts_with(char::is_alphabetic));
-        tree::parse(&Vec::from_iter([first].into_iter().chain(rest)).join("\n")).map_err(|_| why)
+        tree::parse(&Vec::from_iter([first].into_iter().chain(rest)).join("\n")).map_err(|_| error)
     })?;
     let Some(configs) = root.get("configs") else { return Ok(None) };
-    let items = configs.items().ok_or("configs is not a list")?;
+    let items = configs.items().context("configs is not a list")?;
     // Cards of datasets with loading scripts only list names.
     let entries = items.iter().filter(|item| item.text().is_none());
     Ok(Some(entries.cloned().collect()))
@@ -235,7 +238,7 @@ mod tests {
             ("configs:\n- config_name: a\n  data_files: [{train: a.csv}]", "must be patterns"),
         ] {
             let card = Card::parse(format!("---\n{configs}\n---\n").as_bytes(), b"");
-            let error = card.and_then(|card| card.configuration(None)).err().unwrap();
+            let error = describe(card.and_then(|card| card.configuration(None)).err().unwrap());
             assert!(error.contains(reason), "{error}");
         }
     }

@@ -1,6 +1,8 @@
 //! The first rules for the files of a dataset, which differ from those of `load_dataset`. A job that
 //! began with them keeps them, so they must not change.
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use common::error::describe;
 use glob::{MatchOptions, Pattern};
 use yaml_rust2::Yaml;
 
@@ -24,21 +26,15 @@ fn format(name: &str) -> Option<usize> {
 }
 
 /// The `wanted` ones among the `listed` files of a repository with this `card`, sorted.
-pub(super) fn choose(
-    wanted: &Wanted,
-    listed: &[String],
-    card: &str,
-) -> Result<Vec<String>, String> {
+pub(super) fn choose(wanted: &Wanted, listed: &[String], card: &str) -> Result<Vec<String>> {
     let is_data = |path: &&String| {
         let is_hidden = path.split('/').any(|part| part.starts_with('.') || part.starts_with("__"));
         let name = path.rsplit('/').next().unwrap_or_default();
         format(name).is_some() && !is_hidden && !METADATA.contains(&name)
     };
-    let (data, split) =
-        (Vec::from_iter(listed.iter().filter(is_data)), wanted.split.unwrap_or("train"));
-    if data.is_empty() {
-        return Err(NO_DATA.into());
-    }
+    let data = Vec::from_iter(listed.iter().filter(is_data));
+    let split = wanted.split.unwrap_or("train");
+    ensure!(!data.is_empty(), NO_DATA);
     let mut chosen = match wanted.files {
         Some(files) => matching(&data, &[files, &format!("{}/**/*", files.trim_end_matches('/'))])?,
         None => {
@@ -62,14 +58,12 @@ pub(super) fn choose(
     let usual = (0..FORMATS.len()).rev().max_by_key(|kind| count(*kind));
     chosen.retain(|it| wanted.files.is_some() || format(it) == usual);
     chosen.sort();
-    match chosen.is_empty() {
-        true => Err("none of its data files matches".into()),
-        false => Ok(chosen.into_iter().cloned().collect()),
-    }
+    ensure!(!chosen.is_empty(), "none of its data files matches");
+    Ok(chosen.into_iter().cloned().collect())
 }
 
 /// An entry of the card's `configs`; null if it has none.
-fn configuration(card: &str, wanted: Option<&str>) -> Result<Yaml, String> {
+fn configuration(card: &str, wanted: Option<&str>) -> Result<Yaml> {
     let header = card.strip_prefix("---").and_then(|rest| Some(rest.split_once("\n---")?.0));
     // The other sections can be far larger, and are not needed.
     let lines = header.unwrap_or_default().lines().skip_while(|line| !line.starts_with("configs:"));
@@ -78,8 +72,9 @@ fn configuration(card: &str, wanted: Option<&str>) -> Result<Yaml, String> {
         .take_while(|(at, line)| *at == 0 || !line.starts_with(char::is_alphabetic));
     let section = Vec::from_iter(section.map(|(_, line)| line)).join("\n");
     let parsed = if section.is_empty() { Ok(Yaml::Null) } else { yaml::load(&section) };
-    let parsed =
-        parsed.map_err(|why| format!("README.md: {why}: name the files, as in /data/*.parquet"))?;
+    let parsed = parsed.map_err(|error| {
+        anyhow!("README.md: {}: name the files, as in /data/*.parquet", describe(error))
+    })?;
     let all = parsed["configs"].as_vec().cloned().unwrap_or_default();
     let name = |config: &Yaml| text(&config["config_name"]).unwrap_or_default();
     let is_wanted = |config: &&Yaml| match wanted {
@@ -91,13 +86,13 @@ fn configuration(card: &str, wanted: Option<&str>) -> Result<Yaml, String> {
     match all.iter().find(is_wanted) {
         Some(config) => Ok(config.clone()),
         None if all.is_empty() && wanted.is_none_or(|it| it == "default") => Ok(Yaml::Null),
-        None if all.is_empty() => Err("it has no configurations: leave out #CONFIG".into()),
-        None => Err(choices("configurations", "#", all.iter().map(name))),
+        None if all.is_empty() => bail!("it has no configurations: leave out #CONFIG"),
+        None => bail!(choices("configurations", "#", all.iter().map(name))),
     }
 }
 
 /// The patterns of a split, if the configuration has `data_files`.
-fn patterns(files: &Yaml, split: &str) -> Result<Option<Vec<String>>, String> {
+fn patterns(files: &Yaml, split: &str) -> Result<Option<Vec<String>>> {
     let texts = |it: &Yaml| match it.as_vec() {
         Some(all) => all.iter().filter_map(text).collect(),
         None => Vec::from_iter(text(it)),
@@ -110,14 +105,14 @@ fn patterns(files: &Yaml, split: &str) -> Result<Option<Vec<String>>, String> {
     }
     match splits.iter().find(|(name, _)| name == split) {
         None if !splits.is_empty() => {
-            Err(choices("splits", "#CONFIG/", splits.into_iter().map(|it| it.0)))
+            bail!(choices("splits", "#CONFIG/", splits.into_iter().map(|it| it.0)))
         }
         found => Ok(found.map(|(_, patterns)| patterns.clone())),
     }
 }
 
 /// Without a keyword in any path, all files are for training.
-pub(super) fn by_name<T: AsRef<str>>(data: Vec<T>, wanted: &str) -> Result<Vec<T>, String> {
+pub(super) fn by_name<T: AsRef<str>>(data: Vec<T>, wanted: &str) -> Result<Vec<T>> {
     let split_of = |path: &T| {
         let mut words = path.as_ref().split(|c: char| !c.is_ascii_alphabetic());
         words.find_map(|word| KEYWORDS.iter().find(|(_, all)| all.contains(&word))).map(|it| it.0)
@@ -130,15 +125,14 @@ pub(super) fn by_name<T: AsRef<str>>(data: Vec<T>, wanted: &str) -> Result<Vec<T
     splits.dedup();
     match splits.contains(&wanted) {
         true => Ok(data.into_iter().filter(|path| split_of(path) == Some(wanted)).collect()),
-        false if splits.is_empty() => Err("it has only the split train".into()),
-        false => Err(choices("splits", "#/", splits.into_iter().map(String::from))),
+        false if splits.is_empty() => bail!("it has only the split train"),
+        false => bail!(choices("splits", "#/", splits.into_iter().map(String::from))),
     }
 }
 
-fn matching<'a>(data: &[&'a String], patterns: &[&str]) -> Result<Vec<&'a String>, String> {
-    let parse = |it: &&str| {
-        Pattern::new(it.trim_start_matches("./")).map_err(|why| format!("{it:?}: {why}"))
-    };
+fn matching<'a>(data: &[&'a String], patterns: &[&str]) -> Result<Vec<&'a String>> {
+    let parse =
+        |it: &&str| Pattern::new(it.trim_start_matches("./")).with_context(|| format!("{it:?}"));
     let patterns = patterns.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
     let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
     let matches = |path: &&String| patterns.iter().any(|it| it.matches_with(path, options));
@@ -161,7 +155,7 @@ mod tests {
         path: en/a.*.json.gz\n  - split: other\n    path: [en/b.json.gz]\n- config_name: 2024\n  \
         data_files: \"new/**/*\"\n- config_name: de\n  data_dir: de\ntags:\n- x\n---\nText";
 
-    fn chosen(part: &str, listed: &str, card: &str) -> Result<String, String> {
+    fn chosen(part: &str, listed: &str, card: &str) -> Result<String> {
         let (name, listed) =
             (format!("a/b{part}"), Vec::from_iter(listed.split(' ').map(String::from)));
         choose(&Wanted::parse(&name).unwrap(), &listed, card).map(|files| files.join(" "))
@@ -180,12 +174,9 @@ mod tests {
         ] {
             assert_eq!(chosen(part, all, CARD).unwrap(), files);
         }
-        assert!(
-            chosen("", all, CARD)
-                .unwrap_err()
-                .ends_with("en, 2024, de: choose one by appending it, as in #en")
-        );
-        assert!(chosen("#en/test", all, CARD).unwrap_err().contains("train, other"));
+        let error = |part| describe(chosen(part, all, CARD).unwrap_err());
+        assert!(error("").ends_with("en, 2024, de: choose one by appending it, as in #en"));
+        assert!(error("#en/test").contains("train, other"));
     }
 
     #[test]
@@ -194,6 +185,6 @@ mod tests {
         let split = "data/test-0.parquet data/train-0.parquet train.csv contest.parquet";
         assert_eq!(chosen("", split, "").unwrap(), "data/train-0.parquet");
         assert_eq!(chosen("#/test", split, "").unwrap(), "data/test-0.parquet");
-        assert!(chosen("", "load.py", "").unwrap_err().contains("loading scripts"));
+        assert!(describe(chosen("", "load.py", "").unwrap_err()).contains("loading scripts"));
     }
 }

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, anyhow};
 use common::{console, print::counted};
 use sha2::{Digest, Sha256};
 
@@ -89,7 +90,7 @@ impl Links {
         snapshot: &Path,
         selection: &Selection,
         files: &[String],
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let pending = || self.root.join(uuid::Uuid::new_v4().to_string());
         let create = || {
             if !self.is_complete() {
@@ -105,7 +106,7 @@ impl Links {
         };
         create().map_err(|error| {
             let root = self.root.display();
-            format!("cannot write {root}: {error}: set training.dataset_cache_folder")
+            anyhow!("cannot write {root}: {error}: set training.dataset_cache_folder")
         })
     }
 

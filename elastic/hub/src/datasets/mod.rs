@@ -12,7 +12,8 @@ mod select;
 
 use std::path::{Path, PathBuf};
 
-use common::{console, print::grouped};
+use anyhow::{Context, Result, anyhow};
+use common::{console, error::describe, print::grouped};
 
 use self::{
     links::Links,
@@ -107,11 +108,13 @@ fn is_local(path: &str) -> bool {
 
 /// A folder in `cache` with the files that `path` names. `pins` has the commits of datasets as
 /// `NAME@REVISION=COMMIT`, and the rules for their files. It gets this one's if it lacks them.
-pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBuf, String> {
+pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBuf> {
     let text = path.to_string_lossy();
-    let failed = |why: &str| format!("the dataset {text}: {why}");
-    let wanted = text.strip_prefix(PREFIX).and_then(Wanted::parse).ok_or_else(|| {
-        failed(&format!("write {PREFIX}OWNER/NAME, and then /FILES, #CONFIG or #CONFIG/SPLIT"))
+    let wanted = text.strip_prefix(PREFIX).and_then(Wanted::parse).with_context(|| {
+        format!(
+            "the dataset {text}: write {PREFIX}OWNER/NAME, and then /FILES, #CONFIG or \
+             #CONFIG/SPLIT"
+        )
     })?;
     let key = format!("{}@{}", wanted.name, wanted.revision);
     let pinned = pinned(pins, &key);
@@ -120,12 +123,15 @@ pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBu
             let links = Links::new(cache, &text, *rules, commit);
             match links.is_complete() {
                 true => Ok(links),
-                false => download(&wanted, commit, *rules, cache, &text).map_err(Error::failure),
+                false => download(&wanted, commit, *rules, cache, &text),
             }
         }
         None => newest(&wanted, cache, &text),
     };
-    let links = links.map_err(|failure| failed(&failure.reported()))?;
+    let links = links.map_err(|error| match error.downcast::<Failure>() {
+        Ok(failure) => anyhow!("the dataset {text}: {}", failure.reported()),
+        Err(error) => error.context(format!("the dataset {text}")),
+    })?;
     if pinned.is_none() {
         pins.push(format!("{key}={}", links.commit));
         if links.rules == Rules::Current {
@@ -144,31 +150,8 @@ fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
     Some((commit.to_owned(), if is_current { Rules::Current } else { Rules::First }))
 }
 
-/// Why a dataset's files were not fetched.
-enum Error {
-    /// Of the hub or the cache.
-    Access(Failure),
-    /// The current rules refuse the path.
-    Selection(String),
-}
-
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
-        Self::Access(failure)
-    }
-}
-
-impl Error {
-    fn failure(self) -> Failure {
-        match self {
-            Self::Access(failure) => failure,
-            Self::Selection(why) => why.into(),
-        }
-    }
-}
-
 /// The files for a new job: from the hub, or else those that were fetched last.
-fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links, Failure> {
+fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links> {
     let cached = match Links::latest(cache, path, Rules::Current) {
         Some(links) if download::prefers_cached_datasets() => return Ok(links),
         cached => cached,
@@ -177,30 +160,30 @@ fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links, Failure> {
         Ok(links) => return Ok(links),
         Err(error) => error,
     };
-    let is_refused = matches!(error, Error::Selection(_));
-    let failure = error.failure();
+    let is_refused = !error.is::<Failure>();
     if let Some(links) = cached {
-        console::err(&format!("elastic: note: using the cached {path}: {}", failure.why));
+        console::err(&format!("elastic: note: using the cached {path}: {}", describe(error)));
         return Ok(links);
     }
     // Those files do not stand in for a dataset that the current rules refuse.
     let earlier = if is_refused { None } else { Links::latest(cache, path, Rules::First) };
-    let Some(links) = earlier else { return Err(failure) };
+    let Some(links) = earlier else { return Err(error) };
     console::err(&format!(
         "elastic: warning: using the files of {path} that an earlier version cached, which may \
          differ from those of load_dataset: {}",
-        failure.why
+        describe(error)
     ));
     Ok(links)
 }
 
+/// An error that is not a [`Failure`] means that the rules refuse the path.
 fn download(
     wanted: &Wanted,
     revision: &str,
     rules: Rules,
     cache: &Path,
     path: &str,
-) -> Result<Links, Error> {
+) -> Result<Links> {
     download::dataset(wanted.name, revision, |dataset| {
         let (files, selection) = match rules {
             Rules::Current => current_selection(wanted, dataset)?,
@@ -214,14 +197,11 @@ fn download(
 }
 
 /// All files of a dataset, and what [`Rules::Current`] select.
-fn current_selection(
-    wanted: &Wanted,
-    dataset: &Dataset,
-) -> Result<(Vec<String>, Selection), Error> {
+fn current_selection(wanted: &Wanted, dataset: &Dataset) -> Result<(Vec<String>, Selection)> {
     let Listing { files, warning } = dataset.files()?;
     let readme = read_listed(dataset, &files, card::README)?;
     let standalone = read_listed(dataset, &files, card::STANDALONE)?;
-    let mut selection = select(wanted, &files, &readme, &standalone).map_err(Error::Selection)?;
+    let mut selection = select(wanted, &files, &readme, &standalone)?;
     selection.warnings.extend(warning);
     Ok((files, selection))
 }
@@ -232,7 +212,7 @@ fn read_listed(dataset: &Dataset, files: &[String], name: &str) -> Result<Vec<u8
 }
 
 /// What [`Rules::First`] select, with a warning if a new job would get other files.
-fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection, Failure> {
+fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection> {
     let siblings = dataset.siblings();
     let readme = read_listed(dataset, &siblings, card::README)?;
     let trained = first_rules::choose(wanted, &siblings, &String::from_utf8_lossy(&readme))?;

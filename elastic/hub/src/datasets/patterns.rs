@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{Context, Result, bail};
 use glob::{MatchOptions, Pattern};
 
 use super::card::Splits;
@@ -34,15 +35,15 @@ pub(super) fn resolve<'a>(
     listed: &[&'a str],
     folder: &str,
     patterns: &[String],
-) -> Result<Vec<&'a str>, String> {
+) -> Result<Vec<&'a str>> {
     let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
     let mut found = Vec::new();
     for pattern in patterns {
         if pattern.contains("://") {
-            return Err(format!("its card points to {pattern:?}: give those files instead"));
+            bail!("its card points to {pattern:?}: give those files instead");
         }
         let text = format!("{folder}{}", pattern.trim_start_matches("./"));
-        let glob = Pattern::new(&text).map_err(|why| format!("{pattern:?}: {why}"))?;
+        let glob = Pattern::new(&text).with_context(|| format!("{pattern:?}"))?;
         let prefix = &text[..text.find(WILDCARDS).unwrap_or(text.len())];
         let matches = listed.iter().filter(|path| {
             path.starts_with(prefix) && glob.matches_with(path, options) && is_visible(path, &text)
@@ -74,10 +75,10 @@ fn is_visible(path: &str, pattern: &str) -> bool {
 
 /// The splits that the paths below `folder` name: by shards in `data`, or else by folders, or else
 /// by file names. There are none if no path has a keyword.
-pub(super) fn named_splits(listed: &[&str], folder: &str) -> Result<Splits, String> {
+pub(super) fn named_splits(listed: &[&str], folder: &str) -> Result<Splits> {
     let shards = resolve(listed, folder, &[format!("data/*{SHARD}")])?;
     if !shards.is_empty() {
-        let shard = Pattern::new(SHARD).map_err(|why| why.to_string())?;
+        let shard = Pattern::new(SHARD)?;
         let split = |path: &&str| {
             let name = file_name(path);
             let (end, _) = name.rmatch_indices('-').find(|(at, _)| shard.matches(&name[*at..]))?;

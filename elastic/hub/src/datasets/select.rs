@@ -7,6 +7,9 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Result, anyhow, bail, ensure};
+use common::error::describe;
+
 use super::{
     Wanted,
     card::{Card, Configuration, DataFiles, Splits},
@@ -32,11 +35,9 @@ pub(super) fn select(
     files: &[String],
     readme: &[u8],
     standalone: &[u8],
-) -> Result<Selection, String> {
+) -> Result<Selection> {
     let paths = Vec::from_iter(files.iter().map(String::as_str));
-    if data_files(&paths).is_empty() {
-        return Err(first_rules::NO_DATA.into());
-    }
+    ensure!(!data_files(&paths).is_empty(), first_rules::NO_DATA);
     let parsed = Card::parse(readme, standalone);
     let no_card = Card::default();
     let card = parsed.as_ref().unwrap_or(&no_card);
@@ -44,16 +45,16 @@ pub(super) fn select(
     let added = match (wanted.files, &parsed) {
         (Some(pattern), _) => selection.add_pattern(pattern, &paths, card),
         (None, Ok(_)) => selection.add_split(wanted, &paths, card),
-        (None, Err(why)) => Err(why.clone()),
+        (None, Err(error)) => Err(anyhow!(describe(error))),
     };
-    let Err(why) = added else {
+    let Err(error) = added else {
         // A part of a split must not pass for the whole.
         if wanted.files.is_none() && !selection.lost.is_empty() {
-            return Err(format!(
+            bail!(
                 "a part of the split has a compression that cannot be read, {}: download and \
                  unpack the files, or train without that part by naming the others in /FILES",
                 listed(&selection.lost)
-            ));
+            );
         }
         return Ok(selection);
     };
@@ -61,10 +62,10 @@ pub(super) fn select(
     // A command that an earlier release got right keeps working.
     let has_configuration = wanted.files.is_some() || parsed.is_err() || card.has(wanted.config);
     if !selection.lost.is_empty() || !has_configuration {
-        return Err(why);
+        return Err(error);
     }
     let readme = String::from_utf8_lossy(readme);
-    let Ok(earlier) = first_rules::choose(wanted, files, &readme) else { return Err(why) };
+    let Ok(earlier) = first_rules::choose(wanted, files, &readme) else { return Err(error) };
     let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
     // An invalid card may have held out some of them.
     let ending = chosen.first().and_then(|path| formats::ending(path));
@@ -78,9 +79,10 @@ pub(super) fn select(
         || chosen.iter().any(|path| looks_held_out(path))
         || !held_out_by_card(&chosen, card).is_empty();
     if may_be_held_out && !wanted.split.is_some_and(is_named_held_out) {
-        return Err(why);
+        return Err(error);
     }
-    let warning = format!("{why}; as in earlier releases, it is read as {}", listed(&earlier));
+    let warning =
+        format!("{}; as in earlier releases, it is read as {}", describe(error), listed(&earlier));
     Ok(Selection { trained: earlier, warnings: vec![warning], ..Selection::default() })
 }
 
@@ -106,7 +108,7 @@ pub(super) fn data_files<'a>(files: &[&'a str]) -> Vec<&'a str> {
 
 impl Selection {
     /// A file, a folder or a pattern. Held-out files are found as on a disk, and by the card.
-    fn add_pattern(&mut self, pattern: &str, files: &[&str], card: &Card) -> Result<(), String> {
+    fn add_pattern(&mut self, pattern: &str, files: &[&str], card: &Card) -> Result<()> {
         let patterns = [pattern.to_owned(), format!("{}/**", pattern.trim_end_matches('/'))];
         let mut matched = resolve(files, "", &patterns)?;
         matched.dedup();
@@ -114,9 +116,7 @@ impl Selection {
         let is_named = |path: &&str| *path == pattern || names_held_out(pattern, path);
         let is_suspect = |path: &&str| looks_held_out(path) && !is_named(path);
         if readable.iter().all(is_suspect) {
-            if !self.lost.is_empty() {
-                return Err(unreadable(&self.lost));
-            }
+            ensure!(self.lost.is_empty(), unreadable(&self.lost));
             self.trained = readable.iter().map(|path| (*path).to_owned()).collect();
         } else {
             let mut held_out = held_out_by_name(&readable);
@@ -131,7 +131,7 @@ impl Selection {
     }
 
     /// A split of a configuration.
-    fn add_split(&mut self, wanted: &Wanted, files: &[&str], card: &Card) -> Result<(), String> {
+    fn add_split(&mut self, wanted: &Wanted, files: &[&str], card: &Card) -> Result<()> {
         let Configuration { folder, files: declared, ignored } =
             card.configuration(wanted.config)?;
         self.warnings.extend(card.warning.clone());
@@ -174,7 +174,7 @@ impl Selection {
                 let named = self.named_files(patterns, &folder, files);
                 (self.of_usual_format(&matched, &named)?, !splits.is_empty())
             }
-            (None, None) => return Err(missing_split(wanted, name, &splits)),
+            (None, None) => bail!(missing_split(wanted, name, &splits)),
         };
         let mut held_out = match wanted.split {
             Some(_) => BTreeSet::new(),
@@ -216,7 +216,7 @@ impl Selection {
         &mut self,
         matched: &[&'a str],
         named: &[String],
-    ) -> Result<Vec<&'a str>, String> {
+    ) -> Result<Vec<&'a str>> {
         let usual = formats::usual_loader(matched);
         let named = BTreeSet::from_iter(named.iter().map(String::as_str));
         let mut unique = matched.to_vec();
@@ -244,7 +244,7 @@ impl Selection {
         &mut self,
         matched: &[&'a str],
         is_wanted: impl Fn(&str) -> bool,
-    ) -> Result<Vec<&'a str>, String> {
+    ) -> Result<Vec<&'a str>> {
         let (readable, others): (Vec<&str>, Vec<&str>) =
             matched.iter().partition(|path| formats::loader(path).is_some() && is_wanted(path));
         let (packed, others): (Vec<&str>, Vec<&str>) = others
@@ -267,14 +267,10 @@ impl Selection {
                 !is_held_out && !copies.contains(&identity(path))
             });
             self.lost = lost.map(|path| (*path).to_owned()).collect();
-            if readable.is_empty() {
-                return Err(unreadable(&packed));
-            }
+            ensure!(!readable.is_empty(), unreadable(&packed));
             self.warnings.push(format!("a part is left out, because {}", unreadable(&packed)));
         }
-        if readable.is_empty() {
-            return Err("none of its data files matches".into());
-        }
+        ensure!(!readable.is_empty(), "none of its data files matches");
         Ok(readable)
     }
 
@@ -433,7 +429,7 @@ mod tests {
     }
 
     /// The files for training, and after a bar those for validation.
-    fn selected(part: &str, files: &str, card: &str) -> Result<(String, Vec<String>), String> {
+    fn selected(part: &str, files: &str, card: &str) -> Result<(String, Vec<String>)> {
         let path = format!("owner/name{part}");
         let files = Vec::from_iter(files.split(' ').map(String::from));
         let selection = select(&Wanted::parse(&path).unwrap(), &files, card.as_bytes(), b"")?;
@@ -500,16 +496,16 @@ mod tests {
     #[test]
     fn the_error_for_a_missing_split_suggests_no_test_split() {
         let splits = card("data_files: [{split: test, path: a.csv}, {split: extra, path: b.csv}]");
-        let error = selected("", "a.csv b.csv", &splits).unwrap_err();
+        let error = describe(selected("", "a.csv b.csv", &splits).unwrap_err());
         assert!(
             error.starts_with("it has no split \"train\"") && error.ends_with("#/extra"),
             "{error}"
         );
-        let error = selected("", "test.csv", "").unwrap_err();
+        let error = describe(selected("", "test.csv", "").unwrap_err());
         assert!(
             error.ends_with("test, which is held-out data: to train on it anyway, append #/test")
         );
-        let error = selected("#/train[:5]", "train.csv", "").unwrap_err();
+        let error = describe(selected("#/train[:5]", "train.csv", "").unwrap_err());
         assert!(error.contains("slices are not supported"), "{error}");
     }
 
@@ -548,7 +544,7 @@ mod tests {
             ("", "a.csv", &no_dash, "must be patterns"),
             ("", "a.csv b.csv", several, "configurations"),
         ] {
-            let error = selected(part, files, card).unwrap_err();
+            let error = describe(selected(part, files, card).unwrap_err());
             assert!(error.contains(reason), "{files}: {error}");
         }
         for (files, card, reason) in [
@@ -557,7 +553,7 @@ mod tests {
             ("train.csv.bz2 test.csv", "", "compression of train.csv.bz2"),
             ("a.csv b.csv.bz2", "", "a part of the split"),
         ] {
-            let error = selected("", files, card).unwrap_err();
+            let error = describe(selected("", files, card).unwrap_err());
             assert!(error.contains(reason), "{error}");
         }
     }

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, rc::Rc};
 
+use anyhow::{Context, Result, bail, ensure};
+use common::error::describe;
 use dcp::{
     Dtype, Region,
     convert::{Error, Reader, Source, Tensor},
@@ -37,22 +39,23 @@ impl Adapted {
         file: Rc<dyn Source + Sync>,
         modules: &BTreeMap<String, Parts>,
         settings: &Settings,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let entry = |tensor: Tensor| (tensor.fqn.clone(), (tensor, Vec::new()));
         let mut changes = Changes { tensors: base.tensors().into_iter().map(entry).collect() };
         for (module, parts) in modules {
             let module = keys::unwrapped(module);
-            let added = changes.add(&module, parts, settings);
-            added.map_err(|why| format!("the adapter of {} {why}", module.escape_debug()))?;
+            if let Err(error) = changes.add(&module, parts, settings) {
+                bail!("the adapter of {} {}", module.escape_debug(), describe(error));
+            }
         }
         Ok(Self { base, file, changes })
     }
 }
 
 impl Changes {
-    fn add(&mut self, module: &str, parts: &Parts, settings: &Settings) -> Result<(), String> {
+    fn add(&mut self, module: &str, parts: &Parts, settings: &Settings) -> Result<()> {
         if parts.values().any(|tensor| !is_possible(tensor.dtype, Dtype::F32)) {
-            return Err("is not real-valued".into());
+            bail!("is not real-valued");
         }
         if let Some(rows) = parts.get(&Part::Tokens) {
             self.add_tokens(module, rows, settings)?;
@@ -60,15 +63,15 @@ impl Changes {
                 return Ok(());
             }
             if parts.contains_key(&Part::Magnitude) {
-                return Err("has both DoRA and trained tokens: merge it with PEFT".into());
+                bail!("has both DoRA and trained tokens: merge it with PEFT");
             }
         }
         let (Some(a), Some(b)) = (parts.get(&Part::A), parts.get(&Part::B)) else {
-            return Err("lacks lora_A or lora_B".into());
+            bail!("lacks lora_A or lora_B");
         };
         if !matches!((&a.shape[..], &b.shape[..]), ([rank @ (1..), (1..)], [(1..), inner]) if rank == inner)
         {
-            return Err(format!("has factors of the shapes {:?} and {:?}", a.shape, b.shape));
+            bail!("has factors of the shapes {:?} and {:?}", a.shape, b.shape);
         }
         if module.ends_with(".experts") {
             return self.add_stacked(module, a, b, settings);
@@ -84,20 +87,18 @@ impl Changes {
         }
         let magnitude = parts.get(&Part::Magnitude);
         if settings.is_on("use_dora") != magnitude.is_some() {
-            return Err("must have a lora_magnitude_vector if, and only if, use_dora is set".into());
+            bail!("must have a lora_magnitude_vector if, and only if, use_dora is set");
         }
         let mut vectors = magnitude.into_iter().chain(parts.get(&Part::Bias));
         if let Some(vector) = vectors.find(|vector| vector.shape != b.shape[..1]) {
-            return Err(format!("has {} outputs, but a vector of {:?}", b.shape[0], vector.shape));
+            bail!("has {} outputs, but a vector of {:?}", b.shape[0], vector.shape);
         }
         let (stored, updates) = self.find(&weight)?;
         let matrix = match (expert, &stored.shape[..]) {
             (Some(expert), [count, matrix @ ..]) if expert < *count => matrix,
             (_, shape) => shape,
         };
-        if matrix != product {
-            return Err(misfit(&product, &stored.shape));
-        }
+        ensure!(matrix == product, misfit(&product, &stored.shape));
         updates.push(Update::LowRank(Box::new(LowRank {
             a: a.clone(),
             b: b.clone(),
@@ -111,7 +112,7 @@ impl Changes {
             let found = self.find(&format!("{module}.bias")).ok();
             let found = found.filter(|(stored, _)| stored.shape == bias.shape);
             let (_, updates) =
-                found.ok_or("has a lora_bias, but the model has no bias to add it to")?;
+                found.context("has a lora_bias, but the model has no bias to add it to")?;
             updates.push(Update::Bias { bias: bias.clone(), scale });
         }
         Ok(())
@@ -124,10 +125,10 @@ impl Changes {
         a: &Tensor,
         b: &Tensor,
         settings: &Settings,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let weight = |projection: &str| format!("{module}.*.{projection}.weight");
         let &[count @ (1..), dim, hidden] = &self.find(&weight("down_proj"))?.0.shape[..] else {
-            return Err("is for experts, but the base model has none there".into());
+            bail!("is for experts, but the base model has none there");
         };
         let product = [b.shape[0], a.shape[1]];
         let kinds = [("down_proj", [dim, hidden]), ("gate_up_proj", [2 * hidden, dim])];
@@ -140,11 +141,12 @@ impl Changes {
         let found = fitting(is_llama4).or_else(|| fitting(!is_llama4));
         let Some((parameter, is_transposed)) = found.filter(|_| a.shape[0].is_multiple_of(count))
         else {
-            return Err(format!(
+            bail!(
                 "has factors of the shapes {:?} and {:?}, which do not fit {count} experts with a \
                  down_proj of [{dim}, {hidden}]: is this its base model?",
-                a.shape, b.shape
-            ));
+                a.shape,
+                b.shape
+            );
         };
         let scale = settings.scale(&format!("{module}.{parameter}"), a.shape[0] / count);
         let targets = match self.find(&weight(parameter)) {
@@ -155,9 +157,7 @@ impl Changes {
         let expected = [count, rows, product[usize::from(!is_transposed)]];
         for (projection, first_row) in targets {
             let (stored, updates) = self.find(&weight(projection))?;
-            if stored.shape != expected {
-                return Err(misfit(&expected, &stored.shape));
-            }
+            ensure!(stored.shape == expected, misfit(&expected, &stored.shape));
             updates.push(Update::LowRank(Box::new(LowRank {
                 a: a.clone(),
                 b: b.clone(),
@@ -171,33 +171,28 @@ impl Changes {
         Ok(())
     }
 
-    fn add_tokens(
-        &mut self,
-        module: &str,
-        rows: &Tensor,
-        settings: &Settings,
-    ) -> Result<(), String> {
+    fn add_tokens(&mut self, module: &str, rows: &Tensor, settings: &Settings) -> Result<()> {
         let ids = settings.tokens(module, keys::is_embedding(module));
-        let ids = ids.ok_or("has trained tokens, which trainable_token_indices does not list")?;
+        let ids = ids.context("has trained tokens, which trainable_token_indices does not list")?;
         let (stored, updates) = self.find(&format!("{module}.weight"))?;
         if !matches!(stored.shape[..], [_, dim] if rows.shape == [ids.len() as u64, dim]) {
-            return Err(format!(
+            bail!(
                 "has rows of the shape {:?} for {} tokens, and the base model's weight has {:?}",
                 rows.shape,
                 ids.len(),
                 stored.shape
-            ));
+            );
         }
         updates.push(Update::Tokens { rows: rows.clone(), ids: ids.to_vec() });
         Ok(())
     }
 
     /// The base model's tensor for a name in transformers, and its updates.
-    fn find(&mut self, name: &str) -> Result<&mut (Tensor, Vec<Update>), String> {
+    fn find(&mut self, name: &str) -> Result<&mut (Tensor, Vec<Update>)> {
         let stored =
             keys::stored_names(name).into_iter().find(|name| self.tensors.contains_key(name));
         let found = stored.and_then(|stored| self.tensors.get_mut(&stored));
-        found.filter(|(tensor, _)| is_possible(tensor.dtype, Dtype::F32)).ok_or_else(|| {
+        found.filter(|(tensor, _)| is_possible(tensor.dtype, Dtype::F32)).with_context(|| {
             format!("has no place in the base model, which lacks {}", name.escape_debug())
         })
     }
@@ -313,7 +308,7 @@ mod tests {
         all
     }
 
-    fn adapted(adapter: &[(&str, &[u64])], uses_dora: bool) -> Result<Adapted, String> {
+    fn adapted(adapter: &[(&str, &[u64])], uses_dora: bool) -> Result<Adapted> {
         let base = Pattern::new(&[
             ("embed_tokens.weight", &[5, 3]),
             ("mlp.experts.*.down_proj.weight", &[2, 3, 4]),
@@ -383,7 +378,8 @@ mod tests {
             ("self_attn.q_proj", 3, "which lacks self_attn.q_proj.weight"),
         ] {
             let [a, b] = ["A", "B"].map(|factor| format!("{module}.lora_{factor}.weight"));
-            let error = adapted(&[(&a, &[2, inputs]), (&b, &[4, 2])], false).err().unwrap();
+            let result = adapted(&[(&a, &[2, inputs]), (&b, &[4, 2])], false);
+            let error = describe(result.err().unwrap());
             assert!(error.starts_with(&format!("the adapter of {module} ")), "{error}");
             assert!(error.contains(reason), "{error}");
         }

@@ -12,6 +12,8 @@ use std::{
     rc::Rc,
 };
 
+use anyhow::{Context, Result, anyhow, bail};
+use common::error::describe;
 use dcp::convert::{Source, WeightFiles};
 use serde_json::json;
 
@@ -70,22 +72,22 @@ pub(super) struct Adapter {
 
 impl Adapter {
     /// Also fetches the `wanted` files of the base model.
-    pub(super) fn read(folder: &Path, wanted: Files) -> Result<Self, String> {
+    pub(super) fn read(folder: &Path, wanted: Files) -> Result<Self> {
         let mut settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
         let name = settings.text(BASE).unwrap_or_default();
-        let base = super::locate(name, settings.text("revision"), wanted);
-        let advised = |why| format!("{why}; if the base model is elsewhere, edit that file");
-        let base = base.map_err(|why| settings.refusal(BASE, &advised(why)))?;
+        let base = super::locate(name, settings.text("revision"), wanted).map_err(|error| {
+            let advice = "if the base model is elsewhere, edit that file";
+            anyhow!(settings.refusal(BASE, &format!("{}; {advice}", describe(error))))
+        })?;
         if is_adapter(&base) {
-            return Err(settings.refusal(BASE, "it is an adapter too: use the merged model"));
+            bail!(settings.refusal(BASE, "it is an adapter too: use the merged model"));
         }
         let mut assets = assets::read(&base)?;
         let config = assets.get(super::CONFIG_FILE);
-        let config = config.ok_or_else(|| settings.refusal(BASE, "it has no config.json"))?;
+        let config = config.with_context(|| settings.refusal(BASE, "it has no config.json"))?;
         let mut model = layouts::model::hugging_face::imported(&super::parse(config)?);
 
-        let file = WeightFiles::open(&[folder.join(weights_file(folder))]);
-        let file = Rc::new(file.map_err(|error| error.to_string())?);
+        let file = Rc::new(WeightFiles::open(&[folder.join(weights_file(folder))])?);
         let mut modules = BTreeMap::<String, Parts>::new();
         let mut saved_rows = None;
         // A module of `modules_to_save` is a copy, which is no longer tied.
@@ -119,7 +121,7 @@ impl Adapter {
     }
 
     /// The base model with the adapter merged in.
-    pub(super) fn merge(self) -> Result<Box<dyn Source>, String> {
+    pub(super) fn merge(self) -> Result<Box<dyn Source>> {
         let model = weights::open(&self.base)?;
         let head = self.modules.get(keys::HEAD);
         if head.is_some_and(|parts| parts.contains_key(&Part::A)) && self.settings.loses_head() {
@@ -143,13 +145,12 @@ impl Adapter {
             changes.apply(Replaced::over(model, Saved::new(self.file.clone()), self.head)?)
         };
         let model = resized().map_err(|error| match self.settings.text("task_type") {
-            Some(task) if !["CAUSAL_LM", "FEATURE_EXTRACTION"].contains(&task) => format!(
+            Some(task) if !["CAUSAL_LM", "FEATURE_EXTRACTION"].contains(&task) => anyhow!(
                 "{error}; its task_type is {task:?}, but only a causal language model is loaded"
             ),
-            _ => error.to_string(),
-        });
-        let model = Box::new(model?);
-        Ok(Box::new(Adapted::new(model, self.file, &self.modules, &self.settings)?))
+            _ => error.into(),
+        })?;
+        Ok(Box::new(Adapted::new(Box::new(model), self.file, &self.modules, &self.settings)?))
     }
 }
 

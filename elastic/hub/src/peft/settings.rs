@@ -1,5 +1,6 @@
 //! Reads `adapter_config.json`.
 
+use anyhow::{Context, Result, bail, ensure};
 use fancy_regex::Regex;
 use serde::{
     Deserialize, Deserializer,
@@ -34,31 +35,28 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn parse(file: &[u8]) -> Result<Self, String> {
-        let config = crate::parse(file).map_err(|why| format!("{CONFIG_FILE}: {why}"))?;
+    pub(super) fn parse(file: &[u8]) -> Result<Self> {
+        let config = crate::parse(file).context(CONFIG_FILE)?;
         let text = common::text::decode(file).unwrap_or_default();
         let unsupported = |key| refusal(&config, key, "not supported; merge the adapter with PEFT");
-        if config["peft_type"] != "LORA" {
-            return Err(unsupported("peft_type"));
-        }
+        ensure!(config["peft_type"] == "LORA", unsupported("peft_type"));
         if let Some(key) = UNSUPPORTED.into_iter().find(|key| is_true(&config[key])) {
-            return Err(unsupported(key));
+            bail!(unsupported(key));
         }
         let initialization = config["init_lora_weights"].as_str().map(str::to_lowercase);
         if initialization.is_some_and(|name| !PLAIN_INITIALIZATIONS.contains(&name.as_str())) {
-            return Err(unsupported("init_lora_weights"));
+            bail!(unsupported("init_lora_weights"));
         }
         let number = |key| {
-            positive(&config[key]).ok_or_else(|| refusal(&config, key, "must be a positive number"))
+            positive(&config[key])
+                .with_context(|| refusal(&config, key, "must be a positive number"))
         };
-        let ordered: Patterns = serde_json::from_str(&text).map_err(|why| {
-            format!(
-                "{CONFIG_FILE}: alpha_pattern and rank_pattern must map patterns to numbers: {why}"
-            )
+        let ordered: Patterns = serde_json::from_str(&text).with_context(|| {
+            format!("{CONFIG_FILE}: alpha_pattern and rank_pattern must map patterns to numbers")
         })?;
         let patterns = |key, entries: Option<Entries>| {
             patterns(&entries.unwrap_or_default())
-                .ok_or_else(|| refusal(&config, key, "must map patterns to positive numbers"))
+                .with_context(|| refusal(&config, key, "must map patterns to positive numbers"))
         };
         let tokens = tokens(&config[TOKENS]);
         Ok(Self {
@@ -66,7 +64,7 @@ impl Settings {
             rank: number("r")?,
             alphas: patterns("alpha_pattern", ordered.alpha_pattern)?,
             ranks: patterns("rank_pattern", ordered.rank_pattern)?,
-            tokens: tokens.ok_or_else(|| refusal(&config, TOKENS, "must list token ids"))?,
+            tokens: tokens.with_context(|| refusal(&config, TOKENS, "must list token ids"))?,
             config,
         })
     }
@@ -80,8 +78,8 @@ impl Settings {
     }
 
     /// The error for a key.
-    pub(super) fn refusal(&self, key: &str, why: &str) -> String {
-        refusal(&self.config, key, why)
+    pub(super) fn refusal(&self, key: &str, reason: &str) -> String {
+        refusal(&self.config, key, reason)
     }
 
     /// Whether the list under `key` has a module or parameter, by the end of its name.
@@ -145,8 +143,8 @@ impl Settings {
     }
 }
 
-fn refusal(config: &Value, key: &str, why: &str) -> String {
-    format!("{CONFIG_FILE}: {key} = {:.200}: {why}", config[key].to_string())
+fn refusal(config: &Value, key: &str, reason: &str) -> String {
+    format!("{CONFIG_FILE}: {key} = {:.200}: {reason}", config[key].to_string())
 }
 
 /// Whether a setting is in use: its truth value in Python.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use common::error::describe;
 use serde_json::Value;
 use tokenizers::AddedToken;
 
@@ -74,5 +75,6 @@ fn json(path: &Path) -> Result<Value, Error> {
     if !path.exists() {
         return Ok(Value::Null);
     }
-    crate::parse(&read(path)?).map_err(|why| Error::Format { path: path.to_owned(), why })
+    crate::parse(&read(path)?)
+        .map_err(|error| Error::Format { path: path.to_owned(), why: describe(error) })
 }

@@ -104,8 +104,8 @@ fn alternating_rows_take_one_read_for_each_expert() {
 #[test]
 fn another_model_is_refused() {
     #[track_caller]
-    fn check(result: Result<Repacked<'_>, String>, part: &str) {
-        let why = result.err().unwrap_or_default();
+    fn check(result: Result<Repacked<'_>>, part: &str) {
+        let why = result.err().map(common::error::describe).unwrap_or_default();
         assert!(why.contains(part), "{why:?}");
     }
     let (mut ours, llama) = (llama_70b(), names("llama3", 64));

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, rc::Rc};
 
+use anyhow::{Context, Result, bail, ensure};
 use yaml_rust2::{Event, parser::Parser, scanner::TScalarStyle};
 
 /// A card with 10,000 configurations has about 200,000 values.
@@ -58,7 +59,7 @@ struct Measured {
 }
 
 /// The first document of a text, which is a map or empty.
-pub(super) fn parse(text: &str) -> Result<Node, String> {
+pub(super) fn parse(text: &str) -> Result<Node> {
     let mut parser = Parser::new_from_str(text);
     let mut anchors = BTreeMap::<usize, Measured>::new();
     // The anchor and the children so far of each unfinished list or map.
@@ -66,17 +67,16 @@ pub(super) fn parse(text: &str) -> Result<Node, String> {
     let mut root = Node::Null;
     let mut events = 0;
     loop {
-        let (event, place) = parser.next_token().map_err(|why| crate::yaml::invalid(text, &why))?;
+        let (event, place) =
+            parser.next_token().map_err(|error| crate::yaml::invalid(text, &error))?;
         let too_large = || format!("line {}: the YAML is too large or too deep", place.line());
         events += 1;
-        if events > MAX_VALUES {
-            return Err(too_large());
-        }
+        ensure!(events <= MAX_VALUES, too_large());
         let (anchor, finished) = match event {
             Event::DocumentEnd | Event::StreamEnd => break,
             Event::Scalar(text, style, anchor, _) => (anchor, scalar(&text, style)),
             Event::Alias(anchor) => {
-                (0, anchors.get(&anchor).cloned().ok_or("an alias is inside its own anchor")?)
+                (0, anchors.get(&anchor).cloned().context("an alias is inside its own anchor")?)
             }
             Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
                 open.push((anchor, Vec::new()));
@@ -88,9 +88,7 @@ pub(super) fn parse(text: &str) -> Result<Node, String> {
             }
             _ => continue,
         };
-        if finished.values > MAX_VALUES || finished.depth > MAX_DEPTH {
-            return Err(too_large());
-        }
+        ensure!(finished.values <= MAX_VALUES && finished.depth <= MAX_DEPTH, too_large());
         anchors.insert(anchor, finished.clone());
         match open.last_mut() {
             Some((_, children)) => children.push(finished),
@@ -99,7 +97,7 @@ pub(super) fn parse(text: &str) -> Result<Node, String> {
     }
     match root {
         Node::Null | Node::Map(_) => Ok(root),
-        _ => Err("invalid YAML: it has no keys; does a no-break space follow a colon?".into()),
+        _ => bail!("invalid YAML: it has no keys; does a no-break space follow a colon?"),
     }
 }
 
@@ -144,7 +142,8 @@ mod tests {
         let level = |n: usize| format!("a{}: &a{0} [*a{n}, *a{n}, *a{n}, *a{n}]\n", n + 1);
         let repeated = format!("a0: &a0 x\n{}", String::from_iter((0..20).map(level)));
         for text in [repeated, "- ".repeat(10_000)] {
-            assert!(parse(&text).err().unwrap().contains("too large or too deep"));
+            let error = common::error::describe(parse(&text).err().unwrap());
+            assert!(error.contains("too large or too deep"));
         }
     }
 }
