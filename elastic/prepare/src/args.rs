@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Result, bail};
 use clap::Args;
 
 /// Arguments of `elastic data prepare`.
@@ -28,9 +29,9 @@ pub struct PrepareArgs {
     pub vocab_size: Option<u64>,
 }
 
-fn share(text: &str) -> Result<f64, String> {
+fn share(text: &str) -> Result<f64> {
     match text.parse::<f64>() {
         Ok(share) if (0.0..1.0).contains(&share) => Ok(share),
-        _ => Err("must be a number from 0 to below 1".into()),
+        _ => bail!("must be a number from 0 to below 1"),
     }
 }

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use common::exit::Exit;
+use common::{error::describe, exit::Exit};
 use hub::tokenizer;
 
 #[derive(Debug, thiserror::Error)]
@@ -22,10 +22,12 @@ pub enum Error {
     Shard { path: PathBuf, what: String },
     #[error(transparent)]
     Tokenizer(#[from] tokenizer::Error),
-    #[error("--tokenizer {0}: {1}")]
-    Hub(String, String),
+    #[error("--tokenizer {0}: {cause}", cause = describe(.1))]
+    Hub(String, anyhow::Error),
     #[error("{0}")]
     Setting(String),
+    #[error("{}", describe(.0))]
+    Setup(anyhow::Error),
     #[error("text needs --tokenizer: --vocab-size is for files that hold tokens")]
     NoTokenizer,
     #[error("the inputs hold no tokens to train on")]

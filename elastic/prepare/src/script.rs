@@ -99,7 +99,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
         }
         return Ok(Prepared { folder: path, chat_template: None });
     }
-    let mut prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setting)?;
+    let mut prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setup)?;
     let has_template = prompter.stamp().is_some();
     match Kind::of(&path, &config, &prompter, args.pretraining, reader)? {
         Kind::Text(key) => {
@@ -116,7 +116,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
             );
             config.sft.chat_template = Some(file.display().to_string());
             config.sft.prompt_style = PromptStyle::Chat;
-            prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setting)?;
+            prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setup)?;
         }
         Kind::Conversations | Kind::OtherExamples => {}
     }
@@ -134,5 +134,5 @@ fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> {
     if !hub::datasets::is_path(path) {
         return Ok(path.to_owned());
     }
-    hub::datasets::fetch(path, &cache_folder(config), &mut Vec::new()).map_err(Error::Setting)
+    hub::datasets::fetch(path, &cache_folder(config), &mut Vec::new()).map_err(Error::Setup)
 }

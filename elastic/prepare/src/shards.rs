@@ -4,6 +4,8 @@
 
 use std::{collections::BTreeSet, io, path::Path};
 
+use anyhow::{Context, Result, bail};
+use common::error::describe;
 use datasets::Split;
 use hub::tokenizer::Tokenizer;
 use job::tokens::{HEADER_BYTES, Header};
@@ -82,8 +84,9 @@ pub(super) fn add(
         )));
     }
     let indexed = if has_header(&start) || width.is_some() { None } else { megatron(path, bytes)? };
-    let Payload { width, offset, count, is_signed } =
-        indexed.map_or_else(|| payload(&start, bytes, vocab_size, width), Ok).map_err(wrong)?;
+    let Payload { width, offset, count, is_signed } = indexed
+        .map_or_else(|| payload(&start, bytes, vocab_size, width), Ok)
+        .map_err(|error| wrong(describe(error)))?;
     read_up_to(&mut reader, offset as usize, path)?;
     let sign_shift = if is_signed { 64 - 8 * width } else { 0 };
     let (trained, mut at) = (count - feed.held_out(count), 0);
@@ -162,15 +165,15 @@ fn megatron(bin: &Path, bytes: u64) -> Result<Option<Payload>, Error> {
 }
 
 /// The narrower type that fits the vocabulary, as in nanoGPT.
-fn guess_width(start: &[u8], vocab_size: u64) -> Result<usize, String> {
+fn guess_width(start: &[u8], vocab_size: u64) -> Result<usize> {
     let width = if vocab_size <= 1 << 16 { 2 } else { 4 };
     let mut pairs = start.chunks_exact(2 * width);
     if pairs.len() >= 4 && pairs.all(|pair| number(&pair[width..]) == 0) {
-        return Err(format!(
+        bail!(
             "read as uint{}, every second one is 0, so they are probably wider: give their type \
              with uint16: or uint32: before the path, or save them as .npy",
             8 * width
-        ));
+        );
     }
     Ok(width)
 }
@@ -180,14 +183,9 @@ fn number(bytes: &[u8]) -> u64 {
 }
 
 /// Reads the start of a file of `bytes` bytes.
-fn payload(
-    start: &[u8],
-    bytes: u64,
-    vocab_size: u64,
-    width: Option<usize>,
-) -> Result<Payload, String> {
+fn payload(start: &[u8], bytes: u64, vocab_size: u64, width: Option<usize>) -> Result<Payload> {
     let found = if start.starts_with(b"ELASTOK") {
-        let header = Header::decode(start, bytes).map_err(|error| error.to_string())?;
+        let header = Header::decode(start, bytes)?;
         let (width, offset) = (header.width.bytes(), HEADER_BYTES as u64);
         Payload { width, offset, count: header.count, is_signed: false }
     } else if start.starts_with(NUMPY) {
@@ -204,19 +202,19 @@ fn payload(
     let Payload { width, offset, count, .. } = found;
     let end = u128::from(offset) + u128::from(count) * width as u128;
     if end > u128::from(bytes) || offset == 0 && !bytes.is_multiple_of(width as u64) {
-        return Err(format!("{count} tokens of {width} bytes do not fit its {bytes} bytes"));
+        bail!("{count} tokens of {width} bytes do not fit its {bytes} bytes");
     }
     Ok(found)
 }
 
 /// The header of a `.npy` file: a dictionary as Python writes it.
-fn numpy(start: &[u8]) -> Result<Payload, String> {
+fn numpy(start: &[u8]) -> Result<Payload> {
     let (length, header) = match start.get(6) {
         Some(1) => (start.get(8..10), 10),
         _ => (start.get(8..12), 12),
     };
     let offset = header + length.map_or(0, number) as usize;
-    let text = start.get(header..offset).ok_or("its header is truncated")?;
+    let text = start.get(header..offset).context("its header is truncated")?;
     let text = String::from_utf8_lossy(text);
     let after = |key: &str| text.split_once(key).map_or("", |(_, rest)| rest);
     let descr = after("'descr':").split('\'').nth(1).unwrap_or_default();
@@ -225,20 +223,18 @@ fn numpy(start: &[u8]) -> Result<Payload, String> {
         "<u2" | "<i2" => 2,
         "<u4" | "<i4" => 4,
         "<u8" | "<i8" => 8,
-        other => {
-            return Err(format!(
-                "its dtype {other:?} is not supported: save the tokens as little-endian uint16 or \
+        other => bail!(
+            "its dtype {other:?} is not supported: save the tokens as little-endian uint16 or \
              uint32"
-            ));
-        }
+        ),
     };
     let shape = after("'shape':").split(['(', ')']).nth(1).unwrap_or_default();
     let sizes = shape.split(',').map(str::trim).filter(|size| !size.is_empty());
     let count =
         sizes.map(str::parse::<u64>).try_fold(1u64, |count, size| count.checked_mul(size.ok()?));
-    let count = count.ok_or_else(|| format!("it has the shape ({shape})"))?;
+    let count = count.with_context(|| format!("it has the shape ({shape})"))?;
     if after("'fortran_order':").trim_start().starts_with("True") {
-        return Err("it is in Fortran order: save it in C order".into());
+        bail!("it is in Fortran order: save it in C order");
     }
     Ok(Payload { width, offset: offset as u64, count, is_signed: descr.contains('i') })
 }
@@ -255,7 +251,7 @@ mod tests {
 
     #[track_caller]
     fn check(start: &[u8], bytes: u64, vocab_size: u64, expected: Result<(usize, u64, u64), &str>) {
-        match (payload(start, bytes, vocab_size, None), expected) {
+        match (payload(start, bytes, vocab_size, None).map_err(describe), expected) {
             (Ok(found), Ok((width, offset, count))) => {
                 assert_eq!(found, Payload { width, offset, count, is_signed: false });
             }

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use anyhow::{Result, bail};
 use config::chat::{Endings, Prompter};
 use hub::tokenizer::Tokenizer;
 
@@ -43,11 +44,7 @@ pub(super) struct Encoder<'a> {
 type Tokens = Vec<(u32, Range<usize>)>;
 
 impl Encoder<'_> {
-    pub(super) fn encode(
-        &self,
-        example: &Example,
-        remarks: &mut Remarks,
-    ) -> Result<Encoded, String> {
+    pub(super) fn encode(&self, example: &Example, remarks: &mut Remarks) -> Result<Encoded> {
         let bos = self.tokenizer.bos();
         let eos = self.tokenizer.eos().or(bos).map(|id| (id, true));
         let tokens = match example {
@@ -78,22 +75,18 @@ impl Encoder<'_> {
         Ok(Encoded { sequences: vec![tokens], is_plain, ..Encoded::default() })
     }
 
-    fn given(&self, tokens: &[(u32, bool)]) -> Result<Encoded, String> {
+    fn given(&self, tokens: &[(u32, bool)]) -> Result<Encoded> {
         let size = self.tokenizer.vocab_size();
         if let Some((id, _)) = tokens.iter().find(|(id, _)| u64::from(*id) >= size) {
-            return Err(format!(
+            bail!(
                 "it has the token {id}, but the model's tokenizer has only {size}: tokenize with that one"
-            ));
+            );
         }
         let sequences = vec![tokens.iter().take(self.max_len + 1).copied().collect()];
         Ok(Encoded { sequences, has_excluded: true, ..Encoded::default() })
     }
 
-    fn conversation(
-        &self,
-        conversation: &Conversation,
-        remarks: &mut Remarks,
-    ) -> Result<Encoded, String> {
+    fn conversation(&self, conversation: &Conversation, remarks: &mut Remarks) -> Result<Encoded> {
         let endings = if self.reader > Reader::Third { self.endings.as_ref() } else { None };
         let chat = Chat::new(self.prompter, endings, conversation)?;
         chat.check_inputs(remarks);
@@ -127,17 +120,16 @@ impl Encoder<'_> {
     }
 
     /// The first tokens of a text: one more than a sequence holds, if it has that many.
-    fn head(&self, text: &str) -> Result<Tokens, String> {
+    fn head(&self, text: &str) -> Result<Tokens> {
         if let Some((_, rest)) = text.split_once(UNSUPPORTED)
             && let Some((kind, _)) = rest.split_once(UNSUPPORTED)
         {
-            return Err(format!("it has a value of type {kind:.60}: store that as a string"));
+            bail!("it has a value of type {kind:.60}: store that as a string");
         }
         let mut bytes = 6 * (self.max_len + MARGIN);
         loop {
             let head = prefix(text, bytes);
-            let tokens = self.tokenizer.encode_with_offsets(head);
-            let mut tokens = tokens.map_err(|error| error.to_string())?;
+            let mut tokens = self.tokenizer.encode_with_offsets(head)?;
             if head.len() == text.len() || tokens.len() > self.max_len + MARGIN {
                 tokens.truncate(self.max_len + 1);
                 return Ok(tokens);

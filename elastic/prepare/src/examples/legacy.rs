@@ -1,6 +1,8 @@
 //! [`Reader::Legacy`](crate::Reader): how records were read when its jobs began. Do not change it,
 //! not even where it is wrong, because those jobs must resume on the same tokens.
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use common::error::describe;
 use config::chat::{Example, Instruction, message};
 use minijinja::value::{Serde, Value, ValueKind};
 use serde_json::Value as Json;
@@ -32,13 +34,14 @@ pub(super) struct Record {
 }
 
 impl Record {
-    pub(super) fn example(&self) -> Result<Example, String> {
+    pub(super) fn example(&self) -> Result<Example> {
         let system = self.text(&["system"])?.unwrap_or_default();
         if let Some(turns) =
             self.list(&["messages", "conversations"])?.filter(|turns| !turns.is_empty())
         {
-            let check =
-                |(number, turn)| turn_of(turn).map_err(|why| format!("message {number} {why}"));
+            let check = |(number, turn)| {
+                turn_of(turn).map_err(|error| anyhow!("message {number} {}", describe(error)))
+            };
             let mut messages = (1..).zip(turns).map(check).collect::<Result<Vec<_>, _>>()?;
             if !system.is_empty() && field(&messages[0], "role").as_str() != Some("system") {
                 messages.insert(0, message("system", &system));
@@ -58,7 +61,7 @@ impl Record {
             None if self.json.is_empty() && self.values.iter().all(is_blank) => {
                 Ok(Example::Instruction(Instruction::default()))
             }
-            _ => Err("it needs \"instruction\" and \"output\", or \"messages\"".into()),
+            _ => bail!("it needs \"instruction\" and \"output\", or \"messages\""),
         }
     }
 
@@ -70,18 +73,16 @@ impl Record {
             .find(|(name, value)| names.contains(name) && !value.is_null())
     }
 
-    fn text(&self, names: &[&str]) -> Result<Option<String>, String> {
+    fn text(&self, names: &[&str]) -> Result<Option<String>> {
         match self.find(names) {
             Some((_, Json::String(text))) => Ok(Some(text.clone())),
-            Some((name, Json::Array(_) | Json::Object(_))) => {
-                Err(format!("its {name:?} is not text"))
-            }
+            Some((name, Json::Array(_) | Json::Object(_))) => bail!("its {name:?} is not text"),
             other => Ok(other.map(|(_, value)| value.to_string())),
         }
     }
 
     /// A list, which may also be written as JSON in a string.
-    fn list(&self, names: &[&str]) -> Result<Option<Vec<Value>>, String> {
+    fn list(&self, names: &[&str]) -> Result<Option<Vec<Value>>> {
         let Some((name, value)) = self.find(names).filter(|(_, value)| *value != "") else {
             return Ok(None);
         };
@@ -93,7 +94,7 @@ impl Record {
             list = Serde(value).into();
         }
         let items = list.try_iter().ok().filter(|_| list.kind() == ValueKind::Seq);
-        Ok(Some(items.ok_or_else(|| format!("its {name:?} is not a list"))?.collect()))
+        Ok(Some(items.with_context(|| format!("its {name:?} is not a list"))?.collect()))
     }
 }
 
@@ -107,7 +108,7 @@ pub(super) fn is_held_out(input: &Input) -> bool {
 }
 
 /// A message as templates expect it. They would print or drop a malformed one without an error.
-fn turn_of(mut turn: Value) -> Result<Value, String> {
+fn turn_of(mut turn: Value) -> Result<Value> {
     let (from, value) = (field(&turn, "from"), field(&turn, "value"));
     match from.as_str().zip(value.as_str()) {
         Some(("human", text)) => turn = message("user", text),
@@ -116,12 +117,10 @@ fn turn_of(mut turn: Value) -> Result<Value, String> {
         None => {}
     }
     let (role, content) = (field(&turn, "role"), field(&turn, "content"));
-    let role = role.as_str().ok_or("has no \"role\"")?;
-    if !ROLES.contains(&role) {
-        return Err(format!("has the role {role:?}, which is none of {}", ROLES.join(", ")));
-    }
+    let role = role.as_str().context("has no \"role\"")?;
+    ensure!(ROLES.contains(&role), "has the role {role:?}, which is none of {}", ROLES.join(", "));
     if content.as_str().is_none() && !field(&turn, "tool_calls").is_true() {
-        return Err("has no string under \"content\"".into());
+        bail!("has no string under \"content\"");
     }
     Ok(turn)
 }

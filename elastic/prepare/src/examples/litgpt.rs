@@ -1,5 +1,6 @@
 //! Turns the records of some datasets into the Alpaca records that LitGPT makes of them.
 
+use anyhow::{Context, Result, bail};
 use config::schema::LitgptRecords;
 use minijinja::Value;
 
@@ -7,12 +8,12 @@ use super::turn::{decoded, field, items};
 use crate::records::Object;
 
 /// The records that LitGPT's `deita.py` or `longform.py` trains on.
-pub(super) fn records(kind: LitgptRecords, record: &Object) -> Result<Vec<Object>, String> {
+pub(super) fn records(kind: LitgptRecords, record: &Object) -> Result<Vec<Object>> {
     let column = |name: &str| {
         let found = record.iter().find(|(column, _)| column == name);
         found
             .map(|(_, value)| value.clone())
-            .ok_or_else(|| format!("sft.litgpt_records needs the field {name:?}"))
+            .with_context(|| format!("sft.litgpt_records needs the field {name:?}"))
     };
     if kind == LitgptRecords::LongForm {
         return Ok(vec![alpaca(column("input")?, column("output")?)]);
@@ -24,7 +25,7 @@ pub(super) fn records(kind: LitgptRecords, record: &Object) -> Result<Vec<Object
     };
     let records = Vec::from_iter(messages.as_chunks().0.iter().take(turns).map(record));
     if records.is_empty() {
-        return Err("sft.litgpt_records needs a question and an answer in \"messages\"".into());
+        bail!("sft.litgpt_records needs a question and an answer in \"messages\"");
     }
     Ok(records)
 }

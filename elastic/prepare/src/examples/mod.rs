@@ -24,7 +24,8 @@ use std::{
     sync::{Mutex, PoisonError, atomic::AtomicU64},
 };
 
-use common::print::counted;
+use anyhow::Context;
+use common::{error::describe, print::counted};
 use config::{
     Config,
     chat::Prompter,
@@ -190,7 +191,7 @@ pub fn prepared(
                 prefix: verbatim::prefix(tokenizer),
                 max_len,
             },
-            legacy: legacy.transpose().map_err(Error::Setting)?.map(Prompter::legacy),
+            legacy: legacy.transpose().map_err(Error::Setup)?.map(Prompter::legacy),
             spools: [spool()?, spool()?],
             staging,
             notes: Notes::default(),
@@ -303,8 +304,8 @@ impl Builder<'_> {
         } else {
             records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
                 let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };
-                let unusable = |why| place.error(&input.path, format!("cannot be used: {why}"));
-                let records = litgpt::records(kind, &object).map_err(unusable)?;
+                let records = litgpt::records(kind, &object).context("cannot be used");
+                let records = records.map_err(|error| place.error(&input.path, describe(error)))?;
                 records
                     .into_iter()
                     .try_for_each(|object| push(place, Record::Current(object), bytes))
@@ -329,19 +330,21 @@ impl Builder<'_> {
                     ..Encoded::default()
                 },
             };
-            Ok::<_, String>((encoded, remarks))
+            anyhow::Ok((encoded, remarks))
         };
         let encoded: Vec<_> = batch.par_iter().map(encode).collect();
         for ((place, record), outcome) in batch.iter().zip(encoded) {
             if let Record::Current(fields) = record {
                 self.unseen.retain(|name| !fields.iter().any(|it| records::is_named(&it.0, name)));
             }
-            let outcome = outcome.map_err(|why| match self.unseen.first() {
-                Some(column) => format!("it lacks the column {column:?} of sft.columns; {why}"),
-                None => why,
+            let outcome = outcome.map_err(|error| {
+                let mut message = describe(error);
+                if let Some(column) = self.unseen.first() {
+                    message = format!("it lacks the column {column:?} of sft.columns; {message}");
+                }
+                place.error(path, format!("cannot be used: {}", escaped(&message)))
             });
-            let (Encoded { mut sequences, is_cut, has_excluded, is_plain }, mut remarks) = outcome
-                .map_err(|why| place.error(path, format!("cannot be used: {}", escaped(&why))))?;
+            let (Encoded { mut sequences, is_cut, has_excluded, is_plain }, mut remarks) = outcome?;
             let is_long = is_cut || sequences.iter().any(|tokens| tokens.len() > *max_len);
             sequences.iter_mut().for_each(|tokens| tokens.truncate(*max_len));
             sequences.retain(|tokens| tokens.iter().skip(1).any(|(_, is_response)| *is_response));

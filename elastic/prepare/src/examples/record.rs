@@ -3,6 +3,8 @@
 
 mod report;
 
+use anyhow::{Context, Result, anyhow, bail};
+use common::error::describe;
 use config::{
     chat::{Instruction, Prompter},
     schema::PromptStyle,
@@ -51,7 +53,7 @@ impl Forms<'_> {
         &self,
         fields: &[(String, Value)],
         remarks: &mut Remarks,
-    ) -> Result<Example, String> {
+    ) -> Result<Example> {
         let (names, values) = fields.iter().cloned().unzip();
         let mut record = Record { forms: self, names, values, used: Vec::new() };
         let example = record.example(remarks)?;
@@ -78,7 +80,7 @@ const INPUT: [&str; 3] = ["input", "context", "query"];
 const RESPONSE: [&str; 3] = ["output", "response", "completion"];
 
 impl Record<'_> {
-    fn example(&mut self, remarks: &mut Remarks) -> Result<Example, String> {
+    fn example(&mut self, remarks: &mut Remarks) -> Result<Example> {
         for name in ["label", "kto_tag"] {
             let Some((_, at)) = self.find(&[name]) else { continue };
             // CSV has no booleans.
@@ -108,7 +110,7 @@ impl Record<'_> {
         let Some(response) = self.take(&RESPONSE) else { return self.without_response() };
         let mut sides = [self.take(&PROMPT), Some(response)];
         if sides[0].is_none() && !self.has(&PROMPT) && self.find(&INPUT).is_none() {
-            return Err(self.needs());
+            bail!(self.needs());
         }
         // CSV has messages as JSON. A response alone that looks like them is text.
         if sides.iter().all(|side| side.as_ref().is_some_and(|side| holds_messages(&side.1))) {
@@ -138,9 +140,10 @@ impl Record<'_> {
         let has_more = self.find(&INPUT).or(self.find(&["system", "history", "tools"])).is_some();
         if self.forms.style == PromptStyle::Plain {
             if has_more {
-                let why = "sft.prompt_style = plain has no place for an input, a system prompt, a \
-                           history or tools: use another style, or leave it out with sft.columns";
-                return Err(why.into());
+                bail!(
+                    "sft.prompt_style = plain has no place for an input, a system prompt, a \
+                     history or tools: use another style, or leave it out with sft.columns"
+                );
             }
             return Ok(Example::Plain { prompt: instruction, completion: output });
         }
@@ -154,9 +157,10 @@ impl Record<'_> {
         }
         if self.forms.prompter.stamp().is_none() {
             if self.list(&["history"])?.is_some() {
-                let why = "its \"history\" needs a chat template: set sft.chat_template, or leave \
-                           the field out with sft.columns = \"history=\"";
-                return Err(why.into());
+                bail!(
+                    "its \"history\" needs a chat template: set sft.chat_template, or leave \
+                     the field out with sft.columns = \"history=\""
+                );
             }
             let system = text(self.take(&["system"]))?;
             return Ok(Example::Instruction(Instruction { system, instruction, input, output }));
@@ -167,24 +171,23 @@ impl Record<'_> {
     }
 
     /// A tokenized record, with the labels and masks of transformers and TRL.
-    fn tokens(&mut self, ids: &[i64]) -> Result<Example, String> {
+    fn tokens(&mut self, ids: &[i64]) -> Result<Example> {
         let mut column = |name| self.integers(name, Some(ids.len()));
         let (labels, attended) = (column("labels")?, column("attention_mask")?);
         let masks = [column("completion_mask")?, column("assistant_masks")?, column("loss_mask")?];
         if attended.iter().flatten().any(|mark| *mark > 1) {
-            let why = "its \"attention_mask\" numbers packed examples: give each its own record";
-            return Err(why.into());
+            bail!("its \"attention_mask\" numbers packed examples: give each its own record");
         }
         let is_on = |mask: &Option<Vec<i64>>, at: usize| mask.as_ref().is_none_or(|it| it[at] != 0);
         let token = |at: usize| {
             let (id, label) = (ids[at], labels.as_ref().map_or(ids[at], |labels| labels[at]));
             if label != id && label != IGNORED {
-                return Err(format!(
+                bail!(
                     "its label {label} at index {at} is neither {IGNORED} nor the token {id}: only \
                      {IGNORED} leaves a token out of the loss, and labels must not be shifted"
-                ));
+                );
             }
-            let id = u32::try_from(id).map_err(|_| format!("its \"input_ids\" include {id}"))?;
+            let id = u32::try_from(id).map_err(|_| anyhow!("its \"input_ids\" include {id}"))?;
             Ok((id, label != IGNORED && masks.iter().all(|mask| is_on(mask, at))))
         };
         let tokens = (0..ids.len()).filter(|at| is_on(&attended, *at)).map(token);
@@ -192,25 +195,21 @@ impl Record<'_> {
     }
 
     /// A list of integers, which must have this `length`.
-    fn integers(
-        &mut self,
-        field: &'static str,
-        length: Option<usize>,
-    ) -> Result<Option<Vec<i64>>, String> {
+    fn integers(&mut self, field: &'static str, length: Option<usize>) -> Result<Option<Vec<i64>>> {
         let Some(items) = self.list(&[field])? else { return Ok(None) };
         if let Some(length) = length.filter(|length| *length != items.len()) {
-            return Err(format!("it has {} {field:?} for {length} \"input_ids\"", items.len()));
+            bail!("it has {} {field:?} for {length} \"input_ids\"", items.len());
         }
         let integer = |item: &Value| match item.kind() {
             ValueKind::Bool => Some(i64::from(item.is_true())),
             _ => item.as_i64(),
         };
         let all = items.iter().map(integer).collect::<Option<_>>();
-        all.map(Some).ok_or_else(|| format!("its {field:?} are not integers"))
+        all.map(Some).with_context(|| format!("its {field:?} are not integers"))
     }
 
     /// A record for language modeling, an empty one, or a malformed one.
-    fn without_response(&mut self) -> Result<Example, String> {
+    fn without_response(&mut self) -> Result<Example> {
         let has_prompt = self.find(&PROMPT).or(self.find(&INPUT)).is_some();
         let is_mapped = self.forms.columns.mapped("text").is_some();
         if (is_mapped || !has_prompt)
@@ -223,7 +222,7 @@ impl Record<'_> {
         let is_blank_row = !has_prompt
             && (self.values.iter().all(is_blank)
                 || self.has(&[&MESSAGES[..], &RESPONSE, &["text"]].concat()));
-        if has_empty_response || is_blank_row { Ok(Example::Empty) } else { Err(self.needs()) }
+        if has_empty_response || is_blank_row { Ok(Example::Empty) } else { bail!(self.needs()) }
     }
 
     /// What to do about a record of an unknown form.
@@ -241,7 +240,7 @@ impl Record<'_> {
     }
 
     /// Adds the system prompt, the history and the tools.
-    fn conversation(&mut self, mut turns: Vec<Turn>) -> Result<Example, String> {
+    fn conversation(&mut self, mut turns: Vec<Turn>) -> Result<Example> {
         let has_system = turns.first().is_some_and(|turn| turn.role() == "system");
         let mut earlier = Vec::new();
         if !has_system && let Some(system) = self.take(&["system"]) {
@@ -252,7 +251,7 @@ impl Record<'_> {
             let [Some(question), Some(answer)] =
                 Vec::from_iter(texts.iter().map(Value::as_str))[..]
             else {
-                return Err("its \"history\" is not a list of [prompt, response] pairs".into());
+                bail!("its \"history\" is not a list of [prompt, response] pairs");
             };
             earlier.extend([Turn::new("user", question), Turn::new("assistant", answer)]);
         }
@@ -261,14 +260,14 @@ impl Record<'_> {
             || turns.iter().any(|turn| turn.is_sharegpt)
             || self.find(&["instruction"]).is_some() && self.find(&MESSAGES).is_none();
         let tool = |tool| match decoded(tool) {
-            tool if tool.kind() != ValueKind::Map => Err("one of its tools is not an object"),
+            tool if tool.kind() != ValueKind::Map => bail!("one of its tools is not an object"),
             tool if is_bare && field(&tool, "function").is_undefined() => Ok(wrapped(tool)),
             tool => Ok(tool),
         };
         let tools = self.list(&["tools", "functions"])?;
         let tools = tools.map(|tools| tools.into_iter().map(tool).collect()).transpose()?;
         let variables = self.take(&["chat_template_kwargs"]).map(|(_, variables)| {
-            entries(&decoded(variables)).ok_or("its \"chat_template_kwargs\" is not an object")
+            entries(&decoded(variables)).context("its \"chat_template_kwargs\" is not an object")
         });
         let variables = variables.transpose()?.map(Value::from_pairs);
         let at = usize::from(has_system);
@@ -277,7 +276,7 @@ impl Record<'_> {
     }
 
     /// The prompt or the completion, as messages. A text is one message of `role`.
-    fn side(&self, side: Option<(String, Value)>, role: &str) -> Result<Vec<Turn>, String> {
+    fn side(&self, side: Option<(String, Value)>, role: &str) -> Result<Vec<Turn>> {
         let Some((name, value)) = side else { return Ok(Vec::new()) };
         match as_messages(&value) {
             Some(messages) => self.turns(&format!("its {name:?} message"), messages),
@@ -285,17 +284,18 @@ impl Record<'_> {
         }
     }
 
-    fn turns(&self, noun: &str, messages: Vec<Value>) -> Result<Vec<Turn>, String> {
-        let parse = |(number, message)| {
-            let marked = |mut turn: Turn| match self.forms.reader >= Reader::Third {
-                true => turn.read_marks().map(|()| turn),
-                false => Ok(turn),
-            };
-            Turn::parse(message, self.forms)
-                .and_then(marked)
-                .map_err(|why| format!("{noun} {number} {why}"))
+    fn turns(&self, noun: &str, messages: Vec<Value>) -> Result<Vec<Turn>> {
+        let parse = |message| {
+            let mut turn = Turn::parse(message, self.forms)?;
+            if self.forms.reader >= Reader::Third {
+                turn.read_marks()?;
+            }
+            anyhow::Ok(turn)
         };
-        (1..).zip(messages).map(parse).collect()
+        let numbered = |(number, message)| {
+            parse(message).map_err(|error| anyhow!("{noun} {number} {}", describe(error)))
+        };
+        (1..).zip(messages).map(numbered).collect()
     }
 
     fn index(&self, field: &str) -> Option<usize> {
@@ -322,10 +322,10 @@ impl Record<'_> {
     }
 
     /// A list, which may also be written as JSON in a string.
-    fn list(&mut self, fields: &[&'static str]) -> Result<Option<Vec<Value>>, String> {
+    fn list(&mut self, fields: &[&'static str]) -> Result<Option<Vec<Value>>> {
         let Some((name, value)) = self.take(fields) else { return Ok(None) };
         let list =
-            items(&decoded(value)).ok_or_else(|| format!("its {name:?} is not a JSON list"))?;
+            items(&decoded(value)).with_context(|| format!("its {name:?} is not a JSON list"))?;
         Ok(Some(list).filter(|list| !list.is_empty()))
     }
 }
@@ -359,12 +359,12 @@ fn has_role(value: &Value) -> bool {
     ["role", "from"].iter().any(|key| !field(value, key).is_undefined())
 }
 
-fn text(field: Option<(String, Value)>) -> Result<String, String> {
+fn text(field: Option<(String, Value)>) -> Result<String> {
     let Some((name, value)) = field else { return Ok(String::new()) };
     match value.kind() {
         ValueKind::String => Ok(value.to_string()),
         ValueKind::Bool | ValueKind::Number => Ok(serde_json::json!(value).to_string()),
-        _ => Err(format!("its {name:?} is not text")),
+        _ => bail!("its {name:?} is not text"),
     }
 }
 

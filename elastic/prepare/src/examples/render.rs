@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use anyhow::Result;
 use config::chat::{Endings, Prompter, Rendered, message};
 use minijinja::Value;
 
@@ -21,7 +22,7 @@ type Span = (usize, Range<usize>);
 
 /// Receives a text to train on, the sorted ranges of its responses, and whether the last of these
 /// calls a tool.
-pub(super) type Emit<'a> = &'a mut dyn FnMut(&str, &[Range<usize>], bool) -> Result<(), String>;
+pub(super) type Emit<'a> = &'a mut dyn FnMut(&str, &[Range<usize>], bool) -> Result<()>;
 
 pub(super) struct Chat<'a> {
     prompter: &'a Prompter<'a>,
@@ -39,13 +40,13 @@ impl<'a> Chat<'a> {
         prompter: &'a Prompter,
         endings: Option<&'a Endings>,
         conversation: &'a Conversation,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let turns = &conversation.turns;
         let spelled = |spelling| {
             let messages = turns.iter().map(|turn| turn.message(spelling, &[])).collect();
             let whole = Rendered::default();
             let chat = Self { prompter, endings, conversation, spelling, messages, whole };
-            Ok::<_, String>(Self { whole: chat.render(&chat.messages, false)?, ..chat })
+            anyhow::Ok(Self { whole: chat.render(&chat.messages, false)?, ..chat })
         };
         let functions: Vec<_> = turns.iter().flat_map(Turn::functions).collect();
         let lacks_content = turns.iter().any(|turn| turn.get("content").is_none());
@@ -86,12 +87,7 @@ impl<'a> Chat<'a> {
 
     /// Emits the texts to train on, and returns whether responses were left out because they lie
     /// beyond byte `end` of the whole text.
-    pub(super) fn texts(
-        &self,
-        end: usize,
-        remarks: &mut Remarks,
-        emit: Emit,
-    ) -> Result<bool, String> {
+    pub(super) fn texts(&self, end: usize, remarks: &mut Remarks, emit: Emit) -> Result<bool> {
         let turns = &self.conversation.turns;
         let mut finish = |text: &str, spans: &[Span]| {
             let trained = || spans.iter().filter(|(index, _)| turns[*index].is_trained);
@@ -201,14 +197,14 @@ impl<'a> Chat<'a> {
         }
     }
 
-    fn render(&self, messages: &[Value], add_generation_prompt: bool) -> Result<Rendered, String> {
+    fn render(&self, messages: &[Value], add_generation_prompt: bool) -> Result<Rendered> {
         let Conversation { tools, variables, .. } = self.conversation;
         self.prompter.render(messages, tools.as_ref(), variables.as_ref(), add_generation_prompt)
     }
 
     /// The text of messages that end with a response, and where the response begins: at the end of
     /// the generation prompt.
-    fn last_response(&self, messages: &[Value]) -> Result<(String, usize), String> {
+    fn last_response(&self, messages: &[Value]) -> Result<(String, usize)> {
         let before = &messages[..messages.len() - 1];
         let mut prompt = self.render(before, true)?.text;
         let text = self.render(messages, false)?.text;
@@ -282,8 +278,8 @@ impl<'a> Chat<'a> {
         &self,
         responses: &[usize],
         end: usize,
-        finish: &mut impl FnMut(&str, &[Span]) -> Result<(), String>,
-    ) -> Result<bool, String> {
+        finish: &mut impl FnMut(&str, &[Span]) -> Result<()>,
+    ) -> Result<bool> {
         let (mut last, mut spans, mut is_cut) = (String::new(), Vec::new(), false);
         for &index in responses.iter().filter(|index| self.conversation.turns[**index].is_trained) {
             let (text, start) = self.last_response(&self.messages[..=index])?;

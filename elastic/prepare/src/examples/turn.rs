@@ -2,6 +2,7 @@
 
 use std::io;
 
+use anyhow::{Context, Result, bail, ensure};
 use minijinja::{Value, value::ValueKind};
 use serde::Serialize;
 
@@ -67,9 +68,9 @@ impl Turn {
     }
 
     /// Templates would print or drop a malformed message without an error, so it is refused here.
-    pub(super) fn parse(message: Value, forms: &Forms) -> Result<Self, String> {
+    pub(super) fn parse(message: Value, forms: &Forms) -> Result<Self> {
         let Forms { columns, prompter, reader, .. } = forms;
-        let mut turn = Self::of(entries(&decoded(message)).ok_or("is not an object")?);
+        let mut turn = Self::of(entries(&decoded(message)).context("is not an object")?);
         for (key, sharegpt) in [("role", "from"), ("content", "value")] {
             let other = columns.mapped(key).or(turn.get(key).is_none().then_some(sharegpt));
             if let Some(other) = other.filter(|other| *other != key && turn.get(other).is_some()) {
@@ -78,7 +79,7 @@ impl Turn {
                 turn.is_sharegpt = true;
             }
         }
-        let given = turn.get("role").ok_or("has no \"role\" or \"from\"")?.to_string();
+        let given = turn.get("role").context("has no \"role\" or \"from\"")?.to_string();
         let mapped = ROLES.iter().find(|(role, _)| columns.mapped(role) == Some(&given));
         let name = given.trim().to_lowercase();
         let known =
@@ -97,12 +98,12 @@ impl Turn {
             role => role,
         };
         let Some(role) = role else {
-            return Err(format!(
+            bail!(
                 "has the role {:?}, which is none of {}, nor one that the chat template names: name it \
                  with sft.columns, such as \"assistant=NAME\"",
                 format!("{given:.40}"),
                 ROLES.map(|(role, _)| role).join(", ")
-            ));
+            );
         };
         turn.set("role", role.into());
         turn.read_content()?;
@@ -113,9 +114,7 @@ impl Turn {
         let has = |key: &&str| turn.get(key).is_some();
         let has_text = ["content", "tool_calls"].iter().chain(&REASONING).any(has)
             || has(&WRITTEN_CALLS) && prompter.mentions(WRITTEN_CALLS);
-        if !has_text {
-            return Err("has no text under \"content\" or \"value\"".into());
-        }
+        ensure!(has_text, "has no text under \"content\" or \"value\"");
         turn.read_weight()?;
         Ok(turn)
     }
@@ -176,11 +175,10 @@ impl Turn {
     }
 
     fn of(fields: Vec<(String, Value)>) -> Self {
-        let (parts, quoted_calls) = (None, None);
         Self {
             fields,
-            parts,
-            quoted_calls,
+            parts: None,
+            quoted_calls: None,
             is_trained: false,
             is_excluded: false,
             is_sharegpt: false,
@@ -198,7 +196,7 @@ impl Turn {
         Some(self.fields.remove(self.fields.iter().position(|(name, _)| name == key)?).1)
     }
 
-    fn read_content(&mut self) -> Result<(), String> {
+    fn read_content(&mut self) -> Result<()> {
         if self.get("content").is_none()
             && let Some(refusal) = self.remove("refusal")
         {
@@ -218,7 +216,7 @@ impl Turn {
         {
             return Ok(());
         }
-        let parts = parts.ok_or("has neither text nor a list of parts under \"content\"")?;
+        let parts = parts.context("has neither text nor a list of parts under \"content\"")?;
         let (mut text, mut reasoning) = (String::new(), String::new());
         for part in &parts {
             let kind = field(part, "type").to_string();
@@ -226,14 +224,12 @@ impl Turn {
                 "" | "text" | "input_text" | "output_text" | "refusal" => &mut text,
                 "thinking" | "reasoning" => &mut reasoning,
                 _ => {
-                    return Err(format!(
-                        "has a part of type {:?}: only text is supported",
-                        format!("{kind:.40}")
-                    ));
+                    bail!("has a part of type {:?}: only text is supported", format!("{kind:.40}"))
                 }
             };
             let values = [part.clone(), field(part, "text"), field(part, &kind)];
-            *into += values.iter().find_map(Value::as_str).ok_or("has a part without \"text\"")?;
+            *into +=
+                values.iter().find_map(Value::as_str).context("has a part without \"text\"")?;
         }
         if parts.iter().all(is_text) {
             let part = |part| Value::from_pairs(entries(part).unwrap_or_default());
@@ -247,7 +243,7 @@ impl Turn {
     }
 
     /// LLaMA-Factory's `function_call` turn: one call or a list in JSON, perhaps beside a thought.
-    fn read_sharegpt_calls(&mut self) -> Result<(), String> {
+    fn read_sharegpt_calls(&mut self) -> Result<()> {
         let (mut rest, mut thought, mut calls) = (self.text("content"), String::new(), Vec::new());
         while let Some((before, after)) = rest.split_once("<tool_call>")
             && let Some((call, after)) = after.split_once("</tool_call>")
@@ -269,7 +265,7 @@ impl Turn {
             functions.extend(items(&call).unwrap_or_else(|| vec![call]));
         }
         if functions.iter().any(|function| field(function, "name").as_str().is_none()) {
-            return Err("is a function call, but not JSON with \"name\" and \"arguments\"".into());
+            bail!("is a function call, but not JSON with \"name\" and \"arguments\"");
         }
         self.set("role", "assistant".into());
         self.set("content", thought.trim().into());
@@ -278,7 +274,7 @@ impl Turn {
         Ok(())
     }
 
-    fn read_calls(&mut self) -> Result<(), String> {
+    fn read_calls(&mut self) -> Result<()> {
         // OpenAI's earlier form.
         if self.get("tool_calls").is_none_or(|calls| !calls.is_true())
             && let Some(function) = self.remove("function_call").filter(Value::is_true)
@@ -293,7 +289,7 @@ impl Turn {
         let spelled = |arguments: fn(Value) -> Value| {
             let calls = items(&calls).into_iter().flatten().map(|it| call(it, arguments, true));
             let calls = calls.collect::<Option<Value>>().filter(Value::is_true);
-            calls.ok_or("has \"tool_calls\" that are not a list of objects")
+            calls.context("has \"tool_calls\" that are not a list of objects")
         };
         let (calls, quoted_calls) = (spelled(decoded)?, spelled(quoted)?);
         self.set("tool_calls", calls);
@@ -302,25 +298,22 @@ impl Turn {
     }
 
     /// Applies the [`MARKS`]. One that asks for a prompt in the loss stays, and is reported as ignored.
-    pub(super) fn read_marks(&mut self) -> Result<(), String> {
+    pub(super) fn read_marks(&mut self) -> Result<()> {
         let parts = self.parts.as_ref().and_then(items).filter(|_| self.role() == "assistant");
         for (key, excluding) in MARKS.into_iter().chain([("weight", false)]) {
             let excludes = |mark: Value| {
                 !mark.is_undefined() && flag(&mark).unwrap_or(mark.is_true()) == excluding
             };
             if parts.iter().flatten().any(|part| excludes(field(part, key))) {
-                return Err(format!(
+                bail!(
                     "has a part with {key:?}, but only a whole message can be left out of the loss"
-                ));
+                );
             }
         }
         for (key, excluding) in MARKS {
             let Some(mark) = self.get(key) else { continue };
             let Some(excludes) = flag(mark).map(|mark| mark == excluding) else {
-                return Err(format!(
-                    "has the {key:?} {:.40}: it must be true or false",
-                    mark.to_string()
-                ));
+                bail!("has the {key:?} {:.40}: it must be true or false", mark.to_string());
             };
             if self.role() == "assistant" && excludes {
                 (self.is_trained, self.is_excluded) = (false, true);
@@ -332,18 +325,15 @@ impl Turn {
         Ok(())
     }
 
-    fn read_weight(&mut self) -> Result<(), String> {
+    fn read_weight(&mut self) -> Result<()> {
         let is_response = self.role() == "assistant";
-        let weight =
-            self.get("weight").map(|weight| flag(weight).ok_or_else(|| weight.to_string()));
-        match weight {
-            Some(Ok(false)) => self.is_excluded = is_response,
-            // It is reported as ignored.
+        let weight = self.get("weight").cloned().unwrap_or(true.into());
+        match flag(&weight) {
+            Some(false) => self.is_excluded = is_response,
+            // The weight of a prompt stays, and is reported as ignored.
             _ if !is_response => return Ok(()),
-            None | Some(Ok(true)) => self.is_trained = true,
-            Some(Err(other)) => {
-                return Err(format!("has the \"weight\" {other:.40}: it must be 0 or 1"));
-            }
+            Some(true) => self.is_trained = true,
+            None => bail!("has the \"weight\" {:.40}: it must be 0 or 1", weight.to_string()),
         }
         self.remove("weight");
         Ok(())

@@ -2,9 +2,11 @@
 
 use std::{fmt::Display, path::Path};
 
+use anyhow::{Context, Result, anyhow, ensure};
 use arrow_array::{Array, RecordBatch, RecordBatchReader, cast::AsArray};
 use arrow_ipc::reader::{FileReader, StreamReader};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
+use common::error::describe;
 use parquet::arrow::{
     ProjectionMask,
     arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder},
@@ -34,7 +36,7 @@ pub(super) fn read(
             column.map_or(Ok(Value::Null), |column| value(batch.column(column), row))
         };
         let values = columns.iter().map(cell).collect::<Result<_, _>>();
-        sink(place, values.map_err(|what| place.error(path, what))?)
+        sink(place, values.map_err(|error| place.error(path, describe(error)))?)
     })
 }
 
@@ -64,7 +66,7 @@ pub(super) fn read_objects(
             let size = if is_wanted { &mut bytes } else { &mut other_bytes };
             let value = match column.map(|it| nested::value(batch.column(it), row, is_json, size)) {
                 Some(Ok(value)) => value,
-                Some(Err(what)) if is_wanted => return Err(place.error(path, what)),
+                Some(Err(error)) if is_wanted => return Err(place.error(path, describe(error))),
                 _ if nested::has_binary(field.data_type()) => nested::BINARY.into(),
                 _ => true.into(),
             };
@@ -136,14 +138,14 @@ fn for_each_row(
 }
 
 fn columns(schema: &Schema, fields: &[&str], path: &Path) -> Result<Vec<Option<usize>>, Error> {
-    select(&names(schema), fields).map_err(|what| Error::input(path, what))
+    select(&names(schema), fields).map_err(|error| Error::input(path, describe(error)))
 }
 
 fn names(schema: &Schema) -> Vec<String> {
     schema.fields().iter().map(|field| field.name().clone()).collect()
 }
 
-fn value(array: &dyn Array, row: usize) -> Result<Value, String> {
+fn value(array: &dyn Array, row: usize) -> Result<Value> {
     let bytes = match array.data_type() {
         kind if kind.is_null() || array.is_null(row) => return Ok(Value::Null),
         DataType::Dictionary(..) => {
@@ -164,15 +166,13 @@ fn value(array: &dyn Array, row: usize) -> Result<Value, String> {
                 .collect();
         }
         other => nested::text(array, row)
-            .ok_or_else(|| format!("has {other} in the selected column, not text"))?,
+            .with_context(|| format!("has {other} in the selected column, not text"))?,
     };
-    if bytes.len() > MAX_RECORD_BYTES {
-        return Err(too_large());
-    }
-    std::str::from_utf8(bytes).map(Value::from).map_err(|_| NOT_UTF8.into())
+    ensure!(bytes.len() <= MAX_RECORD_BYTES, too_large());
+    std::str::from_utf8(bytes).map(Value::from).map_err(|_| anyhow!(NOT_UTF8))
 }
 
-fn list(items: &dyn Array) -> Result<Value, String> {
+fn list(items: &dyn Array) -> Result<Value> {
     (0..items.len()).map(|index| value(items, index)).collect()
 }
 

@@ -2,6 +2,8 @@
 
 use std::io::Read;
 
+use anyhow::{Result, anyhow};
+use common::error::describe;
 use csv::{ByteRecord, Reader, ReaderBuilder};
 use serde_json::Value;
 
@@ -61,8 +63,9 @@ fn for_each_row(
     mut visit: impl FnMut(Place, &Layout, &ByteRecord) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let path = content.path;
-    let detect =
-        |head: &[u8]| Layout::detect(head, fields).map_err(|what| Error::input(path, what));
+    let detect = |head: &[u8]| {
+        Layout::detect(head, fields).map_err(|error| Error::input(path, describe(error)))
+    };
     let mut layout = detect(&content.head)?;
     if layout.is_spaced() && !skips_spaces {
         crate::note(&format!(
@@ -150,7 +153,7 @@ impl Layout {
         self.names.iter().skip(1).all(|name| name.starts_with(' ')) && self.names.len() > 1
     }
 
-    fn detect(head: &[u8], fields: &[&str]) -> Result<Self, String> {
+    fn detect(head: &[u8], fields: &[&str]) -> Result<Self> {
         let mut headers = Vec::new();
         for delimiter in DELIMITERS {
             for (titles, names) in first_rows(head, delimiter).into_iter().enumerate() {
@@ -178,7 +181,7 @@ impl Layout {
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        Err(first_error.unwrap_or_else(|| "has no header row".into()))
+        Err(first_error.unwrap_or_else(|| anyhow!("has no header row")))
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::{fmt, io::BufReader};
 
+use anyhow::{Result, anyhow, ensure};
+use common::error::describe;
 use minijinja::value::ValueKind;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
@@ -22,7 +24,8 @@ pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<
         let place = Place::Line(line);
         let visitor = Fields { fields, allows_string: scanner.in_array() };
         let mut record = vec![Value::Null; fields.len()];
-        let (names, mut values) = visitor.parse(&bytes).map_err(|what| place.error(path, what))?;
+        let (names, mut values) =
+            visitor.parse(&bytes).map_err(|error| place.error(path, describe(error)))?;
         match select(&names, fields) {
             Ok(indexes) => {
                 has_field = true;
@@ -31,7 +34,7 @@ pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<
             }
             Err(_) if has_field || names.is_empty() => {}
             Err(_) if misses.len() == SCHEMA_RECORDS => break,
-            Err(what) => misses.push(place.error(path, what)),
+            Err(error) => misses.push(place.error(path, describe(error))),
         }
         sink(place, record, &bytes)?;
     }
@@ -44,7 +47,7 @@ pub(super) fn read_objects(content: Content, sink: ObjectSink) -> Result<(), Err
     while let Some(line) = scanner.next(&mut bytes).map_err(Error::read(path))? {
         let place = Place::Line(line);
         let record: Result<minijinja::Value, _> = parse(&bytes, |it| serde_json::from_slice(it));
-        let record = record.map_err(|what| place.error(path, what))?;
+        let record = record.map_err(|error| place.error(path, describe(error)))?;
         if !matches!(record.kind(), ValueKind::Map | ValueKind::None) {
             return Err(place.error(path, "is not a JSON object, such as {\"messages\": […]}"));
         }
@@ -70,7 +73,7 @@ struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    fn parse(self, bytes: &[u8]) -> Result<Object, String> {
+    fn parse(self, bytes: &[u8]) -> Result<Object> {
         parse(bytes, |bytes| {
             let mut parser = serde_json::Deserializer::from_slice(bytes);
             let object = parser.deserialize_any(self)?;
@@ -79,24 +82,22 @@ impl Fields<'_> {
     }
 }
 
-fn parse<T>(bytes: &[u8], strict: impl Fn(&[u8]) -> serde_json::Result<T>) -> Result<T, String> {
+fn parse<T>(bytes: &[u8], strict: impl Fn(&[u8]) -> serde_json::Result<T>) -> Result<T> {
     let parsed = match strict(bytes) {
         Err(error) if error.is_syntax() => strict(&standardized(bytes)),
         parsed => parsed,
     };
     let is_malformed = parsed.as_ref().is_err_and(|error| !error.is_eof());
-    if bytes.len() > MAX_RECORD_BYTES && !is_malformed {
-        return Err(too_large());
-    }
+    ensure!(bytes.len() <= MAX_RECORD_BYTES || is_malformed, too_large());
     parsed.map_err(|error| {
         if std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_some()) {
-            NOT_UTF8.into()
+            anyhow!(NOT_UTF8)
         } else if error.is_data() {
-            "is not a JSON object: each record must be one, such as {\"text\": \"…\"}".into()
+            anyhow!("is not a JSON object: each record must be one, such as {{\"text\": \"…\"}}")
         } else if error.is_eof() && !bytes.is_empty() {
-            "starts a JSON record that does not end: the file is truncated".into()
+            anyhow!("starts a JSON record that does not end: the file is truncated")
         } else {
-            format!(
+            anyhow!(
                 "is not valid JSON ({error} of the record): repair it, or put text: before the \
                      path of a plain text"
             )

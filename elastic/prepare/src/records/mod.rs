@@ -9,6 +9,7 @@ mod spaced;
 
 use std::{fmt, path::Path};
 
+use anyhow::{Result, bail};
 use serde_json::Value;
 
 pub(super) use self::{
@@ -119,21 +120,21 @@ pub(super) fn position(names: &[String], field: &str) -> Option<usize> {
 }
 
 /// The index of each field in `names`.
-fn select(names: &[String], fields: &[&str]) -> Result<Vec<Option<usize>>, String> {
+fn select(names: &[String], fields: &[&str]) -> Result<Vec<Option<usize>>> {
     let indexes: Vec<_> = fields.iter().map(|field| position(names, field)).collect();
     if indexes.iter().any(Option::is_some) {
         return Ok(indexes);
     }
     let names: Vec<_> = names.iter().take(20).map(|name| format!("{name:.40}")).collect();
-    Err(match fields {
-        [field] => format!(
+    match fields {
+        [field] => bail!(
             "has no {field:?}, only {names:?}: select one with --text-key or training.dataset_text_key"
         ),
-        _ => format!(
+        _ => bail!(
             "has none of the fields {fields:?}, only {names:?}: name yours with sft.columns, such as \
              \"instruction=question,output=answer\""
         ),
-    })
+    }
 }
 
 fn too_large() -> String {

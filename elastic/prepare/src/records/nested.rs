@@ -1,5 +1,6 @@
 //! Converts a cell of an Arrow array to the value that a JSON file would hold.
 
+use anyhow::{Result, anyhow, bail};
 use arrow_array::{Array, cast::AsArray, types::*};
 use arrow_schema::{DataType, Field};
 use minijinja::Value;
@@ -54,7 +55,7 @@ pub(super) fn value(
     row: usize,
     is_json: &[bool],
     bytes: &mut usize,
-) -> Result<Value, String> {
+) -> Result<Value> {
     macro_rules! number {
         ($kind:ty) => {
             array.as_primitive::<$kind>().value(row)
@@ -62,7 +63,7 @@ pub(super) fn value(
     }
     grow(bytes, 1)?;
     let real = |number: f64| Value::from(number.is_finite().then_some(number));
-    let mut list = |items: &dyn Array| -> Result<Value, String> {
+    let mut list = |items: &dyn Array| -> Result<Value> {
         (0..items.len()).map(|index| value(items, index, is_json, bytes)).collect()
     };
     Ok(match array.data_type() {
@@ -88,7 +89,7 @@ pub(super) fn value(
                 let rest = is_json.get(1..).unwrap_or_default();
                 Ok((key, value(entries.column(1), index, rest, bytes)?))
             };
-            Value::from_pairs((0..entries.len()).map(entry).collect::<Result<Vec<_>, String>>()?)
+            Value::from_pairs((0..entries.len()).map(entry).collect::<Result<Vec<_>>>()?)
         }
         DataType::Struct(fields) => {
             let (mut members, mut is_json) = (Vec::new(), is_json);
@@ -110,7 +111,7 @@ pub(super) fn value(
                 return Ok(format!("{UNSUPPORTED}{other}{UNSUPPORTED}").into());
             };
             grow(bytes, text.len())?;
-            let text = std::str::from_utf8(text).map_err(|_| NOT_UTF8)?;
+            let text = std::str::from_utf8(text).map_err(|_| anyhow!(NOT_UTF8))?;
             let parsed = (is_json.first() == Some(&true)).then(|| json::parse_value(text));
             parsed.flatten().unwrap_or_else(|| text.into())
         }
@@ -129,7 +130,7 @@ pub(super) fn text(array: &dyn Array, row: usize) -> Option<&[u8]> {
     })
 }
 
-fn grow(bytes: &mut usize, more: usize) -> Result<(), String> {
+fn grow(bytes: &mut usize, more: usize) -> Result<()> {
     *bytes += more;
-    if *bytes > MAX_RECORD_BYTES { Err(too_large()) } else { Ok(()) }
+    if *bytes > MAX_RECORD_BYTES { bail!(too_large()) } else { Ok(()) }
 }

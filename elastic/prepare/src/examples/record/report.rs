@@ -1,5 +1,6 @@
 //! Reports what a record's example lacks, with the mapping that would read it.
 
+use anyhow::{Result, bail};
 use minijinja::Value;
 
 use super::{Example, INPUT, MESSAGES, PROMPT, RESPONSE, Record, is_blank, written_messages};
@@ -15,11 +16,7 @@ use crate::{
 
 impl Record<'_> {
     /// Reports the fields that were not read. Fails if the example is only the prompt of a pair.
-    pub(super) fn report_unread(
-        &self,
-        example: &Example,
-        remarks: &mut Remarks,
-    ) -> Result<(), String> {
+    pub(super) fn report_unread(&self, example: &Example, remarks: &mut Remarks) -> Result<()> {
         let mut search = Search::new(example.texts());
         let chosen = self.side_of_pair(CHOSEN);
         let rejected = self.side_of_pair(REJECTED);
@@ -31,7 +28,7 @@ impl Record<'_> {
             remarks.insert(Remark::Ignored(name.clone()));
             if chosen == Some(at) && (rejected.is_some() || is_unanswered) {
                 if is_unanswered && rejected.is_some() && self.forms.reader > Reader::Fourth {
-                    return Err(self.pair_error(at));
+                    bail!(self.pair_error(at));
                 }
                 // The prompt may quote a short answer.
                 let has_answer = |text: &str| {
