@@ -12,8 +12,9 @@ mod table;
 
 use std::path::Path;
 
-use common::exit::Exit;
+use anyhow::{Context, Result};
 use common::print::{fail, print};
+use common::{error::describe, exit::Exit};
 
 use crate::CheckpointArgs;
 use ours::State;
@@ -32,11 +33,11 @@ const TORCH_SAVES: [(u32, bool, &str); 4] = [
 pub fn checkpoint(args: &CheckpointArgs) -> Exit {
     match measure(args) {
         Ok(()) => Exit::Finished,
-        Err(why) => fail(Exit::Failed, &why),
+        Err(error) => fail(Exit::Failed, &describe(error)),
     }
 }
 
-fn measure(args: &CheckpointArgs) -> Result<(), String> {
+fn measure(args: &CheckpointArgs) -> Result<()> {
     let state = State::new(args.size)?;
     let mut places = Vec::new();
     for dir in &args.dir {
@@ -51,8 +52,8 @@ fn measure(args: &CheckpointArgs) -> Result<(), String> {
 }
 
 /// All rounds in one folder.
-fn rounds(args: &CheckpointArgs, state: &State, dir: &Path) -> Result<Place, String> {
-    let folder = common::scratch::Scratch::within(dir)?;
+fn rounds(args: &CheckpointArgs, state: &State, dir: &Path) -> Result<Place> {
+    let folder = common::scratch::Scratch::within(dir).map_err(anyhow::Error::msg)?;
     let at = |name: &str| folder.path().join(name);
     let start = |world: u32| {
         let python = args.python.as_deref();
@@ -105,11 +106,9 @@ fn rounds(args: &CheckpointArgs, state: &State, dir: &Path) -> Result<Place, Str
     Ok(Place::new(dir, state.bytes.len() as u64, figures))
 }
 
-fn remove(path: &Path) -> Result<(), String> {
+fn remove(path: &Path) -> Result<()> {
     match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(format!("cannot remove {}: {error}", path.display()))
-        }
-        _ => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("cannot remove {}", path.display())),
     }
 }

@@ -4,7 +4,6 @@
 //! it writes nothing. Both must produce the same tokens.
 
 use std::{
-    error::Error,
     fs::{self, File},
     io::{self, BufRead, BufReader, BufWriter, Read, Write},
     path::{Path, PathBuf},
@@ -12,7 +11,9 @@ use std::{
     time::Instant,
 };
 
+use anyhow::{Context, Result, bail, ensure};
 use common::{
+    error::describe,
     exit::Exit,
     print::{bytes, fail, grouped, print_line},
 };
@@ -25,8 +26,6 @@ use crate::BenchDataArgs;
 const SCRIPT: &str = include_str!("data.py");
 const DOCUMENT_BYTES: usize = 4000;
 
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
-
 /// Runs the benchmark.
 pub fn data(args: &BenchDataArgs) -> Exit {
     if args.tokenizer == Path::new("byte") {
@@ -35,11 +34,11 @@ pub fn data(args: &BenchDataArgs) -> Exit {
             &"--tokenizer byte has no Python counterpart: pass a tokenizer.json",
         );
     }
-    measure(args).map_or_else(|error| fail(Exit::Failed, &error), |()| Exit::Finished)
+    measure(args).map_or_else(|error| fail(Exit::Failed, &describe(error)), |()| Exit::Finished)
 }
 
 fn measure(args: &BenchDataArgs) -> Result<()> {
-    let scratch = common::scratch::Scratch::new()?;
+    let scratch = common::scratch::Scratch::new().map_err(anyhow::Error::msg)?;
     let [corpus, large, out] = ["a.jsonl", "b.jsonl", "out"].map(|name| scratch.path().join(name));
     let command = |input: &Path| -> Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
@@ -69,9 +68,8 @@ fn measure(args: &BenchDataArgs) -> Result<()> {
     let mut record = b"{\"text\": \"".chain(text).chain(&b"\"}\n"[..]);
     let size = bytes(io::copy(&mut record, &mut File::create(&large)?)?);
     let started = Instant::now();
-    if command(&large)?.output()?.status.code() != Some(Exit::Usage as i32) {
-        return Err("an oversized record was not refused for its size".into());
-    }
+    let code = command(&large)?.output()?.status.code();
+    ensure!(code == Some(Exit::Usage as i32), "an oversized record was not refused for its size");
     print_line(&format!("a record of {size} is refused in {:.2?}", started.elapsed()));
 
     let (mut ours, mut theirs, mut tokens) = (Vec::new(), Vec::new(), 0);
@@ -80,7 +78,7 @@ fn measure(args: &BenchDataArgs) -> Result<()> {
         let header = *TokenFile::open_split(&out, Split::Train)?.header();
         let printed = run(Command::new(&args.python).args(["-c", SCRIPT]).args([&corpus, &out]))?;
         let seconds = printed.trim().strip_suffix(&hex::encode(header.payload_sha256));
-        theirs.push(seconds.ok_or("Python produced different tokens")?.trim().parse()?);
+        theirs.push(seconds.context("Python produced different tokens")?.trim().parse()?);
         tokens = header.count;
     }
     let threads = rayon::current_num_threads();
@@ -99,9 +97,9 @@ fn measure(args: &BenchDataArgs) -> Result<()> {
 fn write_corpus(path: &Path, texts: &[PathBuf], copies: usize) -> Result<()> {
     let mut corpus = BufWriter::new(File::create(path)?);
     for text in std::iter::repeat_n(texts, copies).flatten() {
-        let failed = |error| format!("cannot read {}: {error}", text.display());
-        let mut lines = BufReader::new(File::open(text).map_err(failed)?);
-        while !lines.fill_buf().map_err(failed)?.is_empty() {
+        let context = || format!("cannot read {}", text.display());
+        let mut lines = BufReader::new(File::open(text).with_context(context)?);
+        while !lines.fill_buf().with_context(context)?.is_empty() {
             let mut document = Vec::new();
             while document.len() < DOCUMENT_BYTES && lines.read_until(b'\n', &mut document)? > 0 {}
             writeln!(
@@ -117,10 +115,10 @@ fn write_corpus(path: &Path, texts: &[PathBuf], copies: usize) -> Result<()> {
 /// The standard output of a command that succeeds.
 fn run(command: &mut Command) -> Result<String> {
     let name = command.get_program().display().to_string();
-    let output = command.output().map_err(|error| format!("{name}: {error}"))?;
+    let output = command.output().with_context(|| name.clone())?;
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{name} failed: {}", errors.lines().last().unwrap_or_default()).into());
+        bail!("{name} failed: {}", errors.lines().last().unwrap_or_default());
     }
     Ok(String::from_utf8(output.stdout)?)
 }

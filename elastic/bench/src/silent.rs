@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Error, Result};
 use chaos::{Group, History, unstable};
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
-use common::{print::print, scratch::Scratch};
+use common::{error::describe, print::print, scratch::Scratch};
 use serde::Serialize;
 
 use super::{CONFIG, Failure, RecoveryArgs, failed, launch, record::Micros, round::PATIENCE};
@@ -87,8 +88,8 @@ fn row(args: &RecoveryArgs, case: Case) -> Result<Row, Failure> {
         let name = format!("round {round}/{}, {kind}", args.rounds);
         let folder = Scratch::new().map_err(failed)?;
         let group = launch(args, CONFIG, &folder)?;
-        let pause = sample(&group, args.nodes as usize, case);
-        let millis = pause.map_err(|why| failed(folder.keep(&format!("{name}: {why}"))))? / 1000;
+        let pause = sample(&group, args.nodes as usize, case).with_context(|| name.clone());
+        let millis = pause.map_err(|error| failed(folder.keep(&describe(error))))? / 1000;
         eprintln!("elastic: {name}: a step after {millis} ms");
         samples_ms.push(millis);
     }
@@ -97,16 +98,17 @@ fn row(args: &RecoveryArgs, case: Case) -> Result<Row, Failure> {
     Ok(Row { kind, median_ms, min_ms: samples_ms[0], max_ms, samples_ms })
 }
 
-fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros, String> {
+fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros> {
     let history = || History::read(group.cluster().folder());
-    group.settle(nodes, 0, PATIENCE)?;
-    group.wait("automatic recovery from quorum loss", PATIENCE, || {
-        (history().of("reforming_set").last()?["automatic"] == true).then_some(())
-    })?;
+    group.settle(nodes, 0, PATIENCE).map_err(Error::msg)?;
+    let is_automatic =
+        || (history().of("reforming_set").last()?["automatic"] == true).then_some(());
+    group
+        .wait("automatic recovery from quorum loss", PATIENCE, is_automatic)
+        .map_err(Error::msg)?;
     let voters = if nodes < 5 { 3 } else { 5 };
-    let mut order = group.wait("full set of voters", PATIENCE, || {
-        unstable::voters(group, "n1").filter(|found| found.len() == voters)
-    })?;
+    let all_voters = || unstable::voters(group, "n1").filter(|found| found.len() == voters);
+    let mut order = group.wait("full set of voters", PATIENCE, all_voters).map_err(Error::msg)?;
     let mut others = group.cluster().nodes_with_worker();
     others.retain(|node| !order.contains(node));
     order.extend(others);
@@ -116,9 +118,9 @@ fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros, String> {
         Case::Quorum => &order[..=voters / 2],
         Case::AllButOne => &order[..order.len() - 1],
     };
-    let frozen = unstable::freeze(group, silent)?;
+    let frozen = unstable::freeze(group, silent).map_err(Error::msg)?;
     // The step in progress may still complete, so only one after a seal counts.
-    group.wait("step of the survivors", LONGEST_PAUSE, || {
+    let pause = || {
         let history = history();
         let sealed = history
             .of("sealed")
@@ -126,5 +128,6 @@ fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros, String> {
             .find(|at| *at > frozen)?;
         let stepped = history.steps.iter().map(|step| step.seen).filter(|at| *at > sealed).min()?;
         Some(stepped - frozen)
-    })
+    };
+    group.wait("step of the survivors", LONGEST_PAUSE, pause).map_err(Error::msg)
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Instant;
 
+use anyhow::{Context, Result, bail};
 use dcp::staging::{Event, Options, Stager};
 use dcp::writer::{Content, Item, save as save_items};
 use dcp::{Checkpoint, Dir, Dtype, Region, Segment, Target, write_index};
@@ -23,10 +24,10 @@ pub(super) struct State {
 
 impl State {
     /// A state of so many MiB, none of it compressible.
-    pub(super) fn new(mebibytes: u64) -> Result<Self, String> {
+    pub(super) fn new(mebibytes: u64) -> Result<Self> {
         let row = TENSORS as u64 * COLUMNS * 4;
         let rows = (mebibytes << 20) / row;
-        let length = usize::try_from(rows * row).map_err(|error| error.to_string())?;
+        let length = usize::try_from(rows * row)?;
         let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
         let mut bytes = vec![0; length];
         for word in bytes.as_chunks_mut::<8>().0 {
@@ -70,55 +71,46 @@ fn bytes_of(part: &Region) -> usize {
 }
 
 /// Seconds to save the state, index and digests included.
-pub(super) fn save(state: &State, path: &Path) -> Result<f64, String> {
+pub(super) fn save(state: &State, path: &Path) -> Result<f64> {
     let started = Instant::now();
-    save_whole(state, path).map_err(|error| error.to_string())?;
+    let dir = Dir::at(path)?;
+    let shards = save_items(&dir, 0, &state.items(0, 1), THREADS)?;
+    write_index(&dir, &shards)?;
     Ok(started.elapsed().as_secs_f64())
 }
 
-fn save_whole(state: &State, path: &Path) -> Result<(), dcp::Error> {
-    let dir = Dir::at(path)?;
-    let shards = save_items(&dir, 0, &state.items(0, 1), THREADS)?;
-    write_index(&dir, &shards).map(|_| ())
-}
-
 /// Saves the state as so many ranks would; not timed.
-pub(super) fn save_ranks(state: &State, path: &Path, ranks: u32) -> Result<(), String> {
-    let save = || {
-        let dir = Dir::at(path)?;
-        let mut shards = Vec::new();
-        for rank in 0..ranks {
-            shards.extend(save_items(&dir, rank, &state.items(rank.into(), ranks.into()), 1)?);
-        }
-        write_index(&dir, &shards).map(|_| ())
-    };
-    save().map_err(|error: dcp::Error| error.to_string())
+pub(super) fn save_ranks(state: &State, path: &Path, ranks: u32) -> Result<()> {
+    let dir = Dir::at(path)?;
+    let mut shards = Vec::new();
+    for rank in 0..ranks {
+        shards.extend(save_items(&dir, rank, &state.items(rank.into(), ranks.into()), 1)?);
+    }
+    write_index(&dir, &shards)?;
+    Ok(())
 }
 
 /// Seconds to load the whole state into memory that is there.
-pub(super) fn load(state: &State, path: &Path) -> Result<f64, String> {
+pub(super) fn load(state: &State, path: &Path) -> Result<f64> {
     reshard(state, path, 1).map(|(seconds, _)| seconds)
 }
 
 /// Seconds to load the parts of so many ranks into memory that is there, and
 /// how many times the bytes needed were read.
-pub(super) fn reshard(state: &State, path: &Path, ranks: u32) -> Result<(f64, f64), String> {
+pub(super) fn reshard(state: &State, path: &Path, ranks: u32) -> Result<(f64, f64)> {
     let mut memory: Vec<Vec<u8>> = (0..ranks)
         // Written to, so that its pages are there.
         .map(|rank| vec![1; TENSORS * bytes_of(&state.part(rank.into(), ranks.into()))])
         .collect();
     let started = Instant::now();
-    let load = |memory: &mut [Vec<u8>]| {
-        let checkpoint = Checkpoint::open(path)?;
-        let mut targets = Vec::new();
-        for (rank, memory) in (0..).zip(memory) {
-            let part = state.part(rank, ranks.into());
-            let own = state.names.iter().zip(memory.chunks_exact_mut(bytes_of(&part)));
-            targets.extend(own.map(|((fqn, _), own)| Target::new(fqn, part.clone(), own)));
-        }
-        checkpoint.load(targets)
-    };
-    let report = load(&mut memory).map_err(|error: dcp::Error| error.to_string())?;
+    let checkpoint = Checkpoint::open(path)?;
+    let mut targets = Vec::new();
+    for (rank, memory) in (0..).zip(&mut memory) {
+        let part = state.part(rank, ranks.into());
+        let own = state.names.iter().zip(memory.chunks_exact_mut(bytes_of(&part)));
+        targets.extend(own.map(|((fqn, _), own)| Target::new(fqn, part.clone(), own)));
+    }
+    let report = checkpoint.load(targets)?;
     let seconds = started.elapsed().as_secs_f64();
     Ok((seconds, report.read as f64 / report.needed as f64))
 }
@@ -130,24 +122,23 @@ pub(super) struct Background {
 }
 
 impl Background {
-    pub(super) fn start(state: &State) -> Result<Self, String> {
+    pub(super) fn start(state: &State) -> Result<Self> {
         let (events, told) = channel();
         // What is copied while the last save is being written is not measured
         // here: one buffer is enough.
         let options = Options { buffers: 1, threads: THREADS, ..Options::new(state.bytes.len()) };
-        let stager = Stager::start(options, move |event| drop(events.send(event)));
-        Ok(Self { stager: stager.map_err(|error| error.to_string())?, told })
+        let stager = Stager::start(options, move |event| drop(events.send(event)))?;
+        Ok(Self { stager, told })
     }
 
     /// Seconds that the caller is held up; the save is complete afterwards.
-    pub(super) fn save(&self, state: &State, path: &Path) -> Result<f64, String> {
-        let dir = Dir::at(path).map_err(|error| error.to_string())?;
+    pub(super) fn save(&self, state: &State, path: &Path) -> Result<f64> {
+        let dir = Dir::at(path)?;
         let started = Instant::now();
-        let mut snapshot = self.stager.begin().ok_or("the previous save has not finished")?;
+        let mut snapshot = self.stager.begin().context("the previous save has not finished")?;
         for Item { fqn, path, content } in state.items(0, 1) {
             if let Content::Tensor { dtype, shape, region, bytes } = content {
-                let copied = snapshot.tensor(fqn, path, dtype, shape, &region, bytes);
-                copied.map_err(|error| error.to_string())?;
+                snapshot.tensor(fqn, path, dtype, shape, &region, bytes)?;
             }
         }
         self.stager.save(snapshot, &dir, 0);
@@ -156,9 +147,9 @@ impl Background {
             match event {
                 Event::Progress { .. } => {}
                 Event::Saved { .. } => return Ok(held_up),
-                Event::Failed { error, .. } => return Err(error.to_string()),
+                Event::Failed { error, .. } => return Err(error.into()),
             }
         }
-        Err("the writer thread exited".to_owned())
+        bail!("the writer thread exited")
     }
 }

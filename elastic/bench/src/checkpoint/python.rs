@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
+use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 
 use super::ours::{COLUMNS, State, TENSORS};
@@ -26,22 +27,17 @@ struct Rank {
 
 impl Python {
     /// Starts them, each with its part of a state of the same shape.
-    pub(super) fn start(
-        python: &Path,
-        folder: &Path,
-        world: u32,
-        state: &State,
-    ) -> Result<Self, String> {
+    pub(super) fn start(python: &Path, folder: &Path, world: u32, state: &State) -> Result<Self> {
         // A file torch.py would be what it imports as torch.
         let script = folder.join("pytorch.py");
         std::fs::write(&script, SCRIPT)
-            .map_err(|error| format!("cannot write {}: {error}", script.display()))?;
+            .with_context(|| format!("cannot write {}", script.display()))?;
         let store = folder.join(format!("store-{}", uuid::Uuid::new_v4().simple()));
         let mut ranks = Vec::new();
         for rank in 0..world {
             let log = folder.join(format!("python-{rank}.log"));
             let stderr = std::fs::File::create(&log)
-                .map_err(|error| format!("cannot write {}: {error}", log.display()))?;
+                .with_context(|| format!("cannot write {}", log.display()))?;
             let sizes = [TENSORS as u64, state.rows(), COLUMNS].map(|size| size.to_string());
             let mut child = Command::new(python)
                 .arg(&script)
@@ -54,9 +50,9 @@ impl Python {
                 .stdout(Stdio::piped())
                 .stderr(stderr)
                 .spawn()
-                .map_err(|error| format!("cannot run {}: {error}", python.display()))?;
+                .with_context(|| format!("cannot run {}", python.display()))?;
             let commands = child.stdin.take();
-            let answers = child.stdout.take().ok_or("a child without a standard output")?;
+            let answers = child.stdout.take().context("a child without a standard output")?;
             ranks.push(Rank { child, commands, answers: BufReader::new(answers).lines(), log });
         }
         let mut group = Self { ranks };
@@ -65,22 +61,22 @@ impl Python {
     }
 
     /// Seconds of `dcp.save`, with or without computing checksums.
-    pub(super) fn save(&mut self, path: &Path, threads: u32, crc: bool) -> Result<f64, String> {
+    pub(super) fn save(&mut self, path: &Path, threads: u32, crc: bool) -> Result<f64> {
         self.run(&json!({"do": "save", "path": path, "threads": threads, "crc": crc}))
     }
 
     /// Seconds of `dcp.load`.
-    pub(super) fn load(&mut self, path: &Path) -> Result<f64, String> {
+    pub(super) fn load(&mut self, path: &Path) -> Result<f64> {
         self.run(&json!({"do": "load", "path": path}))
     }
 
     /// Seconds that `dcp.async_save` blocks. If `cached`, it reuses its staging buffers, as we do.
-    pub(super) fn save_async(&mut self, path: &Path, cached: bool) -> Result<f64, String> {
+    pub(super) fn save_async(&mut self, path: &Path, cached: bool) -> Result<f64> {
         self.run(&json!({"do": "async", "path": path, "cached": cached}))
     }
 
     /// Gives all of them a command; the time of the slowest.
-    fn run(&mut self, command: &Value) -> Result<f64, String> {
+    fn run(&mut self, command: &Value) -> Result<f64> {
         for rank in &mut self.ranks {
             let told = rank.commands.as_mut().map(|commands| writeln!(commands, "{command}"));
             told.transpose().map_err(|error| rank.ended(&error.to_string()))?;
@@ -96,17 +92,17 @@ impl Python {
 }
 
 impl Rank {
-    fn answer(&mut self) -> Result<Value, String> {
+    fn answer(&mut self) -> Result<Value> {
         let line = self.answers.next().ok_or_else(|| self.ended("it ended"))?;
         let line = line.map_err(|error| self.ended(&error.to_string()))?;
         serde_json::from_str(&line).map_err(|_| self.ended(&line))
     }
 
     /// What its last line on standard error was explains it best.
-    fn ended(&self, what: &str) -> String {
+    fn ended(&self, what: &str) -> anyhow::Error {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let last = log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
-        format!("Python with torch failed ({what}): {last}")
+        anyhow!("Python with torch failed ({what}): {last}")
     }
 }
 

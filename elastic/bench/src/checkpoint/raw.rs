@@ -7,13 +7,15 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
 
+use anyhow::{Context, Result};
+
 /// Bytes of one system call.
 const PIECE: usize = 1 << 20;
 
 /// Seconds to write two files, and to wait until they are on the disk.
-pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<f64, String> {
-    let told = |error: io::Error| format!("cannot write {}: {error}", path.display());
-    std::fs::create_dir(path).map_err(told)?;
+pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<f64> {
+    let context = || format!("cannot write {}", path.display());
+    std::fs::create_dir(path).with_context(context)?;
     let started = Instant::now();
     let half = |name: &str, bytes: &[u8]| {
         let mut file = File::create_new(path.join(name))?;
@@ -21,19 +23,19 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<f64, String> {
         file.sync_all()
     };
     let (first, second) = bytes.split_at(bytes.len() / 2);
-    in_two(|| half("0", first), || half("1", second)).map_err(told)?;
+    in_two(|| half("0", first), || half("1", second)).with_context(context)?;
     Ok(started.elapsed().as_secs_f64())
 }
 
 /// Seconds to read all data files of a checkpoint into memory that is there.
-pub(super) fn read(path: &Path) -> Result<f64, String> {
-    let told = |error: io::Error| format!("cannot read {}: {error}", path.display());
+pub(super) fn read(path: &Path) -> Result<f64> {
+    let context = || format!("cannot read {}", path.display());
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(path).map_err(told)? {
-        let path = entry.map_err(told)?.path();
+    for entry in std::fs::read_dir(path).with_context(context)? {
+        let path = entry.with_context(context)?.path();
         if path.extension().is_some_and(|extension| extension == "distcp") {
-            let file = File::open(path).map_err(told)?;
-            let length = file.metadata().map_err(told)?.len() as usize;
+            let file = File::open(path).with_context(context)?;
+            let length = file.metadata().with_context(context)?.len() as usize;
             files.push((file, vec![1; length]));
         }
     }
@@ -56,7 +58,7 @@ pub(super) fn read(path: &Path) -> Result<f64, String> {
                 .try_for_each(|(n, piece)| file.read_exact_at(piece, at + n * PIECE as u64))
         })
     };
-    in_two(|| work(even), || work(odd)).map_err(told)?;
+    in_two(|| work(even), || work(odd)).with_context(context)?;
     Ok(started.elapsed().as_secs_f64())
 }
 

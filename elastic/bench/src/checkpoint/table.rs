@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 
+use anyhow::{Context, Result};
 use serde::Serialize;
 
 use super::TORCH_SAVES;
@@ -165,10 +166,9 @@ pub(super) fn text(place: &Place, mebibytes: u64, rounds: u32) -> String {
 }
 
 /// All folders, with the seconds of every round.
-pub(super) fn write_json(path: &Path, places: &[Place]) -> Result<(), String> {
-    let text = serde_json::to_string_pretty(places).map_err(|error| error.to_string())?;
-    std::fs::write(path, text + "\n")
-        .map_err(|error| format!("cannot write {}: {error}", path.display()))
+pub(super) fn write_json(path: &Path, places: &[Place]) -> Result<()> {
+    let text = serde_json::to_string_pretty(places)?;
+    std::fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

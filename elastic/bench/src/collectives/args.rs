@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +93,7 @@ pub struct CollectivesArgs {
 }
 
 /// A number of bytes: `8`, `64K`, `128M`.
-fn size(text: &str) -> Result<usize, String> {
+fn size(text: &str) -> Result<usize> {
     let (digits, unit) = match text.strip_suffix(['K', 'M', 'G', 'k', 'm', 'g']) {
         Some(digits) => (digits, text.bytes().last().unwrap_or_default().to_ascii_uppercase()),
         None => (text, b'B'),
@@ -103,16 +104,16 @@ fn size(text: &str) -> Result<usize, String> {
         b'G' => 30,
         _ => 0,
     };
-    let number: usize = digits.parse().map_err(|_| format!("{text} is not a size in bytes"))?;
+    let number: usize = digits.parse().map_err(|_| anyhow!("{text} is not a size in bytes"))?;
     match number.checked_mul(1 << shift) {
         Some(bytes @ 4..) if bytes <= 1 << 34 => Ok(bytes),
-        _ => Err(format!("{text} is not between 4 and 16G")),
+        _ => bail!("{text} is not between 4 and 16G"),
     }
 }
 
-fn ranks(text: &str) -> Result<usize, String> {
+fn ranks(text: &str) -> Result<usize> {
     match text.parse() {
         Ok(ranks @ 1..=64) => Ok(ranks),
-        _ => Err(format!("{text} is not a number of ranks from 1 to 64")),
+        _ => bail!("{text} is not a number of ranks from 1 to 64"),
     }
 }

@@ -5,6 +5,8 @@ use std::{
     process::{Command, Stdio},
 };
 
+use anyhow::{Context, Result, ensure};
+
 use super::{Op, Row, row, sizes};
 use crate::CollectivesArgs;
 
@@ -12,11 +14,7 @@ const SCRIPT: &str = include_str!("gloo.py");
 
 /// Runs the script, which starts the ranks; each line it prints is bytes and the
 /// microseconds of each all-reduce.
-pub(super) fn measure(
-    python: &Path,
-    args: &CollectivesArgs,
-    ranks: usize,
-) -> Result<Vec<Row>, String> {
+pub(super) fn measure(python: &Path, args: &CollectivesArgs, ranks: usize) -> Result<Vec<Row>> {
     if !args.ops.contains(&Op::AllReduce) && !args.ops.contains(&Op::AllReduceTree) {
         return Ok(Vec::new());
     }
@@ -28,10 +26,8 @@ pub(super) fn measure(
         .env("OMP_NUM_THREADS", "1")
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| format!("{name}: {error}"))?;
-    if !output.status.success() {
-        return Err(format!("{name} exited with {}; is torch installed?", output.status));
-    }
+        .with_context(|| name.to_string())?;
+    ensure!(output.status.success(), "{name} exited with {}; is torch installed?", output.status);
     let text = String::from_utf8_lossy(&output.stdout);
     let parse = |line: &str| {
         let (bytes, micros) = line.split_once(' ')?;
@@ -39,5 +35,5 @@ pub(super) fn measure(
             micros.split(' ').map(|word| word.parse().ok()).collect::<Option<_>>()?;
         Some(row(Op::AllReduce, "gloo", ranks, bytes.parse().ok()?, &micros, 0))
     };
-    text.lines().map(|line| parse(line).ok_or_else(|| format!("{name} printed {line}"))).collect()
+    text.lines().map(|line| parse(line).with_context(|| format!("{name} printed {line}"))).collect()
 }

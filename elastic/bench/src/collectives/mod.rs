@@ -17,7 +17,8 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use common::exit::Exit;
+use anyhow::{Context, Result, bail, ensure};
+use common::{error::describe, exit::Exit};
 use serde::{Deserialize, Serialize};
 use transport::collective::{Gpu, Libraries};
 
@@ -70,18 +71,18 @@ pub fn collectives(args: &CollectivesArgs) -> Exit {
     };
     match ran {
         Ok(()) => Exit::Finished,
-        Err(why) => fail(Exit::Failed, &why),
+        Err(error) => fail(Exit::Failed, &describe(error)),
     }
 }
 
-fn measure(args: &CollectivesArgs) -> Result<(), String> {
+fn measure(args: &CollectivesArgs) -> Result<()> {
     let limits = limits::measure();
     print(&limits.text());
     let mut rows = Vec::new();
     for &ranks in &args.ranks {
         for &backend in &args.backends {
             let possible = if backend == Backend::Nccl { has_gpus(ranks) } else { Ok(()) };
-            if let Err(why) = possible {
+            if let Err(why) = possible.map_err(describe) {
                 print(&format!("# nccl over {ranks} ranks is not measured: {why}\n"));
                 continue;
             }
@@ -101,22 +102,19 @@ fn measure(args: &CollectivesArgs) -> Result<(), String> {
         }
     }
     if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&rows).map_err(|error| error.to_string())?;
-        std::fs::write(path, text + "\n")
-            .map_err(|error| format!("{}: {error}", path.display()))?;
+        let text = serde_json::to_string_pretty(&rows)?;
+        std::fs::write(path, text + "\n").with_context(|| path.display().to_string())?;
     }
     match rows.iter().map(|row| row.wrong).sum::<usize>() {
         0 => Ok(()),
-        wrong => Err(format!("{wrong} elements were wrong")),
+        wrong => bail!("{wrong} elements were wrong"),
     }
 }
 
-fn has_gpus(ranks: usize) -> Result<(), String> {
-    match Gpu::count(&Libraries::default()) {
-        Ok(gpus) if gpus as usize >= ranks => Ok(()),
-        Ok(gpus) => Err(format!("this machine has {gpus} of {ranks} GPUs")),
-        Err(error) => Err(error.to_string()),
-    }
+fn has_gpus(ranks: usize) -> Result<()> {
+    let gpus = Gpu::count(&Libraries::default())?;
+    ensure!(gpus as usize >= ranks, "this machine has {gpus} of {ranks} GPUs");
+    Ok(())
 }
 
 /// Sizes from the first to the last, in bytes.
@@ -128,8 +126,8 @@ fn sizes(args: &CollectivesArgs) -> impl Iterator<Item = usize> {
 }
 
 /// Runs all ranks of one backend; rank 0 says what it measured.
-fn group(args: &CollectivesArgs, backend: Backend, ranks: usize) -> Result<Vec<Row>, String> {
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+fn group(args: &CollectivesArgs, backend: Backend, ranks: usize) -> Result<Vec<Row>> {
+    let program = std::env::current_exe()?;
     let spawn = |rank: usize| {
         let mut command = Command::new(&program);
         command.args(["bench", "collectives", "--rank", &rank.to_string()]);
@@ -141,33 +139,31 @@ fn group(args: &CollectivesArgs, backend: Backend, ranks: usize) -> Result<Vec<R
             command.args(["--ops", op.name()]);
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        command.spawn().map_err(|error| format!("{}: {error}", program.display()))
+        command.spawn().with_context(|| program.display().to_string())
     };
     let mut children = Children((0..ranks).map(spawn).collect::<Result<_, _>>()?);
     let mut lines = Vec::new();
     let mut addresses = String::new();
     for child in &mut children.0 {
-        let out = child.stdout.take().ok_or("a rank without output")?;
+        let out = child.stdout.take().context("a rank without output")?;
         let mut out = BufReader::new(out);
         let mut line = String::new();
-        out.read_line(&mut line).map_err(|error| error.to_string())?;
+        out.read_line(&mut line)?;
         addresses += &line;
         lines.push(out);
     }
     for child in &mut children.0 {
-        let mut input = child.stdin.take().ok_or("a rank without input")?;
-        input.write_all(addresses.as_bytes()).map_err(|error| format!("a rank ended: {error}"))?;
+        let mut input = child.stdin.take().context("a rank without input")?;
+        input.write_all(addresses.as_bytes()).context("a rank ended")?;
     }
     let mut rows = Vec::new();
     for line in lines.swap_remove(0).lines() {
-        let line = line.map_err(|error| error.to_string())?;
-        rows.push(serde_json::from_str(&line).map_err(|error| format!("{line}: {error}"))?);
+        let line = line?;
+        rows.push(serde_json::from_str(&line).context(line)?);
     }
     for child in &mut children.0 {
-        let status = child.wait().map_err(|error| error.to_string())?;
-        if !status.success() {
-            return Err(format!("a rank of {} ended with {status}", backend.name()));
-        }
+        let status = child.wait()?;
+        ensure!(status.success(), "a rank of {} ended with {status}", backend.name());
     }
     Ok(rows)
 }

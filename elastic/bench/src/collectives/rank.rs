@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
 use job::{Era, Generation, JobId, Token};
 use transport::collective::{
     AbortHandle, Buffer, Communicator, Dtype, Error, Gpu, Listener, MeshSpec, Reduction, View,
@@ -21,15 +22,15 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// A size is measured for this long, or so many times as asked for.
 const ENOUGH: Duration = Duration::from_secs(4);
 
-pub(super) fn run(args: &CollectivesArgs, rank: usize) -> Result<(), String> {
-    let backend = *args.backends.first().ok_or("a rank without a backend")?;
-    let mut comm = connect(backend, rank).map_err(|error| error.to_string())?;
+pub(super) fn run(args: &CollectivesArgs, rank: usize) -> Result<()> {
+    let backend = *args.backends.first().context("a rank without a backend")?;
+    let mut comm = connect(backend, rank)?;
     for &op in &args.ops {
         for bytes in sizes(args) {
             let row = measure(&mut *comm, backend, op, bytes, args.iterations)
-                .map_err(|error| format!("{} of {bytes} bytes: {error}", op.name()))?;
+                .with_context(|| format!("{} of {bytes} bytes", op.name()))?;
             if rank == 0 {
-                let line = serde_json::to_string(&row).map_err(|error| error.to_string())?;
+                let line = serde_json::to_string(&row)?;
                 println!("{line}");
             }
         }
