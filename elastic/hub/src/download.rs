@@ -253,10 +253,10 @@ struct Hub<'a> {
     repo: Repo<'a>,
     endpoint: String,
     has_token: bool,
-    /// Follows redirects. reqwest omits the token on each hop that changes the origin.
+    /// Sends the token, and follows redirects only within the hub.
     client: Client,
-    /// Does not follow redirects to the CDN, whose ETags are not the hub's.
-    metadata: Client,
+    /// For other hosts. reqwest would send the token again if such a host redirects to itself.
+    anonymous: Client,
     timeout: Duration,
     runtime: Runtime,
 }
@@ -266,15 +266,15 @@ impl<'a> Hub<'a> {
         let endpoint = variable("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".into());
         let endpoint = endpoint.trim_end_matches('/').to_owned();
         let token = token();
-        let client = http_client(token.as_deref(), Policy::default)?;
-        let metadata = http_client(token.as_deref(), same_origin)?;
+        let client = http_client(token.as_deref(), same_origin)?;
+        let anonymous = http_client(None, Policy::default)?;
         let seconds = variable("HF_HUB_DOWNLOAD_TIMEOUT").and_then(|text| text.parse().ok());
         let timeout = Duration::from_secs(seconds.unwrap_or(10));
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(PARALLEL_DOWNLOADS)
             .enable_all()
             .build()?;
-        Ok(Self { repo, endpoint, has_token: token.is_some(), client, metadata, timeout, runtime })
+        Ok(Self { repo, endpoint, has_token: token.is_some(), client, anonymous, timeout, runtime })
     }
 
     fn fetch(&self, revision: &str, files: Files) -> Result<PathBuf, Failure> {
@@ -334,7 +334,7 @@ impl<'a> Hub<'a> {
     fn info(&self, revision: &str) -> Result<Info, Failure> {
         let revision = revision.replace('/', "%2F");
         let url = format!("{}/api/{}/revision/{revision}", self.endpoint, self.repo.api_path());
-        let info: Value = self.json(self.send(self.client.get(url))?)?;
+        let info: Value = self.json(self.get(&url, None)?)?;
         let commit = info["sha"].as_str().unwrap_or_default();
         if !is_commit(commit) {
             return Err(format!("{} names the invalid commit {commit:?}", self.endpoint).into());
@@ -382,7 +382,7 @@ impl<'a> Hub<'a> {
     /// The entries of a page, and the query for the next one. A mirror may link to another host,
     /// which must not get the token.
     fn page(&self, url: &str) -> Result<(Vec<Value>, Option<String>), Failure> {
-        let response = self.send(self.client.get(url))?;
+        let response = self.get(url, None)?;
         let headers = response.headers().get_all(header::LINK).iter();
         let links =
             headers.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split('<'));
@@ -468,9 +468,9 @@ impl<'a> Hub<'a> {
         Ok(file.sync_all()?)
     }
 
-    /// The ETag and size of a file.
+    /// The ETag and size of a file, from the hub itself: its CDN has other ETags.
     fn head(&self, url: &str) -> Result<(String, u64), Failure> {
-        let request = self.metadata.head(url).header(header::ACCEPT_ENCODING, "identity");
+        let request = self.client.head(url).header(header::ACCEPT_ENCODING, "identity");
         let response = self.send(request)?;
         let header = |names: [&str; 2]| {
             names.into_iter().find_map(|name| response.headers().get(name)?.to_str().ok())
@@ -488,8 +488,7 @@ impl<'a> Hub<'a> {
         if done >= size {
             return Ok(());
         }
-        let request = self.client.get(url).header(header::RANGE, format!("bytes={done}-"));
-        let mut response = self.send(request)?;
+        let mut response = self.get(url, Some(done))?;
         if response.status() != StatusCode::PARTIAL_CONTENT {
             file.set_len(0)?;
             done = 0;
@@ -501,6 +500,22 @@ impl<'a> Hub<'a> {
             done += chunk.len() as u64;
         }
         Ok(())
+    }
+
+    /// Requests a URL of the hub from a byte `offset` on, and follows its redirects.
+    fn get(&self, url: &str, offset: Option<u64>) -> Result<Response, Failure> {
+        let send = |request: RequestBuilder| match offset {
+            Some(offset) => self.send(request.header(header::RANGE, format!("bytes={offset}-"))),
+            None => self.send(request),
+        };
+        let response = send(self.client.get(url))?;
+        if response.status().is_redirection()
+            && let Some(location) = response.headers().get(header::LOCATION)
+            && let Ok(target) = response.url().join(&String::from_utf8_lossy(location.as_bytes()))
+        {
+            return send(self.anonymous.get(target));
+        }
+        Ok(response)
     }
 
     fn send(&self, request: RequestBuilder) -> Result<Response, Failure> {
@@ -657,3 +672,6 @@ impl From<reqwest::Error> for Failure {
         if error.is_builder() { cause.to_string().into() } else { transient(cause.to_string()) }
     }
 }
+
+#[cfg(test)]
+mod tests;
