@@ -1,5 +1,6 @@
 //! From the `[model]` keys for experts and attention to what the engine computes.
 
+use anyhow::{Context, Result, bail};
 use hub::weights;
 use job::model::{Extensions, Family, Features, Scores, hugging_face::Pretrained};
 use serde_json::json;
@@ -13,29 +14,25 @@ choices!(Scores { Scores::Softmax = "softmax", Scores::Sigmoid = "sigmoid" });
 
 impl Config {
     /// The flavor of a built-in model, with the keys that override it.
-    pub fn description(&self) -> Result<Pretrained, String> {
+    pub fn description(&self) -> Result<Pretrained> {
         let shape = self.shape()?;
         let mut keys = Features::of(&shape, self.training.seq_len as usize).keys();
         let written = self.written_features();
         keys.extend(written.iter().map(|(key, value)| (key.clone(), json!(value))));
-        let features: Features =
-            serde_json::from_value(keys.into()).map_err(|error| error.to_string())?;
+        let features: Features = serde_json::from_value(keys.into())?;
         let is_unset = |switch: &&str| written.iter().all(|(key, _)| key != switch);
         for (key, value) in &written {
             if let Some(switch) = features.disabled_by(key).filter(is_unset) {
-                return Err(format!(
-                    "model.{key} = {value} has no effect without model.{switch}: set that too"
-                ));
+                bail!("model.{key} = {value} has no effect without model.{switch}: set that too");
             }
         }
         Ok(Pretrained::new(shape, features))
     }
 
     /// The experts and attention variants of a built-in model.
-    pub(super) fn architecture(&self) -> Result<Extensions, String> {
+    pub(super) fn architecture(&self) -> Result<Extensions> {
         let Pretrained { shape, features, .. } = self.description()?;
-        let extensions = features.extensions(&shape, self.training.seq_len as usize);
-        let mut extensions = extensions.map_err(|error| error.to_string())?;
+        let mut extensions = features.extensions(&shape, self.training.seq_len as usize)?;
         if let Some(moe) = &mut extensions.moe {
             moe.expert_parallel = self.expert_batches() > 1;
             moe.tensor_parallel = self.parallelism.tensor_parallel_degree as usize;
@@ -51,26 +48,23 @@ impl Config {
         Features::default().keys().into_iter().filter_map(written).collect()
     }
 
-    /// The first rule about them that the other keys break.
-    pub(super) fn check_architecture(&self) -> Result<(), String> {
+    /// Checks the keys for experts and attention against the other keys.
+    pub(super) fn check_architecture(&self) -> Result<()> {
         if self.is_foreign() {
-            return self.written_features().first().map_or(Ok(()), |(key, _)| {
-                Err(format!(
-                    "model.{key} is for built-in models, and {} is not one",
-                    self.model.name.0
-                ))
-            });
+            let Some((key, _)) = self.written_features().into_iter().next() else { return Ok(()) };
+            bail!("model.{key} is for built-in models, and {} is not one", self.model.name.0);
         }
-        if let Some(step) =
-            self.model.load_balance_coeff.filter(|step| *step > 0.0 && self.uses_lora())
+        if let Some(step) = self.model.load_balance_coeff
+            && step > 0.0
+            && self.uses_lora()
         {
-            return Err(format!(
+            bail!(
                 "model.load_balance_coeff = {step}: LoRA freezes the expert bias, so leave it unset"
-            ));
+            );
         }
         if self.checkpoint.last_save_in_hf {
             crate::model_json::check_exportable(&self.description()?)
-                .map_err(|why| format!("checkpoint.last_save_in_hf: {why}"))?;
+                .context("checkpoint.last_save_in_hf")?;
         }
         Ok(())
     }
@@ -78,7 +72,7 @@ impl Config {
 
 impl Resolved {
     /// Applies the flavor's attention mask, and warns of an export that will be inexact.
-    pub(super) fn complete_architecture(&mut self) -> Result<(), String> {
+    pub(super) fn complete_architecture(&mut self) -> Result<()> {
         let config = &self.config;
         // A fault of the model itself is reported later.
         let Ok(shape) = config.shape() else { return Ok(()) };
@@ -89,11 +83,8 @@ impl Resolved {
             self.notes.extend(weights::lost_bias_warning(family));
         }
         if family.block_causal.contains(&shape.flavor.as_str()) {
-            self.derive(
-                "model.attn_mask_type",
-                &Value::Text("block_causal".into()),
-                "model.flavor",
-            )?;
+            let mask = Value::Text("block_causal".into());
+            self.derive("model.attn_mask_type", &mask, "model.flavor")?;
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! What a changed key means for a job that is restarted (RES-2): it takes effect, or it is
 //! refused by name.
 
+use anyhow::{Result, bail, ensure};
+
 use super::{Config, Key, Scope, schema::KEYS};
 
 /// When a key of a job with checkpoints may change.
@@ -85,7 +87,7 @@ impl Config {
     }
 
     /// Checks that `job` can continue with this configuration from the checkpoint of `step`.
-    pub fn check_changes(&self, job: &Self, step: u64) -> Result<(), String> {
+    pub fn check_changes(&self, job: &Self, step: u64) -> Result<()> {
         let extends = self.training.steps != job.training.steps
             && self.schedule_steps() == self.training.steps
             && job.schedule_steps() == job.training.steps;
@@ -100,7 +102,8 @@ impl Config {
                 .filter(|change| Key::find(&change.key).is_some_and(|key| key.rule() == rule))
                 .map(ToString::to_string)
                 .collect();
-            if lines.is_empty() { Ok(()) } else { Err(format!("{}: {remedy}", lines.join(", "))) }
+            ensure!(lines.is_empty(), "{}: {remedy}", lines.join(", "));
+            Ok(())
         };
         refuse(Rule::Fixed, &format!("this cannot change; {}", self.start_another()))?;
         refuse(Rule::Initial, "only a new job reads this; leave it out, or add --fresh")?;
@@ -118,17 +121,17 @@ impl Config {
         } else if let Some((at, _)) = new_skips.find(|(at, _)| *at < step) {
             format!("training.skip_batches names step {at}")
         } else if mine.global_batch_size < 0 && theirs.global_batch_size > 0 && !is_seed {
-            return Err(format!(
+            bail!(
                 "training.global_batch_size = -1 is only for a new job: give the size, which has \
                  been {}",
                 theirs.global_batch_size
-            ));
+            );
         } else {
             return Ok(());
         };
-        Err(format!(
+        bail!(
             "{past}, but the job is at step {step}: roll back with --fresh --checkpoint.load_step"
-        ))
+        )
     }
 }
 
@@ -138,6 +141,8 @@ pub const RECONFIGURE: &str = "add --job.reconfigure to continue from the latest
 
 #[cfg(test)]
 mod tests {
+    use common::error::describe;
+
     use super::{super::value::Value, *};
 
     /// The default configuration with another value for `key`, unless it has only one.
@@ -162,7 +167,7 @@ mod tests {
             };
             mine.job.reconfigure |= reconfigure;
             let wanted = mine.over(&job, |_| true);
-            if let Err(why) = wanted.check_changes(&job, 5) {
+            if let Err(why) = wanted.check_changes(&job, 5).map_err(describe) {
                 assert!(why.contains(&name), "{name}: {why}");
                 assert!(!reconfigure || !why.contains("--job.reconfigure"), "{why}");
                 continue;

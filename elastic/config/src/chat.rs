@@ -13,6 +13,7 @@ mod tojson;
 
 use std::{ops::Range, path::Path};
 
+use anyhow::{Context, Result, anyhow, bail};
 use common::text::decode;
 use hub::{
     assets::{self, Assets},
@@ -68,26 +69,20 @@ pub struct Prompter<'a> {
 }
 
 /// `sft.chat_template`, as the file that it replaces among the model's.
-pub fn custom_template(config: &Config) -> Result<Assets, String> {
+pub fn custom_template(config: &Config) -> Result<Assets> {
     let Some(path) = &config.sft.chat_template else { return Ok(Assets::new()) };
     let text = std::fs::read(path).and_then(|bytes| decode(&bytes));
-    let text = text.map_err(|error| format!("sft.chat_template: cannot read {path}: {error}"))?;
+    let text = text.with_context(|| format!("sft.chat_template: cannot read {path}"))?;
     Ok([(TEMPLATE_FILE.into(), text.into_bytes())].into())
 }
 
 /// Points `config` at the tokenizer and the template in a job's checkpoint folder, through a local
 /// copy that lasts as long as the result.
-///
-/// # Errors
-/// When they cannot be copied.
-pub fn use_job_assets(
-    config: &mut Config,
-    checkpoint_folder: &Path,
-) -> Result<tempfile::TempDir, String> {
-    let copy = tempfile::tempdir().map_err(|error| error.to_string())?;
+pub fn use_job_assets(config: &mut Config, checkpoint_folder: &Path) -> Result<tempfile::TempDir> {
+    let copy = tempfile::tempdir()?;
     let files = assets::read(&checkpoint_folder.join(assets::FOLDER))?;
     if !files.is_empty() {
-        assets::write(copy.path(), files).map_err(|error| error.to_string())?;
+        assets::write(copy.path(), files)?;
         config.model.hf_assets_path = Some(copy.path().display().to_string());
         config.sft.chat_template = None;
     }
@@ -99,8 +94,9 @@ impl<'a> Prompter<'a> {
     ///
     /// # Errors
     /// When it is invalid, or required and missing.
-    pub fn new(config: &Config, tokenizer: &'a Tokenizer) -> Result<Self, String> {
-        let (style, mut files) = (config.sft.prompt_style, Assets::new());
+    pub fn new(config: &Config, tokenizer: &'a Tokenizer) -> Result<Self> {
+        let style = config.sft.prompt_style;
+        let mut files = Assets::new();
         if matches!(style, PromptStyle::Auto | PromptStyle::Chat) {
             let folder = config.model.hf_assets_path.as_deref().map(Path::new);
             files = folder.map(assets::read).transpose()?.unwrap_or_default();
@@ -109,17 +105,13 @@ impl<'a> Prompter<'a> {
         Self::with_files(style, &files, tokenizer)
     }
 
-    fn with_files(
-        style: PromptStyle,
-        files: &Assets,
-        tokenizer: &'a Tokenizer,
-    ) -> Result<Self, String> {
+    fn with_files(style: PromptStyle, files: &Assets, tokenizer: &'a Tokenizer) -> Result<Self> {
         // The template of an export cannot tell an instruction from its input.
         let is_exported = files.get(TEMPLATE_FILE).is_some_and(|it| it == ALPACA.as_bytes());
         let is_used = style == PromptStyle::Chat || style == PromptStyle::Auto && !is_exported;
         let template = if is_used { Template::find(files)? } else { None };
         if template.is_none() && style == PromptStyle::Chat {
-            return Err(format!("sft.prompt_style = \"chat\", but {NO_TEMPLATE}"));
+            bail!("sft.prompt_style = \"chat\", but {NO_TEMPLATE}");
         }
         Ok(Self { tokenizer, template, style })
     }
@@ -132,12 +124,9 @@ impl<'a> Prompter<'a> {
     }
 
     /// The tokens after which the model answers `instruction`.
-    ///
-    /// # Errors
-    /// When the template or the tokenizer refuses it.
-    pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>, String> {
+    pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>> {
         if self.style == PromptStyle::Plain && !instruction.is_empty() {
-            let ids = self.tokenizer.encode_one(instruction).map_err(|error| error.to_string())?;
+            let ids = self.tokenizer.encode_one(instruction)?;
             let prefix = verbatim::prefix(self.tokenizer).filter(|id| ids.first() != Some(id));
             return Ok(prefix.into_iter().chain(ids).map(i64::from).collect());
         }
@@ -145,7 +134,7 @@ impl<'a> Prompter<'a> {
         let Some(template) = &self.template else {
             let text =
                 if self.style == PromptStyle::Plain { String::new() } else { record.alpaca() };
-            return self.tokenizer.prompt(&text).map_err(|error| error.to_string());
+            return Ok(self.tokenizer.prompt(&text)?);
         };
         let tokens = self.tokenize(&template.render(&record.messages(), None, true)?)?;
         Ok(tokens.into_iter().map(|(id, _)| id.into()).collect())
@@ -157,7 +146,7 @@ impl<'a> Prompter<'a> {
     }
 
     /// The sequences of an example. Each token comes with whether it is part of a response.
-    pub fn encode(&self, example: &Example) -> Result<Vec<Vec<(u32, bool)>>, String> {
+    pub fn encode(&self, example: &Example) -> Result<Vec<Vec<(u32, bool)>>> {
         let texts = match (example, &self.template) {
             (Example::Instruction(record), _) if record.output.is_empty() => Vec::new(),
             (Example::Instruction(record), None) => return Ok(vec![self.encode_alpaca(record)?]),
@@ -174,30 +163,26 @@ impl<'a> Prompter<'a> {
         texts.iter().map(|text| self.tokenize(text)).collect()
     }
 
-    /// Why a conversation is refused without a template.
-    fn cannot_format(&self) -> String {
+    /// The error for a conversation when there is no template.
+    fn cannot_format(&self) -> anyhow::Error {
         match self.style.text().as_str() {
-            "auto" => format!("it is a conversation, but {NO_TEMPLATE}"),
+            "auto" => anyhow!("it is a conversation, but {NO_TEMPLATE}"),
             style => {
-                format!("it is a conversation, which sft.prompt_style = {style:?} cannot format")
+                anyhow!("it is a conversation, which sft.prompt_style = {style:?} cannot format")
             }
         }
     }
 
-    fn encode_alpaca(&self, record: &Instruction) -> Result<Vec<(u32, bool)>, String> {
-        let encode =
-            |text: &str| self.tokenizer.encode_one(text).map_err(|error| error.to_string());
-        let (bos, eos) = (self.tokenizer.bos(), self.tokenizer.eos());
-        let prompt = bos.into_iter().chain(encode(&record.alpaca())?);
-        let response = encode(&record.output)?.into_iter().chain(eos.or(bos));
+    fn encode_alpaca(&self, record: &Instruction) -> Result<Vec<(u32, bool)>> {
+        let bos = self.tokenizer.bos();
+        let end = self.tokenizer.eos().or(bos);
+        let prompt = bos.into_iter().chain(self.tokenizer.encode_one(&record.alpaca())?);
+        let response = self.tokenizer.encode_one(&record.output)?.into_iter().chain(end);
         Ok(prompt.map(|id| (id, false)).chain(response.map(|id| (id, true))).collect())
     }
 
-    fn tokenize(&self, rendered: &Rendered) -> Result<Vec<(u32, bool)>, String> {
-        let tokens = self
-            .tokenizer
-            .encode_with_offsets(&rendered.text)
-            .map_err(|error| error.to_string())?;
+    fn tokenize(&self, rendered: &Rendered) -> Result<Vec<(u32, bool)>> {
+        let tokens = self.tokenizer.encode_with_offsets(&rendered.text)?;
         // Some tokenizers give whitespace an empty range at its end.
         let is_response = |token: Range<usize>| {
             let mut spans = rendered.responses.iter();

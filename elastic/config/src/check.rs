@@ -1,5 +1,7 @@
 //! Rules between keys, one clear line each.
 
+use common::error::describe;
+
 use super::schema::Config;
 
 /// The rules that `config` breaks.
@@ -89,12 +91,12 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
             || config.sft.examples_per_step.is_some(),
         "training.epochs needs training.global_batch_size, to compute the number of steps".into(),
     );
-    broken.extend(config.check_recipe().err());
+    broken.extend(config.check_recipe().err().map(describe));
     if !config.is_script() {
         broken.extend(of_model(config));
-        broken.extend(config.check_extensions().err());
+        broken.extend(config.check_extensions().err().map(describe));
     }
-    broken.extend(config.check_checkpoint_keys().err());
+    broken.extend(config.check_checkpoint_keys().err().map(describe));
     let mut rule = |holds: bool, text: String| {
         if !holds {
             broken.push(text);
@@ -132,7 +134,7 @@ fn of_model(config: &Config) -> Vec<String> {
         Ok(model) => model,
         // Its program was not asked yet.
         Err(_) if config.custom_worker().is_some() => return vec![],
-        Err(impossible) => return vec![impossible],
+        Err(impossible) => return vec![describe(impossible)],
     };
     let vocab_size = model.facts.vocab_size;
     if let Some(id) = config.model.padding_idx.filter(|id| *id as usize >= vocab_size) {
@@ -141,13 +143,13 @@ fn of_model(config: &Config) -> Vec<String> {
         )];
     }
     if let Err(why) = config.check_experts().and_then(|()| config.check_architecture()) {
-        return vec![why];
+        return vec![describe(why)];
     }
     let spread = config.parallel().check(config.sharding());
     let (tensor, context) =
         (parallelism.tensor_parallel_degree, parallelism.context_parallel_degree);
     let divided = model.check(tensor, context, training.seq_len);
-    let named = config.parts().map(drop);
+    let named = config.parts().map(drop).map_err(describe);
     let told = [spread, divided, named].into_iter().filter_map(Result::err);
     told.map(|why| format!("parallelism: {why}")).collect()
 }

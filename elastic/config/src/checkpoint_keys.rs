@@ -1,67 +1,67 @@
 //! Rules for permanent checkpoints, the command after a checkpoint, and the export for LitGPT.
 
-use super::Config;
+use anyhow::{Context, Result, bail, ensure};
 
-/// The arguments of `checkpoint.command` that are replaced.
-const PLACEHOLDERS: [&str; 2] = ["{checkpoint}", "{step}"];
+use super::Config;
 
 impl Config {
     /// The program and arguments of `checkpoint.command` for a checkpoint; none if it is unset.
     /// Only whole arguments are replaced, so that a path never ends up in a shell's script.
-    pub fn checkpoint_command(&self, path: &str, step: u64) -> Result<Vec<String>, String> {
+    pub fn checkpoint_command(&self, path: &str, step: u64) -> Result<Vec<String>> {
         let Some(text) = &self.checkpoint.command else { return Ok(Vec::new()) };
-        let refuse = |why: &str| format!("checkpoint.command = {text:?}: {why}");
-        let words = shlex::split(text).filter(|words| !words.is_empty());
-        let words = words.ok_or_else(|| refuse("must be a command with balanced quotes"))?;
-        let replace = |word: String| match PLACEHOLDERS.iter().position(|it| word.contains(it)) {
-            None => Ok(word),
-            Some(index) if word == PLACEHOLDERS[index] => {
-                Ok(if index == 0 { path.to_owned() } else { step.to_string() })
-            }
-            Some(index) => Err(refuse(&format!(
-                "{} must be an argument of its own; in a script, use $ELASTIC_CHECKPOINT and \
-                 $ELASTIC_CHECKPOINT_STEP",
-                PLACEHOLDERS[index]
-            ))),
+        let Some(mut words) = shlex::split(text).filter(|words| !words.is_empty()) else {
+            bail!("checkpoint.command = {text:?}: must be a command with balanced quotes");
         };
-        words.into_iter().map(replace).collect()
+        let values = [("{checkpoint}", path.to_owned()), ("{step}", step.to_string())];
+        for word in &mut words {
+            if let Some((placeholder, value)) = values.iter().find(|(name, _)| word.contains(name))
+            {
+                ensure!(
+                    word == placeholder,
+                    "checkpoint.command = {text:?}: {placeholder} must be an argument of its own; \
+                     in a script, use $ELASTIC_CHECKPOINT and $ELASTIC_CHECKPOINT_STEP"
+                );
+                word.clone_from(value);
+            }
+        }
+        Ok(words)
     }
 
-    /// The first of these rules that is broken.
-    pub(super) fn check_checkpoint_keys(&self) -> Result<(), String> {
+    /// Checks the permanent interval, the export for LitGPT and the syntax of the command.
+    pub(super) fn check_checkpoint_keys(&self) -> Result<()> {
         let keys = &self.checkpoint;
         if let Some(steps) = keys.permanent_interval.filter(|it| !it.is_multiple_of(keys.interval))
         {
-            return Err(format!(
+            bail!(
                 "checkpoint.permanent_interval = {steps} must be a multiple of \
                  checkpoint.interval = {}",
                 keys.interval
-            ));
+            );
         }
         if keys.last_save_in_litgpt {
             if keys.last_save_in_hf {
-                return Err("checkpoint.last_save_in_litgpt and last_save_in_hf both write \
-                            export-N: choose one, and convert with `elastic ckpt`"
-                    .into());
+                bail!(
+                    "checkpoint.last_save_in_litgpt and last_save_in_hf both write \
+                     export-N: choose one, and convert with `elastic ckpt`"
+                );
             }
             let context = self.training.seq_len as usize;
             self.description()
                 .and_then(|model| crate::model_json::litgpt_config(&model, context))
-                .map_err(|why| format!("checkpoint.last_save_in_litgpt: {why}"))?;
+                .context("checkpoint.last_save_in_litgpt")?;
         }
         self.checkpoint_command("", 0).map(drop)
     }
 
-    /// A restart that merely lacks the key must not give the permanent checkpoints to retention.
-    pub(super) fn check_stays_permanent(&self, job: &Self) -> Result<(), String> {
+    /// Refuses a restart whose interval would let retention delete permanent checkpoints of `job`.
+    pub(super) fn check_stays_permanent(&self, job: &Self) -> Result<()> {
         let Some(old) = job.checkpoint.permanent_interval else { return Ok(()) };
-        if self.checkpoint.permanent_interval.is_some_and(|new| old.is_multiple_of(new)) {
-            return Ok(());
-        }
-        Err(format!(
+        ensure!(
+            self.checkpoint.permanent_interval.is_some_and(|new| old.is_multiple_of(new)),
             "checkpoint.permanent_interval is {old} in the job, and this change would let \
              retention delete permanent checkpoints: keep it, or add --job.reconfigure"
-        ))
+        );
+        Ok(())
     }
 }
 
@@ -69,9 +69,9 @@ impl Config {
 mod tests {
     use super::*;
 
-    fn load(arguments: &[&str]) -> Result<Config, String> {
+    fn load(arguments: &[&str]) -> Result<Config, crate::ConfigError> {
         let arguments: Vec<_> = arguments.iter().map(|it| format!("--checkpoint.{it}")).collect();
-        Config::load(None, &arguments).map_err(|error| error.to_string())
+        Config::load(None, &arguments)
     }
 
     #[test]
@@ -84,7 +84,7 @@ mod tests {
             ("command=eval 'a", "balanced quotes"),
             ("permanent_interval=750", "multiple of checkpoint.interval = 500"),
         ] {
-            assert!(load(&[argument]).unwrap_err().contains(cause), "{argument}");
+            assert!(load(&[argument]).unwrap_err().to_string().contains(cause), "{argument}");
         }
     }
 
@@ -139,7 +139,7 @@ mod tests {
             let mut config = load(&[&format!("permanent_interval={interval}")]).unwrap();
             assert_eq!(config.check_changes(&job, 5).is_ok(), is_kept, "{interval}");
             config.job.reconfigure = true;
-            assert_eq!(config.check_changes(&job, 5), Ok(()));
+            config.check_changes(&job, 5).unwrap();
         }
     }
 }

@@ -1,5 +1,6 @@
 //! From the configuration to the cost model that evaluates its layouts.
 
+use anyhow::{Result, bail};
 use job::{
     estimate::{GpuOptions, Run},
     mesh::Mesh,
@@ -33,10 +34,7 @@ impl Config {
     }
 
     /// The job's cost model. Without a global batch, it has that of `mesh`.
-    ///
-    /// # Errors
-    /// When the model cannot be described.
-    pub fn cost_model(&self, mesh: Mesh) -> Result<Model, String> {
+    pub fn cost_model(&self, mesh: Mesh) -> Result<Model> {
         if self.is_script() {
             return Ok(self.script_model(&self.script_sizes()?));
         }
@@ -83,14 +81,13 @@ impl Config {
     ///
     /// # Errors
     /// When a script could not train it that way.
-    pub fn as_script(&self, built_in: &Model) -> Result<Model, String> {
+    pub fn as_script(&self, built_in: &Model) -> Result<Model> {
         let parallel = self.parallel();
         let is_plain = parallel.stages() * parallel.team() == 1 && built_in.frozen.is_none();
         if self.sharding() != Sharding::Zero3 || !is_plain {
-            return Err(
+            bail!(
                 "--as-script needs parallelism.sharding = \"fsdp\", \"hsdp\" or \"auto\", \
-                        and no LoRA or other kind of parallelism"
-                    .into(),
+                 and no LoRA or other kind of parallelism"
             );
         }
         let memory = ScriptMemory::like(&built_in.run);
@@ -101,11 +98,9 @@ impl Config {
     }
 
     /// Evaluates the job on such machines. Without a global batch, it has that of `mesh`.
-    ///
-    /// # Errors
-    /// As [`Self::cost_model`].
-    pub fn costs(&self, mesh: Mesh, machine: Machine) -> Result<Costs, String> {
-        let (mut model, parallel) = (self.cost_model(mesh)?, self.parallel());
+    pub fn costs(&self, mesh: Mesh, machine: Machine) -> Result<Costs> {
+        let mut model = self.cost_model(mesh)?;
+        let parallel = self.parallel();
         model.turn = model.turn_at(&parallel, &machine.rates);
         let micro_batches = Some(model.run.micro_batches);
         Ok(Costs::new(model, machine, parallel, micro_batches))

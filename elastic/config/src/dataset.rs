@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Result, anyhow, bail};
 use datasets::mixture;
 pub use hub::tokenizer::describe;
 use job::tokens::{DATASET_FILE, Tokenizer};
@@ -29,39 +30,38 @@ impl Separator {
         config.model.attn_mask_type == MaskType::BlockCausal && !config.sft.enable
     }
 
-    /// That of the dataset at `path`, which has this tokenizer.
-    pub fn of_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<Self, String> {
+    /// The separator of the dataset at `path`, which has this tokenizer.
+    pub fn of_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<Self> {
         match *tokenizer {
             Tokenizer::File { eos: Some(eos), .. } => Ok(Self::Last(eos)),
             Tokenizer::File { bos: Some(bos), .. } => Ok(Self::First(bos)),
-            _ => Err(format!(
+            _ => bail!(
                 "{DOCUMENT_MASK}: no token ends or begins the documents of {}: use a tokenizer \
                  that has one, or set the key to causal",
                 path.display()
-            )),
+            ),
         }
     }
 
-    /// That of a job's prepared datasets, if it needs one. An error that does not come from reading
-    /// has the kind [`ErrorKind::InvalidInput`].
+    /// The separator of a job's prepared datasets, if it needs one. An error that does not come from
+    /// reading has the kind [`ErrorKind::InvalidInput`].
     pub fn of(config: &Config) -> io::Result<Option<Self>> {
         if !Self::is_needed(config) {
             return Ok(None);
         }
-        let invalid = |why| io::Error::new(ErrorKind::InvalidInput, why);
-        let (entries, mut found) =
-            (mixture::parse(Path::new(&config.training.dataset_path))?, None);
+        let invalid =
+            |error| io::Error::new(ErrorKind::InvalidInput, common::error::describe(error));
+        let entries = mixture::parse(Path::new(&config.training.dataset_path))?;
+        let mut found = None;
         for (_, path) in &entries {
             let (dataset, _) = describe(path).map_err(|error| {
                 let file = path.join(DATASET_FILE);
-                io::Error::new(
-                    error.kind(),
-                    format!("{DOCUMENT_MASK}: {}: {error}", file.display()),
-                )
+                let message = format!("{DOCUMENT_MASK}: {}: {error}", file.display());
+                io::Error::new(error.kind(), message)
             })?;
             let own = Self::of_tokenizer(&dataset.tokenizer, path).map_err(invalid)?;
             if *found.get_or_insert(own) != own {
-                return Err(invalid(format!(
+                return Err(invalid(anyhow!(
                     "{DOCUMENT_MASK}: {} and {} separate documents with different tokens: prepare \
                      them with one tokenizer",
                     entries[0].1.display(),

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use common::print::grouped;
-use common::process;
+use anyhow::{Context, Result, bail};
+use common::{error::describe, print::grouped, process};
 use job::{
     estimate::Rates,
     unstable::cost::{GPUS, GpuModel, Speeds},
@@ -29,19 +29,22 @@ impl Config {
         if !machine::has_gpu() {
             return None;
         }
-        let why = match self.worker_program().and_then(|worker| query(&worker, &["device"])) {
+        let answer = self.worker_program().and_then(|worker| query(&worker, &["device"]));
+        let reason = match answer.map_err(describe) {
             Ok([device, _]) if device == "cuda" => {
                 self.elastic.device = Device::Cuda;
                 return None;
             }
-            Ok([_, why]) if why.is_empty() => "the worker cannot use this machine's GPU".into(),
-            Ok([_, why]) => why,
-            Err(why) => {
-                let why = why.lines().next().unwrap_or_default();
-                format!("this machine has a GPU, but the worker's `device` command failed ({why})")
+            Ok([_, stderr]) if stderr.is_empty() => {
+                "the worker cannot use this machine's GPU".into()
+            }
+            Ok([_, stderr]) => stderr,
+            Err(error) => {
+                let line = error.lines().next().unwrap_or_default();
+                format!("this machine has a GPU, but the worker's `device` command failed ({line})")
             }
         };
-        Some(format!("elastic.device = \"auto\" selects the CPU: {why}"))
+        Some(format!("elastic.device = \"auto\" selects the CPU: {reason}"))
     }
 
     /// Whether training runs on GPUs, after [`Self::resolve_device`].
@@ -104,22 +107,23 @@ impl Config {
     ///
     /// # Errors
     /// If `elastic.encrypt_tensors` is set and the device is `cuda`.
-    pub fn check_encryption(&self) -> Result<(), String> {
+    pub fn check_encryption(&self) -> Result<()> {
         if self.elastic.encrypt_tensors && self.uses_gpus() {
-            return Err("elastic.encrypt_tensors = true is not possible on GPUs, because NCCL \
-                        sends tensors unencrypted: set it to false and encrypt at the network \
-                        level, or set elastic.device = \"cpu\""
-                .into());
+            bail!(
+                "elastic.encrypt_tensors = true is not possible on GPUs, because NCCL \
+                 sends tensors unencrypted: set it to false and encrypt at the network \
+                 level, or set elastic.device = \"cpu\""
+            );
         }
         Ok(())
     }
 
     /// The path of the worker program.
-    pub fn worker_program(&self) -> Result<PathBuf, String> {
+    pub fn worker_program(&self) -> Result<PathBuf> {
         match &self.elastic.worker_bin {
             Some(path) => Ok(path.into()),
             None if self.is_script() => Ok(process::THIS_PROGRAM.into()),
-            None => process::beside().map_err(|error| format!("cannot find this program: {error}")),
+            None => process::beside().context("cannot find this program"),
         }
     }
 }

@@ -117,6 +117,11 @@ impl From<Problem> for ConfigError {
     }
 }
 
+/// Reports a failed check as a [`Problem::Conflict`].
+pub(crate) fn conflict(error: anyhow::Error) -> Problem {
+    Problem::Conflict(common::error::describe(error))
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -3,6 +3,7 @@
 //! The mesh's tensor dimension divides the experts. Its TP groups are data-parallel for the rest of
 //! the model, as in torchtitan: each computes one local batch of a micro-batch.
 
+use anyhow::{Result, bail, ensure};
 use job::{
     model::{Declaration, Elements, Footprint, Moe, Outline, Split},
     unstable::cost::Experts,
@@ -27,21 +28,21 @@ impl Config {
         self.architecture().ok()?.moe
     }
 
-    /// The first rule about `expert_parallel_degree` that the keys break.
-    pub(super) fn check_experts(&self) -> Result<(), String> {
-        let (keys, training) = (&self.parallelism, &self.training);
-        let (degree, tensor) = (keys.expert_parallel_degree, keys.tensor_parallel_degree);
+    /// Checks `expert_parallel_degree` against the model and the other keys.
+    pub(super) fn check_experts(&self) -> Result<()> {
+        let Self { parallelism: keys, training, .. } = self;
+        let degree = keys.expert_parallel_degree;
+        let tensor = keys.tensor_parallel_degree;
         if degree == 1 {
             return Ok(());
         }
-        let refuse =
-            |why: &str| Err(format!("parallelism.expert_parallel_degree = {degree}: {why}"));
-        let Some(moe) = self.moe() else { return refuse("the model has no experts") };
+        let setting = format!("parallelism.expert_parallel_degree = {degree}");
+        let Some(moe) = self.moe() else { bail!("{setting}: the model has no experts") };
         if !degree.is_multiple_of(tensor) {
-            return refuse(&format!("must be 1 or a multiple of the TP degree, {tensor}"));
+            bail!("{setting}: must be 1 or a multiple of the TP degree, {tensor}");
         }
-        let (batches, context) =
-            (i64::from(self.expert_batches()), i64::from(keys.context_parallel_degree));
+        let batches = i64::from(self.expert_batches());
+        let context = i64::from(keys.context_parallel_degree);
         let shards =
             if self.sharding().cuts_gradients() { keys.data_parallel_shard_degree } else { -1 };
         let multiples = [
@@ -58,12 +59,10 @@ impl Config {
                 i64::from(degree) * if context > 1 { 2 * context } else { 1 },
             ),
         ];
-        match multiples.into_iter().find(|(_, value, unit)| *value > 0 && value % unit != 0) {
-            Some((key, value, unit)) => {
-                refuse(&format!("{key} = {value} must be a multiple of {unit}"))
-            }
-            None => Ok(()),
+        for (key, value, unit) in multiples.into_iter().filter(|(_, value, _)| *value > 0) {
+            ensure!(value % unit == 0, "{setting}: {key} = {value} must be a multiple of {unit}");
         }
+        Ok(())
     }
 
     /// The footprint of `outline` for the estimates, which know only elements that all ranks of the
@@ -152,9 +151,9 @@ mod tests {
         *,
     };
 
-    fn load(keys: &str) -> Result<Config, String> {
+    fn load(keys: &str) -> Result<Config, crate::ConfigError> {
         let arguments: Vec<_> = keys.split_whitespace().map(|key| format!("--{key}")).collect();
-        Config::load(None, &arguments).map_err(|error| error.to_string())
+        Config::load(None, &arguments)
     }
 
     #[test]
@@ -267,7 +266,7 @@ mod tests {
         ] {
             let keys =
                 format!("model.name={keys}").replace("EP", "parallelism.expert_parallel_degree");
-            let why = load(&keys).unwrap_err();
+            let why = load(&keys).unwrap_err().to_string();
             assert!(why.contains(expected), "{keys}: {why}");
         }
     }

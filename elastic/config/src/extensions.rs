@@ -5,6 +5,7 @@ mod targets;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail, ensure};
 use job::model::{BaseFormat, Extensions, Float8, Float8Recipe, Lora, Outline};
 
 use super::{
@@ -102,10 +103,7 @@ impl Config {
     pub const CONTINUED_FILE: &str = "continued";
 
     /// What the model has beyond its shape.
-    ///
-    /// # Errors
-    /// One line that names a key which the model cannot have.
-    pub fn extensions(&self) -> Result<Extensions, String> {
+    pub fn extensions(&self) -> Result<Extensions> {
         let mut extensions =
             if self.is_foreign() { Extensions::default() } else { self.architecture()? };
         extensions.lora = self.uses_lora().then(|| self.lora_settings()).transpose()?;
@@ -114,19 +112,18 @@ impl Config {
     }
 
     /// The parameters of a built-in model, without adapters.
-    ///
-    /// # Errors
-    /// As [`Self::shape`] and [`Self::extensions`].
-    pub fn outline(&self) -> Result<Outline, String> {
-        let (shape, architecture) = (self.shape()?, self.architecture()?);
-        let outline = shape.outline().and_then(|dense| architecture.apply(&shape, dense));
-        outline.map_err(|error| error.to_string())
+    pub fn outline(&self) -> Result<Outline> {
+        let shape = self.shape()?;
+        Ok(self.architecture()?.apply(&shape, shape.outline()?)?)
     }
 
     /// The parameters that are trained and saved: the adapters, or else the whole model.
-    pub fn trained_outline(&self) -> Result<Outline, String> {
+    pub fn trained_outline(&self) -> Result<Outline> {
         let whole = self.outline()?;
-        if self.uses_lora() { self.lora_settings()?.adapters(&whole) } else { Ok(whole) }
+        if !self.uses_lora() {
+            return Ok(whole);
+        }
+        self.lora_settings()?.adapters(&whole).map_err(anyhow::Error::msg)
     }
 
     /// Whether the job trains adapters.
@@ -155,15 +152,16 @@ impl Config {
         self.model.converters.0.iter().any(|name| FLOAT8.contains(&name.as_str()))
     }
 
-    pub(super) fn lora_settings(&self) -> Result<Lora, String> {
+    pub(super) fn lora_settings(&self) -> Result<Lora> {
         let (keys, mut lora) = (&self.lora, Lora::default());
         (lora.r, lora.alpha, lora.dropout) = (keys.r as usize, keys.alpha, keys.dropout);
         lora.base = self.quantize.base;
         if let Some(text) = &keys.trainable_token_indices {
             if self.is_foreign() {
-                return Err("lora.trainable_token_indices needs a built-in model: remove it".into());
+                bail!("lora.trainable_token_indices needs a built-in model: remove it");
             }
-            job::unstable::set_lora_tokens(&mut lora, text, self.shape()?.vocab_size)?;
+            job::unstable::set_lora_tokens(&mut lora, text, self.shape()?.vocab_size)
+                .map_err(anyhow::Error::msg)?;
         }
         if !self.is_foreign() {
             lora.target_modules.extend(self.lora_targets()?.modules);
@@ -179,87 +177,81 @@ impl Config {
         float8
     }
 
-    /// The first rule about LoRA or float8 that the keys break.
-    pub(super) fn check_extensions(&self) -> Result<(), String> {
+    /// Checks the keys for LoRA and float8.
+    pub(super) fn check_extensions(&self) -> Result<()> {
         if let Some(name) =
             self.model.converters.0.iter().find(|name| !FLOAT8.contains(&name.as_str()))
         {
-            return Err(format!(
-                "model.converters has {name:?}: only {:?} is supported",
-                FLOAT8[0]
-            ));
+            bail!("model.converters has {name:?}: only {:?} is supported", FLOAT8[0]);
         }
         match (self.uses_lora(), self.uses_float8()) {
-            (true, true) => {
-                Err("model.converters: float8 needs trained weights, and lora.r freezes \
-                                 them: use quantize.base instead"
-                    .into())
-            }
+            (true, true) => bail!(
+                "model.converters: float8 needs trained weights, and lora.r freezes \
+                     them: use quantize.base instead"
+            ),
             (true, false) => self.check_lora(),
-            _ if self.quantize.base != BaseFormat::Plain => Err(format!(
+            _ if self.quantize.base != BaseFormat::Plain => bail!(
                 "quantize.base = {} needs LoRA, because quantized weights cannot be trained: set lora.r",
                 self.quantize.base.to_value()
-            )),
+            ),
             (false, true) => self.check_float8(),
             (false, false) => Ok(()),
         }
     }
 
-    fn check_lora(&self) -> Result<(), String> {
+    fn check_lora(&self) -> Result<()> {
         if self.is_foreign() {
-            return Err(format!(
-                "lora.r: LoRA is for built-in models, and {} is not one",
-                self.model.name.0
-            ));
+            bail!("lora.r: LoRA is for built-in models, and {} is not one", self.model.name.0);
         }
         // A fault of the model itself is reported elsewhere.
         let Ok(whole) = self.outline() else { return Ok(()) };
-        self.lora_settings()?.adapters(&whole)?;
+        self.lora_settings()?.adapters(&whole).map_err(anyhow::Error::msg)?;
         if self.checkpoint.last_save_in_hf {
-            self.check_lora_export(self.lora.merge)
-                .map_err(|why| format!("checkpoint.last_save_in_hf: {why}"))?;
+            self.check_lora_export(self.lora.merge).context("checkpoint.last_save_in_hf")?;
         }
         Ok(())
     }
 
     /// Whether the adapters can be exported, `merged` or for PEFT.
-    pub fn check_lora_export(&self, merged: bool) -> Result<(), String> {
-        if !self.loads_weights() {
-            return Err("the frozen weights are random, so there is no model for the adapters: \
-                        set model.pretrained"
-                .into());
-        }
+    pub fn check_lora_export(&self, merged: bool) -> Result<()> {
+        ensure!(
+            self.loads_weights(),
+            "the frozen weights are random, so there is no model for the adapters: \
+             set model.pretrained"
+        );
         if !merged && self.model.name.0 == "gpt2" {
-            return Err("transformers fuses the projections of GPT-2, so PEFT cannot load these \
-                        adapters: merge them, with lora.merge or `elastic ckpt to-hf`"
-                .into());
+            bail!(
+                "transformers fuses the projections of GPT-2, so PEFT cannot load these \
+                 adapters: merge them, with lora.merge or `elastic ckpt to-hf`"
+            );
         }
         Ok(())
     }
 
-    fn check_float8(&self) -> Result<(), String> {
+    fn check_float8(&self) -> Result<()> {
         let (float8, training) = (self.float8_settings(), &self.training);
         let tokens = u64::from(training.seq_len / self.parallelism.context_parallel_degree)
             * u64::from(training.local_batch_size);
         if float8.all_gather && float8.recipe != Float8Recipe::Tensorwise {
-            return Err(format!(
+            bail!(
                 "quantize.linear.float8.enable_fsdp_float8_all_gather needs tensorwise scaling, but \
                  recipe_name is {}",
                 float8.recipe.to_value()
-            ));
+            );
         }
         if !float8.emulate && !tokens.is_multiple_of(16) {
-            return Err(format!(
+            bail!(
                 "float8 matmuls need a multiple of 16 tokens, but a micro-batch has {tokens} on \
                  each rank: change training.seq_len"
-            ));
+            );
         }
         let converts =
             |whole: Outline| whole.units().skip(1).flatten().any(|param| float8.converts(&param));
-        if self.outline().map(converts) == Ok(false) {
-            return Err("model.converters: no linear layer would use float8: each one matches \
-                        quantize.linear.float8.filter_fqns, or has a size that 16 does not divide"
-                .into());
+        if self.outline().is_ok_and(|whole| !converts(whole)) {
+            bail!(
+                "model.converters: no linear layer would use float8: each one matches \
+                 quantize.linear.float8.filter_fqns, or has a size that 16 does not divide"
+            );
         }
         Ok(())
     }
@@ -267,7 +259,7 @@ impl Config {
 
 impl Resolved {
     /// Handles the keys of features that are off.
-    pub(super) fn complete_extensions(&mut self) -> Result<(), String> {
+    pub(super) fn complete_extensions(&mut self) -> Result<()> {
         let default = Config::default();
         let changed = |prefix: &str| -> Vec<&'static Key> {
             let keys = KEYS.iter().filter(|key| key.full_name().starts_with(prefix));
@@ -278,11 +270,8 @@ impl Resolved {
             ("sft.", "sft.enable", self.config.sft.enable),
         ];
         for (prefix, switch, is_on) in switches {
-            if let Some(key) = changed(prefix).first().filter(|_| !is_on) {
-                return Err(format!(
-                    "{} has no effect without {switch}: set that too",
-                    key.full_name()
-                ));
+            if !is_on && let Some(key) = changed(prefix).first() {
+                bail!("{} has no effect without {switch}: set that too", key.full_name());
             }
         }
         // Invalid targets are reported with the other conflicts.
@@ -306,28 +295,26 @@ impl Resolved {
             && matches!(sft.prompt_style, PromptStyle::Alpaca | PromptStyle::Plain)
         {
             let style = sft.prompt_style.to_value();
-            return Err(format!(
-                "sft.chat_template has no effect with sft.prompt_style = {style}: remove one"
-            ));
+            bail!("sft.chat_template has no effect with sft.prompt_style = {style}: remove one");
         }
         if let Some(examples) = sft.examples_per_step {
-            let (micro, batch) =
-                (self.config.micro_batch_size(), self.config.training.global_batch_size);
-            let why = if !sft.packing {
-                "without sft.packing, training.global_batch_size counts examples: set that instead"
-                    .into()
-            } else if !examples.is_multiple_of(micro) {
-                format!("it must be a multiple of the micro-batch size, {micro}")
-            } else if batch > i64::from(examples) {
-                format!(
-                    "that is fewer than the {batch} sequences of training.global_batch_size: leave that unset"
-                )
-            } else {
-                String::new()
-            };
-            if !why.is_empty() {
-                return Err(format!("sft.examples_per_step = {examples}: {why}"));
-            }
+            let setting = format!("sft.examples_per_step = {examples}");
+            let micro = self.config.micro_batch_size();
+            let batch = self.config.training.global_batch_size;
+            ensure!(
+                sft.packing,
+                "{setting}: without sft.packing, training.global_batch_size counts examples: set \
+                 that instead"
+            );
+            ensure!(
+                examples.is_multiple_of(micro),
+                "{setting}: it must be a multiple of the micro-batch size, {micro}"
+            );
+            ensure!(
+                batch <= i64::from(examples),
+                "{setting}: that is fewer than the {batch} sequences of \
+                 training.global_batch_size: leave that unset"
+            );
         }
         if sft.enable
             && !self.origins.contains_key("training.seq_len")
@@ -347,9 +334,9 @@ impl Resolved {
 mod tests {
     use super::*;
 
-    fn load(keys: &str) -> Result<Config, String> {
+    fn load(keys: &str) -> Result<Config, crate::ConfigError> {
         let flags: Vec<_> = keys.split_whitespace().map(|key| format!("--{key}")).collect();
-        Config::load(None, &flags).map_err(|error| error.to_string())
+        Config::load(None, &flags)
     }
 
     #[test]
@@ -370,7 +357,8 @@ mod tests {
             ),
             ("training.epochs=2", "needs training.global_batch_size"),
         ] {
-            let error = load(&keys.replace("F.", "quantize.linear.float8.")).unwrap_err();
+            let error =
+                load(&keys.replace("F.", "quantize.linear.float8.")).unwrap_err().to_string();
             assert!(error.contains(reason), "{keys}: {error}");
         }
     }

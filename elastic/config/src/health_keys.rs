@@ -2,15 +2,18 @@
 
 use std::{os::unix::fs::PermissionsExt, path::Path};
 
+use anyhow::{Context, Result, ensure};
+
 use super::Config;
 
 impl Config {
     /// Checks that this machine has the program of `elastic.health_command`.
-    pub fn check_health_command(&self) -> Result<(), String> {
+    pub fn check_health_command(&self) -> Result<()> {
         let Some(text) = &self.elastic.health_command else { return Ok(()) };
-        let refuse = |why: &str| format!("elastic.health_command = {text:?}: {why}");
+        let setting = format!("elastic.health_command = {text:?}");
         let program = shlex::split(text).and_then(|words| words.into_iter().next());
-        let program = program.ok_or_else(|| refuse("must be a command with balanced quotes"))?;
+        let program = program
+            .with_context(|| format!("{setting}: must be a command with balanced quotes"))?;
         let runs = |path: &Path| {
             path.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0)
         };
@@ -19,6 +22,7 @@ impl Config {
             Some(folders) => std::env::split_paths(&folders).any(|it| runs(&it.join(&program))),
             None => true,
         };
-        exists.then_some(()).ok_or_else(|| refuse(&format!("{program} is not an executable file")))
+        ensure!(exists, "{setting}: {program} is not an executable file");
+        Ok(())
     }
 }

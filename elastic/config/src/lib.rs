@@ -62,6 +62,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use actors::worker::Settings;
+use anyhow::Result;
 use job::report::Digests;
 use job::timeouts::{Inconsistent, Timeouts};
 
@@ -110,8 +111,8 @@ impl Config {
     ///
     /// # Errors
     /// As [`Self::timeouts`].
-    pub fn worker_settings(&self, digests: Digests) -> Result<Settings, String> {
-        let timeouts = self.timeouts().map_err(|error| error.to_string())?;
+    pub fn worker_settings(&self, digests: Digests) -> Result<Settings> {
+        let timeouts = self.timeouts()?;
         let Self { checkpoint, validation, .. } = self;
         Ok(Settings {
             digests,

@@ -6,10 +6,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context as _, Result, bail};
+use common::error::describe;
 use dcp::{Dir, Folder};
 
 use super::{
-    Config, ConfigError, Key, Origin, Problem, Resolved, pretrained, resolve,
+    Config, ConfigError, Key, Origin, Problem, Resolved,
+    error::conflict,
+    pretrained, resolve,
     source::{self, Assignment},
     torchtitan_file,
     trainer_script::{Fallback, SCRIPT},
@@ -47,8 +51,8 @@ impl Resolved {
         Self::load_with(file, overrides, context, |_| ())
     }
 
-    /// The same. If the job's script cannot describe the job on this machine, `on_script_failure`
-    /// gets the keys that are known without it.
+    /// Like [`Self::load_for`]. If the job's script cannot describe the job on this machine,
+    /// `on_script_failure` gets the keys that are known without the script.
     pub fn load_with(
         file: Option<&Path>,
         overrides: &[String],
@@ -77,23 +81,24 @@ impl Resolved {
         resolved.is_fresh = context.fresh;
         // The printed configuration of a user's script identifies its weights. A plan does not.
         let is_plan = context.is_dry_run && context.ranks.is_some();
-        resolved.apply_script(is_plan, &mut on_script_failure).map_err(Problem::Conflict)?;
-        resolved.complete().map_err(Problem::Conflict)?;
+        resolved.apply_script(is_plan, &mut on_script_failure).map_err(conflict)?;
+        resolved.complete().map_err(conflict)?;
         if let Some(Fallback { reason, .. }) = resolved.fallback.clone() {
-            resolved.apply_script(context.is_dry_run, on_script_failure).map_err(|why| {
+            resolved.apply_script(context.is_dry_run, on_script_failure).map_err(|error| {
                 Problem::Conflict(format!(
-                    "{why}\nThis model needs transformers, because the built-in engine cannot \
-                     train it: {reason}"
+                    "{}\nThis model needs transformers, because the built-in engine cannot \
+                     train it: {reason}",
+                    describe(error)
                 ))
             })?;
             resolved.mark_trainer_keys();
         }
         let mut resolved = resolve::checked(resolved)?;
-        resolved.config.ask_worker(context).map_err(Problem::Conflict)?;
+        resolved.config.ask_worker(context).map_err(conflict)?;
         resolve::checked(resolved)
     }
 
-    fn complete(&mut self) -> Result<(), String> {
+    fn complete(&mut self) -> Result<()> {
         let degrees = [
             "parallelism.data_parallel_shard_degree",
             "parallelism.data_parallel_replicate_degree",
@@ -113,11 +118,11 @@ impl Resolved {
         if let Some((key, _)) = degrees.into_iter().zip(fixed).find(|(_, is_fixed)| *is_fixed)
             && self.config.shards_automatically()
         {
-            return Err(format!(
+            bail!(
                 "{key} = {}, but parallelism.sharding = \"auto\" chooses it: set it to -1, or set \
                  parallelism.sharding = \"hsdp\"",
                 self.get(key)
-            ));
+            );
         }
         pretrained::apply(self)?;
         self.note_unused_keys();
@@ -129,12 +134,11 @@ impl Resolved {
     }
 
     /// Sets a key that the user left unset. It takes the origin of the key that it follows `from`.
-    pub(super) fn derive(&mut self, name: &str, value: &Value, from: &str) -> Result<(), String> {
-        let key = Key::find(name).ok_or_else(|| format!("there is no key {name}"))?;
+    pub(super) fn derive(&mut self, name: &str, value: &Value, from: &str) -> Result<()> {
+        let key = Key::find(name).with_context(|| format!("there is no key {name}"))?;
         if !self.origins.contains_key(name) {
             let origin = self.origins.get(from).cloned().unwrap_or(Origin::Default);
-            resolve::set(&mut self.config, key, value, &origin)
-                .map_err(|error| error.to_string())?;
+            resolve::set(&mut self.config, key, value, &origin)?;
             self.origins.insert(name.to_owned(), origin);
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Describes machines to the cost model, and takes a worker's settings from its evaluation.
 
+use anyhow::{Context, Result};
 use job::{
     NodeId,
     estimate::{Rates, Run},
@@ -143,17 +144,15 @@ impl Config {
 
     /// Evaluates `mesh` with so many `micro_batches` on the [`Self::worker_node`]s of all its ranks,
     /// for one of them.
-    ///
-    /// # Errors
-    /// When the model cannot be described.
     pub fn rank_plan(
         &self,
         (mesh, micro_batches): (Mesh, u32),
         ranks: &[Node],
         rank: usize,
-    ) -> Result<RankPlan, String> {
-        let (nodes, own) = (Node::merge(ranks), &ranks[rank]);
-        let machine = Machine::of(&nodes).ok_or("a mesh has no ranks")?;
+    ) -> Result<RankPlan> {
+        let nodes = Node::merge(ranks);
+        let own = &ranks[rank];
+        let machine = Machine::of(&nodes).context("a mesh has no ranks")?;
         let costs =
             Costs::new(self.cost_model(mesh)?, machine, self.parallel(), Some(micro_batches));
         let found = costs.evaluate_in_order(mesh, &nodes);
@@ -173,10 +172,7 @@ impl Config {
     }
 
     /// Describes this machine to the other ranks of `mesh`, if it runs only this node's workers.
-    ///
-    /// # Errors
-    /// When the model cannot be described.
-    pub fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String> {
+    pub fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host> {
         let capacity = self.costs(mesh, self.planned_machine())?.price(mesh).capacities[0];
         Ok(self.worker_node(node, None).host(capacity))
     }

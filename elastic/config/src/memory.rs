@@ -1,5 +1,6 @@
 //! Refuses a job that cannot fit into host or GPU memory, and finds the keys that make it fit.
 
+use anyhow::{Result, bail};
 use common::print::{bytes, counted};
 use job::{estimate::Memory, mesh::Mesh, model::BaseFormat};
 
@@ -22,15 +23,6 @@ enum Purpose {
     Run,
     /// `elastic plan`, which also takes the number of nodes from a flag.
     Plan,
-}
-
-impl Purpose {
-    fn nodes_setting(self, nodes: u32) -> String {
-        match self {
-            Self::Run => format!("elastic.min_nodes = {nodes}"),
-            Self::Plan => format!("--nodes and elastic.min_nodes = {nodes}"),
-        }
-    }
 }
 
 /// A setting that saves memory, and the function that applies it.
@@ -60,7 +52,7 @@ impl Config {
     ///
     /// # Errors
     /// One line with the sizes and the keys that help.
-    pub fn check_memory(&self, nodes: u32, here: u32) -> Result<(), String> {
+    pub fn check_memory(&self, nodes: u32, here: u32) -> Result<()> {
         let workers = here.saturating_mul(self.elastic.nproc_per_node);
         let gpu = if self.uses_gpus() { machine::gpu_memory(workers) } else { None };
         let [host, gpu] =
@@ -73,42 +65,37 @@ impl Config {
     ///
     /// # Errors
     /// One line with the sizes and the keys that help.
-    pub fn check_usable_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<(), String> {
+    pub fn check_usable_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<()> {
         self.fits_gpu(mesh, usable, Purpose::Run)
     }
 
     /// [`Self::check_usable_gpu_memory`], with the advice for `elastic plan`.
-    pub fn check_planned_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<(), String> {
+    pub fn check_planned_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<()> {
         self.fits_gpu(mesh, usable, Purpose::Plan)
     }
 
-    fn fits_gpu(&self, mesh: Mesh, usable: u64, purpose: Purpose) -> Result<(), String> {
+    fn fits_gpu(&self, mesh: Mesh, usable: u64, purpose: Purpose) -> Result<()> {
         let nodes = mesh.ranks().div_ceil(self.elastic.nproc_per_node);
         let capacity = Capacity { host: f64::INFINITY, gpu: usable as f64 };
         let least = self.cost_model(mesh)?.least_gpu_memory(mesh);
         let Some(needs) = excess(&memory_parts(least), capacity.gpu, nodes) else {
             return Ok(());
         };
-        Err(format!(
+        bail!(
             "not enough GPU memory: the CUDA context, NCCL's buffers and other processes leave {}, \
              but a rank needs {needs}: {}",
             bytes(usable),
             self.remedy(capacity, nodes, 1, purpose)?
-        ))
+        )
     }
 
-    fn fits(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<(), String> {
+    fn fits(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<()> {
         let Some(shortage) = self.shortage(capacity, nodes, here)? else { return Ok(()) };
-        Err(format!("{shortage}: {}", self.remedy(capacity, nodes, here, Purpose::Run)?))
+        bail!("{shortage}: {}", self.remedy(capacity, nodes, here, Purpose::Run)?)
     }
 
     /// Describes the memory that is too small, if any.
-    fn shortage(
-        &self,
-        capacity: Capacity,
-        nodes: u32,
-        here: u32,
-    ) -> Result<Option<String>, String> {
+    fn shortage(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<Option<String>> {
         let per_node = self.elastic.nproc_per_node;
         let (ranks, workers) = (nodes.saturating_mul(per_node), here.saturating_mul(per_node));
         let Some(mesh) = self.parallel().fit(self.sharding(), ranks, self.micro_batches()) else {
@@ -148,7 +135,7 @@ impl Config {
         nodes: u32,
         here: u32,
         purpose: Purpose,
-    ) -> Result<String, String> {
+    ) -> Result<String> {
         let cheapest = self.cheapest_remedy(capacity, nodes, here, purpose)?;
         let mut halved = self.clone();
         halved.training.mixed_precision_reduce = ReducePrecision::Bfloat16;
@@ -167,7 +154,7 @@ impl Config {
         nodes: u32,
         here: u32,
         purpose: Purpose,
-    ) -> Result<String, String> {
+    ) -> Result<String> {
         // More nodes on the same machine bring no more memory.
         let most = if here < nodes || here == 1 { self.elastic.max_nodes } else { nodes };
         let doubled = (0..u32::BITS).map(|power| nodes.saturating_mul(1 << power));
@@ -176,7 +163,10 @@ impl Config {
             for set in 0..1_u32 << REMEDIES.len() {
                 let (mut changed, mut settings) = (self.clone(), Vec::new());
                 if count > nodes {
-                    settings.push(purpose.nodes_setting(count));
+                    settings.push(match purpose {
+                        Purpose::Run => format!("elastic.min_nodes = {count}"),
+                        Purpose::Plan => format!("--nodes and elastic.min_nodes = {count}"),
+                    });
                 }
                 for (_, (text, apply)) in (0..).zip(REMEDIES).filter(|(bit, _)| set >> bit & 1 == 1)
                 {
@@ -225,6 +215,8 @@ fn excess(needs: &[(&str, f64)], available: f64, nodes: u32) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use common::error::describe;
+
     use super::*;
 
     /// The refusal of Llama 8B with so many GB of host and GPU memory; empty if it fits.
@@ -233,11 +225,8 @@ mod tests {
         let keys = flavor.into_iter().chain(keys.split_whitespace());
         let arguments: Vec<_> = keys.map(|key| format!("--{key}")).collect();
         let capacity = Capacity { host: host * 1e9, gpu: gpu * 1e9 };
-        Config::load(None, &arguments)
-            .unwrap()
-            .fits(capacity, nodes, here)
-            .err()
-            .unwrap_or_default()
+        let config = Config::load(None, &arguments).unwrap();
+        config.fits(capacity, nodes, here).err().map(describe).unwrap_or_default()
     }
 
     #[track_caller]

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use job::model::{self, Family, Footprint, NAMES, PRETRAINED, RopeScaling, Shape};
 
 use super::{Config, Context};
@@ -22,37 +23,35 @@ impl Config {
     ///
     /// # Errors
     /// One line that names what is unknown or does not go together.
-    pub fn shape(&self) -> Result<Shape, String> {
+    pub fn shape(&self) -> Result<Shape> {
         let name = &self.model.name.0;
         if let Some(script) = &self.job.script {
-            return Err(format!("this needs a built-in model, but {script} defines its own"));
+            bail!("this needs a built-in model, but {script} defines its own");
         }
         if name == "flux" {
-            return Err(
+            bail!(
                 "model.name = \"flux\": diffusion models are not built in: train one with \
-                        its own Python script, by `elastic run train.py`"
-                    .into(),
+                 its own Python script, by `elastic run train.py`"
             );
         }
         if self.is_foreign() {
-            return Err(format!(
+            bail!(
                 "model.name = {name:?}: the built-in models are {}; for a custom model, set \
                  elastic.worker_bin to the program that implements it, or call elastic.fit in a \
                  Python script, like the train.py of `elastic init`",
                 Family::names().join(", ")
-            ));
+            );
         }
-        let shape = model::find(name, &self.model.flavor.0);
-        self.sized(shape.map_err(|error| error.to_string())?)
+        self.sized(model::find(name, &self.model.flavor.0)?)
     }
 
     /// A flavor's shape, apart from what is said beside it.
     ///
     /// # Errors
     /// One line that names a key without a meaning for the model.
-    pub fn sized(&self, mut shape: Shape) -> Result<Shape, String> {
+    pub fn sized(&self, mut shape: Shape) -> Result<Shape> {
         let keys = &self.model;
-        let refuse = |key: &str, why: &str| Err(format!("model.{key}: {} {why}", keys.name.0));
+        let refuse = |key: &str, why: &str| Err(anyhow!("model.{key}: {} {why}", keys.name.0));
         if shape.rope_theta.is_none() {
             let rotary = "does not use RoPE; leave it unset";
             if keys.rope_theta.is_some() {
@@ -104,9 +103,9 @@ impl Config {
     ///
     /// # Errors
     /// As [`Self::shape`].
-    pub fn footprint(&self) -> Result<Footprint, String> {
+    pub fn footprint(&self) -> Result<Footprint> {
         if let Some(text) = self.model.footprint.as_ref().filter(|_| self.is_foreign()) {
-            return serde_json::from_str(text).map_err(|error| format!("model.footprint: {error}"));
+            return serde_json::from_str(text).context("model.footprint");
         }
         Ok(Footprint::of(&self.outline()?))
     }
@@ -126,15 +125,15 @@ impl Config {
 
     /// Asks the worker program, if it is to be asked: `PROGRAM describe CONFIG` prints a
     /// [`Footprint`] as JSON.
-    pub(super) fn ask_worker(&mut self, context: Context) -> Result<(), String> {
+    pub(super) fn ask_worker(&mut self, context: Context) -> Result<()> {
         let Some(program) = self.custom_worker().cloned() else {
             return Ok(());
         };
         let name = &self.model.name.0;
-        let failed =
-            |why: String| format!("{program} does not describe model.name = {name:?}: {why}");
-        let json = serde_json::to_string(self).map_err(|error| failed(error.to_string()))?;
-        let [footprint, _] = query(Path::new(&program), &["describe", &json]).map_err(failed)?;
+        let failed = || format!("{program} does not describe model.name = {name:?}");
+        let json = serde_json::to_string(self).with_context(failed)?;
+        let [footprint, _] =
+            query(Path::new(&program), &["describe", &json]).with_context(failed)?;
         // A worker describes a model without its extensions.
         let ours = self.shape().ok().and_then(|shape| Some(Footprint::of(&shape.outline().ok()?)));
         let is_built_in = !self.is_foreign() && serde_json::from_str(&footprint).ok() == ours;
@@ -145,31 +144,28 @@ impl Config {
             return Ok(());
         }
         self.model.footprint = Some(footprint);
-        self.footprint().map(drop).map_err(failed)
+        self.footprint().map(drop).with_context(failed)
     }
 }
 
 /// Runs a command of the worker program and returns its stdout and stderr.
-pub fn query(program: &Path, arguments: &[&str]) -> Result<[String; 2], String> {
+pub fn query(program: &Path, arguments: &[&str]) -> Result<[String; 2]> {
     let child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .spawn()
-        .map_err(|error| error.to_string())?;
+        .spawn()?;
     let pid = rustix::process::Pid::from_child(&child);
     let (tell, told) = mpsc::channel();
     thread::spawn(move || tell.send(child.wait_with_output()));
     let Ok(output) = told.recv_timeout(PATIENCE) else {
         // Nobody has waited for it yet: it is still that process.
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
-        return Err(format!("no answer within {} s", PATIENCE.as_secs()));
+        bail!("no answer within {} s", PATIENCE.as_secs());
     };
-    let output = output.map_err(|error| error.to_string())?;
+    let output = output?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if !output.status.success() {
-        return Err(format!("{}: {}", output.status, text(&output.stderr)));
-    }
+    ensure!(output.status.success(), "{}: {}", output.status, text(&output.stderr));
     Ok([text(&output.stdout), text(&output.stderr)])
 }

@@ -1,5 +1,7 @@
 //! Compares a Hugging Face `config.json` with the `[model]` keys of a job.
 
+use anyhow::{Result, bail, ensure};
+use common::error::describe;
 use hub::{flavor, litgpt, new_config, parse, pretty};
 use job::model::{
     Family, Features, Shape,
@@ -10,7 +12,7 @@ use serde_json::{Value, json};
 use crate::value::Value as Setting;
 
 /// Refuses experts or attention that the family's `config.json` cannot express.
-pub fn check_exportable(model: &Pretrained) -> Result<(), String> {
+pub fn check_exportable(model: &Pretrained) -> Result<()> {
     let lost = match format::read(&parse(&new_config(model, 1, "float32", None))?) {
         Ok(read) => {
             differences(model, &Pretrained::new(model.shape.clone(), read.features)).join(", ")
@@ -20,23 +22,25 @@ pub fn check_exportable(model: &Pretrained) -> Result<(), String> {
     if lost.is_empty() {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "transformers has no {} model with {lost}; `elastic ckpt to-safetensors` exports such \
          weights under torchtitan's names",
         model.shape.name
-    ))
+    )
 }
 
 /// The `model_config.yaml` of a model with a context of this length, if LitGPT can express it.
-pub fn litgpt_config(model: &Pretrained, context: usize) -> Result<String, String> {
+pub fn litgpt_config(model: &Pretrained, context: usize) -> Result<String> {
     let settings = litgpt::settings(model, context);
-    let read = litgpt::to_hugging_face(settings.clone()).and_then(|it| format::read(&it));
+    let read = litgpt::to_hugging_face(settings.clone())
+        .map_err(describe)
+        .and_then(|it| format::read(&it));
     let name = model.shape.name.as_str();
     let lost = match read {
         _ if !["llama2", "llama3", "mistral", "qwen2", "qwen3", "qwen3_moe"].contains(&name) => {
-            return Err(format!(
+            bail!(
                 "{name} models cannot be exported for LitGPT: export for Hugging Face, with `elastic ckpt to-hf` or --checkpoint.last_save_in_hf"
-            ));
+            )
         }
         Ok(mut read) => {
             // LitGPT stores a tied matrix twice.
@@ -45,10 +49,8 @@ pub fn litgpt_config(model: &Pretrained, context: usize) -> Result<String, Strin
         }
         Err(why) => why,
     };
-    match lost.is_empty() {
-        true => Ok(litgpt::to_yaml(&settings)),
-        false => Err(format!("this {name} model cannot be exported for LitGPT: {lost}")),
-    }
+    ensure!(lost.is_empty(), "this {name} model cannot be exported for LitGPT: {lost}");
+    Ok(litgpt::to_yaml(&settings))
 }
 
 /// The `source` file, changed only as far as the trained model differs from it. None if it
@@ -213,7 +215,7 @@ mod tests {
         exported.dedup();
         assert_eq!(exported, ["llama2", "llama3", "mistral", "qwen2", "qwen3", "qwen3_moe"]);
         let config = crate::Config::load(None, &["--model.sliding_window=16".into()]).unwrap();
-        let error = litgpt_config(&config.description().unwrap(), 2048).unwrap_err();
+        let error = describe(litgpt_config(&config.description().unwrap(), 2048).unwrap_err());
         assert!(error.contains("sliding_window = 16"), "{error}");
     }
 

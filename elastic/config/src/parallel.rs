@@ -1,5 +1,6 @@
 //! From the keys of the section `parallelism` to what is asked of the mesh.
 
+use anyhow::Result;
 use job::{
     estimate::Run,
     mesh::{Mesh, Parallel},
@@ -88,7 +89,7 @@ impl Config {
     ///
     /// # Errors
     /// As of [`Self::footprint`].
-    pub fn cost(&self, mesh: Mesh) -> Result<Run, String> {
+    pub fn cost(&self, mesh: Mesh) -> Result<Run> {
         let (training, keys) = (&self.training, &self.parallelism);
         let parallel = self.parallel();
         Ok(Run {

@@ -3,6 +3,7 @@
 
 use std::cmp::Ordering;
 
+use anyhow::{Context, Result, anyhow, bail};
 use job::{mesh::Deal, pipeline::Schedule};
 
 use super::Config;
@@ -24,7 +25,7 @@ impl Config {
     ///
     /// # Errors
     /// One line that says which name is not where it has to be.
-    pub(super) fn parts(&self) -> Result<Vec<u32>, String> {
+    pub(super) fn parts(&self) -> Result<Vec<u32>> {
         let keys = &self.parallelism;
         let parts = &keys.module_fqns_per_model_part.0;
         if parts.is_empty() {
@@ -35,16 +36,16 @@ impl Config {
         let sizes = if count == stages || chunks {
             sizes(parts, &self.modules()?)
         } else {
-            Err(format!(
+            Err(anyhow!(
                 "{count} parts for pipeline_parallel_degree = {stages}: list one per stage, or a \
                  multiple of that with Interleaved1F1B"
             ))
         };
-        sizes.map_err(|why| format!("module_fqns_per_model_part: {why}"))
+        sizes.context("module_fqns_per_model_part")
     }
 
     /// The modules in the order of the model, each with the unit that it is in.
-    fn modules(&self) -> Result<Vec<(usize, String)>, String> {
+    fn modules(&self) -> Result<Vec<(usize, String)>> {
         let model = self.footprint()?;
         let blocks = (0..model.layers).map(|block| vec![format!("layers.{block}")]);
         let [first, last] = model.ends;
@@ -56,12 +57,12 @@ impl Config {
 }
 
 /// The number of blocks in each part, if the parts are the model.
-fn sizes(parts: &[Vec<String>], all: &[(usize, String)]) -> Result<Vec<u32>, String> {
+fn sizes(parts: &[Vec<String>], all: &[(usize, String)]) -> Result<Vec<u32>> {
     let (mut sizes, mut next) = (Vec::new(), 0);
     for (number, part) in (1..).zip(parts) {
         let place = |name: &String| {
             let place = all.iter().position(|(_, known)| known == name);
-            place.ok_or_else(|| format!("{name:?}: {}", nearest(name, all)))
+            place.with_context(|| format!("{name:?}: {}", nearest(name, all)))
         };
         let mut places = part.iter().map(place).collect::<Result<Vec<_>, _>>()?;
         // Within a part, any order will do.
@@ -70,24 +71,22 @@ fn sizes(parts: &[Vec<String>], all: &[(usize, String)]) -> Result<Vec<u32>, Str
             let name = &all[place].1;
             match place.cmp(&next) {
                 Ordering::Equal => next += 1,
-                Ordering::Less => return Err(format!("{name} is named twice")),
-                Ordering::Greater => {
-                    return Err(format!("part {number} has {name} before {}", all[next].1));
-                }
+                Ordering::Less => bail!("{name} is named twice"),
+                Ordering::Greater => bail!("part {number} has {name} before {}", all[next].1),
             }
         }
         if part.is_empty() {
-            return Err(format!("part {number} is empty"));
+            bail!("part {number} is empty");
         }
         if let Some([(unit, last), (other, first)]) = all.get(next - 1..=next)
             && unit == other
         {
-            return Err(format!("{last} and {first} have to be in one part"));
+            bail!("{last} and {first} have to be in one part");
         }
         sizes.push(part.iter().filter(|name| name.starts_with("layers.")).count() as u32);
     }
     match all.get(next) {
-        Some((_, missing)) => Err(format!("{missing} is in no part")),
+        Some((_, missing)) => bail!("{missing} is in no part"),
         None => Ok(sizes),
     }
 }

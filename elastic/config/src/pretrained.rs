@@ -3,35 +3,33 @@
 
 use std::path::{Path, PathBuf};
 
-use common::print::quoted;
+use anyhow::{Context, Result, bail, ensure};
+use common::{error::describe, print::quoted};
 use dcp::storage::is_url;
 use hub::{CONFIG_FILE, Files, assets, is_commit, peft, weights};
 use job::model::{PRETRAINED, hugging_face::Pretrained};
 
 use super::{
-    Config, Key, Resolved, Scope,
+    Config, Key, Resolved, Scope, model_json,
     schema::KEYS,
     value::{Field, Value},
 };
 
-pub(super) fn apply(resolved: &mut Resolved) -> Result<(), String> {
+pub(super) fn apply(resolved: &mut Resolved) -> Result<()> {
     follow_paths(resolved)?;
-    match resolved.config.model.pretrained.clone() {
-        Some(name) => {
-            named(resolved, &name).map_err(|why| format!("model.pretrained = {name:?}: {why}"))
-        }
-        None if resolved.config.model.revision.is_some() => {
-            Err("model.revision needs model.pretrained".into())
-        }
-        None => from_initial_checkpoint(resolved),
-    }?;
+    if let Some(name) = resolved.config.model.pretrained.clone() {
+        named(resolved, &name).with_context(|| format!("model.pretrained = {name:?}"))?;
+    } else {
+        ensure!(resolved.config.model.revision.is_none(), "model.revision needs model.pretrained");
+        from_initial_checkpoint(resolved)?;
+    }
     start_from_export(resolved)?;
     keep_derived(resolved)?;
     resolved.complete_architecture()
 }
 
 /// Replaces a job, a checkpoint or a model's file by the folder of that model.
-fn follow_paths(resolved: &mut Resolved) -> Result<(), String> {
+fn follow_paths(resolved: &mut Resolved) -> Result<()> {
     let text = |it: PathBuf| it.to_string_lossy().into_owned();
     // A checkpoint or a single file of safetensors can be loaded as it is.
     let is_part = |it: &&mut String| Path::new(it).is_file() && !it.ends_with(".safetensors");
@@ -46,7 +44,7 @@ fn follow_paths(resolved: &mut Resolved) -> Result<(), String> {
             Some(kept) => Ok(Some(kept.into())),
             None => hub::model_behind(name),
         };
-        let behind = behind.map_err(|why| format!("model.pretrained = {name:?}: {why}"))?;
+        let behind = behind.with_context(|| format!("model.pretrained = {name:?}"))?;
         *name = behind.map_or_else(|| name.clone(), text);
     }
     Ok(())
@@ -79,7 +77,7 @@ pub(super) fn trainer_advice(model: &str, data: Option<&str>, from_scratch: bool
 }
 
 /// Recognizes a Hugging Face model, a LitGPT model or an adapter as what a new job starts from.
-fn start_from_export(resolved: &mut Resolved) -> Result<(), String> {
+fn start_from_export(resolved: &mut Resolved) -> Result<()> {
     let (config, yes) = (resolved.config.clone(), Value::Bool(true));
     let Some(start) = start(&config).filter(|it| weights::is_model(it)) else {
         return Ok(());
@@ -115,7 +113,7 @@ fn start(config: &Config) -> Option<&Path> {
 
 /// A LoRA job keeps the keys that followed from the local folder that it started from, even if that
 /// is gone or the restart leaves it out.
-fn keep_derived(resolved: &mut Resolved) -> Result<(), String> {
+fn keep_derived(resolved: &mut Resolved) -> Result<()> {
     let job = resolved.config.uses_lora().then(|| own_job(resolved)).flatten();
     let Some((job, start)) = job.as_ref().zip(job.as_ref().and_then(start)) else { return Ok(()) };
     let is_hub = job.checkpoint.initial_load_path.is_none()
@@ -138,17 +136,16 @@ fn train_added_rows(
     resolved: &mut Resolved,
     model: &Pretrained,
     job: Option<&Config>,
-) -> Result<(), String> {
-    let (config, known) = (&resolved.config, model.shape.vocab_size);
+) -> Result<()> {
+    let config = &resolved.config;
+    let known = model.shape.vocab_size;
     let grows = config.uses_lora() && config.shape().is_ok_and(|shape| shape.vocab_size > known);
     let rows =
         job.map_or(Some(format!("{known}:")), |job| job.lora.trainable_token_indices.clone());
-    match rows.filter(|_| grows) {
-        Some(rows) => {
-            resolved.derive("lora.trainable_token_indices", &Value::Text(rows), "model.vocab_size")
-        }
-        None => Ok(()),
+    if grows && let Some(rows) = rows {
+        resolved.derive("lora.trainable_token_indices", &Value::Text(rows), "model.vocab_size")?;
     }
+    Ok(())
 }
 
 impl Config {
@@ -170,7 +167,7 @@ impl Config {
     }
 }
 
-fn named(resolved: &mut Resolved, name: &str) -> Result<(), String> {
+fn named(resolved: &mut Resolved, name: &str) -> Result<()> {
     let asked = resolved.config.model.revision.clone();
     let is_resumed = resolved.start().resumed_job().is_some();
     let job = own_job(resolved).filter(|job| {
@@ -192,10 +189,10 @@ fn named(resolved: &mut Resolved, name: &str) -> Result<(), String> {
     };
     let model = match hub::read(&folder) {
         Ok(model) => model,
-        Err(why) => return without_engine(resolved, name, &folder, why),
+        Err(error) => return without_engine(resolved, name, &folder, &describe(error)),
     };
     if let Some(warning) = resolved.config.dropout_warning(&model) {
-        return Err(format!("{warning}: add --model.disable_dropout to train without it"));
+        bail!("{warning}: add --model.disable_dropout to train without it");
     }
 
     let path = Value::Text(folder.to_string_lossy().into_owned());
@@ -231,57 +228,48 @@ fn named(resolved: &mut Resolved, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Hands a fine-tune to the package's script, or else says `why` the engine lacks the model.
-fn without_engine(
-    resolved: &mut Resolved,
-    name: &str,
-    folder: &Path,
-    why: String,
-) -> Result<(), String> {
+/// Hands a fine-tune to the package's script, or else fails with the `reason` that the engine gave.
+fn without_engine(resolved: &mut Resolved, name: &str, folder: &Path, reason: &str) -> Result<()> {
     let files = assets::read(folder).unwrap_or_default();
     let model = files.get(CONFIG_FILE).and_then(|file| hub::parse(file).ok());
-    let Some(model) = model.filter(|it| it["model_type"].is_string()) else { return Err(why) };
+    let Some(model) = model.filter(|it| it["model_type"].is_string()) else { bail!("{reason}") };
     if hub::peft::is_adapter(folder) {
-        return Err(format!("{why}. Merge this adapter with PEFT's merge_and_unload() first"));
+        bail!("{reason}. Merge this adapter with PEFT's merge_and_unload() first");
     }
     let config = &resolved.config;
     if config.sft.enable && config.elastic.worker_bin.is_none() {
-        return resolved.use_trainer_script(folder, &model, why);
+        return resolved.use_trainer_script(folder, &model, reason.into());
     }
     let is_set = |key| resolved.origins.contains_key(key);
     let data = is_set("training.dataset_path").then_some(&*config.training.dataset_path);
     let is_random = is_set("checkpoint.initial_load_in_hf") && !config.loads_weights();
-    Err(format!("{why}. {}", trainer_advice(name, data, is_random)))
+    bail!("{reason}. {}", trainer_advice(name, data, is_random))
 }
 
 /// A local folder with the job's copy of the model's assets, if it has one.
-fn job_copy(config: &Config) -> Result<Option<PathBuf>, String> {
+fn job_copy(config: &Config) -> Result<Option<PathBuf>> {
     let mut folder = config.checkpoint_folder().join(assets::FOLDER);
     if is_url(&folder) {
         let files = assets::read(&folder)?;
         folder = Path::new(&config.job.dump_folder).join(assets::FOLDER);
-        assets::write(&folder, files).map_err(|error| error.to_string())?;
+        assets::write(&folder, files)?;
     }
     Ok(folder.join(CONFIG_FILE).exists().then_some(folder))
 }
 
-fn derive_shape(resolved: &mut Resolved, model: &Pretrained, from: &str) -> Result<(), String> {
+fn derive_shape(resolved: &mut Resolved, model: &Pretrained, from: &str) -> Result<()> {
     resolved.derive("model.name", &model.shape.name.to_value(), from)?;
-    let keys = crate::model_json::essential_keys(model);
+    let keys = model_json::essential_keys(model);
     keys.iter().try_for_each(|(key, value)| resolved.derive(&format!("model.{key}"), value, from))
 }
 
 /// Written sizes win over the model's, for example to extend its context.
-fn check_overrides(resolved: &mut Resolved, theirs: &Pretrained) -> Result<(), String> {
+fn check_overrides(resolved: &mut Resolved, theirs: &Pretrained) -> Result<()> {
     let name = &resolved.config.model.name.0;
-    if !crate::model_json::same_type(name, &theirs.shape.name) {
-        return Err(format!(
-            "it is a {}, but model.name is {name:?}: leave that unset",
-            theirs.shape.name
-        ));
+    if !model_json::same_type(name, &theirs.shape.name) {
+        bail!("it is a {}, but model.name is {name:?}: leave that unset", theirs.shape.name);
     }
-    let overridden =
-        crate::model_json::differences(theirs, &resolved.config.description()?).join(", ");
+    let overridden = model_json::differences(theirs, &resolved.config.description()?).join(", ");
     if !overridden.is_empty() {
         resolved.notes.push(format!("the configuration overrides the model's {overridden}"));
     }
@@ -289,7 +277,7 @@ fn check_overrides(resolved: &mut Resolved, theirs: &Pretrained) -> Result<(), S
 }
 
 /// Without a flavor, unset sizes come from the `config.json` of the initial checkpoint.
-fn from_initial_checkpoint(resolved: &mut Resolved) -> Result<(), String> {
+fn from_initial_checkpoint(resolved: &mut Resolved) -> Result<()> {
     let config = &resolved.config;
     let Some((from, folder)) = initial_folder(config) else { return Ok(()) };
     if resolved.origins.contains_key("model.flavor") || config.is_foreign() {
@@ -307,10 +295,7 @@ fn from_initial_checkpoint(resolved: &mut Resolved) -> Result<(), String> {
         return Ok(());
     }
     let theirs = hub::read(&folder)?;
-    if config
-        .description()
-        .is_ok_and(|ours| crate::model_json::conflicts(&theirs, &ours).is_empty())
-    {
+    if config.description().is_ok_and(|ours| model_json::conflicts(&theirs, &ours).is_empty()) {
         return Ok(());
     }
     resolved.derive("model.flavor", &Value::Text(PRETRAINED.into()), from)?;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use datasets::mixture;
 use job::optimizer::{MuonOptions, ParamGroup};
 
@@ -12,12 +13,9 @@ use super::{
 
 impl Config {
     /// `optimizer.param_groups`.
-    ///
-    /// # Errors
-    /// One line that names the entry.
-    pub fn param_groups(&self) -> Result<Vec<ParamGroup>, String> {
+    pub fn param_groups(&self) -> Result<Vec<ParamGroup>> {
         let groups = self.optimizer.param_groups.0.iter().map(|text| text.parse());
-        groups.collect::<Result<_, _>>().map_err(|why| format!("optimizer.param_groups: {why}"))
+        groups.collect::<Result<_, _>>().map_err(|error| anyhow!("optimizer.param_groups: {error}"))
     }
 
     /// The keys `optimizer.muon_*`.
@@ -31,10 +29,7 @@ impl Config {
     }
 
     /// `training.mixture_schedule`: steps, and the weights after each.
-    ///
-    /// # Errors
-    /// One line that names the entry.
-    pub fn mixture_schedule(&self) -> Result<Vec<(u64, Vec<f64>)>, String> {
+    pub fn mixture_schedule(&self) -> Result<Vec<(u64, Vec<f64>)>> {
         let parse = |text: &str| {
             let (step, weights) = text.split_once(':')?;
             let weights = weights.split_whitespace().map(|weight| weight.parse().ok());
@@ -42,7 +37,7 @@ impl Config {
             Some((step.trim().parse().ok()?, weights)).filter(|of| mixture::are_weights(&of.1))
         };
         let stage = |text: &String| {
-            parse(text).ok_or_else(|| {
+            parse(text).with_context(|| {
                 format!(
                     "training.mixture_schedule: {text:?} is not a step and weights with a sum \
                      above 0, as in \"5000: 0.2 0.8\""
@@ -78,91 +73,95 @@ impl Config {
         Some(format!("lr_scheduler.warmup_steps = {warmup} {effect}"))
     }
 
-    /// The first rule between these keys that is broken.
-    pub(super) fn check_recipe(&self) -> Result<(), String> {
-        let (default, groups) = (Self::default(), self.param_groups()?);
+    /// Checks the keys of this module against each other.
+    pub(super) fn check_recipe(&self) -> Result<()> {
+        let default = Self::default();
+        let groups = self.param_groups()?;
         if self.optimizer.name != Algorithm::Muon {
             let mut keys = KEYS.iter().filter(|key| key.name.starts_with("muon_"));
             let set = keys.find(|key| (key.get)(self) != (key.get)(&default));
             let in_group = groups.iter().any(|group| !group.muon);
             let in_group = in_group.then(|| "muon=false in optimizer.param_groups".into());
             if let Some(what) = set.map(|key| key.full_name()).or(in_group) {
-                return Err(format!("{what} needs optimizer.name = \"Muon\""));
+                bail!("{what} needs optimizer.name = \"Muon\"");
             }
         }
         let training = &self.training;
         if training.spike_sigma.is_none() && training.spike_window != default.training.spike_window
         {
-            return Err("training.spike_window needs training.spike_sigma".into());
+            bail!("training.spike_window needs training.spike_sigma");
         }
         if training.router_z_loss_coeff > 0.0 && self.extensions().is_ok_and(|of| of.moe.is_none())
         {
-            return Err("training.router_z_loss_coeff needs a model with experts".into());
+            bail!("training.router_z_loss_coeff needs a model with experts");
         }
         // The worker of a custom model checks the patterns.
-        if let Some(model) =
-            (!groups.is_empty() && !self.is_foreign()).then(|| self.trained_outline())
-            && let Ok(parameters) = model.map(|model| model.parameters())
+        if !groups.is_empty()
+            && !self.is_foreign()
+            && let Ok(model) = self.trained_outline()
         {
+            let parameters = model.parameters();
             let own = parameters.iter().filter(|param| param.tied.is_none());
             let names: Vec<_> = own.map(|param| param.name.as_str()).collect();
             ParamGroup::assign(&groups, &names)
-                .map_err(|why| format!("optimizer.param_groups: {why}"))?;
+                .map_err(|error| anyhow!("optimizer.param_groups: {error}"))?;
         }
         self.check_batch_sizes()?;
         self.check_mixtures()
     }
 
-    fn check_batch_sizes(&self) -> Result<(), String> {
+    fn check_batch_sizes(&self) -> Result<()> {
         const KEY: &str = "training.batch_size_schedule";
-        let (training, micro) = (&self.training, u64::from(self.micro_batch_size()));
+        let training = &self.training;
+        let micro = u64::from(self.micro_batch_size());
         let stages = &training.batch_size_schedule.0;
         if stages.is_empty() {
             return Ok(());
         }
         check_order(KEY, stages)?;
         let Ok(most) = u64::try_from(training.global_batch_size) else {
-            return Err(format!("{KEY} needs training.global_batch_size, as the largest size"));
+            bail!("{KEY} needs training.global_batch_size, as the largest size");
         };
         if training.epochs.is_some() {
-            return Err(format!("{KEY} cannot be used with training.epochs: set training.steps"));
+            bail!("{KEY} cannot be used with training.epochs: set training.steps");
         }
-        let fits = |size: u64| (1..=most).contains(&size) && size.is_multiple_of(micro);
-        match stages.iter().find(|(_, size)| !fits(*size)) {
-            None => Ok(()),
-            Some((step, size)) => Err(format!(
+        for (step, size) in stages {
+            ensure!(
+                (1..=most).contains(size) && size.is_multiple_of(micro),
                 "{KEY}: the size {size} after step {step} must be a multiple of the micro-batch \
                  size {micro}, from there up to training.global_batch_size = {most}"
-            )),
+            );
         }
+        Ok(())
     }
 
-    fn check_mixtures(&self) -> Result<(), String> {
+    fn check_mixtures(&self) -> Result<()> {
         const KEY: &str = "training.mixture_schedule";
         let stages = self.mixture_schedule()?;
         check_order(KEY, &stages)?;
         let path = Path::new(&self.training.dataset_path);
-        let count = |(step, weights): &(u64, Vec<f64>)| {
-            let (given, datasets) = (weights.len(), mixture::parse(path).ok()?.len());
-            (given != datasets).then(|| {
-                format!(
-                    "{KEY} has {given} weights after step {step}, but training.dataset_path has \
-                     {datasets} with a weight above 0: give one for each. To leave a dataset out at \
-                     first, give it the weight 0 in an entry for step 0"
-                )
-            })
-        };
-        stages.iter().find_map(count).map_or(Ok(()), Err)
+        for (step, weights) in stages {
+            let given = weights.len();
+            let Ok(datasets) = mixture::parse(path).map(|entries| entries.len()) else { break };
+            ensure!(
+                given == datasets,
+                "{KEY} has {given} weights after step {step}, but training.dataset_path has \
+                 {datasets} with a weight above 0: give one for each. To leave a dataset out at \
+                 first, give it the weight 0 in an entry for step 0"
+            );
+        }
+        Ok(())
     }
 }
 
-fn check_order<T>(key: &str, stages: &[(u64, T)]) -> Result<(), String> {
-    match stages.windows(2).find(|pair| pair[0].0 >= pair[1].0) {
-        Some([(before, _), (step, _)]) => {
-            Err(format!("{key}: step {step} follows step {before}, but the steps must increase"))
-        }
-        _ => Ok(()),
+fn check_order<T>(key: &str, stages: &[(u64, T)]) -> Result<()> {
+    for ((before, _), (step, _)) in stages.iter().zip(stages.iter().skip(1)) {
+        ensure!(
+            before < step,
+            "{key}: step {step} follows step {before}, but the steps must increase"
+        );
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -170,9 +169,9 @@ fn check_order<T>(key: &str, stages: &[(u64, T)]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn load(keys: &str) -> Result<Config, String> {
+    fn load(keys: &str) -> Result<Config, crate::ConfigError> {
         let keys: Vec<_> = keys.split(';').map(|key| format!("--{key}")).collect();
-        Config::load(None, &keys).map_err(|error| error.to_string())
+        Config::load(None, &keys)
     }
 
     #[test]
@@ -195,7 +194,7 @@ mod tests {
             (&format!("{mix}=5: 1 2 3"), "has 3 weights after step 5"),
             (&format!("{mix}=5: 0 0"), "with a sum above 0"),
         ] {
-            let error = load(keys).unwrap_err();
+            let error = load(keys).unwrap_err().to_string();
             assert!(error.contains(why), "{keys}: {error}");
         }
         let config = load(&format!("{mix}=0: 1 0, 9: 1 3;{ramp}=0:8,4:32")).unwrap();

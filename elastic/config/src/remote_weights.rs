@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use anyhow::{Result, anyhow, bail};
+use common::error::describe;
 use dcp::{Checkpoint, Dir, convert::Source, storage::is_url};
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +34,7 @@ struct Version {
 
 impl RemoteWeights {
     /// The model at `path` as it is now, if the ranks of this job can read it themselves.
-    pub fn pin(config: &Config, path: &Path) -> Result<Option<Self>, String> {
+    pub fn pin(config: &Config, path: &Path) -> Result<Option<Self>> {
         let keys = &config.checkpoint;
         // Frozen weights and a seed checkpoint outlive their source. Another worker program may
         // only load checkpoints.
@@ -52,30 +54,30 @@ impl RemoteWeights {
     }
 
     /// The record in a checkpoint folder, if there is one.
-    pub fn read(folder: &Dir) -> Result<Option<Self>, String> {
+    pub fn read(folder: &Dir) -> Result<Option<Self>> {
         let bytes = match folder.read(FILE, LIMIT) {
             Err(dcp::Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 return Ok(None);
             }
-            bytes => bytes.map_err(text)?,
+            bytes => bytes?,
         };
-        let refuse = |why| format!("{} {why}", folder.path_of(FILE).display());
+        let file = folder.path_of(FILE).display().to_string();
         match serde_json::from_slice::<Self>(&bytes) {
             Ok(record) if record.version == VERSION => Ok(Some(record)),
-            Ok(record) => Err(refuse(format!("has version {}: upgrade elastic", record.version))),
-            Err(why) => Err(refuse(format!("is damaged ({why}): start anew with --fresh"))),
+            Ok(record) => bail!("{file} has version {}: upgrade elastic", record.version),
+            Err(error) => bail!("{file} is damaged ({error}): start anew with --fresh"),
         }
     }
 
     /// Stores the record durably.
-    pub fn write(&self, folder: &Dir) -> Result<(), String> {
-        let bytes = serde_json::to_vec_pretty(self).map_err(text)?;
-        folder.replace(FILE, &bytes).and_then(|()| folder.sync()).map_err(text)
+    pub fn write(&self, folder: &Dir) -> Result<()> {
+        folder.replace(FILE, &serde_json::to_vec_pretty(self)?)?;
+        Ok(folder.sync()?)
     }
 
     /// Removes the record of an earlier job.
-    pub fn remove(folder: &Dir) -> Result<(), String> {
-        folder.remove(FILE).map_err(text)
+    pub fn remove(folder: &Dir) -> Result<()> {
+        Ok(folder.remove(FILE)?)
     }
 
     /// Where the model is.
@@ -84,40 +86,32 @@ impl RemoteWeights {
     }
 
     /// Calls `read` with the model under the job's names, unless its files have changed.
-    pub fn with<T>(
-        &self,
-        config: &Config,
-        read: impl FnOnce(&dyn Source) -> T,
-    ) -> Result<T, String> {
-        let model = self.open().map_err(|why| {
-            format!(
-                "the job has no checkpoint, so it needs the weights in {}: {why}; restore them, \
+    pub fn with<T>(&self, config: &Config, read: impl FnOnce(&dyn Source) -> T) -> Result<T> {
+        let model = self.open().map_err(|error| {
+            anyhow!(
+                "the job has no checkpoint, so it needs the weights in {}: {}; restore them, \
                  or start anew with --fresh",
-                self.url
+                self.url,
+                describe(error)
             )
         })?;
         weights::with_imported(config, &*hub::weights::stacked(model)?, read)
     }
 
-    fn open(&self) -> Result<Checkpoint, String> {
+    fn open(&self) -> Result<Checkpoint> {
         let model = hub::weights::open_files(self.url())?;
         let found = versions(&model)?;
         let mut names = self.files.keys().chain(found.keys());
         match names.find(|name| self.files.get(*name) != found.get(*name)) {
-            Some(name) => Err(format!("{name} has changed since the job was created")),
+            Some(name) => bail!("{name} has changed since the job was created"),
             None => Ok(model),
         }
     }
 }
 
-fn versions(model: &Checkpoint) -> Result<BTreeMap<String, Version>, String> {
-    let versions = model.versions().map_err(text)?.into_iter();
-    let versions = versions.map(|(bytes, etag)| Version { bytes, etag });
+fn versions(model: &Checkpoint) -> Result<BTreeMap<String, Version>> {
+    let versions = model.versions()?.into_iter().map(|(bytes, etag)| Version { bytes, etag });
     Ok(model.files().map(str::to_owned).zip(versions).collect())
-}
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }
 
 #[cfg(test)]
@@ -132,9 +126,9 @@ mod tests {
         let folder = Dir::at(scratch.path()).expect("a path");
         let read = |json: &str| {
             folder.replace(FILE, json.as_bytes()).expect("a file");
-            RemoteWeights::read(&folder)
+            RemoteWeights::read(&folder).map_err(describe)
         };
-        assert_eq!(RemoteWeights::read(&folder), Ok(None));
+        assert_eq!(RemoteWeights::read(&folder).map_err(describe), Ok(None));
         let record = read(STORED).expect("version 1").expect("a record");
         assert_eq!(record.url(), "s3://bucket/model");
         let version = Version { bytes: 80, etag: Some("\"9b2c\"".into()) };

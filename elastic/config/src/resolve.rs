@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::error::{ConfigError, Origin, Problem};
+use super::error::{ConfigError, Origin, Problem, conflict};
 use super::schema::{Config, Key, SECTIONS};
 use super::source::{Assignment, nearest};
 use super::torchtitan::{self, Verdict};
@@ -108,7 +108,7 @@ pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigE
         && resolved.config.elastic.worker_bin.is_none()
     {
         // An unsupported model is the only error: fixing its other keys would not help.
-        problems = Vec::from_iter(resolved.config.shape().err().map(Problem::Conflict));
+        problems = Vec::from_iter(resolved.config.shape().err().map(conflict));
     }
     if problems.is_empty() { Ok(resolved) } else { Err(ConfigError(problems)) }
 }

@@ -9,6 +9,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use job::spec::Sharding;
 
 use super::{
@@ -119,12 +120,10 @@ impl Resolved {
         &mut self,
         is_dry_run: bool,
         on_failure: impl FnOnce(&Config),
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let Some(script) = self.config.job.script.clone() else {
-            return match self.config.job.script_args.is_empty() {
-                true => Ok(()),
-                false => Err("job.script_args needs job.script".into()),
-            };
+            ensure!(self.config.job.script_args.is_empty(), "job.script_args needs job.script");
+            return Ok(());
         };
         // A launcher has done all this for its nodes.
         if self.config.job.script_fingerprint.is_some() {
@@ -137,45 +136,45 @@ impl Resolved {
         // Scripts could always set this key, without effect.
         let foreign = foreign.filter(|key| key != "parallelism.enable_async_tensor_parallel");
         let foreign: Vec<String> = foreign.filter(|key| self.origins.contains_key(key)).collect();
-        if !foreign.is_empty() {
-            return Err(format!(
-                "{}: only for the built-in engine. {script} defines its own model, optimizer and \
-                 data. Put its arguments after `--`. To shard the model, pass shard=True to fit",
-                foreign.join(", ")
-            ));
-        }
+        ensure!(
+            foreign.is_empty(),
+            "{}: only for the built-in engine. {script} defines its own model, optimizer and \
+             data. Put its arguments after `--`. To shard the model, pass shard=True to fit",
+            foreign.join(", ")
+        );
         let (line, mut keys) =
             self.describe(&script, is_dry_run).inspect_err(|_| on_failure(&self.config))?;
         let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
-        if let Some(key) = unused.filter(|_| !keys.contains_key(SHARDING)) {
-            return Err(format!(
+        if let Some(key) = unused
+            && !keys.contains_key(SHARDING)
+        {
+            bail!(
                 "{key}: every rank of {script} holds the whole model, so there are no peer copies, \
                  shards or all-gathers: leave it unset, or pass shard=True in the script"
-            ));
+            );
         }
         if self.config.parallelism.fsdp_reshard_after_forward == super::schema::Reshard::Never {
-            return Err(format!(
+            bail!(
                 "{RESHARD} = never: only for the built-in engine. By default, {script} keeps its \
                  frozen weights gathered if they fit"
-            ));
+            );
         }
         if self.origins.contains_key(SHARDING) {
             keys.remove(SHARDING);
             if self.config.sharding() != Sharding::Zero3 {
-                return Err(format!(
+                bail!(
                     "{SHARDING} = {}: {script} shards its weights, so choose auto, fsdp or hsdp, or \
                      pass shard=False",
                     self.get(SHARDING)
-                ));
+                );
             }
         }
         let arguments: Vec<String> =
             keys.iter().map(|(key, value)| format!("--{key}={value}")).collect();
         let origin = Origin::File(script.into(), line);
-        for given in super::source::arguments(&arguments).map_err(|error| error.to_string())? {
-            let key = Key::find(&given.key).ok_or_else(|| format!("no key {}", given.key))?;
-            resolve::set(&mut self.config, key, &given.value, &origin)
-                .map_err(|error| error.to_string())?;
+        for given in super::source::arguments(&arguments)? {
+            let key = Key::find(&given.key).with_context(|| format!("no key {}", given.key))?;
+            resolve::set(&mut self.config, key, &given.value, &origin)?;
             self.origins.entry(given.key).or_insert_with(|| origin.clone());
         }
         Ok(())
@@ -186,9 +185,9 @@ impl Resolved {
         &self,
         script: &str,
         is_dry_run: bool,
-    ) -> Result<(usize, BTreeMap<String, String>), String> {
+    ) -> Result<(usize, BTreeMap<String, String>)> {
         if !self.config.is_trainer_script() {
-            std::fs::read(script).map_err(|error| format!("cannot read {script}: {error}"))?;
+            std::fs::read(script).with_context(|| format!("cannot read {script}"))?;
         }
         let python = python();
         // Not `self.start()`, which would remember a folder that the script may still change.
@@ -200,23 +199,23 @@ impl Resolved {
         let install = format!("install the Python package elastic-train, or set {PYTHON}");
         let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
         let output = output
-            .map_err(|error| format!("cannot start {}: {error}: {install}", python.display()))?;
+            .map_err(|error| anyhow!("cannot start {}: {error}: {install}", python.display()))?;
         // The package prints a blank line before it runs the script.
         match &output.stdout[..] {
-            [] => Err(format!("{} cannot load the package: {install}", python.display())),
-            b"\n" if output.status.success() => Err(format!(
+            [] => bail!("{} cannot load the package: {install}", python.display()),
+            b"\n" if output.status.success() => bail!(
                 "{script} did not call elastic.fit, elastic.steps, the train() of elastic.hf or the \
                  epochs() of elastic.Accelerator; to run it unchanged, use `elastic torchrun`"
-            )),
-            b"\n" => Err(format!("{script} failed before training began ({})", output.status)),
+            ),
+            b"\n" => bail!("{script} failed before training began ({})", output.status),
             // The package's own script answers bad input, or a failed download, with a message.
             [b'\n', mark @ (b'!' | b'?'), message @ ..] => {
                 if *mark == b'?' {
                     hub::set_unavailable();
                 }
-                Err(String::from_utf8_lossy(message).trim().into())
+                bail!("{}", String::from_utf8_lossy(message).trim())
             }
-            json => serde_json::from_slice(json).map_err(|error| format!("{script}: {error}")),
+            json => serde_json::from_slice(json).with_context(|| script.to_owned()),
         }
     }
 

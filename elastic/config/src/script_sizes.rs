@@ -1,5 +1,6 @@
 //! The sizes that a script reports, as the cost model takes them.
 
+use anyhow::{Result, anyhow};
 use job::{
     estimate::Run,
     model::{Elements, Facts, Footprint},
@@ -112,14 +113,11 @@ impl ScriptSizes {
 }
 
 impl Config {
-    /// The sizes that the script reported.
-    ///
-    /// # Errors
-    /// When it has not.
-    pub fn script_sizes(&self) -> Result<ScriptSizes, String> {
+    /// The sizes that the script reported. Fails if it has reported none.
+    pub fn script_sizes(&self) -> Result<ScriptSizes> {
         let text = self.job.script_sizes.as_deref().unwrap_or_default();
         serde_json::from_str(text).map_err(|_| {
-            format!("job.script_sizes = {text:?} is not what elastic.fit reports: leave it unset")
+            anyhow!("job.script_sizes = {text:?} is not what elastic.fit reports: leave it unset")
         })
     }
 }

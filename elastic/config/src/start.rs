@@ -1,5 +1,7 @@
 //! Whether a job can work with the nodes that it begins with: what no key says alone.
 
+use anyhow::{Result, bail};
+
 use super::Config;
 
 impl Config {
@@ -7,7 +9,7 @@ impl Config {
     ///
     /// # Errors
     /// One line with the numbers and what to set instead.
-    pub fn check_start(&self, nodes: u32, here: u32) -> Result<(), String> {
+    pub fn check_start(&self, nodes: u32, here: u32) -> Result<()> {
         if self.is_script() {
             return Ok(());
         }
@@ -16,7 +18,7 @@ impl Config {
     }
 
     /// Checks that every stage of a pipeline on so many nodes has a micro-batch to work on.
-    pub fn check_pipelines(&self, nodes: u32) -> Result<(), String> {
+    pub fn check_pipelines(&self, nodes: u32) -> Result<()> {
         let parallel = self.parallel();
         if parallel.stages() == 1 {
             return Ok(());
@@ -34,19 +36,21 @@ impl Config {
         }
         let sequences =
             |micro_batches: u32| u64::from(micro_batches) * u64::from(self.micro_batch_size());
-        Err(format!(
+        bail!(
             "training.global_batch_size = {} gives each pipeline {each} of the {stages} \
              micro-batches that its stages need, so the pipeline bubble would be {:.0} %: set it \
              to {} or more, or lower parallelism.pipeline_parallel_degree",
             sequences(run.micro_batches),
             100.0 * run.bubble(mesh),
             sequences(parallel.micro_batches(mesh)),
-        ))
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use common::error::describe;
+
     use super::*;
 
     fn config(arguments: &[&str]) -> Config {
@@ -58,7 +62,9 @@ mod tests {
     fn pipelines_without_enough_micro_batches_are_refused_with_the_numbers() {
         let with = |batch: &str, nodes| {
             let batch = format!("--training.global_batch_size={batch}");
-            config(&[&batch, "--parallelism.pipeline_parallel_degree=2"]).check_pipelines(nodes)
+            config(&[&batch, "--parallelism.pipeline_parallel_degree=2"])
+                .check_pipelines(nodes)
+                .map_err(describe)
         };
         // Two pipelines of two stages, with 8 sequences in a micro-batch.
         assert_eq!(with("32", 4), Ok(()));

@@ -2,8 +2,11 @@
 
 use std::path::Path;
 
+use anyhow::{Result, bail};
+
 use super::{
     ConfigError, Origin, Problem, Resolved,
+    error::conflict,
     load::Context,
     resolve::assign_all,
     schema::ComputePrecision,
@@ -43,7 +46,7 @@ pub(super) fn resolve(
     let mut resolved = assign_all(&[defaults, file, arguments])?;
     resolved.notes.extend(notes);
     resolved.is_fresh = context.fresh;
-    set_batch(&mut resolved, microbatch, context).map_err(Problem::Conflict)?;
+    set_batch(&mut resolved, microbatch, context).map_err(conflict)?;
 
     let Resolved { config, notes, .. } = &mut resolved;
     let (keys, precision) = (&config.parallelism, &mut config.training.mixed_precision_param);
@@ -101,14 +104,14 @@ fn replace_schedule(given: &mut Assignment) -> Option<String> {
 
 /// torchtitan's global batch is the local batch times the data-parallel degree, and a pipeline
 /// splits the local batch into micro-batches.
-fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Result<(), String> {
+fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Result<()> {
     let config = &resolved.config;
     let (keys, local) = (&config.parallelism, config.training.local_batch_size);
     let pipelined = keys.pipeline_parallel_degree > 1;
     if pipelined && !local.is_multiple_of(microbatch) {
-        return Err(format!(
+        bail!(
             "training.local_batch_size = {local} is not a multiple of {MICROBATCH} = {microbatch}"
-        ));
+        );
     }
     let degrees = [keys.data_parallel_replicate_degree, keys.data_parallel_shard_degree];
     let global = match config.training.global_batch_size {

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, ensure};
 use hub::{is_commit, weights};
 use job::spec::Sharding;
 
@@ -116,25 +117,23 @@ impl Resolved {
         folder: &Path,
         model: &serde_json::Value,
         reason: String,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let is_quantized = model["quantization_config"]["quant_method"] == "bitsandbytes"
             || self.text_of("quantize.base") != "none";
         let refused =
             Vec::from_iter(self.origins.keys().filter_map(|key| self.refusal(key, is_quantized)));
-        if !refused.is_empty() {
-            return Err(format!(
-                "the built-in engine lacks this model, and the Trainer script that trains it does \
-                 not support:\n  {}",
-                refused.join("\n  ")
-            ));
-        }
+        ensure!(
+            refused.is_empty(),
+            "the built-in engine lacks this model, and the Trainer script that trains it does \
+             not support:\n  {}",
+            refused.join("\n  ")
+        );
         self.note_unused_keys();
         self.clone().complete_extensions()?;
         let file = self.print_set_keys();
         self.pin_inputs(folder, model);
         let arguments = self.script_arguments();
-        let arguments = shlex::try_join(arguments.iter().map(String::as_str));
-        self.config.job.script_args = arguments.map_err(|error| error.to_string())?;
+        self.config.job.script_args = shlex::try_join(arguments.iter().map(String::as_str))?;
         self.config.job.script = Some(SCRIPT.into());
         self.notes.push(format!(
             "transformers' Trainer trains this model, with {} unpacked examples in a step, because \

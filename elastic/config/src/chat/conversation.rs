@@ -1,5 +1,6 @@
 //! Renders conversations for callers that find the responses themselves.
 
+use anyhow::Result;
 use minijinja::Value;
 
 use super::{Prompter, Rendered};
@@ -15,13 +16,9 @@ impl Prompter<'_> {
         tools: Option<&Value>,
         variables: Option<&Value>,
         add_generation_prompt: bool,
-    ) -> Result<Rendered, String> {
-        match &self.template {
-            Some(template) => {
-                template.render_with(messages, tools, variables, add_generation_prompt)
-            }
-            None => Err(self.cannot_format()),
-        }
+    ) -> Result<Rendered> {
+        let template = self.template.as_ref().ok_or_else(|| self.cannot_format())?;
+        template.render_with(messages, tools, variables, add_generation_prompt)
     }
 
     /// Whether the template compares a message's role with this name.

@@ -118,7 +118,7 @@ pub(super) fn generator(items: Vec<Value>) -> Value {
 }
 
 /// Python's `repr` of a float, and `None` for other values.
-pub(super) fn float(value: &Value) -> Option<String> {
+pub(super) fn float_repr(value: &Value) -> Option<String> {
     let number = f64::try_from(value.clone()).ok().filter(|_| minijinja::tests::is_float(value))?;
     // Rust switches to an exponent at the same magnitudes.
     let text = format!("{number:?}").to_lowercase();
@@ -160,7 +160,7 @@ fn repr(state: &State, value: &Value, depth: usize, out: &mut String) -> Result<
             match kind {
                 ValueKind::String => quote(value, out),
                 ValueKind::Undefined => *out += "Undefined",
-                _ => *out += &float(value).unwrap_or_else(|| value.to_string()),
+                _ => *out += &float_repr(value).unwrap_or_else(|| value.to_string()),
             }
             return Ok(());
         }

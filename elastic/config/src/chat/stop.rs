@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, bail};
 use hub::{
     CONFIG_FILE,
     assets::{self, Assets},
@@ -80,7 +81,7 @@ impl Prompter<'_> {
 ///
 /// # Errors
 /// A note for the user, if transformers will not stop there. The export is usable nevertheless.
-pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<(), String> {
+pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
     if !job.sft.enable {
         return Ok(());
     }
@@ -97,17 +98,13 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<(), String>
     if !files.contains_key(TOKENIZER_FILE) {
         return Ok(());
     }
-    let note = |why: String| format!("the export may not stop at the end of its turn: {why}");
-    let tokenizer = tokenizer(files).map_err(note)?;
-    let prompter = Prompter::with_files(job.sft.prompt_style, files, &tokenizer).map_err(note)?;
+    let note = "the export may not stop at the end of its turn";
+    let tokenizer = tokenizer(files).context(note)?;
+    let prompter = Prompter::with_files(job.sft.prompt_style, files, &tokenizer).context(note)?;
     let Stop { tokens, text } = prompter.end_of_turn();
     let Some(&id) = tokens.first() else {
-        return Err(note(match text {
-            Some(text) => {
-                format!("{text:?} is not one token, so give it to generate as stop_strings")
-            }
-            None => "no token follows a response".into(),
-        }));
+        let Some(text) = text else { bail!("{note}: no token follows a response") };
+        bail!("{note}: {text:?} is not one token, so give it to generate as stop_strings");
     };
     let configs = [
         (GENERATION_FILE, Some(generation_config(files))),
@@ -136,10 +133,11 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<(), String>
     Ok(())
 }
 
-/// The same for LitGPT, which has prompt styles instead of templates, and drops BOS unless told.
-pub fn add_litgpt_style(job: &Config, files: &mut Assets) -> Result<(), String> {
+/// [`add_prompt_format`] for LitGPT, which has styles instead of templates and drops BOS by default.
+pub fn add_litgpt_style(job: &Config, files: &mut Assets) -> Result<()> {
     let Some(mut config) = object(files, SPECIAL_FILE) else { return Ok(()) };
-    let (tokenizer, is_tuned) = (tokenizer(files)?, job.sft.enable);
+    let tokenizer = tokenizer(files)?;
+    let is_tuned = job.sft.enable;
     let style = if is_tuned { job.sft.prompt_style } else { PromptStyle::Alpaca };
     let prompter = Prompter::with_files(style, files, &tokenizer)?;
     let first = prompter.prompt("?")?.first().copied();
@@ -149,17 +147,17 @@ pub fn add_litgpt_style(job: &Config, files: &mut Assets) -> Result<(), String> 
     files.insert(SPECIAL_FILE.into(), pretty(&config));
     if let Some(template) = prompter.template {
         let prompt = template.render(&[message("user", "PROMPT")], None, true)?.text;
-        return Err(format!("LitGPT does not read chat templates: write prompts as {prompt:?}"));
+        bail!("LitGPT does not read chat templates: write prompts as {prompt:?}");
     }
     let style = ("prompt_style.yaml".into(), "class_path: litgpt.prompts.Alpaca\n".into());
     files.extend((is_tuned && job.sft.prompt_style != PromptStyle::Plain).then_some(style));
     Ok(())
 }
 
-fn tokenizer(files: &Assets) -> Result<Tokenizer, String> {
-    let copy = tempfile::tempdir().map_err(|error| error.to_string())?;
-    assets::write(copy.path(), files.clone()).map_err(|error| error.to_string())?;
-    Tokenizer::open(copy.path()).map_err(|error| error.to_string())
+fn tokenizer(files: &Assets) -> Result<Tokenizer> {
+    let copy = tempfile::tempdir()?;
+    assets::write(copy.path(), files.clone())?;
+    Ok(Tokenizer::open(copy.path())?)
 }
 
 fn object(files: &Assets, name: &str) -> Option<Json> {
@@ -183,6 +181,8 @@ fn eos_ids(config: &Json) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
+    use common::error::describe;
+
     use super::*;
 
     /// A base model whose template ends a turn with `end`. `</s>` is 1, and `<end>` is 3.
@@ -251,6 +251,7 @@ mod tests {
     #[test]
     fn an_end_that_is_no_token_is_named() {
         let note = add_prompt_format(&job(PromptStyle::Chat), &mut model("[END]\n")).unwrap_err();
+        let note = describe(note);
         assert!(note.contains("\"[END]\" is not one token"), "{note}");
     }
 }

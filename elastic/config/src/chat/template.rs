@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context, Result, anyhow, ensure};
 use common::text::decode;
 use hub::{assets::Assets, parse, tokenizer::SPECIAL_FILE};
 use minijinja::{
@@ -68,11 +69,11 @@ pub(super) struct Template {
 
 impl Template {
     /// The template among a model's files.
-    pub(super) fn find(files: &Assets) -> Result<Option<Self>, String> {
+    pub(super) fn find(files: &Assets) -> Result<Option<Self>> {
         let mut keys = serde_json::Map::new();
         for name in ["chat_template.json", "special_tokens_map.json", SPECIAL_FILE] {
             let json = files.get(name).map(|bytes| parse(bytes)).transpose();
-            if let Some(Json::Object(object)) = json.map_err(|why| format!("{name}: {why}"))? {
+            if let Some(Json::Object(object)) = json.context(name)? {
                 keys.extend(object.into_iter().filter(|(_, value)| !value.is_null()));
             }
         }
@@ -80,9 +81,7 @@ impl Template {
         if !sources.contains_key(DEFAULT) {
             return Ok(None);
         }
-        if sources[DEFAULT].trim().is_empty() {
-            return Err("the chat template is empty".into());
-        }
+        ensure!(!sources[DEFAULT].trim().is_empty(), "the chat template is empty");
         let extra = keys.remove("extra_special_tokens");
         keys.retain(|key, _| key.ends_with("_token"));
         let mut tokens = keys.clone();
@@ -91,15 +90,15 @@ impl Template {
         let compile = || Ok((compile(&sources, &tokens, false)?, compile(&sources, &keys, true)?));
         let compiled: Result<_, Error> = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().stack_size(limits::COMPILER_STACK);
-            let thread = thread.spawn_scoped(scope, compile).map_err(|error| error.to_string())?;
-            thread.join().map_err(|_| "the chat template cannot be compiled".to_owned())
+            let thread = thread.spawn_scoped(scope, compile)?;
+            thread.join().map_err(|_| anyhow!("the chat template cannot be compiled"))
         })?;
         let (environment, legacy) = compiled.map_err(|error| {
             let line = sources.get(error.name().unwrap_or(DEFAULT)).zip(error.line());
             let line = line.and_then(|(source, line)| source.lines().nth(line.saturating_sub(1)));
             let has_space = line.is_some_and(|line| line.contains('\u{a0}'));
             let hint = if has_space { "; that line has a no-break space (U+00A0)" } else { "" };
-            format!("the chat template is invalid: {error}{hint}")
+            anyhow!("the chat template is invalid: {error}{hint}")
         })?;
         let template = Self { environment, legacy, is_legacy: false, stamp };
         // Otherwise every record of a batch would run into the limit.
@@ -129,7 +128,7 @@ impl Template {
         messages: &[Value],
         tools: Option<&Value>,
         add_generation_prompt: bool,
-    ) -> Result<Rendered, String> {
+    ) -> Result<Rendered> {
         self.render_with(messages, tools, None, add_generation_prompt)
     }
 
@@ -140,7 +139,7 @@ impl Template {
         tools: Option<&Value>,
         more: Option<&Value>,
         add_generation_prompt: bool,
-    ) -> Result<Rendered, String> {
+    ) -> Result<Rendered> {
         let marked = self.text(messages, tools, more, add_generation_prompt);
         let marked = marked.map_err(|error| failure(&error))?;
         let mut rendered = Rendered::default();
@@ -194,7 +193,7 @@ impl Template {
         &self,
         messages: &[Value],
         tools: Option<&Value>,
-    ) -> Result<Vec<Rendered>, String> {
+    ) -> Result<Vec<Rendered>> {
         let whole = self.render(messages, tools, false)?;
         if !whole.responses.is_empty() {
             return Ok(vec![whole]);
@@ -226,13 +225,13 @@ impl Template {
 }
 
 /// The templates by name. Files win over the `inline` ones.
-fn sources(files: &Assets, inline: &Json) -> Result<BTreeMap<&'static str, String>, String> {
+fn sources(files: &Assets, inline: &Json) -> Result<BTreeMap<&'static str, String>> {
     let mut sources = BTreeMap::new();
     for (name, file) in
         [(DEFAULT, TEMPLATE_FILE), (TOOL_USE, "additional_chat_templates/tool_use.jinja")]
     {
         let source = match (files.get(file), inline) {
-            (Some(bytes), _) => Some(decode(bytes).map_err(|error| format!("{file}: {error}"))?),
+            (Some(bytes), _) => Some(decode(bytes).context(file)?),
             _ if files.contains_key(TEMPLATE_FILE) => None,
             (_, Json::Array(all)) => all
                 .iter()
@@ -293,10 +292,10 @@ fn compile(
     Ok(environment)
 }
 
-fn failure(error: &Error) -> String {
-    match error.detail().filter(|_| error.kind() == ErrorKind::OutOfFuel) {
-        Some(limit) => format!("the chat template fails: {limit}"),
-        None => format!("the chat template fails: {error}"),
+fn failure(error: &Error) -> anyhow::Error {
+    match (error.kind(), error.detail()) {
+        (ErrorKind::OutOfFuel, Some(limit)) => anyhow!("the chat template fails: {limit}"),
+        _ => anyhow!("the chat template fails: {error}"),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use common::error::describe;
 use hub::tokenizer::SPECIAL_FILE;
 use minijinja::Value;
 use serde_json::json;
@@ -16,7 +17,7 @@ const MESSAGES: &str = r#"[{"role": "user", "content": "q"},
         "dict": {"b": {}, "C": "it's", "a": false},
         "strings": [" a  b\n", "\u001fa\u00a0\u001c", "'\"\\<é\u007f", "e\u0301\u200b😀", " "]}}]"#;
 
-fn template(source: &str) -> Result<Template, String> {
+fn template(source: &str) -> anyhow::Result<Template> {
     let tokens = br#"{"bos_token": "<s>", "eos_token": "</s>"}"#;
     let files = [(TEMPLATE_FILE.into(), source.into()), (SPECIAL_FILE.into(), tokens.into())];
     Template::find(&files.into()).map(Option::unwrap)
@@ -43,7 +44,7 @@ fn differences(cases: &[(String, &str, &str)]) -> Vec<String> {
         let messages: Vec<Value> = serde_json::from_str(messages).unwrap();
         let tools: Option<Value> = serde_json::from_str(tools).unwrap();
         let found = template(source).and_then(|it| it.render(&messages, tools.as_ref(), false));
-        let found = found.map(|rendered| rendered.text);
+        let found = found.map(|rendered| rendered.text).map_err(describe);
         (found.as_ref().ok() != wanted.as_ref())
             .then(|| format!("{source:.300}\n  found  {found:?}\n  wanted {wanted:?}"))
     };
@@ -145,7 +146,7 @@ fn a_template_beyond_a_limit_is_refused_with_that_limit() {
         ("x".repeat(2 << 20), "1048576 bytes"),
     ] {
         let rendered = template(&source).and_then(|it| it.render(&[], None, false));
-        let error = rendered.err().unwrap_or_default();
+        let error = rendered.err().map(describe).unwrap_or_default();
         assert!(error.contains(limit), "{source:.200}: {error}");
     }
     // The deepest that are allowed fit the compiler's stack.
@@ -168,7 +169,7 @@ fn every_operation_pays_for_what_it_reads() {
     let spent = "{% for i in range(30) %}{% if s | bool %}{% endif %}{% endfor %}";
     let render = |body: &str| {
         let source = format!("{values}{spent}{{% for i in range(999) %}}{body}{{% endfor %}}");
-        template(&source).and_then(|it| it.render(&[], None, false)).map(drop)
+        template(&source).and_then(|it| it.render(&[], None, false)).map(drop).map_err(describe)
     };
     assert_eq!(
         render("{% if l[-1] and d.k and d['k'] and s == 'x' and s is sequence %}{% endif %}"),
@@ -189,7 +190,7 @@ fn every_operation_pays_for_what_it_reads() {
 #[test]
 fn an_unusable_template_is_refused_with_its_cause() {
     for (source, cause) in [("\n", "is empty"), ("a\n{{\u{a0}x }}", "no-break space")] {
-        let error = template(source).err().unwrap();
+        let error = describe(template(source).err().unwrap());
         assert!(error.contains(cause), "{error}");
     }
 }

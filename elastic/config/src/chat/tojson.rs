@@ -7,15 +7,19 @@ use minijinja::{
 
 use super::{
     limits::check_depth,
-    python::{float, invalid},
+    python::{float_repr, invalid},
 };
+
+/// minijinja counts a filter as one instruction, so this filter consumes fuel for its work.
+const FUEL_PER_VALUE: u64 = 4;
+const BYTES_PER_FUEL: u64 = 16;
 
 struct Style {
     indent: Option<usize>,
     comma: String,
     colon: String,
     sort_keys: bool,
-    /// Scalars are written as serde writes them.
+    /// Writes scalars and keys as serde does, so that jobs of earlier releases keep their tokens.
     legacy: bool,
 }
 
@@ -57,14 +61,15 @@ impl Style {
     ) -> Result<(), Error> {
         check_depth(depth)?;
         let bytes = value.as_str().map_or(0, str::len) + self.comma.len() + self.colon.len();
-        state.consume_fuel(4 + bytes as u64 / 16)?;
+        state.consume_fuel(FUEL_PER_VALUE + bytes as u64 / BYTES_PER_FUEL)?;
         let (open, close) = match value.kind() {
             ValueKind::Map => ('{', '}'),
             ValueKind::Seq | ValueKind::Iterable => ('[', ']'),
             _ => return self.scalar(value).map(|text| *out += &text),
         };
         let items = value.try_iter()?.map(|item| state.consume_fuel(1).map(|()| item));
-        let (mut items, is_map) = (items.collect::<Result<Vec<_>, _>>()?, open == '{');
+        let mut items = items.collect::<Result<Vec<_>, _>>()?;
+        let is_map = value.kind() == ValueKind::Map;
         if is_map && self.sort_keys {
             items.sort();
         }
@@ -90,18 +95,18 @@ impl Style {
 
     fn break_line(&self, state: &State, depth: usize, out: &mut String) -> Result<(), Error> {
         let Some(spaces) = self.indent.map(|it| it.saturating_mul(depth)) else { return Ok(()) };
-        state.consume_fuel(spaces as u64 / 16)?;
+        state.consume_fuel(spaces as u64 / BYTES_PER_FUEL)?;
         out.extend(["\n", &" ".repeat(spaces)]);
         Ok(())
     }
 
     fn scalar(&self, value: &Value) -> Result<String, Error> {
-        match float(value).filter(|_| !self.legacy) {
-            Some(text) => Ok(text.replace("nan", "NaN").replace("inf", "Infinity")),
+        match float_repr(value) {
+            Some(text) if !self.legacy => Ok(text.replace("nan", "NaN").replace("inf", "Infinity")),
             None if value.is_undefined() && !self.legacy => {
                 Err(invalid("tojson is given an undefined value"))
             }
-            None => Ok(serde_json::to_string(value).unwrap_or_default()),
+            _ => Ok(serde_json::to_string(value).unwrap_or_default()),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Splits the cost of a LoRA job into that of the adapters and that of the frozen weights.
 
+use anyhow::Result;
 use job::{
     estimate::Run,
     mesh::Mesh,
@@ -11,16 +12,13 @@ use super::Config;
 
 impl Config {
     /// The bytes of a checkpoint, and the peak memory of a rank on a CPU.
-    ///
-    /// # Errors
-    /// As [`Self::cost`].
-    pub fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64), String> {
+    pub fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64)> {
         let model = self.cost_model(mesh)?;
         Ok((model.run.checkpoint_bytes(), model.memory_of_ranks(mesh, 1).total()))
     }
 
     /// [`Self::cost`] without the frozen weights.
-    pub fn trained_cost(&self, mesh: Mesh) -> Result<Run, String> {
+    pub fn trained_cost(&self, mesh: Mesh) -> Result<Run> {
         let run = self.cost(mesh)?;
         Ok(if self.uses_lora() { self.with_parameters(run, &self.trained_outline()?) } else { run })
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{Result, bail};
 use hub::peft::is_selected;
 use job::model::{Declaration, Moe};
 
@@ -49,7 +50,7 @@ struct Layer {
 }
 
 impl Config {
-    pub(super) fn lora_targets(&self) -> Result<Targets, String> {
+    pub(super) fn lora_targets(&self) -> Result<Targets> {
         let layers = self.layers()?;
         let mut targets = Targets::default();
         let mut expected = BTreeSet::new();
@@ -65,7 +66,7 @@ impl Config {
                 }
                 targets.modules.extend(usual);
             } else if named.is_empty() {
-                return Err(format!("lora.target_modules has {name:?}: {}", choices(&layers)));
+                bail!("lora.target_modules has {name:?}: {}", choices(&layers));
             } else {
                 targets.modules.extend(named.iter().filter_map(|layer| layer.ours.clone()));
             }
@@ -76,7 +77,7 @@ impl Config {
         let adapted = BTreeSet::from_iter(layers.iter().filter(is_adapted).map(Layer::title));
         if adapted.is_empty() {
             let names = &self.lora.target_modules.0;
-            return Err(format!("lora.target_modules = {names:?}: {}", choices(&layers)));
+            bail!("lora.target_modules = {names:?}: {}", choices(&layers));
         }
         targets.left_out = &expected - &adapted;
         targets.added = &adapted - &expected;
@@ -96,7 +97,7 @@ impl Config {
     }
 
     /// The layers of the embedding, the head, and each kind of block.
-    fn layers(&self) -> Result<Vec<Layer>, String> {
+    fn layers(&self) -> Result<Vec<Layer>> {
         let model = self.outline()?;
         let names = crate::weights::names(self)?;
         let is_matrix = |param: &&Declaration| {

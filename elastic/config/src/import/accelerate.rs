@@ -1,5 +1,7 @@
 //! The file that `accelerate config` writes.
 
+use anyhow::{Result, bail};
+
 use super::Import;
 
 const MEGATRON: &str = "megatron_lm_config.megatron_lm_";
@@ -24,7 +26,7 @@ const IMPLIED: [(&str, &str); 15] = [
     ("tpu_use_sudo", "false"),
 ];
 
-pub(super) fn convert(import: &mut Import) -> Result<(), String> {
+pub(super) fn convert(import: &mut Import) -> Result<()> {
     import.skipped.push(
         "model, data, batch size and optimizer are in your script: set model.pretrained, \
          [training] and [optimizer]"
@@ -48,9 +50,7 @@ pub(super) fn convert(import: &mut Import) -> Result<(), String> {
     if let Some(processes) = import.take::<i64>("num_processes")?.filter(|count| *count != -1) {
         let machines = import.get("elastic.min_nodes").unwrap_or(1_i64);
         if processes % machines != 0 {
-            return Err(format!(
-                "num_processes = {processes} is not a multiple of num_machines = {machines}"
-            ));
+            bail!("num_processes = {processes} is not a multiple of num_machines = {machines}");
         }
         import.set("elastic.nproc_per_node", processes / machines)?;
     } else if is_distributed {
@@ -84,7 +84,7 @@ pub(super) fn convert(import: &mut Import) -> Result<(), String> {
     Ok(())
 }
 
-fn fsdp(import: &mut Import) -> Result<(), String> {
+fn fsdp(import: &mut Import) -> Result<()> {
     import.take::<u32>("fsdp_config.fsdp_version")?;
     let keys = ["fsdp_config.fsdp_sharding_strategy", "fsdp_config.fsdp_reshard_after_forward"];
     let given = keys.into_iter().find_map(|key| Some((key, import.peek(key)?)));
@@ -99,7 +99,7 @@ fn fsdp(import: &mut Import) -> Result<(), String> {
             import.set("parallelism.fsdp_reshard_after_forward", "never")?;
             "hybrid"
         }
-        _ => return Err(format!("{key} = {strategy}: must be a strategy such as FULL_SHARD")),
+        _ => bail!("{key} = {strategy}: must be a strategy such as FULL_SHARD"),
     };
     import.set(SHARDING, sharding)?;
     if import.take("fsdp_config.fsdp_activation_checkpointing")? == Some(true) {
@@ -108,7 +108,7 @@ fn fsdp(import: &mut Import) -> Result<(), String> {
     import.rename("fsdp_config.", &[("fsdp_offload_params", "training.enable_cpu_offload")])
 }
 
-fn megatron(import: &mut Import) -> Result<(), String> {
+fn megatron(import: &mut Import) -> Result<()> {
     let key = |name: &str| format!("{MEGATRON}{name}");
     if let Some(norm) = import.take::<f64>(&key("gradient_clipping"))? {
         import.set("training.max_norm", if norm == 0.0 { f64::INFINITY } else { norm })?;

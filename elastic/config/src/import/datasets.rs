@@ -1,5 +1,6 @@
 //! What `--data` means if it is no local path: one of LitGPT's datasets, or a name on the hub.
 
+use anyhow::{Result, bail};
 use hub::datasets::{PREFIX, is_bare_name};
 
 use super::Import;
@@ -18,7 +19,7 @@ const ON_HUB: [(&str, &str, bool); 7] = [
 
 /// Sets their `key` for the data's path if the dataset is named instead, and has no path yet.
 /// `example` is a dataset to suggest.
-pub(super) fn resolve(import: &mut Import, key: &str, example: &str) -> Result<(), String> {
+pub(super) fn resolve(import: &mut Import, key: &str, example: &str) -> Result<()> {
     if import.peek(key).is_some() {
         return Ok(());
     }
@@ -26,16 +27,16 @@ pub(super) fn resolve(import: &mut Import, key: &str, example: &str) -> Result<(
         "give local files with --data PATH, or a dataset on the hub, as in --data {example}"
     );
     let Some(class) = import.peek("data.class_path").or(import.peek("data")) else {
-        return Err(format!("the data is missing: {advice}"));
+        bail!("the data is missing: {advice}");
     };
     let class = class.trim_start_matches("litgpt.data.");
     let Some((name, path, is_same)) = ON_HUB.iter().find(|it| it.0.eq_ignore_ascii_case(class))
     else {
         let names = ON_HUB.map(|(name, ..)| name).join(", ");
-        return Err(format!(
+        bail!(
             "--data {class}: there is no such file, and of LitGPT's datasets only {names} are \
              downloaded by name: {advice}"
-        ));
+        );
     };
     if !is_same {
         let note =
@@ -48,11 +49,7 @@ pub(super) fn resolve(import: &mut Import, key: &str, example: &str) -> Result<(
 }
 
 /// Asks for the records that LitGPT makes of its dataset `class`, unless the user maps the columns.
-pub(super) fn convert_records(
-    import: &mut Import,
-    class: &str,
-    has_columns: bool,
-) -> Result<(), String> {
+pub(super) fn convert_records(import: &mut Import, class: &str, has_columns: bool) -> Result<()> {
     let records = match &*class.trim_start_matches("litgpt.data.").to_lowercase() {
         "deita" => {
             import.take_if("data.init_args.repo_id", "HuggingFaceH4/deita-10k-v0-sft");

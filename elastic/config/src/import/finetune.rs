@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, bail};
+
 use super::{
     Import, datasets,
     flags::{Flags, argument},
@@ -25,7 +27,7 @@ const HELD_OUT: [(&str, &str); 3] =
     [("Alpaca", "0.03865"), ("AlpacaGPT4", "0.03847"), ("LIMA", "0.1")];
 
 /// Adds LitGPT's defaults where `elastic finetune` has others, and lists what no key can express.
-pub(super) fn use_litgpt_defaults(import: &mut Import) -> Result<(), String> {
+pub(super) fn use_litgpt_defaults(import: &mut Import) -> Result<()> {
     let mut differences = vec![
         "the loss as a mean of micro-batch means: it is the mean over a step's tokens".to_owned(),
         "the random validation split: evenly spaced records are held out".to_owned(),
@@ -68,7 +70,7 @@ pub(super) fn use_litgpt_defaults(import: &mut Import) -> Result<(), String> {
 }
 
 /// Converts the settings that pretraining does not have.
-pub(super) fn convert(import: &mut Import) -> Result<(), String> {
+pub(super) fn convert(import: &mut Import) -> Result<()> {
     if !import.take_if("lora_r", "0") && import.peek("lora_r").is_some() {
         import.default_to("lora_dropout", "0.05");
         import.rename(
@@ -110,7 +112,7 @@ pub(super) fn convert(import: &mut Import) -> Result<(), String> {
 pub fn finetune_keys(
     flags: &[(String, String)],
     given: &[String],
-) -> Result<(Vec<String>, Vec<String>), String> {
+) -> Result<(Vec<String>, Vec<String>)> {
     let flags = Flags::new(flags, given)?;
     let mut import = flags.read(
         "data.json_path",
@@ -123,7 +125,7 @@ pub fn finetune_keys(
     )?;
     let model = import
         .peek("checkpoint_dir")
-        .ok_or("name the model: elastic finetune MODEL --data FILE")?;
+        .context("name the model: elastic finetune MODEL --data FILE")?;
     let class = import.peek("data.class_path").or(import.peek("data")).unwrap_or_default();
     let has_path = import.peek("data.init_args.json_path").is_some();
     datasets::resolve(&mut import, "data.init_args.json_path", "Alpaca2k")?;
@@ -140,7 +142,7 @@ pub fn finetune_keys(
         import.skip("train.global_batch_size", "sft.examples_per_step replaces it");
     }
     if let Some(devices @ ("auto" | "-1")) = import.peek("devices").as_deref() {
-        return Err(format!("--devices {devices}: give the number of GPUs of a node"));
+        bail!("--devices {devices}: give the number of GPUs of a node");
     }
     import.default_to("lora_r", "8");
     let is_full = import.peek("lora_r").as_deref() == Some("0");
@@ -183,10 +185,9 @@ pub fn finetune_keys(
     }
     if let Some(flag) = flags.unsupported(&import) {
         if is_full && flag.starts_with("lora_") {
-            let advice = "see `elastic finetune --help`";
-            return Err(format!("--{flag} is not supported without LoRA: {advice}"));
+            bail!("--{flag} is not supported without LoRA: see `elastic finetune --help`");
         }
-        return Err(format!("--{flag} is not supported: {}", super::flag_advice(flag, true, &[])));
+        bail!("--{flag} is not supported: {}", super::flag_advice(flag, true, &[]));
     }
     Ok(flags.finish(import))
 }

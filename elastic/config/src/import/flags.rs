@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use anyhow::{Context, Result, bail};
+
 use super::{Import, plain};
 use crate::{
     resolve::canonical,
@@ -20,8 +22,8 @@ pub(super) struct Flags<'a> {
 }
 
 impl<'a> Flags<'a> {
-    pub(super) fn new(theirs: &'a [(String, String)], ours: &[String]) -> Result<Self, String> {
-        Ok(Self { theirs, ours: source::arguments(ours).map_err(|error| error.to_string())? })
+    pub(super) fn new(theirs: &'a [(String, String)], ours: &[String]) -> Result<Self> {
+        Ok(Self { theirs, ours: source::arguments(ours)? })
     }
 
     /// The value that the user has given for one of our keys.
@@ -36,11 +38,10 @@ impl<'a> Flags<'a> {
 
     /// The flags, over the files. `--data PATH` stands for the flag `data_path`. `inputs` are
     /// settings on which others depend, each with our key for it.
-    pub(super) fn read(&self, data_path: &str, inputs: &[(&str, &str)]) -> Result<Import, String> {
+    pub(super) fn read(&self, data_path: &str, inputs: &[(&str, &str)]) -> Result<Import> {
         let mut import = Import::default();
         for file in self.files() {
-            let text = source::text(Path::new(file)).map_err(|error| error.to_string())?;
-            import.read(&text).map_err(|why| format!("{file}: {why}"))?;
+            import.read(&source::text(Path::new(file))?).with_context(|| file.clone())?;
         }
         let mut seen = BTreeMap::new();
         for (flag, text) in self.theirs {
@@ -89,7 +90,7 @@ impl<'a> Flags<'a> {
     }
 
     /// `--resume PATH` continues the job that PATH is or belongs to.
-    fn resume(&self, import: &mut Import) -> Result<(), String> {
+    fn resume(&self, import: &mut Import) -> Result<()> {
         // With a checkpoint folder of its own, a node may start without the job's dump folder.
         let own = self.given("checkpoint.folder").as_ref().map(plain);
         let is_path = |it: &String| !["auto", "true", "false"].contains(&&*it.to_lowercase());
@@ -103,10 +104,10 @@ impl<'a> Flags<'a> {
         let Some(job) = jobs.find(|job| given.iter().all(|it| real(it.as_ref()) == real(job)))
         else {
             let place = given.map(|it| format!(" in {it}")).unwrap_or_default();
-            return Err(format!(
+            bail!(
                 "--resume {path} is not the folder or a checkpoint of an elastic job{place}: give \
                  that job's folder as --out_dir. Of a LitGPT run, only the weights can be loaded"
-            ));
+            );
         };
         import.theirs.entry("out_dir".into()).or_insert(Value::Text(job.display().to_string()));
         Ok(())

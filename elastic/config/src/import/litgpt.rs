@@ -1,5 +1,7 @@
 //! The `--config` file of `litgpt pretrain` or `litgpt finetune`.
 
+use anyhow::{Result, bail};
+
 use super::Import;
 
 /// LitGPT's defaults for pretraining and for fine-tuning.
@@ -63,7 +65,7 @@ pub fn flags_by_key(finetunes: bool) -> impl Iterator<Item = (&'static str, Stri
     renamed.chain(common).chain(own.iter().copied()).map(|(flag, key)| (key, format!("--{flag}")))
 }
 
-pub(super) fn convert(import: &mut Import) -> Result<(), String> {
+pub(super) fn convert(import: &mut Import) -> Result<()> {
     let finetunes = import.peek("checkpoint_dir").is_some();
     if let Some(why) = super::litgpt_models::convert(import)? {
         import.skipped.push(format!("{why}: replace model.name, or use model.pretrained"));
@@ -72,7 +74,7 @@ pub(super) fn convert(import: &mut Import) -> Result<(), String> {
 }
 
 /// Converts everything but the model.
-pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<(), String> {
+pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<()> {
     import.set("validation.enable", true)?;
     if finetunes {
         super::finetune::convert(import)?;
@@ -135,7 +137,7 @@ pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<(
     Ok(())
 }
 
-fn optimizer(import: &mut Import) -> Result<(), String> {
+fn optimizer(import: &mut Import) -> Result<()> {
     let mut name = "AdamW";
     for key in ["optimizer", "optimizer.class_path"] {
         for known in ["AdamW", "Adam", "SGD"] {
@@ -167,7 +169,7 @@ fn optimizer(import: &mut Import) -> Result<(), String> {
     )
 }
 
-fn schedule(import: &mut Import, finetunes: bool) -> Result<(), String> {
+fn schedule(import: &mut Import, finetunes: bool) -> Result<()> {
     import.set("lr_scheduler.decay_type", "cosine")?;
     import.skip("train.epochs", "set training.steps");
     import.rename("", &[("train.max_steps", "training.steps")])?;
@@ -178,14 +180,14 @@ fn schedule(import: &mut Import, finetunes: bool) -> Result<(), String> {
         import.skipped.push("the model's context length: training.seq_len is 2048".into());
         2048.0
     });
-    let (least, peak) = (import.take("train.min_lr")?.unwrap_or(4e-5), import.get("optimizer.lr"));
-    let peak: f64 = peak.unwrap_or(1.0);
+    let least = import.take("train.min_lr")?.unwrap_or(4e-5);
+    let peak: f64 = import.get("optimizer.lr").unwrap_or(1.0);
     if least > peak {
-        return Err(format!(
+        bail!(
             "the final learning rate, {least:e}, is above the peak of {peak:e}: add \
              --train.min_lr {:.1e}",
             peak / 10.0
-        ));
+        );
     }
     import.set("lr_scheduler.min_lr_factor", least / peak)?;
     let batch: f64 = import.get("training.global_batch_size").unwrap_or(1.0);

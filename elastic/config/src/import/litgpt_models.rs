@@ -1,5 +1,7 @@
 //! LitGPT's model names and its `model_config`, as our `[model]` keys.
 
+use anyhow::Result;
+use common::error::describe;
 use hub::litgpt::{Settings, to_hugging_face};
 use job::model::{PRETRAINED, hugging_face as format};
 use serde_json::{Value, json};
@@ -81,7 +83,7 @@ fn named(name: &str) -> Option<Settings> {
 
 /// Takes `model_name`, `model_config` and the folder of the initial weights. Returns why the model
 /// cannot be trained, if so.
-pub(super) fn convert(import: &mut Import) -> Result<Option<String>, String> {
+pub(super) fn convert(import: &mut Import) -> Result<Option<String>> {
     let name: Option<String> = import.take("model_name")?;
     let name = import.take("model_config.name")?.or(name).unwrap_or_else(|| "unnamed".into());
     let (short, known) = (name.rsplit('/').next().unwrap_or_default(), on_hub(&name));
@@ -116,7 +118,7 @@ pub(super) fn convert(import: &mut Import) -> Result<Option<String>, String> {
             import.set("model.name", name)?;
             import.set("model.flavor", flavor)?;
         }
-        (None, Some(Ok(config))) => describe(import, &config)?,
+        (None, Some(Ok(config))) => set_model_keys(import, &config)?,
         (None, None) if name.contains('/') => {
             import.set("model.pretrained", &name)?;
             import.set("checkpoint.initial_load_in_hf", false)?;
@@ -129,7 +131,7 @@ pub(super) fn convert(import: &mut Import) -> Result<Option<String>, String> {
         (None, config) => {
             import.set("model.name", &name)?;
             return Ok(Some(match config.and_then(Result::err) {
-                Some(why) => format!("model_config: {why}"),
+                Some(error) => format!("model_config: {}", describe(error)),
                 None => format!("the model {name:?} is not built in"),
             }));
         }
@@ -142,8 +144,8 @@ pub(super) fn hub_name(folder: &str) -> &str {
     folder.strip_prefix("checkpoints/").unwrap_or(folder).trim_end_matches('/')
 }
 
-fn describe(import: &mut Import, config: &Value) -> Result<(), String> {
-    let model = format::read(config)?;
+fn set_model_keys(import: &mut Import, config: &Value) -> Result<()> {
+    let model = format::read(config).map_err(anyhow::Error::msg)?;
     import.set("model.name", &model.shape.name)?;
     import.set("model.flavor", PRETRAINED)?;
     if config["num_experts"].is_number() {

@@ -18,6 +18,9 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Context, Result, anyhow, bail};
+use common::error::describe;
+
 pub use self::{
     datasets::path as data_path, finetune::finetune_keys, litgpt::flags_by_key,
     litgpt_models::litgpt_names, pretrain::pretrain_keys, recipe::RECIPE_ADVICE,
@@ -26,20 +29,19 @@ pub use self::{
 use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
 
 /// The TOML text, and one line for each setting that was not carried over.
-pub fn import(file: &Path) -> Result<(String, Vec<String>), String> {
+pub fn import(file: &Path) -> Result<(String, Vec<String>)> {
     let name = file.to_string_lossy();
     let recipe = name.rsplit_once(':').filter(|it| !file.exists() && !it.1.contains(['.', '/']));
     if let Some((module, function)) = recipe {
-        return recipe::convert(module, function).map_err(|why| format!("{name}: {why}"));
+        return recipe::convert(module, function).with_context(|| name.to_string());
     }
     if name.starts_with("torchtitan_recipes.") || file.extension().is_some_and(|end| end == "py") {
-        return Err(format!("{name} names no function: {RECIPE_ADVICE}"));
+        bail!("{name} names no function: {RECIPE_ADVICE}");
     }
-    let text = source::text(file).map_err(|error| error.to_string())?;
-    convert(&text).map_err(|why| format!("{}: {why}", file.display()))
+    convert(&source::text(file)?).with_context(|| name.to_string())
 }
 
-fn convert(text: &str) -> Result<(String, Vec<String>), String> {
+fn convert(text: &str) -> Result<(String, Vec<String>)> {
     let mut import = Import::default();
     import.read(text)?;
     let has = |prefixes: &[&str]| {
@@ -55,10 +57,11 @@ fn convert(text: &str) -> Result<(String, Vec<String>), String> {
         litgpt::convert(&mut import)?;
         "LitGPT"
     } else {
-        return Err("this is not a YAML configuration of Accelerate (with distributed_type) or \
-                    LitGPT (with a train section); a torchtitan 0.2.2 file needs no import, pass it \
-                    as --job.config_file"
-            .into());
+        bail!(
+            "this is not a YAML configuration of Accelerate (with distributed_type) or \
+             LitGPT (with a train section); a torchtitan 0.2.2 file needs no import, pass it \
+             as --job.config_file"
+        );
     };
     import.skip_rest();
     Ok((import.toml(tool), import.skipped))
@@ -74,7 +77,7 @@ struct Import {
 }
 
 impl Import {
-    fn read(&mut self, text: &str) -> Result<(), String> {
+    fn read(&mut self, text: &str) -> Result<()> {
         for (key, value) in yaml::read(text)? {
             match value {
                 Value::Unset => drop(self.nulls.insert(key)),
@@ -94,9 +97,9 @@ impl Import {
         self.theirs.entry(key.into()).or_insert_with(|| Value::guess(value));
     }
 
-    fn take<T: Field>(&mut self, key: &str) -> Result<Option<T>, String> {
+    fn take<T: Field>(&mut self, key: &str) -> Result<Option<T>> {
         let typed = |value| {
-            T::from_value(&value).ok_or_else(|| format!("{key} = {value}: must be {}", T::KIND))
+            T::from_value(&value).with_context(|| format!("{key} = {value}: must be {}", T::KIND))
         };
         self.theirs.remove(key).map(typed).transpose()
     }
@@ -113,26 +116,28 @@ impl Import {
     }
 
     /// Carries over keys that have the same meaning here.
-    fn rename(&mut self, prefix: &str, pairs: &[(&str, &'static str)]) -> Result<(), String> {
+    fn rename(&mut self, prefix: &str, pairs: &[(&str, &'static str)]) -> Result<()> {
         for (theirs, ours) in pairs {
             let theirs = format!("{prefix}{theirs}");
             if let Some(value) = self.theirs.remove(&theirs) {
                 // The console would name our key by their flag.
                 let is_same = common::console::flags().iter().any(|(key, _)| key == ours);
-                let explain = |why| if is_same { why } else { format!("{theirs} becomes {why}") };
-                self.set(ours, plain(&value)).map_err(explain)?;
+                match self.set(ours, plain(&value)) {
+                    Err(error) if !is_same => bail!("{theirs} becomes {}", describe(error)),
+                    result => result?,
+                }
             }
         }
         Ok(())
     }
 
     /// Sets one of our keys, checked like a flag.
-    fn set(&mut self, name: &str, text: impl ToString) -> Result<(), String> {
-        let key = Key::find(name).ok_or_else(|| format!("there is no key {name}"))?;
-        let (value, mut config) =
-            (Value::from_argument(&text.to_string(), key.kind, false), Config::default());
+    fn set(&mut self, name: &str, text: impl ToString) -> Result<()> {
+        let key = Key::find(name).with_context(|| format!("there is no key {name}"))?;
+        let value = Value::from_argument(&text.to_string(), key.kind, false);
+        let mut config = Config::default();
         resolve::set(&mut config, key, &value, &Origin::Default)
-            .map_err(|_| format!("{name} = {value}, which must be {}", resolve::expected(key)))?;
+            .map_err(|_| anyhow!("{name} = {value}, which must be {}", resolve::expected(key)))?;
         self.ours.insert(name.into(), (key.get)(&config));
         Ok(())
     }
@@ -339,7 +344,7 @@ mod tests {
             ("distributed_type: FSDP\nnum_machines: 2\nnum_processes: 3", "not a multiple"),
             ("train: {micro_batch_size: 0}", "train.micro_batch_size becomes"),
         ] {
-            let error = convert(yaml).unwrap_err();
+            let error = describe(convert(yaml).unwrap_err());
             assert!(error.contains(cause), "{error}");
         }
         // The result must not train the default model in place of an unknown one.

@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use ::datasets::{Split, TokenFile, mixture};
+use anyhow::{Result, anyhow, bail, ensure};
+use common::error::describe;
 
 use super::{
     datasets,
@@ -20,7 +22,7 @@ const DATA: &str = "data.init_args.train_data_path";
 pub fn pretrain_keys(
     flags: &[(String, String)],
     given: &[String],
-) -> Result<(Vec<String>, Vec<String>), String> {
+) -> Result<(Vec<String>, Vec<String>)> {
     let flags = Flags::new(flags, given)?;
     let mut import = flags.read(
         "data.train_data_path",
@@ -32,13 +34,13 @@ pub fn pretrain_keys(
             (DATA, "training.dataset_path"),
         ],
     )?;
-    if import.peek("checkpoint_dir").is_some() {
-        return Err("checkpoint_dir is a setting of `elastic finetune`: to continue pretraining, \
-                    give --initial_checkpoint_dir"
-            .into());
-    }
+    ensure!(
+        import.peek("checkpoint_dir").is_none(),
+        "checkpoint_dir is a setting of `elastic finetune`: to continue pretraining, \
+         give --initial_checkpoint_dir"
+    );
     if !import.theirs.keys().any(|key| key.starts_with("model_")) {
-        return Err("name the model: elastic pretrain MODEL --data PATH".into());
+        bail!("name the model: elastic pretrain MODEL --data PATH");
     }
     datasets::resolve(
         &mut import,
@@ -65,7 +67,7 @@ pub fn pretrain_keys(
         let advice =
             repository.map(|it| format!(", and {}", trainer_advice(&it, Some(&data), true)));
         let advice = advice.unwrap_or_default();
-        return Err(format!("{why}; `elastic pretrain list` names the supported models{advice}"));
+        bail!("{why}; `elastic pretrain list` names the supported models{advice}");
     }
     let has_tokenizer = tokenizer.is_some()
         || import.get::<String>("model.pretrained").is_some()
@@ -84,7 +86,7 @@ pub fn pretrain_keys(
         }
     }
     if let Some(flag) = flags.unsupported(&import) {
-        return Err(format!("--{flag} is not supported: {}", super::flag_advice(flag, false, &[])));
+        bail!("--{flag} is not supported: {}", super::flag_advice(flag, false, &[]));
     }
     if let Some(folder) = initial {
         import.set("model.pretrained", folder)?;
@@ -92,11 +94,12 @@ pub fn pretrain_keys(
     if let Some(name) = tokenizer {
         let download = || hub::assets_folder(hub_name(&name)).map(|it| it.display().to_string());
         let folder = local(&name).map_or_else(download, Ok);
-        let folder = folder.map_err(|why| match is_implied {
-            true => format!(
-                "the model's tokenizer, {name}: {why}; or name another with --tokenizer_dir"
+        let folder = folder.map_err(|error| match is_implied {
+            true => anyhow!(
+                "the model's tokenizer, {name}: {}; or name another with --tokenizer_dir",
+                describe(error)
             ),
-            false => format!("--tokenizer_dir {name}: {why}"),
+            false => error.context(format!("--tokenizer_dir {name}")),
         })?;
         import.set("model.hf_assets_path", folder)?;
     }
@@ -138,12 +141,12 @@ mod tests {
     use super::*;
     use crate::{Config, import::litgpt_names};
 
-    fn load(flags: &str, given: &[&str]) -> Result<Config, String> {
+    fn load(flags: &str, given: &[&str]) -> Result<Config> {
         let pair = |flag: &str| flag.split_once('=').map(|(key, value)| (key.into(), value.into()));
         let flags: Vec<_> = flags.split_whitespace().filter_map(pair).collect();
         let given: Vec<_> = given.iter().map(ToString::to_string).collect();
         let (keys, _) = pretrain_keys(&flags, &given)?;
-        Config::load(None, &[keys, given].concat()).map_err(|error| error.to_string())
+        Ok(Config::load(None, &[keys, given].concat())?)
     }
 
     #[test]
@@ -173,7 +176,7 @@ mod tests {
         }
         let folder = |flags: &str, given: &[&str]| {
             let config = load(&format!("model_name=Qwen3-8B data=a.txt {flags}"), given)?;
-            Ok::<_, String>(config.job.dump_folder)
+            anyhow::Ok(config.job.dump_folder)
         };
         for rest in ["", "/", "/checkpoint", "/checkpoint/step-2", &format!(" out_dir={a}")] {
             assert_eq!(
@@ -190,7 +193,7 @@ mod tests {
             folder(&format!("resume={a} out_dir={b}"), &[]),
             folder(&format!("resume={a}"), &[&format!("--job.dump_folder={b}")]),
         ] {
-            assert!(refused.unwrap_err().contains("give that job's folder as --out_dir"));
+            assert!(describe(refused.unwrap_err()).contains("give that job's folder as --out_dir"));
         }
     }
 
@@ -204,7 +207,7 @@ mod tests {
             ("model_config.n_layer=2 data=a.txt", "norm_class_name = \"LayerNorm\": only"),
             ("model_name=Qwen3-8B data=a.txt train.max_time=9", "--train.max_time is not"),
         ] {
-            let error = load(flags, &[]).unwrap_err();
+            let error = describe(load(flags, &[]).unwrap_err());
             assert!(error.contains(cause), "{error}");
         }
     }

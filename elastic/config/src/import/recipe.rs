@@ -5,6 +5,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use anyhow::{Result, anyhow, bail};
 use job::model::Family;
 
 use super::Import;
@@ -14,18 +15,28 @@ use crate::{python, torchtitan_file::SCHEDULES};
 pub const RECIPE_ADVICE: &str = "convert a recipe of torchtitan 0.4.0 with `elastic config import \
                                  MODULE:FUNCTION` or `FILE.py:FUNCTION`";
 
-/// Our keys and the settings without one, or why there are none.
-type Answer = Result<(BTreeMap<String, String>, Vec<String>), String>;
+/// What `dump_recipe.py` prints.
+#[derive(serde::Deserialize)]
+enum Answer {
+    /// Our keys, and the settings that have none.
+    Ok(BTreeMap<String, String>, Vec<String>),
+    Err(String),
+}
 
-pub(super) fn convert(module: &str, function: &str) -> Result<(String, Vec<String>), String> {
-    let (python, script) = (python(), include_str!("dump_recipe.py"));
+pub(super) fn convert(module: &str, function: &str) -> Result<(String, Vec<String>)> {
+    let python = python();
     let output = Command::new(&python)
-        .args(["-c", script, module, function])
+        .args(["-c", include_str!("dump_recipe.py"), module, function])
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|why| format!("cannot start {}: {why}: set ELASTIC_PYTHON", python.display()))?;
-    let (keys, skipped) = serde_json::from_slice::<Answer>(&output.stdout)
-        .map_err(|_| format!("Python could not evaluate the recipe ({})", output.status))??;
+        .map_err(|error| {
+            anyhow!("cannot start {}: {error}: set ELASTIC_PYTHON", python.display())
+        })?;
+    let (keys, skipped) = match serde_json::from_slice(&output.stdout) {
+        Ok(Answer::Ok(keys, skipped)) => (keys, skipped),
+        Ok(Answer::Err(message)) => bail!(message),
+        Err(_) => bail!("Python could not evaluate the recipe ({})", output.status),
+    };
     let mut import = Import { skipped, ..Import::default() };
     for (key, value) in &keys {
         let schedule = SCHEDULES.iter().find(|it| key.ends_with("_schedule") && it.0 == value);
@@ -37,7 +48,7 @@ pub(super) fn convert(module: &str, function: &str) -> Result<(String, Vec<Strin
     Ok((import.toml("torchtitan 0.4.0"), import.skipped))
 }
 
-/// It only names the model in logs, because the recipe sets every size.
+/// The flavor only names the model in logs, because the recipe sets every size.
 fn flavor(import: &Import) -> Option<&'static str> {
     let family = Family::named(&import.get::<String>("model.name")?).ok()?;
     let sizes = ["model.dim", "model.n_layers"].map(|key| Some(import.get::<u32>(key)? as usize));

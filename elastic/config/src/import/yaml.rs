@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, bail, ensure};
 use yaml_rust2::Yaml;
 
 use super::plain;
@@ -10,16 +11,14 @@ use crate::value::{Field, Value};
 const KEY_BYTES: usize = 256;
 
 /// The scalars by dotted key. Null is [`Value::Unset`].
-pub(super) fn read(text: &str) -> Result<BTreeMap<String, Value>, String> {
+pub(super) fn read(text: &str) -> Result<BTreeMap<String, Value>> {
     let mut keys = BTreeMap::new();
     flatten("", &hub::yaml::load(text)?, &mut keys)?;
     Ok(keys)
 }
 
-fn flatten(key: &str, yaml: &Yaml, keys: &mut BTreeMap<String, Value>) -> Result<(), String> {
-    if key.len() > KEY_BYTES {
-        return Err(format!("the key {key:.40}… is longer than {KEY_BYTES} bytes"));
-    }
+fn flatten(key: &str, yaml: &Yaml, keys: &mut BTreeMap<String, Value>) -> Result<()> {
+    ensure!(key.len() <= KEY_BYTES, "the key {key:.40}… is longer than {KEY_BYTES} bytes");
     let child = |name: &str| if key.is_empty() { name.into() } else { format!("{key}.{name}") };
     match yaml {
         Yaml::Hash(map) => {
@@ -32,7 +31,7 @@ fn flatten(key: &str, yaml: &Yaml, keys: &mut BTreeMap<String, Value>) -> Result
                 flatten(&child(&index.to_string()), item, keys)?;
             }
         }
-        Yaml::BadValue => return Err(format!("{key} has a value that does not fit its tag")),
+        Yaml::BadValue => bail!("{key} has a value that does not fit its tag"),
         value => drop(keys.insert(key.into(), scalar(value))),
     }
     Ok(())
@@ -67,6 +66,8 @@ fn scalar(yaml: &Yaml) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use common::error::describe;
+
     use super::*;
 
     #[test]
@@ -84,7 +85,7 @@ mod tests {
             (format!("{}: 1", "k".repeat(300)), "256 bytes"),
             ("#".repeat(2 << 20), "1048576 bytes"),
         ] {
-            let error = read(&text).unwrap_err();
+            let error = describe(read(&text).unwrap_err());
             assert!(error.contains(limit), "{text:.80}: {error}");
         }
     }
@@ -92,6 +93,7 @@ mod tests {
     #[test]
     fn merged_maps_fill_in_missing_keys() {
         let merged = read("a: &a {x: 1, y: 1}\nb: &b {y: 2, z: 2}\nc: {x: 3, <<: [*a, *b]}\n---\n");
-        assert_eq!(merged, read("a: {x: 1, y: 1}\nb: {y: 2, z: 2}\nc: {x: 3, y: 1, z: 2}"));
+        let expected = read("a: {x: 1, y: 1}\nb: {y: 2, z: 2}\nc: {x: 3, y: 1, z: 2}");
+        assert_eq!(merged.unwrap(), expected.unwrap());
     }
 }

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::Result;
 use dcp::{Dir, Folder, folder::Record};
 use hub::saved::step_of;
 use serde::Deserialize;
@@ -46,18 +47,15 @@ impl Contents {
         read.unwrap_or_else(|| Self { path: path.to_owned(), ..Self::default() })
     }
 
-    pub(super) fn read(folder: &Folder) -> Result<Self, String> {
+    pub(super) fn read(folder: &Folder) -> Result<Self> {
         let is_bucket = folder.is_bucket();
         let commits = match folder.commits() {
-            Err(error) if is_bucket => return Err(error.to_string()),
+            Err(error) if is_bucket => return Err(error.into()),
             // `--fresh` must be able to move a damaged ledger aside.
             commits => commits.unwrap_or_default(),
         };
         let mut checkpoints = BTreeMap::new();
-        let names = match is_bucket {
-            true => Vec::new(),
-            false => folder.dir().list().map_err(|error| error.to_string())?,
-        };
+        let names = if is_bucket { Vec::new() } else { folder.dir().list()? };
         for commit in commits.values() {
             // On a file system, a save that was interrupted after its commit is still in its stage.
             if let Some(name) = file_name(&folder.stage(&commit.stage))

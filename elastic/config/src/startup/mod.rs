@@ -16,6 +16,7 @@ use std::{
     sync::OnceLock,
 };
 
+use anyhow::{Context, Result, bail};
 use contents::{Batch, Contents};
 pub use contents::{aside, latest_aside};
 use dcp::{Dir, Folder};
@@ -74,7 +75,7 @@ impl Start {
 
     /// Where a job without a checkpoint of its own gets its first one. It is never a `Resume`.
     /// `folder` is its checkpoint folder, which must be readable.
-    pub fn read_initial(config: &Config, folder: &Folder) -> Result<Self, String> {
+    pub fn read_initial(config: &Config, folder: &Folder) -> Result<Self> {
         let own = OnceLock::from(Contents::read(folder)?);
         Ok(Self::initial(config, &Folders { own, ..Folders::default() }))
     }
@@ -172,7 +173,7 @@ impl Start {
     }
 
     /// The folder of the job that `--fresh` replaces. An interrupted one may have moved it already.
-    pub fn replaced_folder(config: &Config) -> Result<Option<Folder>, String> {
+    pub fn replaced_folder(config: &Config) -> Result<Option<Folder>> {
         let own = look_at(&config.checkpoint_folder())?;
         if own.is_bucket() || contents::is_used(&own) {
             return Ok(Some(own));
@@ -195,12 +196,12 @@ impl Start {
 
     /// Refuses to adopt step `latest` if `checkpoint.load_step` asks for another: a rollback needs
     /// `--fresh`. The key may be left over from one whose checkpoint is retired by now.
-    pub fn check_adoption(config: &Config, latest: u64, folder: &Folder) -> Result<(), String> {
+    pub fn check_adoption(config: &Config, latest: u64, folder: &Folder) -> Result<()> {
         let keys = &config.checkpoint;
         if let (None, Ok(step)) = (&keys.initial_load_path, u64::try_from(keys.load_step))
             && (step > latest || step < latest && has_step(folder, step)?)
         {
-            return Err(format!("checkpoint.load_step asks for step {step}"));
+            bail!("checkpoint.load_step asks for step {step}");
         }
         Ok(())
     }
@@ -209,7 +210,7 @@ impl Start {
     ///
     /// # Errors
     /// When they do not tell which weights the job started from.
-    pub fn first_of(job: &Config, folder: &Folder) -> Result<(Config, PathBuf), String> {
+    pub fn first_of(job: &Config, folder: &Folder) -> Result<(Config, PathBuf)> {
         let mut job = job.clone();
         let keys = &mut job.checkpoint;
         if let Some(note) = Note::read(folder)
@@ -218,16 +219,16 @@ impl Start {
             keys.load_step = load_step;
             keys.initial_load_in_hf |= keys.initial_load_path.is_none();
         }
-        let path = job.initial_source()?.ok_or("the job does not name their source")?;
+        let path = job.initial_source()?.context("the job does not name their source")?;
         let named = job.checkpoint.initial_load_path.as_deref().map(Path::new);
         if job.checkpoint.load_step < 0 && named.is_some_and(|named| named != path) {
-            return Err(format!("{} may be newer than what the job started from", path.display()));
+            bail!("{} may be newer than what the job started from", path.display());
         }
         Ok((job, path))
     }
 
     /// What a new job copies its first checkpoint from; none for random weights.
-    pub fn source(&self, config: &Config) -> Result<Option<PathBuf>, String> {
+    pub fn source(&self, config: &Config) -> Result<Option<PathBuf>> {
         match self {
             Self::Rollback(_) => Ok(self.checkpoint().map(Path::to_owned)),
             _ => config.initial_source(),
@@ -330,7 +331,7 @@ fn rollback_target(
     asked: &Origin,
     origin: Option<&Origin>,
     steps: &BTreeMap<u64, String>,
-) -> Result<Option<(u64, String)>, String> {
+) -> Result<Option<(u64, String)>> {
     let Ok(step) = u64::try_from(asked.load_step) else { return Ok(None) };
     let mut hint = String::new();
     if let Some(path) = &asked.path {
@@ -339,12 +340,10 @@ fn rollback_target(
              leave checkpoint.load_step out"
         );
         match origin {
-            None if steps.contains_key(&step) => {
-                return Err(format!(
-                    "checkpoint.load_step = {step} may mean this job or \
+            None if steps.contains_key(&step) => bail!(
+                "checkpoint.load_step = {step} may mean this job or \
                      checkpoint.initial_load_path: to roll back, leave that path out{hint}"
-                ));
-            }
+            ),
             Some(origin) if origin.path == asked.path && origin != asked => {}
             // Another source, or the command that created the job.
             _ => return Ok(None),
@@ -352,7 +351,7 @@ fn rollback_target(
     }
     let latest: Vec<String> = steps.keys().rev().take(10).rev().map(u64::to_string).collect();
     let held = if latest.is_empty() { "none".into() } else { latest.join(", ") };
-    steps.get(&step).map(|name| Some((step, name.clone()))).ok_or_else(|| {
+    steps.get(&step).map(|name| Some((step, name.clone()))).with_context(|| {
         format!(
             "checkpoint.load_step: this job has no step-{step} to roll back to (its latest \
              checkpoints: {held}){hint}"
@@ -374,15 +373,15 @@ fn branch(config: &Config, source: &Path) -> Earlier {
     }
 }
 
-fn has_step(folder: &Folder, step: u64) -> Result<bool, String> {
+fn has_step(folder: &Folder, step: u64) -> Result<bool> {
     match folder.is_bucket() {
-        true => Ok(folder.commits().map_err(|error| error.to_string())?.contains_key(&step)),
+        true => Ok(folder.commits()?.contains_key(&step)),
         false => Ok(folder.step(step).exists()),
     }
 }
 
-fn look_at(path: &Path) -> Result<Folder, String> {
-    Dir::at(path).map(Folder::look).map_err(|error| error.to_string())
+fn look_at(path: &Path) -> Result<Folder> {
+    Ok(Folder::look(Dir::at(path)?))
 }
 
 impl Config {
@@ -399,32 +398,32 @@ impl Config {
 
     /// The model or the other job's checkpoint that the keys name; none for random weights. It
     /// downloads the weights of `model.pretrained`.
-    pub fn initial_source(&self) -> Result<Option<PathBuf>, String> {
+    pub fn initial_source(&self) -> Result<Option<PathBuf>> {
         let keys = &self.checkpoint;
         if let (Some(name), None, true) =
             (&self.model.pretrained, &keys.initial_load_path, keys.initial_load_in_hf)
         {
             let folder = hub::locate(name, self.model.revision.as_deref(), Files::All);
-            return folder.map(Some).map_err(|why| format!("model.pretrained = {name:?}: {why}"));
+            return folder.map(Some).with_context(|| format!("model.pretrained = {name:?}"));
         }
         match (&keys.initial_load_path, &self.model.hf_assets_path) {
             (Some(path), _) => self.checkpoint_in(Path::new(path)).map(Some),
             (None, Some(assets)) if keys.initial_load_in_hf => Ok(Some(assets.into())),
-            _ if keys.load_step >= 0 => Err(format!(
+            _ if keys.load_step >= 0 => bail!(
                 "checkpoint.load_step: there are no checkpoints of an earlier job with step-{} next \
                  to {}",
                 keys.load_step,
                 self.checkpoint_folder().display()
-            )),
+            ),
             _ => Ok(None),
         }
     }
 
     /// The checkpoint that `checkpoint.load_step` selects in `source`, or else the newest.
-    fn checkpoint_in(&self, source: &Path) -> Result<PathBuf, String> {
+    fn checkpoint_in(&self, source: &Path) -> Result<PathBuf> {
         match u64::try_from(self.checkpoint.load_step) {
             Ok(step) => Ok(hub::saved::checkpoint_folder(source).join(format!("step-{step}"))),
-            Err(_) => hub::saved::newest(source).map_err(|error| error.to_string()),
+            Err(_) => Ok(hub::saved::newest(source)?),
         }
     }
 
@@ -501,7 +500,7 @@ mod tests {
             assert_eq!(checked.is_ok(), is_adopted, "{load_step}");
         }
         config.checkpoint.load_step = 2;
-        assert_eq!(Start::read(&config, true).source(&config), Ok(Some(folder.step(2))));
+        assert_eq!(Start::read(&config, true).source(&config).unwrap(), Some(folder.step(2)));
         assert!(Start::New.source(&config).is_err());
     }
 

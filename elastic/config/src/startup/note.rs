@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use actors::agent::restart;
+use anyhow::Result;
 use dcp::{Digest, Folder};
 use serde::{Deserialize, Serialize};
 
@@ -72,12 +73,12 @@ impl Note {
     }
 
     /// Records what the job of `config` starts from. `earlier` holds the job before it.
-    pub fn new(config: &Config, earlier: Option<&Folder>) -> Result<Self, String> {
+    pub fn new(config: &Config, earlier: Option<&Folder>) -> Result<Self> {
         let Some(earlier) = earlier else { return Ok(Self::default()) };
         Self::after(config, &Contents::read(earlier)?)
     }
 
-    pub(super) fn after(config: &Config, earlier: &Contents) -> Result<Self, String> {
+    pub(super) fn after(config: &Config, earlier: &Contents) -> Result<Self> {
         let mut last = earlier.note.clone();
         let mut job = earlier.job.clone();
         let mut steps = earlier.checkpoints.clone();

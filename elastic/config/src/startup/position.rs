@@ -28,14 +28,16 @@ impl Position {
             return Some(Self { step, ..Self::default() });
         };
         let cursor: Vec<u64> = cursor.iter().map(count).collect::<Option<_>>()?;
-        let (&[only, samples, _], rest) = cursor.split_first_chunk::<3>()?;
-        let pairs = rest.as_chunks::<2>().0.iter().map(|&[dataset, count]| (dataset, count));
-        Some(Self {
-            step,
-            samples: Some(samples),
-            datasets: pairs.chain((only != 0).then_some((only, samples))).collect(),
-            tokens: object("ntokens_seen").as_ref().and_then(count),
-        })
+        // The first item is the fingerprint of the job's only dataset, or else 0.
+        let (&[fingerprint, samples, _], counts_by_dataset) = cursor.split_first_chunk::<3>()?;
+        let (pairs, _) = counts_by_dataset.as_chunks::<2>();
+        let mut datasets: BTreeMap<_, _> =
+            pairs.iter().map(|&[dataset, count]| (dataset, count)).collect();
+        if fingerprint != 0 {
+            datasets.insert(fingerprint, samples);
+        }
+        let tokens = object("ntokens_seen").as_ref().and_then(count);
+        Some(Self { step, samples: Some(samples), datasets, tokens })
     }
 
     /// The samples that were read of the datasets with these fingerprints.
