@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
 use config::{
     Config,
     dataset::{cache_folder, explain},
@@ -12,18 +13,18 @@ use datasets::{Cache, Corpus};
 ///
 /// # Errors
 /// One line that names the folder or file and what to do.
-pub(crate) fn check(config: &Config) -> Result<Corpus, String> {
+pub(crate) fn check(config: &Config) -> Result<Corpus> {
     let corpus = Corpus::open(Path::new(&config.training.dataset_path), config.validation.enable)
-        .map_err(|error| explain(&error))?;
+        .map_err(|error| anyhow!(explain(&error)))?;
     let limit = VERIFIED_BYTES / corpus.train.files().len() as u64;
     for file in corpus.files().filter(|file| !file.is_remote() && file.bytes() <= limit) {
-        file.verify().map_err(|error| error.to_string())?;
+        file.verify()?;
     }
     Ok(corpus)
 }
 
 /// [`check`], and starts caching what is in a bucket.
-pub(crate) fn open(config: &Config) -> Result<Corpus, String> {
+pub(crate) fn open(config: &Config) -> Result<Corpus> {
     let corpus = check(config)?;
     let max_bytes = (config.training.dataset_cache_gb * 1e9) as u64;
     Cache::new(cache_folder(config).join("shards"), max_bytes).fill_in_background(corpus.clone());

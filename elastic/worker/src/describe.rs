@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
+use anyhow::Result;
 use clap::Args;
+use common::error::describe;
 use config::Config;
 use engine::model::registry;
 use job::model::Footprint;
@@ -24,14 +26,14 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(why) => {
-            eprintln!("{why}");
+            eprintln!("{}", describe(why));
             ExitCode::FAILURE
         }
     }
 }
 
-fn footprint(config: &str) -> Result<String, String> {
-    let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
-    let model = registry::build(&shape(&config)?).map_err(|error| error.to_string())?;
-    serde_json::to_string(&Footprint::of(&model.outline())).map_err(|error| error.to_string())
+fn footprint(config: &str) -> Result<String> {
+    let config: Config = serde_json::from_str(config)?;
+    let model = registry::build(&shape(&config)?)?;
+    Ok(serde_json::to_string(&Footprint::of(&model.outline()))?)
 }

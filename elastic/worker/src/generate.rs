@@ -6,7 +6,9 @@ use std::{
     process::ExitCode,
 };
 
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use common::error::describe;
 use config::{
     Config, Context, Resolved,
     chat::{Prompter, Stop},
@@ -67,14 +69,14 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
             if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(why) => {
-            eprintln!("elastic: {why}");
+            eprintln!("elastic: {}", describe(why));
             ExitCode::FAILURE
         }
     }
 }
 
-fn generate(arguments: &Arguments) -> Result<String, String> {
-    let saved = Saved::at(&arguments.ckpt).map_err(|error| error.to_string())?;
+fn generate(arguments: &Arguments) -> Result<String> {
+    let saved = Saved::at(&arguments.ckpt)?;
     let is_export = matches!(saved, Saved::Model(_));
     let (Saved::Model(named) | Saved::Checkpoint(named)) = saved;
     let checkpoint = named.canonicalize().unwrap_or_else(|_| named.clone());
@@ -84,10 +86,10 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
     let mut config = match recorded {
         _ if is_export => of_export(&checkpoint, recorded)?,
         Some(config) if config.is_trainer_script() => {
-            return Err(format!(
+            bail!(
                 "the built-in engine lacks this model: load {} with transformers or PEFT",
                 job.join("final").display()
-            ));
+            );
         }
         Some(config) => config,
         // `elastic ckpt average` describes its result.
@@ -95,9 +97,7 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
             is_described = true;
             of_export(&checkpoint, None)?
         }
-        None => {
-            Config::load(arguments.config.as_deref(), &[]).map_err(|error| error.to_string())?
-        }
+        None => Config::load(arguments.config.as_deref(), &[])?,
     };
     // An export of the weights alone may have any dtype, and its adapters may be merged in.
     let stored = Checkpoint::open(&checkpoint).and_then(Checkpoint::with_torchtitan_names).ok();
@@ -115,14 +115,14 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
     let Arguments { prompt, tokens, temperature, seed, .. } = arguments;
     let (echo, prompt) = match config.sft.enable && !arguments.raw {
         true => ("", Prompter::new(&config, &tokenizer)?.prompt(prompt)?),
-        false => (prompt.as_str(), tokenizer.prompt(prompt).map_err(|error| error.to_string())?),
+        false => (prompt.as_str(), tokenizer.prompt(prompt)?),
     };
     let needs_logits = *tokens > 0 || arguments.logits.is_some();
     if prompt.is_empty() && needs_logits {
-        return Err(format!(
+        bail!(
             "--prompt {:?} has no tokens, and the tokenizer has no BOS token: give a text to continue",
             arguments.prompt
-        ));
+        );
     }
     let context = prompt.len().saturating_add(*tokens);
     let context = context.min(shape(&config)?.max_seq_len.unwrap_or(MAX_CONTEXT));
@@ -137,11 +137,9 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
         // Short examples do not shorten the context of a pretrained model.
         settings.training.seq_len = context;
     }
-    let mut engine =
-        Engine::with_options(settings, options(&config, Some(job))?).map_err(|e| e.to_string())?;
-    let mut import = |weights: &dyn Source| {
-        engine.import(weights, &checkpoint, &|| false).map_err(|error| error.to_string())
-    };
+    let mut engine = Engine::with_options(settings, options(&config, Some(job))?)?;
+    let mut import =
+        |weights: &dyn Source| anyhow::Ok(engine.import(weights, &checkpoint, &|| false)?);
     match stored {
         _ if is_export => {
             let model = weights::open(&checkpoint)?;
@@ -149,13 +147,12 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
             with_imported(&config, &*model, import)?
         }
         Some(stored) => import(&stored),
-        None => engine.load(&named).map(drop).map_err(|error| error.to_string()),
+        None => engine.load(&named).map(drop).map_err(Into::into),
     }?;
     if let Some(path) = &arguments.logits {
-        let logits = engine.logits(&prompt).map_err(|error| error.to_string())?;
+        let logits = engine.logits(&prompt)?;
         let bytes: Vec<u8> = logits.into_iter().flat_map(f32::to_le_bytes).collect();
-        std::fs::write(path, bytes)
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        std::fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
     }
     let (draw, stop) = ((*temperature, *seed), Stop::new(&config, &tokenizer));
     Ok(echo.to_owned() + &speak_until(&engine, &tokenizer, &prompt, *tokens, draw, &stop)?)
@@ -168,7 +165,7 @@ pub(crate) fn speak(
     prompt: &[i64],
     tokens: usize,
     draw: (f64, u64),
-) -> Result<String, String> {
+) -> Result<String> {
     speak_until(engine, tokenizer, prompt, tokens, draw, &Stop::eos(tokenizer))
 }
 
@@ -179,7 +176,7 @@ fn speak_until(
     tokens: usize,
     (temperature, seed): (f64, u64),
     stop: &Stop,
-) -> Result<String, String> {
+) -> Result<String> {
     let is_end = |id: &i64| stop.tokens.iter().any(|end| i64::from(*end) == *id);
     let end_in = |text: &str| text.find(stop.text.as_ref()?);
     let is_complete = |ids: &[i64]| {
@@ -187,17 +184,16 @@ fn speak_until(
             || stop.text.is_some()
                 && tokenizer.decode(ids).is_ok_and(|text| end_in(&text).is_some())
     };
-    let ids = engine.generate_until(prompt, tokens, temperature, seed, &is_complete);
-    let mut ids = ids.map_err(|error| error.to_string())?;
+    let mut ids = engine.generate_until(prompt, tokens, temperature, seed, &is_complete)?;
     ids.pop_if(|id| is_end(id));
     // Of a word that begins with a blank, only its place says so.
-    let before = tokenizer.decode(prompt).map_err(|error| error.to_string())?;
-    let text = tokenizer.decode(&[prompt, &ids].concat()).map_err(|error| error.to_string())?;
+    let before = tokenizer.decode(prompt)?;
+    let text = tokenizer.decode(&[prompt, &ids].concat())?;
     let text = text.strip_prefix(&before).unwrap_or(&text);
     Ok(text[..end_in(text).unwrap_or(text.len())].to_owned())
 }
 
-fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String> {
+fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer> {
     let dataset = Path::new(&config.training.dataset_path);
     let known = match &arguments.tokenizer {
         Some(name) => Tokenizer::open(name).map(Some),
@@ -207,7 +203,7 @@ fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String
             None => Ok((shape(config)?.vocab_size == 256).then_some(Tokenizer::Byte)),
         },
     };
-    known.map_err(|error| error.to_string())?.ok_or_else(|| {
+    known?.with_context(|| {
         let folder = dataset.display();
         format!("{folder} does not say what its tokens were made with: name it by --tokenizer")
     })
@@ -215,12 +211,12 @@ fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String
 
 /// The configuration of an exported model. Outside its `job`'s folder, a chat template marks it as
 /// fine-tuned.
-fn of_export(folder: &Path, job: Option<Config>) -> Result<Config, String> {
+fn of_export(folder: &Path, job: Option<Config>) -> Result<Config> {
     let path = |key: &str| format!("--{key}={}", folder.display());
     let mut keys = Vec::from(["model.pretrained", "training.dataset_path"].map(path));
     keys.extend(["--model.disable_dropout".into(), "--training.seq_len=1".into()]);
     let resolved = Resolved::load_for(None, &keys, Context { fresh: true, ..Context::default() });
-    let mut config = resolved.map_err(|error| error.to_string())?.config;
+    let mut config = resolved?.config;
     config.sft.prompt_style = PromptStyle::Chat;
     (config.sft.enable, config.sft.prompt_style) = match job {
         Some(job) => (job.sft.enable, job.sft.prompt_style),

@@ -69,7 +69,7 @@ struct EngineFactory;
 
 impl Factory for EngineFactory {
     fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
-        let (trainer, settings) = trainer::build(start)?;
+        let (trainer, settings) = trainer::build(start).map_err(common::error::describe)?;
         Ok((Box::new(trainer), settings))
     }
 }

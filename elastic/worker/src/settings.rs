@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Result;
 use config::{
     Config, Field,
     dataset::Separator,
@@ -21,19 +22,18 @@ use engine::{
 };
 
 /// The shape of the model, which may be one that this program brings along.
-pub(crate) fn shape(config: &Config) -> Result<Shape, String> {
+pub(crate) fn shape(config: &Config) -> Result<Shape> {
     let keys = &config.model;
-    let shape = registry::find(&keys.name.0, &keys.flavor.0);
-    config.sized(shape.map_err(|error| error.to_string())?)
+    config.sized(registry::find(&keys.name.0, &keys.flavor.0)?)
 }
 
 /// The engine's configuration. `micro_batches` is the frozen global batch.
 ///
 /// # Errors
 /// One line that names the key.
-pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<EngineConfig, String> {
+pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<EngineConfig> {
     let model = shape(config)?;
-    let separator = Separator::of(config).map_err(|error| error.to_string())?;
+    let separator = Separator::of(config)?;
     let parallelism = &config.parallelism;
     let local = config.micro_batch_size() as usize;
     let scheduler = &config.lr_scheduler;
@@ -102,7 +102,7 @@ pub(crate) fn reduction(config: &Config) -> Reduction {
 }
 
 /// How the engine extends the model and uses its device. `checkpoints` is the job's folder.
-pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Options, String> {
+pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Options> {
     let mut options = Options::default();
     options.extensions = config.extensions()?;
     options.base_weights = checkpoints.and_then(|folder| config.base_weights(folder));

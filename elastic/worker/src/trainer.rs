@@ -11,6 +11,8 @@ use std::{
 use actors::worker::{
     Applied, Connector, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
+use anyhow::{Context as _, Result, anyhow};
+use common::error::describe;
 use config::machine;
 use config::{Config, RankPlan, RemoteWeights};
 use dcp::staging::Buffers;
@@ -104,29 +106,28 @@ impl Snapshot for Downloading {
 }
 
 /// Builds the trainer, and the engine as far as the global batch is known.
-pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> {
+pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     let config: Config = serde_json::from_str(&start.config)
-        .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
+        .context("the job's configuration does not fit this worker")?;
     cuda::keep_workspace(&config);
     config.check_memory(start.spec.min_nodes, 1)?;
     config.check_encryption()?;
     let corpus = dataset::open(&config)?;
-    let device = cuda::device(config.elastic.device, start.slot)?;
-    let mut arithmetic =
-        engine::canary_digest(device, dtype(&config)).map_err(cuda::explain_first_use)?;
+    let device = cuda::device(config.elastic.device, start.slot).map_err(anyhow::Error::msg)?;
+    let mut arithmetic = engine::canary_digest(device, dtype(&config))
+        .map_err(|error| anyhow!(cuda::explain_first_use(error)))?;
     // Async TP rounds differently, which the canary's single rank cannot show.
     let has_tp = matches!(device, Device::Gpu(_)) && config.parallelism.tensor_parallel_degree > 1;
     arithmetic[0] ^= u8::from(has_tp && config.parallelism.enable_async_tensor_parallel);
     // So do the kernels that replace FlashAttention if it fails its check.
     let revision = options(&config, None)?.revision;
     let falls_back = wide_attention_falls_back(device, dtype(&config), &shape(&config)?, revision);
-    arithmetic[1] ^= u8::from(falls_back.map_err(|error| error.to_string())?);
+    arithmetic[1] ^= u8::from(falls_back?);
     let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     let ledger = folder.join(format!("{}.jsonl", std::process::id()));
     let parallel = start.spec.parallel;
-    let peak_flops = engine::peak_flops(device, dtype(&config));
-    let peak_flops = peak_flops.map_err(|error| error.to_string())?;
+    let peak_flops = engine::peak_flops(device, dtype(&config))?;
     let profiler = Profiler::new(&config, &start.dump_folder);
     let mut trainer = EngineTrainer {
         peers: config.peer_policy(),
@@ -160,16 +161,15 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
 }
 
 impl EngineTrainer {
-    fn new_engine(&self, micro_batches: u32) -> Result<Engine, String> {
+    fn new_engine(&self, micro_batches: u32) -> Result<Engine> {
         let mut config = engine_config(&self.config, micro_batches)?;
         config.parallelism.mesh = self.parallel;
         config.device = self.device;
         let mut engine =
-            Engine::with_options(config, options(&self.config, Some(&self.checkpoint_folder))?)
-                .map_err(|error| error.to_string())?;
+            Engine::with_options(config, options(&self.config, Some(&self.checkpoint_folder))?)?;
         engine.use_corpus(self.corpus.clone());
         engine.skip_batches(&self.config.training.skip_batches.0);
-        engine.keep_ledger(&unused(&self.ledger)).map_err(|error| error.to_string())?;
+        engine.keep_ledger(&unused(&self.ledger))?;
         Ok(engine)
     }
 
@@ -231,8 +231,7 @@ impl EngineTrainer {
             Ok(_) => {
                 self.failed_starts = 0;
                 if let Some(usable) = self.usable_gpu_memory()? {
-                    let fits = self.config.check_usable_gpu_memory(self.mesh, usable);
-                    fits.map_err(TrainerError::Fatal)?;
+                    self.config.check_usable_gpu_memory(self.mesh, usable).map_err(fatal)?;
                 }
             }
             Err(TrainerError::Collective(
@@ -272,10 +271,9 @@ impl EngineTrainer {
 
     /// Reads this rank's shard of the weights in a bucket that the job starts from.
     fn import(&mut self) -> Result<(), TrainerError> {
-        let folder = dcp::Dir::at(&self.checkpoint_folder).map_err(|error| error.to_string());
-        let weights = folder.and_then(|folder| RemoteWeights::read(&folder));
+        let folder = dcp::Dir::at(&self.checkpoint_folder).map_err(|error| fatal(error.into()))?;
         // Any other source was copied to a checkpoint: other weights are no substitute.
-        let Some(weights) = weights.map_err(TrainerError::Fatal)? else {
+        let Some(weights) = RemoteWeights::read(&folder).map_err(fatal)? else {
             let why = "what the job started from is damaged, and no checkpoint is left: start \
                        anew with --fresh";
             return Err(TrainerError::Fatal(why.into()));
@@ -283,12 +281,16 @@ impl EngineTrainer {
         let (config, abort) = (self.config.clone(), self.abort_poll());
         let imported = weights
             .with(&config, |model| self.call(|engine| engine.import(model, weights.url(), &abort)));
-        imported.map_err(TrainerError::Fatal)?
+        imported.map_err(fatal)?
     }
 
     fn validation_batches(&self) -> Option<u64> {
         u64::try_from(self.config.validation.steps).ok()
     }
+}
+
+fn fatal(error: anyhow::Error) -> TrainerError {
+    TrainerError::Fatal(describe(error))
 }
 
 fn sample(engine: &mut Engine, seed: u64) -> Option<String> {
@@ -343,8 +345,7 @@ impl Trainer for EngineTrainer {
         shares: &Shares,
     ) -> Result<(), TrainerError> {
         if self.engine.is_none() {
-            let engine = self.new_engine(shares.total()).map_err(TrainerError::Fatal)?;
-            self.engine = Some(engine);
+            self.engine = Some(self.new_engine(shares.total()).map_err(fatal)?);
         }
         self.rank = rank as usize;
         self.mesh = self.parallel.of(self.config.sharding(), width, shares);
@@ -410,7 +411,7 @@ impl Trainer for EngineTrainer {
         let ranks = self.call(|_| Ok(all_gather(mesh, &own, deadline)?))?;
         let step = (self.mesh, self.engine()?.config().micro_batches());
         let RankPlan { host, mut run, round, spare } =
-            self.config.rank_plan(step, &ranks, self.rank).map_err(TrainerError::Fatal)?;
+            self.config.rank_plan(step, &ranks, self.rank).map_err(fatal)?;
         let peers = self.peers.clone();
         self.call(|engine| {
             engine.locate(mesh, &host, deadline)?;

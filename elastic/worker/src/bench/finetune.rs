@@ -6,6 +6,7 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Context, Result};
 use clap::Args;
 use common::{exit::Exit, scratch::Scratch};
 use config::Config;
@@ -37,10 +38,8 @@ pub(crate) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
     if let Some(key) = overrides.first() {
-        return Err(Failure(
-            Exit::Usage,
-            format!("{key}: this benchmark takes no configuration keys"),
-        ));
+        let message = format!("{key}: this benchmark takes no configuration keys");
+        return Err(Failure(Exit::Usage, message));
     }
     let dense = json!({
         "model_type": "llama", "num_hidden_layers": arguments.layers, "vocab_size": 49152,
@@ -60,10 +59,11 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     Ok(())
 }
 
-fn compare(title: &str, model: &Value, rank: u32, arguments: &Arguments) -> Result<(), String> {
-    let scratch = Scratch::new()?;
-    let (folder, seq_len) = (scratch.path(), arguments.seq_len);
-    write_inputs(folder, model).map_err(|error| format!("{}: {error}", folder.display()))?;
+fn compare(title: &str, model: &Value, rank: u32, arguments: &Arguments) -> Result<()> {
+    let scratch = Scratch::new().map_err(anyhow::Error::msg)?;
+    let folder = scratch.path();
+    let seq_len = arguments.seq_len;
+    write_inputs(folder, model).with_context(|| folder.display().to_string())?;
     let ours = |name: &str, format: &str| {
         let keys = format!(
             "--lora.r={rank} --quantize.base={format} --training.seq_len={seq_len} \
@@ -72,12 +72,7 @@ fn compare(title: &str, model: &Value, rank: u32, arguments: &Arguments) -> Resu
         let paths = ["model.pretrained", "training.dataset_path", "job.dump_folder"]
             .map(|key| format!("--{key}={}", folder.display()));
         let keys: Vec<_> = keys.split(' ').map(String::from).chain(paths).collect();
-        Group::ours(
-            name,
-            &Config::load(None, &keys).map_err(|error| error.to_string())?,
-            1,
-            &["--watch"],
-        )
+        Group::ours(name, &Config::load(None, &keys)?, 1, &["--watch"])
     };
     let mut python = Command::new(&arguments.python);
     python.args(["-c", SCRIPT]).arg(folder).args([rank.to_string(), seq_len.to_string()]);

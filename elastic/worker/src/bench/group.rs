@@ -9,6 +9,7 @@ use std::{
     time::Instant,
 };
 
+use anyhow::{Context, Result};
 use config::Config;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -40,12 +41,11 @@ impl Group {
     pub(super) fn start(
         name: impl Into<String>,
         commands: impl IntoIterator<Item = Command>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let ranks = commands.into_iter().map(Rank::start).collect::<Result<Vec<_>, _>>()?;
         let mut group = Self { name: name.into(), greetings: Vec::new(), ranks };
         group.greetings = group.answers()?;
-        let all = serde_json::to_string(&group.greetings).map_err(|error| error.to_string())?;
-        group.tell(&all)?;
+        group.tell(&serde_json::to_string(&group.greetings)?)?;
         Ok(group)
     }
 
@@ -55,9 +55,9 @@ impl Group {
         config: &Config,
         ranks: usize,
         flags: &[&str],
-    ) -> Result<Self, String> {
-        let program = std::env::current_exe().map_err(|error| error.to_string())?;
-        let config = serde_json::to_string(config).map_err(|error| error.to_string())?;
+    ) -> Result<Self> {
+        let program = std::env::current_exe()?;
+        let config = serde_json::to_string(config)?;
         let command = |rank: usize| {
             let mut command = Command::new(&program);
             command.args(["bench", "rank", &config, &rank.to_string(), &ranks.to_string()]);
@@ -70,12 +70,12 @@ impl Group {
     }
 
     /// Seconds that all ranks need for some steps, and what each saw.
-    pub(super) fn steps(&mut self, count: u64) -> Result<(f64, Vec<Seen>), String> {
+    pub(super) fn steps(&mut self, count: u64) -> Result<(f64, Vec<Seen>)> {
         self.run(&count.to_string())
     }
 
     /// The same for any command.
-    pub(super) fn run(&mut self, command: &str) -> Result<(f64, Vec<Seen>), String> {
+    pub(super) fn run(&mut self, command: &str) -> Result<(f64, Vec<Seen>)> {
         let started = Instant::now();
         self.tell(command)?;
         let seen = self.answers()?;
@@ -96,34 +96,32 @@ impl Group {
         self.ranks.iter().map(|rank| rank.child.id()).collect()
     }
 
-    fn tell(&mut self, line: &str) -> Result<(), String> {
+    fn tell(&mut self, line: &str) -> Result<()> {
         for rank in &mut self.ranks {
             let told = rank.commands.as_mut().map(|commands| writeln!(commands, "{line}"));
-            told.transpose().map_err(|error| format!("a rank of {} ended: {error}", self.name))?;
+            told.transpose().with_context(|| format!("a rank of {} ended", self.name))?;
         }
         Ok(())
     }
 
-    fn answers<T: DeserializeOwned>(&mut self) -> Result<Vec<T>, String> {
+    fn answers<T: DeserializeOwned>(&mut self) -> Result<Vec<T>> {
         let name = &self.name;
         let answer = |rank: &mut Rank| {
             let line = rank.answers.next();
-            let line = line.ok_or_else(|| format!("a rank of {name} ended: see above"))?;
-            let line = line.map_err(|error| error.to_string())?;
-            serde_json::from_str(&line).map_err(|error| format!("{name} said {line}: {error}"))
+            let line = line.with_context(|| format!("a rank of {name} ended: see above"))??;
+            serde_json::from_str(&line).with_context(|| format!("{name} said {line}"))
         };
         self.ranks.iter_mut().map(answer).collect()
     }
 }
 
 impl Rank {
-    fn start(mut command: Command) -> Result<Self, String> {
+    fn start(mut command: Command) -> Result<Self> {
         let program = command.get_program().to_owned();
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child =
-            child.map_err(|error| format!("cannot run {}: {error}", program.display()))?;
+        let mut child = child.with_context(|| format!("cannot run {}", program.display()))?;
         let commands = child.stdin.take();
-        let answers = child.stdout.take().ok_or("a child without a standard output")?;
+        let answers = child.stdout.take().context("a child without a standard output")?;
         Ok(Self { child, commands, answers: BufReader::new(answers).lines() })
     }
 }

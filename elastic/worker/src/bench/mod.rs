@@ -24,7 +24,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use common::exit::Exit;
+use common::{error::describe, exit::Exit};
 use config::{Config, Resolved};
 
 use crate::dataset;
@@ -71,6 +71,12 @@ impl From<String> for Failure {
     }
 }
 
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
+        Self(Exit::Failed, describe(error))
+    }
+}
+
 impl Job {
     /// The configuration, changed by arguments. It names the keys that the benchmark does not use,
     /// and those that it replaces with `fixed` ones.
@@ -93,7 +99,7 @@ impl Job {
         );
         keys::note(&resolved, unused);
         let config = resolved.config;
-        dataset::check(&config).map_err(|why| Failure(Exit::Usage, why))?;
+        dataset::check(&config).map_err(|error| Failure(Exit::Usage, describe(error)))?;
         Ok(config)
     }
 

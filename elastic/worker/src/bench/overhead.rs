@@ -14,6 +14,7 @@ use std::{
     sync::mpsc,
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use common::scratch::Scratch;
 use config::{Config, Resolved};
@@ -95,7 +96,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     job.write(&rows)
 }
 
-fn measure(config: &Config, nodes: u32) -> Result<Row, String> {
+fn measure(config: &Config, nodes: u32) -> Result<Row> {
     let mut twins = Group::ours("elastic", config, nodes as usize, &[])?;
     twins.steps(WARM_UP)?;
 
@@ -104,7 +105,7 @@ fn measure(config: &Config, nodes: u32) -> Result<Row, String> {
     let processes = family(job.child.id());
     let computing = threads(&processes, "device");
     if computing.len() != nodes as usize {
-        return Err(format!("{} threads compute for {nodes} nodes", computing.len()));
+        bail!("{} threads compute for {nodes} nodes", computing.len());
     }
     let now = || (processor_time(&processes), thread_time(&computing));
     let before = now();
@@ -142,22 +143,20 @@ struct Running {
 const SAYS: &str = "stderr";
 
 impl Running {
-    fn start(config: &Config, nodes: u32) -> Result<Self, String> {
-        let folder = Scratch::new()?;
+    fn start(config: &Config, nodes: u32) -> Result<Self> {
+        let folder = Scratch::new().map_err(anyhow::Error::msg)?;
         let mut config = config.clone();
         config.job.dump_folder = folder.path().join("job").display().to_string();
         let file = folder.path().join("job.toml");
-        std::fs::write(&file, Resolved::from(config).print()).map_err(|error| error.to_string())?;
-        let program = std::env::current_exe().map_err(|error| error.to_string())?;
-        let program = program.with_file_name("elastic");
+        std::fs::write(&file, Resolved::from(config).print())?;
+        let program = std::env::current_exe()?.with_file_name("elastic");
         let mut command = Command::new(&program);
         command.arg("run").arg(&file).args(["--standalone", &nodes.to_string()]);
-        let says = File::create(folder.path().join(SAYS)).map_err(|error| error.to_string())?;
+        let says = File::create(folder.path().join(SAYS))?;
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(says);
         let child = command.spawn();
-        let mut child =
-            child.map_err(|error| format!("cannot run {}: {error}", program.display()))?;
-        let lines = child.stdout.take().ok_or("a child without a standard output")?;
+        let mut child = child.with_context(|| format!("cannot run {}", program.display()))?;
+        let lines = child.stdout.take().context("a child without a standard output")?;
         let (done, steps) = mpsc::channel();
         std::thread::spawn(move || {
             let lines = BufReader::new(lines).lines().map_while(Result::ok);
@@ -167,13 +166,13 @@ impl Running {
     }
 
     /// Waits for the end of a step; which it was.
-    fn next(&mut self) -> Result<u64, String> {
+    fn next(&mut self) -> Result<u64> {
         self.reached()?;
         self.newest = self.steps.recv().map_err(|_| self.ended())?;
         Ok(self.newest)
     }
 
-    fn reach(&mut self, step: u64) -> Result<(), String> {
+    fn reach(&mut self, step: u64) -> Result<()> {
         while self.newest < step {
             self.next()?;
         }
@@ -181,7 +180,7 @@ impl Running {
     }
 
     /// The newest step by now.
-    fn reached(&mut self) -> Result<u64, String> {
+    fn reached(&mut self) -> Result<u64> {
         loop {
             match self.steps.try_recv() {
                 Ok(step) => self.newest = step,
@@ -191,9 +190,9 @@ impl Running {
         }
     }
 
-    fn ended(&self) -> String {
+    fn ended(&self) -> anyhow::Error {
         let says = std::fs::read_to_string(self.folder.path().join(SAYS)).unwrap_or_default();
-        format!("the job ended: {}", says.trim_end())
+        anyhow!("the job ended: {}", says.trim_end())
     }
 }
 

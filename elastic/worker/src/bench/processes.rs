@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Result;
 use nix::{
     sched::{CpuSet, sched_getaffinity, sched_setaffinity},
     time::clock_getcpuclockid,
@@ -75,18 +76,18 @@ pub(super) fn thread_time(threads: &[u32]) -> f64 {
 
 /// Has two threads share a processor, the `nth` of those there are, with the priority of the
 /// first.
-pub(super) fn share_processor(nth: usize, first: u32, second: u32) -> Result<(), String> {
-    let own = sched_getaffinity(Pid::this()).map_err(|error| error.to_string())?;
+pub(super) fn share_processor(nth: usize, first: u32, second: u32) -> Result<()> {
+    let own = sched_getaffinity(Pid::this())?;
     let there = (0..CpuSet::count()).filter(|cpu| own.is_set(*cpu).unwrap_or(false));
     let there: Vec<usize> = there.collect();
     let mut place = CpuSet::new();
-    place.set(there[nth % there.len()]).map_err(|error| error.to_string())?;
+    place.set(there[nth % there.len()])?;
     for thread in [first, second] {
-        sched_setaffinity(pid(thread), &place).map_err(|error| error.to_string())?;
+        sched_setaffinity(pid(thread), &place)?;
     }
     let id = |thread: u32| rustix::process::Pid::from_raw(thread.cast_signed());
-    let priority = getpriority_process(id(first)).map_err(|error| error.to_string())?;
-    setpriority_process(id(second), priority).map_err(|error| error.to_string())
+    let priority = getpriority_process(id(first))?;
+    Ok(setpriority_process(id(second), priority)?)
 }
 
 #[cfg(test)]

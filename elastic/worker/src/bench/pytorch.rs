@@ -2,6 +2,7 @@
 
 use std::{path::Path, process::Command};
 
+use anyhow::{Context, Result};
 use config::{Config, schema::ComputePrecision};
 use serde_json::json;
 
@@ -52,16 +53,15 @@ pub(super) fn start(
     config: &Config,
     how: How,
     ranks: u32,
-) -> Result<Group, String> {
+) -> Result<Group> {
     let file = |name: &str, text: &str| {
         let path = folder.join(name);
-        std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))
+        std::fs::write(&path, text).with_context(|| path.display().to_string())
     };
     file("step.py", SCRIPT)?;
     file("models.py", MODELS)?;
     let shape = settings::shape(config)?;
-    let outline = shape.outline().map_err(|error| error.to_string())?;
-    let own = outline.parameters().into_iter().filter(|param| param.tied.is_none());
+    let own = shape.outline()?.parameters().into_iter().filter(|param| param.tied.is_none());
     let parameters: Vec<_> = own.map(|param| (param.name, param.shape)).collect();
     let training = &config.training;
     let kind = match training.mixed_precision_param {

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context, Result};
 use clap::Args;
 use config::Config;
 use config::machine;
@@ -51,74 +52,66 @@ const LIMIT: Duration = Duration::from_secs(600);
 /// Larger than any ballot.
 const BALLOT: usize = 1 << 20;
 
-pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
+pub(super) fn run(arguments: &Arguments) -> Result<()> {
     engine::keep_memory();
     let &Arguments { ref config, rank, ranks, watch, resilient, snapshots, joins } = arguments;
-    let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
+    let config: Config = serde_json::from_str(config)?;
     let config = config::Start::New.with_revision(&config);
-    let text = |error: engine::Error| error.to_string();
     let (sharding, parallel) = (config.sharding(), config.parallel());
     let mesh = parallel.fit(sharding, ranks, config.micro_batches());
-    let mesh = mesh.filter(|mesh| mesh.ranks() == ranks).ok_or_else(|| {
+    let mesh = mesh.filter(|mesh| mesh.ranks() == ranks).with_context(|| {
         format!("no mesh of {ranks} ranks: training.global_batch_size is for fewer")
     })?;
     let micro_batches = config.cost(mesh)?.micro_batches;
     let token = Token { job: JobId(Uuid::nil()), era: Era(0), generation: Generation(1) };
     let mut comm = connect(token, rank)?;
     // libtorch is awake after this, and has what it needs without any state.
-    engine::arithmetic_digest(Device::Host).map_err(|error| error.to_string())?;
+    engine::arithmetic_digest(Device::Host)?;
     let mut engine =
-        Engine::with_options(engine_config(&config, micro_batches)?, options(&config, None)?)
-            .map_err(text)?;
+        Engine::with_options(engine_config(&config, micro_batches)?, options(&config, None)?)?;
     let shares = Shares::even(micro_batches, mesh.degree());
     let watch = watch.then(Watch::start);
-    engine.enter(token, rank, mesh.width(), &shares).map_err(text)?;
-    let node = NodeId::new(format!("n{rank}")).map_err(|error| error.to_string())?;
+    engine.enter(token, rank, mesh.width(), &shares)?;
+    let node = NodeId::new(format!("n{rank}"))?;
     let host = config.host(node, mesh)?;
     if resilient {
         let deadline = Instant::now() + LIMIT;
-        engine.introduce_with(&mut *comm, &host, &config.peer_policy(), deadline).map_err(text)?;
+        engine.introduce_with(&mut *comm, &host, &config.peer_policy(), deadline)?;
     }
     if !joins || rank + 1 < comm.size() {
-        engine.try_initialize().map_err(text)?;
+        engine.try_initialize()?;
     }
     for line in std::io::stdin().lines() {
-        let line = line.map_err(|error| error.to_string())?;
+        let line = line?;
         let count: u64 = match line.trim() {
             "join" => {
                 let sources = [Source { rank: 0, shard: Shard::WHOLE }];
                 engine
                     .sync(&mut *comm, &sources, &[ranks - 1], Instant::now() + LIMIT)
-                    .map(|()| 0)
-                    .map_err(text)?
+                    .map(|()| 0)?
             }
-            "transfer" => transfer(&mut *comm, 3 * engine.parameter_count())
-                .map(|()| 0)
-                .map_err(|error| error.to_string())?,
-            count => count.parse().map_err(|error| format!("{line}: {error}"))?,
+            "transfer" => transfer(&mut *comm, 3 * engine.parameter_count()).map(|()| 0)?,
+            count => count.parse().with_context(|| line.clone())?,
         };
         let mut update = Duration::ZERO;
         for _ in 0..count {
             let deadline = Instant::now() + LIMIT;
             if snapshots {
                 // Makes the copies, which the next call drops again.
-                engine.introduce(&mut *comm, &host, deadline).map_err(text)?;
-                engine.before_step(&mut *comm, &|| false, deadline).map_err(text)?;
-                engine
-                    .introduce(&mut *comm, &Host { capacity: 0, ..host.clone() }, deadline)
-                    .map_err(text)?;
+                engine.introduce(&mut *comm, &host, deadline)?;
+                engine.before_step(&mut *comm, &|| false, deadline)?;
+                engine.introduce(&mut *comm, &Host { capacity: 0, ..host.clone() }, deadline)?;
             }
-            engine.before_step(&mut *comm, &|| false, deadline).map_err(text)?;
-            let ballot = engine.prepare(&mut *comm, &|| false, deadline).map_err(text)?;
-            let ballots = comm.all_gather_bytes(&ballot, BALLOT, deadline);
-            let verdict = engine.tally(&ballots.map_err(|error| error.to_string())?);
-            let verdict = verdict.map_err(text)?;
+            engine.before_step(&mut *comm, &|| false, deadline)?;
+            let ballot = engine.prepare(&mut *comm, &|| false, deadline)?;
+            let ballots = comm.all_gather_bytes(&ballot, BALLOT, deadline)?;
+            let verdict = engine.tally(&ballots)?;
             let prepared = Instant::now();
-            engine.apply(&verdict).map_err(text)?;
+            engine.apply(&verdict)?;
             update = prepared.elapsed();
         }
         // Background work must not run in the time of the next group.
-        bench::wait_for_peer_copy(&mut engine).map_err(text)?;
+        bench::wait_for_peer_copy(&mut engine)?;
         let memory = watch.as_ref().map_or(0, Watch::most);
         say(&Seen { update: update.as_secs_f64(), memory })?;
     }
@@ -145,27 +138,26 @@ fn transfer(
     comm.barrier(deadline)
 }
 
-fn say(what: &impl serde::Serialize) -> Result<(), String> {
-    println!("{}", serde_json::to_string(what).map_err(|error| error.to_string())?);
-    std::io::stdout().flush().map_err(|error| error.to_string())
+fn say(what: &impl serde::Serialize) -> Result<()> {
+    println!("{}", serde_json::to_string(what)?);
+    Ok(std::io::stdout().flush()?)
 }
 
 /// Says where this rank is, learns where all are, and meets them.
-fn connect(token: Token, rank: usize) -> Result<Box<dyn Communicator>, String> {
-    let text = |error: transport::collective::Error| error.to_string();
-    let listener = Listener::bind(([127, 0, 0, 1], 0).into()).map_err(text)?;
+fn connect(token: Token, rank: usize) -> Result<Box<dyn Communicator>> {
+    let listener = Listener::bind(([127, 0, 0, 1], 0).into())?;
     say(&listener.local_addr().to_string())?;
     let mut line = String::new();
-    std::io::stdin().read_line(&mut line).map_err(|error| error.to_string())?;
+    std::io::stdin().read_line(&mut line)?;
     let all: Vec<std::net::SocketAddr> =
-        serde_json::from_str(&line).map_err(|error| format!("{line}: {error}"))?;
+        serde_json::from_str(&line).with_context(|| line.clone())?;
     if all.len() == 1 {
         return Ok(Box::new(Solo::new(token)));
     }
     // Everybody on this machine could join: it is a benchmark.
     let spec = MeshSpec { token, key: [7; 32], rank, addresses: all };
-    let abort = AbortHandle::new().map_err(text)?;
-    Ok(Box::new(listener.connect(spec, Instant::now() + LIMIT, &abort).map_err(text)?))
+    let abort = AbortHandle::new()?;
+    Ok(Box::new(listener.connect(spec, Instant::now() + LIMIT, &abort)?))
 }
 
 /// Looks at the memory of this process all the time.

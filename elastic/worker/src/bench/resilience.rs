@@ -1,6 +1,7 @@
 //! `elastic bench resilience`: what peer copies and integrity checks cost, and what rebalancing
 //! gains when one rank is slow.
 
+use anyhow::Result;
 use clap::Args;
 use serde::Serialize;
 
@@ -71,8 +72,8 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
 fn compare(
     mut groups: Vec<Group>,
     rounds: u32,
-    step: fn(&mut Group) -> Result<f64, String>,
-) -> Result<Vec<Row>, String> {
+    step: fn(&mut Group) -> Result<f64>,
+) -> Result<Vec<Row>> {
     let rounds = (0..rounds).map(|_| groups.iter_mut().map(step).collect());
     let rounds: Vec<Vec<f64>> = rounds.collect::<Result<_, _>>()?;
     let row = |(at, group): (usize, &Group)| {
@@ -84,6 +85,6 @@ fn compare(
     Ok(groups.iter().enumerate().map(row).collect())
 }
 
-fn throttled_step(group: &mut Group) -> Result<f64, String> {
+fn throttled_step(group: &mut Group) -> Result<f64> {
     throttled(&group.processes(), &QUOTAS, || Ok(group.steps(1)?.0))
 }

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Instant};
 
+use anyhow::Result;
 use clap::Args;
 use common::scratch::Scratch;
 use serde::Serialize;
@@ -73,11 +74,9 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
 }
 
 /// The seconds from spawning a group until it could step, and its peak memory.
-fn start(
-    name: &str,
-    spawn: impl FnOnce() -> Result<Group, String>,
-) -> Result<(&str, f64, u64), String> {
-    let (began, mut group) = (Instant::now(), spawn()?);
+fn start(name: &str, spawn: impl FnOnce() -> Result<Group>) -> Result<(&str, f64, u64)> {
+    let began = Instant::now();
+    let mut group = spawn()?;
     group.steps(0)?;
     Ok((name, began.elapsed().as_secs_f64(), group.peak_memory()))
 }

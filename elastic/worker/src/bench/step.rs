@@ -84,7 +84,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
                     of.micro_batches(),
                     of.training.local_batch_size,
                     of.training.seq_len,
-                    of.footprint().map(|model| model.parameters),
+                    of.footprint().ok().map(|model| model.parameters),
                 )
             };
             if sizes(&changed) != sizes(&config) {

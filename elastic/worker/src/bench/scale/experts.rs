@@ -1,15 +1,16 @@
 //! The training state of the fullest rank of DeepSeek-V3 under expert parallelism.
 
-use super::{Cost, Scale};
-
+use anyhow::Result;
 use engine::unstable::bench;
+
+use super::{Cost, Scale};
 
 /// DeepSeek's own expert-parallel degree.
 const DEGREE: u32 = 64;
 /// Float32 weights, gradients and both moments.
 const BYTES_PER_ELEMENT: u64 = 16;
 
-pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
+pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let ranks = scale.mesh.ranks();
     let degree = DEGREE.min(1 << ranks.trailing_zeros());
     let keys = [

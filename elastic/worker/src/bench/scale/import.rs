@@ -1,8 +1,9 @@
 //! What the middle rank reads from a bucket at a start from Hugging Face weights. Sparse files stand
 //! in for the objects, and requests are counted as launches.
 
-use std::{collections::BTreeMap, error::Error, fs::File, io::Write, path::Path};
+use std::{collections::BTreeMap, fs::File, io::Write, path::Path};
 
+use anyhow::Result;
 use dcp::{
     Checkpoint, Dtype, Region,
     convert::{self, Source, Tensor},
@@ -15,17 +16,11 @@ use serde_json::json;
 
 use super::{Cost, Scale};
 
-pub(super) type Counted<T> = Result<T, Box<dyn Error>>;
-
 /// Bytes of a file, as Hugging Face's programs cut them.
 const FILE_BYTES: u64 = 5_000_000_000;
 
 /// Includes the headers of all files.
-pub(super) fn import(scale: &Scale) -> Result<Cost, String> {
-    count(scale).map_err(|error| error.to_string())
-}
-
-fn count(scale: &Scale) -> Counted<Cost> {
+pub(super) fn import(scale: &Scale) -> Result<Cost> {
     let folder = tempfile::tempdir()?;
     let reads = bench::shard_reads(&scale.engine()?, scale.mesh.shard(scale.mesh.ranks() / 2));
     let bucket = Metered::new(folder.path());
@@ -43,7 +38,7 @@ pub(super) fn traffic(bucket: &Metered) -> Cost {
     Cost { bytes: Some(traffic.bytes), launches: Some(traffic.requests), ..Cost::default() }
 }
 
-pub(super) fn read(source: &dyn Source, reads: Vec<(String, Region)>) -> Counted<()> {
+pub(super) fn read(source: &dyn Source, reads: Vec<(String, Region)>) -> Result<()> {
     let tensors: BTreeMap<_, _> =
         source.tensors().into_iter().map(|tensor| (tensor.fqn.clone(), tensor)).collect();
     let find = |(fqn, region): (String, Region)| match tensors.get(&fqn) {
@@ -68,7 +63,7 @@ impl Source for Zeros {
 }
 
 /// Writes the headers of the model's safetensors, in bfloat16.
-fn write_model(scale: &Scale, folder: &Path) -> Counted<()> {
+fn write_model(scale: &Scale, folder: &Path) -> Result<()> {
     let names = config::weights::names(&scale.config)?;
     let has_biases = hub::weights::lost_bias_warning(names.family).is_none();
     let mut model = Zeros(Vec::new());

@@ -2,6 +2,7 @@
 
 use std::{path::Path, time::Instant};
 
+use anyhow::Result;
 use dcp::{
     Dtype, ShardWriter,
     storage::Metered,
@@ -13,22 +14,22 @@ use job::{mesh::Mesh, plan::Shard};
 
 use super::{
     Cost, Scale,
-    import::{Counted, read, traffic},
+    import::{read, traffic},
 };
 
 /// About the bytes of the archive around a shard.
 const ARCHIVE: u64 = 1024;
 
-pub(super) fn index(scale: &Scale) -> Result<Cost, String> {
-    measure(scale, false).map_err(|error| error.to_string())
+pub(super) fn index(scale: &Scale) -> Result<Cost> {
+    measure(scale, false)
 }
 
 /// Leaves out the index.
-pub(super) fn load(scale: &Scale) -> Result<Cost, String> {
-    measure(scale, true).map_err(|error| error.to_string())
+pub(super) fn load(scale: &Scale) -> Result<Cost> {
+    measure(scale, true)
 }
 
-fn measure(scale: &Scale, with_state: bool) -> Counted<Cost> {
+fn measure(scale: &Scale, with_state: bool) -> Result<Cost> {
     let engine = scale.engine()?;
     let folder = tempfile::tempdir()?;
     // Unlike the middle rank's, its shard does not begin where one of another mesh does.
@@ -39,7 +40,7 @@ fn measure(scale: &Scale, with_state: bool) -> Counted<Cost> {
 }
 
 /// Writes a checkpoint of zeros. The data files that no reader needs stay empty.
-fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Counted<Metered> {
+fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result<Metered> {
     let bucket = Metered::new(folder);
     let needs = Vec::from_iter(readers.iter().map(|shard| bench::needs(engine, *shard)));
     let mut shards = vec![bench::saved_scalars(engine)?.write(folder, mesh.ranks())?];
@@ -53,14 +54,8 @@ fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Counte
             let path = vec![fqn.as_str().into()];
             let bytes = region.elements() * Dtype::F32.size() as u64;
             if is_read {
-                writer.tensor(
-                    &fqn,
-                    &path,
-                    Dtype::F32,
-                    &shape,
-                    &region,
-                    &vec![0; bytes as usize],
-                )?;
+                let zeros = vec![0; bytes as usize];
+                writer.tensor(&fqn, &path, Dtype::F32, &shape, &region, &zeros)?;
             } else {
                 let offset = unwritten.last().map_or(0, |last| last.offset + last.length);
                 let kind = Kind::Tensor { dtype: Dtype::F32, shape, region };
@@ -77,7 +72,7 @@ fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Counte
 }
 
 /// The cost of the index, or that of the state.
-fn count(engine: &Engine, bucket: &Metered, shard: Shard, with_state: bool) -> Counted<Cost> {
+fn count(engine: &Engine, bucket: &Metered, shard: Shard, with_state: bool) -> Result<Cost> {
     let began = Instant::now();
     let needs = bench::needs(engine, shard);
     let checkpoint = open_part_in(bucket.dir(), &|fqn, saved| needs.meets(fqn, saved))?;

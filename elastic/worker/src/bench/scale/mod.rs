@@ -14,8 +14,10 @@ mod vote;
 
 use std::{path::PathBuf, time::Duration};
 
+use anyhow::{Context, Result};
 use clap::{Args, builder::PossibleValuesParser};
 use common::{
+    error::describe,
     exit::Exit,
     print::{bytes, grouped},
 };
@@ -31,7 +33,7 @@ use serde::Serialize;
 use super::{Failure, keys, write_json};
 use crate::settings::{engine_config, options};
 
-type Phase = (&'static str, fn(&Scale) -> Result<Cost, String>);
+type Phase = (&'static str, fn(&Scale) -> Result<Cost>);
 
 /// In the order of a job's life.
 const PHASES: &[Phase] = &[
@@ -126,19 +128,19 @@ struct Row {
 
 impl Scale {
     /// Llama 70B under `FULL_SHARD` on nodes of 8 GPUs, with [`TURNS`] turns, changed by `overrides`.
-    fn new(ranks: u32, overrides: &[String]) -> Result<Self, String> {
+    fn new(ranks: u32, overrides: &[String]) -> Result<Self> {
         let key = |text: &str| text.split('=').next().unwrap_or_default().replace('-', "_");
         let is_kept = |ours: &String| overrides.iter().all(|theirs| key(theirs) != key(ours));
         let ours = LLAMA_70B.map(String::from).into_iter().filter(is_kept);
         let arguments: Vec<_> = ours.chain(overrides.iter().cloned()).collect();
-        let resolved = Resolved::load(None, &arguments).map_err(|error| error.to_string())?;
+        let resolved = Resolved::load(None, &arguments)?;
         keys::note(&resolved, keys::unused(&resolved, USES));
         let Resolved { mut config, origins, .. } = resolved;
         if config.elastic.device == Device::Auto {
             config.elastic.device = Device::Cuda;
         }
         let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches());
-        let mesh = mesh.filter(|mesh| mesh.ranks() == ranks).ok_or_else(|| {
+        let mesh = mesh.filter(|mesh| mesh.ranks() == ranks).with_context(|| {
             format!("--ranks {ranks}: the parallelism degrees and the batch size give no such mesh")
         })?;
         let micro_batches = match origins.contains_key("training.global_batch_size") {
@@ -158,13 +160,13 @@ impl Scale {
         Some(Self { config, mesh, first_mesh: self.mesh })
     }
 
-    /// Those of rank 0.
+    /// The reduce-scatter teams of rank 0.
     fn teams(&self) -> Teams {
         Teams::new(self.mesh, 0, |rank| rank / self.config.elastic.nproc_per_node)
     }
 
     /// The rounds of a step under FSDP, by replica, as large as `elastic plan` expects.
-    fn rounds(&self) -> Result<Vec<Vec<Vec<Wave>>>, String> {
+    fn rounds(&self) -> Result<Vec<Vec<Vec<Wave>>>> {
         let (run, mesh) = (self.config.trained_cost(self.mesh)?, self.mesh);
         let shares = Workload::even(mesh, run.sharding, run.micro_batches).shares;
         let size = self.config.costs(mesh, self.config.planned_machine())?.price(mesh).round;
@@ -173,18 +175,16 @@ impl Scale {
     }
 
     /// An engine of the job, which has the layout but no tensors.
-    fn engine(&self) -> Result<Engine, String> {
+    fn engine(&self) -> Result<Engine> {
         let config = engine_config(&self.config, self.config.cost(self.mesh)?.micro_batches)?;
-        Engine::with_options(config, options(&self.config, None)?)
-            .map_err(|error| error.to_string())
+        Ok(Engine::with_options(config, options(&self.config, None)?)?)
     }
 }
 
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
     let Arguments { ranks, phases, json } = arguments;
-    let scales: Result<Vec<_>, _> =
-        ranks.iter().map(|ranks| Scale::new(*ranks, overrides)).collect();
-    let scales = scales.map_err(|why| Failure(Exit::Usage, why))?;
+    let scales: Result<Vec<_>> = ranks.iter().map(|ranks| Scale::new(*ranks, overrides)).collect();
+    let scales = scales.map_err(|error| Failure(Exit::Usage, describe(error)))?;
     let smaller = Vec::from_iter(scales.iter().filter_map(Scale::without_a_node));
     print_row(["phase", "ranks", "time", "received", "launches", "sockets", "memory"].map(Some));
     let mut rows = Vec::new();
@@ -199,7 +199,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         let smaller = smaller.iter().filter(|_| AFTER_LOSS.contains(&phase));
         for (scale, lost_nodes) in whole.chain(smaller.map(|scale| (scale, 1))) {
             let ranks = scale.mesh.ranks();
-            let cost = measure(scale).map_err(|why| format!("{phase}, {ranks} ranks: {why}"))?;
+            let cost = measure(scale).with_context(|| format!("{phase}, {ranks} ranks"))?;
             print_row([
                 Some(phase.to_owned()),
                 Some(grouped(ranks.into())),

@@ -1,30 +1,32 @@
-//! The reduce-scatters under FSDP.
+//! Counts what the reduce-scatters of FSDP cost rank 0, without running them.
 
 use std::{collections::BTreeSet, time::Instant};
 
+use anyhow::Result;
 use config::schema::Reduction;
 use job::scatter::{Route, Teams};
 
 use super::{Cost, Scale};
 
-/// Those of one micro-batch for each rank.
-pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
+/// The cost of one wave, in which every rank has one micro-batch.
+pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     count(scale, |teams| vec![teams.full_route()])
 }
 
-/// Those of a whole step.
-pub(super) fn waves(scale: &Scale) -> Result<Cost, String> {
-    let (rounds, total) = (scale.rounds()?, scale.config.cost(scale.mesh)?.micro_batches);
+/// The cost of all waves of a step.
+pub(super) fn waves(scale: &Scale) -> Result<Cost> {
+    let rounds_by_replica = scale.rounds()?;
+    let micro_batches = scale.config.cost(scale.mesh)?.micro_batches;
     let active = Vec::from_iter(0..scale.mesh.shards);
     // A fast reduction takes a round as one wave.
     let most = if scale.config.elastic.reduction == Reduction::Fast { 1 } else { usize::MAX };
-    let waves = rounds[0].iter().flat_map(|round| round.iter().take(most));
-    count(scale, |teams| waves.map(|wave| teams.route(wave, &active, total)).collect())
+    let waves = rounds_by_replica[0].iter().flat_map(|round| round.iter().take(most));
+    count(scale, |teams| waves.map(|wave| teams.route(wave, &active, micro_batches)).collect())
 }
 
-/// Plans a rank's routes, and counts what the engine does when it follows them for each unit.
-/// The bytes are those from other nodes, and the sockets are the peers.
-fn count(scale: &Scale, plan: impl FnOnce(Teams) -> Vec<Route>) -> Result<Cost, String> {
+/// Plans the routes of rank 0, and counts what the engine does when it follows them for each unit.
+/// Only gradients of trained parameters from other nodes count as bytes. Each peer is one socket.
+fn count(scale: &Scale, plan: impl FnOnce(Teams) -> Vec<Route>) -> Result<Cost> {
     let Scale { config, mesh, .. } = scale;
     let run = config.trained_cost(*mesh)?;
     if !run.sharding.cuts_gradients() {
@@ -34,22 +36,26 @@ fn count(scale: &Scale, plan: impl FnOnce(Teams) -> Vec<Route>) -> Result<Cost, 
     let routes = plan(scale.teams());
     let time = began.elapsed();
 
+    // Each layer is an FSDP unit, and so are the embedding and the head.
     let units = (run.model.layers as u64 + 2).div_ceil(mesh.stages.into());
     if config.elastic.reduction == Reduction::Fast {
         // The backend chooses the peers.
         return Ok(Cost { launches: Some(units * routes.len() as u64), ..Cost::default() });
     }
-    let shard = run.model.parameters as u64 / u64::from(mesh.stages * mesh.tensor * mesh.cuts());
-    let (mut peers, mut bytes) = (BTreeSet::new(), 0);
+    let shard_count = mesh.stages * mesh.tensor * mesh.cuts();
+    let shard_elements = run.model.parameters as u64 / u64::from(shard_count);
+    let is_on_other_node = |peer: u32| peer * mesh.tensor >= config.elastic.nproc_per_node;
+    let mut peers = BTreeSet::new();
+    let mut bytes = 0;
     for route in &routes {
-        for (at, hop) in route.hops.iter().enumerate() {
-            peers.extend(
-                hop.sends.iter().chain(&hop.receives).map(|of| of.peer).filter(|of| *of > 0),
-            );
-            let far = hop.receives.iter().filter(|of| of.peer * mesh.tensor >= run.node);
-            let shards: usize = far.map(|of| of.sums * of.shards.len()).sum();
-            let size = if at == 0 && !route.is_summed { run.compute_bytes } else { 4 };
-            bytes += shards as u64 * shard * u64::from(size);
+        for (index, hop) in route.hops.iter().enumerate() {
+            let messages = hop.sends.iter().chain(&hop.receives);
+            peers.extend(messages.map(|message| message.peer).filter(|peer| *peer != 0));
+            let remote = hop.receives.iter().filter(|message| is_on_other_node(message.peer));
+            let shards: usize = remote.map(|message| message.sums * message.shards.len()).sum();
+            // Gradients travel in the compute dtype until they are summed, and then in float32.
+            let element_bytes = if index == 0 && !route.is_summed { run.compute_bytes } else { 4 };
+            bytes += shards as u64 * shard_elements * u64::from(element_bytes);
         }
     }
     Ok(Cost {

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use anyhow::{Context, Result};
 use config::schema::PeerCopies;
 use engine::unstable::bench;
 use job::{
@@ -12,10 +13,10 @@ use job::{
 
 use super::{Cost, Scale};
 
-pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
+pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let (config, before) = (&scale.config, scale.mesh);
     let node = config.elastic.nproc_per_node;
-    let after = scale.without_a_node().ok_or("no mesh is left after the loss of a node")?;
+    let after = scale.without_a_node().context("no mesh is left after the loss of a node")?;
     // The first node is lost, so every shard moves.
     let mut held = shards(scale)?.split_off(node as usize);
     held.truncate(after.mesh.ranks() as usize);
@@ -31,20 +32,18 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
     let (engine, wanted) = (scale.engine()?, shards(&after)?);
 
     let began = Instant::now();
-    let bytes = bench::plan_reshard(&engine, held.len() / 3, &sources, [&held, &wanted]);
-    let (time, bytes) = (began.elapsed(), bytes.map_err(|error| error.to_string())?);
-    Ok(Cost { time: Some(time), bytes: Some(bytes as u64), ..Cost::default() })
+    let bytes = bench::plan_reshard(&engine, held.len() / 3, &sources, [&held, &wanted])?;
+    Ok(Cost { time: Some(began.elapsed()), bytes: Some(bytes as u64), ..Cost::default() })
 }
 
 /// By rank, its own shard and those that it copies, on hosts with enough memory.
-fn shards(&Scale { ref config, mesh, .. }: &Scale) -> Result<Vec<Vec<Shard>>, String> {
+fn shards(&Scale { ref config, mesh, .. }: &Scale) -> Result<Vec<Vec<Shard>>> {
     let capacity = if config.elastic.peer_copies == PeerCopies::Off { 0 } else { u32::MAX };
     let host = |rank| {
         let machine = format!("n{:05}", rank / config.elastic.nproc_per_node);
-        let node = NodeId::new(&machine).map_err(|error| error.to_string())?;
-        Ok(Host { node, domain: None, machine, capacity })
+        Ok(Host { node: NodeId::new(&machine)?, domain: None, machine, capacity })
     };
-    let hosts = (0..mesh.ranks()).map(host).collect::<Result<Vec<_>, String>>()?;
+    let hosts = (0..mesh.ranks()).map(host).collect::<Result<Vec<_>>>()?;
     let partners = Partners::place(mesh, &hosts, &config.peer_policy());
     Ok((0..mesh.ranks()).map(|rank| partners.shards(mesh, rank).collect()).collect())
 }

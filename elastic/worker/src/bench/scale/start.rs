@@ -5,21 +5,22 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Result;
 use job::{Era, Generation, JobId, Token};
-use transport::collective::{AbortHandle, Error, Listener, MeshSpec, Topology};
+use transport::collective::{AbortHandle, Listener, MeshSpec, Topology};
 
 use super::{Cost, Scale};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
+pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let [stages, replicas, shards, context, tensor] = scale.mesh.shape();
     // FSDP has one group for weights and one for gradients.
     let data = shards * context;
     let sizes = [scale.mesh.ranks() as usize, data, data, replicas, stages, context, tensor];
     let (mut time, mut sockets) = (Duration::ZERO, 1);
     for size in sizes.into_iter().filter(|size| *size > 1) {
-        let (took, connections) = connect(size).map_err(|error| error.to_string())?;
+        let (took, connections) = connect(size)?;
         (time, sockets) = (time + took, sockets + connections as u64);
     }
     Ok(Cost { time: Some(time), sockets: Some(sockets), ..Cost::default() })
@@ -27,7 +28,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
 
 /// Connects rank 0 of a mesh over loopback. Its peers are threads, and all other ranks are a port
 /// that never answers.
-fn connect(size: usize) -> Result<(Duration, usize), Box<dyn std::error::Error>> {
+fn connect(size: usize) -> Result<(Duration, usize)> {
     let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
     let (silent, abort) = (TcpListener::bind(loopback)?, AbortHandle::new()?);
     let mut addresses = vec![silent.local_addr()?; size];
@@ -42,7 +43,7 @@ fn connect(size: usize) -> Result<(Duration, usize), Box<dyn std::error::Error>>
         let spec = MeshSpec { token, key: [7; 32], rank: *rank, addresses: addresses.clone() };
         listener.connect_with(spec, Topology::Sparse, TIMEOUT, &abort)
     };
-    Ok(std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let peers: Vec<_> =
             listeners[1..].iter().map(|peer| scope.spawn(move || connect(peer))).collect();
         let began = Instant::now();
@@ -50,8 +51,8 @@ fn connect(size: usize) -> Result<(Duration, usize), Box<dyn std::error::Error>>
         let took = began.elapsed();
         abort.abort("measured");
         drop(peers);
-        Ok::<_, Error>((took, mesh?.connections()))
-    })?)
+        Ok((took, mesh?.connections()))
+    })
 }
 
 #[cfg(test)]

@@ -1,10 +1,8 @@
 //! The vote of a step: the exchange of the gradient norm's sums, the relay, the ballots, and the verdict.
 
-use std::{
-    error::Error,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use engine::unstable::bench;
 use job::{
     Step, codec,
@@ -26,11 +24,7 @@ const STEP: Step = Step(1000);
 /// The messages of one rank that are not empty, each with the other rank.
 type Messages = Vec<(usize, Vec<u8>)>;
 
-pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
-    vote(scale).map_err(|error| error.to_string())
-}
-
-fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
+pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let (engine, mesh) = (scale.engine()?, scale.mesh);
     let (blocks, size) = (engine.layout().blocks(), mesh.ranks() as usize);
     // Each block adds 1 to the square of the norm.
@@ -83,7 +77,7 @@ fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
         let (time, all) = (began.elapsed() + counting, || before.iter().chain([&vote]));
         let expected = f64::from(blocks).sqrt() * f64::from(verdict.scale(1.0).unwrap_or(0.0));
         if verdict.grad_norm.to_bits() != expected.to_bits() {
-            return Err(format!("the norm is {} instead of {expected}", verdict.grad_norm).into());
+            bail!("the norm is {} instead of {expected}", verdict.grad_norm);
         }
         cost.time = cost.time.max(Some(all().fold(time, |time, of| time + of.time)));
         cost.bytes = cost.bytes.max(Some(all().map(|of| of.bytes as u64).sum()));
@@ -93,7 +87,7 @@ fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
 }
 
 /// Each rank's ballot on the micro-batches that it is dealt, without norms.
-fn ballots(scale: &Scale) -> Result<Vec<Ballot>, String> {
+fn ballots(scale: &Scale) -> Result<Vec<Ballot>> {
     let (mesh, total) = (scale.mesh, scale.config.cost(scale.mesh)?.micro_batches);
     let (teams, rounds, shares) =
         (scale.teams(), scale.rounds()?, Shares::even(total, mesh.degree()));
