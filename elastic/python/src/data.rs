@@ -13,10 +13,10 @@ use crate::{
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
-/// For the positions of one rank's streams, or its metrics.
-const POSITIONS_LIMIT: usize = 16 << 20;
+/// The most bytes of stream positions or metrics that one rank may send in a step.
+const MAX_SHARED_BYTES: usize = 16 << 20;
 
-/// A stream's number, and its count of samples, whether it has ended, and its source's state.
+/// A stream's position as Python has it: `(stream number, (samples read, has ended, source state))`.
 pub(crate) type Position = (u32, (u64, bool, Vec<u8>));
 
 /// Python's `Order`.
@@ -25,7 +25,7 @@ pub(crate) struct Order {
     /// Replaces `training.seed`.
     seed: Option<u64>,
     sequential: bool,
-    /// If each epoch starts a new step: its steps, of which the last may be short.
+    /// The steps of an epoch, if each epoch starts a new step. The last step may be short.
     epoch_steps: Option<u64>,
     /// Python keeps the positions, and samples are only counted here.
     is_stream: bool,
@@ -40,11 +40,12 @@ impl<S: Strategy> ScriptTrainer<S> {
         u64::from(self.shares.total()) * u64::from(self.config.training.local_batch_size)
     }
 
-    /// The position of the next step's first sample.
+    /// The position of the next step's first sample, after the batches that are skipped at this step.
     pub(crate) fn cursor(&self) -> u64 {
         let Progress { step, samples, .. } = self.progress();
-        let skips = self.config.training.skip_batches.0.iter().filter(|skip| skip.0 == step.0);
-        skips.fold(samples, |sum, skip| sum.wrapping_add(skip.1.wrapping_mul(self.global_batch())))
+        let skips = self.config.training.skip_batches.0.iter().filter(|(at, _)| *at == step.0);
+        let skipped_samples = skips.map(|(_, batches)| batches.wrapping_mul(self.global_batch()));
+        skipped_samples.fold(samples, u64::wrapping_add)
     }
 
     /// Positions in an epoch, including those that its last step leaves empty.
@@ -56,7 +57,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         cursor as f64 / self.epoch_length().max(1) as f64
     }
 
-    /// Of a micro-batch of the next step. At the end of an epoch there may be few or none.
+    /// The sample indexes of a micro-batch of the next step. An epoch may end with few or none.
     pub(crate) fn samples(&self, micro_batch: u32) -> Result<Vec<u64>> {
         self.samples_after(0, micro_batch)
     }
@@ -66,7 +67,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             let batch = self.cursor() / self.global_batch();
             return Ok(self.replica.sample(batch, steps, micro_batch)?);
         }
-        let (size, n) = (u64::from(self.config.training.local_batch_size), self.sizes.samples);
+        let size = u64::from(self.config.training.local_batch_size);
         let offset = steps * self.global_batch() + u64::from(micro_batch) * size;
         let first = self.cursor().wrapping_add(offset);
         let positions = (0..size).map(|row| first.wrapping_add(row));
@@ -77,9 +78,9 @@ impl<S: Strategy> ScriptTrainer<S> {
         let length = self.epoch_length();
         let sample = |at: u64| match self.order.sequential {
             true => at % length,
-            false => Permutation::new(seed, at / length, n).at(at % length),
+            false => Permutation::new(seed, at / length, self.sizes.samples).at(at % length),
         };
-        Ok(positions.filter(|at| at % length < n).map(sample).collect())
+        Ok(positions.filter(|at| at % length < self.sizes.samples).map(sample).collect())
     }
 
     /// Tells the loader workers this rank's micro-batches, of the next step and some after it.
@@ -91,16 +92,18 @@ impl<S: Strategy> ScriptTrainer<S> {
         let next = self.progress().step.next().0;
         let steps = 0..=self.config.training.steps.saturating_sub(next);
         let upcoming = steps.flat_map(|later| own.iter().map(move |&index| (later, index)));
-        // A round needs all of its micro-batches at once.
+        // Beyond the next step, look at least one round ahead: it needs its micro-batches at once.
         let round = self.config.parallelism.fsdp_max_micro_batches.unwrap_or(1) as usize;
-        let upcoming = upcoming.take(own.len() + self.order.ahead.max(round.min(own.len())));
+        let lookahead = self.order.ahead.max(round.min(own.len()));
         let upcoming: Vec<_> = upcoming
+            .take(own.len() + lookahead)
             .map(|(later, index)| Ok((next + later, index, self.samples_after(later, index)?)))
             .collect::<Result<_>>()?;
         Ok(self.replica.prefetch(upcoming)?)
     }
 
-    /// Tells a loss that scales itself how many items each micro-batch of the next step has.
+    /// Counts the items of the next step on all ranks, if the loss `accumulates`: such a loss divides
+    /// by that count itself, as transformers' does by `num_items_in_batch`.
     pub(crate) fn count_items(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -110,26 +113,28 @@ impl<S: Strategy> ScriptTrainer<S> {
             return Ok(());
         }
         self.prefetch()?;
-        let (step, mut own) = (self.progress().step.next().0, Vec::new());
+        let step = self.progress().step.next().0;
+        let mut own = Vec::new();
         for index in S::micro_batches(self) {
             own.extend(self.attempt(Task::Count { step, index, samples: self.samples(index)? }));
         }
         let all = all_gather(mesh, &self.failed.is_none().then_some(own), deadline);
         let Some(all) = all.map_err(failed)?.into_iter().collect::<Option<Vec<_>>>() else {
+            // A rank's script has raised an exception. All ranks now agree on what to do about it.
             return self.settle(mesh, deadline);
         };
         self.scaling = self.replica.stage_counts(all.concat())?;
         Ok(())
     }
 
-    /// Every rank learns the metrics of that loss's micro-batches. Applying the step adds them up.
+    /// Every rank learns the metrics of a loss that `accumulates`. Applying the step adds them up.
     pub(crate) fn share_metrics(
         &self,
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
         let own: Vec<u8> = self.replica.take_metrics()?;
-        let all = mesh.all_gather_bytes(&own, POSITIONS_LIMIT, deadline)?;
+        let all = mesh.all_gather_bytes(&own, MAX_SHARED_BYTES, deadline)?;
         Ok(self.replica.stage_metrics(all)?)
     }
 
@@ -144,7 +149,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         let own: Vec<Position> = self.replica.stream_positions(S::micro_batches(self))?;
         let mut all = Vec::new();
-        for bytes in mesh.all_gather_bytes(&codec::encode(&own), POSITIONS_LIMIT, deadline)? {
+        for bytes in mesh.all_gather_bytes(&codec::encode(&own), MAX_SHARED_BYTES, deadline)? {
             all.extend(codec::decode::<Vec<Position>>(&bytes).map_err(fatal)?);
         }
         Ok(self.replica.stage_positions(all)?)

@@ -35,6 +35,7 @@ use actors::{
     unstable::stacks,
     worker::{Factory, Settings, Start, Trainer},
 };
+use common::error::describe;
 use config::Config;
 use pyo3::{exceptions::PyValueError, prelude::*};
 
@@ -171,8 +172,8 @@ fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
 #[pyfunction]
 fn download(py: Python, name: &str, revision: Option<&str>) -> PyResult<()> {
     match py.detach(|| hub::locate(name, revision, hub::Files::All)) {
-        Err(why) if hub::was_unavailable() => {
-            Err(pyo3::exceptions::PyConnectionError::new_err(why))
+        Err(error) if hub::was_unavailable() => {
+            Err(pyo3::exceptions::PyConnectionError::new_err(describe(error)))
         }
         _ => Ok(()),
     }

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use actors::worker::TrainerError;
+use common::error::describe;
 use config::{
     Config,
     schema::{Reduction, Stragglers},
@@ -105,7 +106,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.config.worker_node(NodeId::new(self.node.clone()).map_err(fatal)?, gpu_bytes);
         let ranks = all_gather(mesh, &own, deadline).map_err(failed)?;
         let plan = self.config.rank_plan((self.mesh, self.shares.total()), &ranks, self.rank);
-        let host = plan.map_err(fatal)?.host;
+        let host = plan.map_err(describe).map_err(fatal)?.host;
         let (policy, detects) = (&self.peers, self.config.elastic.stragglers != Stragglers::Off);
         let cluster = Cluster::introduce(mesh, (self.mesh, &host), policy, detects, deadline);
         self.protection.cluster = Some(cluster.map_err(failed)?);

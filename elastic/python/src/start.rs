@@ -1,6 +1,7 @@
 //! Makes the trainer that suits a script.
 
 use actors::worker::{Settings, Start, Trainer};
+use common::error::describe;
 use config::Config;
 use shards::Buffer;
 use transport::collective::Dtype;
@@ -46,7 +47,7 @@ pub(crate) fn for_job(
 ) -> Result<(Box<dyn Trainer>, Settings), String> {
     let config: Config = serde_json::from_str(&start.config)
         .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
-    config.check_encryption()?;
+    config.check_encryption().map_err(describe)?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str());
     let log = folder.join(format!("worker-{}.log", start.slot));
     match new_trainer(replica, config).map_err(|why| format!("{why} (see {})", log.display()))? {

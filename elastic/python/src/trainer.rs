@@ -9,6 +9,7 @@ use std::{
 use actors::worker::{
     Applied, Connector, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
+use common::error::describe;
 use config::Config;
 use job::{
     Era, Generation, Step, Token,
@@ -220,7 +221,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.data_identity = self.replica.data_identity().map_err(explain)?;
         // The configuration identifies the dataset, by its fingerprint.
         let digests = Digests { dataset: [0; 32], arithmetic: Sha256::digest(canary).into() };
-        let mut settings = self.config.worker_settings(digests)?;
+        let mut settings = self.config.worker_settings(digests).map_err(describe)?;
         if self.body.exists {
             // The loop body takes the place of validation, so it does not count as step time.
             settings.validation_freq = 1;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, path::Path, time::Instant};
 
 use actors::worker::Snapshot;
+use common::error::describe;
 use dcp::Checkpoint;
 use job::{
     Step,
@@ -85,7 +86,7 @@ impl Strategy for Shards {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        let model = trainer.config.cost_model(trainer.mesh).map_err(fatal)?;
+        let model = trainer.config.cost_model(trainer.mesh).map_err(describe).map_err(fatal)?;
         let machine =
             Machine::of(&Node::merge(ranks)).ok_or_else(|| fatal("a mesh has no ranks"))?;
         trainer.prepare_rounds(model, machine);
