@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use common::error::describe;
+
 use crate::{config::Config, tokenizer::Tokenizer};
 
 /// Formats prompts as the `[sft]` keys of a job say.
@@ -13,7 +15,7 @@ impl<'a> Prompter<'a> {
     /// # Errors
     /// When it is invalid, or required and missing.
     pub fn new(config: &Config, tokenizer: &'a Tokenizer) -> Result<Self, String> {
-        config::chat::Prompter::new(&config.widen(), tokenizer).map(Self)
+        config::chat::Prompter::new(&config.widen(), tokenizer).map(Self).map_err(describe)
     }
 
     /// The tokens after which the model answers `instruction`.
@@ -21,7 +23,7 @@ impl<'a> Prompter<'a> {
     /// # Errors
     /// When the template or the tokenizer refuses it.
     pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>, String> {
-        self.0.prompt(instruction)
+        self.0.prompt(instruction).map_err(describe)
     }
 }
 
@@ -35,7 +37,7 @@ pub fn use_job_assets(
     checkpoint_folder: &Path,
 ) -> Result<tempfile::TempDir, String> {
     let mut current = config.widen();
-    let copy = config::chat::use_job_assets(&mut current, checkpoint_folder)?;
+    let copy = config::chat::use_job_assets(&mut current, checkpoint_folder).map_err(describe)?;
     *config = Config::narrow(&current).map_err(|error| error.to_string())?;
     Ok(copy)
 }

@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use http_body_util::Full;
 use hyper::{
     Method, Request, StatusCode,
@@ -57,6 +58,11 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
             drop(permit);
         });
     }
+}
+
+/// Keeps only the innermost cause of a failed request. The URL may be a secret.
+pub(crate) fn root_cause(error: reqwest::Error) -> anyhow::Error {
+    anyhow!("{}", anyhow!(error.without_url()).root_cause())
 }
 
 pub(crate) fn ok(content_type: &'static str, body: String) -> Response {

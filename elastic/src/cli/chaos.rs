@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Result, ensure};
 use chaos::{
     scenario::{self, MAX_FAULTS, MAX_NODES, Time},
     unstable::Fault,
@@ -217,23 +218,24 @@ pub struct ReportArgs {
     pub out: Option<PathBuf>,
 }
 
-fn positive(text: &str) -> Result<Time, String> {
-    let time: Time = text.parse()?;
-    if time.0.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
+fn positive(text: &str) -> Result<Time> {
+    let time = text.parse::<Time>().map_err(anyhow::Error::msg)?;
+    ensure!(time.0.as_millis() > 0, "must be at least 1ms");
+    Ok(time)
 }
 
-fn fault(text: &str) -> Result<scenario::Fault, String> {
-    let fault: Fault = text.parse()?;
+fn fault(text: &str) -> Result<scenario::Fault> {
+    let fault = text.parse::<Fault>().map_err(anyhow::Error::msg)?;
     // The schedule gives a fault without a phase its trigger.
     let mut triggered = fault.clone();
     triggered.step = fault.phase.is_none().then_some(0);
-    triggered.check(MAX_NODES).map(|()| fault.closest_released())
+    triggered.check(MAX_NODES).map_err(anyhow::Error::msg)?;
+    Ok(fault.closest_released())
 }
 
-fn outage(text: &str) -> Result<Fault, String> {
-    let fault: Fault = text.parse()?;
-    match fault.kind.is_outage() {
-        true => Ok(fault),
-        false => Err(format!("{} is no disk or bucket fault: give it to --faults", fault.kind)),
-    }
+fn outage(text: &str) -> Result<Fault> {
+    let fault = text.parse::<Fault>().map_err(anyhow::Error::msg)?;
+    let kind = fault.kind;
+    ensure!(kind.is_outage(), "{kind} is no disk or bucket fault: give it to --faults");
+    Ok(fault)
 }

@@ -1,5 +1,7 @@
 //! Rewrites torchrun's flags into ours before the command line is parsed.
 
+use anyhow::{Context, Result};
+
 /// Flags with a value that only configure torchrun itself.
 const NO_EFFECT: [&str; 11] = [
     "--node-rank",
@@ -16,7 +18,7 @@ const NO_EFFECT: [&str; 11] = [
 ];
 
 /// The arguments of `elastic run` or `elastic plan` in our spelling, and the dropped flags.
-pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<String>), String> {
+pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<String>)> {
     let is_run = match arguments.get(1).map(String::as_str) {
         Some(command @ ("run" | "plan")) => command == "run",
         _ => return Ok((arguments, Vec::new())),
@@ -35,7 +37,7 @@ pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<Stri
         let mut value = || {
             let value = inline.strip_prefix('=').map(str::to_owned);
             let value = value.or_else(|| arguments.next_if(|next| !next.starts_with("--")));
-            value.ok_or_else(|| format!("{argument} needs a value"))
+            value.with_context(|| format!("{argument} needs a value"))
         };
         match (flag.as_str(), is_run) {
             ("--nnodes", _) => ours.push(format!("--nodes{inline}")),
@@ -44,7 +46,7 @@ pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<Stri
                 ours.push("--standalone=1".into());
             }
             ("--max-restarts", true) => {
-                let restarts = value()?.parse::<u32>().map_err(|why| format!("{flag}: {why}"))?;
+                let restarts = value()?.parse::<u32>().context(flag)?;
                 ours.push(format!("--max-failures={}", restarts.saturating_add(1)));
             }
             ("--rdzv-endpoint", true) => endpoint = Some(value()?),

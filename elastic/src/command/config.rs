@@ -1,18 +1,15 @@
 //! `elastic config`.
 
+use anyhow::Result;
 use config::import::import;
 
-use super::{fail, print};
+use super::print;
 use crate::{cli::ConfigCommand, exit::Exit};
 
-pub(super) fn run(command: &ConfigCommand) -> Exit {
+pub(super) fn run(command: &ConfigCommand) -> Result<Exit> {
     let ConfigCommand::Import { file } = command;
-    match import(file) {
-        Ok((toml, skipped)) => {
-            print(&toml);
-            skipped.iter().for_each(|line| eprintln!("elastic: not carried over: {line}"));
-            Exit::Finished
-        }
-        Err(why) => fail(Exit::Usage, &why),
-    }
+    let (toml, skipped) = import(file)?;
+    print(&toml);
+    skipped.iter().for_each(|line| eprintln!("elastic: not carried over: {line}"));
+    Ok(Exit::Finished)
 }

@@ -13,7 +13,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
+use common::error::describe;
 use config::{Config, python, query};
 use serde::{Deserialize, Serialize};
 use transport::collective::Gpu;
@@ -21,7 +23,7 @@ use transport::collective::Gpu;
 pub(super) use machine::shared_memory;
 
 use super::{
-    bytes, counted, fail, print,
+    ExitError, bytes, counted, fail, print,
     worker::{check_engine, no_engine},
 };
 use crate::exit::Exit;
@@ -42,7 +44,7 @@ pub struct DoctorArgs {
     pub(super) overrides: Vec<String>,
 }
 
-type Finding = Result<String, String>;
+type Finding = Result<String>;
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -62,11 +64,19 @@ struct Line {
 
 impl Line {
     fn new(check: &str, required: bool, finding: Finding) -> Self {
-        let (mark, text) = match finding {
-            Ok(text) => (Mark::Ok, text),
-            Err(text) => (if required { Mark::Fail } else { Mark::Note }, text),
-        };
-        Self { mark, check: check.into(), text }
+        match finding {
+            Ok(text) => Self { mark: Mark::Ok, check: check.into(), text },
+            Err(error) if required => Self::fail(check, describe(error)),
+            Err(error) => Self::note(check, describe(error)),
+        }
+    }
+
+    fn note(check: &str, text: String) -> Self {
+        Self { mark: Mark::Note, check: check.into(), text }
+    }
+
+    fn fail(check: &str, text: String) -> Self {
+        Self { mark: Mark::Fail, check: check.into(), text }
     }
 
     fn print(&self) {
@@ -75,17 +85,14 @@ impl Line {
     }
 }
 
-pub(super) fn run(args: &DoctorArgs) -> Exit {
+pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
     if args.cluster.cluster {
         return cluster::run(args);
     }
-    let config = match Config::load(args.config.as_deref(), &args.overrides) {
-        Ok(config) => config,
-        Err(error) => return fail(Exit::Usage, &error),
-    };
+    let config = Config::load(args.config.as_deref(), &args.overrides).map_err(ExitError::usage)?;
     // Without a job, a package without the engine is checked for what it can run.
     let is_script = config.is_script() || args.config.is_none() && check_engine(&config).is_err();
-    exit(&check_machine(&config, is_script, Some(args.listen)))
+    Ok(exit(&check_machine(&config, is_script, Some(args.listen))))
 }
 
 fn exit(lines: &[Line]) -> Exit {
@@ -115,12 +122,12 @@ fn check_machine(config: &Config, is_script: bool, listen: Option<SocketAddr>) -
     }
     report("NCCL", uses_gpus, nccl(config));
     if uses_gpus {
-        let (keys, (found, is_too_small)) =
-            (&config.elastic, shared_memory(config.elastic.nproc_per_node));
+        let keys = &config.elastic;
+        let (found, is_too_small) = shared_memory(keys.nproc_per_node);
         report("memory", is_too_small && keys.min_nodes.max(keys.nproc_per_node) > 1, found);
     }
-    if uses_gpus && let Some(why) = Gpu::rdma_warning() {
-        report("RDMA", false, Err(why.to_string()));
+    if uses_gpus && let Some(warning) = Gpu::rdma_warning() {
+        report("RDMA", false, Err(anyhow!(warning)));
     }
     if let Some(listen) = listen {
         report("ports", true, ports(listen));
@@ -134,57 +141,62 @@ fn last_line(text: &str) -> &str {
     line.rsplit("refused: ").next().unwrap_or(line)
 }
 
-fn ask_engine(config: &Config, command: &str) -> Result<[String; 2], String> {
+/// Runs `program`. A failure is cut to its last line, which in a traceback is the cause.
+fn ask(program: impl AsRef<Path>, arguments: &[&str]) -> Result<[String; 2]> {
+    query(program.as_ref(), arguments).map_err(|error| anyhow!("{}", last_line(&describe(error))))
+}
+
+fn ask_engine(config: &Config, command: &str) -> Result<[String; 2]> {
     let mut config = config.clone();
     config.job.script = None;
     let worker = config.worker_program()?;
-    query(&worker, &[command]).map_err(|why| format!("{}: {}", worker.display(), last_line(&why)))
+    ask(&worker, &[command]).with_context(|| worker.display().to_string())
 }
 
 fn libtorch(config: &Config, uses_gpus: bool) -> Finding {
-    if let Some(why) = no_engine().filter(|_| config.elastic.worker_bin.is_none()) {
-        return Err(why);
+    if config.elastic.worker_bin.is_none()
+        && let Some(reason) = no_engine()
+    {
+        bail!(reason);
     }
-    let [device, why] = ask_engine(config, "device").map_err(|why| {
-        format!(
-            "{why}. Keep elastic-worker next to elastic, and add the lib folder of torch 2.11 to \
-             LD_LIBRARY_PATH"
+    let [device, stderr] = ask_engine(config, "device").map_err(|error| {
+        anyhow!(
+            "{}. Keep elastic-worker next to elastic, and add the lib folder of torch 2.11 to \
+             LD_LIBRARY_PATH",
+            describe(error)
         )
     })?;
-    match uses_gpus && device != "cuda" {
-        true => Err(last_line(&why).into()),
-        false => Ok(format!("elastic-worker loads it; the default device is {device}")),
-    }
+    ensure!(!uses_gpus || device == "cuda", "{}", last_line(&stderr));
+    Ok(format!("elastic-worker loads it; the default device is {device}"))
 }
 
 fn package() -> Finding {
     let python = PathBuf::from(python());
     let code = "import _elastic.native, importlib.metadata as m; print(m.version('torch'))";
-    match query(&python, &["-c", code]) {
+    match ask(&python, &["-c", code]) {
         Ok([version, _]) => Ok(format!("{} has elastic and torch {version}", python.display())),
-        Err(why) => Err(format!(
+        Err(error) => bail!(
             "{}: {}. For elastic.fit, install the Python package elastic-train",
             python.display(),
-            last_line(&why)
-        )),
+            describe(error)
+        ),
     }
 }
 
 /// NCCL comes with libtorch, so only the worker or torch can load the right one.
 fn nccl(config: &Config) -> Finding {
     let code = "import torch; print(*torch.cuda.nccl.version(), sep='.')";
-    let [version, _] = match no_engine().filter(|_| config.elastic.worker_bin.is_none()) {
-        Some(_) => {
-            query(Path::new(&python()), &["-c", code]).map_err(|why| last_line(&why).to_owned())
-        }
-        None => ask_engine(config, "nccl"),
-    }?;
+    let [version, _] = if no_engine().is_some() && config.elastic.worker_bin.is_none() {
+        ask(python(), &["-c", code])?
+    } else {
+        ask_engine(config, "nccl")?
+    };
     Ok(format!("version {version}"))
 }
 
 fn ports(address: SocketAddr) -> Finding {
     let taken = |protocol: &str, error: std::io::Error| {
-        format!(
+        anyhow!(
             "cannot bind {protocol} {address}: {error}. Free it, or choose another with --listen"
         )
     };
@@ -195,7 +207,7 @@ fn ports(address: SocketAddr) -> Finding {
 
 /// Runs the probe that a job starts with. A folder that does not exist yet is not created.
 fn checkpoints(folder: &Path) -> Finding {
-    let probe = || -> Result<String, Box<dyn std::error::Error>> {
+    let probe = || -> Result<String> {
         if dcp::storage::is_url(folder) {
             dcp::Folder::open(folder)?;
             return Ok(String::new());
@@ -209,7 +221,7 @@ fn checkpoints(folder: &Path) -> Finding {
     match probe() {
         Ok(free) => Ok(format!("{} is writable{free}; all nodes must share it", folder.display())),
         Err(error) => {
-            Err(format!("{}: {error}. Choose another checkpoint.folder", folder.display()))
+            bail!("{}: {}. Choose another checkpoint.folder", folder.display(), describe(error))
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The exit codes of the process, including the one that the released [`Exit`] lacks.
 
+use anyhow::anyhow;
+use common::error::describe;
+
 use crate::exit::Exit;
 
 /// How a command ended.
@@ -48,5 +51,46 @@ impl Status {
             // `EX_NOPERM` of `sysexits.h`.
             Self::NodeUnfit => std::process::exit(77),
         }
+    }
+}
+
+/// An error, with the exit code that it causes.
+#[derive(Debug)]
+pub(crate) struct ExitError {
+    pub(super) exit: Exit,
+    pub(super) error: anyhow::Error,
+}
+
+impl ExitError {
+    pub(super) fn new(exit: Exit, error: impl Into<anyhow::Error>) -> Self {
+        Self { exit, error: error.into() }
+    }
+
+    pub(crate) fn failed(error: impl Into<anyhow::Error>) -> Self {
+        Self::new(Exit::Failed, error)
+    }
+
+    pub(super) fn no_job(error: impl Into<anyhow::Error>) -> Self {
+        Self::new(Exit::NoJob, error)
+    }
+
+    pub(super) fn usage(error: impl Into<anyhow::Error>) -> Self {
+        Self::new(Exit::Usage, error)
+    }
+
+    pub(super) fn msg(exit: Exit, message: impl Into<String>) -> Self {
+        Self::new(exit, anyhow!(message.into()))
+    }
+
+    /// Prints the error, and returns the exit code.
+    pub(super) fn report(self) -> Exit {
+        super::fail(self.exit, &describe(self.error))
+    }
+}
+
+/// An error without a code of its own is a mistake in the command line or the configuration.
+impl From<anyhow::Error> for ExitError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::usage(error)
     }
 }

@@ -1,6 +1,8 @@
 //! `elastic finetune` and `elastic pretrain`: `elastic run` with LitGPT's flags and defaults.
 
+use anyhow::Result;
 use clap::{Arg, ArgMatches};
+use common::error::describe;
 use common::print::quoted;
 use config::import::{finetune_keys, flag_advice, flags_by_key, litgpt_names, pretrain_keys};
 
@@ -104,7 +106,7 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
 }
 
 /// Translates LitGPT's flags, given the user's own keys, into keys and notes.
-type Translate = fn(&[(String, String)], &[String]) -> Result<(Vec<String>, Vec<String>), String>;
+type Translate = fn(&[(String, String)], &[String]) -> Result<(Vec<String>, Vec<String>)>;
 
 pub(super) fn pretrain_command() -> clap::Command {
     let arguments =
@@ -183,9 +185,9 @@ fn run_as(
         let (typed, keys) = (flags.clone(), join_line::shared(run));
         flags.extend(name.clone().map(|name| (model.into(), name)));
         answer_in_flags(command == "finetune", &flags, &run.keys());
-        if let Err(why) = complete(run, &flags, translate) {
-            return fail(if hub::was_unavailable() { Exit::Left } else { Exit::Usage }, &why)
-                .into();
+        if let Err(error) = complete(run, &flags, translate) {
+            let exit = if hub::was_unavailable() { Exit::Left } else { Exit::Usage };
+            return fail(exit, &describe(error)).into();
         }
         // Other machines need the folder that --resume has named, but may not have it yet.
         let folder = run.overrides.iter().find_map(|it| it.strip_prefix("--job.dump_folder="));
@@ -239,11 +241,7 @@ fn unknown_flag(command: &str, flag: &str) -> String {
     format!("`elastic {command}` has no flag {flag}: {}", flag_advice(flag, finetunes, &others))
 }
 
-fn complete(
-    run: &mut RunArgs,
-    flags: &[(String, String)],
-    translate: Translate,
-) -> Result<(), String> {
+fn complete(run: &mut RunArgs, flags: &[(String, String)], translate: Translate) -> Result<()> {
     let (keys, notes) = translate(flags, &run.keys())?;
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     // LitGPT's `num_nodes: 1` does not count.
@@ -263,7 +261,7 @@ fn complete(
     let is_alone = run.keys().iter().any(|key| key == "--elastic.max_nodes=1");
     let is_scheduled = || {
         launch::allocation::is_one_of_many(has_min_nodes && run.token.is_some() && !is_alone)
-            .or_else(|why| is_alone.then_some(false).ok_or(why))
+            .or_else(|error| if is_alone { Ok(false) } else { Err(error) })
     };
     if run.standalone.is_none() && !has_peers && !is_scheduled()? {
         run.standalone = Some(1);

@@ -23,21 +23,21 @@ use crate::exit::Exit;
 
 const NAME: &str = ".hold";
 const TEXT: &str = "Nodes of this job exit until `elastic resume` removes this file.\n";
-/// Names the end of the job after which `elastic resume` or a faulty node has asked for nodes, and
-/// then the time of that in microseconds.
+/// Written when an ended job wants nodes again. Line 1: the era and generation that ended.
+/// Line 2: the time in microseconds.
 const RESUMED: &str = ".resumed";
 const MAX_BYTES: u64 = 1 << 16;
 
 /// A node that starts or exits waits no longer than this for the folder.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The first and the longest pause between a running node's looks.
+/// The first and the longest pause between a running node's checks for a hold.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
 /// The hold of the job in one checkpoint folder.
 #[derive(Clone)]
 pub(super) struct Hold {
     folder: PathBuf,
-    /// Set once this node has seen it.
+    /// Set once this node has seen the hold.
     seen: Arc<OnceLock<()>>,
 }
 

@@ -2,6 +2,7 @@
 //! `drain` and `stop`.
 
 pub(super) mod events;
+pub(super) mod membership;
 mod recorded;
 mod stacks;
 
@@ -17,6 +18,7 @@ use actors::{
     observer::LogReader,
     unstable::admin::{Request, Status},
 };
+use anyhow::{Result, anyhow};
 use common::print::quoted;
 use hub::saved::jobs_below;
 use report::node_folders;
@@ -94,7 +96,7 @@ impl<'a> Agents<'a> {
         match self.try_ask(&Request::Status)? {
             Response::Status(status) => Ok(Box::new((*status).into())),
             _ => {
-                let remote = Absence::Error("the agent sent an unexpected response".into());
+                let remote = Absence::Error(anyhow!("the agent sent an unexpected response"));
                 Err(Unanswered { local: None, remote })
             }
         }
@@ -118,7 +120,7 @@ impl<'a> Agents<'a> {
         all
     }
 
-    fn records(&self) -> Result<Vec<String>, String> {
+    fn records(&self) -> Result<Vec<String>> {
         match &self.remote {
             _ if !self.flags.names_job() => Ok(records(self.dump)),
             Some(remote) => Ok(merge([remote.events()?])),
@@ -223,14 +225,6 @@ fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
 
 pub(super) fn drain(args: &DrainArgs, remote: &RemoteArgs) -> Exit {
     tell(Agents::new(&args.target.dump_folder, remote), &Request::Drain { node: args.node.clone() })
-}
-
-pub(super) fn readmit(node: job::NodeId, dump: &Path, remote: &RemoteArgs) -> Exit {
-    tell(Agents::new(dump, remote), &Request::Readmit { node })
-}
-
-pub(super) fn evict(nodes: Vec<job::NodeId>, dump: &Path, remote: &RemoteArgs) -> Exit {
-    tell(Agents::new(dump, remote), &Request::Evict { nodes })
 }
 
 fn tell(mut job: Agents<'_>, what: &Request) -> Exit {

@@ -7,7 +7,6 @@ mod checkpoint;
 mod completions;
 mod config;
 pub(crate) mod doctor;
-mod evict;
 mod exit_status;
 mod finetune;
 mod heartbeat;
@@ -19,7 +18,6 @@ mod overview;
 mod page;
 mod plan;
 mod preflight;
-mod readmit;
 mod remote;
 mod run;
 mod status;
@@ -34,14 +32,16 @@ pub mod worker;
 
 use std::ffi::OsString;
 
+use anyhow::Result;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, parser::ValueSource};
+use common::error::describe;
 
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs, WorkerArgs};
 use crate::{console, exit::Exit, launch::supervisor};
 use ::config::split_arguments;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
-pub(crate) use exit_status::Status;
+pub(crate) use exit_status::{ExitError, Status};
 use remote::RemoteArgs;
 use run::examples::ExamplesArgs;
 pub use run::script::run_as_worker;
@@ -94,7 +94,7 @@ struct Added {
 }
 
 fn dispatch_with(cli: Cli, added: &Added) -> Status {
-    let status = run_command(cli, added);
+    let status = run_command(cli, added).unwrap_or_else(|error| error.report().into());
     match status.to_exit() {
         // Wherever the model was needed, a scheduler should try again.
         Exit::Usage | Exit::DoNotRequeue if hub::was_unavailable() => Exit::Left.into(),
@@ -102,30 +102,30 @@ fn dispatch_with(cli: Cli, added: &Added) -> Status {
     }
 }
 
-fn run_command(cli: Cli, added: &Added) -> Status {
+fn run_command(cli: Cli, added: &Added) -> Result<Status, ExitError> {
     let Added { remote, details, examples, plan, silent, starter, stop } = added;
     let in_worker = |name, args: WorkerArgs| worker::exec(&["bench", name], &args.arguments);
     let exit = match cli.command {
-        Command::Run(args) if args.print_config => print_config(&args),
+        Command::Run(args) if args.print_config => print_config(&args)?,
         Command::Run(args) => match examples.print_examples {
-            Some(count) => run::examples::print(&args, count),
-            None => return run::run(*args),
+            Some(count) => run::examples::print(&args, count)?,
+            None => return Ok(run::run(*args)),
         },
         Command::Status(args) => status::run(&args, remote),
-        Command::Events(args) => job::events::run(&args, remote, details),
-        Command::Torchrun(args) => torchrun::run(*args),
-        Command::Init { folder } => init::run(&folder, starter),
-        Command::Doctor(args) => doctor::run(&args),
-        Command::Finetune(args) => return finetune::run(args, false),
-        Command::FinetuneFull(args) => return finetune::run(args, true),
-        Command::Plan(args) => plan::plan(&args, plan),
-        Command::Chaos(args) => chaos::run(&args),
-        Command::Dashboard(args) => page::dashboard(&args, remote),
-        Command::Report(args) => page::report(&args, remote),
+        Command::Events(args) => job::events::run(&args, remote, details)?,
+        Command::Torchrun(args) => torchrun::run(*args)?,
+        Command::Init { folder } => init::run(&folder, starter)?,
+        Command::Doctor(args) => doctor::run(&args)?,
+        Command::Finetune(args) => return Ok(finetune::run(args, false)),
+        Command::FinetuneFull(args) => return Ok(finetune::run(args, true)),
+        Command::Plan(args) => plan::plan(&args, plan)?,
+        Command::Chaos(args) => chaos::run(&args)?,
+        Command::Dashboard(args) => page::dashboard(&args, remote)?,
+        Command::Report(args) => page::report(&args, remote)?,
         Command::Drain(args) => job::drain(&args, remote),
-        Command::Stop(args) => stop::stop(&args, remote, stop),
+        Command::Stop(args) => stop::stop(&args, remote, stop)?,
         Command::Token(command) => token::run(&command),
-        Command::Config(command) => config::run(&command),
+        Command::Config(command) => config::run(&command)?,
         Command::Ckpt(command) => checkpoint::run(command),
         Command::Data(DataCommand::Prepare(args)) => prepare::prepare(&args),
         Command::Generate(args) => worker::exec(&["generate"], &args.arguments),
@@ -142,7 +142,7 @@ fn run_command(cli: Cli, added: &Added) -> Status {
         Command::Bench(BenchCommand::Data(args)) => bench::data(&args),
         Command::Completions { shell } => completions::run(shell),
     };
-    exit.into()
+    Ok(exit.into())
 }
 
 /// Every command and flag. The types of [`crate::cli`] are released and cannot grow, so a newer
@@ -153,8 +153,8 @@ fn command_line() -> clap::Command {
         .about("Measure what each phase of a large job costs one rank (runs elastic-worker)");
     let cli = RemoteArgs::add_to(Cli::command().subcommand(stop::resume_command()));
     let cli = plan::FormatArgs::add_to(cli)
-        .subcommand(evict::command())
-        .subcommand(readmit::command())
+        .subcommand(job::membership::evict_command())
+        .subcommand(job::membership::readmit_command())
         .subcommand(finetune::pretrain_command())
         .mut_subcommands(|command| match command.get_name() {
             "events" => job::events::DetailArgs::augment_args(command.next_help_heading(None)),
@@ -175,8 +175,8 @@ fn run_added(matches: &ArgMatches) -> Option<Status> {
     match matches.subcommand()? {
         ("pretrain", args) => Some(finetune::pretrain(args)),
         ("data", args) => Some(prepare::script::run(args)?.into()),
-        ("evict", args) => Some(evict::run(args)?.into()),
-        ("readmit", args) => Some(readmit::run(args)?.into()),
+        ("evict", args) => Some(job::membership::evict(args)?.into()),
+        ("readmit", args) => Some(job::membership::readmit(args)?.into()),
         ("resume", _) => Some(stop::resume(matches)?.into()),
         ("ckpt", args) => Some(checkpoint::AddedCommand::from_arg_matches(args).ok()?.run().into()),
         _ => None,
@@ -215,8 +215,8 @@ fn parse_as(
         ["bench", "scale"] => return Err(worker::exec(&[], &arguments[1..]).into()),
         _ => (arguments, Vec::new()),
     };
-    let (rest, dropped) =
-        crate::cli::torchrun::translate(rest).map_err(|why| fail(Exit::Usage, &why))?;
+    let (rest, dropped) = crate::cli::torchrun::translate(rest)
+        .map_err(|error| fail(Exit::Usage, &describe(error)))?;
     if !dropped.is_empty() {
         let has_script = rest.iter().any(|word| word.ends_with(".py"));
         let advice = if has_script { ". The script's arguments go after `--`" } else { "" };
@@ -315,24 +315,18 @@ fn unknown_argument(error: &clap::Error) -> Option<String> {
     (error.kind() == ErrorKind::UnknownArgument).then(|| word.to_string())
 }
 
-fn print_config(args: &RunArgs) -> Exit {
-    let checked = args.load().map_err(|error| error.to_string()).and_then(|resolved| {
-        resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
-        let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
-        resolved.config.check_pipelines(nodes)?;
-        let (fitted, _) = preflight::dry_run(&resolved, args.standalone)?;
-        preflight::check_group(&resolved.config, args.standalone).map(|()| (resolved, fitted))
-    });
-    match checked {
-        Ok((resolved, fitted)) => {
-            let text = resolved.print_beside(Some(&fitted));
-            let shown = appender::hide_passwords(&text);
-            if shown != text {
-                eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");
-            }
-            print(&shown);
-            Exit::Finished
-        }
-        Err(error) => fail(Exit::Usage, &error),
+fn print_config(args: &RunArgs) -> Result<Exit> {
+    let resolved = args.load()?;
+    resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
+    resolved.config.check_pipelines(nodes)?;
+    let (fitted, _) = preflight::dry_run(&resolved, args.standalone)?;
+    preflight::check_group(&resolved.config, args.standalone)?;
+    let text = resolved.print_beside(Some(&fitted));
+    let shown = appender::hide_passwords(&text);
+    if shown != text {
+        eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");
     }
+    print(&shown);
+    Ok(Exit::Finished)
 }

@@ -2,13 +2,14 @@
 
 use std::{
     io,
-    net::IpAddr,
+    net::{IpAddr, TcpListener},
     path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use actors::unstable::JobRecord;
+use anyhow::{Context, Result, anyhow};
 use dcp::Folder;
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
 use job::unstable::record::Overview;
@@ -19,7 +20,7 @@ use report::{
 use tokio::sync::watch;
 
 use super::{
-    fail, heartbeat,
+    ExitError, heartbeat,
     job::{Agents, no_job},
     print_line,
     remote::{self, RemoteArgs},
@@ -43,12 +44,9 @@ const ENDED_BUCKET_POLL: Duration = Duration::from_secs(60);
 const MAX_RECORD_AGE: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn report(args: &ReportArgs, flags: &RemoteArgs) -> Exit {
+pub(super) fn report(args: &ReportArgs, flags: &RemoteArgs) -> Result<Exit, ExitError> {
     let dump = &args.target.dump_folder;
-    let mut journal = match open(dump, flags) {
-        Ok(journal) => journal,
-        Err(exit) => return exit,
-    };
+    let mut journal = open(dump, flags)?;
     let mut storage = None;
     if journal.view().is_going() {
         let mut job = Agents::new(dump, flags);
@@ -59,53 +57,46 @@ pub(super) fn report(args: &ReportArgs, flags: &RemoteArgs) -> Exit {
             }
             Err(unanswered) => {
                 // Only now is it known whether the job has fallen silent.
-                job.look_up(unanswered)
-                    .record
-                    .into_iter()
-                    .for_each(|record| journal.set_record(record));
+                if let Some(record) = job.look_up(unanswered).record {
+                    journal.set_record(record);
+                }
             }
         }
     }
     let default = if journal.has_logs() { dump.join("report.html") } else { "report.html".into() };
     let mut view = journal.view();
     view.storage = storage;
-    match save(&view, args.out.as_ref().unwrap_or(&default)) {
-        Ok(()) => Exit::Finished,
-        Err(why) => fail(Exit::Failed, &why),
-    }
+    save(&view, args.out.as_ref().unwrap_or(&default)).map_err(ExitError::failed)?;
+    Ok(Exit::Finished)
 }
 
 /// Writes the report of the job in `dump`, with the result of `elastic chaos` if there is one.
-pub(super) fn write(
-    dump: &Path,
-    out: &Path,
-    chaos: Option<serde_json::Value>,
-) -> Result<(), String> {
-    let journal = Journal::read(dump).map_err(|error| error.to_string())?;
+pub(super) fn write(dump: &Path, out: &Path, chaos: Option<serde_json::Value>) -> Result<()> {
+    let journal = Journal::read(dump)?;
     let mut view = journal.view();
     view.chaos = chaos;
     save(&view, out)
 }
 
-fn save(view: &report::View<'_>, out: &Path) -> Result<(), String> {
+fn save(view: &report::View<'_>, out: &Path) -> Result<()> {
     std::fs::write(out, report::html(view, false))
-        .map_err(|error| format!("cannot write {}: {error}", out.display()))?;
+        .with_context(|| format!("cannot write {}", out.display()))?;
     print_line(&format!("report: {}", out.display()));
     Ok(())
 }
 
 /// Reads the job's record, and the logs in `dump` unless they belong to another job.
-fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, Exit> {
-    let folder = flags.folder(dump).map_err(|why| fail(Exit::NoJob, &why))?;
+fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, ExitError> {
+    let folder = flags.folder(dump).map_err(ExitError::no_job)?;
     let record = match JobRecord::read(&folder) {
         Ok(None) if flags.names_job() => {
-            return Err(fail(Exit::NoJob, &format!("no job in {}", folder.root().display())));
+            return Err(ExitError::no_job(anyhow!("no job in {}", folder.root().display())));
         }
-        Err(why) if flags.names_job() => return Err(fail(Exit::NoJob, &why)),
+        Err(why) if flags.names_job() => return Err(ExitError::msg(Exit::NoJob, why)),
         record => record.ok().flatten(),
     };
     let has_nodes = !report::node_folders(dump).is_empty();
-    let mut journal = Journal::read(dump).map_err(|error| fail(Exit::Failed, &error))?;
+    let mut journal = Journal::read(dump).map_err(ExitError::failed)?;
     match record {
         Some(record) => {
             if !journal.belongs_to(&record) && (flags.names_job() || !has_nodes) {
@@ -115,7 +106,7 @@ fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, Exit> {
             journal.set_record(record);
         }
         None if has_nodes => {}
-        None => return Err(fail(Exit::NoJob, &no_job(dump))),
+        None => return Err(ExitError::msg(Exit::NoJob, no_job(dump))),
     }
     Ok(journal)
 }
@@ -124,29 +115,17 @@ fn storage_warning(status: &actors::unstable::admin::Status) -> Option<String> {
     StorageSummary::new(status, std::slice::from_ref(status)).warning()
 }
 
-pub(super) fn dashboard(args: &DashboardArgs, flags: &RemoteArgs) -> Exit {
+pub(super) fn dashboard(args: &DashboardArgs, flags: &RemoteArgs) -> Result<Exit, ExitError> {
     let dump = &args.target.dump_folder;
     let listen = &args.listen;
-    let journal = match open(dump, flags) {
-        Ok(journal) => journal,
-        Err(exit) => return exit,
-    };
-    match std::net::TcpListener::bind(listen).map(|listener| serve(listener, journal, dump, flags))
-    {
-        Ok(Ok(())) => Exit::Finished,
-        Ok(Err(error)) => fail(Exit::Failed, &error),
-        Err(error) => {
-            fail(Exit::Usage, &format!("--listen {listen}: {error}: choose another ADDR:PORT"))
-        }
-    }
+    let journal = open(dump, flags)?;
+    let listener = TcpListener::bind(listen)
+        .map_err(|error| anyhow!("--listen {listen}: {error}: choose another ADDR:PORT"))?;
+    serve(listener, journal, dump, flags).map_err(ExitError::failed)?;
+    Ok(Exit::Finished)
 }
 
-fn serve(
-    listener: std::net::TcpListener,
-    journal: Journal,
-    dump: &Path,
-    flags: &RemoteArgs,
-) -> io::Result<()> {
+fn serve(listener: TcpListener, journal: Journal, dump: &Path, flags: &RemoteArgs) -> Result<()> {
     let address = listener.local_addr()?;
     listener.set_nonblocking(true)?;
     print_line(&format!("dashboard: http://{address}/"));
@@ -154,7 +133,7 @@ fn serve(
     if journal.has_logs() {
         follow_nodes(dump, to.clone())?;
     }
-    follow_record(flags.folder(dump).map_err(io::Error::other)?, to)?;
+    follow_record(flags.folder(dump)?, to)?;
     let journal = Arc::new(Mutex::new(journal));
     let get = move |request| {
         std::future::ready(if address.ip().is_loopback() && !names_local_host(&request) {

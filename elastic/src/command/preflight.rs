@@ -3,6 +3,7 @@
 //! They are not rules of [`Config`], because those also apply to recorded configurations: a job
 //! that breaks one of these must stay readable, so that a restart can correct it.
 
+use anyhow::{Context, Result, bail};
 use config::{Config, Resolved, Start};
 use job::mesh::Mesh;
 
@@ -12,7 +13,7 @@ use super::{
 };
 
 /// Refuses settings that would fail in the agent, in a worker or in the final export.
-pub(super) fn check(resolved: &Resolved) -> Result<(), String> {
+pub(super) fn check(resolved: &Resolved) -> Result<()> {
     let config = &resolved.config;
     config.check_encryption()?;
     preemption::Source::new(config)?;
@@ -23,7 +24,8 @@ pub(super) fn check(resolved: &Resolved) -> Result<(), String> {
     check_min_nodes(config)?;
     if let Some(float8) = config.extensions()?.float8 {
         let degree = config.parallelism.tensor_parallel_degree as usize;
-        job::unstable::check_float8_shards(&float8, &config.outline()?, degree)?;
+        job::unstable::check_float8_shards(&float8, &config.outline()?, degree)
+            .map_err(anyhow::Error::msg)?;
     }
     // A restart may leave out the frozen weights.
     let start = config.uses_lora().then(|| resolved.start());
@@ -32,16 +34,16 @@ pub(super) fn check(resolved: &Resolved) -> Result<(), String> {
 }
 
 /// Refuses a job that would wait for ever, because its batch has no work for some of its nodes.
-fn check_min_nodes(config: &Config) -> Result<(), String> {
+fn check_min_nodes(config: &Config) -> Result<()> {
     let (ranks, nodes) = (mesh(config, u32::MAX)?.ranks(), config.elastic.min_nodes);
     if config.micro_batches().is_none() || ranks >= nodes {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "training.global_batch_size = {} has micro-batches for at most {ranks} ranks, but \
          elastic.min_nodes = {nodes}: raise the batch size, or lower that or the micro-batch size",
         config.training.global_batch_size
-    ))
+    )
 }
 
 /// For commands that start nothing: [`check`], and what `run` checks later about the data and the
@@ -51,7 +53,7 @@ fn check_min_nodes(config: &Config) -> Result<(), String> {
 pub(super) fn dry_run(
     resolved: &Resolved,
     standalone: Option<u32>,
-) -> Result<(Config, Option<Lengths>), String> {
+) -> Result<(Config, Option<Lengths>)> {
     check(resolved)?;
     let mut resolved = resolved.clone();
     let (data, lengths) = dataset::preview(&mut resolved, standalone)?;
@@ -62,9 +64,9 @@ pub(super) fn dry_run(
 }
 
 /// The mesh of so many ranks.
-pub(super) fn mesh(config: &Config, ranks: u32) -> Result<Mesh, String> {
+pub(super) fn mesh(config: &Config, ranks: u32) -> Result<Mesh> {
     let parallel = config.parallel();
-    parallel.fit(config.sharding(), ranks, config.micro_batches()).ok_or_else(|| {
+    parallel.fit(config.sharding(), ranks, config.micro_batches()).with_context(|| {
         let (context, tensor) = (parallel.context, parallel.tensor);
         format!(
             "{ranks} ranks are fewer than the {} that one model replica needs (cp {context} × tp \
@@ -75,7 +77,7 @@ pub(super) fn mesh(config: &Config, ranks: u32) -> Result<Mesh, String> {
 }
 
 /// Refuses a `--standalone` group that is too small to train, unless it is to wait for more nodes.
-pub(super) fn check_group(config: &Config, standalone: Option<u32>) -> Result<(), String> {
+pub(super) fn check_group(config: &Config, standalone: Option<u32>) -> Result<()> {
     let nodes = standalone.filter(|nodes| *nodes >= config.elastic.min_nodes);
     let ranks = nodes.map(|nodes| nodes.saturating_mul(config.elastic.nproc_per_node));
     ranks.map_or(Ok(()), |ranks| mesh(config, ranks).map(drop))

@@ -16,6 +16,7 @@ use actors::{
     },
     unstable::admin::{Request, Status, request_remote},
 };
+use anyhow::{Context, Result, ensure};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use config::Config;
 use dcp::{Dir, Folder};
@@ -59,12 +60,12 @@ pub(super) enum Absence {
     NotRunning,
     /// All of its addresses refuse connections.
     PortsClosed,
-    /// It is running, but this keeps the request from it.
-    Unreachable(String),
+    /// The job is running, but the request cannot reach it.
+    Unreachable(anyhow::Error),
     /// The nodes that were asked have failed to answer, and may have died.
-    NoAnswer(String),
-    /// Nothing is known of it.
-    Error(String),
+    NoAnswer(anyhow::Error),
+    /// The job's state cannot be determined.
+    Error(anyhow::Error),
 }
 
 impl RemoteArgs {
@@ -134,9 +135,9 @@ impl RemoteArgs {
     }
 
     /// The checkpoint folder that the flags name, or else the dump folder's.
-    pub(super) fn folder(&self, dump: &Path) -> Result<Folder, String> {
+    pub(super) fn folder(&self, dump: &Path) -> Result<Folder> {
         let path = self.checkpoint_folder.clone().unwrap_or_else(|| dump.join("checkpoint"));
-        Dir::at(&path).map(Folder::look).map_err(|error| error.to_string())
+        Ok(Folder::look(Dir::at(&path)?))
     }
 
     pub(super) fn connect(&self, dump: &Path) -> Result<Remote, Absence> {
@@ -149,12 +150,13 @@ impl RemoteArgs {
         if !self.join.is_empty() {
             let addresses = self.listed().map_err(Absence::Error)?;
             let token = self.token(dump).map_err(Absence::Error)?;
-            return Client::connect(&addresses, &token).await.map_err(Absence::NoAnswer);
+            let client = Client::connect(&addresses, &token).await;
+            return client.map_err(anyhow::Error::msg).map_err(Absence::NoAnswer);
         }
         let folder = self.folder(dump).map_err(Absence::Error)?;
         if self.names_job() {
             // The reads below hide their errors, and each would wait out a bucket's retries.
-            folder.history().map_err(|error| Absence::Error(error.to_string()))?;
+            folder.history().map_err(|error| Absence::Error(error.into()))?;
         }
         let addresses = remote::addresses(&folder);
         if addresses.iter().all(is_closed) {
@@ -165,8 +167,10 @@ impl RemoteArgs {
             return Err(Absence::NotRunning);
         }
         let client = match self.token(dump) {
-            Ok(token) => Client::connect(&addresses, &remote::pinned(token, &folder)).await,
-            Err(why) => Err(why),
+            Ok(token) => Client::connect(&addresses, &remote::pinned(token, &folder))
+                .await
+                .map_err(anyhow::Error::msg),
+            Err(error) => Err(error),
         };
         if client.is_err() && !has_heartbeat(&folder).await {
             return Err(Absence::NotRunning);
@@ -174,7 +178,7 @@ impl RemoteArgs {
         client.map_err(Absence::Unreachable)
     }
 
-    fn listed(&self) -> Result<Vec<SocketAddr>, String> {
+    fn listed(&self) -> Result<Vec<SocketAddr>> {
         let (mut addresses, mut failure) = (Vec::new(), String::new());
         for name in &self.join {
             match name.to_socket_addrs() {
@@ -182,14 +186,15 @@ impl RemoteArgs {
                 Err(error) => failure = format!("--join {name}: {error}; expected HOST:PORT"),
             }
         }
-        if addresses.is_empty() { Err(failure) } else { Ok(addresses) }
+        ensure!(!addresses.is_empty(), failure);
+        Ok(addresses)
     }
 
-    fn token(&self, dump: &Path) -> Result<JoinToken, String> {
+    fn token(&self, dump: &Path) -> Result<JoinToken> {
         let text = self.token.clone().or_else(|| fs::read_to_string(dump.join("token")).ok());
         let missing = "a request from another machine needs the join token: pass --token or set \
                        ELASTIC_TOKEN";
-        text.ok_or(missing)?.parse::<JoinToken>().map_err(|error| error.to_string())
+        Ok(text.context(missing)?.parse()?)
     }
 }
 
@@ -206,9 +211,8 @@ pub(super) fn is_local(folder: &Folder) -> bool {
     !addresses.is_empty() && addresses.iter().all(is_own)
 }
 
-fn runtime() -> Result<Runtime, String> {
-    let runtime = Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("cannot start the runtime: {error}"))
+pub(super) fn runtime() -> Result<Runtime> {
+    Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
 }
 
 /// Waits for a sign of life in the job's checkpoint folder, for a few seconds at most.
@@ -233,12 +237,12 @@ pub(super) struct Remote {
 }
 
 impl Remote {
-    pub(super) fn ask(&self, request: &Request) -> Result<Response, String> {
-        self.runtime.block_on(request_remote(&self.client, request))
+    pub(super) fn ask(&self, request: &Request) -> Result<Response> {
+        self.runtime.block_on(request_remote(&self.client, request)).map_err(anyhow::Error::msg)
     }
 
-    pub(super) fn events(&self) -> Result<String, String> {
-        self.runtime.block_on(self.client.events())
+    pub(super) fn events(&self) -> Result<String> {
+        self.runtime.block_on(self.client.events()).map_err(anyhow::Error::msg)
     }
 
     /// Adds to this agent's status that of the leader, which knows what the job waits for, and that

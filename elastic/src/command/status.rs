@@ -51,7 +51,7 @@ pub(super) fn run(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
     }
 }
 
-/// The exit code says that no node has answered, whatever the record holds.
+/// Prints the job's stored record. The exit code says that no node has answered.
 fn print_recorded(recorded: &Recorded, as_json: bool) -> Exit {
     match &recorded.record {
         Some(record) if as_json => {

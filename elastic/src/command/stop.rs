@@ -10,6 +10,7 @@ use actors::{
     agent::Response,
     unstable::{JobRecord, admin::Request},
 };
+use anyhow::{Context, Result, anyhow, bail};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use job::{
     Step,
@@ -17,7 +18,7 @@ use job::{
 };
 
 use super::{
-    counted, fail,
+    ExitError, counted,
     hold::Hold,
     job::{Agents, Recorded},
     join_line, overview, print_line,
@@ -51,24 +52,26 @@ pub(super) struct StopFlags {
     hold: bool,
 }
 
-pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs, flags: &StopFlags) -> Exit {
+pub(super) fn stop(
+    args: &StopArgs,
+    remote: &RemoteArgs,
+    flags: &StopFlags,
+) -> Result<Exit, ExitError> {
     let dump = &args.target.dump_folder;
     let mut job = Agents::new(dump, remote);
-    if (flags.hold || flags.wait)
-        && let Err(why) = check_folder(&mut job, dump, remote)
-    {
-        return fail(Exit::Usage, &why);
+    if flags.hold || flags.wait {
+        check_folder(&mut job, dump, remote)?;
     }
     // First, so that a node that starts after the stop finds it.
-    if flags.hold
-        && let Err(exit) = set_hold(dump, remote)
-    {
-        return exit;
+    if flags.hold {
+        let (hold, _) = hold_of(dump, remote)?;
+        hold.set().context("cannot hold the job").map_err(ExitError::failed)?;
+        print_line(&format!("the job is on hold until `{}`", hold.resume_command()));
     }
     match job.try_ask(&Request::Stop) {
         Ok(Response::Accepted(text)) => print_line(&text),
-        Ok(Response::Refused(why)) => return fail(Exit::Failed, &why),
-        Ok(_) => return fail(Exit::Failed, &"the agent sent an unexpected response"),
+        Ok(Response::Refused(why)) => return Err(ExitError::msg(Exit::Failed, why)),
+        Ok(_) => return Err(ExitError::failed(anyhow!("the agent sent an unexpected response"))),
         Err(unanswered) => {
             let Recorded { why, record, .. } = job.look_up(unanswered);
             match record.map(|record| record.overview) {
@@ -82,44 +85,37 @@ pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs, flags: &StopFlags) -> E
                     ));
                 }
                 Some(overview) if is_over(&overview) && overview.capacity.wanted > 0 => {
-                    return fail(Exit::NoJob, &format!("{why}. {STILL_WANTS_NODES}"));
+                    return Err(ExitError::no_job(anyhow!("{why}. {STILL_WANTS_NODES}")));
                 }
-                _ => return fail(Exit::NoJob, &why),
+                _ => return Err(ExitError::msg(Exit::NoJob, why)),
             }
         }
     }
-    if flags.wait { wait(&mut job) } else { Exit::Finished }
+    if flags.wait { wait(&mut job) } else { Ok(Exit::Finished) }
 }
 
 /// The dump folder's `checkpoint` may be left over from another job than the one that runs here.
-fn check_folder(job: &mut Agents<'_>, dump: &Path, remote: &RemoteArgs) -> Result<(), String> {
+fn check_folder(job: &mut Agents<'_>, dump: &Path, remote: &RemoteArgs) -> Result<()> {
     if remote.names_job() {
         return Ok(());
     }
     let folder = remote.folder(dump)?;
     match (job.status(), JobRecord::read(&folder)) {
-        (Ok(status), Ok(Some(record))) if record.job != status.job.spec.job => Err(format!(
+        (Ok(status), Ok(Some(record))) if record.job != status.job.spec.job => bail!(
             "{} belongs to another job than the one that is running: pass its checkpoint.folder \
              with --checkpoint-folder",
             folder.root().display()
-        )),
+        ),
         _ => Ok(()),
     }
 }
 
-fn set_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
-    let (hold, _) = hold_of(dump, remote)?;
-    hold.set().map_err(|error| fail(Exit::Failed, &format!("cannot hold the job: {error}")))?;
-    print_line(&format!("the job is on hold until `{}`", hold.resume_command()));
-    Ok(())
-}
-
 /// Also returns the job, unless it was removed from under its hold.
-fn hold_of(dump: &Path, remote: &RemoteArgs) -> Result<(Hold, Option<Overview>), Exit> {
-    let folder = remote.folder(dump).map_err(|why| fail(Exit::NoJob, &why))?;
+fn hold_of(dump: &Path, remote: &RemoteArgs) -> Result<(Hold, Option<Overview>), ExitError> {
+    let folder = remote.folder(dump).map_err(ExitError::no_job)?;
     let hold = Hold::new(folder.root());
-    let record = JobRecord::read(&folder).map_err(|why| fail(Exit::NoJob, &why))?;
-    if record.is_some() || hold.is_set().map_err(|error| fail(Exit::NoJob, &error))? {
+    let record = JobRecord::read(&folder).map_err(|why| ExitError::msg(Exit::NoJob, why))?;
+    if record.is_some() || hold.is_set().map_err(ExitError::no_job)? {
         return Ok((hold, record.map(|record| record.overview)));
     }
     let root = folder.root().display();
@@ -127,11 +123,11 @@ fn hold_of(dump: &Path, remote: &RemoteArgs) -> Result<(Hold, Option<Overview>),
         true => "compare that with the job's checkpoint.folder",
         false => "pass the job's checkpoint.folder with --checkpoint-folder",
     };
-    Err(fail(Exit::NoJob, &format!("no job in {root}: {advice}")))
+    Err(ExitError::no_job(anyhow!("no job in {root}: {advice}")))
 }
 
 /// Waits until no node answers any more, and the record says how the job has ended.
-fn wait(job: &mut Agents<'_>) -> Exit {
+fn wait(job: &mut Agents<'_>) -> Result<Exit, ExitError> {
     let asked = Instant::now();
     let mut reached = Step(0);
     let mut misses = 0;
@@ -146,20 +142,20 @@ fn wait(job: &mut Agents<'_>) -> Exit {
             },
         };
         match overview {
-            Ok(now) if asked.elapsed() > patience(now.condition) => {
+            Ok(now) if asked.elapsed() > timeout(now.condition) => {
                 let state = now.condition.label();
                 let reason = now.reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
                 let why = format!(
                     "the job has not stopped, and is {state}{reason}. If a node that started has \
                      resumed it, use `elastic stop --hold`"
                 );
-                return fail(Exit::Failed, &why);
+                return Err(ExitError::msg(Exit::Failed, why));
             }
             Ok(now) => {
                 reached = reached.max(now.step);
                 misses = 0;
             }
-            Err(why) if misses == MAX_MISSES => return fail(Exit::NoJob, &why),
+            Err(why) if misses == MAX_MISSES => return Err(ExitError::msg(Exit::NoJob, why)),
             Err(_) => misses += 1,
         }
         thread::sleep(POLL);
@@ -167,7 +163,7 @@ fn wait(job: &mut Agents<'_>) -> Exit {
 }
 
 /// The job itself limits the time for its save.
-fn patience(condition: Condition) -> Duration {
+fn timeout(condition: Condition) -> Duration {
     match condition {
         Condition::Training => STILL_TRAINING,
         Condition::Starting | Condition::Recovering | Condition::WaitingForNodes => STILL_WAITING,
@@ -180,34 +176,33 @@ fn is_over(job: &Overview) -> bool {
 }
 
 /// `reached` is the latest step that was seen while waiting.
-fn verdict(job: &Overview, reached: Step) -> Exit {
+fn verdict(job: &Overview, reached: Step) -> Result<Exit, ExitError> {
+    print_line(&check_saved(job, reached).map_err(ExitError::failed)?);
+    Ok(Exit::Finished)
+}
+
+/// Says how the job has ended. Fails if it has lost steps, or still wants nodes.
+fn check_saved(job: &Overview, reached: Step) -> Result<String> {
     let reached = reached.max(job.step);
     let saved = job.checkpoint.unwrap_or_default();
     let kept = match job.checkpoint {
         Some(step) => format!("its latest checkpoint is step {step}"),
         None => "it has no checkpoint".into(),
     };
-    let result = match job.condition {
+    match job.condition {
         Condition::Finished => Ok(overview::outcome(job)),
         Condition::Failed => {
-            Err(format!("the job failed: {}; {kept}", job.reason.as_deref().unwrap_or_default()))
+            bail!("the job failed: {}; {kept}", job.reason.as_deref().unwrap_or_default())
         }
-        Condition::Silent => Err(format!("the job's nodes ended without a stop; {kept}")),
+        Condition::Silent => bail!("the job's nodes ended without a stop; {kept}"),
         // It was preempted, its last node had a fault, or `elastic resume` has followed its stop.
         _ if job.capacity.wanted > 0 => {
-            Err(format!("no node runs the job, and {kept}. {STILL_WANTS_NODES}"))
+            bail!("no node runs the job, and {kept}. {STILL_WANTS_NODES}")
         }
         _ if !job.counts_steps() => Ok("the job has stopped; saving is up to its script".into()),
         _ if reached == Step(0) => Ok("the job has stopped before its first step".into()),
         _ if saved >= reached => Ok(format!("the job has stopped, and step {saved} is saved")),
-        _ => Err(format!("the job has stopped without saving step {reached}; {kept}")),
-    };
-    match result {
-        Ok(line) => {
-            print_line(&line);
-            Exit::Finished
-        }
-        Err(why) => fail(Exit::Failed, &why),
+        _ => bail!("the job has stopped without saving step {reached}; {kept}"),
     }
 }
 
@@ -219,20 +214,19 @@ pub(super) fn resume_command() -> Command {
 pub(super) fn resume(matches: &ArgMatches) -> Option<Exit> {
     let target = Target::from_arg_matches(matches.subcommand_matches("resume")?).ok()?;
     let remote = RemoteArgs::of(matches).ok()?;
-    Some(lift_hold(&target.dump_folder, &remote).err().unwrap_or(Exit::Finished))
+    Some(lift_hold(&target.dump_folder, &remote).unwrap_or_else(ExitError::report))
 }
 
-fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
+fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<Exit, ExitError> {
     let (hold, job) = hold_of(dump, remote)?;
-    let folder = remote.folder(dump).map_err(|why| fail(Exit::NoJob, &why))?;
+    let folder = remote.folder(dump).map_err(ExitError::no_job)?;
     let is_running = || super::remote::is_running(&folder);
     if job.as_ref().is_some_and(|job| job.condition == Condition::Stopping) && is_running() {
         let why = "the job is still saving for its stop: run `elastic stop --wait` first";
-        return Err(fail(Exit::Failed, &why));
+        return Err(ExitError::msg(Exit::Failed, why));
     }
-    let was_held = hold
-        .lift(job.as_ref())
-        .map_err(|error| fail(Exit::Failed, &format!("cannot lift the hold: {error}")))?;
+    let was_held =
+        hold.lift(job.as_ref()).context("cannot lift the hold").map_err(ExitError::failed)?;
     let change = if was_held { "the hold is lifted" } else { "the job is not on hold" };
     let next = match job {
         Some(job) if job.condition == Condition::Finished => "; it has finished".into(),
@@ -250,5 +244,5 @@ fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
         _ => String::new(),
     };
     print_line(&format!("{change}{next}"));
-    Ok(())
+    Ok(Exit::Finished)
 }

@@ -5,6 +5,8 @@ use std::process::Command;
 
 pub use common::process::{WORKER, beside};
 
+use anyhow::{Result, bail};
+
 use super::fail;
 use crate::exit::Exit;
 
@@ -15,9 +17,9 @@ pub(super) fn no_engine() -> Option<String> {
 }
 
 /// Fails if `config` trains with the built-in engine, and that cannot run.
-pub(super) fn check_engine(config: &config::Config) -> Result<(), String> {
+pub(super) fn check_engine(config: &config::Config) -> Result<()> {
     let is_built_in = !config.is_script() && config.elastic.worker_bin.is_none();
-    no_engine().filter(|_| is_built_in).map_or(Ok(()), Err)
+    no_engine().filter(|_| is_built_in).map_or(Ok(()), |why| bail!(why))
 }
 
 /// Becomes `elastic-worker COMMAND ARGUMENTS`.

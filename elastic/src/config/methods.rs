@@ -6,6 +6,7 @@ use std::{
 };
 
 use actors::worker::Settings;
+use common::error::describe;
 use job::{
     NodeId,
     estimate::Run,
@@ -21,12 +22,16 @@ use job::{
 
 use super::Config;
 
+/// `=> describe` converts the internal error to the released one.
 macro_rules! forward {
-    ($($(#[$meta:meta])+ fn $name:ident(&self $(, $argument:ident: $type:ty)*) -> $result:ty;)+) => {
+    ($(
+        $(#[$meta:meta])+
+        fn $name:ident(&self $(, $argument:ident: $type:ty)*) -> $result:ty $(=> $convert:ident)?;
+    )+) => {
         impl Config {$(
             $(#[$meta])+
             pub fn $name(&self $(, $argument: $type)*) -> $result {
-                self.widen().$name($($argument),*)
+                self.widen().$name($($argument),*)$(.map_err($convert))?
             }
         )+}
     };
@@ -46,7 +51,7 @@ forward! {
     ///
     /// # Errors
     /// As [`Self::timeouts`].
-    fn worker_settings(&self, digests: Digests) -> Result<Settings, String>;
+    fn worker_settings(&self, digests: Digests) -> Result<Settings, String> => describe;
     /// The timeout for creating NCCL communicators.
     #[must_use]
     fn init_timeout(&self) -> Duration;
@@ -65,7 +70,7 @@ forward! {
     ///
     /// # Errors
     /// If `elastic.encrypt_tensors` is set and the device is `cuda`.
-    fn check_encryption(&self) -> Result<(), String>;
+    fn check_encryption(&self) -> Result<(), String> => describe;
     /// The sequences of a micro-batch, over all ranks that compute it together.
     #[must_use]
     fn micro_batch_size(&self) -> u32;
@@ -73,12 +78,12 @@ forward! {
     ///
     /// # Errors
     /// One line that names a key which the model cannot have.
-    fn extensions(&self) -> Result<Extensions, String>;
+    fn extensions(&self) -> Result<Extensions, String> => describe;
     /// The parameters of a built-in model, without adapters.
     ///
     /// # Errors
     /// As [`Self::shape`] and [`Self::extensions`].
-    fn outline(&self) -> Result<Outline, String>;
+    fn outline(&self) -> Result<Outline, String> => describe;
     /// Whether the job trains adapters.
     #[must_use]
     fn uses_lora(&self) -> bool;
@@ -95,28 +100,28 @@ forward! {
     ///
     /// # Errors
     /// As [`Self::cost`].
-    fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64), String>;
+    fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64), String> => describe;
     /// Checks that the workers on this machine fit into its memory when `nodes` nodes train,
     /// `here` of them on this machine. With `elastic.device = "cuda"` it checks the GPUs too.
     ///
     /// # Errors
     /// One line with the sizes and the keys that help.
-    fn check_memory(&self, nodes: u32, here: u32) -> Result<(), String>;
+    fn check_memory(&self, nodes: u32, here: u32) -> Result<(), String> => describe;
     /// The model's shape, where it is known here.
     ///
     /// # Errors
     /// One line that names what is unknown or does not go together.
-    fn shape(&self) -> Result<Shape, String>;
+    fn shape(&self) -> Result<Shape, String> => describe;
     /// A flavor's shape, with the sizes that `[model]` overrides.
     ///
     /// # Errors
     /// One line that names a key without a meaning for the model.
-    fn sized(&self, shape: Shape) -> Result<Shape, String>;
+    fn sized(&self, shape: Shape) -> Result<Shape, String> => describe;
     /// The model's sizes, for planning a mesh.
     ///
     /// # Errors
     /// As [`Self::shape`].
-    fn footprint(&self) -> Result<Footprint, String>;
+    fn footprint(&self) -> Result<Footprint, String> => describe;
     /// How training state is sharded.
     #[must_use]
     fn sharding(&self) -> Sharding;
@@ -134,7 +139,7 @@ forward! {
     ///
     /// # Errors
     /// As of [`Self::footprint`].
-    fn cost(&self, mesh: Mesh) -> Result<Run, String>;
+    fn cost(&self, mesh: Mesh) -> Result<Run, String> => describe;
     /// How blocks are assigned to pipeline stages.
     #[must_use]
     fn deal(&self) -> Deal;
@@ -142,10 +147,10 @@ forward! {
     ///
     /// # Errors
     /// When the model cannot be described.
-    fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String>;
+    fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String> => describe;
     /// Checks a job that begins with so many nodes, of which some are on this machine.
     ///
     /// # Errors
     /// One line with the numbers and what to set instead.
-    fn check_start(&self, nodes: u32, here: u32) -> Result<(), String>;
+    fn check_start(&self, nodes: u32, here: u32) -> Result<(), String> => describe;
 }

@@ -4,6 +4,7 @@
 use std::{fs, net::IpAddr, path::Path};
 
 use actors::agent::Script;
+use anyhow::{Result, bail, ensure};
 use config::{Config, Origin, Resolved};
 
 use super::{STANDALONE_NODES, hints::Hint, slurm};
@@ -49,7 +50,7 @@ pub(crate) struct Size {
 
 /// Whether a scheduler started this process on several nodes. `follows_hint` says whether the
 /// command has both `--min-nodes` and a token.
-pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool, String> {
+pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool> {
     let is_hinted = follows_hint && hint(&variable).is_some();
     Ok(Allocation::of_scheduler(0, &variable)?.size.is_some() || is_hinted)
 }
@@ -78,7 +79,7 @@ impl Allocation {
         discovery: Option<&Script>,
         resolved: &Resolved,
         port: u16,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let Some(script) = discovery else {
             let mut found = Self::parse(args, resolved, port, &variable)?;
             if resolved.config.elastic.max_nodes > 1 {
@@ -86,22 +87,18 @@ impl Allocation {
             }
             return Ok(found);
         };
-        let hosts = script.ask()?;
+        let hosts = script.ask().map_err(anyhow::Error::msg)?;
         if hosts.is_empty() {
-            return Err("--host-discovery-script printed no node: it must list at least the node \
+            bail!(
+                "--host-discovery-script printed no node: it must list at least the node \
                         that creates the job"
-                .into());
+            );
         }
         let (peers, slots) = hosts.into_iter().map(|host| (host.address, host.slots)).unzip();
         Ok(Self { peers, slots, ..Self::default() })
     }
 
-    fn parse(
-        args: &RunArgs,
-        resolved: &Resolved,
-        port: u16,
-        env: Environment,
-    ) -> Result<Self, String> {
+    fn parse(args: &RunArgs, resolved: &Resolved, port: u16, env: Environment) -> Result<Self> {
         let is_set = |key: &str| resolved.origins.contains_key(key);
         let scheduled = Self::of_scheduler(port, env);
         if !args.join.is_empty() {
@@ -145,7 +142,7 @@ impl Allocation {
             }
         }
         // Slurm's nodes may read the token from a shared dump folder.
-        if found.size.is_none() || slurm::step(env)?.is_some() {
+        if found.size.is_none() || slurm::step(env).map_err(anyhow::Error::msg)?.is_some() {
             return Ok(found);
         }
         if !on_bucket && found.peers.is_empty() && found.is_first != Some(true) {
@@ -183,8 +180,8 @@ impl Allocation {
         Self { address: hint.address, ..self }
     }
 
-    fn of_scheduler(port: u16, env: Environment) -> Result<Self, String> {
-        if let Some(slurm::Step { nodes, node }) = slurm::step(env)? {
+    fn of_scheduler(port: u16, env: Environment) -> Result<Self> {
+        if let Some(slurm::Step { nodes, node }) = slurm::step(env).map_err(anyhow::Error::msg)? {
             let source = format!("a Slurm step of {}", nodes.len());
             return Ok(Self {
                 size: Some(Size { nodes: nodes.len() as u32, source }),
@@ -226,7 +223,7 @@ impl Allocation {
 
     /// Refuses a node that is one of several, and would train a job of its own. One that
     /// `is_member` of a stored job knows the others from there.
-    pub(crate) fn checked(mut self, is_member: bool) -> Result<Self, String> {
+    pub(crate) fn checked(mut self, is_member: bool) -> Result<Self> {
         let Some(size) = self.size.as_ref().filter(|_| !self.missing.is_empty()) else {
             return Ok(self);
         };
@@ -236,9 +233,7 @@ impl Allocation {
             size.source,
             self.missing.join(" and ")
         );
-        if !is_member {
-            return Err(why);
-        }
+        ensure!(is_member, why);
         self.notes.push(format!("resuming this node's stored job, although {why}"));
         Ok(Self { notes: self.notes, ..Self::default() })
     }
@@ -295,7 +290,7 @@ fn mpi_note(env: Environment) -> Option<String> {
     }
 }
 
-fn variable(name: &str) -> Option<String> {
+pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -343,7 +338,7 @@ mod tests {
 
     /// `words` are variables, keys, `join`, `alone`, `token`, `bucket`, `member`, and `file` for a
     /// file that spells out the default of `elastic.min_nodes`.
-    fn parse(words: &str) -> Result<(Allocation, Config), String> {
+    fn parse(words: &str) -> Result<(Allocation, Config)> {
         let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
         let has = |word| words.iter().any(|given| given == word);
         let keys: Vec<_> = words.iter().filter(|word| word.starts_with("--")).cloned().collect();
@@ -372,7 +367,7 @@ mod tests {
         let found = parse(words).map(|(it, _)| {
             format!("[{}] {:?} {}", it.peers.join(" "), it.is_first, it.notes.len())
         });
-        match (found, expected) {
+        match (found.map_err(common::error::describe), expected) {
             (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
             (found, _) => assert_eq!(found.as_deref().map_err(String::as_str), expected),
         }

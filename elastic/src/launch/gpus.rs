@@ -1,5 +1,6 @@
 //! Gives every worker on this machine its own GPU: NCCL refuses two ranks on one.
 
+use anyhow::{Result, anyhow, bail};
 use transport::collective::{Gpu, Libraries};
 
 use crate::command::counted;
@@ -9,11 +10,11 @@ pub(crate) const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The value of [`VISIBLE_DEVICES`] for each of `nodes` nodes with `workers` workers each.
 /// `flag` is the one that has set `nodes`.
-pub(crate) fn assign(nodes: u32, workers: u32, flag: &str) -> Result<Vec<String>, String> {
+pub(crate) fn assign(nodes: u32, workers: u32, flag: &str) -> Result<Vec<String>> {
     let visible = std::env::var(VISIBLE_DEVICES).ok();
     let count = Gpu::count(&Libraries::default()).map_err(|error| {
         let selection = selection(visible.as_deref());
-        format!(
+        anyhow!(
             "elastic.device = \"cuda\", but this machine has no NVIDIA GPU available{selection}: \
              {error}; set elastic.device = \"cpu\" to train without one"
         )
@@ -27,7 +28,7 @@ fn partition(
     nodes: usize,
     workers: usize,
     flag: &str,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>> {
     // Entries are indices or UUIDs. The driver ignores those from the first invalid one on.
     let gpus: Vec<String> = match visible {
         Some(list) => list.split(',').take(count).map(|gpu| gpu.trim().to_owned()).collect(),
@@ -42,7 +43,7 @@ fn partition(
         (_, _, 1) => &format!("lower {flag}"),
         _ => &format!("lower {flag} or elastic.nproc_per_node"),
     };
-    Err(format!(
+    bail!(
         "NCCL needs one GPU per worker, {} in all ({} × {}), but this machine has {}{}: {remedy}, \
          or set elastic.device = \"cpu\"",
         nodes * workers,
@@ -50,7 +51,7 @@ fn partition(
         counted(workers, "worker"),
         counted(gpus.len(), "visible GPU"),
         selection(visible),
-    ))
+    )
 }
 
 fn selection(visible: Option<&str>) -> String {
@@ -72,8 +73,9 @@ mod tests {
 
     #[test]
     fn too_few_gpus_are_refused_with_the_counts() {
+        let error = partition(Some("3,-1,2"), 1, 2, 1, "--standalone").unwrap_err();
         assert_eq!(
-            partition(Some("3,-1,2"), 1, 2, 1, "--standalone").unwrap_err(),
+            common::error::describe(error),
             "NCCL needs one GPU per worker, 2 in all (2 nodes × 1 worker), but this machine has 1 \
              visible GPU (CUDA_VISIBLE_DEVICES=3,-1,2): lower --standalone, or set elastic.device \
              = \"cpu\""

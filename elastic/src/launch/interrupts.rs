@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use anyhow::{Context, Result};
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
@@ -11,13 +12,12 @@ pub(super) fn count() -> u32 {
     COUNT.load(Ordering::Relaxed)
 }
 
-pub(super) fn listen() -> Result<(), String> {
+pub(super) fn listen() -> Result<()> {
     let action =
         SigAction::new(SigHandler::Handler(interrupted), SaFlags::SA_RESTART, SigSet::empty());
     for signal in super::stop_signals() {
         // SAFETY: the handler only adds to an atomic.
-        unsafe { sigaction(signal, &action) }
-            .map_err(|error| format!("cannot listen for signals: {error}"))?;
+        unsafe { sigaction(signal, &action) }.context("cannot listen for signals")?;
     }
     Ok(())
 }

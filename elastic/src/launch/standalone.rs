@@ -12,6 +12,8 @@ use std::{
 };
 
 use actors::unstable::admin;
+use anyhow::{Context, Result, anyhow};
+use common::error::describe;
 use common::process::die_with_launcher;
 use config::Config;
 use rustix::{
@@ -28,8 +30,8 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::{
-        FOUNDER, Status, explosion, fail, has_notice, join_line, leave_result, leave_weights,
-        start_anew, time_to_finish, uncreatable,
+        ExitError, FOUNDER, Status, explosion, fail, has_notice, join_line, leave_result,
+        leave_weights, start_anew, time_to_finish, uncreatable,
     },
     console,
     exit::Exit,
@@ -70,28 +72,21 @@ struct Group<'a> {
 }
 
 /// Runs a group of nodes to its end.
-pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<String>) -> Exit {
+pub(crate) fn standalone(
+    args: &RunArgs,
+    config: &Config,
+    nodes: u32,
+    gpus: Vec<String>,
+) -> Result<Exit, ExitError> {
     let folder = PathBuf::from(&config.job.dump_folder);
-    if let Err(error) = fs::create_dir_all(&folder) {
-        return fail(Exit::Usage, &uncreatable(&folder, &error));
-    }
-    let _lock = match lock(&folder) {
-        Ok(lock) => lock,
-        Err(why) => return fail(Exit::Usage, &why),
-    };
-    if args.fresh
-        && let Err(why) = start_anew(config)
-    {
-        return fail(Exit::Usage, &why);
+    fs::create_dir_all(&folder).map_err(|error| uncreatable(&folder, &error))?;
+    let _lock = lock(&folder)?;
+    if args.fresh {
+        start_anew(config)?;
     }
     supervisor::report(Report::StartedFresh);
-    let token = match token(args, &folder) {
-        Ok(token) => token,
-        Err(why) => return fail(Exit::Failed, &why),
-    };
-    if let Err(why) = super::interrupts::listen() {
-        return fail(Exit::Failed, &why);
-    }
+    let token = token(args, &folder).map_err(ExitError::failed)?;
+    super::interrupts::listen().map_err(ExitError::failed)?;
     let now = Instant::now();
     let node = |number: u32| Node {
         name: format!("n{number}"),
@@ -122,7 +117,7 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     if exit == Exit::DoNotRequeue && explosion::has_finished_exploded(config) {
         let _ = leave_weights(config);
     }
-    if exit == Exit::Finished { leave_result(config, config.checkpoint.enable) } else { exit }
+    Ok(if exit == Exit::Finished { leave_result(config, config.checkpoint.enable) } else { exit })
 }
 
 impl Group<'_> {
@@ -132,7 +127,7 @@ impl Group<'_> {
         loop {
             for index in 0..self.nodes.len() {
                 if let Err(why) = self.tend(index) {
-                    return fail(Exit::Failed, &why);
+                    return fail(Exit::Failed, &describe(why));
                 }
             }
             // It refuses the command line, which is everybody's.
@@ -178,7 +173,7 @@ impl Group<'_> {
     }
 
     /// Starts a node that is due, and takes note of one that ended.
-    fn tend(&mut self, index: usize) -> Result<(), String> {
+    fn tend(&mut self, index: usize) -> Result<()> {
         let waits_for_founder = |group: &Self| index > 0 && group.address(0).is_none();
         let due = self.nodes[index].child.is_none() && !waits_for_founder(self);
         let node = &mut self.nodes[index];
@@ -193,10 +188,7 @@ impl Group<'_> {
             }
             None => Ok(()),
             Some(child) => {
-                let status = child.try_wait();
-                if let Ok(Some(status)) =
-                    status.map_err(|error| format!("cannot wait for {}: {error}", node.name))
-                {
+                if let Ok(Some(status)) = child.try_wait() {
                     node.exited(status);
                 }
                 Ok(())
@@ -282,13 +274,13 @@ impl Group<'_> {
 }
 
 impl Node {
-    fn start(&mut self, mut command: Command, voices: &Voices) -> Result<(), String> {
+    fn start(&mut self, mut command: Command, voices: &Voices) -> Result<()> {
         self.born = Instant::now();
         self.starts += 1;
-        let cannot = |error| format!("cannot start {}: {error}", self.name);
-        let mut child = command.stderr(Stdio::piped()).spawn().map_err(cannot)?;
+        let cannot = || format!("cannot start {}", self.name);
+        let mut child = command.stderr(Stdio::piped()).spawn().with_context(cannot)?;
         self.voice =
-            child.stderr.take().map(|node| voices.listen(node)).transpose().map_err(cannot)?;
+            child.stderr.take().map(|node| voices.listen(node)).transpose().with_context(cannot)?;
         self.child = Some(child);
         Ok(())
     }
@@ -345,20 +337,20 @@ fn worst(ends: &[Exit]) -> Exit {
 }
 
 /// One launcher a folder: the lock goes with the process.
-fn lock(folder: &Path) -> Result<nix::fcntl::Flock<fs::File>, String> {
+fn lock(folder: &Path) -> Result<nix::fcntl::Flock<fs::File>> {
     let path = folder.join("launcher.lock");
-    let file = fs::File::create(&path)
-        .map_err(|error| format!("cannot create {}: {error}", path.display()))?;
+    let file =
+        fs::File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock).map_err(
         |(_, error)| {
             if error != nix::errno::Errno::EWOULDBLOCK {
                 let path = path.display();
-                return format!(
+                return anyhow!(
                     "cannot lock {path} ({error}): job.dump_folder needs a file system with flock"
                 );
             }
             let line = join_line::printable(&folder.join("nodes/n1")).unwrap_or_default();
-            format!(
+            anyhow!(
                 "a job is running in {}; to add a node to it:\n  {}",
                 folder.display(),
                 line.trim()
@@ -368,7 +360,7 @@ fn lock(folder: &Path) -> Result<nix::fcntl::Flock<fs::File>, String> {
 }
 
 /// The group's join secret, the same over restarts of the launcher.
-fn token(args: &RunArgs, folder: &Path) -> Result<String, String> {
+fn token(args: &RunArgs, folder: &Path) -> Result<String> {
     use std::{io::Write, os::unix::fs::OpenOptionsExt};
     if let Some(token) = &args.token {
         return Ok(token.clone());
@@ -385,6 +377,6 @@ fn token(args: &RunArgs, folder: &Path) -> Result<String, String> {
         .mode(0o600)
         .open(&path)
         .and_then(|mut file| file.write_all(token.as_bytes()))
-        .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        .with_context(|| format!("cannot write {}", path.display()))?;
     Ok(token)
 }

@@ -15,6 +15,7 @@ use std::{
 };
 
 use clap::{Arg, ArgAction, ArgMatches};
+use common::error::describe;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{LAUNCH_ID, die_with_launcher, interrupts};
@@ -97,8 +98,8 @@ pub(crate) fn supervise(args: &RunArgs) -> Status {
         let why = format!("--restart reads {path} at each start: save it as a regular file");
         return fail(Exit::Usage, &why).into();
     }
-    if let Err(why) = interrupts::listen() {
-        return fail(Exit::Failed, &why).into();
+    if let Err(error) = interrupts::listen() {
+        return fail(Exit::Failed, &describe(error)).into();
     }
     run().unwrap_or_else(|error| {
         fail(Exit::Failed, &format!("--restart: cannot run the node: {error}")).into()

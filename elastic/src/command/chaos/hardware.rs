@@ -1,5 +1,6 @@
 //! What `elastic chaos --simulate` takes from the configuration.
 
+use anyhow::{Context, Result, bail};
 use config::{Config, Origin, Resolved, gpu_machine, schema::Device};
 use job::unstable::cost::{GPUS, PER_GBIT, Speeds};
 use world::unstable::Hardware;
@@ -33,11 +34,7 @@ pub(super) fn unused(args: &ChaosArgs, resolved: &Resolved) -> Option<String> {
 }
 
 /// With `--gbit`, the configured model on at most so many nodes with GPUs.
-pub(super) fn of(
-    args: &ChaosArgs,
-    config: &Config,
-    nodes: u32,
-) -> Result<Option<Hardware>, String> {
+pub(super) fn of(args: &ChaosArgs, config: &Config, nodes: u32) -> Result<Option<Hardware>> {
     let (given, mut config) = (&args.simulation, config.clone());
     let Some(gbit) = given.gbit else {
         if config.shards_automatically() {
@@ -57,9 +54,10 @@ pub(super) fn of(
     let mut costs = config.costs(mesh, gpu_machine(&gpu, ranks))?;
     let gpu_bytes = costs.machine.gpu_bytes.unwrap_or(0);
     let Some(turn) = costs.model.turn.map(|turn| turn / given.gpu_speed) else {
-        return Err("--gbit cannot estimate a script's compute: choose a built-in model of its \
+        bail!(
+            "--gbit cannot estimate a script's compute: choose a built-in model of its \
                     size with --model.flavor and add --as-script, or give --step-time instead"
-            .into());
+        );
     };
     costs.model.turn = Some(turn);
     if given.as_script {
@@ -67,10 +65,8 @@ pub(super) fn of(
     }
     costs.micro_batches = config.micro_batches().or(Some(given.micro_batches * mesh.degree()));
     let fewest = config.elastic.min_nodes.saturating_mul(ranks).max(mesh.width());
-    config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes).map_err(
-        |why| {
-            format!("the job must fit at elastic.min_nodes = {}: {why}", config.elastic.min_nodes)
-        },
+    config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes).with_context(
+        || format!("the job must fit at elastic.min_nodes = {}", config.elastic.min_nodes),
     )?;
     Ok(Some(Hardware { costs, speeds: Speeds { turn, link: gbit * PER_GBIT } }))
 }

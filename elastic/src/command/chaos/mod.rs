@@ -14,45 +14,41 @@ use std::{
     path::Path,
 };
 
+use anyhow::{Context, Result};
 use chaos::{
     Check, Error, Experiment, Verdict,
     unstable::{self, Kind, Outcome, Scenario},
 };
 
-use super::{counted, fail, page, print_line};
+use super::{counted, page, print_line};
 use crate::{
     cli::{ChaosArgs, RunArgs},
+    command::ExitError,
     exit::Exit,
 };
-
-type Failure = (Exit, String);
 
 /// The verdict of a run that broke no guarantee, but did not test what was asked.
 const INCONCLUSIVE: &str = "inconclusive";
 const MAX_WARNINGS: usize = 20;
 
-pub(super) fn run(args: &ChaosArgs) -> Exit {
-    test(args).unwrap_or_else(|(exit, why)| fail(exit, &why))
-}
-
-fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
+pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
     let ChaosArgs { config, dump_folder, overrides, .. } = args.clone();
     let run = RunArgs { config, dump_folder, overrides, ..RunArgs::default() };
-    let mut resolved = run.load().map_err(|error| usage(error.to_string()))?;
-    args.json.iter().chain(&args.report).try_for_each(|path| check_output(path)).map_err(usage)?;
+    let mut resolved = run.load().map_err(ExitError::usage)?;
+    args.json.iter().chain(&args.report).try_for_each(|path| check_output(path))?;
     if args.simulation.simulate {
         #[cfg(not(feature = "bench"))]
-        return Err(usage("--simulate needs the Cargo feature `bench`".into()));
+        return Err(ExitError::msg(Exit::Usage, "--simulate needs the Cargo feature `bench`"));
         #[cfg(feature = "bench")]
         return simulate::run(args, &resolved);
     }
-    super::worker::check_engine(&resolved.config).map_err(usage)?;
+    super::worker::check_engine(&resolved.config)?;
     resolved.notes.extend(resolved.config.resolve_device());
     resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
-    let scenario = schedule::choose(args, &resolved.config).map_err(usage)?;
-    let bucket = schedule::bucket(args, &resolved.config, &scenario).map_err(usage)?;
+    let scenario = schedule::choose(args, &resolved.config)?;
+    let bucket = schedule::bucket(args, &resolved.config, &scenario)?;
     let bucket = bucket.map(|url| format!("{url}/chaos-{}", uuid::Uuid::new_v4().simple()));
-    let (experiment, folder) = setup::prepare(args, resolved, &scenario).map_err(usage)?;
+    let (experiment, folder) = setup::prepare(args, resolved, &scenario)?;
     let dump = folder.join("run");
     print_line(&format!(
         "testing {} with {}, seed {}; watch from another terminal:\n  elastic dashboard --dump-folder {}",
@@ -69,14 +65,16 @@ fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
     let mut json = serde_json::json!(outcome);
     let file = folder.join("scenario.toml").display().to_string();
     print_line(&format!("scenario: {file}"));
-    (json["folder"], json["scenario"]) = (folder.display().to_string().into(), file.into());
+    json["folder"] = folder.display().to_string().into();
+    json["scenario"] = file.into();
     json["bucket"] = bucket.clone().into();
     if outcome.verdict == Verdict::Skipped {
         json["verdict"] = INCONCLUSIVE.into();
     }
     write_json(args, &json)?;
     if let Some(path) = &args.report {
-        page::write(&dump, path, Some(json)).map_err(|why| no_verdict(why.into()))?;
+        page::write(&dump, path, Some(json))
+            .map_err(|error| ExitError::new(Exit::DoNotRequeue, error))?;
     }
     if outcome.verdict == Verdict::Skipped {
         print_line(&format!("verdict: {INCONCLUSIVE}"));
@@ -185,32 +183,33 @@ fn shrink(
 }
 
 /// Finds a bad path before the run instead of after it.
-fn check_output(path: &Path) -> Result<(), String> {
+fn check_output(path: &Path) -> Result<()> {
     let existed = path.symlink_metadata().is_ok();
     (path.parent().map_or(Ok(()), fs::create_dir_all))
         .and_then(|()| fs::File::options().create(true).append(true).open(path))
         .and_then(|_| if existed { Ok(()) } else { fs::remove_file(path) })
-        .map_err(|error| format!("cannot write {}: {error}", path.display()))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn write_json(args: &ChaosArgs, json: &serde_json::Value) -> Result<(), Failure> {
+fn write_json(args: &ChaosArgs, json: &serde_json::Value) -> Result<(), ExitError> {
     let Some(path) = &args.json else { return Ok(()) };
     fs::write(path, format!("{json:#}\n"))
-        .map_err(|error| no_verdict(format!("cannot write {}: {error}", path.display()).into()))
+        .with_context(|| format!("cannot write {}", path.display()))
+        .map_err(|error| ExitError::new(Exit::DoNotRequeue, error))
 }
 
-fn usage(why: String) -> Failure {
-    (Exit::Usage, why)
+fn inconclusive(why: &str) -> ExitError {
+    ExitError::msg(Exit::DoNotRequeue, format!("this run is {INCONCLUSIVE}; {why}"))
 }
 
-fn inconclusive(why: &str) -> Failure {
-    (Exit::DoNotRequeue, format!("this run is {INCONCLUSIVE}; {why}"))
-}
-
-fn no_verdict(error: Error) -> Failure {
+fn no_verdict(error: Error) -> ExitError {
     match error {
-        Error::Job(why) => (Exit::DoNotRequeue, format!("even without faults, {why}")),
-        Error::Io(why) => (Exit::DoNotRequeue, why),
-        Error::Interrupted => (Exit::Interrupted, "interrupted; all nodes were killed".into()),
+        Error::Job(why) => {
+            ExitError::msg(Exit::DoNotRequeue, format!("even without faults, {why}"))
+        }
+        Error::Io(why) => ExitError::msg(Exit::DoNotRequeue, why),
+        Error::Interrupted => {
+            ExitError::msg(Exit::Interrupted, "interrupted; all nodes were killed")
+        }
     }
 }

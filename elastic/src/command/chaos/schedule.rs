@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, bail, ensure};
 use chaos::{
     scenario::{MAX_FAULTS, Node},
     trace::Trace,
@@ -16,17 +17,17 @@ const DEFAULT_COUNT: usize = 16;
 /// The most steps over which a rehearsal spreads its faults.
 const REHEARSED_STEPS: u64 = 50;
 
-pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario, String> {
+pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario> {
     let nodes = args.nodes.map(usize::from);
     if let Some(path) = &args.scenario {
-        let mut scenario = Scenario::read(path, nodes)?;
+        let mut scenario = Scenario::read(path, nodes).map_err(anyhow::Error::msg)?;
         scenario.seed = args.seed.map_or(scenario.seed, u64::from);
         scenario.duration = args.duration.or(scenario.duration);
         return Ok(scenario);
     }
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0).into();
     if let Some(path) = &args.trace {
-        let trace = Trace::read(path)?;
+        let trace = Trace::read(path).map_err(anyhow::Error::msg)?;
         let duration = args.duration.map_or(trace.length, |time| time.0);
         let nodes = nodes.unwrap_or(trace.peak);
         let mut scenario = Scenario::from_trace(&trace, nodes, duration, args.notice, seed);
@@ -44,17 +45,16 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario, Stri
         scenario.faults = rehearsal(config, nodes);
         return Ok(scenario);
     }
-    let nodes = nodes.ok_or("--nodes is missing: add it, as in --nodes 3")?;
+    let nodes = nodes.context("--nodes is missing: add it, as in --nodes 3")?;
     let every = args.every.0;
     let count = match args.duration {
         Some(duration) => ((duration.0.as_nanos() - 1) / every.as_nanos()) as usize,
         None => args.count.map_or(DEFAULT_COUNT, |count| count as usize),
     };
-    if !(1..=MAX_FAULTS).contains(&count) {
-        return Err(format!(
-            "--every {every:?} puts {count} faults within --duration: change one, for 1 to {MAX_FAULTS}"
-        ));
-    }
+    ensure!(
+        (1..=MAX_FAULTS).contains(&count),
+        "--every {every:?} puts {count} faults within --duration: change one, for 1 to {MAX_FAULTS}"
+    );
     let released = || args.faults.iter().map(Fault::from_released).collect();
     let mut kinds = args.exact_faults.0.clone().unwrap_or_else(released);
     kinds.extend(args.outages.iter().cloned());
@@ -92,25 +92,23 @@ pub(super) fn bucket(
     args: &ChaosArgs,
     config: &Config,
     scenario: &Scenario,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>> {
     let (folder, mut kinds) = (&config.checkpoint.folder, scenario.faults.iter().map(|f| f.kind));
     match kinds.clone().find(|kind| kind.is_bucket()) {
         None if !asks_for_bucket(args, config) => return Ok(None),
-        Some(kind) if !dcp::storage::is_url(Path::new(folder)) => {
-            return Err(format!(
-                "{kind} needs a bucket, but checkpoint.folder = {folder:?}: \
+        Some(kind) if !dcp::storage::is_url(Path::new(folder)) => bail!(
+            "{kind} needs a bucket, but checkpoint.folder = {folder:?}: \
                  add --checkpoint.folder s3://BUCKET/PREFIX"
-            ));
-        }
+        ),
         _ => {}
     }
     let of_folders = [Kind::StorageFull, Kind::StorageError, Kind::DamageShard];
     match kinds.find(|kind| of_folders.contains(kind)) {
         None => Ok(Some(folder.trim_end_matches('/').into())),
-        Some(kind) => Err(format!(
+        Some(kind) => bail!(
             "{kind} needs a local checkpoint folder, but checkpoint.folder = {folder:?}: \
              remove that fault, or add --checkpoint.folder checkpoint"
-        )),
+        ),
     }
 }
 

@@ -11,6 +11,7 @@ use std::{
     },
 };
 
+use anyhow::{Context, Result, bail};
 use chaos::{Experiment, scenario::MAX_NODES, unstable::Scenario};
 use config::{Config, Origin, Resolved, schema::Reduction};
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,7 +26,7 @@ pub(super) fn prepare(
     args: &ChaosArgs,
     mut resolved: Resolved,
     scenario: &Scenario,
-) -> Result<(Experiment, PathBuf), String> {
+) -> Result<(Experiment, PathBuf)> {
     let config = &mut resolved.config;
     // Injected crashes are not a host's fault.
     if matches!(resolved.origins.get("elastic.max_node_failures"), None | Some(Origin::Default)) {
@@ -36,15 +37,13 @@ pub(super) fn prepare(
     let most = scenario.capacity().max(reference_nodes);
     let (min_nodes, workers) = (config.elastic.min_nodes as usize, config.elastic.nproc_per_node);
     if most > MAX_NODES {
-        return Err(format!(
-            "this run needs {most} nodes, but {MAX_NODES} is the limit: lower --nodes"
-        ));
+        bail!("this run needs {most} nodes, but {MAX_NODES} is the limit: lower --nodes");
     }
     if scenario.nodes < min_nodes {
-        return Err(format!(
+        bail!(
             "elastic.min_nodes = {min_nodes}, but the run starts with {}: lower it, or raise --nodes",
             scenario.nodes
-        ));
+        );
     }
     config.check_start(nodes as u32, most as u32)?;
     let gpus = if config.uses_gpus() {
@@ -52,7 +51,7 @@ pub(super) fn prepare(
     } else {
         Vec::new()
     };
-    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    let timeouts = config.timeouts()?;
     let notices = preemption::Source::new(config)?.is_some();
     pin_trajectory(config, nodes as u32)?;
     let parent = Path::new(&config.job.dump_folder);
@@ -86,20 +85,21 @@ pub(super) fn prepare(
         timeouts,
         timeout: args.timeout.map_or(timeouts.long_phase(), |time| time.0) + wait_for_silent,
         reference_nodes,
-        interrupted: interrupts().map_err(|error| format!("cannot listen for signals: {error}"))?,
+        interrupted: interrupts().context("cannot listen for signals")?,
         log: print_line,
     };
     Ok((experiment, folder))
 }
 
 /// Results must depend neither on the step at which the run ends nor on who starts first.
-fn pin_trajectory(config: &mut Config, nodes: u32) -> Result<(), String> {
+fn pin_trajectory(config: &mut Config, nodes: u32) -> Result<()> {
     config.lr_scheduler.total_steps = Some(config.schedule_steps());
     let ranks = nodes.min(config.elastic.max_nodes) * config.elastic.nproc_per_node;
     let parallel = config.parallel();
-    let mesh = parallel.fit(config.sharding(), ranks, config.micro_batches()).ok_or_else(|| {
-        format!("the parallelism degrees need more ranks than {ranks}: raise --nodes")
-    })?;
+    let mesh =
+        parallel.fit(config.sharding(), ranks, config.micro_batches()).with_context(|| {
+            format!("the parallelism degrees need more ranks than {ranks}: raise --nodes")
+        })?;
     if config.micro_batches().is_none() {
         config.training.global_batch_size =
             i64::from(parallel.micro_batches(mesh)) * i64::from(config.training.local_batch_size);

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{collections::BTreeMap, sync::Arc};
 
+use anyhow::{Result, bail};
 use chaos::{
     scenario::Time,
     unstable::{Fault, Kind, Scenario},
@@ -21,10 +22,8 @@ use world::{
     unstable::{Hardware, Pause, replay_goodput, run_replay},
 };
 
-use super::{
-    Failure, INCONCLUSIVE, hardware, inconclusive, print_line, schedule, tiers, usage, write_json,
-};
-use crate::{cli::ChaosArgs, exit::Exit};
+use super::{INCONCLUSIVE, hardware, inconclusive, print_line, schedule, tiers, write_json};
+use crate::{cli::ChaosArgs, command::ExitError, exit::Exit};
 
 /// A tier, with the settings under which lost shards come from there.
 #[derive(Clone, Copy)]
@@ -75,12 +74,9 @@ struct Row {
     error: Option<String>,
 }
 
-pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure> {
+pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, ExitError> {
     hardware::unused(args, resolved).iter().for_each(|note| eprintln!("elastic: note: {note}"));
-    if args.trace.is_none() && (args.faults.is_empty() || args.duration.is_none()) {
-        return Err(usage("--simulate needs --trace, or --faults and --duration".into()));
-    }
-    let simulation = Simulation::new(args, &resolved.config).map_err(usage)?;
+    let simulation = Simulation::new(args, &resolved.config)?;
     print_line(&simulation.heading());
     let cases = simulation.cases();
     let started = AtomicUsize::new(0);
@@ -98,7 +94,10 @@ pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure
 }
 
 impl<'a> Simulation<'a> {
-    fn new(args: &'a ChaosArgs, config: &'a Config) -> Result<Self, String> {
+    fn new(args: &'a ChaosArgs, config: &'a Config) -> Result<Self> {
+        if args.trace.is_none() && (args.faults.is_empty() || args.duration.is_none()) {
+            bail!("--simulate needs --trace, or --faults and --duration");
+        }
         let scenario = schedule::choose(args, config)?;
         let pauses = pauses(args, config, &scenario)?;
         let mut base = replay(args, config, &scenario)?;
@@ -226,7 +225,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Judges by the row of the job's own tier. The others are alternatives, which may well fail.
-    fn conclude(&self, rows: &[Row]) -> Result<Exit, Failure> {
+    fn conclude(&self, rows: &[Row]) -> Result<Exit, ExitError> {
         let own = rows.iter().find(|row| row.tier == self.own_tier().name).or(rows.first());
         let passed = own.is_some_and(|row| row.error.is_none());
         let untested = if !passed {
@@ -288,19 +287,19 @@ fn mean(runs: &[Replayed]) -> Replayed {
 }
 
 /// The faults of `--faults`.
-fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<Pause>, String> {
+fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<Pause>> {
     if args.trace.is_some() {
         return Ok(Vec::new());
     }
-    let default = config.timeouts().map_err(|error| error.to_string())?.budget * 2;
+    let default = config.timeouts()?.budget * 2;
     let pause = |fault: &Fault| {
         let whole_node = fault.kind == Kind::Pause;
         if !(whole_node || fault.kind == Kind::PauseWorker) || fault.phase.is_some() {
-            return Err(format!(
+            bail!(
                 "--simulate cannot inject this {} fault: --faults takes only pause and \
                  pause-worker there, without a phase",
                 fault.kind
-            ));
+            );
         }
         let at = fault.at.map_or(0, |at| at.0.as_micros() as Micros);
         let length = fault.lasts.map_or(default, |lasts| lasts.0).as_micros() as Micros;
@@ -309,17 +308,13 @@ fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<
     schedule.faults.iter().map(pause).collect()
 }
 
-fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Replay, String> {
+fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Replay> {
     let (peak, min_nodes) = (scenario.capacity(), config.elastic.min_nodes);
     if peak > MAX_NODES {
-        return Err(format!(
-            "{peak} nodes exceed the simulator's {MAX_NODES}: scale the trace with --nodes"
-        ));
+        bail!("{peak} nodes exceed the simulator's {MAX_NODES}: scale the trace with --nodes");
     }
     if peak < min_nodes as usize {
-        return Err(format!(
-            "elastic.min_nodes = {min_nodes}, but the trace peaks at {peak}: lower it"
-        ));
+        bail!("elastic.min_nodes = {min_nodes}, but the trace peaks at {peak}: lower it");
     }
     let micros = |time: Time| time.0.as_micros() as Micros;
     let mut changes = Vec::new();
@@ -346,7 +341,7 @@ fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Repl
     };
     Ok(Replay {
         settings,
-        timeouts: config.timeouts().map_err(|error| error.to_string())?,
+        timeouts: config.timeouts()?,
         max_failures: config.elastic.max_failures,
         peer_copies: false,
         async_saves: config.checkpoint.async_mode != AsyncMode::Disabled,

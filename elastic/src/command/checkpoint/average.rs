@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context, Result};
 use clap::Args;
 use dcp::convert::{Progress, Report, Source, Tensor, average, cast, to_dcp_with};
 use job::model::Moe;
@@ -38,9 +39,9 @@ pub(in crate::command) struct AverageArgs {
     export_dtype: Option<ExportDtype>,
 }
 
-fn weight(text: &str) -> Result<f64, String> {
+fn weight(text: &str) -> Result<f64> {
     let weight = text.parse().ok().filter(|weight| (1e-100..=1e100).contains(weight));
-    weight.ok_or_else(|| "must be a positive number".into())
+    weight.context("must be a positive number")
 }
 
 pub(super) fn run(args: &AverageArgs, progress: Progress<'_>) -> Result<Report, Error> {

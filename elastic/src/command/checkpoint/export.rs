@@ -7,6 +7,8 @@ use std::{
 };
 
 use actors::agent::restart::exclusively;
+use anyhow::{Context, Result};
+use common::error::describe;
 use config::{Config, Field};
 use dcp::{
     Digest, Dir, Folder,
@@ -68,32 +70,33 @@ impl Format {
 
 /// [`export`], repeated after each outage of the checkpoint folder (STORE-1). Two failures in a row
 /// on a folder that can be written have another cause.
-pub(crate) fn export_patiently(config: &Config) -> Result<Option<PathBuf>, String> {
+pub(crate) fn export_patiently(config: &Config) -> Result<Option<PathBuf>> {
     let (folder, began) = (config.checkpoint_folder(), Instant::now());
     let seconds = config.elastic.storage_timeout_s;
     let is_failing = || began.elapsed().as_secs_f64() < seconds && Folder::open(&folder).is_err();
     let mut unexplained = false;
     loop {
-        let why = match export(config) {
-            Err(why) => why,
+        let error = match export(config) {
+            Err(error) => error,
             exported => return exported,
         };
         if is_failing() {
             console::err(&format!(
-                "elastic: {why}; retrying for {seconds} s (elastic.storage_timeout_s)"
+                "elastic: {}; retrying for {seconds} s (elastic.storage_timeout_s)",
+                describe(error)
             ));
             while is_failing() {
                 std::thread::sleep(Duration::from_secs(1));
             }
             unexplained = false;
         } else if std::mem::replace(&mut unexplained, true) {
-            return Err(why);
+            return Err(error);
         }
     }
 }
 
 /// Writes what the configuration asks for beside the checkpoints, unless it is there.
-fn export(mine: &Config) -> Result<Option<PathBuf>, String> {
+fn export(mine: &Config) -> Result<Option<PathBuf>> {
     let folder = mine.checkpoint_folder();
     let asks = Format::of(mine).is_some();
     // A node that joined may have left the job's keys out.
@@ -107,9 +110,9 @@ fn export(mine: &Config) -> Result<Option<PathBuf>, String> {
         return Ok(None);
     };
     actors::breakpoint::Point::Exporting.pass();
-    let work = || ensure(config, format, &folder, asks).map_err(|error| error.to_string());
+    let work = || Ok(ensure(config, format, &folder, asks)?);
     let exported = one_at_a_time(mine, work).flatten();
-    exported.map(Some).map_err(|error| format!("cannot export the model weights: {error}"))
+    exported.map(Some).context("cannot export the model weights")
 }
 
 /// With `replaces`, an export of another kind or of other weights makes way.
@@ -178,7 +181,7 @@ fn ensure(
 }
 
 /// In a bucket an export is written in place, and each node that starts late attempts it.
-fn one_at_a_time<T: Send>(config: &Config, work: impl FnOnce() -> T + Send) -> Result<T, String> {
+fn one_at_a_time<T: Send>(config: &Config, work: impl FnOnce() -> T + Send) -> Result<T> {
     if dcp::storage::is_url(&config.checkpoint_folder()) {
         locked(config, work)
     } else {
@@ -190,13 +193,13 @@ fn one_at_a_time<T: Send>(config: &Config, work: impl FnOnce() -> T + Send) -> R
 pub(in crate::command) fn locked<T: Send>(
     config: &Config,
     work: impl FnOnce() -> T + Send,
-) -> Result<T, String> {
-    let folder = Folder::look(Dir::at(&config.checkpoint_folder()).map_err(|e| e.to_string())?);
-    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
-    folder.dir().join("ledger").make().map_err(|error| error.to_string())?;
+) -> Result<T> {
+    let folder = Folder::look(Dir::at(&config.checkpoint_folder())?);
+    let timeouts = config.timeouts()?;
+    folder.dir().join("ledger").make()?;
     let locked = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        runtime.map_err(|error| error.to_string())?.block_on(exclusively(&folder, &timeouts, work))
+        runtime?.block_on(exclusively(&folder, &timeouts, work)).map_err(anyhow::Error::msg)
     };
     // The caller may be in a runtime already.
     std::thread::scope(|scope| scope.spawn(locked).join())

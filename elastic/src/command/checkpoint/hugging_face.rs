@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
+use common::error::describe;
 use config::{Config, Field, chat::add_litgpt_style};
 use dcp::convert::{
     self, Progress, Report, Source, Views, cast, to_dcp_with, to_safetensors_folder,
@@ -51,7 +53,9 @@ impl Model {
         let weights = super::lora::merged(source, &absolute, job.as_mut())?;
         let mut files = assets::of_checkpoint(&absolute).map_err(about(&path))?;
         let recorded = job.as_ref().and_then(|job| job.model.hf_assets_path.as_deref());
-        if let Some(folder) = recorded.map(Path::new).filter(|_| files.is_empty()) {
+        if files.is_empty()
+            && let Some(folder) = recorded.map(Path::new)
+        {
             files = assets::read(folder).map_err(about(folder))?;
         }
         Ok(Self { path, weights, job, files })
@@ -97,7 +101,7 @@ impl Model {
         let described = self.job.as_ref().and_then(|job| Some((job, job.description().ok()?)));
         let Some((job, model)) = described else { return Ok(None) };
         config::model_json::check_exportable(&model).map_err(about(&self.path))?;
-        describe(job, &model, dtype, files);
+        update_files(job, &model, dtype, files);
         add_prompt_format(job, files);
         Ok(Some(model.shape))
     }
@@ -128,7 +132,7 @@ impl Model {
             false => &stored,
         };
         let has_biases = model.tensors().iter().any(|it| Moe::is_balance_bias(&it.fqn));
-        if let Some(warning) = weights::lost_bias_warning(names.family).filter(|_| has_biases) {
+        if has_biases && let Some(warning) = weights::lost_bias_warning(names.family) {
             console::err(&format!("elastic: note: {warning}"));
         }
         with_hf_names(&names, model, export_dtype, |weights| write(weights, files))
@@ -199,11 +203,12 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
         let config = hub::parse(files.get(CONFIG_FILE).ok_or(Error::Model)?);
         let yaml = config.and_then(|config| {
             let context = config["max_position_embeddings"].as_u64().unwrap_or(4096) as usize;
-            config::model_json::litgpt_config(&job::model::hugging_face::read(&config)?, context)
+            let model = job::model::hugging_face::read(&config).map_err(anyhow::Error::msg)?;
+            config::model_json::litgpt_config(&model, context)
         });
         files.insert(litgpt::CONFIG_FILE.into(), yaml.map_err(about(&model.path))?.into_bytes());
         if let Some(Err(note)) = model.job.as_ref().map(|job| add_litgpt_style(job, &mut files)) {
-            console::err(&format!("elastic: note: {note}"));
+            console::err(&format!("elastic: note: {}", describe(note)));
         }
         let (weights, files) = (convert::litgpt::to_litgpt(weights)?, in_order(files));
         Ok(convert::to_torch_folder(
@@ -215,7 +220,7 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
         )?)
     });
     exported.map_err(|error| match error {
-        Error::Model => about(&model.path)(format!(
+        Error::Model => about(&model.path)(anyhow!(
             "the model architecture is unknown: pass --hf-assets-path DIR with its {CONFIG_FILE}"
         )),
         error => error,
@@ -228,7 +233,7 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
     let is_direct = dcp::storage::is_url(source) || source.is_file();
     let behind = hub::model_behind(&name).ok().flatten().filter(|_| !dcp::storage::is_url(source));
     if behind.is_none() && !is_direct && has_our_names(&newest(source)?) {
-        return Err(failed("it has torchtitan's tensor names, and needs no conversion".into()));
+        return Err(failed(anyhow!("it has torchtitan's tensor names, and needs no conversion")));
     }
     let locate = |files| match &behind {
         Some(folder) => Ok(folder.clone()),
@@ -260,12 +265,12 @@ fn with_given_assets(files: Assets, model: &HfModel) -> Result<Assets, Error> {
 
 pub(super) fn add_prompt_format(job: &Config, files: &mut Assets) {
     if let Err(note) = config::chat::add_prompt_format(job, files) {
-        console::err(&format!("elastic: note: {note}"));
+        console::err(&format!("elastic: note: {}", describe(note)));
     }
 }
 
 /// Makes `config.json` describe the job's model, and adds the dataset's tokenizer if there is none.
-fn describe(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, files: &mut Assets) {
+fn update_files(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, files: &mut Assets) {
     let tokenizer = Tokenizer::of_dataset(Path::new(&job.training.dataset_path)).ok().flatten();
     match &tokenizer {
         _ if assets::has_tokenizer(files) => {}
@@ -300,10 +305,11 @@ fn shape(model: &HfModel, files: &mut Assets, source: &Path) -> Result<Shape, Er
         let file = model.hf_assets_path.as_deref().unwrap_or(source).join(CONFIG_FILE);
         hub::import_config(bytes).map_err(about(&file))?;
         let config = hub::parse(bytes).map_err(about(&file))?;
-        let name = hub::name(&config).map_err(about(&file))?.into();
+        let name = hub::name(&config).map_err(anyhow::Error::msg).map_err(about(&file))?.into();
         let heads = ["num_attention_heads", "n_head"].iter().find_map(|key| config[key].as_u64());
         let Some(heads) = heads else {
-            return Ok(job::model::hugging_face::read(&config).map_err(about(&file))?.shape);
+            let model = job::model::hugging_face::read(&config).map_err(anyhow::Error::msg);
+            return Ok(model.map_err(about(&file))?.shape);
         };
         let enable_weight_tying = hub::is_tied(&config);
         return Ok(Shape {
@@ -327,6 +333,6 @@ fn names(shape: &Shape, model: &HfModel) -> Result<Names, Error> {
     Ok(Names { family, heads, tied: shape.enable_weight_tying })
 }
 
-pub(super) fn about(path: &Path) -> impl Fn(String) -> Error {
+pub(super) fn about(path: &Path) -> impl Fn(anyhow::Error) -> Error {
     |detail| Error::Config { path: path.to_owned(), detail }
 }

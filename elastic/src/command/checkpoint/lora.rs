@@ -5,6 +5,7 @@ mod tokens;
 
 use std::{collections::BTreeSet, path::Path};
 
+use anyhow::{Context, anyhow};
 use config::{BASE_FOLDER, Config};
 use dcp::{
     Checkpoint, Dir, Dtype,
@@ -17,6 +18,7 @@ pub(super) use self::names::with_peft_names;
 use super::{
     Error,
     convert::{chosen, dtype, opened, verified},
+    hugging_face::about,
     whole,
 };
 use crate::cli::ExportDtype;
@@ -28,12 +30,8 @@ fn tensor(fqn: &str, dtype: Dtype, shape: &[u64]) -> Tensor {
     Tensor { fqn: fqn.into(), path: vec![fqn.into()], dtype, shape: shape.into() }
 }
 
-fn has_adapters(checkpoint: &Checkpoint) -> bool {
-    checkpoint.tensors().any(|tensor| tensor.fqn.ends_with(".lora_A.weight"))
-}
-
-fn refused(path: &Path) -> impl Fn(String) -> Error {
-    |detail| Error::Config { path: path.to_owned(), detail }
+pub(in crate::command) fn has_adapters(source: &dyn Source) -> bool {
+    source.tensors().iter().any(|tensor| tensor.fqn.ends_with(".lora_A.weight"))
 }
 
 const NO_JOB: &str = "LoRA adapters can only be exported from within their job's checkpoint folder";
@@ -48,15 +46,15 @@ pub(super) fn merged(
     if !has_adapters(&checkpoint) {
         return Ok(Box::new(checkpoint));
     }
-    let job = job.ok_or_else(|| refused(path)(NO_JOB.into()))?;
-    job.check_lora_export(true).map_err(refused(path))?;
+    let job = job.context(NO_JOB).map_err(about(path))?;
+    job.check_lora_export(true).map_err(about(path))?;
     // The factors are small, and are read past the checks of the conversion.
     checkpoint.verify()?;
     let changes = Changes {
         adapters: Some(checkpoint),
         scale: (job.lora.alpha / f64::from(job.lora.r)) as f32,
         tokens: tokens::trained(job),
-        is_tied: job.shape().map_err(refused(path))?.enable_weight_tying,
+        is_tied: job.shape().map_err(about(path))?.enable_weight_tying,
         ..Changes::default()
     };
     if changes.head_rows().is_some() {
@@ -73,17 +71,19 @@ pub(super) fn to_peft(
     progress: Progress<'_>,
 ) -> Result<Report, Error> {
     if hub::peft::is_adapter(source) {
-        return Err(refused(source)(
-            "it is a PEFT adapter already, and needs no conversion".into(),
-        ));
+        return Err(about(source)(anyhow!(
+            "it is a PEFT adapter already, and needs no conversion"
+        )));
     }
     let path = chosen(source)?;
     let (adapters, path) = (verified(&path)?, whole(&path).unwrap_or_else(|_| path.clone()));
-    let refused = refused(&path);
+    let refused = about(&path);
     if !has_adapters(&adapters) {
-        return Err(refused("it has no LoRA adapters: export it with `elastic ckpt to-hf`".into()));
+        return Err(refused(anyhow!(
+            "it has no LoRA adapters: export it with `elastic ckpt to-hf`"
+        )));
     }
-    let job = path.parent().and_then(Config::recorded).ok_or_else(|| refused(NO_JOB.into()))?;
+    let job = path.parent().and_then(Config::recorded).context(NO_JOB).map_err(&refused)?;
     job.check_lora_export(false).map_err(&refused)?;
     if let Some(base) = base_model(&job).filter(|base| hub::peft::is_adapter(Path::new(base))) {
         crate::console::err(&format!(
@@ -106,15 +106,14 @@ pub(super) fn to_peft(
     let base = files.remove(CONFIG_FILE).and_then(|file| hub::parse(&file).ok());
     if base.is_some_and(|it| job::model::hugging_face::read(&it).is_ok_and(|model| model.is_nested))
     {
-        return Err(refused(
+        return Err(refused(anyhow!(
             "PEFT would not find these layers in the multimodal model: merge the \
              adapters, with lora.merge or `elastic ckpt to-hf`"
-                .into(),
-        ));
+        )));
     }
     let mut files = Vec::from_iter(files);
-    let (ids, merge) =
-        (tokens::trained(&job), || merged(opened(&path)?, &path, Some(&mut job.clone())));
+    let ids = tokens::trained(&job);
+    let merge = || merged(opened(&path)?, &path, Some(&mut job.clone()));
     let model = (!ids.is_empty()).then(merge).transpose()?;
     let report = with_peft_names(&job, &adapters, &path, |adapters, modules, rank| {
         let all = tokens::WithTokens { adapters, model, ids };

@@ -15,6 +15,8 @@ mod torchtitan;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
+use common::error::describe;
 use common::print::{bytes, counted, grouped, quoted};
 use dcp::folder::Commit;
 use dcp::value::shown;
@@ -29,6 +31,7 @@ use bar::Bar;
 pub(super) use bar::Lines;
 pub(crate) use export::export_patiently;
 pub(super) use export::locked;
+pub(super) use lora::has_adapters;
 pub(super) use rehearsal::rehearse_export;
 pub(super) use saved::newest;
 pub(super) use select::{Selected, is_model};
@@ -51,8 +54,8 @@ pub(super) enum Error {
     Model,
     #[error(transparent)]
     Shape(job::model::Error),
-    #[error("{}: {detail}", .path.display())]
-    Config { path: PathBuf, detail: String },
+    #[error("{}: {}", .path.display(), describe(.detail))]
+    Config { path: PathBuf, detail: anyhow::Error },
     #[error("{0}")]
     Arguments(String),
 }
@@ -141,7 +144,7 @@ fn readable(path: &Path) -> Result<PathBuf, Error> {
     match Saved::at(path) {
         Ok(Saved::Model(folder)) if !is_checkpoint(&folder) => {
             let folder = quoted(&folder.to_string_lossy());
-            let detail = format!(
+            let detail = anyhow!(
                 "it is a model in PyTorch's format: convert it with `elastic ckpt from-hf {folder} \
                  DIR`, and give DIR"
             );

@@ -1,5 +1,6 @@
 //! Runs the conversions of a job's final export on a model without data, before the job trains.
 
+use anyhow::{Context, Result};
 use config::Config;
 use dcp::{
     Dtype, Region,
@@ -11,14 +12,13 @@ use super::{Error, export::Format, hugging_face::with_hf_names, lora::with_peft_
 
 /// Fails if the export that `config` asks for could not be written. Loading has checked that the
 /// format can describe the model.
-pub(in crate::command) fn rehearse_export(config: &Config) -> Result<(), String> {
+pub(in crate::command) fn rehearse_export(config: &Config) -> Result<()> {
     let Some(format) = Format::of(config) else { return Ok(()) };
-    rehearse(config, format).map_err(|why| {
-        format!("the export that checkpoint.last_save_* asks for would fail after training: {why}")
-    })
+    rehearse(config, format)
+        .context("the export that checkpoint.last_save_* asks for would fail after training")
 }
 
-fn rehearse(config: &Config, format: Format) -> Result<(), String> {
+fn rehearse(config: &Config, format: Format) -> Result<()> {
     if config.uses_lora() && format != Format::Dcp {
         config.check_lora_export(format != Format::Peft)?;
     }
@@ -38,7 +38,7 @@ fn rehearse(config: &Config, format: Format) -> Result<(), String> {
     };
     converted.map_err(|error| match error {
         Error::Config { detail, .. } => detail,
-        error => error.to_string(),
+        error => error.into(),
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::anyhow;
 use dcp::convert::{Progress, Report, Source, Tensor, to_dcp};
 use hub::torchtitan::{fuse, is_fused};
 use job::model::Moe;
@@ -26,7 +27,7 @@ pub(in crate::command) struct ToTorchtitanArgs {
 pub(super) fn run(args: &ToTorchtitanArgs, progress: Progress<'_>) -> Result<Report, Error> {
     let (model, refused) = (Model::open(&args.source)?, about(&args.source));
     if is_fused(&*model.weights) {
-        return Err(refused("it already has the fused projections of torchtitan 0.4.0".into()));
+        return Err(refused(anyhow!("it already has the fused projections of torchtitan 0.4.0")));
     }
     let names = model.names(&args.model)?;
     let fused = fuse(&*model.weights, &names).map_err(refused)?;

@@ -13,8 +13,9 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{ArgGroup, Args};
-use config::{Config, query, schema::Device};
+use config::{Config, schema::Device};
 use dcp::Dir;
 use job::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -25,16 +26,15 @@ use transport::{
 };
 
 use super::{
-    DoctorArgs, Line, Mark, check_machine, exit,
+    DoctorArgs, Line, Mark, ask, check_machine, exit,
     fault::Fault,
-    last_line,
     rendezvous::Rendezvous,
     trial::{self, Outcome},
     verdict::Verdict,
 };
 use crate::{
     cli::RunArgs,
-    command::{counted, fail, init::sums, print_line, worker::check_engine},
+    command::{ExitError, counted, init::sums, print_line, worker::check_engine},
     exit::Exit,
     machine,
 };
@@ -117,11 +117,8 @@ struct Doctor<'a> {
     stages: BTreeMap<&'static str, Value>,
 }
 
-pub(super) fn run(args: &DoctorArgs) -> Exit {
-    let mut doctor = match Doctor::new(args) {
-        Ok(doctor) => doctor,
-        Err(why) => return fail(Exit::Usage, &why),
-    };
+pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
+    let mut doctor = Doctor::new(args)?;
     // An interrupted run must not leave an earlier report to be taken for its own.
     let path = doctor.output("doctor-report.json");
     let _ = fs::remove_file(&path);
@@ -129,21 +126,21 @@ pub(super) fn run(args: &DoctorArgs) -> Exit {
     let limit = 4 * doctor.timeout + 6 * GATHER_TIMEOUT;
     thread::spawn(move || {
         thread::sleep(limit);
-        Line::new("cluster", true, Err("the GPU driver or a file system hangs".into())).print();
+        Line::fail("cluster", "the GPU driver or a file system hangs".into()).print();
         std::process::exit(1);
     });
-    if let Err(why) = doctor.check() {
-        doctor.add([Line::new("cluster", true, Err(why))]);
+    if let Err(error) = doctor.check() {
+        doctor.add([Line::new("cluster", true, Err(error))]);
     }
-    if let Err(error) = doctor.write_report(&path) {
-        return fail(Exit::Failed, &format!("cannot write {}: {error}", path.display()));
-    }
+    let written =
+        doctor.write_report(&path).with_context(|| format!("cannot write {}", path.display()));
+    written.map_err(ExitError::failed)?;
     print_line(&format!("report to attach to a bug: {}", path.display()));
-    exit(&doctor.lines)
+    Ok(exit(&doctor.lines))
 }
 
 impl<'a> Doctor<'a> {
-    fn new(args: &'a DoctorArgs) -> Result<Self, String> {
+    fn new(args: &'a DoctorArgs) -> Result<Self> {
         let ClusterArgs { standalone, min_nodes, nproc_per_node, .. } = args.cluster;
         let keys = RunArgs {
             dump_folder: args.cluster.dump_folder.clone(),
@@ -152,7 +149,7 @@ impl<'a> Doctor<'a> {
             overrides: args.overrides.clone(),
             ..RunArgs::default()
         };
-        let resolved = config::Resolved::load(None, &keys.keys()).map_err(|it| it.to_string())?;
+        let resolved = config::Resolved::load(None, &keys.keys())?;
         let mut config = resolved.config;
         // A machine whose GPUs do not work must fail its checks, and not pass on its CPUs.
         if super::machine::needs_gpus(&config) {
@@ -164,25 +161,25 @@ impl<'a> Doctor<'a> {
         }
         let token = args.cluster.token.clone().or_else(|| env::var("ELASTIC_TOKEN").ok());
         if token.is_none() && min_nodes > Some(1) {
-            return Err("give all nodes the same --token or ELASTIC_TOKEN".into());
+            bail!("give all nodes the same --token or ELASTIC_TOKEN");
         }
-        token.as_deref().map(str::parse::<JoinToken>).transpose().map_err(|it| it.to_string())?;
+        token.as_deref().map(str::parse::<JoinToken>).transpose()?;
         let named = args.cluster.node_id.clone().or_else(|| env::var("ELASTIC_NODE_ID").ok());
         let name =
             named.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into());
-        let node = NodeId::new(name).map_err(|error| format!("{error}: set --node-id"))?;
+        let node = NodeId::new(name).map_err(|error| anyhow!("{error}: set --node-id"))?;
         let timeout = Duration::from_secs(args.cluster.timeout.unwrap_or(600));
         let (lines, job, stages) = Default::default();
         Ok(Self { args, config, node, token, timeout, lines, job, stages })
     }
 
     /// Returns after the first stage that finds a problem.
-    fn check(&mut self) -> Result<(), String> {
+    fn check(&mut self) -> Result<()> {
         let (nodes, standalone) = (self.config.elastic.min_nodes, self.args.cluster.standalone);
         let own = self.machine();
         self.lines.clone_from(&own.checks);
         self.stages.insert("machines", json!({ self.node.as_str(): own }));
-        let root = Dir::at(&self.config.checkpoint_folder()).map_err(|it| it.to_string())?;
+        let root = Dir::at(&self.config.checkpoint_folder())?;
         let count = standalone.map_or(nodes as usize, |_| 1);
         if count > 1 {
             print_line(&format!("waiting for {count} nodes in {}", root.path().display()));
@@ -198,9 +195,9 @@ impl<'a> Doctor<'a> {
         let differs = |(_, of): &(_, &Machine)| of.details["keys"] != own.details["keys"];
         if let Some((node, other)) = machines.iter().find(differs) {
             let (ours, theirs) = (&own.details["keys"], &other.details["keys"]);
-            let why =
+            let text =
                 format!("{name} has {ours}, but {node} has {theirs}: most keys must be equal");
-            self.add([Line::new("keys", false, Err(why))]);
+            self.add([Line::note("keys", text)]);
         }
         if self.has_failed() {
             return Ok(());
@@ -208,8 +205,8 @@ impl<'a> Doctor<'a> {
         let ranks = machines.values().map(|machine| machine.workers).sum();
         let gpu_memory = machines.values().map(|machine| machine.gpu_memory).min().flatten();
         let folder = self.output(&format!("doctor-{}-{name}", group.id));
-        let cannot_write = |error| format!("cannot write to {}: {error}", folder.display());
-        fs::create_dir_all(&folder).map_err(cannot_write)?;
+        let cannot_write = || format!("cannot write to {}", folder.display());
+        fs::create_dir_all(&folder).with_context(cannot_write)?;
         self.job = match machines.values().any(|machine| machine.lacks_engine) {
             true => write_script(&folder, ranks, gpu_memory),
             false => {
@@ -217,7 +214,7 @@ impl<'a> Doctor<'a> {
                 write_job(&folder, ranks, gpu_memory, if is_old { "float16" } else { "bfloat16" })
             }
         }
-        .map_err(cannot_write)?;
+        .with_context(cannot_write)?;
         let workers = counted(ranks as usize, gpu_memory.map_or("CPU worker", |_| "GPU"));
         print_line(&format!(
             "training on {workers}; until all checks pass, logs are in {}",
@@ -243,7 +240,7 @@ impl<'a> Doctor<'a> {
         self.add(killed.problems("recovery"));
         if !self.has_failed() {
             self.add([Line::new("recovery", true, killed.recovery())]);
-            self.add(killed.lost_state().map(|why| Line::new("recovery", false, Err(why))));
+            self.add(killed.lost_state().map(|text| Line::note("recovery", text)));
             self.add([Line::new("digests", true, killed.digests(&quiet))]);
         }
         if self.has_failed() {
@@ -268,7 +265,7 @@ impl<'a> Doctor<'a> {
     fn freeze(&mut self, group: &Rendezvous, folder: &Path, quiet: &Verdict) -> Vec<Line> {
         let outcomes = match self.train(group, folder, "freeze", Some(Fault::Freeze)) {
             Ok(outcomes) => outcomes,
-            Err(why) => return vec![Line::new("freeze", false, Err(why))],
+            Err(error) => return vec![Line::new("freeze", false, Err(error))],
         };
         let frozen = Verdict::new(&outcomes);
         let problems = frozen.problems("freeze");
@@ -304,8 +301,10 @@ impl<'a> Doctor<'a> {
         let gpus = Gpu::list(&Libraries::default()).ok().filter(|_| self.config.uses_gpus());
         let gpus = gpus.unwrap_or_default();
         if gpus.len() > workers as usize {
-            let why = format!("only {workers} of {} are tested: see --nproc-per-node", gpus.len());
-            checks.extend([Line::new("GPUs", false, Err(why))].into_iter().inspect(Line::print));
+            let text = format!("only {workers} of {} are tested: see --nproc-per-node", gpus.len());
+            let line = Line::note("GPUs", text);
+            line.print();
+            checks.push(line);
         }
         let lacks_bfloat16 = gpus.iter().any(|gpu| gpu.capability < (8, 0));
         let gpu_memory = machine::gpu_memory(workers).filter(|_| self.config.uses_gpus());
@@ -319,7 +318,7 @@ impl<'a> Doctor<'a> {
         folder: &Path,
         stage: &'static str,
         fault: Option<Fault>,
-    ) -> Result<BTreeMap<String, Outcome>, String> {
+    ) -> Result<BTreeMap<String, Outcome>> {
         let tests = if self.config.elastic.min_nodes > 1 { 3 } else { 2 };
         let (test, faults) = match fault {
             None => (1, "without faults"),
@@ -334,7 +333,7 @@ impl<'a> Doctor<'a> {
         // A relative folder would be taken as relative to the dump folder.
         let checkpoints = match dcp::storage::is_url(&checkpoints) {
             true => checkpoints,
-            false => std::path::absolute(checkpoints).map_err(|error| error.to_string())?,
+            false => std::path::absolute(checkpoints)?,
         };
         let networked = flags.standalone.is_none();
         let values = [
@@ -362,7 +361,7 @@ impl<'a> Doctor<'a> {
         command.env_remove("ELASTIC_WEBHOOK_URL");
         let is_stopped = || group.is_stopped(stage);
         let outcome = trial::run(command, &dump, fault, self.timeout, is_stopped)
-            .map_err(|error| format!("cannot run a job in {}: {error}", dump.display()))
+            .with_context(|| format!("cannot run a job in {}", dump.display()))
             .inspect_err(|_| group.stop(stage))?;
         if outcome.error.is_some() {
             group.stop(stage);
@@ -375,29 +374,25 @@ impl<'a> Doctor<'a> {
         group: &Rendezvous,
         stage: &'static str,
         value: &T,
-    ) -> Result<BTreeMap<String, T>, String> {
+    ) -> Result<BTreeMap<String, T>> {
         let (all, missing) = group.all_gather(stage, value, self.timeout.min(GATHER_TIMEOUT))?;
         self.stages.insert(stage, json!(all));
-        let silent =
-            |node| Line::new("cluster", true, Err(format!("node {node} has stopped answering")));
+        let silent = |node| Line::fail("cluster", format!("node {node} has stopped answering"));
         self.add(missing.into_iter().map(silent));
         Ok(all)
     }
 
     /// The seconds of a step, according to `elastic plan`.
-    fn estimate(&self, ranks: u32) -> Result<f64, String> {
-        if !self.config.uses_gpus() {
-            return Err("`elastic plan` has no estimate for CPUs".into());
-        }
+    fn estimate(&self, ranks: u32) -> Result<f64> {
+        ensure!(self.config.uses_gpus(), "`elastic plan` has no estimate for CPUs");
         let nodes = self.config.elastic.min_nodes;
         let sizes = [format!("--nodes={nodes}"), format!("--gpus-per-node={}", ranks / nodes)];
         let job = self.job_arguments();
         let words =
             ["plan", "--json"].into_iter().chain(sizes.iter().chain(&job).map(String::as_str));
-        let [plan, _] = query(&program()?, &words.collect::<Vec<_>>())
-            .map_err(|why| last_line(&why).to_owned())?;
+        let [plan, _] = ask(program()?, &words.collect::<Vec<_>>())?;
         let plan: Value = serde_json::from_str(&plan).unwrap_or_default();
-        plan["estimated_step"]["seconds"].as_f64().ok_or("`elastic plan` has no estimate".into())
+        plan["estimated_step"]["seconds"].as_f64().context("`elastic plan` has no estimate")
     }
 
     fn job_arguments(&self) -> Vec<String> {
@@ -448,8 +443,8 @@ impl<'a> Doctor<'a> {
     }
 }
 
-fn program() -> Result<PathBuf, String> {
-    env::current_exe().map_err(|error| format!("cannot find this program: {error}"))
+fn program() -> Result<PathBuf> {
+    env::current_exe().context("cannot find this program")
 }
 
 /// Writes the test job and its data. Timeouts and peer copies keep their defaults.

@@ -1,12 +1,10 @@
 //! The checks of a machine's GPUs, and of what NCCL needs beside them.
 
-use std::path::Path;
-
-use config::driver;
-use config::{Config, python, query, schema::Device};
+use anyhow::{Context, anyhow, bail};
+use config::{Config, driver, python, schema::Device};
 use transport::collective::{Gpu, Libraries};
 
-use super::{Finding, last_line};
+use super::{Finding, ask, last_line};
 use crate::command::bytes;
 
 const SHARED_MEMORY: &str = "/dev/shm";
@@ -28,14 +26,14 @@ pub(super) fn gpus(config: &Config) -> Finding {
     let advice = "To train on GPUs, check nvidia-smi and CUDA_VISIBLE_DEVICES";
     if let Some(driver::Failure { why, is_starting }) = driver::failure() {
         let advice = if is_starting { "Check that the fabric manager runs" } else { advice };
-        return Err(format!("{why}. {advice}"));
+        bail!("{why}. {advice}");
     }
     let gpus = Gpu::list(&Libraries::default())
-        .map_err(|error| format!("{}. {advice}", last_line(&error.to_string())))?;
-    let first = gpus.first().ok_or_else(|| format!("none is visible. {advice}"))?;
+        .map_err(|error| anyhow!("{}. {advice}", last_line(&error.to_string())))?;
+    let first = gpus.first().with_context(|| format!("none is visible. {advice}"))?;
     let found = format!("{} × {} with {}", gpus.len(), first.name, bytes(first.memory));
     if config.elastic.device == Device::Cpu {
-        return Err(format!("{found}, not tested because elastic.device is cpu"));
+        bail!("{found}, not tested because elastic.device is cpu");
     }
     crate::launch::gpus::assign(1, config.elastic.nproc_per_node, "--standalone")?;
     Ok(found)
@@ -44,16 +42,15 @@ pub(super) fn gpus(config: &Config) -> Finding {
 /// Whether the installed torch can use the GPUs that the driver sees.
 pub(super) fn torch() -> Finding {
     let code = "import torch; print(torch.version.cuda, torch.cuda.is_available())";
-    let [answer, _] =
-        query(Path::new(&python()), &["-c", code]).map_err(|why| last_line(&why).to_owned())?;
+    let [answer, _] = ask(python(), &["-c", code])?;
     match answer.split_once(' ') {
         Some((version, "True")) => Ok(format!("torch uses the GPUs, with CUDA {version}")),
-        Some(("None", _)) => Err("torch is a build for CPUs: install one with CUDA".into()),
-        found => Err(format!(
+        Some(("None", _)) => bail!("torch is a build for CPUs: install one with CUDA"),
+        found => bail!(
             "torch has CUDA {}, and finds no GPU; {}",
             found.unwrap_or_default().0,
             driver::version_advice()
-        )),
+        ),
     }
 }
 
@@ -65,10 +62,10 @@ pub(in crate::command) fn shared_memory(gpus: u32) -> (Finding, bool) {
     if free >= gpus * AMPLE_SHARED_BYTES {
         return (Ok(found), false);
     }
-    let why = format!(
+    let error = anyhow!(
         "{found}, and NCCL may need {}: start the container with --ipc host or --shm-size, or on \
          Kubernetes mount an emptyDir of medium Memory there",
         bytes(gpus * AMPLE_SHARED_BYTES)
     );
-    (Err(why), free < gpus * LEAST_SHARED_BYTES)
+    (Err(error), free < gpus * LEAST_SHARED_BYTES)
 }

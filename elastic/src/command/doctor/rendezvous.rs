@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, bail};
 use dcp::Dir;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
@@ -34,12 +35,7 @@ pub(super) struct Rendezvous {
 
 impl Rendezvous {
     /// Waits until `count` nodes are present, this one included.
-    pub(super) fn meet(
-        root: Dir,
-        node: &str,
-        count: usize,
-        limit: Duration,
-    ) -> Result<Self, String> {
+    pub(super) fn meet(root: Dir, node: &str, count: usize, limit: Duration) -> Result<Self> {
         let mut this =
             Self { root, node: node.into(), members: BTreeSet::new(), id: String::new() };
         let (nonce, deadline) = (Uuid::new_v4(), Instant::now() + limit);
@@ -55,17 +51,18 @@ impl Rendezvous {
             present.retain(|_, other| other.seen.contains(&nonce));
             if present.len() == count && present.get(node).is_some_and(|own| own.nonce == nonce) {
                 let id = present.values().fold(0, |id, other| id ^ other.nonce.as_u64_pair().1);
-                (this.id, this.members) = (format!("{id:016x}"), present.into_keys().collect());
+                this.id = format!("{id:016x}");
+                this.members = present.into_keys().collect();
                 return Ok(this);
             }
             if present.len() > count || Instant::now() > deadline {
-                return Err(format!(
+                bail!(
                     "expected {count} nodes in {}, but found {} ({}). Start every node with a name \
                      of its own (--node-id), and with one checkpoint.folder that all of them share",
                     this.root.path().display(),
                     present.len(),
                     list(present.keys()),
-                ));
+                );
             }
             sleep(POLL);
         }
@@ -82,7 +79,7 @@ impl Rendezvous {
         stage: &str,
         value: &T,
         limit: Duration,
-    ) -> Result<(BTreeMap<String, T>, Vec<&String>), String> {
+    ) -> Result<(BTreeMap<String, T>, Vec<&String>)> {
         let (folder, deadline) = (self.folder(stage), Instant::now() + limit);
         write(&folder, &self.node, value)?;
         loop {
@@ -121,10 +118,10 @@ pub(super) fn list(names: impl IntoIterator<Item = impl ToString>) -> String {
     names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-fn write(folder: &Dir, node: &str, value: &impl Serialize) -> Result<(), String> {
-    let json = serde_json::to_vec(value).map_err(|error| error.to_string())?;
-    let written = folder.make().and_then(|()| folder.replace(&format!("{node}.json"), &json));
-    written.map_err(|error| error.to_string())
+fn write(folder: &Dir, node: &str, value: &impl Serialize) -> Result<()> {
+    let json = serde_json::to_vec(value)?;
+    folder.make()?;
+    Ok(folder.replace(&format!("{node}.json"), &json)?)
 }
 
 /// Skips what cannot be read: callers try again until their deadline.

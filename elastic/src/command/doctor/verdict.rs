@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use common::error::describe;
 use job::failure::FailureKind;
 use serde_json::{Value, json};
 
@@ -29,7 +31,7 @@ impl<'a> Verdict<'a> {
     /// Everything that went wrong in the job, apart from the planned fault.
     pub(super) fn problems(&self, job: &str) -> Vec<Line> {
         let mut lines = Vec::new();
-        let mut add = |check: &str, text: String| lines.push(Line::new(check, true, Err(text)));
+        let mut add = |check: &str, text: String| lines.push(Line::fail(check, text));
         let errors: BTreeSet<_> = self.outcomes.values().flat_map(|it| &it.error).collect();
         for why in errors.iter().copied() {
             let nodes = self.outcomes.iter().filter(|(_, it)| it.error.as_ref() == Some(why));
@@ -67,11 +69,9 @@ impl<'a> Verdict<'a> {
 
     /// For the job without faults, which must have used all `ranks`.
     pub(super) fn training(&self, ranks: u32) -> Finding {
-        let report = self.final_report().ok_or("the job did not finish")?;
+        let report = self.final_report().context("the job did not finish")?;
         let used = self.meshes().into_values().map(Vec::len).max().unwrap_or_default();
-        if used < ranks as usize {
-            return Err(format!("only {used} of {ranks} workers trained"));
-        }
+        ensure!(used >= ranks as usize, "only {used} of {ranks} workers trained");
         let (steps, ranks) = (&report["step"], counted(used, "rank"));
         Ok(format!("{steps} steps on {ranks} without a failure, final loss {}", report["loss"]))
     }
@@ -87,25 +87,26 @@ impl<'a> Verdict<'a> {
         Some(if slow.is_empty() {
             Ok(text)
         } else {
-            Err(format!("{text}; slow: {}", list(slow.keys())))
+            Err(anyhow!("{text}; slow: {}", list(slow.keys())))
         })
     }
 
-    pub(super) fn speed(&self, estimate: Result<f64, String>) -> Finding {
+    pub(super) fn speed(&self, estimate: Result<f64>) -> Finding {
         let mut micros: Vec<_> = self.outcomes.values().flat_map(|it| &it.step_micros).collect();
         micros.sort();
-        let seconds = **micros.get(micros.len() / 2).ok_or("no step was timed")? as f64 / 1e6;
-        let estimate = estimate.map_err(|why| format!("{seconds:.3} s per step; {why}"))?;
+        let seconds = **micros.get(micros.len() / 2).context("no step was timed")? as f64 / 1e6;
+        let estimate =
+            estimate.map_err(|error| anyhow!("{seconds:.3} s per step; {}", describe(error)))?;
         let ratio = seconds / estimate;
         let text = format!(
             "{seconds:.3} s per step, {ratio:.2} times the {estimate:.3} s that `elastic plan` \
              estimates for H100s"
         );
-        if ratio < SLOW { Ok(text) } else { Err(text) }
+        if ratio < SLOW { Ok(text) } else { Err(anyhow!(text)) }
     }
 
     pub(super) fn recovery(&self) -> Finding {
-        let incident = self.incident().ok_or("the job ended before a worker was killed")?;
+        let incident = self.incident().context("the job ended before a worker was killed")?;
         let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
         Ok(format!(
             "{}, and trained again after {:.2} s from step {} of {} state",
@@ -118,25 +119,23 @@ impl<'a> Verdict<'a> {
 
     /// Whether the other nodes trained on from memory while one was frozen.
     pub(super) fn freeze(&self) -> Finding {
-        let node = self.frozen().ok_or("the job ended before a node was frozen")?;
+        let node = self.frozen().context("the job ended before a node was frozen")?;
         let incident = first_recovery(&self.events)
-            .ok_or_else(|| format!("the job did not continue without the frozen node {node}"))?;
+            .with_context(|| format!("the job did not continue without the frozen node {node}"))?;
         let seconds = |from: &str, to: &str| {
             let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
             (micros(to) - micros(from)) / 1e6
         };
         if incident["tier"] == "initial" {
-            return Err(format!(
-                "the state was lost when {node} froze, although it survived a kill"
-            ));
+            bail!("the state was lost when {node} froze, although it survived a kill");
         }
         let abort = seconds("planned", "sealed");
         if abort > MAX_ABORT_SECONDS {
-            return Err(format!(
+            bail!(
                 "the other nodes took {abort:.0} s to abort their transfers when {node} froze, and \
                  a machine that vanishes may cost the state in memory: update NCCL's network \
                  plugin, and run with NCCL_DEBUG=INFO"
-            ));
+            );
         }
         Ok(format!(
             "{node} froze, and the others trained again after {:.2} s from step {} of {} state",
@@ -156,13 +155,13 @@ impl<'a> Verdict<'a> {
     /// Compares the results with those of the job without faults.
     pub(super) fn digests(&self, quiet: &Verdict) -> Finding {
         let reports = self.final_report().zip(quiet.final_report());
-        let (ours, theirs) = reports.ok_or("the job did not finish")?;
+        let (ours, theirs) = reports.context("the job did not finish")?;
         let sizes = list(self.meshes().into_values().map(Vec::len).filter(|ranks| *ranks > 0));
         let fault = if self.frozen().is_some() { "freeze" } else { "kill" };
         let meshes = format!("with and without the {fault} (ranks of each mesh: {sizes})");
         let fields = ["weights_sha256", "state_sha256", "loss_sha256"];
         match fields.iter().find(|field| ours[field] != theirs[field] || !ours[field].is_string()) {
-            Some(field) => Err(format!("{field} differs {meshes}")),
+            Some(field) => bail!("{field} differs {meshes}"),
             None => Ok(format!("weights, optimizer state and losses are bit-identical {meshes}")),
         }
     }
@@ -265,10 +264,10 @@ pub(super) fn first_recovery(events: &[Value]) -> Option<&Value> {
 
 /// Each failure of a worker, a node or a link.
 pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
-    events.iter().filter_map(describe).collect()
+    events.iter().filter_map(failure_text).collect()
 }
 
-fn describe(event: &Value) -> Option<String> {
+fn failure_text(event: &Value) -> Option<String> {
     match text(&event["kind"]) {
         "planned" if event["failure"] == true => {
             Some(format!("{} (generation {})", text(&event["reason"]), event["generation"]))

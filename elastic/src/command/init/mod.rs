@@ -4,10 +4,11 @@ pub(super) mod spot;
 
 use std::{fs, path::Path};
 
+use anyhow::{Context, anyhow};
 use clap::{ArgGroup, Args};
 use serde_json::json;
 
-use super::{fail, print};
+use super::{ExitError, print};
 use crate::exit::Exit;
 
 /// The placeholders in the starters.
@@ -76,9 +77,9 @@ impl StarterArgs {
     }
 }
 
-pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
+pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> {
     if args.fleet.spot.is_some() {
-        return spot::run(folder, &args.fleet).err().unwrap_or(Exit::Finished);
+        return spot::run(folder, &args.fleet);
     }
     // The hub also has models without an owner, such as gpt2.
     if let Some(model) = &args.finetune
@@ -120,30 +121,27 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
     if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
         files.push((EXAMPLES, examples()));
     }
-    let names = match write(folder, &files) {
-        Ok(names) => names,
-        Err(exit) => return exit,
-    };
+    let names = write(folder, &files)?;
     print(&format!("wrote {names} to {}; in that folder, {commands}\n", folder.display()));
-    Exit::Finished
+    Ok(Exit::Finished)
 }
 
 /// Writes new files. Returns the list of those that are not hidden, in words.
-fn write(folder: &Path, files: &[(&str, String)]) -> Result<String, Exit> {
+fn write(folder: &Path, files: &[(&str, String)]) -> Result<String, ExitError> {
     let mut paths = files.iter().map(|(name, _)| folder.join(name));
     if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
-        let why = format!(
+        return Err(ExitError::usage(anyhow!(
             "{} exists: name a new folder, as in `elastic init {}`",
             path.display(),
             unused_folder()
-        );
-        return Err(fail(Exit::Usage, &why));
+        )));
     }
     for (name, content) in files {
         let path = folder.join(name);
-        if let Err(error) = fs::create_dir_all(folder).and_then(|()| fs::write(&path, content)) {
-            return Err(fail(Exit::Failed, &format!("cannot write {}: {error}", path.display())));
-        }
+        fs::create_dir_all(folder)
+            .and_then(|()| fs::write(&path, content))
+            .with_context(|| format!("cannot write {}", path.display()))
+            .map_err(ExitError::failed)?;
     }
     let names = files.iter().map(|(name, _)| *name).filter(|name| !name.starts_with('.'));
     let mut names = Vec::from_iter(names).join(", ");

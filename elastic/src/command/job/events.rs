@@ -13,7 +13,9 @@ use job::{
 use super::{Agents, no_job, records, stacks};
 use crate::{
     cli::EventsArgs,
-    command::{fail, overview, print, print_line, remote::RemoteArgs, run::recovery, timeline},
+    command::{
+        ExitError, overview, print, print_line, remote::RemoteArgs, run::recovery, timeline,
+    },
     exit::Exit,
 };
 
@@ -30,23 +32,20 @@ pub(in crate::command) fn run(
     args: &EventsArgs,
     remote: &RemoteArgs,
     details: &DetailArgs,
-) -> Exit {
+) -> Result<Exit, ExitError> {
     let mut job = Agents::new(&args.target.dump_folder, remote);
     if args.json && !remote.names_job() {
         return raw_events(&records(job.dump), &no_job(job.dump));
     }
     let answer = job.status();
-    let records = match job.records() {
-        Ok(records) => records,
-        Err(why) => return fail(Exit::NoJob, &why),
-    };
+    let records = job.records().map_err(ExitError::no_job)?;
     let known = match answer {
         Ok(_) if args.json => return raw_events(&records, "the node has recorded no event yet"),
         Ok(status) => Some(status.job.incidents),
         Err(unanswered) => {
             let recorded = job.look_up(unanswered);
             if records.is_empty() && recorded.record.is_none() {
-                return fail(Exit::NoJob, &recorded.why);
+                return Err(ExitError::msg(Exit::NoJob, recorded.why));
             }
             eprintln!("elastic: {}", recorded.why);
             let shared = recorded.record.and_then(|record| record.history);
@@ -65,7 +64,7 @@ pub(in crate::command) fn run(
             print_line(&line.to_string());
         }
         // As with `status`, the exit code says that no node has answered.
-        return Exit::NoJob;
+        return Ok(Exit::NoJob);
     }
     if records.iter().any(|line| line.starts_with(&format!("{{\"kind\":\"{}\"", appender::GAP))) {
         eprintln!(
@@ -91,7 +90,7 @@ pub(in crate::command) fn run(
     let stacks = of_kind(&records, actors::unstable::stacks::KIND);
     let incidents = Vec::from_iter(incidents.into_iter().map(|(incident, _)| incident));
     stacks::lines(&stacks, &incidents).iter().for_each(|line| print_line(line));
-    Exit::Finished
+    Ok(Exit::Finished)
 }
 
 /// The job has only the latest incidents, and a log only those since its node joined.
@@ -120,10 +119,10 @@ fn of_kind<T: serde::de::DeserializeOwned>(records: &[String], kind: &str) -> Ve
     values.filter_map(|value| serde_json::from_value(value).ok()).collect()
 }
 
-fn raw_events(lines: &[String], if_empty: &str) -> Exit {
+fn raw_events(lines: &[String], if_empty: &str) -> Result<Exit, ExitError> {
     if lines.is_empty() {
-        return fail(Exit::NoJob, &if_empty);
+        return Err(ExitError::msg(Exit::NoJob, if_empty));
     }
     lines.iter().for_each(|line| print_line(line));
-    Exit::Finished
+    Ok(Exit::Finished)
 }

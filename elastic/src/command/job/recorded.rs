@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use actors::unstable::JobRecord;
+use common::error::describe;
 use job::unstable::Event;
 
 use super::{no_job, records};
@@ -19,12 +20,12 @@ pub(in crate::command) struct Unanswered {
     pub(super) remote: Absence,
 }
 
-/// A job that no node speaks for.
+/// What is known of a job when none of its nodes answers.
 pub(in crate::command) struct Recorded {
-    /// For an error message.
+    /// The message that says why no node answers.
     pub(in crate::command) why: String,
     pub(in crate::command) record: Option<JobRecord>,
-    /// `elastic stop --hold` keeps its nodes from starting.
+    /// Whether `elastic stop --hold` keeps the job's nodes from starting.
     pub(in crate::command) is_held: bool,
 }
 
@@ -39,13 +40,15 @@ impl Unanswered {
     pub(in crate::command) fn look_up(self, dump: &Path, flags: &RemoteArgs) -> Recorded {
         let without_record = |why| Recorded::new(why, None);
         match self.remote {
-            Absence::Error(why) => return without_record(why),
-            Absence::NoAnswer(why) if !flags.names_folder() => return without_record(why),
+            Absence::Error(error) => return without_record(describe(error)),
+            Absence::NoAnswer(error) if !flags.names_folder() => {
+                return without_record(describe(error));
+            }
             _ => {}
         }
         let folder = match flags.folder(dump) {
             Ok(folder) => folder,
-            Err(why) => return without_record(why),
+            Err(error) => return without_record(describe(error)),
         };
         let mut record = match JobRecord::read(&folder) {
             Ok(Some(record)) => record,
@@ -56,8 +59,8 @@ impl Unanswered {
             Ok(None) | Err(_) => return self.look_locally(dump),
         };
         let unreachable = match self.remote {
-            Absence::Unreachable(why) => Some(why),
-            Absence::NoAnswer(why) => remote::is_running(&folder).then_some(why),
+            Absence::Unreachable(error) => Some(describe(error)),
+            Absence::NoAnswer(error) if remote::is_running(&folder) => Some(describe(error)),
             // From another network, the addresses of a running job may refuse connections too.
             Absence::PortsClosed
                 if (flags.names_job() || !remote::is_local(&folder))

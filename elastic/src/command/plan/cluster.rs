@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Result, bail};
 use clap::Args;
 use config::{Config, gpu_machine, planned_gpu};
 use job::{
@@ -69,7 +70,7 @@ impl ClusterArgs {
         mesh: Mesh,
         lengths: Option<Lengths>,
         prints_notes: bool,
-    ) -> Result<Planned, String> {
+    ) -> Result<Planned> {
         let (ranks, on_node) = (args.gpus_per_node, f64::from(args.gpus_per_node));
         let mut machine =
             self.gpu.map_or_else(|| config.planned_machine(), |gpu| gpu_machine(&gpu, ranks));
@@ -79,10 +80,7 @@ impl ClusterArgs {
             self.gbit.map_or(Rates::H100.network, |gbit| gbit * PER_GBIT / on_node);
         machine.zones = self.zones.unwrap_or(1);
         if machine.zones > args.nodes {
-            return Err(format!(
-                "--zones {} exceeds --nodes {}: lower it",
-                machine.zones, args.nodes
-            ));
+            bail!("--zones {} exceeds --nodes {}: lower it", machine.zones, args.nodes);
         }
         let mut costs = config.costs(mesh, machine)?;
         if let Some((lengths, kernels)) = lengths.as_ref().zip(costs.model.kernels.as_mut()) {
@@ -167,8 +165,8 @@ impl Planned {
         }
         if self.costs.machine.zones > 1 {
             let hourly = hourly.map(|[sent, _]| format!(", {} per hour", size(sent)));
-            let (sent, hourly) =
-                (size(self.layout.bytes_between_zones()), hourly.unwrap_or_default());
+            let sent = size(self.layout.bytes_between_zones());
+            let hourly = hourly.unwrap_or_default();
             table.row("between zones", format!("{sent} per step{hourly}, which clouds bill"));
         }
     }

@@ -1,5 +1,6 @@
 //! What a job uses and costs on one cluster, if nothing fails.
 
+use anyhow::{Result, anyhow};
 use clap::Args;
 use serde::Serialize;
 
@@ -21,11 +22,11 @@ pub(super) struct PriceArgs {
     traffic_price: f64,
 }
 
-fn traffic_price(text: &str) -> Result<f64, String> {
+fn traffic_price(text: &str) -> Result<f64> {
     if text.parse() == Ok(0.0) {
         return Ok(0.0);
     }
-    quantity(text).map_err(|why| format!("{why}, or 0"))
+    quantity(text).map_err(|error| anyhow!("{error}, or 0"))
 }
 
 /// In dollars. A value is `None` if it needs a time or a number of steps that is unknown.

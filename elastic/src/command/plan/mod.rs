@@ -10,14 +10,16 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
+use anyhow::{Result, anyhow, bail};
 use clap::{ArgMatches, Args, FromArgMatches, parser::ValueSource};
+use common::error::describe;
 use config::{Context, Origin, Resolved, schema::Device};
 
 use self::{
     cluster::{ClusterArgs, Planned},
     cost::PriceArgs,
 };
-use super::{fail, preflight, print};
+use super::{preflight, print};
 use crate::{
     cli::{PlanArgs, quantity},
     exit::Exit,
@@ -73,48 +75,40 @@ impl FormatArgs {
     }
 
     /// Checks the rules that clap cannot express.
-    fn check(&self, args: &PlanArgs) -> Result<(), String> {
+    fn check(&self, args: &PlanArgs) -> Result<()> {
         let is_range = self.max_nodes.is_some();
         if is_range && args.svg {
-            return Err("--svg draws one size: pass --nodes N instead of a range".into());
+            bail!("--svg draws one size: pass --nodes N instead of a range");
         }
         let Some(seconds) = args.step_seconds else { return Ok(()) };
         if self.json && !is_range {
-            return Err(
-                "--json cannot be used with --step-seconds unless --nodes is MIN:MAX".into()
-            );
+            bail!("--json cannot be used with --step-seconds unless --nodes is MIN:MAX");
         }
         if is_range || self.prices.price.is_some() {
             quantity(&seconds.to_string())
-                .map_err(|why| format!("--step-seconds {seconds} {why}"))?;
+                .map_err(|error| anyhow!("--step-seconds {seconds} {error}"))?;
         }
         Ok(())
     }
 }
 
 /// Runs the command.
-pub(super) fn plan(args: &PlanArgs, format: &FormatArgs) -> Exit {
-    match text(args, format) {
-        Ok(text) => {
-            print(&text);
-            Exit::Finished
-        }
-        Err(why) => fail(Exit::Usage, &why),
-    }
+pub(super) fn plan(args: &PlanArgs, format: &FormatArgs) -> Result<Exit> {
+    print(&text(args, format)?);
+    Ok(Exit::Finished)
 }
 
 /// What `elastic plan` prints for these arguments.
-pub(super) fn for_arguments(arguments: &[String]) -> Result<String, String> {
+pub(super) fn for_arguments(arguments: &[String]) -> Result<String> {
     let line = [&["elastic".to_owned(), "plan".to_owned()], arguments].concat();
     let (rest, overrides) = config::split_arguments(config::fold_arguments(line));
-    let matches =
-        super::command_line().try_get_matches_from(rest).map_err(|why| why.to_string())?;
+    let matches = super::command_line().try_get_matches_from(rest)?;
     let plan = matches.subcommand_matches("plan").unwrap_or(&matches);
-    let args = PlanArgs::from_arg_matches(plan).map_err(|why| why.to_string())?;
+    let args = PlanArgs::from_arg_matches(plan)?;
     text(&PlanArgs { overrides, ..args }, &FormatArgs::of(&matches))
 }
 
-fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
+fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     format.check(args)?;
     let mut args = args.clone();
     let (mut resolved, size_origin) = load(&mut args, format.defaults)?;
@@ -130,15 +124,12 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
     let largest = format.max_nodes.unwrap_or(args.nodes);
     let ranks = largest.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MOST);
     let Some(ranks) = ranks else {
-        return Err(format!(
-            "{largest} nodes of {} devices exceed the limit of {MOST} ranks",
-            args.gpus_per_node
-        ));
+        bail!("{largest} nodes of {} devices exceed the limit of {MOST} ranks", args.gpus_per_node);
     };
     match resolved.config.check_pipelines(args.nodes) {
         // The batch of a torchtitan file follows from the cluster, so the plan may be the way to it.
-        Err(why) if !resolved.origins.contains_key("training.global_batch_size") => {
-            eprintln!("elastic: warning: `elastic run` would refuse this job: {why}");
+        Err(error) if !resolved.origins.contains_key("training.global_batch_size") => {
+            eprintln!("elastic: warning: `elastic run` would refuse this job: {}", describe(error));
         }
         checked => checked?,
     }
@@ -158,7 +149,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
     let whole = preflight::mesh(&config, args.nodes.min(most) * args.gpus_per_node)?;
     let planned = format.cluster.plan(&args, &config, whole, lengths, true)?;
     if config.is_script() && args.svg {
-        return Err("--svg needs a built-in model, not a script".into());
+        bail!("--svg needs a built-in model, not a script");
     }
     let (run, mesh) = (&planned.costs.model.run, planned.layout.mesh);
     let has_spare = mesh.ranks() + args.gpus_per_node <= whole.ranks();
@@ -201,7 +192,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
 }
 
 /// Loads the job. Where a flag has its default, `args` gets the job's own size, and the text says so.
-fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String), String> {
+fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String)> {
     let load = |args: &PlanArgs| {
         let context = Context {
             ranks: args.nodes.checked_mul(args.gpus_per_node),
@@ -209,7 +200,6 @@ fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String), 
             ..Context::default()
         };
         Resolved::load_for(args.config.as_deref(), &args.overrides, context)
-            .map_err(|error| error.to_string())
     };
     let (resolved, mut taken) = (load(args)?, Vec::new());
     let keys = &resolved.config.elastic;

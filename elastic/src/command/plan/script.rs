@@ -1,5 +1,6 @@
 //! `elastic plan` for a script that calls `elastic.fit`.
 
+use anyhow::Result;
 use config::{Config, ScriptSizes};
 use serde_json::json;
 
@@ -13,7 +14,7 @@ pub(super) fn figures(
     config: &Config,
     planned: &Planned,
     verdict: &Verdict,
-) -> Result<serde_json::Value, String> {
+) -> Result<serde_json::Value> {
     let layout = &planned.layout;
     let sizes = config.script_sizes()?;
     let total = config.micro_batches().unwrap_or(1);
@@ -53,7 +54,7 @@ fn sent_bytes(planned: &Planned) -> f64 {
     layout.traffic.total() + f64::from(layout.copies) * layout.gradient
 }
 
-pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Result<String, String> {
+pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Result<String> {
     let layout = &planned.layout;
     let sizes = config.script_sizes()?;
     let total = config.micro_batches().unwrap_or(1);

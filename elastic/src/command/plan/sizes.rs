@@ -1,5 +1,7 @@
 //! `elastic plan --nodes MIN:MAX`: a row for each number of nodes.
 
+use anyhow::{Result, bail};
+use common::error::describe;
 use config::Config;
 use serde::Serialize;
 use serde_json::json;
@@ -20,12 +22,10 @@ const MAX_NODES: u32 = 1 << 16;
 const MAX_ROWS: u32 = 32;
 
 /// Parses `N` or `MIN:MAX`.
-pub(super) fn parse(text: &str) -> Result<(u32, u32), String> {
+pub(super) fn parse(text: &str) -> Result<(u32, u32)> {
     match cli::nodes(text) {
         Ok((min @ 1.., max @ ..=MAX_NODES)) if min <= max => Ok((min, max)),
-        _ => Err(format!(
-            "must be N or MIN:MAX, from 1 to {MAX_NODES} and with the smaller number first"
-        )),
+        _ => bail!("must be N or MIN:MAX, from 1 to {MAX_NODES} and with the smaller number first"),
     }
 }
 
@@ -51,7 +51,7 @@ pub(super) fn text(
     format: &FormatArgs,
     config: &Config,
     lengths: Option<&Lengths>,
-) -> Result<String, String> {
+) -> Result<String> {
     let span = max - args.nodes;
     let gaps = span.min(MAX_ROWS - 1);
     if gaps < span {
@@ -83,8 +83,8 @@ pub(super) fn text(
         let refused = |why| Row { nodes, fits: Some(false), reason: Some(why), ..Row::default() };
         let planned = match config.check_pipelines(nodes).and(mesh) {
             Ok(mesh) => format.cluster.plan(&args, config, mesh, lengths.cloned(), false)?,
-            Err(why) => {
-                rows.push(refused(why));
+            Err(error) => {
+                rows.push(refused(describe(error)));
                 continue;
             }
         };

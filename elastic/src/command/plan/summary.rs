@@ -1,5 +1,6 @@
 //! The first lines of a plan: whether the job fits, how long it takes, and what it survives.
 
+use common::error::describe;
 use common::print::counted;
 use config::Config;
 use job::unstable::cost::{HEADROOM, PER_GBIT};
@@ -40,8 +41,8 @@ impl Verdict {
         let nccl = if gpu.has_nvlink() { config.nccl_bytes(layout.mesh) } else { 0.0 };
         let usable = (gpu.memory * 1e9 - CONTEXT_BYTES - nccl) as u64;
         let mut verdict = Self::of_bytes(planned, [needs, layout.peak.total()], "");
-        if let Err(why) = config.check_planned_gpu_memory(layout.mesh, usable) {
-            verdict.warning = Some(format!("on {}s, {why}", gpu.name));
+        if let Err(error) = config.check_planned_gpu_memory(layout.mesh, usable) {
+            verdict.warning = Some(format!("on {}s, {}", gpu.name, describe(error)));
             verdict.fits = Some(false);
         }
         let holds = |nodes: &u32| {

@@ -3,7 +3,7 @@ use job::estimate::Rates;
 use super::*;
 
 fn plan_of(arguments: &[&str]) -> Result<String, String> {
-    for_arguments(&Vec::from_iter(arguments.iter().map(ToString::to_string)))
+    for_arguments(&Vec::from_iter(arguments.iter().map(ToString::to_string))).map_err(describe)
 }
 
 /// A plan says all of `expected`.

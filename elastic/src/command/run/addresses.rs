@@ -2,24 +2,25 @@
 
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 
+use anyhow::{Context, Result, anyhow, bail};
 use job::NodeId;
 
-/// torchrun's default port has a neighbour.
+/// The default port of torchrun's rendezvous.
 pub(super) const DEFAULT_PORT: u16 = 29400;
 
-pub(super) fn address(text: &str, flag: &str) -> Result<SocketAddr, String> {
+pub(super) fn address(text: &str, flag: &str) -> Result<SocketAddr> {
     let mut found = text.to_socket_addrs().map_err(|error| {
-        format!("{flag} {text}: {error}; expected HOST:PORT, such as host1:29400")
+        anyhow!("{flag} {text}: {error}; expected HOST:PORT, such as host1:29400")
     })?;
-    found.next().ok_or_else(|| format!("{flag} {text}: the host name does not resolve"))
+    found.next().with_context(|| format!("{flag} {text}: the host name does not resolve"))
 }
 
-/// Whether a text is HOST:PORT; the name may come to be known later.
-pub(super) fn named(text: &str, flag: &str) -> Result<(), String> {
+/// Checks that `text` is HOST:PORT. The host name need not resolve yet.
+pub(super) fn named(text: &str, flag: &str) -> Result<()> {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(_)) => Ok(()),
-        _ => Err(format!("{flag} {text}: expected HOST:PORT, such as host1:29400")),
+        _ => bail!("{flag} {text}: expected HOST:PORT, such as host1:29400"),
     }
 }
 
@@ -57,11 +58,11 @@ fn is_this_node(address: SocketAddr, listen: SocketAddr, advertise: Option<Socke
             || listen.port() == 0 && std::env::var_os(FOUNDER).is_some())
 }
 
-/// Set by the launcher for the node that founds.
+/// Set by the launcher for the node that creates the job.
 pub(crate) const FOUNDER: &str = "ELASTIC_STANDALONE_FOUNDER";
 
-pub(super) fn host_name() -> Result<NodeId, String> {
+pub(super) fn host_name() -> Result<NodeId> {
     let system = rustix::system::uname();
     NodeId::new(system.nodename().to_string_lossy())
-        .map_err(|error| format!("{error}: give this node a name with --node-id"))
+        .map_err(|error| anyhow!("{error}: give this node a name with --node-id"))
 }

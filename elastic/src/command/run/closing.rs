@@ -6,6 +6,7 @@ use actors::{
     agent::Outcome,
     unstable::{Ended, JobRecord},
 };
+use common::error::describe;
 use common::print::quoted;
 use config::Config;
 use job::{
@@ -112,7 +113,7 @@ fn preemption(state: &JobState) -> Option<String> {
 
 /// Exports the weights, if the job asks for that.
 pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
-    let export = export_patiently(config).map_err(|why| fail(Exit::Failed, &why))?;
+    let export = export_patiently(config).map_err(|error| fail(Exit::Failed, &describe(error)))?;
     export.iter().for_each(|path| say(&format!("weights {}", path.display())));
     Ok(export)
 }

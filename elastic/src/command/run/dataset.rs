@@ -7,10 +7,12 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use anyhow::{Context, Result, anyhow, bail};
+use common::error::describe;
 use config::{
     Config, Resolved, Start,
     chat::Prompter,
-    dataset::{Separator, cache_folder, describe, explain},
+    dataset::{Separator, cache_folder, explain},
     schema::PromptStyle,
 };
 use datasets::{Corpus, Split, TokenFile, mixture};
@@ -22,17 +24,14 @@ use prepare::{
 
 use super::reader::Choice;
 use super::{batch, epochs::last_step, lengths::Lengths};
-use crate::{console, exit::Exit, launch::STANDALONE, tokenizer::Tokenizer};
+use crate::{command::ExitError, console, exit::Exit, launch::STANDALONE, tokenizer::Tokenizer};
 
 /// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
 const PREVIEW_BYTES: u64 = 8 << 20;
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is the size of the group
 /// that this command launches.
-pub(super) fn prepare(
-    resolved: &mut Resolved,
-    standalone: Option<u32>,
-) -> Result<(), (Exit, String)> {
+pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
     prepare_quietly(resolved, standalone)?;
     // The launcher of a local group has printed them.
     if resolved.config.sft.enable && std::env::var_os(STANDALONE).is_none() {
@@ -47,7 +46,7 @@ pub(super) fn prepare(
 pub(super) fn prepare_quietly(
     resolved: &mut Resolved,
     standalone: Option<u32>,
-) -> Result<(), (Exit, String)> {
+) -> Result<(), ExitError> {
     // With nothing to choose, a slow bucket need not be read.
     let is_settled = has_own_reader(&resolved.config) && resolved.config.training.epochs.is_none();
     let start = if is_settled { Start::New } else { resolved.start() };
@@ -59,7 +58,7 @@ pub(super) fn prepare_for(
     resolved: &mut Resolved,
     start: &Start,
     standalone: Option<u32>,
-) -> Result<(), (Exit, String)> {
+) -> Result<(), ExitError> {
     let leeway = batch::leeway(resolved, standalone);
     let Resolved { config, origins, .. } = resolved;
     if config.training.epochs.is_some() {
@@ -81,10 +80,9 @@ pub(super) fn prepare_for(
     }
     let training = &mut config.training;
     if steps > training.steps && !origins.contains_key("training.steps") {
-        let why = format!(
+        return Err(ExitError::usage(anyhow!(
             "training.epochs = {epochs} takes {steps} steps: raise lr_scheduler.total_steps to that"
-        );
-        return Err((Exit::Usage, why));
+        )));
     }
     training.steps = steps.clamp(1, training.steps);
     Ok(())
@@ -115,7 +113,7 @@ fn other_data_note(config: &Config, start: &Start) -> Option<String> {
 pub(in crate::command) fn preview(
     resolved: &mut Resolved,
     standalone: Option<u32>,
-) -> Result<(Vec<String>, Option<Lengths>), String> {
+) -> Result<(Vec<String>, Option<Lengths>)> {
     let config = &resolved.config;
     if !resolved.origins.contains_key("training.dataset_path") || has_own_reader(config) {
         return Ok((Vec::new(), None));
@@ -134,7 +132,7 @@ pub(in crate::command) fn preview(
             true => drop(Prompter::new(config, &example_tokenizer(config)?)?),
             false => drop(text_tokenizer(config, &path)?),
         }
-        bytes += cache::raw_bytes(&path, config).map_err(|error| error.to_string())?;
+        bytes += cache::raw_bytes(&path, config)?;
         if bytes > PREVIEW_BYTES {
             unchecked.push(format!("the content of {}, which is large", path.display()));
         } else if let Ok(cache) = config::dataset::cache_folder(config).canonicalize()
@@ -156,8 +154,8 @@ pub(in crate::command) fn preview(
         resolved.config.training.dataset_cache_folder = Some(cache.path().display().to_string());
     }
     match prepare(resolved, standalone).and_then(|()| check(&resolved.config)) {
-        Err((Exit::Usage, why)) => Err(why),
-        Err((_, why)) => Ok((vec![format!("the data: {why}")], None)),
+        Err(ExitError { exit: Exit::Usage, error }) => Err(error),
+        Err(ExitError { error, .. }) => Ok((vec![format!("the data: {}", describe(error))], None)),
         Ok(()) if resolved.config.sft.enable => {
             Ok((Vec::new(), Lengths::sample(&resolved.start().with_revision(&resolved.config))))
         }
@@ -167,12 +165,11 @@ pub(in crate::command) fn preview(
 
 /// Replaces the datasets of the hub in `training.dataset_path` with their local files. A job that
 /// continues another stays on its commits.
-fn download(config: &mut Config, start: &Start) -> Result<(), (Exit, String)> {
+fn download(config: &mut Config, start: &Start) -> Result<(), ExitError> {
     if has_own_reader(config) || !config.training.dataset_path.contains(hub::datasets::PREFIX) {
         return Ok(());
     }
-    let usage = |why| (Exit::Usage, why);
-    let mut entries = entries(config).map_err(usage)?;
+    let mut entries = entries(config)?;
     let mut pins = config.training.dataset_commits.0.clone();
     if pins.is_empty() {
         pins = start.dataset_commits().to_vec();
@@ -185,7 +182,7 @@ fn download(config: &mut Config, start: &Start) -> Result<(), (Exit, String)> {
         }
     }
     for (_, path) in entries.iter_mut().filter(|(_, path)| hub::datasets::is_path(path)) {
-        *path = hub::datasets::fetch(path, &cache_folder(config), &mut pins).map_err(usage)?;
+        *path = hub::datasets::fetch(path, &cache_folder(config), &mut pins)?;
     }
     config.training.dataset_commits.0 = pins;
     config.training.dataset_path = joined(&entries);
@@ -229,22 +226,21 @@ pub(super) fn has_own_reader(config: &Config) -> bool {
             && !config.sft.enable
 }
 
-fn entries(config: &Config) -> Result<Vec<(f64, PathBuf)>, String> {
-    mixture::parse(Path::new(&config.training.dataset_path))
-        .map_err(|error| format!("training.dataset_path: {error}"))
+fn entries(config: &Config) -> Result<Vec<(f64, PathBuf)>> {
+    mixture::parse(Path::new(&config.training.dataset_path)).context("training.dataset_path")
 }
 
 /// The tokenizer for raw examples.
-fn example_tokenizer(config: &Config) -> Result<Tokenizer, String> {
+fn example_tokenizer(config: &Config) -> Result<Tokenizer> {
     let has_bytes = config.footprint().is_ok_and(|model| model.facts.vocab_size == 256);
     let tokenizer = model_tokenizer(config)?.or(has_bytes.then_some(Tokenizer::Byte));
-    tokenizer.ok_or_else(|| {
+    tokenizer.with_context(|| {
         format!("fine-tuning needs a {TOKENIZER_FILE} in model.pretrained or model.hf_assets_path")
     })
 }
 
 /// The model's tokenizer, unless the raw text at `path` could not be trained on with it.
-fn text_tokenizer(config: &Config, path: &Path) -> Result<Option<Tokenizer>, String> {
+fn text_tokenizer(config: &Config, path: &Path) -> Result<Option<Tokenizer>> {
     let tokenizer = model_tokenizer(config)?;
     if Separator::is_needed(config) {
         let known = tokenizer.as_ref().map_or(tokens::Tokenizer::Unknown, Tokenizer::description);
@@ -253,8 +249,9 @@ fn text_tokenizer(config: &Config, path: &Path) -> Result<Option<Tokenizer>, Str
     Ok(tokenizer)
 }
 
-fn unreadable(error: datasets::Error) -> (Exit, String) {
-    (if error.is_transient() { Exit::Failed } else { Exit::Usage }, explain(&error))
+fn unreadable(error: datasets::Error) -> ExitError {
+    let exit = if error.is_transient() { Exit::Failed } else { Exit::Usage };
+    ExitError::msg(exit, explain(&error))
 }
 
 /// The prepared examples of raw files. The length and the batch follow them within the leeway.
@@ -262,40 +259,33 @@ fn prepare_examples(
     path: &Path,
     config: &mut Config,
     choice: &Choice,
-) -> Result<PathBuf, (Exit, String)> {
-    let usage = |why: String| (Exit::Usage, why);
+) -> Result<PathBuf, ExitError> {
     let mut folder = path.to_owned();
     if TokenFile::open_split(path, Split::Train).is_err() {
-        let tokenizer = example_tokenizer(config).map_err(usage)?;
-        let prompter = Prompter::new(config, &tokenizer).map_err(usage)?;
+        let tokenizer = example_tokenizer(config)?;
+        let prompter = Prompter::new(config, &tokenizer)?;
         let revised = choice.start.with_revision(config);
         folder = choice
             .prepare(config, |reader, leeway| {
                 examples::prepared(path, &revised, &tokenizer, &prompter, leeway, reader)
             })
-            .map_err(|error| (error.exit(), error.to_string()))?;
+            .map_err(|error| ExitError::new(error.exit(), error))?;
     }
     let held_out = TokenFile::open_split(&folder, Split::Validation).map_err(unreadable)?;
-    let Some(seq_len) = held_out.seq_len() else {
-        return Err(usage(format!(
-            "{} holds tokenized text, but sft.enable needs examples",
-            path.display()
-        )));
-    };
+    let seq_len = held_out.seq_len().with_context(|| {
+        format!("{} holds tokenized text, but sft.enable needs examples", path.display())
+    })?;
     if config.validation.enable && held_out.header().count <= 1 {
-        return Err(usage(
-            "validation.enable needs held-out examples: set sft.val_split_fraction".into(),
-        ));
+        return Err(ExitError::usage(anyhow!(
+            "validation.enable needs held-out examples: set sft.val_split_fraction"
+        )));
     }
     if choice.leeway.shrinks {
         config.training.seq_len = seq_len;
     }
     if config.sft.examples_per_step.is_some() {
-        let batch = Counts::of(&folder).and_then(|counts| counts.batch).ok_or_else(|| {
-            usage(format!(
-                "{} is packed already: sft.examples_per_step needs raw files",
-                path.display()
-            ))
+        let batch = Counts::of(&folder).and_then(|counts| counts.batch).with_context(|| {
+            format!("{} is packed already: sft.examples_per_step needs raw files", path.display())
         })?;
         config.training.global_batch_size = batch as i64;
     }
@@ -304,14 +294,13 @@ fn prepare_examples(
 
 /// Replaces raw files in `training.dataset_path` with their prepared datasets, and compares the
 /// tokenizers.
-fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), (Exit, String)> {
+fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), ExitError> {
     if has_own_reader(config) {
         return Ok(());
     }
-    let usage = |why| (Exit::Usage, why);
-    let mut entries = entries(config).map_err(usage)?;
+    let mut entries = entries(config)?;
     let leeway = Leeway { shrinks: leeway.shrinks && entries.len() == 1, ..leeway };
-    let choice = &Choice::new(start, leeway);
+    let choice = &Choice { start, leeway };
     // The datasets of a mixture share the batch of the one with the longest examples.
     if config.sft.examples_per_step.is_some() && entries.len() > 1 {
         let batch = |(_, path): &(f64, PathBuf)| {
@@ -324,13 +313,13 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), (E
     for (_, path) in &mut entries {
         if config.sft.enable {
             *path = prepare_examples(path, config, choice)?;
-        } else if cache::is_raw(path).map_err(|error| (error.exit(), error.to_string()))? {
-            let tokenizer = text_tokenizer(config, path).map_err(usage)?;
+        } else if cache::is_raw(path).map_err(|error| ExitError::new(error.exit(), error))? {
+            let tokenizer = text_tokenizer(config, path)?;
             *path = choice
                 .prepare(config, |reader, _| {
                     cache::prepared(path, config, tokenizer.clone(), reader)
                 })
-                .map_err(|error| (error.exit(), error.to_string()))?;
+                .map_err(|error| ExitError::new(error.exit(), error))?;
         }
     }
     let is_plain = |(_, path): &(f64, PathBuf)| path.join(examples::PLAIN_FILE).exists();
@@ -343,55 +332,51 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), (E
     config.training.dataset_path = joined(&entries);
     // The launcher of a local group has compared them.
     if std::env::var_os(STANDALONE).is_none() {
-        check_tokenizers(config, &entries).map_err(usage)?;
+        check_tokenizers(config, &entries)?;
     }
     Ok(())
 }
 
-fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>, String> {
-    config
-        .tokenizer_folder()
-        .as_deref()
-        .map(Tokenizer::open)
-        .transpose()
-        .map_err(|error| error.to_string())
+fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>> {
+    Ok(config.tokenizer_folder().as_deref().map(Tokenizer::open).transpose()?)
 }
 
 /// Datasets that do not record their tokenizer pass.
-fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)]) -> Result<(), String> {
+fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)]) -> Result<()> {
     let mut seen = Vec::new();
     let mut known = entries.iter().filter_map(|(_, path)| {
-        let description = describe(path).ok()?.0.tokenizer;
+        let description = crate::dataset::describe(path).ok()?.0.tokenizer;
         (!seen.contains(&description)).then(|| seen.push(description))?;
         Some((path.display(), Tokenizer::of_dataset(path).ok()??))
     });
     let Some((first, tokenizer)) = known.next() else { return Ok(()) };
     for (path, other) in known {
         if let Some(how) = tokenizer.difference(&other) {
-            return Err(format!(
+            bail!(
                 "{first} and {path} were prepared with different tokenizers ({how}): prepare all \
                  datasets of a mixture with one"
-            ));
+            );
         }
     }
-    let warn = |why: &str| console::err(&format!("elastic: warning: {why}"));
-    let model = model_tokenizer(config).inspect_err(|why| warn(why)).ok().flatten();
+    let warn =
+        |error: &anyhow::Error| console::err(&format!("elastic: warning: {}", describe(error)));
+    let model = model_tokenizer(config).inspect_err(warn).ok().flatten();
     let Some(how) = model.and_then(|model| tokenizer.difference(&model)) else { return Ok(()) };
-    let why = format!(
+    let error = anyhow!(
         "{first} was not prepared with the model's tokenizer ({how}): prepare it with --tokenizer \
          {}, or set training.dataset_path to the raw files",
         config.model.hf_assets_path.as_deref().unwrap_or_default()
     );
     // New weights can learn any tokens.
     if config.checkpoint.initial_load_in_hf || config.model.pretrained.is_some() {
-        return Err(why);
+        return Err(error);
     }
-    warn(&why);
+    warn(&error);
     Ok(())
 }
 
 /// Refuses data that no worker could train on. Read errors that may pass are left to the workers.
-pub(super) fn check(config: &Config) -> Result<(), (Exit, String)> {
+pub(super) fn check(config: &Config) -> Result<(), ExitError> {
     // A custom worker may not use token files.
     if config.is_script() || config.elastic.worker_bin.is_some() {
         return Ok(());
@@ -405,43 +390,43 @@ pub(super) fn check(config: &Config) -> Result<(), (Exit, String)> {
         Err(ref error @ datasets::Error::Io { ref source, .. })
             if source.kind() == ErrorKind::InvalidInput =>
         {
-            return Err((Exit::Usage, explain(error)));
+            return Err(ExitError::usage(anyhow!(explain(error))));
         }
-        corpus => corpus.map_err(|error| (Exit::DoNotRequeue, explain(&error)))?,
+        corpus => corpus.map_err(|error| ExitError::msg(Exit::DoNotRequeue, explain(&error)))?,
     };
-    check_fit(config, &corpus).map_err(|why| (Exit::Usage, why))
+    check_fit(config, &corpus).map_err(ExitError::usage)
 }
 
 /// Refuses settings that do not fit intact data.
-fn check_fit(config: &Config, corpus: &Corpus) -> Result<(), String> {
+fn check_fit(config: &Config, corpus: &Corpus) -> Result<()> {
     for (index, file) in corpus.files().enumerate() {
         let (name, Header { count, vocab_size, .. }) = (name(config, file), *file.header());
         if let Some(shape) = config.shape().ok().filter(|s| (s.vocab_size as u64) < vocab_size) {
-            return Err(format!(
+            bail!(
                 "{name} has a vocabulary of {vocab_size} tokens, but model.vocab_size is {}: \
                  raise it, or prepare the data with the model's tokenizer",
                 shape.vocab_size
-            ));
+            );
         }
         let seq_len = config.training.seq_len;
-        file.check_seq_len(seq_len as usize).map_err(|error| error.to_string())?;
+        file.check_seq_len(seq_len as usize)?;
         if count <= u64::from(seq_len) {
-            return Err(format!(
+            bail!(
                 "{name} has {count} tokens, too few for one sample of training.seq_len = \
                  {seq_len}: use more text or a shorter sequence"
-            ));
+            );
         }
         let (samples, batch) = ((count - 1) / u64::from(seq_len), config.micro_batch_size());
         if index >= corpus.train.files().len() && samples < u64::from(batch) {
-            return Err(format!(
+            bail!(
                 "validation.enable needs a micro-batch of {batch} samples, but {name} has \
                  {samples}: hold out more text, or lower training.local_batch_size"
-            ));
+            );
         }
     }
     let lasting = [ErrorKind::InvalidInput, ErrorKind::InvalidData, ErrorKind::NotFound];
     match Separator::of(config) {
-        Err(error) if lasting.contains(&error.kind()) => Err(error.to_string()),
+        Err(error) if lasting.contains(&error.kind()) => Err(error.into()),
         _ => Ok(()),
     }
 }
@@ -450,7 +435,8 @@ fn check_fit(config: &Config, corpus: &Corpus) -> Result<(), String> {
 fn name(config: &Config, file: &TokenFile) -> String {
     let (path, cache) = (file.path(), std::path::absolute(cache_folder(config)));
     let is_cached = cache.is_ok_and(|cache| path.starts_with(cache));
-    let dataset = path.parent().filter(|_| is_cached).and_then(|folder| describe(folder).ok());
+    let folder = if is_cached { path.parent() } else { None };
+    let dataset = folder.and_then(|folder| crate::dataset::describe(folder).ok());
     let sources = dataset.map(|(dataset, _)| dataset.sources).unwrap_or_default();
     let Some(first) = sources.first() else { return path.display().to_string() };
     let more = if sources.len() > 1 { " and further files" } else { "" };

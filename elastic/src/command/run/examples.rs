@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
+use anyhow::anyhow;
 use clap::Args;
-use common::print::{fail, print_line};
+use common::print::print_line;
 use config::{Context, Resolved};
 use datasets::mixture;
 
 use super::dataset;
-use crate::{cli::RunArgs, console, exit::Exit};
+use crate::{cli::RunArgs, command::ExitError, console, exit::Exit};
 
 // Not a part of `RunArgs`, which programs build by literal. clap would take a doc comment here for
 // the description of the command.
@@ -21,29 +22,23 @@ pub(in crate::command) struct ExamplesArgs {
     pub(in crate::command) print_examples: Option<usize>,
 }
 
-pub(in crate::command) fn print(args: &RunArgs, count: usize) -> Exit {
-    match try_print(args, count) {
-        Ok(()) => Exit::Finished,
-        Err((exit, why)) => fail(exit, &why),
-    }
-}
-
-fn try_print(args: &RunArgs, count: usize) -> Result<(), (Exit, String)> {
-    let usage = |why: &dyn std::fmt::Display| (Exit::Usage, why.to_string());
+pub(in crate::command) fn print(args: &RunArgs, count: usize) -> Result<Exit, ExitError> {
     let context = Context { fresh: args.fresh, trains: true, ranks: None, is_dry_run: true };
     let mut resolved = Resolved::load_for(args.config.as_deref(), &args.keys(), context)
-        .map_err(|error| usage(&error))?;
+        .map_err(ExitError::usage)?;
     resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    let show =
+        |folder: &Path| prepare::examples::show(folder, count).map_err(|error| anyhow!("{error}"));
     if resolved.config.is_trainer_script() {
-        let folder = Path::new(&resolved.config.training.dataset_path);
-        return prepare::examples::show(folder, count).map_err(|error| usage(&error));
+        show(Path::new(&resolved.config.training.dataset_path))?;
+        return Ok(Exit::Finished);
     }
     if !resolved.config.sft.enable || resolved.config.is_script() {
-        return Err(usage(
-            &"--print-examples needs a fine-tuning job: use `elastic finetune`, or set sft.enable",
-        ));
+        return Err(ExitError::usage(anyhow!(
+            "--print-examples needs a fine-tuning job: use `elastic finetune`, or set sft.enable"
+        )));
     }
-    let entries = |path: &str| mixture::parse(Path::new(path)).map_err(|error| usage(&error));
+    let entries = |path: &str| mixture::parse(Path::new(path)).map_err(ExitError::usage);
     let given = resolved.config.training.dataset_path.clone();
     dataset::prepare_quietly(&mut resolved, args.standalone)?;
     let prepared = entries(&resolved.config.training.dataset_path)?;
@@ -51,7 +46,7 @@ fn try_print(args: &RunArgs, count: usize) -> Result<(), (Exit, String)> {
         if prepared.len() > 1 {
             print_line(&format!("== {}", path.display()));
         }
-        prepare::examples::show(folder, count).map_err(|error| usage(&error))?;
+        show(folder)?;
     }
-    Ok(())
+    Ok(Exit::Finished)
 }

@@ -17,6 +17,7 @@ use actors::agent::{
     restart::{self, FRESH_MARKER, has_job},
 };
 use actors::unstable::Preparations;
+use anyhow::{Context, Result, anyhow, bail};
 use config::{
     Config, Resolved, Scope, Start,
     startup::{Note, aside, latest_aside},
@@ -29,13 +30,10 @@ use hub::{assets, folders::copy_aside};
 use job::timeouts::Timeouts;
 use transport::control::unstable::probe;
 
-use super::{
-    batch, dataset, frozen,
-    initial::{self, text},
-};
-use crate::console;
+use super::{batch, dataset, frozen, initial};
+use crate::{command::remote, console};
 
-/// So many addresses of `--join` are probed.
+/// The most addresses of `--join` that are probed.
 const PROBED: usize = 8;
 
 const OUTDATED: &str = "--fresh: this rollback has been applied before, and the job has changed \
@@ -43,7 +41,7 @@ const OUTDATED: &str = "--fresh: this rollback has been applied before, and the 
     roll back again, skip other batches";
 
 /// For the launcher of `--standalone`.
-pub(crate) fn start_anew(config: &Config) -> Result<(), String> {
+pub(crate) fn start_anew(config: &Config) -> Result<()> {
     if !folder(config)?.is_bucket() {
         return if is_running(config, &[])? { Err(running(config)) } else { move_aside(config) };
     }
@@ -58,7 +56,7 @@ pub(crate) fn start_anew(config: &Config) -> Result<(), String> {
 }
 
 /// For a single node, before it opens any file or port.
-pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), String> {
+pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
     let (folder, own) = (folder(config)?, super::node_folder(config, &options.node));
     if options.founds && folder.is_bucket() && !restart::is_in_use(&own) {
         start_over_in_bucket(config, false)?;
@@ -84,21 +82,21 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), Str
     Ok(())
 }
 
-fn wait_for_first_node(config: &Config, options: &Options) -> Result<(), String> {
+fn wait_for_first_node(config: &Config, options: &Options) -> Result<()> {
     let Options { join, timeouts, .. } = options;
-    let (shared, patience) = (folder(config)?, timeouts.join * 6);
-    let (mut until, mut first) = (Instant::now() + patience, Preparations::new(&shared));
+    let (shared, timeout) = (folder(config)?, timeouts.join * 6);
+    let (mut until, mut first) = (Instant::now() + timeout, Preparations::new(&shared));
     while !options.founds && !is_alive(config, join)? {
         if first.progress().is_some() {
-            until = Instant::now() + patience;
+            until = Instant::now() + timeout;
         }
         // The first node also writes heartbeats while it prepares the initial checkpoint.
         if Instant::now() > until && !has_heartbeat(&shared, timeouts)? {
-            return Err(format!(
+            bail!(
                 "--fresh: the first node of --join {} has not started the new job: start it, then \
                  this node",
                 join.join(",")
-            ));
+            );
         }
         std::thread::sleep(timeouts.beat);
     }
@@ -107,11 +105,10 @@ fn wait_for_first_node(config: &Config, options: &Options) -> Result<(), String>
 
 /// Returns `false` if the same command has done it before: nodes of a fleet start, and start again,
 /// at any time. Only a launcher (`is_launcher`) has no latecomers, and repeats a finished job.
-fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, String> {
-    let (folder, command) =
-        (Folder::open(&config.checkpoint_folder()).map_err(text)?, command(config));
+fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
+    let (folder, command) = (Folder::open(&config.checkpoint_folder())?, command(config));
     loop {
-        let records = folder.history().map_err(text)?;
+        let records = folder.history()?;
         let mut ends = records.iter().rev().filter_map(|(_, record)| match record {
             Record::Finish { .. } => Some(true),
             Record::Reform { .. } => Some(false),
@@ -128,7 +125,7 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
         if is_done() {
             // The restart would be refused with the advice to run this very command.
             if Start::needs_rollback(config, &folder) && !is_alive(config, &[])? {
-                return Err(OUTDATED.into());
+                bail!(OUTDATED);
             }
             console::err(&format!(
                 "elastic: --fresh: this command has started over in {} already, so its job goes \
@@ -144,10 +141,10 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
             }
             return Err(running(config));
         }
-        let is_used = !records.is_empty() || !folder.unrecorded().map_err(text)?.is_empty();
+        let is_used = !records.is_empty() || !folder.unrecorded()?.is_empty();
         let note = Note::new(config, is_used.then_some(&folder));
-        // Whoever was faster has changed what the note is made from.
-        if next_seq(&folder.history().map_err(text)?) != next_seq(&records) {
+        // Another node has appended to the ledger, so the note is outdated.
+        if next_seq(&folder.history()?) != next_seq(&records) {
             continue;
         }
         let mut note = note?;
@@ -159,22 +156,21 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
             frozen::check_replaceable(config, &folder)?;
         }
         if records.is_empty() && is_used {
-            folder.salvage().map_err(text)?;
+            folder.salvage()?;
             continue;
         }
-        let has_assets = folder.dir().exists(assets::FOLDER).map_err(text)?;
+        let has_assets = folder.dir().exists(assets::FOLDER)?;
         if has_assets && target.is_none() {
-            copy_aside(folder.dir(), assets::FOLDER).map(drop).or_else(|error| match error {
-                // Another node is copying them.
-                dcp::Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
-                    Ok(())
+            match copy_aside(folder.dir(), assets::FOLDER) {
+                // Another node is copying the assets.
+                Err(dcp::Error::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {
                 }
-                error => Err(text(error)),
-            })?;
+                copied => drop(copied?),
+            }
         }
         match folder.start_over(next_seq(&records), &note) {
             Err(Error::Taken { .. }) => continue,
-            appended => appended.map_err(text)?,
+            appended => appended?,
         }
         if is_used {
             let root = folder.root().display();
@@ -231,15 +227,15 @@ pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
     (command(&resumed.config) == note.command).then_some(resumed)
 }
 
-fn running(config: &Config) -> String {
-    format!(
+fn running(config: &Config) -> anyhow::Error {
+    anyhow!(
         "--fresh: a job is running in {}, or on a node of --join: stop it with `elastic stop`, or \
          leave --fresh out to join it",
         config.job.dump_folder
     )
 }
 
-fn is_running(config: &Config, join: &[String]) -> Result<bool, String> {
+fn is_running(config: &Config, join: &[String]) -> Result<bool> {
     Ok(has_agents(config) || is_alive(config, join)?)
 }
 
@@ -250,8 +246,8 @@ fn has_agents(config: &Config) -> bool {
 }
 
 /// Whether an agent listens at an address of `join`, or a leader writes heartbeats.
-fn is_alive(config: &Config, join: &[String]) -> Result<bool, String> {
-    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+fn is_alive(config: &Config, join: &[String]) -> Result<bool> {
+    let timeouts = config.timeouts()?;
     if anybody_listens(join, &timeouts) {
         return Ok(true);
     }
@@ -259,10 +255,8 @@ fn is_alive(config: &Config, join: &[String]) -> Result<bool, String> {
     Ok(has_job(&folder) && has_heartbeat(&folder, &timeouts)?)
 }
 
-fn has_heartbeat(folder: &Folder, timeouts: &Timeouts) -> Result<bool, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-    Ok(runtime.block_on(restart::is_running(folder, timeouts)))
+fn has_heartbeat(folder: &Folder, timeouts: &Timeouts) -> Result<bool> {
+    Ok(remote::runtime()?.block_on(restart::is_running(folder, timeouts)))
 }
 
 fn anybody_listens(join: &[String], timeouts: &Timeouts) -> bool {
@@ -270,7 +264,7 @@ fn anybody_listens(join: &[String], timeouts: &Timeouts) -> bool {
     addresses.flatten().any(|to| probe(&to, timeouts.lease).is_ok())
 }
 
-fn move_aside(config: &Config) -> Result<(), String> {
+fn move_aside(config: &Config) -> Result<()> {
     let (nodes, checkpoints) = (nodes(config), config.checkpoint_folder());
     let earlier = Start::replaced_folder(config)?;
     let note = Note::new(config, earlier.as_ref())?;
@@ -283,12 +277,12 @@ fn move_aside(config: &Config) -> Result<(), String> {
     if earlier.is_some_and(|earlier| earlier.root() == checkpoints) {
         keep("checkpoints", &checkpoints, number)?;
     }
-    let folder = Folder::open(&checkpoints).map_err(text)?;
-    folder.dir().replace(FRESH_MARKER, &serde_json::to_vec(&note).map_err(text)?).map_err(text)?;
-    folder.dir().join("ledger").sync().map_err(text)
+    let folder = Folder::open(&checkpoints)?;
+    folder.dir().replace(FRESH_MARKER, &serde_json::to_vec(&note)?)?;
+    Ok(folder.dir().join("ledger").sync()?)
 }
 
-fn keep(what: &str, path: &Path, number: u32) -> Result<(), String> {
+fn keep(what: &str, path: &Path, number: u32) -> Result<()> {
     let kept = aside(path, number);
     rename(path, &kept)?;
     console::err(&format!("elastic: the earlier job's {what} are kept in {}", kept.display()));
@@ -299,15 +293,15 @@ fn unused_number(paths: &[&Path]) -> u32 {
     paths.iter().filter_map(|path| latest_aside(path)).max().map_or(1, |number| number + 1)
 }
 
-fn rename(from: &Path, to: &Path) -> Result<(), String> {
+fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to)
-        .map_err(|error| format!("cannot move {} to {}: {error}", from.display(), to.display()))
+        .with_context(|| format!("cannot move {} to {}", from.display(), to.display()))
 }
 
 fn nodes(config: &Config) -> PathBuf {
     Path::new(&config.job.dump_folder).join("nodes")
 }
 
-pub(super) fn folder(config: &Config) -> Result<Folder, String> {
-    Dir::at(&config.checkpoint_folder()).map(Folder::look).map_err(|error| error.to_string())
+pub(super) fn folder(config: &Config) -> Result<Folder> {
+    Ok(Folder::look(Dir::at(&config.checkpoint_folder())?))
 }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, anyhow, bail};
 use config::{BASE_FOLDER, Config, chat::Prompter};
 use dcp::{
     Checkpoint, Dir, Folder,
@@ -13,11 +14,11 @@ use hub::{
     tokenizer::Tokenizer,
 };
 
-use super::initial::{check, text, write_dcp};
+use super::initial::{check, write_dcp};
 use crate::{
     command::{
         bytes,
-        checkpoint::{Selected, is_model},
+        checkpoint::{Selected, has_adapters, is_model},
     },
     console,
 };
@@ -29,13 +30,13 @@ const SOURCE_FILE: &str = "source.json";
 const SAME_ROW: f32 = 0.05;
 
 /// Whether an earlier start, which saved no checkpoint, has stored the weights of this model.
-pub(super) fn is_stored(config: &Config, folder: &Folder) -> Result<bool, String> {
+pub(super) fn is_stored(config: &Config, folder: &Folder) -> Result<bool> {
     let dir = base(folder)?;
     Ok(config.uses_lora()
         && is_complete(&dir)?
         && config.starts_with_new_adapters(folder.root())
-        && dir.exists(SOURCE_FILE).map_err(text)?
-        && dir.read(SOURCE_FILE, 1 << 20).map_err(text)? == description(config)?)
+        && dir.exists(SOURCE_FILE)?
+        && dir.read(SOURCE_FILE, 1 << 20)? == description(config)?)
 }
 
 /// Whether the job needs frozen weights, and files of them are gone.
@@ -47,26 +48,26 @@ pub(super) fn is_lost(job: &Config, folder: &Folder) -> bool {
 }
 
 /// In a bucket, the adapters that `--fresh` keeps share the folder of frozen weights with the new job.
-pub(super) fn check_replaceable(config: &Config, folder: &Folder) -> Result<(), String> {
+pub(super) fn check_replaceable(config: &Config, folder: &Folder) -> Result<()> {
     let Some(path) = config.base_weights(folder.root()) else { return Ok(()) };
     if !is_complete(&base(folder)?)? || is_stored(config, folder)? {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "--fresh would replace {}, which the earlier job's adapters need: choose another \
          checkpoint.folder",
         path.display()
-    ))
+    )
 }
 
 /// Adapters that come without their ledger must still get the weights that they were trained on.
-pub(super) fn check_adopted(config: &Config, folder: &Folder) -> Result<(), String> {
+pub(super) fn check_adopted(config: &Config, folder: &Folder) -> Result<()> {
     if !config.uses_lora() {
         return Ok(());
     }
     match (is_complete(&base(folder)?)?, config.loads_weights()) {
         (true, false) => {
-            Err("its adapters are for a pretrained model, but model.pretrained is unset".into())
+            bail!("its adapters are for a pretrained model, but model.pretrained is unset")
         }
         (false, true) => Err(missing()),
         _ => Ok(()),
@@ -80,9 +81,9 @@ pub(super) fn store(
     source: &dyn Source,
     path: &Path,
     folder: &Folder,
-) -> Result<bool, String> {
+) -> Result<bool> {
     if let Some(theirs) = check_source(config, source, path)? {
-        theirs.verify().map_err(text)?;
+        theirs.verify()?;
         // A rollback in a bucket stays in the folder.
         if path.parent() == Some(folder.root()) {
             return Ok(true);
@@ -124,19 +125,17 @@ pub(super) fn check_source(
     config: &Config,
     source: &dyn Source,
     path: &Path,
-) -> Result<Option<Checkpoint>, String> {
+) -> Result<Option<Checkpoint>> {
     if has_adapters(source) {
         check(&source.tensors(), &config.trained_outline()?)?;
         let theirs = match Checkpoint::open(&path.with_file_name(BASE_FOLDER)) {
             Err(dcp::Error::NoIndex(_)) => return Err(missing()),
-            theirs => theirs.map_err(text)?,
+            theirs => theirs?,
         };
         return check(&Source::tensors(&theirs), &config.outline()?).map(|()| Some(theirs));
     }
     if !config.checkpoint.initial_load_model_only {
-        return Err(
-            "it has no adapters, so LoRA needs checkpoint.initial_load_model_only = true".into()
-        );
+        bail!("it has no adapters, so LoRA needs checkpoint.initial_load_model_only = true");
     }
     check(&source.tensors(), &config.outline()?).map(|()| None)
 }
@@ -171,16 +170,7 @@ fn untrained_token(id: u32, tokenizer: &Tokenizer, model: &dyn Source) -> Option
     ))
 }
 
-pub(super) fn has_adapters(source: &dyn Source) -> bool {
-    source.tensors().iter().any(|tensor| tensor.fqn.ends_with(".lora_A.weight"))
-}
-
-fn write(
-    config: &Config,
-    model: &dyn Source,
-    continues: bool,
-    folder: &Folder,
-) -> Result<(), String> {
+fn write(config: &Config, model: &dyn Source, continues: bool, folder: &Folder) -> Result<()> {
     let (tensors, path) = (model.tensors(), folder.root().join(BASE_FOLDER));
     let names = base(folder)?.list().unwrap_or_default();
     // An interrupted start or a purge leaves some of the files. A whole checkpoint is the user's.
@@ -191,13 +181,13 @@ fn write(
             || is_partial && [".metadata", "XXH128SUMS"].contains(&name.as_str())
     };
     if !names.iter().any(|name| name == SOURCE_FILE) && !names.iter().all(is_ours) {
-        return Err(format!("{} is in the way of the frozen weights: move it", path.display()));
+        bail!("{} is in the way of the frozen weights: move it", path.display());
     }
-    // What an earlier start left.
-    let root = Dir::at(folder.root()).map_err(text)?;
-    for name in root.list().map_err(text)? {
+    // Remove what an earlier start has left.
+    let root = Dir::at(folder.root())?;
+    for name in root.list()? {
         if name == BASE_FOLDER || name.starts_with(".partial-") && name.ends_with(BASE_FOLDER) {
-            root.remove(&name).map_err(text)?;
+            root.remove(&name)?;
         }
     }
     let size: u64 = tensors.iter().map(Tensor::bytes).sum();
@@ -211,7 +201,7 @@ fn write(
     write_dcp(model, &path, &files)
 }
 
-fn description(config: &Config) -> Result<Vec<u8>, String> {
+fn description(config: &Config) -> Result<Vec<u8>> {
     let (model, keys) = (&config.model, &config.checkpoint);
     let description = serde_json::json!({
         "model": model.revision.as_ref().or(model.hf_assets_path.as_ref()),
@@ -223,16 +213,16 @@ fn description(config: &Config) -> Result<Vec<u8>, String> {
     Ok(format!("{description:#}\n").into_bytes())
 }
 
-fn missing() -> String {
-    format!(
+fn missing() -> anyhow::Error {
+    anyhow!(
         "it has only adapters, and the folder {BASE_FOLDER} with their frozen weights is not next to it"
     )
 }
 
-fn base(folder: &Folder) -> Result<Dir, String> {
-    Dir::at(&folder.root().join(BASE_FOLDER)).map_err(text)
+fn base(folder: &Folder) -> Result<Dir> {
+    Ok(Dir::at(&folder.root().join(BASE_FOLDER))?)
 }
 
-fn is_complete(dir: &Dir) -> Result<bool, String> {
-    dir.exists(".metadata").map_err(text)
+fn is_complete(dir: &Dir) -> Result<bool> {
+    Ok(dir.exists(".metadata")?)
 }

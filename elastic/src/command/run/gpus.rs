@@ -9,6 +9,8 @@ use std::{
 };
 
 use actors::unstable::{Leader, Vitals};
+use anyhow::{Result, anyhow, bail};
+use common::error::describe;
 use config::Config;
 use config::driver;
 use job::{NodeId, unstable::hosts::Cause};
@@ -16,7 +18,7 @@ use job::{NodeId, unstable::hosts::Cause};
 use super::unfit::cannot_train;
 use crate::{
     cli::RunArgs,
-    command::{doctor, usage},
+    command::{ExitError, doctor, usage},
     console,
     exit::Exit,
     launch::{self, STANDALONE},
@@ -30,22 +32,25 @@ const RETRY_S: u64 = 5;
 const INHERITED: Duration = Duration::from_secs(30);
 
 /// Fails if the driver does, unless the job `wants_cpu`. To retry, it replaces this process.
-pub(super) fn check_driver(wants_cpu: impl FnOnce() -> bool) -> Result<(), String> {
+pub(super) fn check_driver(wants_cpu: impl FnOnce() -> bool) -> Result<()> {
     let Some(driver::Failure { why, is_starting }) = driver::failure().filter(|_| !wants_cpu())
     else {
         return Ok(());
     };
     let left = match env::var(WAIT) {
-        Ok(text) => text.parse().map_err(|_| format!("{why}, and {WAIT} = {text} is no number"))?,
+        Ok(text) => text.parse().map_err(|_| anyhow!("{why}, and {WAIT} = {text} is no number"))?,
         Err(_) => DEFAULT_WAIT_S,
     };
-    if let (true, Ok(program)) = (is_starting && left > 0, env::current_exe()) {
+    if is_starting
+        && left > 0
+        && let Ok(program) = env::current_exe()
+    {
         eprintln!("elastic: {why}; retrying for {left} s");
         std::thread::sleep(Duration::from_secs(left.min(RETRY_S)));
         let left = left.saturating_sub(RETRY_S).to_string();
         let _ = Command::new(program).args(env::args_os().skip(1)).env(WAIT, left).exec();
     }
-    Err(format!("{why}: repair or replace this machine, or pass --elastic.device cpu"))
+    bail!("{why}: repair or replace this machine, or pass --elastic.device cpu")
 }
 
 /// Decides when a node leaves because of its GPU. Schedulers replace only processes that end.
@@ -57,8 +62,8 @@ pub(super) struct DeadGpu {
 impl DeadGpu {
     /// The reason, once the job has excluded `node` for a fault that no later check can end.
     pub(super) fn reason(&mut self, vitals: &Vitals, node: &NodeId) -> Option<String> {
-        let (state, has_leader) =
-            (&vitals.state, matches!(vitals.leader, Leader::Here { .. } | Leader::Elsewhere));
+        let state = &vitals.state;
+        let has_leader = matches!(vitals.leader, Leader::Here { .. } | Leader::Elsewhere);
         let exclusion = state.exclusions().get(node);
         // ECC errors, or a fault that an earlier agent of this machine has seen.
         let is_stored = exclusion.is_some_and(|it| it.cause == Cause::GpuFault);
@@ -80,8 +85,9 @@ pub(super) fn assign(
     if !config.uses_gpus() {
         return Ok(Vec::new());
     }
-    let assigned = launch::gpus::assign(nodes, workers, "--standalone")
-        .map_err(|why| cannot_train(args, config, node, (Exit::DoNotRequeue, why)))?;
+    let assigned = launch::gpus::assign(nodes, workers, "--standalone").map_err(|error| {
+        cannot_train(args, config, node, ExitError::new(Exit::DoNotRequeue, error))
+    })?;
     if std::env::var_os(STANDALONE).is_none() {
         let gpus = crate::machine::gpu_count();
         let used = nodes * workers;
@@ -100,9 +106,9 @@ pub(super) fn assign(
         let rdma = is_networked.then(transport::collective::Gpu::rdma_warning).flatten();
         let shared =
             if is_networked || used > 1 { doctor::shared_memory(used).0.err() } else { None };
-        rdma.iter()
-            .chain(&shared)
-            .for_each(|why| console::err(&format!("elastic: warning: {why}")));
+        for warning in rdma.into_iter().chain(shared.map(describe)) {
+            console::err(&format!("elastic: warning: {warning}"));
+        }
     }
     Ok(assigned)
 }

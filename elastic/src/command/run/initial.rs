@@ -7,6 +7,8 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
+use anyhow::{Context, Result, anyhow, bail};
+use common::error::describe;
 use config::{Config, RemoteWeights, Resolved, Start, import::RECIPE_ADVICE};
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
@@ -23,13 +25,13 @@ use job::model::{Declaration, Outline};
 
 use super::{fresh, frozen};
 use crate::{
-    command::checkpoint::{FILE_BYTES, Lines, Selected, is_model, locked},
+    command::checkpoint::{FILE_BYTES, Lines, Selected, has_adapters, is_model, locked},
     console,
 };
 
 /// Copies what the job of this configuration starts from into a stage of `folder`.
-pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, String> {
-    let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
+pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>> {
+    let config: Config = serde_json::from_str(config)?;
     let start = Start::read_initial(&config, folder)?;
     if let Start::Adopt(_) = start {
         if inherits(&config, folder)? {
@@ -37,8 +39,9 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
         }
         if let Some(step) = latest_step(folder.root()).filter(|_| config.checkpoint.enable) {
             let path = folder.step(step).display().to_string();
-            let commit = adopt(&config, step, folder).map_err(|why| {
-                format!("the job cannot resume from {path}: {why}; move it away, or add --fresh")
+            let commit = adopt(&config, step, folder).map_err(|error| {
+                let why = describe(error);
+                anyhow!("the job cannot resume from {path}: {why}; move it away, or add --fresh")
             })?;
             keep_assets(&config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
             console::err(&format!("elastic: resuming from {path}"));
@@ -55,7 +58,7 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
         return keep_assets(&keys, Assets::new(), folder).map(|()| None);
     };
     let commit = copy(&keys, &path, folder)
-        .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
+        .with_context(|| format!("the job cannot start from {}", path.display()))?;
     let step = commit.as_ref().map_or(0, |commit| commit.step);
     console::err(&format!("elastic: starting from {} at step {step}", path.display()));
     Ok(commit.map(|commit| with_batch(commit, &config, &start)))
@@ -82,7 +85,7 @@ fn with_batch(commit: Commit, config: &Config, start: &Start) -> Commit {
 }
 
 /// Whether the job exists, and has not saved since it started from weights in a bucket.
-fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool, String> {
+fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool> {
     if !config.checkpoint.initial_load_in_hf || Config::recorded(folder.root()).is_none() {
         return Ok(false);
     }
@@ -93,7 +96,7 @@ fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool, String
 }
 
 /// Downloads the weights that a new job starts from, while a signal can still interrupt that.
-pub(super) fn prefetch(config: &Config) -> Result<(), String> {
+pub(super) fn prefetch(config: &Config) -> Result<()> {
     let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
     if loads && matches!(Start::read(config, false), Start::New) {
         config.initial_source()?;
@@ -102,7 +105,7 @@ pub(super) fn prefetch(config: &Config) -> Result<(), String> {
 }
 
 /// The assets and the frozen weights are as old as the job, so a purge by age takes them first.
-pub(super) fn replace_purged(mine: &Config) -> Result<(), String> {
+pub(super) fn replace_purged(mine: &Config) -> Result<()> {
     if !mine.uses_lora() && mine.model.hf_assets_path.is_none() {
         return Ok(());
     }
@@ -127,9 +130,10 @@ pub(super) fn replace_purged(mine: &Config) -> Result<(), String> {
         if !frozen::is_lost(job, &folder) {
             return Ok(());
         }
-        store_frozen_again(job, &folder).map_err(|why| {
+        store_frozen_again(job, &folder).map_err(|error| {
+            let why = describe(error);
             let path = folder.root().join(config::BASE_FOLDER);
-            format!(
+            anyhow!(
                 "the frozen weights in {} are gone, and cannot be copied again: {why}; restore \
                  that folder",
                 path.display()
@@ -139,7 +143,7 @@ pub(super) fn replace_purged(mine: &Config) -> Result<(), String> {
     locked(mine, replace).flatten()
 }
 
-fn store_frozen_again(job: &Config, folder: &Folder) -> Result<(), String> {
+fn store_frozen_again(job: &Config, folder: &Folder) -> Result<()> {
     let (job, path) = Start::first_of(job, folder)?;
     with_weights(&job, &path, Verify::All, |source| {
         frozen::store(&job, source, &path, folder).map(drop)
@@ -148,8 +152,8 @@ fn store_frozen_again(job: &Config, folder: &Folder) -> Result<(), String> {
 
 /// Whether the ledger has checkpoints without a job, whose record was lost. The new job continues
 /// them, and verifies them as its own.
-fn inherits(config: &Config, folder: &Folder) -> Result<bool, String> {
-    let records = folder.history().map_err(text)?;
+fn inherits(config: &Config, folder: &Folder) -> Result<bool> {
+    let records = folder.history()?;
     let commits = live(&records);
     let open = |commit| Checkpoint::open_in(folder.dir_of(commit)).ok();
     let mut opened = commits.values().rev().filter_map(|commit| Some((commit.step, open(commit)?)));
@@ -163,8 +167,9 @@ fn inherits(config: &Config, folder: &Folder) -> Result<bool, String> {
     let path = folder.step(step).display().to_string();
     let fits = check_steps(config, step).and_then(|()| Start::check_adoption(config, step, folder));
     let fits = fits.and_then(|()| check_adopted(config, checkpoint, folder));
-    fits.map_err(|why| {
-        format!("the job cannot resume from {path}: {why}; to start over, add --fresh")
+    fits.map_err(|error| {
+        let why = describe(error);
+        anyhow!("the job cannot resume from {path}: {why}; to start over, add --fresh")
     })?;
     keep_assets(config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
     console::err(&format!(
@@ -175,11 +180,11 @@ fn inherits(config: &Config, folder: &Folder) -> Result<bool, String> {
 }
 
 /// Stores the assets of the initial checkpoint and of `model.hf_assets_path` with the job.
-fn keep_assets(config: &Config, files: Assets, folder: &Folder) -> Result<(), String> {
-    assets::write(&folder.root().join(assets::FOLDER), assets_with(config, files)?).map_err(text)
+fn keep_assets(config: &Config, files: Assets, folder: &Folder) -> Result<()> {
+    Ok(assets::write(&folder.root().join(assets::FOLDER), assets_with(config, files)?)?)
 }
 
-fn assets_with(config: &Config, mut files: Assets) -> Result<Assets, String> {
+fn assets_with(config: &Config, mut files: Assets) -> Result<Assets> {
     if let Some(path) = &config.model.hf_assets_path {
         files = assets::overlay(files, assets::read(Path::new(path))?);
     }
@@ -194,73 +199,65 @@ fn latest_step(folder: &Path) -> Option<u64> {
 }
 
 /// Verifies a `step-N` folder that came without its ledger, to commit it where it is (RES-1).
-fn adopt(config: &Config, named: u64, folder: &Folder) -> Result<Commit, String> {
+fn adopt(config: &Config, named: u64, folder: &Folder) -> Result<Commit> {
     Start::check_adoption(config, named, folder)?;
-    let checkpoint = Checkpoint::open(&folder.step(named)).map_err(text)?;
-    checkpoint.verify().map_err(text)?;
+    let checkpoint = Checkpoint::open(&folder.step(named))?;
+    checkpoint.verify()?;
     match step(&check_adopted(config, checkpoint, folder)?)? {
-        step if step != named => Err(format!(
+        step if step != named => bail!(
             "it has no training state of step {named} (checkpoint.initial_load_path loads weights \
              alone)"
-        )),
+        ),
         step => {
-            let (era, dir) = (folder.next_era().map_err(text)?, Dir::at(&folder.step(step)));
-            let dir = dir.map_err(text)?;
-            let names = dir.list().map_err(text)?;
+            let era = folder.next_era()?;
+            let dir = Dir::at(&folder.step(step))?;
+            let names = dir.list()?;
             let files: Result<_, _> = names.iter().map(|name| FileDigest::of(&dir, name)).collect();
-            commit(config, era, step, files.map_err(text)?)
+            commit(config, era, step, files?)
         }
     }
 }
 
-fn check_adopted(
-    config: &Config,
-    checkpoint: Checkpoint,
-    folder: &Folder,
-) -> Result<Checkpoint, String> {
+fn check_adopted(config: &Config, checkpoint: Checkpoint, folder: &Folder) -> Result<Checkpoint> {
     if needs_split(config, &checkpoint) {
-        return Err(
+        bail!(
             "it has the keys of torchtitan 0.4.0, so a job in another dump folder must copy \
                     it, with checkpoint.initial_load_path and initial_load_model_only = false"
-                .into(),
         );
     }
-    let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
+    let checkpoint = checkpoint.with_torchtitan_names()?;
     check_model(&Source::tensors(&checkpoint), config)?;
     frozen::check_adopted(config, folder).map(|()| checkpoint)
 }
 
-fn check_steps(config: &Config, step: u64) -> Result<(), String> {
+fn check_steps(config: &Config, step: u64) -> Result<()> {
     if step > config.training.steps {
         let epochs = config.training.epochs.map(|epochs| format!(" (training.epochs = {epochs})"));
         let epochs = epochs.unwrap_or_default();
-        return Err(format!(
-            "step {step} is past training.steps = {}{epochs}",
-            config.training.steps
-        ));
+        bail!("step {step} is past training.steps = {}{epochs}", config.training.steps);
     }
     Ok(())
 }
 
-fn commit(config: &Config, era: u32, step: u64, files: Vec<FileDigest>) -> Result<Commit, String> {
+fn commit(config: &Config, era: u32, step: u64, files: Vec<FileDigest>) -> Result<Commit> {
     check_steps(config, step)?;
     let stage = stage_name(era, 0, step);
     Ok(Commit { step, stage, era, generation: 0, files, micro_batches: None })
 }
 
 /// Checks that what a new job starts from exists, before `--fresh` moves anything.
-pub(super) fn check_source(config: &Config, rollback: Option<&Path>) -> Result<(), String> {
+pub(super) fn check_source(config: &Config, rollback: Option<&Path>) -> Result<()> {
     let path = rollback.map_or_else(|| config.initial_source(), |path| Ok(Some(path.to_owned())));
     let Some(path) = path? else { return Ok(()) };
     let opened = match config.checkpoint.initial_load_in_hf && rollback.is_none() {
         true => weights::open(&path).map(drop),
-        false => Checkpoint::open(&path).map(drop).map_err(text),
+        false => Checkpoint::open(&path).map(drop).map_err(Into::into),
     };
-    opened.map_err(|why| format!("the job cannot start from {}: {why}", path.display()))
+    opened.with_context(|| format!("the job cannot start from {}", path.display()))
 }
 
 /// The checks of [`copy`] that need only names and shapes. Returns what is not checked.
-pub(in crate::command) fn preview(resolved: &Resolved) -> Result<Option<String>, String> {
+pub(in crate::command) fn preview(resolved: &Resolved) -> Result<Option<String>> {
     let (config, keys) = (&resolved.config, &resolved.config.checkpoint);
     let assets = config.model.hf_assets_path.as_ref().filter(|_| keys.initial_load_in_hf);
     let Some(named) = keys.initial_load_path.as_ref().or(assets).map(Path::new) else {
@@ -286,12 +283,12 @@ pub(in crate::command) fn preview(resolved: &Resolved) -> Result<Option<String>,
     };
     check_description(config, &path)
         .and_then(|()| with_weights(config, &path, Verify::Index, check))
-        .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
+        .with_context(|| format!("the job cannot start from {}", path.display()))?;
     Ok(None)
 }
 
 /// `None` if the model only becomes the frozen weights of new adapters, or the ranks read it.
-fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>, String> {
+fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>> {
     let files = assets::of_checkpoint(path)?;
     check_description(config, path)?;
     if let Some(weights) = RemoteWeights::pin(config, path)? {
@@ -309,7 +306,7 @@ fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>,
 }
 
 /// Compares the `config.json` at `path`, if there is one, with the job's model.
-fn check_description(config: &Config, path: &Path) -> Result<(), String> {
+fn check_description(config: &Config, path: &Path) -> Result<()> {
     let own = assets::read(path)?;
     // `model.pretrained` was checked when it was resolved, and its sizes may be overridden.
     let is_checked =
@@ -330,8 +327,8 @@ fn with_weights<T>(
     config: &Config,
     path: &Path,
     verify: Verify,
-    store: impl FnOnce(&dyn Source) -> Result<T, String>,
-) -> Result<T, String> {
+    store: impl FnOnce(&dyn Source) -> Result<T>,
+) -> Result<T> {
     if config.checkpoint.initial_load_in_hf {
         let model = weights::open(path)?;
         if verify == Verify::All {
@@ -339,9 +336,9 @@ fn with_weights<T>(
         }
         config::weights::with_imported(config, &*model, store)?
     } else {
-        let checkpoint = Checkpoint::open(path).map_err(text)?;
+        let checkpoint = Checkpoint::open(path)?;
         if verify == Verify::All {
-            checkpoint.verify().map_err(text)?;
+            checkpoint.verify()?;
             if let Ok(names) = config::weights::names(config) {
                 names.check_head(&checkpoint)?;
             }
@@ -352,13 +349,12 @@ fn with_weights<T>(
             let split = torchtitan::split(&loaded, &config::weights::names(config)?)?;
             return store(&config::weights::fitted(&split, config)?);
         }
-        let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
-        match frozen::has_adapters(&checkpoint) {
-            true if !config.uses_lora() && !config.is_script() && !config.is_foreign() => {
-                Err("it holds only LoRA adapters: merge them with `elastic ckpt to-hf`, and start \
+        let checkpoint = checkpoint.with_torchtitan_names()?;
+        match has_adapters(&checkpoint) {
+            true if !config.uses_lora() && !config.is_script() && !config.is_foreign() => bail!(
+                "it holds only LoRA adapters: merge them with `elastic ckpt to-hf`, and start \
                      from that model"
-                    .into())
-            }
+            ),
             true => store(&checkpoint),
             false => store(&config::weights::fitted(&checkpoint, config)?),
         }
@@ -371,7 +367,7 @@ fn needs_split(config: &Config, source: &dyn Source) -> bool {
 }
 
 /// torchtitan 0.4.0 changed these flavors in ways that no tensor shows.
-fn check_flavor(config: &Config) -> Result<(), String> {
+fn check_flavor(config: &Config) -> Result<()> {
     let keys = &config.model;
     let is_stated = keys.norm_eps.is_some()
         && keys.score_func.is_some()
@@ -380,24 +376,24 @@ fn check_flavor(config: &Config) -> Result<(), String> {
     if keys.name.0 != "deepseek_v3" || keys.pretrained.is_some() || is_stated {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "model.flavor = {:?} follows torchtitan 0.2.2, and 0.4.0's DeepSeek differs: set \
          model.norm_eps, score_func, route_norm and yarn_factor, or {RECIPE_ADVICE}",
         keys.flavor.0
-    ))
+    )
 }
 
 /// Writes the parts that are wanted, as what was saved at their step.
-fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit, String> {
+fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit> {
     let step = check_loaded(config, source)?;
     let kept = Selected { source, keep: &|key| is_loaded(config, key) };
-    let era = folder.next_era().map_err(text)?;
+    let era = folder.next_era()?;
     let name = stage_name(era, 0, step);
     let path = folder.stage(&name);
     // What an interrupted start left.
     let _ = folder.stage_dir(&name).remove("");
     write_dcp(&cast(&kept, Some(Dtype::F32)), &path, &[])?;
-    commit(config, era, step, folder.staged_files(&name).map_err(text)?)
+    commit(config, era, step, folder.staged_files(&name)?)
 }
 
 /// Whether a new job takes this key of its initial checkpoint.
@@ -406,7 +402,7 @@ fn is_loaded(config: &Config, key: &str) -> bool {
 }
 
 /// Checks the parts that are wanted, and returns their step.
-fn check_loaded(config: &Config, source: &dyn Source) -> Result<u64, String> {
+fn check_loaded(config: &Config, source: &dyn Source) -> Result<u64> {
     let kept = Selected { source, keep: &|key| is_loaded(config, key) };
     check_model(&kept.tensors(), config)?;
     let step = step(&kept)?;
@@ -425,15 +421,16 @@ pub(super) fn write_dcp(
     weights: &dyn Source,
     path: &Path,
     extra: &[(String, Vec<u8>)],
-) -> Result<(), String> {
+) -> Result<()> {
     let files = weights.tensors().iter().map(Tensor::bytes).sum::<u64>().div_ceil(FILE_BYTES);
     let lines = Lines::new("writing the initial checkpoint");
     let mut progress = |done, total| lines.set(done, total);
-    to_dcp_with(weights, path, files as u32, extra, &mut progress).map(drop).map_err(text)
+    to_dcp_with(weights, path, files as u32, extra, &mut progress)?;
+    Ok(())
 }
 
 /// A model that only the worker program knows is compared when it is loaded.
-fn check_model(tensors: &[Tensor], config: &Config) -> Result<(), String> {
+fn check_model(tensors: &[Tensor], config: &Config) -> Result<()> {
     if config.model.footprint.is_some() || config.elastic.worker_bin.is_some() {
         return Ok(());
     }
@@ -441,7 +438,7 @@ fn check_model(tensors: &[Tensor], config: &Config) -> Result<(), String> {
 }
 
 /// The model's tensors are those of the outline.
-pub(super) fn check(tensors: &[Tensor], outline: &Outline) -> Result<(), String> {
+pub(super) fn check(tensors: &[Tensor], outline: &Outline) -> Result<()> {
     let model = tensors.iter().filter(|tensor| is_model(&tensor.fqn));
     let mut given: BTreeMap<&str, &[u64]> =
         model.map(|tensor| (tensor.fqn.as_str(), tensor.shape.as_slice())).collect();
@@ -451,35 +448,34 @@ pub(super) fn check(tensors: &[Tensor], outline: &Outline) -> Result<(), String>
             Some(shape) if shape == needed => {}
             // torchtitan saves both, and they are equal.
             None if tied.is_some() => {}
-            Some(shape) => {
-                return Err(format!(
-                    "{name} has shape {shape:?} in the checkpoint, but the model needs {needed:?}"
-                ));
-            }
-            None => return Err(format!("it has no {name}, which the model needs")),
+            Some(shape) => bail!(
+                "{name} has shape {shape:?} in the checkpoint, but the model needs {needed:?}"
+            ),
+            None => bail!("it has no {name}, which the model needs"),
         }
     }
     match given.first_key_value() {
         None => Ok(()),
-        Some((name, _)) => Err(format!("it has {name}, which the model does not have")),
+        Some((name, _)) => bail!("it has {name}, which the model does not have"),
     }
 }
 
 /// Steps that were applied to it.
-fn step(source: &dyn Source) -> Result<u64, String> {
+fn step(source: &dyn Source) -> Result<u64> {
     let objects = source.objects();
     let Some(step) = objects.iter().find(|object| object.fqn == "train_state.step") else {
         return Ok(0);
     };
-    let value = source.value(step).map_err(text)?;
+    let value = source.value(step)?;
     let step = value.as_int().and_then(|step| u64::try_from(step).ok());
-    step.ok_or_else(|| format!("train_state.step is {value:?}, not a count"))
+    step.with_context(|| format!("train_state.step is {value:?}, not a count"))
 }
 
 /// A Hugging Face model says what it is, if it has its `config.json`.
-fn same_model(json: &[u8], config: &Config) -> Result<(), String> {
-    let model = hub::parse(json).and_then(|json| job::model::hugging_face::read(&json));
-    let mut model = model.map_err(|why| format!("{CONFIG_FILE}: {why}"))?;
+fn same_model(json: &[u8], config: &Config) -> Result<()> {
+    let model = hub::parse(json)
+        .and_then(|json| job::model::hugging_face::read(&json).map_err(anyhow::Error::msg));
+    let mut model = model.context(CONFIG_FILE)?;
     let (rows, wanted) = (&mut model.shape.vocab_size, config.model.vocab_size.unwrap_or(0));
     if *rows < wanted as usize {
         console::err(&format!(
@@ -494,9 +490,5 @@ fn same_model(json: &[u8], config: &Config) -> Result<(), String> {
     if other.is_empty() {
         return Ok(());
     }
-    Err(format!("its model configuration differs; in the section model, set {}", other.join(", ")))
-}
-
-pub(super) fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
+    bail!("its model configuration differs; in the section model, set {}", other.join(", "))
 }

@@ -3,6 +3,7 @@
 
 use std::{env, fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::OnceLock};
 
+use anyhow::{Context, Result};
 use common::print::quoted;
 use config::Config;
 
@@ -81,9 +82,9 @@ pub(super) fn invite(config: &Config, node_folder: &Path, line: &str) -> String 
 }
 
 /// Remembers that the token is the user's, also for later starts without `--token`.
-pub(super) fn mark_given(folder: &Path) -> Result<(), String> {
+pub(super) fn mark_given(folder: &Path) -> Result<()> {
     let path = folder.join(GIVEN);
-    fs::write(&path, "").map_err(|error| format!("cannot write {}: {error}", path.display()))
+    fs::write(&path, "").with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// In doubt the token counts as the user's, which is never printed.

@@ -9,6 +9,7 @@ use std::{
 };
 
 use actors::observer::BackgroundWriter;
+use anyhow::{Context, Result};
 
 /// A log is rotated once it is larger than this.
 const MAX_BYTES: u64 = 32 << 20;
@@ -17,12 +18,12 @@ const KEPT: u32 = 3;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sends this process's log to `agent.log` and starts rotating.
-pub(super) fn start(folder: &Path) -> Result<(), String> {
+pub(super) fn start(folder: &Path) -> Result<()> {
     fs::create_dir_all(folder).map_err(|error| super::uncreatable(folder, &error))?;
-    let no_thread = |error: io::Error| format!("cannot start a thread: {error}");
     appender::echo_warnings(|line| crate::console::err(&format!("elastic: {line}")));
-    let writer = Arc::new(BackgroundWriter::to_file(&folder.join("agent.log")).map_err(no_thread)?);
-    crate::log::to(writer);
+    let writer =
+        BackgroundWriter::to_file(&folder.join("agent.log")).context("cannot start a thread")?;
+    crate::log::to(Arc::new(writer));
     let folder = folder.to_owned();
     let rotation = std::thread::Builder::new().name("log rotation".into()).spawn(move || {
         let mut was_failing = false;
@@ -44,7 +45,7 @@ pub(super) fn start(folder: &Path) -> Result<(), String> {
             std::thread::sleep(CHECK_INTERVAL);
         }
     });
-    rotation.map(drop).map_err(no_thread)
+    rotation.map(drop).context("cannot start a thread")
 }
 
 /// Like logrotate's `copytruncate`, because workers and their libraries keep the file open. A

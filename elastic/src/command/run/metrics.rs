@@ -8,6 +8,7 @@ use actors::{
     agent::{Request as Ask, Response as Answer},
     unstable::admin::Status,
 };
+use anyhow::{Result, anyhow};
 use config::Config;
 use hyper::{Request, StatusCode, body::Incoming};
 use job::state::Standing;
@@ -148,7 +149,7 @@ fn standing(standing: &Standing) -> &'static str {
 
 /// Where this node is to be scraped. Nodes of one launcher share their configuration,
 /// and so the address: the one that founds has it.
-pub(super) fn listen(config: &Config) -> Result<Option<tokio::net::TcpListener>, String> {
+pub(super) fn listen(config: &Config) -> Result<Option<tokio::net::TcpListener>> {
     if std::env::var_os(STANDALONE).is_some() && std::env::var_os(FOUNDER).is_none() {
         return Ok(None);
     }
@@ -157,7 +158,7 @@ pub(super) fn listen(config: &Config) -> Result<Option<tokio::net::TcpListener>,
     };
     let address = address(listen, "metrics.prometheus_listen")?;
     let cannot =
-        |error| format!("metrics.prometheus_listen = {listen}: {error}: choose another port");
+        |error| anyhow!("metrics.prometheus_listen = {listen}: {error}: choose another port");
     let listener = std::net::TcpListener::bind(address).map_err(cannot)?;
     listener.set_nonblocking(true).map_err(cannot)?;
     tokio::net::TcpListener::from_std(listener).map_err(cannot).map(Some)

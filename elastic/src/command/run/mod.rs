@@ -47,6 +47,7 @@ mod watch;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, anyhow};
 use config::Config;
 use job::NodeId;
 
@@ -57,7 +58,7 @@ pub(crate) use preemption::has_notice;
 pub(crate) use watch::time_to_finish;
 
 use super::{Status, fail};
-use crate::{cli::RunArgs, console, exit::Exit, launch};
+use crate::{cli::RunArgs, command::ExitError, console, exit::Exit, launch};
 
 /// Runs this node, or a group of nodes.
 pub(super) fn run(args: RunArgs) -> Status {
@@ -90,19 +91,19 @@ fn try_run(args: RunArgs) -> Result<Status, Status> {
 }
 
 /// Prints an error in the command line or the configuration.
-fn usage_error(error: impl std::fmt::Display) -> Exit {
-    fail(Exit::Usage, &error)
+fn usage_error(error: impl Into<anyhow::Error>) -> Exit {
+    ExitError::usage(error).report()
 }
 
 pub(super) fn node_folder(config: &Config, node: &NodeId) -> PathBuf {
     actors::unstable::node_folder(Path::new(&config.job.dump_folder), node)
 }
 
-fn absolute(path: &Path) -> Result<PathBuf, String> {
-    std::path::absolute(path).map_err(|error| format!("{}: {error}", path.display()))
+fn absolute(path: &Path) -> Result<PathBuf> {
+    std::path::absolute(path).with_context(|| path.display().to_string())
 }
 
 /// A folder that the configuration names and nobody can have.
-pub(crate) fn uncreatable(folder: &Path, error: &std::io::Error) -> String {
-    format!("cannot create {}: {error}: choose another job.dump_folder", folder.display())
+pub(crate) fn uncreatable(folder: &Path, error: &std::io::Error) -> anyhow::Error {
+    anyhow!("cannot create {}: {error}: choose another job.dump_folder", folder.display())
 }

@@ -3,6 +3,7 @@
 use std::{num::NonZero, path::Path};
 
 use actors::{agent::Options, unstable::announced};
+use anyhow::Result;
 use config::{Config, Resolved};
 use tokio::runtime::Runtime;
 use transport::collective::unstable::nccl_interface;
@@ -72,7 +73,7 @@ fn check_machine(args: &RunArgs, config: &Config, options: &Options) -> Result<(
 }
 
 /// Applies `--fresh`. The first node also downloads the initial weights.
-fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<(), String> {
+fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<()> {
     if args.fresh {
         fresh::prepare_node(config, options)?;
     }
@@ -114,7 +115,7 @@ fn choose_batch(config: &Config, size: Option<Size>, options: &mut Options) -> O
 
 /// Starts the logs in the node's folder, and records its GPUs and whether its token was given.
 fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), Status> {
-    logs::start(folder).map_err(|why| unfit::exit(config, usage_error(why)))?;
+    logs::start(folder).map_err(|error| unfit::exit(config, usage_error(error)))?;
     usage::record_gpus(folder, if config.uses_gpus() { crate::machine::gpu_count() } else { 0 });
     if args.token.is_some() && std::env::var_os(join_line::GENERATED_TOKEN).is_none() {
         join_line::mark_given(folder).map_err(usage_error)?;

@@ -1,5 +1,6 @@
 //! The summary that a run opens with.
 
+use anyhow::Result;
 use common::{console, print::quoted};
 use config::Config;
 use job::{mesh::Mesh, model::PRETRAINED, unstable::JobState};
@@ -45,7 +46,7 @@ fn model(job: &Config) -> String {
 }
 
 /// The model's parameters, and those that the optimizer updates.
-fn parameters(job: &Config) -> Result<(u64, u64), String> {
+fn parameters(job: &Config) -> Result<(u64, u64)> {
     if job.is_script() {
         return job.script_sizes().map(|sizes| (sizes.parameters, sizes.trained));
     }

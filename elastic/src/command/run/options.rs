@@ -6,6 +6,8 @@ use std::{
 };
 
 use actors::agent::{Options, Proposal, Script};
+use anyhow::{Result, ensure};
+use common::error::describe;
 use config::{
     Config, Resolved,
     schema::{Reduction, Scope, TensorTransport},
@@ -27,10 +29,7 @@ use crate::{
     },
 };
 
-pub(super) fn options(
-    args: &RunArgs,
-    resolved: &Resolved,
-) -> Result<(Options, Option<Size>), String> {
+pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, Option<Size>)> {
     // A job without the engine has no revision, so its slow bucket need not be read.
     let mut config = match has_own_reader(&resolved.config) {
         true => resolved.config.clone(),
@@ -49,7 +48,7 @@ pub(super) fn options(
     let allocation = Allocation::read(args, discovery.as_ref(), resolved, port)?;
     let node = match (&args.node_id, &allocation.name) {
         (Some(node), _) => node.clone(),
-        (None, Some(host)) => NodeId::new(host).map_err(|error| error.to_string())?,
+        (None, Some(host)) => NodeId::new(host)?,
         (None, None) => host_name()?,
     };
     let is_member = !args.fresh && allocation::is_member(&node_folder(&config, &node));
@@ -71,12 +70,12 @@ pub(super) fn options(
     let founds = join
         .first()
         .is_none_or(|first| is_first.unwrap_or_else(|| names_this_node(first, listen, advertise)));
-    // Of a group on this machine, its launcher looked.
+    // The launcher of a local group has checked this for its nodes.
     if founds && std::env::var_os(STANDALONE).is_none() {
         config.check_start(config.elastic.min_nodes, 1)?;
     }
     let worker = worker_program(&config)?;
-    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    let timeouts = config.timeouts()?;
     let console = config.is_script().then(script::share_console).transpose()?;
     let options = Options {
         node,
@@ -101,19 +100,18 @@ pub(super) fn options(
         timeouts,
         difference,
         adopt,
-        initial: initial::initial,
+        initial: |config, folder| initial::initial(config, folder).map_err(describe),
     };
     Ok((options, size))
 }
 
-fn worker_program(config: &Config) -> Result<PathBuf, String> {
+fn worker_program(config: &Config) -> Result<PathBuf> {
     let worker = config.worker_program()?;
-    if !worker.exists() {
-        return Err(format!(
-            "worker program {} does not exist: put it next to `elastic`, or set elastic.worker_bin",
-            worker.display()
-        ));
-    }
+    ensure!(
+        worker.exists(),
+        "worker program {} does not exist: put it next to `elastic`, or set elastic.worker_bin",
+        worker.display()
+    );
     Ok(worker)
 }
 
@@ -126,9 +124,9 @@ fn worker_environment() -> Vec<(String, String)> {
         .collect()
 }
 
-pub(super) fn proposal(config: &Config) -> Result<Proposal, String> {
+pub(super) fn proposal(config: &Config) -> Result<Proposal> {
     Ok(Proposal {
-        config: serde_json::to_string(config).map_err(|error| error.to_string())?,
+        config: serde_json::to_string(config)?,
         config_digest: config.digest(),
         seed: config.training.seed,
         min_nodes: config.elastic.min_nodes,

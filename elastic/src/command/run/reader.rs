@@ -12,15 +12,11 @@ use crate::{console, launch::STANDALONE};
 /// How a job prepares its raw files.
 pub(super) struct Choice<'a> {
     pub(super) start: &'a Start,
-    /// That of a new job.
+    /// How far a new job may adapt its length and batch to the data.
     pub(super) leeway: Leeway,
 }
 
-impl<'a> Choice<'a> {
-    pub(super) fn new(start: &'a Start, leeway: Leeway) -> Self {
-        Self { start, leeway }
-    }
-
+impl Choice<'_> {
     /// Calls `prepare` with the job's reader and batch, and returns the folder of the dataset.
     pub(super) fn prepare<E>(
         &self,

@@ -6,6 +6,8 @@ use actors::{
     agent::restart::{Policy, Previous, Revision},
     unstable::EntryPolicy,
 };
+use anyhow::{Result, bail};
+use common::error::describe;
 use config::{Config, RECONFIGURE, Resolved};
 use job::{Step, failure::FailureKind, state::Phase, unstable::JobState};
 
@@ -105,8 +107,85 @@ impl Restart {
         if lines.is_empty() { String::new() } else { format!(" ({})", lines.join(", ")) }
     }
 
+    fn revision(&self, previous: &Previous) -> Result<Revision> {
+        // This node may have waited for minutes since it last looked.
+        if self.hold.is_set_promptly() {
+            bail!("it is on hold");
+        }
+        let mine = &self.resolved.config;
+        let job = match serde_json::from_str(&previous.config) {
+            Ok(job) => job,
+            Err(_) if previous.config_digest == hex::encode(mine.digest()) => mine.clone(),
+            Err(error) => bail!("its configuration cannot be read: {error}"),
+        };
+        let mut wanted = self.wanted(&job);
+        let dataset = self.dataset_change(previous);
+        // Without a checkpoint there is nothing that a change could contradict.
+        if let Some(step) = previous.checkpoint {
+            let checked = match dataset {
+                Some(_) => {
+                    wanted.check_changes(&batch::with_derived_keys(&job, &self.resolved), step.0)
+                }
+                None => wanted.check_changes(&job, step.0),
+            };
+            let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
+            let another = mine.start_another();
+            // Other keys follow from the model and the data, so name these first.
+            if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
+                && new != old
+                && mine.model.revision != job.model.revision
+                && checked.is_err()
+            {
+                bail!("it trains {old}, not {new}: {another}");
+            }
+            if previous.finished.is_some() && dataset.is_some() && !may_change {
+                let further = match checked {
+                    Ok(()) if wanted.last_step() > step => {
+                        ". To train it further, add --job.reconfigure"
+                    }
+                    Ok(()) => {
+                        ". To train it further, raise training.steps and add --job.reconfigure"
+                    }
+                    Err(_) => "",
+                };
+                bail!(
+                    "it finished at step {step}, and training.dataset_path = {:?} is other data or \
+                     is prepared differently{}: {another}{further}",
+                    self.data,
+                    self.preparation_changes(&job)
+                );
+            }
+            checked?;
+            if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
+                bail!("{change}{}: {RECONFIGURE}", self.preparation_changes(&job));
+            }
+            if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
+                && !lifts_stop(&wanted, &job)
+            {
+                let key = if wanted.training.epochs.is_some() { "epochs" } else { "steps" };
+                bail!("it finished at step {step}: raise training.{key} to train with the changes");
+            }
+        }
+        self.check_same_job(previous, &job)?;
+        if let Some(divergence) = previous.divergence.filter(|_| wanted.may_roll_back()) {
+            let from = previous.checkpoint.unwrap_or_default().0;
+            wanted.training.skip_batches.0.push((from, divergence.last.0.saturating_sub(from)));
+        }
+        let changes = wanted.changes(&job).into_iter().filter(|change| change.key != FACTS);
+        let changes = changes.map(|change| {
+            format!("{} changes from {} to {}", change.key, change.theirs, change.mine)
+        });
+        let mut proposal = proposal(&wanted)?;
+        let allocated = self.batch.as_ref().map(|(count, _)| *count);
+        proposal.micro_batches =
+            proposal.micro_batches.or_else(|| kept_micro_batches(mine)).or(allocated);
+        // Keys of this node and of the job may conflict.
+        serde_json::from_str::<Config>(&proposal.config)?;
+        Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
+    }
+
     /// Two experiments may name one checkpoint folder by mistake.
-    fn check_same_job(&self, previous: &Previous, job: &Config) -> Result<(), String> {
+    fn check_same_job(&self, previous: &Previous, job: &Config) -> Result<()> {
         let mine = &self.resolved.config;
         let dump = Path::new(&mine.job.dump_folder);
         let same =
@@ -114,11 +193,11 @@ impl Restart {
         if same || previous.is_member || self.reform {
             return Ok(());
         }
-        Err(format!(
+        bail!(
             "it ran with job.dump_folder = {:?}: add --reform to resume it from here, join it with \
              --join and --token, or choose another checkpoint.folder",
             job.job.dump_folder
-        ))
+        )
     }
 }
 
@@ -154,82 +233,7 @@ impl Policy for Restart {
     }
 
     fn revise(&self, previous: &Previous) -> Result<Revision, String> {
-        // This node may have waited for minutes since it last looked.
-        if self.hold.is_set_promptly() {
-            return Err("it is on hold".into());
-        }
-        let mine = &self.resolved.config;
-        let job = match serde_json::from_str(&previous.config) {
-            Ok(job) => job,
-            Err(_) if previous.config_digest == hex::encode(mine.digest()) => mine.clone(),
-            Err(error) => return Err(format!("its configuration cannot be read: {error}")),
-        };
-        let mut wanted = self.wanted(&job);
-        let dataset = self.dataset_change(previous);
-        // Without a checkpoint there is nothing that a change could contradict.
-        if let Some(step) = previous.checkpoint {
-            let checked = match dataset {
-                Some(_) => {
-                    wanted.check_changes(&batch::with_derived_keys(&job, &self.resolved), step.0)
-                }
-                None => wanted.check_changes(&job, step.0),
-            };
-            let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
-            let another = mine.start_another();
-            // Other keys follow from the model and the data, so name these first.
-            if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
-                && new != old
-                && mine.model.revision != job.model.revision
-                && checked.is_err()
-            {
-                return Err(format!("it trains {old}, not {new}: {another}"));
-            }
-            if previous.finished.is_some() && dataset.is_some() && !may_change {
-                let further = match checked {
-                    Ok(()) if wanted.last_step() > step => {
-                        ". To train it further, add --job.reconfigure"
-                    }
-                    Ok(()) => {
-                        ". To train it further, raise training.steps and add --job.reconfigure"
-                    }
-                    Err(_) => "",
-                };
-                return Err(format!(
-                    "it finished at step {step}, and training.dataset_path = {:?} is other data or \
-                     is prepared differently{}: {another}{further}",
-                    self.data,
-                    self.preparation_changes(&job)
-                ));
-            }
-            checked?;
-            if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
-                return Err(format!("{change}{}: {RECONFIGURE}", self.preparation_changes(&job)));
-            }
-            if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
-                && !lifts_stop(&wanted, &job)
-            {
-                let key = if wanted.training.epochs.is_some() { "epochs" } else { "steps" };
-                return Err(format!(
-                    "it finished at step {step}: raise training.{key} to train with the changes"
-                ));
-            }
-        }
-        self.check_same_job(previous, &job)?;
-        if let Some(divergence) = previous.divergence.filter(|_| wanted.may_roll_back()) {
-            let from = previous.checkpoint.unwrap_or_default().0;
-            wanted.training.skip_batches.0.push((from, divergence.last.0.saturating_sub(from)));
-        }
-        let changes = wanted.changes(&job).into_iter().filter(|change| change.key != FACTS);
-        let changes = changes.map(|change| {
-            format!("{} changes from {} to {}", change.key, change.theirs, change.mine)
-        });
-        let mut proposal = proposal(&wanted)?;
-        let allocated = self.batch.as_ref().map(|(count, _)| *count);
-        proposal.micro_batches =
-            proposal.micro_batches.or_else(|| kept_micro_batches(mine)).or(allocated);
-        // Keys of this node and of the job may conflict.
-        serde_json::from_str::<Config>(&proposal.config).map_err(|error| error.to_string())?;
-        Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
+        self.revision(previous).map_err(describe)
     }
 
     fn retries(&self, job: &job::state::JobState) -> bool {

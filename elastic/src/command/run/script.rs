@@ -10,22 +10,23 @@ use std::{
     process::ExitCode,
 };
 
+use anyhow::{Context, Result};
 use config::{python, python_module};
 
 /// The descriptors of the agent's stdout and stderr, as `OUT,ERR`. A worker's own go to its log.
 pub(super) const CONSOLE: &str = "ELASTIC_CONSOLE_FDS";
 
 /// Lets workers inherit this process's stdout and stderr.
-pub(super) fn share_console() -> Result<(String, String), String> {
+pub(super) fn share_console() -> Result<(String, String)> {
     // Above the descriptors that the agent assigns in a worker.
     let share = |fd: BorrowedFd| -> io::Result<i32> {
         let copy = rustix::io::fcntl_dupfd_cloexec(fd, 10)?;
         rustix::io::fcntl_setfd(&copy, rustix::io::FdFlags::empty())?;
         Ok(copy.into_raw_fd())
     };
-    let both = || Ok(format!("{},{}", share(io::stdout().as_fd())?, share(io::stderr().as_fd())?));
-    let both = both().map_err(|error: io::Error| format!("cannot share the console: {error}"))?;
-    Ok((CONSOLE.into(), both))
+    let stdout = share(io::stdout().as_fd()).context("cannot share the console")?;
+    let stderr = share(io::stderr().as_fd()).context("cannot share the console")?;
+    Ok((CONSOLE.into(), format!("{stdout},{stderr}")))
 }
 
 /// Runs the worker, if an agent started this process as one.

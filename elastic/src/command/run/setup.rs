@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use actors::unstable::announced;
+use common::error::describe;
 use config::{Config, Resolved, schema::Device};
 use transport::control::JoinToken;
 
@@ -31,7 +32,7 @@ pub(super) fn check_hold_and_driver(args: &RunArgs) -> Result<(), Status> {
     }
     let wants_cpu =
         || without_script(args).is_some_and(|config| config.elastic.device == Device::Cpu);
-    gpus::check_driver(wants_cpu).map_err(|why| fail(Status::NodeUnfit, &why))
+    gpus::check_driver(wants_cpu).map_err(|error| fail(Status::NodeUnfit, &describe(error)))
 }
 
 /// Loads the configuration, and chooses the device.
@@ -69,7 +70,9 @@ pub(super) fn check(args: &RunArgs, resolved: &Resolved) -> Result<(), Status> {
     let config = &resolved.config;
     preflight::check(resolved).map_err(usage_error)?;
     preflight::check_group(config, args.standalone).map_err(usage_error)?;
-    config.check_health_command().map_err(|why| machine_error(args, config, usage_error(why)))?;
+    config
+        .check_health_command()
+        .map_err(|error| machine_error(args, config, usage_error(error)))?;
     if let Some(token) = &args.token {
         token.parse::<JoinToken>().map_err(usage_error)?;
     }
@@ -89,7 +92,7 @@ pub(super) fn prepare_data(args: &RunArgs, resolved: &mut Resolved) -> Result<()
         dataset::prepare(resolved, args.standalone)
     };
     announced("preparing the data", || is_awaited(args).then_some(folder), prepare)
-        .map_err(|(exit, why)| machine_error(args, &resolved.config, fail(exit, &why)))
+        .map_err(|error| machine_error(args, &resolved.config, error.report()))
 }
 
 /// Refuses `--fresh` before it moves the previous job aside.

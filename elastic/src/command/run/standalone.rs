@@ -4,7 +4,7 @@ use config::Config;
 use job::NodeId;
 
 use super::{dataset, gpus, initial, unfit, usage_error};
-use crate::{cli::RunArgs, exit::Exit, launch};
+use crate::{cli::RunArgs, command::ExitError, exit::Exit, launch};
 
 /// Runs a group of `nodes` to its end. An error is the exit of a group that did not start.
 pub(super) fn run(args: &RunArgs, config: &Config, nodes: u32) -> Result<Exit, Exit> {
@@ -13,5 +13,5 @@ pub(super) fn run(args: &RunArgs, config: &Config, nodes: u32) -> Result<Exit, E
     config.check_start(nodes, nodes).map_err(usage_error)?;
     dataset::check(config).map_err(|refusal| unfit::cannot_train(args, config, &first, refusal))?;
     initial::prefetch(config).map_err(usage_error)?;
-    Ok(launch::standalone(args, config, nodes, gpus))
+    launch::standalone(args, config, nodes, gpus).map_err(ExitError::report)
 }

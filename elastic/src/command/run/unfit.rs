@@ -5,6 +5,7 @@ use actors::{
     agent::{Error as AgentError, restart},
     control_group::{self, StoreError},
 };
+use common::error::describe;
 use config::Config;
 use job::NodeId;
 use nix::libc;
@@ -12,7 +13,7 @@ use nix::libc;
 use super::summary;
 use crate::{
     cli::RunArgs,
-    command::{Status, fail},
+    command::{ExitError, Status, fail},
     console,
     exit::Exit,
     launch::STANDALONE,
@@ -78,11 +79,12 @@ pub(super) fn cannot_train(
     args: &RunArgs,
     config: &Config,
     node: &NodeId,
-    (exit, why): (Exit, String),
+    ExitError { exit, error }: ExitError,
 ) -> Exit {
-    let exit = fail(exit, &why);
+    let reason = describe(error);
+    let exit = fail(exit, &reason);
     let Some(path) = &args.summary else { return exit };
-    match summary::write(path, node, &Err(why), config, std::time::Duration::ZERO) {
+    match summary::write(path, node, &Err(reason), config, std::time::Duration::ZERO) {
         Ok(()) => exit,
         Err(why) => fail(exit, &why),
     }

@@ -6,6 +6,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, path::Path};
 
+use anyhow::Result;
 use config::Config;
 use dcp::{
     Dtype, Region,
@@ -13,8 +14,8 @@ use dcp::{
 };
 use hub::{merged::factor, weights::Names};
 
-use super::{Error, refused, tensor};
-use crate::command::checkpoint::hugging_face::with_hf_names;
+use super::{Error, tensor};
+use crate::command::checkpoint::hugging_face::{about, with_hf_names};
 
 /// Calls `write` with the `adapters` from `path` under PEFT's names, their modules and their rank.
 pub(in crate::command::checkpoint) fn with_peft_names<T>(
@@ -23,8 +24,8 @@ pub(in crate::command::checkpoint) fn with_peft_names<T>(
     path: &Path,
     write: impl FnOnce(&dyn Source, &[String], u64) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let names = config::weights::names(job).map_err(refused(path))?;
-    let model = UpProjections::new(job, &names, adapters).map_err(refused(path))?;
+    let names = config::weights::names(job).map_err(about(path))?;
+    let model = UpProjections::new(job, &names, adapters).map_err(about(path))?;
     with_hf_names(&names, &model, None, |renamed| {
         let peft = Peft::new(&model, renamed)?;
         write(&peft, &peft.modules, model.rank)
@@ -47,7 +48,7 @@ struct UpProjections<'a> {
 }
 
 impl<'a> UpProjections<'a> {
-    fn new(job: &Config, names: &Names, adapters: &'a dyn Source) -> Result<Self, String> {
+    fn new(job: &Config, names: &Names, adapters: &'a dyn Source) -> Result<Self> {
         let factors =
             BTreeMap::from_iter(adapters.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
         let (params, own_rank) = (job.outline()?.parameters(), u64::from(job.lora.r));
@@ -89,8 +90,8 @@ impl<'a> UpProjections<'a> {
         if part.is_empty() {
             return Ok(());
         }
-        let (mut bytes, width) =
-            (vec![0; 4 * part.elements() as usize], 4 * part.sizes[1] as usize);
+        let mut bytes = vec![0; 4 * part.elements() as usize];
+        let width = 4 * part.sizes[1] as usize;
         self.adapters.read(factor, &part, &mut bytes)?;
         let [row, column] = [0, 1].map(|dim| (start[dim] - region.offsets[dim]) as usize);
         let rows = into.chunks_exact_mut(4 * region.sizes[1] as usize).skip(row);

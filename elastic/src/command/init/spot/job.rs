@@ -5,6 +5,8 @@ use std::{
     path::{Component, Path},
 };
 
+use anyhow::{Context, Result, bail, ensure};
+use common::error::describe;
 use config::{Config, Resolved};
 use hub::Files;
 
@@ -25,30 +27,28 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn load(args: &SpotArgs) -> Result<Self, String> {
+    pub(super) fn load(args: &SpotArgs) -> Result<Self> {
         let file = args.job.as_deref().unwrap_or_default();
         let config = read(file, &args.overrides)?;
         let folder = &config.checkpoint.folder;
         let cloud = match folder.split_once("://") {
             Some(("s3", _)) => "aws",
             Some(("gs", _)) if args.spot == Some(Launcher::Skypilot) => "gcp",
-            _ => {
-                return Err(format!(
-                    "checkpoint.folder = {folder:?}, but a fleet needs a bucket: add \
+            _ => bail!(
+                "checkpoint.folder = {folder:?}, but a fleet needs a bucket: add \
                      --checkpoint.folder s3://BUCKET/RUN. SkyPilot also takes gs://"
-                ));
-            }
+            ),
         };
         check_url("checkpoint.folder", folder)?;
         if !config.checkpoint.enable {
-            return Err("checkpoint.enable = false, but a spot fleet needs checkpoints".into());
+            bail!("checkpoint.enable = false, but a spot fleet needs checkpoints");
         }
         if args.overrides.iter().any(|word| word.starts_with("--job.dump")) {
-            return Err("remove --job.dump_folder: each node of a fleet has its own".into());
+            bail!("remove --job.dump_folder: each node of a fleet has its own");
         }
         let keys = &config.elastic;
         if keys.max_nodes == Config::default().elastic.max_nodes {
-            return Err("the fleet needs a largest size: add --elastic.max_nodes N".into());
+            bail!("the fleet needs a largest size: add --elastic.max_nodes N");
         }
         if keys.nproc_per_node == 1 {
             eprintln!("elastic: note: each node uses one GPU; set elastic.nproc_per_node for more");
@@ -68,11 +68,9 @@ impl Job {
         match &keys.preemption_notice {
             None => arguments.push(format!("--elastic.preemption_notice={cloud}")),
             Some(source) if source == cloud => {}
-            Some(source) => {
-                return Err(format!(
-                    "elastic.preemption_notice = {source:?}, but the fleet is on {cloud}: remove it"
-                ));
-            }
+            Some(source) => bail!(
+                "elastic.preemption_notice = {source:?}, but the fleet is on {cloud}: remove it"
+            ),
         }
         let mut job = Self {
             is_script: config.is_script(),
@@ -90,20 +88,20 @@ impl Job {
             && let Ok(model) =
                 hub::locate(name, job.config.model.revision.as_deref(), Files::Assets)
             && model.join(hub::CONFIG_FILE).exists()
-            && let Err(why) = hub::read(&model)
+            && let Err(error) = hub::read(&model)
         {
             job.is_script = true;
-            if !job.files.contains("./requirements.txt") {
-                return Err(format!(
-                    "{why}. To train it without the built-in engine, the nodes need a \
-                     requirements.txt with transformers, peft and, for QLoRA, bitsandbytes"
-                ));
-            }
+            ensure!(
+                job.files.contains("./requirements.txt"),
+                "{}. To train it without the built-in engine, the nodes need a \
+                     requirements.txt with transformers, peft and, for QLoRA, bitsandbytes",
+                describe(error)
+            );
         }
         Ok(job)
     }
 
-    fn add_inputs(&mut self) -> Result<(), String> {
+    fn add_inputs(&mut self) -> Result<()> {
         let config = self.config.clone();
         if Path::new("requirements.txt").exists() {
             self.add("the file", "requirements.txt")?;
@@ -122,7 +120,7 @@ impl Job {
             return self.add("job.script", script);
         }
         let mixture = datasets::mixture::parse(Path::new(&config.training.dataset_path));
-        for (_, path) in mixture.map_err(|error| format!("training.dataset_path: {error}"))? {
+        for (_, path) in mixture.context("training.dataset_path")? {
             self.add("training.dataset_path", &path.to_string_lossy())?;
         }
         // Any other model is on the hub.
@@ -145,7 +143,7 @@ impl Job {
         Ok(())
     }
 
-    fn add(&mut self, key: &str, path: &str) -> Result<(), String> {
+    fn add(&mut self, key: &str, path: &str) -> Result<()> {
         if path.starts_with("hf://") {
             return Ok(());
         }
@@ -156,39 +154,39 @@ impl Job {
         }
         let mut parts = Path::new(path).components();
         if parts.any(|part| matches!(part, Component::RootDir | Component::ParentDir)) {
-            return Err(format!(
+            bail!(
                 "{key} {path:?} would not exist on the nodes: give a relative path below the \
                  current folder. A symbolic link will do"
-            ));
+            );
         }
         std::fs::metadata(path)
-            .map_err(|error| format!("cannot copy {key} {path:?} to the nodes: {error}"))?;
+            .with_context(|| format!("cannot copy {key} {path:?} to the nodes"))?;
         self.files.insert(format!("./{}", path.trim_start_matches("./")));
         Ok(())
     }
 }
 
 /// The keys as the user wrote them, before a hub model is replaced by this machine's cache.
-fn read(file: &str, overrides: &[String]) -> Result<Config, String> {
+fn read(file: &str, overrides: &[String]) -> Result<Config> {
     let path = Path::new(file);
     let config = if file.ends_with(".py") {
         Resolved::unchecked(None, &[&[format!("--job.script={file}")], overrides].concat())
     } else {
-        Resolved::unchecked_file(path).map_err(|error| error.to_string())?;
+        Resolved::unchecked_file(path)?;
         Resolved::unchecked(Some(path), overrides)
     };
     match config {
         Some(config) => Ok(config),
         // This names the invalid argument.
-        None => Config::load(Some(path), overrides).map_err(|error| error.to_string()),
+        None => Ok(Config::load(Some(path), overrides)?),
     }
 }
 
 /// IAM, CloudFormation and SkyPilot would read these characters as wildcards or variables.
-fn check_url(key: &str, url: &str) -> Result<(), String> {
+fn check_url(key: &str, url: &str) -> Result<()> {
     let is_special = |c: char| !c.is_ascii() || c.is_control() || "*?${}%#\\".contains(c);
     match url.chars().find(|c| is_special(*c)) {
-        Some(c) => Err(format!("{key} {url:?}: a fleet's URLs cannot contain {c:?}")),
+        Some(c) => bail!("{key} {url:?}: a fleet's URLs cannot contain {c:?}"),
         None => Ok(()),
     }
 }

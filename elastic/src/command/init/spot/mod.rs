@@ -6,12 +6,13 @@ mod render;
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum, value_parser};
 use common::print::quoted;
 
 use self::job::Job;
 use crate::{
-    command::{fail, plan, print},
+    command::{ExitError, plan, print},
     exit::Exit,
 };
 
@@ -90,17 +91,11 @@ pub(in crate::command) fn split_keys(mut arguments: Vec<String>) -> (Vec<String>
     config::split_arguments(arguments)
 }
 
-pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<(), Exit> {
-    let usage = |why: String| fail(Exit::Usage, &why);
-    if args.nodes.is_some() {
-        return Err(usage(
-            "instead of --nodes, set --elastic.min_nodes and --elastic.max_nodes".into(),
-        ));
-    }
-    let limits = limits(args).map_err(usage)?;
-    let job = Job::load(args).map_err(usage)?;
-    let files = render::files(args, &job).map_err(usage)?;
-    let plan = estimate(args, &job).map_err(usage)?;
+pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
+    let limits = limits(args)?;
+    let job = Job::load(args)?;
+    let files = render::files(args, &job)?;
+    let plan = estimate(args, &job)?;
     let names = super::write(folder, &files)?;
     let script = |name| quoted(&folder.join(name).to_string_lossy());
     print(&format!(
@@ -112,15 +107,18 @@ pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<(), Exit> {
         script("up.sh"),
         script("down.sh"),
     ));
-    Ok(())
+    Ok(Exit::Finished)
 }
 
 /// Says what bounds the fleet's cost.
-fn limits(args: &SpotArgs) -> Result<String, String> {
+fn limits(args: &SpotArgs) -> Result<String> {
+    if args.nodes.is_some() {
+        bail!("instead of --nodes, set --elastic.min_nodes and --elastic.max_nodes");
+    }
     if args.spot == Some(Launcher::Skypilot) {
         if args.max_node_hours.is_some() || args.max_stall_minutes.is_some() || args.email.is_some()
         {
-            return Err("--max-node-hours, --max-stall-minutes and --email need --spot aws".into());
+            bail!("--max-node-hours, --max-stall-minutes and --email need --spot aws");
         }
         return Ok("SkyPilot has no spending limit and no alarm, and also rents idle nodes".into());
     }
@@ -137,7 +135,7 @@ fn limits(args: &SpotArgs) -> Result<String, String> {
 }
 
 /// The output of `elastic plan`, which also checks the job.
-fn estimate(args: &SpotArgs, job: &Job) -> Result<String, String> {
+fn estimate(args: &SpotArgs, job: &Job) -> Result<String> {
     let keys = &job.config.elastic;
     let mut arguments = job.arguments.clone();
     // The plan runs a script on this machine, which may have no GPU.
@@ -150,7 +148,7 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<String, String> {
     let plan = plan::for_arguments(&arguments)?;
     let mut rows = plan.lines().skip(1).take_while(|line| !line.is_empty());
     match rows.position(|row| !row.contains("does not fit: ")) {
-        None => return Err(format!("the job fits no size of this fleet:\n{}", plan.trim_end())),
+        None => bail!("the job fits no size of this fleet:\n{}", plan.trim_end()),
         Some(0) => {}
         Some(_) => eprintln!(
             "elastic: warning: the fleet starts at elastic.min_nodes = {}, where the job does not \
@@ -182,18 +180,18 @@ fn shell_words<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
     Vec::from_iter(words.into_iter().map(|word| quoted(word))).join(" ")
 }
 
-fn cloud_name(text: &str) -> Result<String, &'static str> {
+fn cloud_name(text: &str) -> Result<String> {
     let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase())
         && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '-'));
-    is_valid.then(|| text.into()).ok_or("expected one name of lowercase letters, digits, . and -")
+    is_valid.then(|| text.into()).context("expected one name of lowercase letters, digits, . and -")
 }
 
-fn email_address(text: &str) -> Result<String, &'static str> {
-    text.contains('@').then(|| text.into()).ok_or("expected an address, as in me@example.com")
+fn email_address(text: &str) -> Result<String> {
+    text.contains('@').then(|| text.into()).context("expected an address, as in me@example.com")
 }
 
-fn variable_name(text: &str) -> Result<String, &'static str> {
+fn variable_name(text: &str) -> Result<String> {
     let is_valid = text.starts_with(|c: char| c.is_ascii_uppercase())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    is_valid.then(|| text.into()).ok_or("expected only the variable's name, as in HF_TOKEN")
+    is_valid.then(|| text.into()).context("expected only the variable's name, as in HF_TOKEN")
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Context, Result, bail, ensure};
 use common::print::quoted;
 use config::schema::Device;
 use serde_json::json;
@@ -28,25 +29,25 @@ impl Values {
 }
 
 /// The names and contents of the fleet's files.
-pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, String)>, String> {
+pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, String)>> {
     let checkpoints = job.config.checkpoint.folder.trim_end_matches('/');
     let [scheme, _, bucket, prefix] = Vec::from_iter(checkpoints.splitn(4, '/'))[..] else {
-        return Err(format!("checkpoint.folder = {checkpoints:?} is a whole bucket: add /RUN"));
+        bail!("checkpoint.folder = {checkpoints:?} is a whole bucket: add /RUN");
     };
     let fleet = format!("{checkpoints}-fleet");
     let zone = args.zone.as_deref().unwrap_or_default();
     let region = region_of(zone, job.cloud)?;
     let machine = args.instance_type.as_deref().unwrap_or_default();
     if job.cloud == "aws" && !machine.contains('.') {
-        return Err(format!("--instance-type {machine}: expected a type such as p4de.24xlarge"));
+        bail!("--instance-type {machine}: expected a type such as p4de.24xlarge");
     }
-    let source = std::env::current_dir().map_err(|error| format!("the current folder: {error}"))?;
+    let source = std::env::current_dir().context("the current folder")?;
     let job_path = source.join(&job.arguments[0]);
     let wheel_path = source.join(args.wheel.clone().unwrap_or_default());
     let wheel = wheel_path.file_name().unwrap_or_default().to_string_lossy();
     if !wheel_path.is_file() || !wheel.starts_with("elastic_train-") || !wheel.ends_with(".whl") {
         let path = wheel_path.display();
-        return Err(format!("--wheel {path}: expected the elastic_train-*.whl that you installed"));
+        bail!("--wheel {path}: expected the elastic_train-*.whl that you installed");
     }
     let extra = if job.is_script { "" } else { "[engine]" };
     let mut packages = vec![format!("../{wheel}{extra}")];
@@ -102,7 +103,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     let mut files = Vec::from(templates.map(|(name, template)| (name, values.fill(template))));
     files.push(("run.sh", values.fill(include_str!("run.sh"))));
     let planned = std::fs::read_to_string(&job_path);
-    files.push((".planned", planned.map_err(|error| format!("{}: {error}", job_path.display()))?));
+    files.push((".planned", planned.with_context(|| job_path.display().to_string())?));
     Ok(files)
 }
 
@@ -128,16 +129,14 @@ fn set_permissions(
     inputs: &BTreeSet<String>,
     checkpoints: &str,
     fleet: &str,
-) -> Result<(), String> {
+) -> Result<()> {
     let arn = |url: &str| url.replacen("s3://", "arn:aws:s3:::", 1);
     // A URL may name one object or a folder.
     let objects = |url: &str| [arn(url), arn(url) + "/*"];
     let mut listed = BTreeSet::new();
     let mut read = BTreeSet::new();
     for url in inputs.iter().map(String::as_str).chain([checkpoints, fleet]) {
-        if !url.starts_with("s3://") {
-            return Err(format!("the nodes' role cannot read {url}: copy it to S3"));
-        }
+        ensure!(url.starts_with("s3://"), "the nodes' role cannot read {url}: copy it to S3");
         listed.extend(arn(url).split('/').next().map(String::from));
         read.extend(objects(url));
     }
@@ -157,7 +156,7 @@ fn fleet_name(checkpoints: &str) -> String {
     format!("elastic-{run}-{:08x}", crc32c::crc32c(checkpoints.as_bytes()))
 }
 
-fn region_of<'a>(zone: &'a str, cloud: &str) -> Result<&'a str, String> {
+fn region_of<'a>(zone: &'a str, cloud: &str) -> Result<&'a str> {
     let stem = zone.strip_suffix(|c| matches!(c, 'a'..='f')).unwrap_or_default();
     let (region, example) = match cloud {
         "aws" => (stem, "us-east-1a"),
@@ -166,16 +165,16 @@ fn region_of<'a>(zone: &'a str, cloud: &str) -> Result<&'a str, String> {
     if zone.matches('-').count() == 2 && region.ends_with(|c: char| c.is_ascii_digit()) {
         return Ok(region);
     }
-    Err(format!("--zone {zone}: expected a zone of {cloud}, the bucket's cloud, such as {example}"))
+    bail!("--zone {zone}: expected a zone of {cloud}, the bucket's cloud, such as {example}")
 }
 
-fn check_lambda_runs(wheel: &str) -> Result<(), String> {
+fn check_lambda_runs(wheel: &str) -> Result<()> {
     if (5..=LAMBDA_GLIBC_MINOR).any(|minor| wheel.contains(&format!("manylinux_2_{minor}_x86_64")))
     {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "--wheel {wheel}: AWS Lambda needs manylinux_2_{LAMBDA_GLIBC_MINOR}_x86_64 or older: build \
          the wheel with micromamba or conda installed"
-    ))
+    )
 }

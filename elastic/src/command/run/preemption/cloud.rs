@@ -1,7 +1,9 @@
 //! Notices from the instance metadata services of AWS, Google Cloud and Azure.
 
-use std::{error::Error, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use anyhow::{Context, Result, bail};
+use common::error::describe;
 use reqwest::{Client, Method, StatusCode, Url};
 use serde::{Deserialize, de::DeserializeOwned};
 use time::{
@@ -10,6 +12,7 @@ use time::{
 };
 
 use super::{Notice, time_until};
+use crate::http::root_cause;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The first request enables Azure's Scheduled Events, which may take two minutes.
@@ -60,7 +63,7 @@ pub(super) struct Metadata {
     client: Client,
     timeout: Duration,
     /// The IMDSv2 token, or why there is none.
-    aws_token: Option<Result<String, String>>,
+    aws_token: Option<Result<String, Arc<anyhow::Error>>>,
     azure_name: Option<String>,
     gcp_notice: Duration,
 }
@@ -99,10 +102,10 @@ impl Metadata {
         provider: Provider,
         endpoint: Option<&str>,
         gcp_notice_s: Option<u32>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let text = endpoint.unwrap_or(provider.default_endpoint());
         let is_origin = |url: &Url| url.as_str() == format!("http://{}/", url.authority());
-        let endpoint = Url::parse(text).ok().filter(is_origin).ok_or_else(|| {
+        let endpoint = Url::parse(text).ok().filter(is_origin).with_context(|| {
             format!(
                 "elastic.preemption_endpoint = {text:?}: expected http://HOST or http://HOST:PORT"
             )
@@ -115,7 +118,7 @@ impl Metadata {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(TIMEOUT)
             .build()
-            .map_err(|error| format!("cannot create an HTTP client: {}", root_cause(&error)))?;
+            .map_err(|error| root_cause(error).context("cannot create an HTTP client"))?;
         let timeout = if provider == Provider::Azure { AZURE_FIRST_TIMEOUT } else { TIMEOUT };
         let gcp_notice = Provider::Gcp.notice_length(gcp_notice_s);
         Ok(Self {
@@ -129,7 +132,7 @@ impl Metadata {
         })
     }
 
-    pub(super) async fn poll(&mut self) -> Result<Option<Notice>, String> {
+    pub(super) async fn poll(&mut self) -> Result<Option<Notice>> {
         match self.provider {
             Provider::Aws => self.aws().await,
             Provider::Gcp => self.gcp().await,
@@ -138,13 +141,14 @@ impl Metadata {
     }
 
     /// Without a token the request is IMDSv1, which is all that some containers can use.
-    async fn aws(&mut self) -> Result<Option<Notice>, String> {
+    async fn aws(&mut self) -> Result<Option<Notice>> {
         let is_new = self.aws_token.is_none();
         let token = match self.aws_token.take() {
             Some(token) => token,
             None => {
                 let ttl = Some(("X-aws-ec2-metadata-token-ttl-seconds", "21600"));
-                self.request(Method::PUT, "latest/api/token", ttl).await.and_then(Response::text)
+                let response = self.request(Method::PUT, "latest/api/token", ttl).await;
+                response.and_then(Response::text).map_err(Arc::new)
             }
         };
         let header = token.as_deref().ok().map(|token| ("X-aws-ec2-metadata-token", token));
@@ -153,10 +157,9 @@ impl Metadata {
         match (response.status, token) {
             // The token has expired, and the next poll gets another.
             (StatusCode::UNAUTHORIZED, _) if !is_new => return Ok(None),
-            (StatusCode::UNAUTHORIZED, Err(why)) => {
-                return Err(format!(
-                    "{why}; in a container, raise the instance's metadata hop limit"
-                ));
+            (StatusCode::UNAUTHORIZED, Err(error)) => {
+                let cause = describe(error);
+                bail!("{cause}; in a container, raise the instance's metadata hop limit");
             }
             (StatusCode::UNAUTHORIZED, _) => {}
             (_, token) => self.aws_token = Some(token),
@@ -170,7 +173,7 @@ impl Metadata {
         Ok(Some(Notice { what: format!("AWS: {action}"), time_left }))
     }
 
-    async fn gcp(&self) -> Result<Option<Notice>, String> {
+    async fn gcp(&self) -> Result<Option<Notice>> {
         let response =
             self.request(Method::GET, "computeMetadata/v1/instance/preempted", GCP_HEADER).await?;
         let url = response.url.clone();
@@ -179,12 +182,12 @@ impl Metadata {
                 Ok(Some(Notice { what: "GCP: preempted".into(), time_left: Some(self.gcp_notice) }))
             }
             "FALSE" => self.gcp_maintenance().await,
-            _ => Err(format!("{url}: the response is neither TRUE nor FALSE")),
+            _ => bail!("{url}: the response is neither TRUE nor FALSE"),
         }
     }
 
     /// A live migration keeps the machine's memory. A proxy for containers may lack the key.
-    async fn gcp_maintenance(&self) -> Result<Option<Notice>, String> {
+    async fn gcp_maintenance(&self) -> Result<Option<Notice>> {
         let path = "computeMetadata/v1/instance/maintenance-event";
         let response = self.request(Method::GET, path, GCP_HEADER).await?;
         let stops = response.status != StatusCode::NOT_FOUND
@@ -194,7 +197,7 @@ impl Metadata {
     }
 
     /// The list includes the events of neighboring machines. A freeze keeps the machine's memory.
-    async fn azure(&mut self) -> Result<Option<Notice>, String> {
+    async fn azure(&mut self) -> Result<Option<Notice>> {
         let header = Some(("Metadata", "true"));
         if self.azure_name.is_none() {
             let path = "metadata/instance/compute/name?api-version=2021-02-01&format=text";
@@ -224,9 +227,9 @@ impl Metadata {
         method: Method,
         path: &str,
         header: Option<(&str, &str)>,
-    ) -> Result<Response, String> {
+    ) -> Result<Response> {
         let url = format!("{}{path}", self.endpoint);
-        let failed = |error: reqwest::Error| format!("{url}: {}", root_cause(&error));
+        let failed = |error| root_cause(error).context(url.clone());
         let mut request = self.client.request(method, &url).timeout(self.timeout);
         if let Some((name, value)) = header {
             request = request.header(name, value);
@@ -235,7 +238,7 @@ impl Metadata {
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             body.extend_from_slice(&chunk);
             if body.len() > MAX_RESPONSE {
-                return Err(format!("{url}: the response is larger than {MAX_RESPONSE} bytes"));
+                bail!("{url}: the response is larger than {MAX_RESPONSE} bytes");
             }
         }
         Ok(Response {
@@ -247,17 +250,16 @@ impl Metadata {
 }
 
 impl Response {
-    fn text(self) -> Result<String, String> {
+    fn text(self) -> Result<String> {
         match self.status {
             StatusCode::OK => Ok(self.body),
-            status => Err(format!("{}: HTTP {status}", self.url)),
+            status => bail!("{}: HTTP {status}", self.url),
         }
     }
 
-    fn json<T: DeserializeOwned>(self) -> Result<T, String> {
+    fn json<T: DeserializeOwned>(self) -> Result<T> {
         let url = self.url.clone();
-        serde_json::from_str(&self.text()?)
-            .map_err(|error| format!("{url}: unexpected response: {error}"))
+        serde_json::from_str(&self.text()?).with_context(|| format!("{url}: unexpected response"))
     }
 }
 
@@ -265,8 +267,4 @@ fn parse_time(text: &str) -> Option<Duration> {
     let time =
         OffsetDateTime::parse(text, &Rfc3339).or_else(|_| OffsetDateTime::parse(text, &Rfc2822));
     time.ok().map(time_until)
-}
-
-fn root_cause(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
 }

@@ -2,6 +2,7 @@
 
 use std::{io, path::Path, time::Duration};
 
+use anyhow::{Context, Result};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::io::AsyncReadExt;
 
@@ -10,13 +11,13 @@ use super::{Notice, time_until};
 const MAX_BYTES: u64 = 256;
 
 /// The file's existence is the notice, so contents that cannot be parsed only cost the deadline.
-pub(super) async fn poll(path: &Path) -> Result<Option<Notice>, String> {
+pub(super) async fn poll(path: &Path) -> Result<Option<Notice>> {
     let mut bytes = Vec::new();
     let read =
         async { tokio::fs::File::open(path).await?.take(MAX_BYTES).read_to_end(&mut bytes).await };
     match read.await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|error| format!("{}: {error}", path.display()))?,
+        read => read.with_context(|| path.display().to_string())?,
     };
     let text = String::from_utf8_lossy(&bytes);
     let text = text.trim_start_matches('\u{feff}').trim();

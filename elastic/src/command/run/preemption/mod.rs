@@ -11,6 +11,8 @@ use std::{
 };
 
 use actors::{agent::Wish, clock, unstable::UNKNOWN_DEADLINE};
+use anyhow::{Result, bail};
+use common::error::describe;
 use config::Config;
 use time::OffsetDateTime;
 
@@ -42,16 +44,18 @@ struct Notice {
 
 impl Source {
     /// Checks the keys, without contacting anything. Returns `None` if notices are off.
-    pub(crate) fn new(config: &Config) -> Result<Option<Self>, String> {
+    pub(crate) fn new(config: &Config) -> Result<Option<Self>> {
         let name = config.elastic.preemption_notice.as_deref();
         let endpoint = config.elastic.preemption_endpoint.as_deref();
         let provider = name.and_then(Provider::named);
         let seconds = config.elastic.preemption_notice_s;
-        if let Some(seconds) = seconds.filter(|_| provider != Some(Provider::Gcp)) {
-            return Err(format!(
+        if let Some(seconds) = seconds
+            && provider != Some(Provider::Gcp)
+        {
+            bail!(
                 "elastic.preemption_notice_s = {seconds} needs elastic.preemption_notice = gcp: \
                  other notices state their deadline"
-            ));
+            );
         }
         if let Some(provider) = provider {
             let metadata = Metadata::new(provider, endpoint, seconds)?;
@@ -59,17 +63,17 @@ impl Source {
         }
         let path = name.and_then(|name| name.strip_prefix("file:")).filter(|path| !path.is_empty());
         match (name, path.map(PathBuf::from), endpoint) {
-            (Some(name), None, _) if name != "off" => Err(format!(
+            (Some(name), None, _) if name != "off" => bail!(
                 "elastic.preemption_notice = {name:?}: expected aws, gcp, azure, file:PATH or off"
-            )),
-            (_, _, Some(endpoint)) => Err(format!(
+            ),
+            (_, _, Some(endpoint)) => bail!(
                 "elastic.preemption_endpoint = {endpoint:?} needs elastic.preemption_notice = aws, \
                  gcp or azure"
-            )),
-            (_, Some(path), _) if path.is_dir() => Err(format!(
+            ),
+            (_, Some(path), _) if path.is_dir() => bail!(
                 "elastic.preemption_notice: {} is a folder: name the file that will appear",
                 path.display()
-            )),
+            ),
             (_, path, _) => Ok(path.map(|path| Self(Kind::File(path)))),
         }
     }
@@ -83,8 +87,9 @@ impl Source {
             match polled {
                 Ok(Some(notice)) => break notice,
                 Ok(_) if was_failing => warn("preemption notices can be read again"),
-                Err(why) if !was_failing => warn(&format!(
-                    "cannot read preemption notices (elastic.preemption_notice), retrying: {why}"
+                Err(error) if !was_failing => warn(&format!(
+                    "cannot read preemption notices (elastic.preemption_notice), retrying: {}",
+                    describe(error)
                 )),
                 _ => {}
             }
@@ -96,7 +101,7 @@ impl Source {
         Wish::LeaveBy(time_left.map_or(UNKNOWN_DEADLINE, |left| clock::now() + left))
     }
 
-    async fn poll(&mut self) -> Result<Option<Notice>, String> {
+    async fn poll(&mut self) -> Result<Option<Notice>> {
         let notice = match &mut self.0 {
             Kind::Cloud(metadata) => metadata.poll().await?,
             Kind::File(path) => file::poll(path).await?,

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, builder::BoolishValueParser};
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -180,43 +181,43 @@ pub struct TorchrunArgs {
 
 impl TorchrunArgs {
     /// Returns the flags and variables that have no effect.
-    pub(super) fn check(&self) -> Result<Vec<&'static str>, String> {
+    pub(super) fn check(&self) -> Result<Vec<&'static str>> {
         let (min, max) = self.nnodes;
         if let Some(name) = self.logs_specs.as_ref().filter(|name| *name != "default") {
-            Err(format!("--logs-specs {name}: plugins are not supported: use --log-dir and --tee"))
-        } else if min == 0 || min > max {
-            Err(format!("--nnodes {min}:{max}: MIN must be at least 1 and at most MAX"))
-        } else if self.standalone && min > 1 {
-            Err(format!("--standalone runs one node, but --nnodes asks for {min}"))
-        } else if self.module && self.no_python && !self.run_path {
-            Err("give either --module or --no-python".into())
-        } else {
-            let backend = self.rdzv_backend.as_deref();
-            let flags = [
-                ("--rdzv-backend", !matches!(backend, None | Some("c10d" | "static"))),
-                ("--monitor-interval", self.monitor_interval.is_some()),
-                ("--start-method", self.start_method.is_some()),
-                ("--exit-barrier-timeout", self.exit_barrier_timeout.is_some()),
-            ];
-            let variables = IGNORED_VARIABLES.map(|name| (name, env::var_os(name).is_some()));
-            let given = flags.into_iter().chain(variables).filter(|(_, given)| *given);
-            Ok(given.map(|(name, _)| name).collect())
+            bail!("--logs-specs {name}: plugins are not supported: use --log-dir and --tee");
         }
+        if min == 0 || min > max {
+            bail!("--nnodes {min}:{max}: MIN must be at least 1 and at most MAX");
+        }
+        if self.standalone && min > 1 {
+            bail!("--standalone runs one node, but --nnodes asks for {min}");
+        }
+        if self.module && self.no_python && !self.run_path {
+            bail!("give either --module or --no-python");
+        }
+        let backend = self.rdzv_backend.as_deref();
+        let flags = [
+            ("--rdzv-backend", !matches!(backend, None | Some("c10d" | "static"))),
+            ("--monitor-interval", self.monitor_interval.is_some()),
+            ("--start-method", self.start_method.is_some()),
+            ("--exit-barrier-timeout", self.exit_barrier_timeout.is_some()),
+        ];
+        let variables = IGNORED_VARIABLES.map(|name| (name, env::var_os(name).is_some()));
+        let given = flags.into_iter().chain(variables).filter(|(_, given)| *given);
+        Ok(given.map(|(name, _)| name).collect())
     }
 
-    pub(super) fn grace(&self) -> Result<Duration, String> {
+    pub(super) fn grace(&self) -> Result<Duration> {
         match (self.shutdown_timeout, env::var(GRACE_VARIABLE)) {
             (Some(time), _) => Ok(time),
-            (None, Ok(text)) => {
-                seconds(&text).map_err(|why| format!("{GRACE_VARIABLE}={text}: {why}"))
-            }
+            (None, Ok(text)) => seconds(&text).with_context(|| format!("{GRACE_VARIABLE}={text}")),
             (None, Err(_)) => Ok(GRACE),
         }
     }
 
-    pub(super) fn signals(&self) -> Result<Vec<Signal>, String> {
+    pub(super) fn signals(&self) -> Result<Vec<Signal>> {
         let parse = |name: &str| {
-            name.trim().parse().map_err(|_| format!("--signals-to-handle: no signal {name:?}"))
+            name.trim().parse().map_err(|_| anyhow!("--signals-to-handle: no signal {name:?}"))
         };
         self.signals_to_handle.split(',').map(parse).collect()
     }
@@ -233,11 +234,11 @@ impl Ranks {
 }
 
 impl FromStr for Ranks {
-    type Err = &'static str;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
+    fn from_str(text: &str) -> Result<Self> {
         let ranks = text.split_terminator(',').map(|rank| rank.trim().parse());
-        ranks.collect::<Result<_, _>>().map(Self).map_err(|_| "expected a list like 0,1,2")
+        ranks.collect::<Result<_, _>>().map(Self).map_err(|_| anyhow!("expected a list like 0,1,2"))
     }
 }
 
@@ -259,25 +260,26 @@ impl Streams {
 }
 
 impl FromStr for Streams {
-    type Err = &'static str;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
+    fn from_str(text: &str) -> Result<Self> {
         let mask = |text: &str| text.parse::<u8>().ok().filter(|mask| *mask <= 3);
         let pair = |text: &str| {
             let (rank, streams) = text.split_once(':')?;
             Some((rank.parse::<u32>().ok()?, mask(streams)?))
         };
         let by_rank = || text.split(',').map(pair).collect::<Option<_>>().map(Self::ByRank);
-        mask(text).map(Self::All).or_else(by_rank).ok_or("expected 0 to 3, or a list like 0:1,1:3")
+        let streams = mask(text).map(Self::All).or_else(by_rank);
+        streams.context("expected 0 to 3, or a list like 0:1,1:3")
     }
 }
 
-pub(super) fn seconds(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn seconds(text: &str) -> Result<Duration> {
     let number = text.parse().ok().filter(|number| (0.0..=1e9).contains(number));
-    number.map(Duration::from_secs_f64).ok_or("expected a number of seconds from 0 to 1e9")
+    number.map(Duration::from_secs_f64).context("expected a number of seconds from 0 to 1e9")
 }
 
-fn processes(text: &str) -> Result<u32, String> {
+fn processes(text: &str) -> Result<u32> {
     let nvidia = || Gpu::count(&Libraries::default()).ok().filter(|count| *count > 0);
     // Importing torch takes seconds, so it is asked only if AMD's or Intel's driver is there.
     let other = |module, driver| Path::new(driver).exists().then(|| torch::devices(module).ok())?;
@@ -286,9 +288,9 @@ fn processes(text: &str) -> Result<u32, String> {
     match (text, text.parse()) {
         ("auto", _) => Ok(gpus().or_else(|| other("xpu", "/dev/dri")).unwrap_or_else(cpus)),
         ("cpu", _) => Ok(cpus()),
-        ("gpu", _) => gpus().ok_or("this machine has no GPU".into()),
+        ("gpu", _) => gpus().context("this machine has no GPU"),
         ("xpu", _) => torch::devices("xpu"),
         (_, Ok(count @ 1..=1024)) => Ok(count),
-        _ => Err("expected 1 to 1024, auto, cpu, gpu or xpu".into()),
+        _ => bail!("expected 1 to 1024, auto, cpu, gpu or xpu"),
     }
 }

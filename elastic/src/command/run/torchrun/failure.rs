@@ -10,6 +10,7 @@ use std::{
     time::SystemTime,
 };
 
+use anyhow::{Context, Result};
 use serde_json::Value;
 
 pub(super) const ERROR_FILE: &str = "TORCHELASTIC_ERROR_FILE";
@@ -59,7 +60,7 @@ impl Failure {
     }
 
     /// Copies the error to the launcher's own error file, from which schedulers read it.
-    pub(super) fn pass_on(mut self) -> Result<(), String> {
+    pub(super) fn pass_on(mut self) -> Result<()> {
         let path = env::var_os(ERROR_FILE).filter(|path| !path.is_empty());
         let Some(path) = path.filter(|_| !self.data.is_null()) else { return Ok(()) };
         let code = self.status.code().or(self.status.signal().map(|signal| -signal));
@@ -67,6 +68,6 @@ impl Failure {
             message.insert("errorCode".into(), code.into());
         }
         fs::write(&path, self.data.to_string())
-            .map_err(|error| format!("{ERROR_FILE}: cannot write {}: {error}", path.display()))
+            .with_context(|| format!("{ERROR_FILE}: cannot write {}", path.display()))
     }
 }

@@ -27,6 +27,7 @@ use actors::{
     },
     unstable::{EntryPolicy, Notice, UNKNOWN_DEADLINE},
 };
+use anyhow::{Context, Result};
 use job::unstable::Event;
 use nix::sys::signal::Signal;
 use tokio::{
@@ -52,29 +53,28 @@ use crate::{
 /// this much later.
 const VOTE: Duration = Duration::from_secs(5);
 
-pub(crate) fn run(args: TorchrunArgs) -> Exit {
+pub(crate) fn run(args: TorchrunArgs) -> Result<Exit> {
     if let Some(shell) = args.print_completion {
-        return completions::run(shell);
+        return Ok(completions::run(shell));
     }
-    match start(args) {
-        Ok(Outcome::Finished) => Exit::Finished,
-        Ok(Outcome::Stopped | Outcome::Interrupted) => Exit::Interrupted,
-        Ok(Outcome::Left) => Exit::Left,
-        Ok(Outcome::Failed(why, _)) => fail(Exit::Failed, &why),
-        Ok(Outcome::Refused(why)) => fail(Exit::DoNotRequeue, &why),
-        Ok(Outcome::Fenced(why)) => {
+    Ok(match start(args)? {
+        Outcome::Finished => Exit::Finished,
+        Outcome::Stopped | Outcome::Interrupted => Exit::Interrupted,
+        Outcome::Left => Exit::Left,
+        Outcome::Failed(why, _) => fail(Exit::Failed, &why),
+        Outcome::Refused(why) => fail(Exit::DoNotRequeue, &why),
+        Outcome::Fenced(why) => {
             fail(Exit::Fenced, &format!("this node was evicted: {why}; start it again to rejoin"))
         }
-        Err(why) => fail(Exit::Usage, &why),
-    }
+    })
 }
 
-fn start(args: TorchrunArgs) -> Result<Outcome, String> {
+fn start(args: TorchrunArgs) -> Result<Outcome> {
     let (flags, signals, grace) = (args.check()?, args.signals()?, args.grace()?);
     let rendezvous = Rendezvous::new(&args)?;
     let keys = rendezvous.ignored.iter().map(|key| format!("--rdzv-conf {key}"));
     let ignored: Vec<_> = flags.into_iter().map(str::to_owned).chain(keys).collect();
-    console::detach().map_err(|error| format!("cannot start a thread: {error}"))?;
+    console::detach().context("cannot start a thread")?;
     if !ignored.is_empty() {
         console::err(&format!("elastic: note: these have no effect: {}", ignored.join(", ")));
     }
@@ -83,7 +83,7 @@ fn start(args: TorchrunArgs) -> Result<Outcome, String> {
     super::logs::start(&node.folder)?;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
+    let runtime = runtime.context("cannot start the runtime")?;
     let outcome = runtime.block_on(serve(&mut node, &rendezvous, &signals, grace, min_growth));
     runtime.shutdown_background();
     outcome
@@ -95,7 +95,7 @@ async fn serve(
     signals: &[Signal],
     grace: Duration,
     min_growth: u32,
-) -> Result<Outcome, String> {
+) -> Result<Outcome> {
     let options = node.options.clone();
     let folder = &node.folder;
     let (wish, wishes) = mpsc::channel(4);
@@ -109,7 +109,7 @@ async fn serve(
             continue;
         }
         let mut received = signal(SignalKind::from_raw(kind as i32))
-            .map_err(|error| format!("--signals-to-handle {kind}: {error}"))?;
+            .with_context(|| format!("--signals-to-handle {kind}"))?;
         let (wish, folder) = (wish.clone(), folder.to_owned());
         let source = node.preemption.clone();
         let preempted = Arc::clone(&preempted);
@@ -144,7 +144,7 @@ async fn serve(
             if let Notice::Event { state, .. } | Notice::Joined { state } = &notice {
                 sealed.fetch_or(state.is_sealed(), Ordering::Relaxed);
             }
-            if let Some(line) = describe(notice, last_call, min_growth) {
+            if let Some(line) = notice_line(notice, last_call, min_growth) {
                 console::err(&format!("elastic: {line}"));
             }
         }
@@ -161,7 +161,7 @@ async fn serve(
     };
     tokio::select! {
         ending = actors::unstable::serve(options, &policy, wishes, notices, None) => {
-            Ok(match ending.map_err(|error| error.to_string())?.ended.outcome {
+            Ok(match ending?.ended.outcome {
                 // Nobody asked for this stop, so the node should be replaced.
                 Outcome::Stopped if preempted.get().is_some() => Outcome::Left,
                 outcome => outcome,
@@ -183,7 +183,7 @@ async fn end_script(signal: Signal, folder: &Path, grace: Duration) {
     }
 }
 
-fn describe(notice: Notice, last_call: Duration, min_growth: u32) -> Option<String> {
+fn notice_line(notice: Notice, last_call: Duration, min_growth: u32) -> Option<String> {
     match notice {
         Notice::Joined { .. } if min_growth > 0 => Some(format!(
             "a running script takes further nodes once they add {min_growth}% (--min-growth), or \

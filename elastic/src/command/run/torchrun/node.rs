@@ -8,6 +8,7 @@ use std::{
 };
 
 use actors::agent::Options;
+use anyhow::{Context, Result, anyhow};
 use job::NodeId;
 use tempfile::{NamedTempFile, TempDir};
 use uuid::Uuid;
@@ -38,15 +39,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(mut args: TorchrunArgs, rendezvous: &Rendezvous) -> Result<Self, String> {
+    pub(super) fn new(mut args: TorchrunArgs, rendezvous: &Rendezvous) -> Result<Self> {
         let endpoint = &rendezvous.endpoint;
         let default = Path::new("outputs/torchrun").join(file_name(&args.rdzv_id));
         let temporary = (endpoint.is_none() && args.dump_folder.is_none()).then(TempDir::new);
-        let temporary = temporary.transpose().map_err(|error| format!("TMPDIR: {error}"))?;
+        let temporary = temporary.transpose().context("TMPDIR")?;
         let lasting = args.dump_folder.clone().unwrap_or(default);
         let home = temporary.as_ref().map_or(lasting.as_path(), TempDir::path);
         let unusable =
-            |error: io::Error| format!("cannot use {}: {error}: set --dump-folder", home.display());
+            |error: io::Error| anyhow!("cannot use {}: {error}: set --dump-folder", home.display());
         let host = host_name()?;
         fs::create_dir_all(home).map_err(unusable)?;
         let dump = match endpoint.as_ref().filter(|_| args.dump_folder.is_none()) {
@@ -65,7 +66,9 @@ impl Node {
         let loopback = first.trim_matches(['[', ']']).parse().ok().filter(IpAddr::is_loopback);
         args.local_addr = args.local_addr.or(loopback.map(|ip| ip.to_string()));
         let ip = match &args.local_addr {
-            Some(name) => resolve(name).ok_or(format!("--local-addr {name} does not resolve"))?,
+            Some(name) => {
+                resolve(name).with_context(|| format!("--local-addr {name} does not resolve"))?
+            }
             None if first.starts_with('[') => IpAddr::from([0_u16; 8]),
             None => IpAddr::from([0_u8; 4]),
         };
@@ -99,16 +102,17 @@ impl Node {
             nodes: Some(args.nnodes),
             join: vec![format!("{first}:{port}")],
             listen: Some(SocketAddr::new(ip, if index == 0 { port } else { 0 }).to_string()),
-            node_id: Some(NodeId::new(&name).map_err(|error| error.to_string())?),
+            node_id: Some(NodeId::new(&name)?),
             token: Some(token),
             overrides,
             ..RunArgs::default()
         };
-        let resolved = run.load().map_err(|error| error.to_string())?;
+        let resolved = run.load()?;
         let preemption = preemption::Source::new(&resolved.config)?;
         let (mut options, _) = options(&run, &resolved)?;
         if endpoint.is_none() {
-            (options.founds, options.join) = (true, Vec::new());
+            options.founds = true;
+            options.join.clear();
         }
         options.difference = |_, _| OTHER_JOB.into();
         if let Some(join) = rendezvous.join {
@@ -138,7 +142,7 @@ impl Node {
             rendezvous: rendezvous.clone(),
             args,
         };
-        let json = serde_json::to_string(&launch).map_err(|error| error.to_string())?;
+        let json = serde_json::to_string(&launch)?;
         options.worker_environment =
             vec![script::share_console()?, (supervisor::ARGUMENTS.into(), json)];
         Ok(Self { options, folder, preemption, _name_lock: lock, _temporary: temporary })

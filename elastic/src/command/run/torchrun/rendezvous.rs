@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
 use super::{TorchrunArgs, args::seconds};
@@ -28,7 +29,7 @@ pub(super) struct Rendezvous {
 }
 
 impl Rendezvous {
-    pub(super) fn new(args: &TorchrunArgs) -> Result<Self, String> {
+    pub(super) fn new(args: &TorchrunArgs) -> Result<Self> {
         let named = args.rdzv_endpoint.as_deref().filter(|text| !text.is_empty());
         let backend = args.rdzv_backend.as_deref();
         let is_static = named.is_none() || backend == Some("static");
@@ -44,7 +45,7 @@ impl Rendezvous {
         } else {
             let (host, port) = address()?;
             let control = match (is_static, port) {
-                (_, 0) => return Err("--master-port 0: several nodes need a fixed port".into()),
+                (_, 0) => bail!("--master-port 0: several nodes need a fixed port"),
                 (false, _) => port,
                 (true, _) if port >= 1024 + CONTROL_OFFSET => port - CONTROL_OFFSET,
                 (true, _) => port + CONTROL_OFFSET,
@@ -57,7 +58,7 @@ impl Rendezvous {
         let pairs = args.rdzv_conf.as_deref().unwrap_or_default().split(',');
         for pair in pairs.filter(|pair| !pair.trim().is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let time = || seconds(value.trim()).map_err(|why| format!("--rdzv-conf {pair}: {why}"));
+            let time = || seconds(value.trim()).with_context(|| format!("--rdzv-conf {pair}"));
             match key.trim() {
                 "last_call_timeout" => found.last_call = time()?,
                 "join_timeout" => found.join = Some(time()?),
@@ -72,11 +73,11 @@ impl Rendezvous {
     }
 }
 
-fn parse_endpoint(text: &str) -> Result<(String, u16), String> {
+fn parse_endpoint(text: &str) -> Result<(String, u16)> {
     let parts = text.rsplit_once(':').filter(|_| !text.ends_with(']'));
     let (host, port) = parts.unwrap_or((text, "29400"));
     match port.parse() {
         Ok(port @ 1..) => Ok((host.into(), port)),
-        _ => Err(format!("--rdzv-endpoint {text}: expected a port from 1 to 65535")),
+        _ => bail!("--rdzv-endpoint {text}: expected a port from 1 to 65535"),
     }
 }

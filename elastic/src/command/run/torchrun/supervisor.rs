@@ -12,6 +12,7 @@ use std::{
 };
 
 use actors::worker::{Applied, Factory, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
+use common::error::describe;
 use config::Config;
 use job::{
     NodeId, Step, Token, codec,
@@ -108,8 +109,9 @@ impl Factory for SupervisorFactory {
     fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
         let config: Config =
             serde_json::from_str(&start.config).map_err(|error| error.to_string())?;
-        let settings = config.worker_settings(Digests { dataset: [0; 32], arithmetic: [0; 32] })?;
-        for signal in self.0.args.signals()? {
+        let digests = Digests { dataset: [0; 32], arithmetic: [0; 32] };
+        let settings = config.worker_settings(digests).map_err(describe)?;
+        for signal in self.0.args.signals().map_err(describe)? {
             // SAFETY: no handler is installed. Schedulers signal every process of a job.
             unsafe { nix::libc::signal(signal as i32, nix::libc::SIG_IGN) };
         }
@@ -227,8 +229,8 @@ impl Supervisor {
                 .say(&format!("elastic: restart {count} of {limit}: {SCRIPT_FAILED} {why}"));
         }
         self.gave_up = Some(format!("{SCRIPT_FAILED} {why} (--max-restarts is {limit})"));
-        if let Some(Err(why)) = self.failed_rank.take().map(Failure::pass_on) {
-            self.console.say(&format!("elastic: {why}"));
+        if let Some(Err(error)) = self.failed_rank.take().map(Failure::pass_on) {
+            self.console.say(&format!("elastic: {}", describe(error)));
         }
     }
 

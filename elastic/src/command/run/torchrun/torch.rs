@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow, bail};
+use common::error::describe;
 use config::{python, query};
 
 /// torch has no public function for this, and its first parameter has been renamed.
@@ -15,28 +17,27 @@ print([sorted(find(**{index: i}, numa_options=options)) for i in range(int(sys.a
 ";
 
 /// The last line that `code` prints, as JSON.
-fn ask<T: serde::de::DeserializeOwned>(code: &str, arguments: &[&str]) -> Result<T, String> {
+fn ask<T: serde::de::DeserializeOwned>(code: &str, arguments: &[&str]) -> Result<T> {
     let last = |text: &str| text.lines().next_back().unwrap_or_default().to_owned();
     let [answer, _] = query(Path::new(&python()), &[&["-c", code][..], arguments].concat())
-        .map_err(|why| format!("{}: {}", python().display(), last(&why)))?;
-    serde_json::from_str(&last(&answer)).map_err(|_| format!("torch answered {answer:?}"))
+        .map_err(|error| anyhow!("{}: {}", python().display(), last(&describe(error))))?;
+    serde_json::from_str(&last(&answer)).map_err(|_| anyhow!("torch answered {answer:?}"))
 }
 
 /// The number of devices of `torch.MODULE`.
-pub(super) fn devices(module: &str) -> Result<u32, String> {
+pub(super) fn devices(module: &str) -> Result<u32> {
     match ask(&format!("import torch; print(torch.{module}.device_count())"), &[])? {
-        0 => Err(format!("torch.{module} finds no device on this machine")),
+        0 => bail!("torch.{module} finds no device on this machine"),
         count => Ok(count),
     }
 }
 
 /// The CPUs of each local rank under `--numa-binding`.
-pub(super) fn numa_cpus(mode: &str, processes: u32) -> Result<Vec<Vec<usize>>, String> {
-    let failed = |why: &str| format!("--numa-binding {mode}: {why}");
-    let cpus: Vec<Vec<usize>> =
-        ask(NUMA_CPUS, &[mode, &processes.to_string()]).map_err(|why| failed(&why))?;
-    match cpus.iter().position(Vec::is_empty) {
-        Some(rank) => Err(failed(&format!("no allowed CPU is near the device of rank {rank}"))),
-        None => Ok(cpus),
+pub(super) fn numa_cpus(mode: &str, processes: u32) -> Result<Vec<Vec<usize>>> {
+    let cpus: Vec<Vec<usize>> = ask(NUMA_CPUS, &[mode, &processes.to_string()])
+        .with_context(|| format!("--numa-binding {mode}"))?;
+    if let Some(rank) = cpus.iter().position(Vec::is_empty) {
+        bail!("--numa-binding {mode}: no allowed CPU is near the device of rank {rank}");
     }
+    Ok(cpus)
 }

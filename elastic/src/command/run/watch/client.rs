@@ -1,7 +1,9 @@
 //! Blocking HTTP requests with JSON bodies. Errors never quote a URL, which may be a secret.
 
-use std::{error::Error, time::Duration};
+use std::time::Duration;
 
+use anyhow::{Context, Result};
+use common::error::describe;
 use reqwest::{
     Certificate, Client, Identity, RequestBuilder, StatusCode, Url, header::CONTENT_TYPE,
     redirect::Policy,
@@ -10,18 +12,19 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use super::outbox::Failure;
+use crate::http::root_cause;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE: usize = 4 << 20;
 
 /// The HTTP or HTTPS URL in an environment variable, if that is set.
-pub(super) fn url_in(variable: &str) -> Result<Option<Url>, String> {
+pub(super) fn url_in(variable: &str) -> Result<Option<Url>> {
     let Some(text) = std::env::var_os(variable).filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
     let url = text.to_str().and_then(|text| Url::parse(text.trim()).ok());
     let url = url.filter(|url| ["http", "https"].contains(&url.scheme()));
-    url.map(Some).ok_or_else(|| format!("{variable} must be an http:// or https:// URL"))
+    url.map(Some).with_context(|| format!("{variable} must be an http:// or https:// URL"))
 }
 
 /// A client that is created by its first request: most nodes never send one.
@@ -53,7 +56,10 @@ impl Http {
     ) -> Result<(StatusCode, Value), Failure> {
         let (client, runtime) = match &mut self.made {
             Some(made) => made,
-            empty => empty.insert(create(url, self.tls.clone()).map_err(Failure::Transient)?),
+            empty => {
+                let made = create(url, self.tls.clone());
+                empty.insert(made.map_err(|error| Failure::Transient(describe(error)))?)
+            }
         };
         let request = build(client, url.clone()).header(CONTENT_TYPE, "application/json");
         let answer = runtime.block_on(async {
@@ -63,7 +69,8 @@ impl Http {
             }
             Ok((response.status(), serde_json::from_slice(&body).unwrap_or_default()))
         });
-        let (status, body) = answer.map_err(|error| Failure::Transient(cause(error)))?;
+        let (status, body) =
+            answer.map_err(|error| Failure::Transient(describe(root_cause(error))))?;
         let is_busy =
             [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status);
         if is_busy || status.is_server_error() {
@@ -73,7 +80,7 @@ impl Http {
     }
 }
 
-fn create(url: &Url, tls: Tls) -> Result<(Client, Runtime), String> {
+fn create(url: &Url, tls: Tls) -> Result<(Client, Runtime)> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     // A pooled connection would be stale: the runtime does not run between requests.
     let mut client =
@@ -89,11 +96,5 @@ fn create(url: &Url, tls: Tls) -> Result<(Client, Runtime), String> {
     }
     client = client.tls_danger_accept_invalid_certs(tls.is_insecure);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    Ok((client.build().map_err(cause)?, runtime.map_err(|error| error.to_string())?))
-}
-
-fn cause(error: reqwest::Error) -> String {
-    let error = error.without_url();
-    let chain = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
-    chain.last().map(ToString::to_string).unwrap_or_default()
+    Ok((client.build().map_err(root_cause)?, runtime?))
 }

@@ -8,6 +8,8 @@ use std::{
 };
 
 use actors::unstable::command::{Checkpoint, Client, Executor, Exit, Task, TaskResult, queue};
+use anyhow::{Context, Result, anyhow};
+use common::error::describe;
 use config::Config;
 use dcp::{Dir, Folder};
 use job::JobId;
@@ -72,7 +74,7 @@ impl Executor for Runner<'_> {
 
 impl AfterCheckpoint {
     /// Starts the command's thread.
-    pub(super) fn start(self, received: Received) -> Result<(Client, Closer), String> {
+    pub(super) fn start(self, received: Received) -> Result<(Client, Closer)> {
         let (client, server) = queue();
         let closer = Closer::spawn(("checkpoint.command", "checkpoints"), move |status| {
             server.run(&mut Runner { command: self, folder: None, status, received })
@@ -85,7 +87,7 @@ impl AfterCheckpoint {
         let step = checkpoint.position.step;
         let mut child = match self.spawn(checkpoint.job, &checkpoint.path, step) {
             Ok(child) => child,
-            Err(why) => return Some(TaskResult::Error(why)),
+            Err(error) => return Some(TaskResult::Error(describe(error))),
         };
         let (exit, why) = match self.wait(&mut child, step, status) {
             Ok(Some(ended)) if ended.success() => return Some(TaskResult::Exited(Exit::Succeeded)),
@@ -97,31 +99,26 @@ impl AfterCheckpoint {
                 None,
                 "killed, because this node exits; the next leader or start runs it again".into(),
             ),
-            Err(why) => (Some(Exit::Failed), why),
+            Err(error) => (Some(Exit::Failed), describe(error)),
         };
         warn(&format!("checkpoint.command: step {step}: {why}"));
         exit.map(TaskResult::Exited)
     }
 
-    fn spawn(&self, job: JobId, path: &Path, step: u64) -> Result<Child, String> {
+    fn spawn(&self, job: JobId, path: &Path, step: u64) -> Result<Child> {
         let words = self.config.checkpoint_command(&path.to_string_lossy(), step)?;
-        let (program, arguments) = words.split_first().ok_or("it is empty")?;
+        let (program, arguments) = words.split_first().context("it is empty")?;
         let mut command = Command::new(program);
         log_to(command.args(arguments).stdin(Stdio::null()), &self.log)
             .env("ELASTIC_CHECKPOINT", path)
             .env("ELASTIC_CHECKPOINT_STEP", step.to_string())
             .env("ELASTIC_JOB_ID", job.to_string());
         die_with_launcher(&mut command);
-        command.spawn().map_err(|error| format!("cannot start {program}: {error}"))
+        command.spawn().with_context(|| format!("cannot start {program}"))
     }
 
     /// `None` if this node exits first.
-    fn wait(
-        &self,
-        child: &mut Child,
-        step: u64,
-        status: &Status,
-    ) -> Result<Option<ExitStatus>, String> {
+    fn wait(&self, child: &mut Child, step: u64, status: &Status) -> Result<Option<ExitStatus>> {
         let (began, limit) = (Instant::now(), self.config.checkpoint.command_timeout_s);
         let mut next_line = Duration::from_secs(1);
         let result = loop {
@@ -133,10 +130,10 @@ impl AfterCheckpoint {
                     clock(time)
                 ));
             }
-            match child.try_wait().map_err(|error| error.to_string())? {
+            match child.try_wait()? {
                 Some(ended) => return Ok(Some(ended)),
                 None if time.as_secs_f64() > limit => {
-                    break Err(format!("killed after {limit} s (checkpoint.command_timeout_s)"));
+                    break Err(anyhow!("killed after {limit} s (checkpoint.command_timeout_s)"));
                 }
                 None if status.sleep(POLL) => {}
                 None => break Ok(None),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Context, Result, anyhow};
 use reqwest::{Certificate, Identity, Method, StatusCode, Url};
 use serde_json::{Value, json};
 
@@ -12,6 +13,7 @@ use super::{
     tracker::{End, Entry, Point, Run, number},
 };
 use crate::command::run::tensorboard::{LOSS, VALIDATION};
+use crate::launch::allocation::variable;
 
 const URI: &str = "MLFLOW_TRACKING_URI";
 const TAG: &str = "elastic.job";
@@ -28,16 +30,12 @@ pub(super) struct Mlflow {
     shown: Shown,
 }
 
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
 /// The TLS variables of MLflow's own client.
-fn tls() -> Result<Tls, String> {
-    fn read<T>(name: &str, parse: fn(&[u8]) -> reqwest::Result<T>) -> Result<Option<T>, String> {
+fn tls() -> Result<Tls> {
+    fn read<T>(name: &str, parse: fn(&[u8]) -> reqwest::Result<T>) -> Result<Option<T>> {
         let Some(path) = variable(name) else { return Ok(None) };
-        let bytes = std::fs::read(&path).map_err(|error| format!("{name} = {path}: {error}"))?;
-        parse(&bytes).map(Some).map_err(|_| format!("{name} = {path}: it is not a valid PEM file"))
+        let bytes = std::fs::read(&path).with_context(|| format!("{name} = {path}"))?;
+        parse(&bytes).map(Some).map_err(|_| anyhow!("{name} = {path}: it is not a valid PEM file"))
     }
     let insecure = variable("MLFLOW_TRACKING_INSECURE_TLS").map(|text| text.to_lowercase());
     Ok(Tls {
@@ -48,8 +46,8 @@ fn tls() -> Result<Tls, String> {
 }
 
 impl Mlflow {
-    pub(super) fn new(dump_folder: &Path) -> Result<Self, String> {
-        let server = url_in(URI)?.ok_or_else(|| format!("{URI} is not set"))?;
+    pub(super) fn new(dump_folder: &Path) -> Result<Self> {
+        let server = url_in(URI)?.with_context(|| format!("{URI} is not set"))?;
         Ok(Self {
             server,
             http: Http::with(tls()?),

@@ -27,6 +27,8 @@ use actors::{
         stall,
     },
 };
+use anyhow::Result;
+use common::error::describe;
 use config::Config;
 use job::{
     NodeId,
@@ -92,7 +94,7 @@ impl Watch {
         options: &Options,
         folder: &Path,
         received: &Received,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let Options { node, dump_folder, checkpoint_folder, .. } = options;
         let name = name(config, dump_folder);
         let command = config.checkpoint.command.is_some().then(|| AfterCheckpoint {
@@ -102,11 +104,11 @@ impl Watch {
         });
         let wandb = config.metrics.enable_wandb;
         let wandb = wandb.then(|| Wandb::new(dump_folder.clone(), folder.join("wandb.log")));
-        let mlflow =
-            config.metrics.enable_mlflow.then(|| Mlflow::new(dump_folder)).and_then(|made| {
-                made.inspect_err(|why| warn(&format!("metrics.enable_mlflow has no effect: {why}")))
-                    .ok()
-            });
+        let mlflow = config.metrics.enable_mlflow.then(|| Mlflow::new(dump_folder));
+        let mlflow = mlflow.transpose().unwrap_or_else(|error| {
+            warn(&format!("metrics.enable_mlflow has no effect: {}", describe(error)));
+            None
+        });
         let (client, command) = command.map(|it| it.start(received.clone())).transpose()?.unzip();
         Ok(Self(Arc::new(Mutex::new(Destinations {
             alerts: Alerts::start(&name, node.as_str())?,

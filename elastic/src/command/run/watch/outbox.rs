@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result};
+
 use crate::console;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -112,7 +114,7 @@ pub(super) struct Closer {
 }
 
 impl<S: Sink> Outbox<S> {
-    pub(super) fn start(sink: S) -> Result<Self, String> {
+    pub(super) fn start(sink: S) -> Result<Self> {
         let items = Arc::default();
         let theirs = Arc::clone(&items);
         let run = move |status: &Arc<Status>| {
@@ -204,16 +206,15 @@ impl Closer {
     pub(super) fn spawn(
         names: (&'static str, &'static str),
         run: impl FnOnce(&Arc<Status>) + Send + 'static,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let status = Arc::<Status>::default();
         let theirs = Arc::clone(&status);
         let thread = std::thread::Builder::new().name("outbox".into()).spawn(move || {
             run(&theirs);
             theirs.advance(Stage::Done);
         });
-        thread
-            .map(|_| Self { names, status })
-            .map_err(|error| format!("cannot start a thread: {error}"))
+        thread.context("cannot start a thread")?;
+        Ok(Self { names, status })
     }
 
     /// Lets the thread end once it has delivered what is queued.

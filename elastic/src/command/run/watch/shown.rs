@@ -59,8 +59,8 @@ impl Shown {
 
     /// Call it once the points are delivered. A failure only costs repeated points.
     pub(super) fn store(&self) {
-        let (draft, json) =
-            (self.file.with_extension("draft"), serde_json::json!([self.run, self.latest]));
+        let draft = self.file.with_extension("draft");
+        let json = serde_json::json!([self.run, self.latest]);
         let _ = fs::write(&draft, json.to_string()).and_then(|()| fs::rename(&draft, &self.file));
     }
 }

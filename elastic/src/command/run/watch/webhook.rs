@@ -7,6 +7,7 @@ use actors::unstable::{
     Vitals,
     stall::{self, Change},
 };
+use anyhow::Result;
 use job::unstable::{
     Event, JobState,
     record::{Condition, Overview, StopCause},
@@ -69,7 +70,7 @@ impl Alert {
 
 impl Alerts {
     /// None unless the variable is set.
-    pub(super) fn start(name: &str, node: &str) -> Result<Option<Self>, String> {
+    pub(super) fn start(name: &str, node: &str) -> Result<Option<Self>> {
         let Some(url) = url_in(URL)? else { return Ok(None) };
         let (name, node) = (name.to_owned(), node.to_owned());
         let outbox = Outbox::start(Webhook { url, name, node, http: Http::default(), sent: None })?;
