@@ -1,5 +1,5 @@
-//! The small files of a model: configuration, tokenizer and chat templates. A job keeps a copy
-//! next to its checkpoints, so that restarts and exports do not depend on the source.
+//! A model's assets: its configuration, tokenizer and chat templates. A job keeps a copy next to
+//! its checkpoints, so that restarts and exports do not depend on the source.
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
 
@@ -23,8 +23,7 @@ const NAMES: [&str; 11] = [
     "vocab.json",
 ];
 const TEMPLATES: &str = "additional_chat_templates";
-/// Bytes of one file.
-const LIMIT: u64 = 256 << 20;
+const MAX_BYTES: u64 = 256 << 20;
 
 /// File contents by name.
 pub type Assets = BTreeMap<String, Vec<u8>>;
@@ -42,14 +41,17 @@ pub fn read(folder: &Path) -> Result<Assets> {
     let mut files = Assets::new();
     let dir = Dir::at(folder)?;
     for name in list(&dir)? {
-        let bytes =
-            if is_url(folder) { dir.read(&name, LIMIT)? } else { read_file(&folder.join(&name))? };
+        let bytes = if is_url(folder) {
+            dir.read(&name, MAX_BYTES)?
+        } else {
+            read_file(&folder.join(&name))?
+        };
         files.insert(name, bytes);
     }
     if super::litgpt::is_model(folder) {
         super::litgpt::replace_config(folder, &mut files);
     } else if super::peft::is_adapter(folder)
-        // Its own tokenizer is of use without its base model, too.
+        // If the base model is unavailable, the adapter's own tokenizer is still useful.
         && let Ok(adapter) = super::peft::Adapter::read(folder, super::Files::Assets)
     {
         files.remove(super::CONFIG_FILE);
@@ -86,8 +88,8 @@ pub fn overlay(mut base: Assets, over: Assets) -> Assets {
 pub(super) fn read_file(path: &Path) -> Result<Vec<u8>> {
     let context = || format!("cannot read {}", path.display());
     let metadata = path.metadata().with_context(context)?;
-    if !metadata.is_file() || metadata.len() > LIMIT {
-        bail!("{} must be a file of at most {} MiB", path.display(), LIMIT >> 20);
+    if !metadata.is_file() || metadata.len() > MAX_BYTES {
+        bail!("{} must be a file of at most {} MiB", path.display(), MAX_BYTES >> 20);
     }
     fs::read(path).with_context(context)
 }

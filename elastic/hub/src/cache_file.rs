@@ -1,4 +1,4 @@
-//! Adds a file to the hub's cache, which several nodes may share.
+//! Adds a blob (a downloaded file) to the Hugging Face cache, which several nodes may share.
 //!
 //! Locks only save work: on some Lustre, GPFS and NFS mounts they fail, or exclude nobody. So each
 //! process writes a file of its own, and renames it when it is complete.
@@ -11,19 +11,19 @@ use std::{
     time::Duration,
 };
 
-/// Not the Python client's `incomplete`, whose files need not be written in order.
+/// Differs from the Python client's `incomplete`, whose files may be written out of order.
 const EXTENSION: &str = "partial";
 /// A file that has not grown for this long has no writer.
 const ABANDONED_AFTER: Duration = Duration::from_secs(20 * 60);
 
-/// Waits for other downloads of the same file, if the file system can.
+/// Waits for other downloads of the same file, if the file system supports locks.
 pub(super) fn lock(path: &Path) -> io::Result<File> {
     let file = File::create(path)?;
     let _ = file.lock();
     Ok(file)
 }
 
-/// A symlink to `target` beside `blob`, unless the file system has none.
+/// Creates a temporary symlink to `target` beside `blob`. `None` if symlinks are unsupported.
 pub(super) fn symlink(target: &str, blob: &Path) -> io::Result<Option<Partial>> {
     let path = blob.with_extension(format!("{}.link", uuid::Uuid::new_v4().simple()));
     match std::os::unix::fs::symlink(target, &path) {
@@ -37,22 +37,22 @@ pub(super) fn symlink(target: &str, blob: &Path) -> io::Result<Option<Partial>> 
 /// A temporary file of this process. Unless it can be resumed, it is removed when it is dropped.
 pub(super) struct Partial {
     path: PathBuf,
-    /// The blob, if its downloads continue one another.
+    /// The path of the finished blob, if a later download may resume this file.
     resumes: Option<PathBuf>,
 }
 
 impl Partial {
-    /// A file for `blob`. If it `resumes`, it starts with the most that any process has downloaded.
+    /// Creates a file for `blob`. With `resumes`, it continues the longest unfinished download.
     pub(super) fn create(blob: &Path, resumes: bool) -> io::Result<Self> {
-        let writer = writer(&std::process::id().to_string()).unwrap_or_default();
+        let writer = process_identity(&std::process::id().to_string()).unwrap_or_default();
         let unique = uuid::Uuid::new_v4().simple();
         let path = blob.with_extension(format!("{writer}_{unique}.{EXTENSION}"));
         let others = if resumes { partial_files(blob) } else { Vec::new() };
         let length = |path: &&PathBuf| path.metadata().map_or(0, |metadata| metadata.len());
         if let Some(longest) = others.iter().max_by_key(length) {
-            let is_taken = is_abandoned(longest) && fs::rename(longest, &path).is_ok();
-            // Its writer may be alive. Without room for a copy, the download starts again.
-            if !is_taken && fs::copy(longest, &path).is_err() {
+            let is_moved = is_abandoned(longest) && fs::rename(longest, &path).is_ok();
+            // Copy a file whose writer may be alive. If the copy fails, start from zero.
+            if !is_moved && fs::copy(longest, &path).is_err() {
                 let _ = fs::remove_file(&path);
             }
         }
@@ -102,7 +102,7 @@ fn partial_files(blob: &Path) -> Vec<PathBuf> {
 }
 
 /// Identifies a process as `SCOPE-PID-START`, if it is running.
-fn writer(pid: &str) -> Option<String> {
+fn process_identity(pid: &str) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let start_time = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
     Some(format!("{}-{pid}-{start_time}", scope()?))
@@ -123,12 +123,12 @@ fn scope() -> Option<String> {
     Some(format!("{:08x}", crc32c::crc32c(text.as_bytes())))
 }
 
-/// Whether its writer is seen to have ended, or has long been silent.
+/// Whether the process in the file's name has exited, or the file has long been unchanged.
 fn is_abandoned(path: &Path) -> bool {
     let has_ended = || {
         let recorded = path.to_str()?.rsplit('.').nth(1)?.split_once('_')?.0;
         let pid = recorded.strip_prefix(&scope()?)?.split('-').nth(1)?;
-        Some(writer(pid).as_deref() != Some(recorded))
+        Some(process_identity(pid).as_deref() != Some(recorded))
     };
     let modified = path.metadata().and_then(|metadata| metadata.modified());
     has_ended() == Some(true)

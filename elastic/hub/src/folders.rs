@@ -7,12 +7,11 @@ use std::{
 
 use dcp::Dir;
 
-/// Bytes of one read when objects are copied.
-const PIECE: u64 = 64 << 20;
+const CHUNK_BYTES: u64 = 64 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Copies `source` to the folder `name` of a bucket, with retries for as long as `timeout`. An
-/// earlier folder is moved aside.
+/// Copies `source` to the folder `name` of a bucket, and retries until `timeout`. An existing
+/// folder of that name is moved to `name.old-N`.
 pub fn upload(
     source: &Path,
     bucket: &Path,
@@ -73,9 +72,12 @@ fn copy(from: &Dir, to: &Dir) -> Result<(), dcp::Error> {
         }
         let (object, mut upload) = (from.open(&name)?, to.create(&name)?);
         let failed = |source| dcp::Error::Io { action: "copy", path: from.path_of(&name), source };
-        for at in (0..object.len()).step_by(PIECE as usize) {
-            let mut piece = vec![0; PIECE.min(object.len() - at) as usize];
-            object.read_at(at, &mut piece).and_then(|()| upload.write(&piece)).map_err(failed)?;
+        for offset in (0..object.len()).step_by(CHUNK_BYTES as usize) {
+            let mut chunk = vec![0; CHUNK_BYTES.min(object.len() - offset) as usize];
+            object
+                .read_at(offset, &mut chunk)
+                .and_then(|()| upload.write(&chunk))
+                .map_err(failed)?;
         }
         upload.finish().map_err(failed)?;
     }

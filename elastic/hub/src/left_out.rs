@@ -12,10 +12,9 @@ use dcp::{
     unstable::omitted,
 };
 
-/// The rows that are compared at a time.
-const ROWS: u64 = 1024;
+const ROWS_PER_READ: u64 = 1024;
 
-/// Names the vision encoder and the multi-token prediction layers of a model's files.
+/// Prints a note if the files have a vision encoder or multi-token prediction layers.
 pub fn note_other_parts(files: &dyn Source) {
     let parts = Vec::from_iter(omitted(files).into_iter().map(|it| format!("{it}*")));
     if !parts.is_empty() {
@@ -51,13 +50,14 @@ fn differ(model: &dyn Source, first: &Tensor, second: &Tensor) -> Result<bool, E
     let (&[rows, columns], true) = (&first.shape[..], first.shape == second.shape) else {
         return Ok(true);
     };
-    let wide = cast(model, Some(Dtype::F32));
-    for row in (0..rows).step_by(ROWS as usize) {
-        let region = Region { offsets: vec![row, 0], sizes: vec![ROWS.min(rows - row), columns] };
+    let as_f32 = cast(model, Some(Dtype::F32));
+    for row in (0..rows).step_by(ROWS_PER_READ as usize) {
+        let region =
+            Region { offsets: vec![row, 0], sizes: vec![ROWS_PER_READ.min(rows - row), columns] };
         let read = |tensor: &Tensor| {
             let mut bytes = vec![0; 4 * region.elements() as usize];
             let tensor = Tensor { dtype: Dtype::F32, ..tensor.clone() };
-            wide.read(&tensor, &region, &mut bytes).map(|()| bytes)
+            as_f32.read(&tensor, &region, &mut bytes).map(|()| bytes)
         };
         if read(first)? != read(second)? {
             return Ok(true);
@@ -66,7 +66,7 @@ fn differ(model: &dyn Source, first: &Tensor, second: &Tensor) -> Result<bool, E
     Ok(false)
 }
 
-/// A command may open the same model several times.
+/// Prints a line once per process, because a command may open the same model several times.
 pub(crate) fn say_once(line: String) {
     static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(line.clone()) {

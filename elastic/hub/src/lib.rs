@@ -58,7 +58,7 @@ pub fn locate(name: &str, revision: Option<&str>, files: Files) -> Result<PathBu
     Ok(path)
 }
 
-/// The folder of the model that `name` stands for, if it is a model's file, a checkpoint or a job.
+/// Resolves a model's file to its folder, and a checkpoint or job to its exported model, if any.
 pub fn model_behind(name: &str) -> Result<Option<PathBuf>> {
     let path = expand_home(name);
     if !path.exists() || path.join(CONFIG_FILE).exists() || weights::is_model(&path) {
@@ -113,7 +113,7 @@ pub fn parse(bytes: &[u8]) -> Result<Value> {
     Ok(Value::Object(serde_json::from_str(&decode(bytes)?).context("not a JSON object")?))
 }
 
-/// The file for a model that was trained on sequences of `context` tokens.
+/// The `config.json` for a model that was trained on sequences of `context` tokens.
 #[must_use]
 pub fn config(
     shape: &Shape,
@@ -124,7 +124,7 @@ pub fn config(
     new_config(&flavor(shape, context), context, dtype, tokenizer)
 }
 
-/// A flavor of this shape with its default features.
+/// Describes a built-in model size (a flavor): this shape with its default features.
 pub fn flavor(shape: &Shape, context: usize) -> Pretrained {
     Pretrained::new(shape.clone(), Features::of(shape, context))
 }
@@ -165,15 +165,15 @@ pub fn pretty(config: &Value) -> Vec<u8> {
     format!("{config:#}\n").into_bytes()
 }
 
-/// Our name for the model that a `config.json` is of.
+/// Our name for the model family that a `config.json` describes.
 ///
 /// # Errors
-/// One line on an architecture that is none of ours.
+/// If the architecture is not supported.
 pub fn name(config: &Value) -> Result<&'static str, String> {
     format::family(config).map(|family| family.name)
 }
 
-/// The files of a tokenizer; none for bytes.
+/// The names and contents of a tokenizer's files. The byte tokenizer has none.
 #[must_use]
 pub fn tokenizer_files(tokenizer: &Tokenizer) -> Vec<(String, Vec<u8>)> {
     let Some(json) = tokenizer.json() else { return Vec::new() };

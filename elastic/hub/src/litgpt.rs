@@ -20,7 +20,7 @@ pub const CONFIG_FILE: &str = "model_config.yaml";
 /// keys.
 pub type Settings = BTreeMap<String, Value>;
 
-/// Whether a local folder has LitGPT's weights, and not also those that they were converted from.
+/// Whether a local folder has LitGPT's weights, and no complete Hugging Face weights.
 pub fn is_model(folder: &Path) -> bool {
     folder.join(WEIGHTS_FILE).exists() && !weights::are_complete(folder)
 }
@@ -38,8 +38,8 @@ pub fn read(folder: &Path) -> Result<Value> {
     convert().with_context(|| file.display().to_string())
 }
 
-/// Replaces the `config.json` among the files of a folder, but for its special tokens. A folder of
-/// an unsupported model still has a tokenizer.
+/// Replaces the `config.json` in `files` with the result of [`read`], keeping its BOS and EOS IDs.
+/// For an unsupported model it is only removed, so that the tokenizer stays usable.
 pub(super) fn replace_config(folder: &Path, files: &mut assets::Assets) {
     let copied = files.remove(super::CONFIG_FILE).and_then(|bytes| super::parse(&bytes).ok());
     let Ok(mut config) = read(folder) else { return };
@@ -69,7 +69,7 @@ fn flatten(key: &str, yaml: &Yaml, settings: &mut Settings) {
     settings.insert(key.into(), value);
 }
 
-/// Hands out each setting once, so that those without a meaning here remain.
+/// The unread settings. Reading one removes it, so that [`Self::finish`] can refuse the rest.
 struct Fields(Settings);
 
 impl Fields {
@@ -114,7 +114,7 @@ impl Fields {
         })
     }
 
-    /// Requires the default of everything that is left.
+    /// Fails if an unread setting is unknown or differs from its default.
     fn finish(mut self) -> Result<()> {
         let off = "post_attention_norm post_mlp_norm shared_attention_norm rope_interleave \
                    scale_embeddings lm_head_bias attn_bias norm_qk";
@@ -201,7 +201,7 @@ pub fn settings(model: &Pretrained, context: usize) -> Settings {
     let config = super::parse(&super::new_config(model, context, "float32", None));
     let config = config.unwrap_or_default();
     let kind = config["model_type"].as_str().unwrap_or_default();
-    // LitGPT's own export chooses the names of the tensors by this.
+    // LitGPT's own export chooses the tensor names by the model's name.
     let name = match kind {
         "qwen2" => "Qwen2.5",
         "qwen3" | "qwen3_moe" => "Qwen3",
@@ -247,13 +247,13 @@ pub fn settings(model: &Pretrained, context: usize) -> Settings {
 
 /// The text of a `model_config.yaml`.
 pub fn to_yaml(settings: &Settings) -> String {
-    let (mut text, mut open) = (String::new(), "");
+    let (mut text, mut current_dict) = (String::new(), "");
     for (key, value) in settings {
         // PyYAML takes 1e-5 for a string.
         let value = value.as_f64().map_or_else(|| value.to_string(), |number| number.to_string());
         text += &match key.split_once('.') {
             None => format!("{key}: {value}\n"),
-            Some((dict, key)) if std::mem::replace(&mut open, dict) == dict => {
+            Some((dict, key)) if std::mem::replace(&mut current_dict, dict) == dict => {
                 format!("  {key}: {value}\n")
             }
             Some((dict, key)) => format!("{dict}:\n  {key}: {value}\n"),

@@ -9,12 +9,12 @@ use dcp::{
 };
 use rayon::prelude::*;
 
-/// The embedding and the output head.
+/// The names of the embedding and the output head, which have a row for each token.
 pub const VOCABULARY: [&str; 2] = ["tok_embeddings.weight", "output.weight"];
-/// The same in transformers.
+/// The names of the embedding and the output head in transformers.
 pub const HF_VOCABULARY: [&str; 2] = ["model.embed_tokens.weight", "lm_head.weight"];
 
-/// In place of a factor's letter: the rows of trained tokens.
+/// Passed in place of `'A'` or `'B'` to select an adapter's rows of trained tokens.
 const TOKENS: char = 'T';
 
 /// [`Source::read`] as a function.
@@ -29,7 +29,7 @@ pub struct Changes {
     pub has_hf_names: bool,
     /// A weight `W` becomes `W + scale · B A`.
     pub scale: f32,
-    /// The tokens whose rows the adapters hold, as differences.
+    /// The IDs of the trained tokens. The adapters hold a delta for the row of each.
     pub tokens: Vec<usize>,
     /// A smaller vocabulary gets new rows, each the mean of the old ones.
     pub vocab_size: u64,
@@ -44,7 +44,8 @@ pub struct Merged<'a> {
     weights: Weights,
 }
 
-/// Each tensor, the stored one that it comes from, and the value of its new rows.
+/// By name: the merged tensor, its tensor in the base model, and the float32 mean row that fills
+/// new rows (empty unless the vocabulary grows).
 type Weights = BTreeMap<String, (Tensor, Tensor, Vec<[u8; 4]>)>;
 
 /// The name of factor `A` or `B` of the adapter of a weight.
@@ -64,9 +65,10 @@ impl Changes {
         self.factor(self.vocabulary()[1], 'B')?.shape.first().copied()
     }
 
-    /// The changed model, unless a tensor of the adapters does not fit it.
+    /// Returns a view of `base` that merges on each read. Fails if an adapter tensor does not fit.
     pub fn apply<'a>(self, base: Box<dyn Source + 'a>) -> Result<Merged<'a>, Error> {
-        let ([embedding, head], all) = (self.vocabulary(), base.tensors().into_iter());
+        let [embedding, head] = self.vocabulary();
+        let all = base.tensors().into_iter();
         let mut all = BTreeMap::from_iter(all.map(|it| (it.fqn.clone(), it)));
         if self.is_tied {
             all.remove(head);
@@ -93,8 +95,9 @@ impl Changes {
             // The export of a job is float32 throughout.
             if !mean.is_empty() || self.adapters.is_some() {
                 check(is_possible(stored.dtype, Dtype::F32), &fqn, "is not real-valued")?;
-                (tensor.fqn, tensor.path, tensor.dtype) =
-                    (fqn.clone(), vec![(*fqn).into()], Dtype::F32);
+                tensor.fqn = fqn.clone();
+                tensor.path = vec![(*fqn).into()];
+                tensor.dtype = Dtype::F32;
             }
             weights.insert(fqn, (tensor, stored, mean));
         }
@@ -117,13 +120,14 @@ impl Changes {
         self.adapters.as_ref()?.tensor(&name).filter(|it| is_possible(it.dtype, Dtype::F32))
     }
 
-    /// What a region of a weight needs of a factor. It is empty without an adapter.
+    /// Reads the part of a factor that affects `region` of `weight`. Empty without an adapter.
     fn read_factor(&self, weight: &str, which: char, region: &Region) -> Result<Vec<f32>, Error> {
         let Some((adapters, it)) = self.adapters.as_ref().zip(self.factor(weight, which)) else {
             return Ok(Vec::new());
         };
-        let (mut region, inner) = (region.clone(), usize::from(which == 'B'));
-        (region.offsets[inner], region.sizes[inner]) = (0, it.shape[inner]);
+        let mut region = region.clone();
+        let rank_dim = usize::from(which == 'B');
+        (region.offsets[rank_dim], region.sizes[rank_dim]) = (0, it.shape[rank_dim]);
         let mut wide = vec![[0; 4]; region.elements() as usize];
         let bytes = adapters.read_vec(it.fqn, &region)?;
         convert(it.dtype, &bytes, Dtype::F32, wide.as_flattened_mut());
@@ -142,7 +146,8 @@ impl Changes {
         if tensor.dtype != Dtype::F32 || region.is_empty() {
             return read(stored, region, into);
         }
-        let (mut old, values) = (region.clone(), into.as_chunks_mut::<4>().0);
+        let mut old = region.clone();
+        let values = into.as_chunks_mut::<4>().0;
         let width = region.sizes.last().map_or(1, |size| *size as usize);
         if !mean.is_empty() {
             old.sizes[0] = old.sizes[0].min(stored.shape[0].saturating_sub(old.offsets[0]));
@@ -153,12 +158,8 @@ impl Changes {
         if !bytes.is_empty() {
             read(stored, &old, &mut bytes)?;
         }
-        convert(
-            stored.dtype,
-            &bytes,
-            Dtype::F32,
-            values[..old.elements() as usize].as_flattened_mut(),
-        );
+        let old_values = &mut values[..old.elements() as usize];
+        convert(stored.dtype, &bytes, Dtype::F32, old_values.as_flattened_mut());
         let trained = self.read_factor(name, TOKENS, region)?;
         for (id, new) in self.tokens.iter().zip(trained.chunks(width)) {
             let row = id.checked_sub(region.offsets[0] as usize);
@@ -221,8 +222,8 @@ pub fn each_row(
     mut visit: impl FnMut(&[f32]),
 ) -> Result<(), Error> {
     check(is_possible(matrix.dtype, Dtype::F32), &matrix.fqn, "is not real-valued")?;
-    let (model, wide) =
-        (cast(model, Some(Dtype::F32)), Tensor { dtype: Dtype::F32, ..matrix.clone() });
+    let model = cast(model, Some(Dtype::F32));
+    let wide = Tensor { dtype: Dtype::F32, ..matrix.clone() };
     rows.clone().step_by(1024).try_for_each(|first| {
         let sizes = vec![1024.min(rows.end - first), wide.shape[1]];
         let mut bytes = vec![[0; 4]; (sizes[0] * sizes[1]) as usize];
@@ -233,7 +234,7 @@ pub fn each_row(
     })
 }
 
-/// The sum is in a fixed order, so every rank gets the same bits (TRAJ-1).
+/// Averages the rows in a fixed order, so that every rank gets the same bits (TRAJ-1).
 fn mean_row(model: &dyn Source, matrix: &Tensor) -> Result<Vec<[u8; 4]>, Error> {
     let (rows, mut sums) = (matrix.shape[0], vec![0.0; matrix.shape[1] as usize]);
     let add = |row: &[f32]| sums.iter_mut().zip(row).for_each(|(sum, x)| *sum += f64::from(*x));

@@ -1,4 +1,4 @@
-//! When a request to the hub is repeated, and for how long.
+//! Retries requests to the Hugging Face Hub, with backoff and with waits for rate limits.
 
 use std::time::Duration;
 
@@ -55,7 +55,8 @@ impl From<anyhow::Error> for Failure {
 pub(super) fn requested_wait(status: StatusCode, headers: &HeaderMap) -> Retry {
     let header = |name: &str| headers.get(name)?.to_str().ok();
     let is_limited = status == StatusCode::TOO_MANY_REQUESTS;
-    let limits = header("ratelimit").filter(|_| is_limited).unwrap_or_default().replace(' ', "");
+    let limits = if is_limited { header("ratelimit") } else { None };
+    let limits = limits.unwrap_or_default().replace(' ', "");
     let exhausted = limits.split(',').filter(|limit| limit.split(';').any(|part| part == "r=0"));
     let reset = |limit: &str| limit.split(';').find_map(|p| p.strip_prefix("t=")?.parse().ok());
     let seconds: Option<u64> =
@@ -96,7 +97,7 @@ struct Spent {
 }
 
 impl Spent {
-    /// The pause before the next attempt, if there is one.
+    /// Records a failure, and returns the pause before the next attempt, or `None` to give up.
     fn pause(&mut self, retry: Retry) -> Option<Duration> {
         match retry {
             Retry::Never => None,

@@ -17,18 +17,18 @@ const CHECKPOINTS: &str = "checkpoint";
 /// Why a path names nothing that can be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It does not exist, or is not accessible.
+    /// The path does not exist, or is not accessible.
     #[error("cannot read {}: {error}", .path.display())]
     Io {
-        /// As it was given.
+        /// The path as the user gave it.
         path: PathBuf,
         /// The cause.
         error: io::Error,
     },
-    /// It is a folder of something else.
+    /// The folder has no checkpoint.
     #[error("{} holds no checkpoint: no .metadata, no step-N", .0.display())]
     Nothing(PathBuf),
-    /// It is the parent of these jobs' dump folders.
+    /// The folder is not a job's, but contains the dump folders of the listed jobs.
     #[error("{} holds no checkpoint; name the job below it: {}", .0.display(), .1.join(" or "))]
     AboveJobs(PathBuf, Vec<String>),
     /// The ledger cannot be read.
@@ -44,7 +44,7 @@ pub enum Error {
 pub enum Saved {
     /// The folder of a Hugging Face model, a LitGPT model or a PEFT adapter.
     Model(PathBuf),
-    /// One checkpoint. Anything unknown is taken for one, and reported by whoever opens it.
+    /// One checkpoint. An unrecognized path counts as one too, and fails when it is opened.
     Checkpoint(PathBuf),
 }
 
@@ -76,13 +76,13 @@ impl Saved {
     }
 }
 
-/// A checkpoint, with its record where there is a ledger.
+/// A checkpoint that is in a folder, or in the folder's ledger (its log of commits).
 pub struct Found {
-    /// From its name.
+    /// The N of `step-N`.
     pub step: Option<u64>,
-    /// Where it is, or should be.
+    /// The checkpoint's folder, which may be missing.
     pub path: PathBuf,
-    /// Its record.
+    /// The checkpoint's record in the ledger.
     pub commit: Option<Commit>,
 }
 
@@ -99,8 +99,8 @@ pub fn newest(path: &Path) -> Result<PathBuf, Error> {
     if is_checkpoint(&dir) || !has_steps(&dir) {
         return check_not_above_jobs(&dir).map(|()| dir);
     }
-    let there = found(&dir)?.into_iter().rev().find(|found| found.size().is_some());
-    Ok(there.ok_or(Error::Nothing(dir))?.path)
+    let existing = found(&dir)?.into_iter().rev().find(|found| found.size().is_some());
+    Ok(existing.ok_or(Error::Nothing(dir))?.path)
 }
 
 /// Refuses a folder such as `outputs` whose checkpoints are those of `outputs/llama`.
@@ -132,8 +132,8 @@ fn has_steps(dir: &Path) -> bool {
     names(dir).is_ok_and(|names| names.iter().any(is_ours))
 }
 
-/// Whether a folder has an index of its own: one for all ranks, one for each, or
-/// that of safetensors, which is in the files. A single one of these is enough.
+/// Whether a path is one checkpoint: a safetensors file, or a folder with such a file or with a DCP
+/// index (`.metadata`, shared or per rank).
 pub fn is_checkpoint(path: &Path) -> bool {
     let is_index = |name: &str| name.ends_with(".metadata") || name.ends_with(".safetensors");
     match names(path) {
@@ -147,13 +147,13 @@ fn names(path: &Path) -> Result<Vec<String>, dcp::Error> {
     Dir::at(path)?.list()
 }
 
-/// A path without links and dots; a URL has none.
+/// Canonicalizes a local path. A URL is returned unchanged.
 pub fn whole(path: &Path) -> Result<PathBuf, Error> {
     let whole = if is_url(path) { Ok(path.to_owned()) } else { fs::canonicalize(path) };
     whole.map_err(|error| Error::Io { path: path.to_owned(), error })
 }
 
-/// The checkpoint `path`, or those in it and those that its ledger says exist.
+/// Lists the checkpoints at or in `path` by step, including committed ones that are missing.
 pub fn found(path: &Path) -> Result<Vec<Found>, Error> {
     let path = &checkpoint_folder(path);
     let whole = whole(path)?;
@@ -167,7 +167,7 @@ pub fn found(path: &Path) -> Result<Vec<Found>, Error> {
     let names = dir.list()?;
     let mut steps: BTreeMap<_, _> =
         names.iter().filter_map(|name| Some((step_of(name)?, dir.path_of(name)))).collect();
-    // A record without a folder is a loss, unless the job has moved it to quarantine.
+    // List a committed checkpoint even if its folder is gone, unless it was moved to quarantine.
     let folder = Folder::look(dir);
     let quarantined = |step: u64| {
         !is_url(path) && names.iter().any(|name| name.starts_with(&format!("quarantine-{step}-")))
@@ -182,12 +182,8 @@ pub fn found(path: &Path) -> Result<Vec<Found>, Error> {
         check_not_above_jobs(path)?;
         return Err(Error::Nothing(path.to_owned()));
     }
-    let found = steps.into_iter().map(|(step, path)| Found {
-        step: Some(step),
-        path,
-        commit: commits.remove(&step),
-    });
-    Ok(found.collect())
+    let found = |(step, path)| Found { step: Some(step), path, commit: commits.remove(&step) };
+    Ok(steps.into_iter().map(found).collect())
 }
 
 /// The N of `step-N`.
@@ -206,7 +202,7 @@ impl Found {
         let dir = Dir::at(&self.path).ok()?;
         let names = dir.list().ok().filter(|names| !names.is_empty())?;
         Some(match &self.commit {
-            // An object store is asked for each file.
+            // Use the recorded sizes, because an object store would need a request per file.
             Some(commit) => commit.files.iter().map(|file| file.bytes).sum(),
             None => names.iter().filter_map(|name| Some(dir.open(name).ok()?.len())).sum(),
         })

@@ -1,4 +1,4 @@
-//! Recognizes the files of held-out splits by their names and folders.
+//! Recognizes held-out (validation and test) data files by keywords in their paths.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ const HELD_OUT: [&str; 10] = [
 ];
 const TRAIN: [&str; 2] = ["train", "training"];
 
-/// Which of the files of one folder or pattern are held out. What their paths share does not count.
+/// Whether each file is held out. Folders and keywords that all paths share are ignored.
 pub fn held_out(paths: &[&Path]) -> Vec<bool> {
     let Some(first) = paths.first() else { return Vec::new() };
     let shared = |path: &&Path| path.iter().zip(*first).take_while(|(a, b)| a == b).count();
@@ -26,7 +26,7 @@ pub fn held_out(paths: &[&Path]) -> Vec<bool> {
         path.iter().skip(root).map(|name| words(&name.to_string_lossy())).collect()
     };
     let mut paths: Vec<_> = paths.iter().map(names).collect();
-    // As in `dev_chats_train.json` and `dev_chats_test.json`.
+    // Drop a keyword that every path has, like `dev` in `dev_train.json` and `dev_test.json`.
     for keyword in HELD_OUT {
         if paths.iter().all(|names| names.iter().flatten().any(|word| word == keyword)) {
             for names in &mut paths {
@@ -38,7 +38,7 @@ pub fn held_out(paths: &[&Path]) -> Vec<bool> {
     paths.iter().map(|names| is_held_out(names)).collect()
 }
 
-/// Whether a file's own name has a keyword.
+/// Whether a file's name has a held-out keyword, such as `test`.
 pub fn has_keyword(path: &Path) -> bool {
     is_held_out(&[words(&path.file_name().unwrap_or_default().to_string_lossy())])
 }
@@ -53,8 +53,8 @@ pub(crate) fn is_held_out_folder(name: &str) -> bool {
     matches!(&words(name)[..], [only] if HELD_OUT.contains(&only.as_str()))
 }
 
-/// A folder such as `test` holds out all that is in it. Otherwise the last name with a keyword
-/// decides.
+/// `names` has the words of each part of a path. A folder such as `test` holds out everything in
+/// it. Otherwise the last part with a keyword decides.
 fn is_held_out(names: &[Vec<String>]) -> bool {
     let has =
         |words: &[String], keywords: &[&str]| words.iter().any(|it| keywords.contains(&&**it));

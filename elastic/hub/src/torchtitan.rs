@@ -1,7 +1,8 @@
-//! Checkpoints of torchtitan 0.4.0, which fuses projections that 0.2.2 and elastic keep apart.
+//! Converts checkpoints to and from torchtitan 0.4.0, which fuses the Q/K/V and gate/up projections
+//! that 0.2.2 and elastic keep apart. An `fqn` is a tensor's full dotted name.
 //!
-//! Both directions are views that move whole rows, so their memory is that of one read. Optimizer
-//! state follows its parameter. Every family rotates the same pairs of rows in both versions, so
+//! Both directions are views that reorder rows on each read, so no whole tensor is held in memory.
+//! Optimizer state is converted like its parameter. Both versions rotate the same pairs of rows, so
 //! RoPE needs no permutation.
 
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ use crate::weights::Names;
 /// The families that both programs have.
 const FAMILIES: [&str; 5] = ["llama3", "qwen3", "qwen3_moe", "deepseek_v3", "gpt_oss"];
 
-/// A name in 0.4.0, the names of its parts here, and how they are packed.
+/// A name in 0.4.0, the names of its parts in elastic, and how they are packed.
 type Rule = (&'static str, &'static [&'static str], Packing);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,7 +29,7 @@ enum Packing {
     Heads,
     /// `[…, 2, rows, columns]`: the gate, then the up projection.
     Stacked,
-    /// The same, from one tensor in which their rows alternate.
+    /// Like `Stacked`, but elastic has one tensor in which gate and up rows alternate.
     Alternating,
 }
 
@@ -68,17 +69,17 @@ pub fn split<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> 
     let mut new = Repacked::empty(source);
     let parts = |fqn: &str| {
         let found = rules.iter().find_map(|rule| Some((rule, around(fqn, rule.0)?)));
-        let Some((rule, (before, after))) = found else {
+        let Some((&(_, parts, packing), (before, after))) = found else {
             return (vec![canonical(fqn).into_owned()], Packing::Renamed);
         };
-        (rule.1.iter().map(|part| format!("{before}{part}{after}")).collect(), rule.2)
+        (parts.iter().map(|part| format!("{before}{part}{after}")).collect(), packing)
     };
     for fused in source.tensors().iter().filter(|it| !it.fqn.starts_with("ema.")) {
         let (parts, packing) = parts(&fused.fqn);
         for (part, name) in parts.into_iter().enumerate() {
             let groups = || head_groups(&all, &fused.fqn, fused.shape[0], names.heads);
             let view = View::part(fused, part, packing, groups);
-            new.add(name, view.with_context(|| misfit(fused, names))?)?;
+            new.add(name, view.with_context(|| shape_mismatch(fused, names))?)?;
         }
     }
     for object in source.objects().iter().filter(|it| !it.fqn.starts_with("ema.")) {
@@ -94,12 +95,12 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> {
     let mut new = Repacked::empty(source);
     let whole = |fqn: &str| {
         let find = |rule: &Rule| rule.1.iter().find_map(|part| around(fqn, part));
-        let Some((rule, (before, after))) = rules.iter().find_map(|it| Some((it, find(it)?)))
-        else {
+        let found = rules.iter().find_map(|rule| Some((rule, find(rule)?)));
+        let Some(((fused, parts, packing), (before, after))) = found else {
             return (fqn.to_owned(), vec![fqn.to_owned()], Packing::Renamed);
         };
         let full = |name: &&str| format!("{before}{name}{after}");
-        (full(&rule.0), rule.1.iter().map(full).collect(), rule.2)
+        (full(fused), parts.iter().map(full).collect(), *packing)
     };
     let get = |name: &str| all.get(name).cloned().with_context(|| format!("it has no {name}"));
     let embedding = get("tok_embeddings.weight")?;
@@ -113,7 +114,7 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> {
         if *fqn == keys[0] {
             let view =
                 View::fused(parts, packing, |rows| head_groups(&all, fqn, rows, names.heads));
-            new.add(name, view.with_context(|| misfit(tensor, names))?)?;
+            new.add(name, view.with_context(|| shape_mismatch(tensor, names))?)?;
         }
     }
     for object in source.objects() {
@@ -149,20 +150,23 @@ fn around<'a>(fqn: &'a str, name: &str) -> Option<(&'a str, &'a str)> {
 /// The number of key/value heads, and each one's rows of queries, keys and values.
 type Groups = (u64, [u64; 3]);
 
-/// Those of the layer of `fqn`, whose fused projection has `rows`.
+/// Infers the [`Groups`] of the layer of `fqn` from the `rows` of its fused QKV projection.
 fn head_groups(all: &BTreeMap<String, Tensor>, fqn: &str, rows: u64, heads: u64) -> Option<Groups> {
     let (layer, _) = fqn.trim_start_matches("optimizer.state.").split_once(".attention.")?;
     let queries = *all.get(&format!("{layer}.attention.wo.weight"))?.shape.get(1)?;
-    let head = divide(queries, heads)?;
-    let groups = divide(divide(rows.checked_sub(queries)?, 2)?, head)?;
-    Some((groups, [divide(heads, groups)? * head, head, head]))
+    let head_dim = exact_div(queries, heads)?;
+    let groups = exact_div(exact_div(rows.checked_sub(queries)?, 2)?, head_dim)?;
+    Some((groups, [exact_div(heads, groups)? * head_dim, head_dim, head_dim]))
 }
 
-fn divide(whole: u64, by: u64) -> Option<u64> {
+fn exact_div(whole: u64, by: u64) -> Option<u64> {
     whole.checked_div(by).filter(|part| part * by == whole)
 }
 
-fn misfit(Tensor { fqn, shape, .. }: &Tensor, Names { family, heads, .. }: &Names) -> String {
+fn shape_mismatch(
+    Tensor { fqn, shape, .. }: &Tensor,
+    Names { family, heads, .. }: &Names,
+) -> String {
     format!(
         "{fqn} of shape {shape:?} does not fit torchtitan 0.4.0's {} with {heads} attention heads: \
          name the model that saved it",
@@ -180,22 +184,22 @@ pub struct Repacked<'a> {
 struct View {
     shape: Vec<u64>,
     sources: Vec<Tensor>,
-    /// `None` if it is the first source as it is.
+    /// `None` if the tensor is only renamed.
     order: Option<Order>,
 }
 
-/// Where rows come from. They are numbered through all matrices of a tensor.
+/// Maps a view's rows to its sources' rows, with all leading dimensions flattened.
 enum Order {
-    /// `run` rows from `start` on, in every `period`.
+    /// Takes `run` rows at offset `start` out of every `period` rows.
     Part { start: u64, run: u64, period: u64 },
-    /// So many rows of each source in turn.
+    /// Cycles through the sources, and takes the given number of rows from each.
     Fused(Vec<u64>),
     /// Blocks of `[outer, inner]` rows from blocks of `[inner, outer]`.
     Transposed { outer: u64, inner: u64 },
 }
 
 impl Order {
-    /// The source of a row, and the row there.
+    /// Returns the index of the source that has `row`, and the row's index in that source.
     fn locate(&self, row: u64) -> (usize, u64) {
         match self {
             Self::Part { start, run, period } => (0, row / run * period + start + row % run),
@@ -274,11 +278,11 @@ impl View {
             Order::Transposed { outer: 2, inner: shape[dim + 1] }
         };
         let fused = Tensor { shape, ..first.clone() };
-        let splits_again = parts.iter().enumerate().all(|(index, part)| {
+        let round_trips = parts.iter().enumerate().all(|(index, part)| {
             let again = Self::part(&fused, index, packing, || groups(fused.shape[0]));
             part.dtype == fused.dtype && again.is_some_and(|again| again.shape == part.shape)
         });
-        splits_again.then_some(Self { shape: fused.shape, sources: parts, order: Some(order) })
+        round_trips.then_some(Self { shape: fused.shape, sources: parts, order: Some(order) })
     }
 
     fn read(
@@ -297,11 +301,12 @@ impl View {
             starts.flat_map(|start| start..start + region.sizes[d]).collect::<Vec<u64>>()
         });
         let width = into.len() / rows.len().max(1);
+        // Each entry is `((source, row in the source), row in the output)`.
         let mut rows: Vec<_> =
             rows.into_iter().map(|row| order.locate(row)).zip(0_usize..).collect();
         rows.sort_unstable();
         let matrix = |(part, row): (usize, u64)| (part, row / self.sources[part].shape[dim]);
-        // Alternating rows are one read, with those between them.
+        // Read nearby rows of one matrix together. A distance of 2 covers alternating rows.
         for run in rows.chunk_by(|(a, _), (b, _)| matrix(*a) == matrix(*b) && b.1 - a.1 <= 2) {
             let ((part, start), (_, last)) = (run[0].0, run[run.len() - 1].0);
             let (source, count) = (&self.sources[part], last + 1 - start);
@@ -339,8 +344,8 @@ fn entry<'a, T>(all: &'a BTreeMap<String, T>, fqn: &str) -> Result<&'a T, Error>
     all.get(fqn).ok_or_else(|| Error::Missing(fqn.into()))
 }
 
-/// The place of a key in the nested state dict, where `old` was at `path`.
-fn moved(fqn: &str, old: &str, path: &[Segment]) -> Vec<Segment> {
+/// The path in the nested state dict for `fqn`, which was named `old` and stored at `path`.
+fn new_path(fqn: &str, old: &str, path: &[Segment]) -> Vec<Segment> {
     match fqn.strip_prefix("optimizer.") {
         _ if fqn == old => path.into(),
         Some(rest) => vec!["optimizer".into(), rest.into()],
@@ -352,7 +357,7 @@ impl Source for Repacked<'_> {
     fn tensors(&self) -> Vec<Tensor> {
         let tensors = self.views.iter().map(|(fqn, View { shape, sources, .. })| Tensor {
             fqn: fqn.clone(),
-            path: moved(fqn, &sources[0].fqn, &sources[0].path),
+            path: new_path(fqn, &sources[0].fqn, &sources[0].path),
             dtype: sources[0].dtype,
             shape: shape.clone(),
         });
@@ -371,7 +376,7 @@ impl Source for Repacked<'_> {
 
     fn objects(&self) -> Vec<Object> {
         let all = self.objects.iter();
-        all.map(|(fqn, old)| Object { fqn: fqn.clone(), path: moved(fqn, &old.fqn, &old.path) })
+        all.map(|(fqn, old)| Object { fqn: fqn.clone(), path: new_path(fqn, &old.fqn, &old.path) })
             .collect()
     }
 

@@ -27,8 +27,8 @@ const ENTRIES: [&str; 4] = [
 /// The prefix of a local model's revision.
 pub(super) const LOCAL: &str = "local-";
 
-/// Bytes at the end of each weight file that identify a local model.
-const SAMPLE: u64 = 1 << 20;
+/// A local model's revision hashes this many bytes from the end of each weight file.
+const TAIL_BYTES: u64 = 1 << 20;
 
 /// Translates between our tensor names and those of transformers.
 pub struct Names {
@@ -64,7 +64,7 @@ impl Names {
     /// The names that transformers and its files have for one of our parameters, the newest last.
     pub fn in_transformers(&self, name: &str) -> Vec<String> {
         let rows = self.family.hugging_face.layer_tensors;
-        // The first row that has the parameter counts, so later ones are other names for it.
+        // A lookup uses the first matching table row, so skip rows to find the other names.
         let names = (0..rows.len().max(1)).map_while(|first| {
             let rows = &rows[first..];
             let is_listed = rows.iter().any(|row| row.1.iter().any(|own| name.ends_with(own)));
@@ -94,7 +94,7 @@ impl Names {
     }
 }
 
-/// What to say when load-balancing biases are exported, if the family's format has none.
+/// The warning for an export of load-balancing biases, if the family's format has none.
 pub fn lost_bias_warning(family: &Family) -> Option<String> {
     let mut names = family.hugging_face.layer_tensors.iter().flat_map(|row| row.1);
     (!names.any(|name| Moe::is_balance_bias(name))).then(|| {
@@ -219,10 +219,10 @@ pub fn revision(folder: &Path) -> String {
     let sample = |name: &String| {
         let file = File::open(folder.join(name)).ok()?;
         let length = file.metadata().ok()?.len();
-        let mut bytes = vec![0; length.min(SAMPLE) as usize];
-        file.read_exact_at(&mut bytes, length.saturating_sub(SAMPLE)).ok().map(|()| bytes)
+        let mut bytes = vec![0; length.min(TAIL_BYTES) as usize];
+        file.read_exact_at(&mut bytes, length.saturating_sub(TAIL_BYTES)).ok().map(|()| bytes)
     };
-    // Only the node that creates the job needs the weights, and `open` reports their faults.
+    // Ignore missing files: only the node that creates the job needs them, and `open` checks.
     let names = match litgpt::is_model(&folder) {
         true => vec![litgpt::WEIGHTS_FILE.into()],
         false if peft::is_adapter(&folder) => vec![peft::weights_file(&folder).into()],

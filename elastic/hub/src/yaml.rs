@@ -6,9 +6,9 @@ use anyhow::{Result, anyhow, bail, ensure};
 use yaml_rust2::{Event, Yaml, YamlLoader, parser::Parser};
 
 /// The files of Accelerate and LitGPT have a few hundred values, three levels deep.
-const BYTES: usize = 1 << 20;
-const VALUES: usize = 10_000;
-const DEPTH: usize = 32;
+const MAX_BYTES: usize = 1 << 20;
+const MAX_VALUES: usize = 10_000;
+const MAX_DEPTH: usize = 32;
 
 /// The only document of a file.
 pub fn load(text: &str) -> Result<Yaml> {
@@ -33,12 +33,12 @@ struct Size {
     depth: usize,
 }
 
-/// Measures the text with its aliases expanded. The loader copies them, and it recurses.
+/// Checks the limits with aliases expanded, because the loader copies aliases and recurses.
 fn check_size(text: &str) -> Result<()> {
-    ensure!(text.len() <= BYTES, "the YAML is larger than {BYTES} bytes");
+    ensure!(text.len() <= MAX_BYTES, "the YAML is larger than {MAX_BYTES} bytes");
     let mut parser = Parser::new_from_str(text);
     let mut total = Size::default();
-    // The anchor and the size so far of each unfinished list or map.
+    // A stack of unfinished lists and maps: the anchor ID (0 for none) and the size so far.
     let mut open = Vec::<(usize, Size)>::new();
     let mut anchors = BTreeMap::new();
     loop {
@@ -64,9 +64,9 @@ fn check_size(text: &str) -> Result<()> {
         parent.values += size.values;
         parent.depth = parent.depth.max(size.depth + 1);
         let limits = [
-            (parent.bytes, BYTES, "bytes"),
-            (parent.values, VALUES, "values"),
-            (depth, DEPTH, "levels of nesting"),
+            (parent.bytes, MAX_BYTES, "bytes"),
+            (parent.values, MAX_VALUES, "values"),
+            (depth, MAX_DEPTH, "levels of nesting"),
         ];
         if let Some((_, limit, what)) = limits.into_iter().find(|(found, limit, _)| found > limit) {
             bail!(

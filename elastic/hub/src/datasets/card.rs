@@ -1,4 +1,5 @@
-//! Reads the configurations in a dataset card.
+//! Reads the `configs` of a Hugging Face dataset card (the YAML header of its README). Each
+//! configuration is a named subset of the dataset, and lists the files of its splits.
 
 mod tree;
 
@@ -8,13 +9,12 @@ use common::{error::describe, text::decode};
 use self::tree::Node;
 use super::choices;
 
-/// The card. Its header is YAML.
 pub(super) const README: &str = "README.md";
-/// Its keys replace those of the card's header.
+/// An optional file whose `configs` override those in the README.
 pub(super) const STANDALONE: &str = ".huggingface.yaml";
 
 /// The keys of a configuration that do not change which records its files give.
-const HARMLESS: [&str; 7] =
+const ACCEPTED_KEYS: [&str; 7] =
     ["config_name", "data_dir", "data_files", "default", "description", "features", "version"];
 
 /// The names of splits, each with its glob patterns.
@@ -24,7 +24,7 @@ pub(super) type Splits = Vec<(String, Vec<String>)>;
 #[derive(Default)]
 pub(super) struct Card {
     configs: Vec<Node>,
-    /// Where `load_dataset` reads the card otherwise.
+    /// Set if the README's `configs` are ignored, either here or by `load_dataset`.
     pub(super) warning: Option<String>,
 }
 
@@ -79,17 +79,16 @@ impl Card {
         Ok(Self { configs, warning })
     }
 
-    /// The `wanted` configuration, or else the default one.
     pub(super) fn configuration(&self, wanted: Option<&str>) -> Result<Configuration> {
         self.find(wanted)?.map_or_else(|| Ok(Configuration::default()), Configuration::parse)
     }
 
-    /// Whether it has that configuration, valid or not.
+    /// Whether the card has the `wanted` configuration, valid or not.
     pub(super) fn has(&self, wanted: Option<&str>) -> bool {
         self.find(wanted).is_ok()
     }
 
-    /// A card without `configs` has no entry for the default configuration.
+    /// Finds the `wanted` configuration, or else the default. `None` if the card has no `configs`.
     fn find(&self, wanted: Option<&str>) -> Result<Option<&Node>> {
         if self.configs.is_empty() {
             if let Some(other) = wanted
@@ -106,7 +105,7 @@ impl Card {
             self.configs.len() == 1 || name(config) == "default" || is_marked
         };
         let wanted = wanted.or_else(|| self.configs.iter().find(is_default).map(name));
-        // Of two with one name, the last counts.
+        // If two configurations share a name, the last one wins.
         let found = self.configs.iter().rfind(|config| Some(name(config)) == wanted);
         let Some(found) = found else {
             let names = self.configs.iter().map(|config| name(config).to_owned());
@@ -137,7 +136,8 @@ impl Configuration {
                 name(config)
             )
         })?;
-        let ignored = config.entries().map(|(key, _)| key).filter(|key| !HARMLESS.contains(key));
+        let ignored =
+            config.entries().map(|(key, _)| key).filter(|key| !ACCEPTED_KEYS.contains(key));
         Ok(Self {
             folder: parts.map(|part| format!("{part}/")).collect(),
             files,
@@ -151,9 +151,9 @@ impl DataFiles {
         if let Some(patterns) = files.texts() {
             return Some(Self::Patterns(patterns));
         }
-        // With the key `path`, it is an entry of a list that lacks its dash.
+        // A map with the key `path` is a list entry that lacks its dash, and is refused below.
         if files.items().is_none() && files.get("path").is_none() {
-            // `load_dataset` takes such a map only as an argument, but its meaning is clear.
+            // `{split: patterns}`, which `load_dataset` accepts as an argument but not in a card.
             let split = |(name, paths): (&str, &Node)| Some((name.to_owned(), paths.texts()?));
             return files.entries().map(split).collect::<Option<_>>().map(Self::Splits);
         }
@@ -190,7 +190,7 @@ fn configs(yaml: &str) -> Result<Option<Vec<Node>>> {
     if !yaml.contains("configs") {
         return Ok(None);
     }
-    // PyYAML accepts some invalid texts, and a fault in another section does not matter.
+    // PyYAML accepts some invalid YAML, so after an error, parse only the `configs` section.
     let root = tree::parse(yaml).or_else(|error| {
         let mut lines = yaml.lines().skip_while(|line| !line.starts_with("configs:"));
         let Some(first) = lines.next() else { return Err(error) };

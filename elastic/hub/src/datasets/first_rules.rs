@@ -1,5 +1,5 @@
-//! The first rules for the files of a dataset, which differ from those of `load_dataset`. A job that
-//! began with them keeps them, so they must not change.
+//! Version 1 of the rules that select the files of a Hugging Face dataset (`select.rs` is the
+//! current one). Jobs that began with it must resume on the same files, so do not change it.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::error::describe;
@@ -9,7 +9,7 @@ use yaml_rust2::Yaml;
 use super::{Wanted, choices, patterns::KEYWORDS};
 use crate::yaml;
 
-/// The extensions of data files. Of equally common ones, the first is taken.
+/// The extensions of data files. If several are equally common, the earliest here wins.
 const FORMATS: [&str; 7] = ["parquet", "jsonl", "json", "csv", "tsv", "arrow", "txt"];
 const COMPRESSIONS: [&str; 4] = [".gz", ".zst", ".zstd", ".xz"];
 const METADATA: [&str; 5] =
@@ -18,14 +18,14 @@ const METADATA: [&str; 5] =
 pub(super) const NO_DATA: &str = "it has no Parquet, JSON, CSV, Arrow or text files, and loading \
     scripts are not run: save it with the datasets package, and give those files";
 
-/// The index of a file's format.
+/// The index of a file's extension in [`FORMATS`].
 fn format(name: &str) -> Option<usize> {
     let plain = COMPRESSIONS.iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
     let (_, extension) = plain.rsplit_once('.')?;
     FORMATS.iter().position(|known| *known == extension)
 }
 
-/// The `wanted` ones among the `listed` files of a repository with this `card`, sorted.
+/// Selects and sorts the `wanted` files among those `listed`. `card` is the text of the README.
 pub(super) fn choose(wanted: &Wanted, listed: &[String], card: &str) -> Result<Vec<String>> {
     let is_data = |path: &&String| {
         let is_hidden = path.split('/').any(|part| part.starts_with('.') || part.starts_with("__"));
@@ -55,8 +55,8 @@ pub(super) fn choose(wanted: &Wanted, listed: &[String], card: &str) -> Result<V
     };
     // A repository may hold the same records in several formats.
     let count = |kind| chosen.iter().filter(|it| format(it) == Some(kind)).count();
-    let usual = (0..FORMATS.len()).rev().max_by_key(|kind| count(*kind));
-    chosen.retain(|it| wanted.files.is_some() || format(it) == usual);
+    let most_common = (0..FORMATS.len()).rev().max_by_key(|kind| count(*kind));
+    chosen.retain(|it| wanted.files.is_some() || format(it) == most_common);
     chosen.sort();
     ensure!(!chosen.is_empty(), "none of its data files matches");
     Ok(chosen.into_iter().cloned().collect())
@@ -111,7 +111,7 @@ fn patterns(files: &Yaml, split: &str) -> Result<Option<Vec<String>>> {
     }
 }
 
-/// Without a keyword in any path, all files are for training.
+/// The files whose paths name the `wanted` split. If no path names a split, all are `train`.
 pub(super) fn by_name<T: AsRef<str>>(data: Vec<T>, wanted: &str) -> Result<Vec<T>> {
     let split_of = |path: &T| {
         let mut words = path.as_ref().split(|c: char| !c.is_ascii_alphabetic());

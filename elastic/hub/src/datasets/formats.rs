@@ -1,11 +1,11 @@
-//! Tells data files by their names, and which of them `load_dataset` reads together.
+//! Recognizes data files by extension. Hugging Face's `load_dataset` reads a dataset with a single
+//! loader (a parser, such as `json`), which it chooses by the most common extension.
 
 use std::collections::BTreeSet;
 
 use super::patterns::file_name;
 
-/// The extensions of data files, and their loaders in `datasets`. Of equally common extensions, the
-/// first decides.
+/// Each extension with its loader. If several are equally common, the earliest here wins.
 const FORMATS: [(&str, &str); 8] = [
     ("parquet", "parquet"),
     ("arrow", "arrow"),
@@ -17,9 +17,9 @@ const FORMATS: [(&str, &str); 8] = [
     ("ndjson", "json"),
 ];
 const COMPRESSIONS: [&str; 4] = [".gz", ".zst", ".zstd", ".xz"];
-/// `datasets` unpacks these, but the readers of raw files do not.
+/// `datasets` unpacks these, but the `prepare` crate does not.
 const UNREADABLE_COMPRESSIONS: [&str; 5] = [".bz2", ".lz4", ".zip", ".7z", ".rar"];
-/// `save_to_disk` writes it beside the records.
+/// Metadata that `save_to_disk` writes beside the records.
 const STATE: &str = "state.json";
 /// The labels of images or sounds. They decide the loader only if there are no other files.
 const METADATA: [&str; 3] = ["metadata.csv", "metadata.jsonl", "metadata.parquet"];
@@ -48,9 +48,10 @@ pub(super) fn unreadable_loader(path: &str) -> Option<&'static str> {
     loader(path).is_none().then_some(FORMATS[index].1)
 }
 
-/// The loader of the most common extension, among those of data files. A repository may hold its
-/// records in several formats. Like `datasets`, it also counts the inner one of `a.json.md5`.
+/// The loader of the most common extension, since a repository may hold its records in several
+/// formats. As in `datasets`, inner extensions count too, such as `json` in `a.json.md5`.
 pub(super) fn usual_loader(paths: &[&str]) -> Option<&'static str> {
+    // For each format: `[data files, metadata files]`.
     let mut counts = [[0_usize; 2]; FORMATS.len()];
     for name in paths.iter().map(|path| file_name(path)) {
         for extension in name.split('.').skip(1) {

@@ -1,4 +1,5 @@
-//! The folder of links that stands for a path at one commit. It appears only when it is complete.
+//! A folder of symlinks to the downloaded files that an `hf://datasets/` path selects at one
+//! commit. The `prepare` crate reads it like any local folder. It is published by an atomic rename.
 
 use std::{
     collections::BTreeSet,
@@ -16,15 +17,15 @@ use super::{
 };
 use crate::is_commit;
 
-/// Among the folders of one path: the name of the newest.
+/// A file in `root` that names the commit that was fetched last.
 const LATEST: &str = "latest";
-/// What each run says about the files. The readers of raw files skip hidden files.
-const REPORT: &str = ".report";
+/// The notes that each run prints. The file is hidden, so that it is not read as data.
+const REPORT_FILE: &str = ".report";
 /// Every data file of the repository, with the name of its link unless it is left out.
 const LIST: &str = ".files";
 
 pub(super) struct Links {
-    /// Has a folder for each commit.
+    /// The folder for this dataset path, with a subfolder for each commit.
     root: PathBuf,
     pub(super) rules: Rules,
     pub(super) commit: String,
@@ -48,7 +49,7 @@ impl Links {
         self.root.join(&self.commit)
     }
 
-    /// Either cache may have been cleaned since.
+    /// Whether all links and their targets exist. The user may have cleaned either cache.
     pub(super) fn is_complete(&self) -> bool {
         let Ok(entries) = fs::read_dir(self.folder()) else { return false };
         let mut links = 0;
@@ -64,10 +65,10 @@ impl Links {
         links >= list.lines().filter(|line| !line.starts_with("left out")).count()
     }
 
-    /// Says which files are used, and which are left out.
+    /// Prints which files are used, and which are left out.
     pub(super) fn report(&self) {
-        let report = fs::read_to_string(self.folder().join(REPORT)).unwrap_or_else(|_| {
-            // An earlier release has made the folder.
+        let report = fs::read_to_string(self.folder().join(REPORT_FILE)).unwrap_or_else(|_| {
+            // Earlier releases wrote no report.
             let entries = fs::read_dir(self.folder()).into_iter().flatten().flatten();
             let targets = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
             let in_snapshot = |target: PathBuf| {
@@ -121,7 +122,7 @@ impl Links {
         fs::create_dir_all(folder)?;
         let Selection { trained, held_out, warnings, .. } = selection;
         let mut list = Vec::new();
-        // The readers of raw files tell the split by these names.
+        // The `prepare` crate infers the split from the link's name.
         for (split, paths) in [("train", trained), ("validation", held_out)] {
             for (index, path) in paths.iter().enumerate() {
                 let ending = formats::ending(path).unwrap_or_default();
@@ -148,7 +149,7 @@ impl Links {
             ));
         }
         report.extend(warnings.iter().map(|warning| format!("warning: {name}: {warning}")));
-        fs::write(folder.join(REPORT), report.join("\n"))
+        fs::write(folder.join(REPORT_FILE), report.join("\n"))
     }
 
     fn publish(&self, pending: &Path) -> io::Result<()> {

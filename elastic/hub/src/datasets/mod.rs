@@ -1,7 +1,7 @@
 //! Datasets on the hub, as `hf://datasets/OWNER/NAME[@REVISION][/FILES][#CONFIG][#CONFIG/SPLIT]`.
 //!
-//! The files of one split are downloaded into the hub's cache. A folder of links to them is what the
-//! readers of raw files get. `select.rs` chooses the files.
+//! The files of one split are downloaded into the Hugging Face cache, and the `prepare` crate gets
+//! a folder of links to them. `select.rs` chooses the files.
 
 mod card;
 mod first_rules;
@@ -24,15 +24,15 @@ use super::{
     retry::Failure,
 };
 
-/// What such a path begins with.
+/// The prefix of a dataset path on the hub.
 pub const PREFIX: &str = "hf://datasets/";
 /// Follows `NAME@REVISION` in the pin that marks a dataset as read by [`Rules::Current`].
 const CURRENT_RULES: &str = ":rules=2";
-/// The choices that an error lists, and the files that a note lists.
+/// The most choices that an error lists, and the most files that a note lists.
 const LISTED_CHOICES: usize = 20;
 const LISTED_FILES: usize = 4;
 
-/// Which files a path stands for. A job keeps the rules that it began with.
+/// The version of the file selection rules. A job keeps the version that it began with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rules {
     /// See [`first_rules`].
@@ -40,7 +40,7 @@ enum Rules {
     Current,
 }
 
-/// The parts of a path.
+/// A parsed dataset path.
 #[derive(Debug, PartialEq, Eq)]
 struct Wanted<'a> {
     name: &'a str,
@@ -55,25 +55,22 @@ impl<'a> Wanted<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let cut =
             |text: &'a str, at| text.split_once(at).map_or((text, None), |it| (it.0, Some(it.1)));
-        let (path, part) = cut(text, '#');
-        let (config, split) = cut(part.unwrap_or_default(), '/');
+        let (path, fragment) = cut(text, '#');
+        let (config, split) = cut(fragment.unwrap_or_default(), '/');
         // The hub's own refs have slashes.
         let is_ref =
             |at| ["@refs/convert/", "@refs/pr/"].iter().any(|start| path[at..].starts_with(start));
         let slashes = if path.find('@').is_some_and(is_ref) { 3 } else { 1 };
         let end = path.match_indices('/').nth(slashes).map_or(path.len(), |(at, _)| at);
-        let ((name, revision), files) = (cut(&path[..end], '@'), path.get(end + 1..));
+        let (name, revision) = cut(&path[..end], '@');
+        let files = path.get(end + 1..);
         let [files, config, split] =
             [files, Some(config), split].map(|it| it.filter(|it| !it.is_empty()));
         let revision = revision.unwrap_or("main");
         let is_valid = name.contains('/') && is_name(name) && !revision.is_empty();
-        (is_valid && is_relative(revision) && (files.is_none() || part.is_none())).then_some(Self {
-            name,
-            revision,
-            files,
-            config,
-            split,
-        })
+        let has_conflict = files.is_some() && fragment.is_some();
+        let wanted = Self { name, revision, files, config, split };
+        (is_valid && is_relative(revision) && !has_conflict).then_some(wanted)
     }
 }
 
@@ -90,15 +87,15 @@ pub fn is_bare_name(text: &str) -> bool {
     })
 }
 
-/// The path on the hub that a text may be meant as, if it is neither local nor a valid name.
+/// Suggests a dataset path for a misspelled one, such as `hf://a/b` or `a/b:config`.
 pub fn near_miss(text: &str) -> Option<String> {
     if text.starts_with(PREFIX) || is_local(text) {
         return None;
     }
-    let spelled =
+    let corrected =
         text.strip_prefix("hf://").map_or_else(|| text.replacen(':', "#", 1), str::to_owned);
-    let wanted = Wanted::parse(&spelled)?;
-    (spelled != text || wanted.files.is_some()).then(|| format!("{PREFIX}{spelled}"))
+    let wanted = Wanted::parse(&corrected)?;
+    (corrected != text || wanted.files.is_some()).then(|| format!("{PREFIX}{corrected}"))
 }
 
 /// Whether the first part of a path exists.
@@ -106,8 +103,8 @@ fn is_local(path: &str) -> bool {
     path.split('/').next().is_some_and(|first| Path::new(first).exists())
 }
 
-/// A folder in `cache` with the files that `path` names. `pins` has the commits of datasets as
-/// `NAME@REVISION=COMMIT`, and the rules for their files. It gets this one's if it lacks them.
+/// Downloads the files that `path` names, and returns their folder in `cache`. `pins` is the job's
+/// record of `NAME@REVISION=COMMIT` and of rule versions. An unpinned dataset is added to it.
 pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBuf> {
     let text = path.to_string_lossy();
     let wanted = text.strip_prefix(PREFIX).and_then(Wanted::parse).with_context(|| {
@@ -165,7 +162,7 @@ fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links> {
         console::err(&format!("elastic: note: using the cached {path}: {}", describe(error)));
         return Ok(links);
     }
-    // Those files do not stand in for a dataset that the current rules refuse.
+    // Fall back to an earlier release's files only if the hub or the cache has failed.
     let earlier = if is_refused { None } else { Links::latest(cache, path, Rules::First) };
     let Some(links) = earlier else { return Err(error) };
     console::err(&format!(
@@ -206,7 +203,7 @@ fn current_selection(wanted: &Wanted, dataset: &Dataset) -> Result<(Vec<String>,
     Ok((files, selection))
 }
 
-/// The content of a file, which is empty unless it is among `files`.
+/// Reads the file `name`, or returns no bytes if it is not among `files`.
 fn read_listed(dataset: &Dataset, files: &[String], name: &str) -> Result<Vec<u8>, Failure> {
     if files.iter().any(|file| file == name) { dataset.read(name) } else { Ok(Vec::new()) }
 }
@@ -227,7 +224,7 @@ fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection> {
     Ok(selection)
 }
 
-/// The first few of some files, and how many more there are.
+/// Formats a list for a message, as in `a, b, c, d and 3 more`.
 fn listed<T: AsRef<str>>(files: &[T]) -> String {
     let first =
         files.iter().take(LISTED_FILES).map(|file| file.as_ref().replace(char::is_control, "?"));

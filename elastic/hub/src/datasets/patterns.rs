@@ -1,5 +1,5 @@
-//! How `load_dataset` resolves glob patterns, and how it finds splits where no card names them.
-//! The rules are those of `data_files.py` in `datasets` 5.2.
+//! How Hugging Face's `load_dataset` resolves glob patterns, and infers splits from paths if the
+//! dataset card lists none. The rules are those of `data_files.py` in `datasets` 5.2.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ const IN_NAME: [&str; 2] = ["**/K_*", "**/*_K_*"];
 const SEPARATOR: &str = "[-._ 0-9]";
 /// What follows the split in the names that `push_to_hub` gives.
 const SHARD: &str = "-[0-9][0-9][0-9][0-9][0-9]-of-[0-9][0-9][0-9][0-9][0-9]*.*";
-/// Only a pattern that ends with such a name matches it.
+/// Metadata files, which match only a pattern that spells out their name.
 const IGNORED: [&str; 6] = [
     "README.md",
     "config.json",
@@ -54,10 +54,8 @@ pub(super) fn resolve<'a>(
     Ok(found)
 }
 
-/// The characters that make a path a pattern.
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
-/// The last part of a path.
 pub(super) fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }

@@ -1,6 +1,7 @@
-//! Selects the files of a dataset as `load_dataset` does, and warns where it differs: it leaves out
-//! files that cannot be read together, and holds out test files that the user did not name. It
-//! also reads what the first rules read, if `load_dataset` refuses that and none of it is held out.
+//! Selects the files of a Hugging Face dataset as `load_dataset` does, with a warning for each
+//! difference: files of another format are left out, and test files that the user did not name are
+//! held out (used only for validation). If the selection fails, the [`first_rules`] of earlier
+//! releases apply, unless they might train on held-out data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,14 +23,13 @@ use crate::splits;
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     pub(super) trained: Vec<String>,
-    /// For validation.
     pub(super) held_out: Vec<String>,
     pub(super) warnings: Vec<String>,
-    /// Files with an unreadable compression, of which no selected file is a copy.
+    /// Wanted files that have an unsupported compression and no readable copy.
     pub(super) lost: Vec<String>,
 }
 
-/// The `wanted` ones among the `files` of a repository, given the content of its card's two files.
+/// Selects among the `files` of a repository. `readme` and `standalone` hold its dataset card.
 pub(super) fn select(
     wanted: &Wanted,
     files: &[String],
@@ -48,7 +48,7 @@ pub(super) fn select(
         (None, Err(error)) => Err(anyhow!(describe(error))),
     };
     let Err(error) = added else {
-        // A part of a split must not pass for the whole.
+        // Do not train on a part of a split as if it were the whole.
         if wanted.files.is_none() && !selection.lost.is_empty() {
             bail!(
                 "a part of the split has a compression that cannot be read, {}: download and \
@@ -59,7 +59,7 @@ pub(super) fn select(
         return Ok(selection);
     };
 
-    // A command that an earlier release got right keeps working.
+    // Fall back to the first rules, so that a command that was correct in a release still works.
     let has_configuration = wanted.files.is_some() || parsed.is_err() || card.has(wanted.config);
     if !selection.lost.is_empty() || !has_configuration {
         return Err(error);
@@ -67,15 +67,15 @@ pub(super) fn select(
     let readme = String::from_utf8_lossy(readme);
     let Ok(earlier) = first_rules::choose(wanted, files, &readme) else { return Err(error) };
     let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
-    // An invalid card may have held out some of them.
+    // If the card mentions a test split and every file was chosen, test files may be among them.
     let ending = chosen.first().and_then(|path| formats::ending(path));
     let mut candidates = data_files(&paths);
     candidates.retain(|path| formats::ending(path) == ending || looks_held_out(path));
-    let is_undivided = chosen.len() >= candidates.len()
+    let ignores_test_split = chosen.len() >= candidates.len()
         && [&readme, &String::from_utf8_lossy(standalone)]
             .iter()
             .any(|text| mentions_held_out_split(text));
-    let may_be_held_out = is_undivided
+    let may_be_held_out = ignores_test_split
         || chosen.iter().any(|path| looks_held_out(path))
         || !held_out_by_card(&chosen, card).is_empty();
     if may_be_held_out && !wanted.split.is_some_and(is_named_held_out) {
@@ -107,14 +107,14 @@ pub(super) fn data_files<'a>(files: &[&'a str]) -> Vec<&'a str> {
 }
 
 impl Selection {
-    /// A file, a folder or a pattern. Held-out files are found as on a disk, and by the card.
+    /// Selects by the `/FILES` part of a path. File names and the card decide what is held out.
     fn add_pattern(&mut self, pattern: &str, files: &[&str], card: &Card) -> Result<()> {
         let patterns = [pattern.to_owned(), format!("{}/**", pattern.trim_end_matches('/'))];
         let mut matched = resolve(files, "", &patterns)?;
         matched.dedup();
         let readable = self.readable(&matched, |_| true)?;
-        let is_named = |path: &&str| *path == pattern || names_held_out(pattern, path);
-        let is_suspect = |path: &&str| looks_held_out(path) && !is_named(path);
+        let is_requested = |path: &&str| *path == pattern || names_held_out(pattern, path);
+        let is_suspect = |path: &&str| looks_held_out(path) && !is_requested(path);
         if readable.iter().all(is_suspect) {
             ensure!(self.lost.is_empty(), unreadable(&self.lost));
             self.trained = readable.iter().map(|path| (*path).to_owned()).collect();
@@ -122,7 +122,7 @@ impl Selection {
             let mut held_out = held_out_by_name(&readable);
             held_out.extend(held_out_by_card(&readable, card));
             if held_out.len() == readable.len() {
-                held_out.retain(|path| !is_named(path));
+                held_out.retain(|path| !is_requested(path));
             }
             self.divide(&readable, &held_out, "to train on them, name them in /FILES");
         }
@@ -130,7 +130,7 @@ impl Selection {
         Ok(())
     }
 
-    /// A split of a configuration.
+    /// Selects by the `#CONFIG/SPLIT` part of a path, or its defaults.
     fn add_split(&mut self, wanted: &Wanted, files: &[&str], card: &Card) -> Result<()> {
         let Configuration { folder, files: declared, ignored } =
             card.configuration(wanted.config)?;
@@ -141,7 +141,7 @@ impl Selection {
         }
         let name = wanted.split.unwrap_or("train");
         let is_by_name = matches!(declared, DataFiles::Unset);
-        // Without splits, these are the files for training.
+        // `unsplit` has the patterns of the training files if the dataset has no splits.
         let (splits, unsplit) = match declared {
             DataFiles::Unset => (named_splits(files, &folder)?, vec!["**".to_owned()]),
             DataFiles::Patterns(patterns) => (Splits::new(), patterns),
@@ -157,7 +157,7 @@ impl Selection {
         let fallback = (is_by_name && is_missing).then(|| by_keyword(files, &folder, name));
         let (readable, has_splits) = match (patterns, fallback.flatten()) {
             (_, Some(guessed)) => {
-                let readable = self.of_usual_format(&guessed, &[])?;
+                let readable = self.of_most_common_format(&guessed, &[])?;
                 let others = Vec::from_iter(matched.iter().filter(|path| !is_documentation(path)));
                 let only = match others.is_empty() {
                     true => String::new(),
@@ -172,7 +172,7 @@ impl Selection {
             }
             (Some(patterns), None) => {
                 let named = self.named_files(patterns, &folder, files);
-                (self.of_usual_format(&matched, &named)?, !splits.is_empty())
+                (self.of_most_common_format(&matched, &named)?, !splits.is_empty())
             }
             (None, None) => bail!(missing_split(wanted, name, &splits)),
         };
@@ -181,7 +181,7 @@ impl Selection {
             None if has_splits => in_splits(&readable, &folder, &splits, true),
             None => held_out_by_name(&readable),
         };
-        // A guess from a name such as `code_test_gen_train.jsonl` does not count.
+        // Do not hold out a file whose name also says train, like `code_test_gen_train.jsonl`.
         if is_by_name || !has_splits {
             held_out.retain(|path| {
                 in_held_out_folder(path.strip_prefix(&folder).unwrap_or(path))
@@ -212,7 +212,7 @@ impl Selection {
     }
 
     /// The `matched` files that the most common loader reads, or that the card has `named`.
-    fn of_usual_format<'a>(
+    fn of_most_common_format<'a>(
         &mut self,
         matched: &[&'a str],
         named: &[String],
@@ -239,7 +239,7 @@ impl Selection {
         Ok(readable)
     }
 
-    /// The data files among `matched` that are wanted. There is at least one.
+    /// The wanted data files among `matched`. Warns of the others, and fails if none is readable.
     fn readable<'a>(
         &mut self,
         matched: &[&'a str],
@@ -247,7 +247,7 @@ impl Selection {
     ) -> Result<Vec<&'a str>> {
         let (readable, others): (Vec<&str>, Vec<&str>) =
             matched.iter().partition(|path| formats::loader(path).is_some() && is_wanted(path));
-        let (packed, others): (Vec<&str>, Vec<&str>) = others
+        let (compressed, others): (Vec<&str>, Vec<&str>) = others
             .iter()
             .filter(|path| !is_documentation(path))
             .partition(|path| formats::unreadable_loader(path).is_some() && is_wanted(path));
@@ -255,26 +255,26 @@ impl Selection {
             let files = listed(&others);
             self.warnings.push(format!("files of another format match, but are left out: {files}"));
         }
-        if !packed.is_empty() {
-            // One that would be held out, or that is an archive of a readable one, is no loss.
+        if !compressed.is_empty() {
+            // An unreadable file is not lost if it would be held out, or has a readable copy.
             let has_training_files = !readable.iter().all(|path| looks_held_out(path));
             // Without a readable file, the first rules may find a copy in another format.
             let copies = if readable.is_empty() { matched } else { &readable };
             let copies = copies.iter().filter(|path| formats::loader(path).is_some());
-            let copies = BTreeSet::from_iter(copies.map(|path| identity(path)));
-            let lost = packed.iter().filter(|path| {
+            let copies = BTreeSet::from_iter(copies.map(|path| copy_key(path)));
+            let lost = compressed.iter().filter(|path| {
                 let is_held_out = has_training_files && looks_held_out(path);
-                !is_held_out && !copies.contains(&identity(path))
+                !is_held_out && !copies.contains(&copy_key(path))
             });
             self.lost = lost.map(|path| (*path).to_owned()).collect();
-            ensure!(!readable.is_empty(), unreadable(&packed));
-            self.warnings.push(format!("a part is left out, because {}", unreadable(&packed)));
+            ensure!(!readable.is_empty(), unreadable(&compressed));
+            self.warnings.push(format!("a part is left out, because {}", unreadable(&compressed)));
         }
         ensure!(!readable.is_empty(), "none of its data files matches");
         Ok(readable)
     }
 
-    /// Holds out the `held_out` ones among `files`, unless none would be left for training.
+    /// Divides `files` into training and `held_out` files. If all are held out, trains on all.
     fn divide(&mut self, files: &[&str], held_out: &BTreeSet<&str>, advice: &str) {
         let owned = files.iter().map(|path| (*path).to_owned());
         (self.held_out, self.trained) = owned.partition(|path| held_out.contains(&**path));
@@ -298,13 +298,13 @@ impl Selection {
     }
 }
 
-/// What a file shares with its copies: the name without extensions, and whether it looks held out.
-fn identity(path: &str) -> (Option<&str>, bool) {
+/// A key that is equal for copies of a file in different formats.
+fn copy_key(path: &str) -> (Option<&str>, bool) {
     (formats::stem(file_name(path)), looks_held_out(path))
 }
 
-fn unreadable<T: AsRef<str>>(packed: &[T]) -> String {
-    let files = listed(packed);
+fn unreadable<T: AsRef<str>>(compressed: &[T]) -> String {
+    let files = listed(compressed);
     format!("the compression of {files} cannot be read: to train on it, download and unpack it")
 }
 
@@ -359,7 +359,7 @@ fn names_held_out(pattern: &str, path: &str) -> bool {
     })
 }
 
-/// By its own name alone.
+/// Whether the last part of a path has a keyword such as `test`, and none such as `train`.
 fn is_named_held_out(path: &str) -> bool {
     splits::has_keyword(Path::new(path)) && !splits::has_train_keyword(file_name(path))
 }
@@ -382,7 +382,7 @@ fn by_keyword<'a>(files: &[&'a str], folder: &str, split: &str) -> Option<Vec<&'
     (!found.is_empty()).then_some(found)
 }
 
-/// What the readers of raw files would hold out of these files on a disk.
+/// The files that would be held out if they were in a local folder.
 fn held_out_by_name<'a>(files: &[&'a str]) -> BTreeSet<&'a str> {
     let marks = splits::held_out(&Vec::from_iter(files.iter().map(Path::new)));
     files.iter().zip(marks).filter(|(_, is_held_out)| *is_held_out).map(|(path, _)| *path).collect()
@@ -403,7 +403,7 @@ fn held_out_by_card<'a>(files: &[&'a str], card: &Card) -> BTreeSet<&'a str> {
     &held_out - &of_all_configurations(&Vec::from_iter(held_out.iter().copied()), false)
 }
 
-/// The files of the splits that are held out, or else of the other splits.
+/// The files of the held-out splits if `is_held_out`, and otherwise those of the other splits.
 fn in_splits<'a>(
     files: &[&'a str],
     folder: &str,

@@ -1,4 +1,5 @@
-//! A model with the factors and the trained tokens of an adapter merged in.
+//! Matches the tensors of a PEFT adapter (LoRA factors `A` and `B`, and rows of trained tokens) to
+//! the weights of its base model, and checks their shapes. `update.rs` does the arithmetic.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -17,7 +18,7 @@ use super::{
 };
 use crate::merged::Read;
 
-/// Tensors that change are float32.
+/// A view of the base model that merges the adapter on each read. Changed tensors are float32.
 pub(super) struct Adapted {
     base: Box<dyn Source>,
     file: Rc<dyn Source + Sync>,
@@ -69,8 +70,8 @@ impl Changes {
         let (Some(a), Some(b)) = (parts.get(&Part::A), parts.get(&Part::B)) else {
             bail!("lacks lora_A or lora_B");
         };
-        if !matches!((&a.shape[..], &b.shape[..]), ([rank @ (1..), (1..)], [(1..), inner]) if rank == inner)
-        {
+        let shapes = (&a.shape[..], &b.shape[..]);
+        if !matches!(shapes, ([rank @ (1..), (1..)], [(1..), inner]) if rank == inner) {
             bail!("has factors of the shapes {:?} and {:?}", a.shape, b.shape);
         }
         if module.ends_with(".experts") {
@@ -98,7 +99,7 @@ impl Changes {
             (Some(expert), [count, matrix @ ..]) if expert < *count => matrix,
             (_, shape) => shape,
         };
-        ensure!(matrix == product, misfit(&product, &stored.shape));
+        ensure!(matrix == product, shape_mismatch(&product, &stored.shape));
         updates.push(Update::LowRank(Box::new(LowRank {
             a: a.clone(),
             b: b.clone(),
@@ -118,7 +119,7 @@ impl Changes {
         Ok(())
     }
 
-    /// PEFT's adapter of `gate_up_proj` or `down_proj` of all experts. Only its shape tells which.
+    /// Adds an adapter that covers all experts. Its shape tells `gate_up_proj` from `down_proj`.
     fn add_stacked(
         &mut self,
         module: &str,
@@ -136,7 +137,7 @@ impl Changes {
             let shape = if is_transposed { [product[1], product[0]] } else { product };
             kinds.iter().find(|kind| kind.1 == shape).map(|kind| (kind.0, is_transposed))
         };
-        // PEFT takes the inputs of Llama 4's experts for their outputs.
+        // PEFT swaps the input and output dimensions of Llama 4's experts.
         let is_llama4 = module.ends_with(".feed_forward.experts");
         let found = fitting(is_llama4).or_else(|| fitting(!is_llama4));
         let Some((parameter, is_transposed)) = found.filter(|_| a.shape[0].is_multiple_of(count))
@@ -157,7 +158,7 @@ impl Changes {
         let expected = [count, rows, product[usize::from(!is_transposed)]];
         for (projection, first_row) in targets {
             let (stored, updates) = self.find(&weight(projection))?;
-            ensure!(stored.shape == expected, misfit(&expected, &stored.shape));
+            ensure!(stored.shape == expected, shape_mismatch(&expected, &stored.shape));
             updates.push(Update::LowRank(Box::new(LowRank {
                 a: a.clone(),
                 b: b.clone(),
@@ -221,7 +222,7 @@ impl Changes {
     }
 }
 
-/// The weight of a module, and the index in it if the module is in one of stacked experts.
+/// The name of a module's weight and, for an expert, its index in that stacked weight.
 fn weight_of(module: &str) -> (String, Option<u64>) {
     let of_expert = module.split_once(".experts.").and_then(|(block, rest)| {
         let (index, projection) = rest.split_once('.')?;
@@ -230,7 +231,7 @@ fn weight_of(module: &str) -> (String, Option<u64>) {
     of_expert.unwrap_or_else(|| (format!("{module}.weight"), None))
 }
 
-fn misfit(adapter: &[u64], model: &[u64]) -> String {
+fn shape_mismatch(adapter: &[u64], model: &[u64]) -> String {
     format!("is for a weight of the shape {adapter:?}, not {model:?}: is this its base model?")
 }
 
@@ -252,11 +253,7 @@ impl Source for Adapted {
         let changes = &self.changes;
         let file = &*self.file;
         let reader = self.base.reader()?;
-        Some(
-            reader.map(|base, tensor, region, into| {
-                changes.read(base, file, &tensor.fqn, region, into)
-            }),
-        )
+        Some(reader.map(|base, it, region, into| changes.read(base, file, &it.fqn, region, into)))
     }
 }
 

@@ -1,11 +1,11 @@
-//! What the tensors in an adapter's file are, and which of the model's tensors they belong to.
+//! Parses the tensor names in a PEFT adapter's file, and maps them to names in the base model.
 
 /// The embedding in transformers, by the last part of its name.
 const EMBEDDINGS: [&str; 2] = ["embed_tokens", "wte"];
 pub(super) const HEAD: &str = "lm_head";
 /// The parts of a multimodal model that are not loaded.
 const VISION: [&str; 3] = ["vision_tower.", "vision_model.", "multi_modal_projector."];
-/// In the names of tensors that VeLoRA and MonteCLoRA need only for training.
+/// Substrings that mark the tensors that VeLoRA and MonteCLoRA need only for training.
 const TRAINING_STATE: [&str; 2] = [".lora_velora_", ".lora_monteclora_"];
 /// Mixtral's names in transformers, and in its published files.
 const MIXTRAL: [(&str, &str); 4] = [
@@ -29,18 +29,18 @@ const PARTS: [(&str, Part); 8] = [
 pub(super) enum Part {
     A,
     B,
-    /// That of `lora_bias`.
+    /// The bias of `B`, which the setting `lora_bias` adds.
     Bias,
     /// DoRA's length of each output's weights.
     Magnitude,
     /// The rows of trained tokens.
     Tokens,
-    /// It replaces one of the model's tensors.
+    /// A full tensor that replaces one of the base model's.
     Whole,
 }
 
-/// The module of a tensor in an adapter's file, or the whole tensor's name, as in transformers.
-/// There is none for the vision encoder, or for state that only training uses.
+/// Splits a key into the module's name in transformers (the tensor's, for [`Part::Whole`]) and the
+/// part. Returns `None` for the vision encoder, and for state that only training uses.
 pub(super) fn parse(key: &str) -> Option<(&str, Part)> {
     let name = key.strip_prefix("base_model.model.").unwrap_or(key);
     let inner = name.strip_prefix("model.").unwrap_or(name);
@@ -79,7 +79,7 @@ pub(super) fn is_head(name: &str) -> bool {
     last_part(name) == HEAD
 }
 
-/// Whether the weight of a module has a row for each input: that of an embedding or of GPT-2.
+/// Whether a module's weight is `[inputs, outputs]`, as in embeddings and GPT-2's layers.
 pub(super) fn is_transposed(module: &str) -> bool {
     is_embedding(module) || ["wpe", "c_attn", "c_proj", "c_fc"].contains(&last_part(module))
 }
@@ -88,7 +88,7 @@ fn last_part(name: &str) -> &str {
     name.trim_end_matches(".weight").rsplit('.').next().unwrap_or_default()
 }
 
-/// The names that a tensor of transformers may have in the language model of a model's files.
+/// The names under which a model's files may store the tensor that transformers calls `name`.
 pub(super) fn stored_names(name: &str) -> Vec<String> {
     let name = name.strip_prefix("language_model.").unwrap_or(name);
     let name = name.replacen("model.language_model.", "model.", 1);

@@ -51,7 +51,6 @@ pub fn base(folder: &Path) -> Option<PathBuf> {
     Adapter::read(folder, Files::Assets).ok().map(|adapter| adapter.base)
 }
 
-/// The name of the file with an adapter's tensors.
 pub(super) fn weights_file(folder: &Path) -> &'static str {
     WEIGHTS_FILES.into_iter().find(|name| folder.join(name).exists()).unwrap_or(WEIGHTS_FILES[0])
 }
@@ -60,7 +59,7 @@ pub(super) fn weights_file(folder: &Path) -> &'static str {
 pub(super) struct Adapter {
     /// The folder of the base model.
     pub(super) base: PathBuf,
-    /// Those of the merged model.
+    /// The configuration and tokenizer files of the merged model.
     pub(super) assets: Assets,
     settings: Settings,
     file: Rc<WeightFiles>,
@@ -71,7 +70,7 @@ pub(super) struct Adapter {
 }
 
 impl Adapter {
-    /// Also fetches the `wanted` files of the base model.
+    /// Reads the adapter in `folder`, and fetches the `wanted` files of its base model.
     pub(super) fn read(folder: &Path, wanted: Files) -> Result<Self> {
         let mut settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
         let name = settings.text(BASE).unwrap_or_default();
@@ -158,8 +157,8 @@ fn is_vocabulary(name: &str) -> bool {
     keys::is_embedding(name) || keys::is_head(name)
 }
 
-/// What becomes of a tied head. It stays tied if it only shares the embedding's trained tokens, and
-/// then leaves `modules`.
+/// Decides whether the adapter unties an output head that the base model ties to its embedding. A
+/// head that only shares the embedding's trained tokens stays tied, and is removed from `modules`.
 fn tied_head(
     settings: &mut Settings,
     has_copy: bool,
@@ -175,7 +174,7 @@ fn tied_head(
     if has_copy && !settings.ties("modules_to_save") {
         Head::BaseEmbedding
     } else if has_copy || has_own_tokens || modules.iter().any(has_factors) {
-        // An adapter on the head lies on top of the embedding's trained tokens.
+        // The untied head needs the embedding's trained rows too, before its own factors apply.
         let rows = embedding.and_then(|name| modules[name].get(&Part::Tokens)).cloned();
         if let (Some(rows), Some(ids)) = (rows, embedding_tokens.map(<[u32]>::to_vec))
             && !has_copy

@@ -1,4 +1,4 @@
-//! Reads `adapter_config.json`.
+//! Reads and validates the `adapter_config.json` of a PEFT LoRA adapter.
 
 use anyhow::{Context, Result, bail, ensure};
 use fancy_regex::Regex;
@@ -22,7 +22,6 @@ const UNSUPPORTED: [&str; 5] =
 /// Other initializations, such as PiSSA, change the base model.
 const PLAIN_INITIALIZATIONS: [&str; 5] = ["gaussian", "eva", "orthogonal", "mica", "nora"];
 
-/// The settings of a LoRA adapter.
 pub(super) struct Settings {
     config: Value,
     alpha: f64,
@@ -30,7 +29,7 @@ pub(super) struct Settings {
     /// `alpha_pattern` and `rank_pattern`. The first pattern that matches a module counts.
     alphas: Vec<(Regex, f64)>,
     ranks: Vec<(Regex, f64)>,
-    /// The trained tokens of modules, by the ends of their names. The embedding's may have none.
+    /// Trained token IDs by the suffix of a module's name. `None` stands for the embedding.
     tokens: Vec<(Option<String>, Vec<u32>)>,
 }
 
@@ -77,14 +76,14 @@ impl Settings {
         is_true(&self.config[key])
     }
 
-    /// The error for a key.
+    /// Formats an error message with the key and its value.
     pub(super) fn refusal(&self, key: &str, reason: &str) -> String {
         refusal(&self.config, key, reason)
     }
 
     /// Whether the list under `key` has a module or parameter, by the end of its name.
     pub(super) fn lists(&self, key: &str, name: &str) -> bool {
-        self.names(key).any(|end| is_selected(name, end))
+        self.names(key).any(|suffix| is_selected(name, suffix))
     }
 
     /// Whether PEFT ties the head to the embedding because of the names under `key`.
@@ -103,14 +102,14 @@ impl Settings {
         self.config[key].as_array().into_iter().flatten().filter_map(Value::as_str)
     }
 
-    /// The factor on `B A` for a module or parameter whose factors have this `rank`.
+    /// The multiplier of `B A` for a module or parameter. The actual `rank` is only checked.
     pub(super) fn scale(&self, name: &str, rank: u64) -> f32 {
         let find = |patterns: &[(Regex, f64)]| {
             let matches = |pattern: &Regex| pattern.is_match(name).unwrap_or(false);
             patterns.iter().find(|(pattern, _)| matches(pattern)).map(|(_, value)| *value)
         };
         let expected = find(&self.ranks).unwrap_or(self.rank);
-        // Such a head has the factors of the embedding, but keeps its own scale.
+        // A tied head uses the embedding's factors, so its configured rank may differ.
         let is_shared = keys::is_head(name) && self.is_on("ensure_weight_tying");
         if rank as f64 != expected && !is_shared {
             say_once(format!(
@@ -125,10 +124,10 @@ impl Settings {
 
     /// The trained tokens of a module.
     pub(super) fn tokens(&self, module: &str, is_embedding: bool) -> Option<&[u32]> {
-        let is_own = |end: &Option<String>| {
-            end.as_ref().map_or(is_embedding, |end| is_selected(module, end))
+        let is_own = |suffix: &Option<String>| {
+            suffix.as_ref().map_or(is_embedding, |suffix| is_selected(module, suffix))
         };
-        self.tokens.iter().find(|(end, _)| is_own(end)).map(|(_, ids)| ids.as_slice())
+        self.tokens.iter().find(|(suffix, _)| is_own(suffix)).map(|(_, ids)| ids.as_slice())
     }
 
     /// Gives a module trained tokens that the file does not list for it.
@@ -136,7 +135,7 @@ impl Settings {
         self.tokens.push((Some(module.to_owned()), ids));
     }
 
-    /// The least vocabulary that has all trained tokens.
+    /// The smallest vocabulary size that includes all trained tokens.
     pub(super) fn least_vocabulary(&self) -> u64 {
         let ids = self.tokens.iter().flat_map(|(_, ids)| ids);
         ids.max().map_or(0, |id| u64::from(*id) + 1)
@@ -163,7 +162,7 @@ fn positive(value: &Value) -> Option<f64> {
     value.as_f64().filter(|number| *number > 0.0)
 }
 
-/// The settings whose order counts. A [`Value`] would sort them.
+/// The maps whose order matters. They are parsed separately, because [`Value`] sorts keys.
 #[derive(Deserialize)]
 struct Patterns {
     alpha_pattern: Option<Entries>,
@@ -202,12 +201,14 @@ fn patterns(entries: &Entries) -> Option<Vec<(Regex, f64)>> {
 }
 
 fn tokens(value: &Value) -> Option<Vec<(Option<String>, Vec<u32>)>> {
-    let entry = |end: Option<&String>, ids: &Value| {
-        Some((end.cloned(), serde_json::from_value(ids.clone()).ok()?))
+    let entry = |suffix: Option<&String>, ids: &Value| {
+        Some((suffix.cloned(), serde_json::from_value(ids.clone()).ok()?))
     };
     match value {
         Value::Null => Some(Vec::new()),
-        Value::Object(lists) => lists.iter().map(|(end, ids)| entry(Some(end), ids)).collect(),
+        Value::Object(lists) => {
+            lists.iter().map(|(suffix, ids)| entry(Some(suffix), ids)).collect()
+        }
         ids => Some(vec![entry(None, ids)?]),
     }
 }

@@ -1,4 +1,4 @@
-//! The changes that an adapter makes to one of the model's tensors.
+//! Applies a PEFT adapter to a region of one tensor. A `[u8; 4]` is a little-endian float32.
 
 use std::{
     ops::Range,
@@ -13,8 +13,7 @@ use dcp::{
 
 use crate::merged::{Read, add_product};
 
-/// The rows that are read at a time for DoRA's norms.
-const ROWS: u64 = 1024;
+const ROWS_PER_READ: u64 = 1024;
 
 /// One change. Its tensors are in the adapter's file.
 pub(super) enum Update {
@@ -39,12 +38,12 @@ pub(super) struct LowRank {
     pub(super) experts: Experts,
     /// The matrix gets the transpose of `B A`.
     pub(super) is_transposed: bool,
-    /// Of that, the matrix gets the rows from here on, because it is half of a fused one.
+    /// The first row of the product to use. It is nonzero for the `up` half of `gate_up_proj`.
     pub(super) first_row: u64,
     pub(super) dora: Option<Dora>,
 }
 
-/// The matrices that factors are for. A tensor without experts is expert 0.
+/// The index of the one expert that the factors apply to (0 without experts), or the expert count.
 #[derive(Clone, Copy)]
 pub(super) enum Experts {
     One(u64),
@@ -55,7 +54,7 @@ pub(super) enum Experts {
 /// DoRA (arXiv 2402.09353) rescales the weights of each output to a trained length.
 pub(super) struct Dora {
     pub(super) magnitude: Tensor,
-    /// The factor of each output. It takes a pass over the matrix, so it is kept.
+    /// Caches `magnitude / norm` for each output, which takes a pass over the whole matrix.
     pub(super) factors: Mutex<Option<Arc<[f32]>>>,
 }
 
@@ -76,7 +75,6 @@ struct Block {
 }
 
 impl Update {
-    /// Changes the `values` of a region.
     pub(super) fn apply(
         &self,
         inputs: &Inputs,
@@ -164,21 +162,18 @@ impl LowRank {
     }
 
     fn dora_factors(&self, dora: &Dora, inputs: &Inputs, expert: u64) -> Result<Arc<[f32]>, Error> {
-        // The lock is not held during the pass, whose thread may run other reads meanwhile.
-        let known = || dora.factors.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(factors) = known().clone() {
+        // Do not hold the lock during the pass: rayon may run another read on this thread.
+        let cache = || dora.factors.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(factors) = cache().clone() {
             return Ok(factors);
         }
         let shape = &inputs.stored.shape;
         let dim = shape.len() - 2;
-        let magnitudes = floats(
-            &|tensor, region, into| inputs.adapter.read(tensor, region, into),
-            &dora.magnitude,
-            &Region::whole(&dora.magnitude.shape),
-        )?;
+        let outputs = 0..dora.magnitude.shape[0];
+        let magnitudes = inputs.floats(&dora.magnitude, &[outputs])?;
         let mut squares = vec![0.0_f64; magnitudes.len()];
-        for first in (0..shape[dim]).step_by(ROWS as usize) {
-            let rows = first..shape[dim].min(first + ROWS);
+        for first in (0..shape[dim]).step_by(ROWS_PER_READ as usize) {
+            let rows = first..shape[dim].min(first + ROWS_PER_READ);
             let block = Block { expert, rows: rows.clone(), columns: 0..shape[dim + 1] };
             let ranges = [expert..expert + 1, rows, block.columns.clone()];
             let mut values = floats(inputs.read_base, inputs.stored, &region(&ranges[1 - dim..]))?;
@@ -187,11 +182,9 @@ impl LowRank {
                 squares[output] += f64::from(f32::from_le_bytes(value)).powi(2);
             }
         }
-        let factor = |(magnitude, square): ([u8; 4], f64)| {
-            f32::from_le_bytes(magnitude) / square.sqrt() as f32
-        };
+        let factor = |(magnitude, square): (f32, f64)| magnitude / square.sqrt() as f32;
         let factors: Arc<[f32]> = magnitudes.into_iter().zip(squares).map(factor).collect();
-        *known() = Some(factors.clone());
+        *cache() = Some(factors.clone());
         Ok(factors)
     }
 }
@@ -220,7 +213,7 @@ fn region(ranges: &[Range<u64>]) -> Region {
     }
 }
 
-/// The transpose of a matrix with so many `rows`.
+/// Transposes a row-major matrix.
 fn transposed(matrix: &[f32], rows: usize) -> Vec<f32> {
     let columns = matrix.len() / rows;
     (0..columns).flat_map(|column| matrix[column..].iter().step_by(columns)).copied().collect()

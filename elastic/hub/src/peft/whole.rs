@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{left_out, merged::HF_VOCABULARY};
 
-/// What the output head is, unless the adapter has saved one.
+/// Where the output head comes from if the adapter has not saved one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Head {
     /// The model's own, or none if it stays tied.
@@ -25,7 +25,7 @@ pub(super) enum Head {
     Embedding,
 }
 
-/// Those tensors under their names in transformers.
+/// The whole tensors in an adapter's file, under their names in transformers.
 pub(super) struct Saved {
     file: Rc<WeightFiles>,
     tensors: BTreeMap<String, Tensor>,
@@ -63,12 +63,18 @@ impl Source for Saved {
     }
 }
 
-/// A model in which those tensors are replaced.
+#[derive(Clone, Copy, PartialEq)]
+enum Origin {
+    Base,
+    Saved,
+}
+
+/// A base model in which the [`Saved`] tensors replace the original ones.
 pub(super) struct Replaced {
-    /// The base model, and the saved tensors.
-    sources: [Box<dyn Source>; 2],
-    /// For each tensor: the stored one that it is, and the index of its source.
-    tensors: BTreeMap<String, (Tensor, usize)>,
+    base: Box<dyn Source>,
+    saved: Box<dyn Source>,
+    /// By name: the stored tensor, and where to read it.
+    tensors: BTreeMap<String, (Tensor, Origin)>,
     /// The rows of the saved embedding or head.
     vocab_size: Option<u64>,
 }
@@ -83,20 +89,17 @@ impl Replaced {
             return Ok(base);
         }
         let head_name = HF_VOCABULARY[1];
-        let entry = |stored: Tensor| (stored.fqn.clone(), (stored, 0));
+        let entry = |stored: Tensor| (stored.fqn.clone(), (stored, Origin::Base));
         let mut tensors = BTreeMap::from_iter(base.tensors().into_iter().map(entry));
-        let embedding = |tensors: &BTreeMap<String, (Tensor, usize)>| {
-            tensors
-                .iter()
-                .find(|(name, _)| keys::is_embedding(name))
-                .map(|(_, found)| found.clone())
+        let embedding = |tensors: &BTreeMap<String, (Tensor, Origin)>| {
+            tensors.iter().find_map(|(name, entry)| keys::is_embedding(name).then(|| entry.clone()))
         };
         let base_embedding = embedding(&tensors);
         let saved = experts::stack(saved)?;
         let mut saved_head = None;
         for stored in saved.tensors() {
             if stored.fqn == head_name {
-                saved_head = Some((stored, 1));
+                saved_head = Some((stored, Origin::Saved));
                 continue;
             }
             let names = keys::stored_names(&stored.fqn);
@@ -104,7 +107,7 @@ impl Replaced {
                 let detail = "the adapter has this tensor, but its base model does not".into();
                 return Err(Error::Name { fqn: stored.fqn, detail });
             };
-            tensors.insert(name, (stored, 1));
+            tensors.insert(name, (stored, Origin::Saved));
         }
         let new_head = saved_head.or(match head {
             Head::Unchanged => None,
@@ -123,7 +126,7 @@ impl Replaced {
                 ));
             }
         }
-        Ok(Box::new(Self { sources: [base, Box::new(saved)], tensors, vocab_size }))
+        Ok(Box::new(Self { base, saved: Box::new(saved), tensors, vocab_size }))
     }
 }
 
@@ -143,8 +146,9 @@ impl Source for Replaced {
 
     fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
         let found = self.tensors.get(&tensor.fqn);
-        let (stored, source) = found.ok_or_else(|| Error::Missing(tensor.fqn.clone()))?;
-        self.sources[*source].read(stored, region, into)
+        let (stored, origin) = found.ok_or_else(|| Error::Missing(tensor.fqn.clone()))?;
+        let source = if *origin == Origin::Base { &self.base } else { &self.saved };
+        source.read(stored, region, into)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Released methods that the product does not call.
+//! Deprecated methods, kept only so that programs written for earlier releases still compile.
 
 use super::{Error, Tokenizer, verbatim};
 

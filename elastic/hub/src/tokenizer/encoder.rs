@@ -27,7 +27,7 @@ pub struct Encoder<'a> {
     caches: Vec<Mutex<Vec<Slot>>>,
 }
 
-/// 64 bytes.
+/// A cached word and its token IDs, sized to fill 64 bytes.
 #[derive(Clone, Copy, Default)]
 struct Slot {
     word: [u8; 26],
@@ -78,8 +78,8 @@ impl<'a> Encoder<'a> {
 }
 
 fn splits_at_words(tokenizer: &tokenizers::Tokenizer) -> bool {
-    let (normalizer, pre) =
-        (json!(tokenizer.get_normalizer()), json!(tokenizer.get_pre_tokenizer()));
+    let normalizer = json!(tokenizer.get_normalizer());
+    let pre = json!(tokenizer.get_pre_tokenizer());
     let byte_level = |step: &Value, use_regex: bool| {
         step["type"] == "ByteLevel"
             && step["add_prefix_space"] == false

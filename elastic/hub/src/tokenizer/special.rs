@@ -9,8 +9,8 @@ use tokenizers::AddedToken;
 use super::{Error, FileTokenizer, SPECIAL_FILE, read, refused};
 
 impl FileTokenizer {
-    /// Applies the files beside `path`. The first source that names a BOS or EOS token decides
-    /// both: Qwen's `config.json` has a BOS token that its tokenizer does not use.
+    /// Sets the added tokens, BOS and EOS from the files beside `path`. The first file that names
+    /// BOS or EOS decides both: Qwen's `config.json` has a BOS that its tokenizer does not use.
     pub(super) fn configure(&mut self, path: &Path) -> Result<(), Error> {
         let config_path = path.with_file_name(SPECIAL_FILE);
         let config = json(&config_path)?;
@@ -22,8 +22,9 @@ impl FileTokenizer {
         if found == (None, None) {
             found = self.by_id(&json(&path.with_file_name("config.json"))?);
         }
+        // The last resort is the tokens that the tokenizer itself puts around a text.
         (self.bos, self.eos) = if found == (None, None) { self.around()? } else { found };
-        // One token that does both begins documents.
+        // If BOS and EOS are the same token, use it only as BOS.
         self.eos = self.eos.filter(|eos| self.bos != Some(*eos));
         Ok(())
     }

@@ -50,7 +50,7 @@ impl Node {
     }
 }
 
-/// A node, with the values in it and its depth. Both count what aliases repeat.
+/// A node with its number of values and its depth, both counted with aliases expanded.
 #[derive(Clone)]
 struct Measured {
     node: Node,
@@ -62,7 +62,7 @@ struct Measured {
 pub(super) fn parse(text: &str) -> Result<Node> {
     let mut parser = Parser::new_from_str(text);
     let mut anchors = BTreeMap::<usize, Measured>::new();
-    // The anchor and the children so far of each unfinished list or map.
+    // A stack of unfinished lists and maps: the anchor ID (0 for none) and the children so far.
     let mut open = Vec::<(usize, Vec<Measured>)>::new();
     let mut root = Node::Null;
     let mut events = 0;
