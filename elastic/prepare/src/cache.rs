@@ -1,4 +1,5 @@
-//! Prepares the raw files that `training.dataset_path` names, once for each cache folder.
+//! Tokenizes the raw files of `training.dataset_path` on first use, and caches the dataset. Its
+//! folder is named by a stamp: a hash that identifies the settings and the input files.
 
 use std::{
     io,
@@ -37,7 +38,7 @@ pub fn is_raw(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// The folder with the dataset of the raw files at `path`. `tokenizer` is the model's.
+/// Returns the folder of the dataset for the text at `path`. `tokenizer` is the model's.
 pub fn prepared(
     path: &Path,
     config: &Config,
@@ -54,6 +55,7 @@ pub fn prepared(
         shard_tokens: SHARD_TOKENS,
     };
     let stamp = |inputs: &[Input]| recipe.stamps(inputs).remove(inputs.len());
+    // All later reader versions read text as the second does, so they share its folder.
     get_or_build(path, config, reader.min(Reader::Second), stamp, |listing, staging, out| {
         note(&format!("tokenizing {}", path.display()));
         listing.report();
@@ -86,7 +88,7 @@ pub(super) fn list(path: &Path, cache: &Path, reader: Reader) -> Result<Listing,
     Ok(listing)
 }
 
-/// The cache's folder that `stamp` names. If it has no dataset, `build` publishes one there.
+/// Returns the cache folder for the inputs' `stamp`. Runs `build` under a lock if it is incomplete.
 pub(super) fn get_or_build(
     path: &Path,
     config: &Config,

@@ -17,7 +17,7 @@ pub(super) const HEAD_BYTES: usize = 64 << 10;
 /// A download is sometimes compressed once more.
 const MAX_LAYERS: usize = 3;
 
-/// An input as it is stored.
+/// Reads an input's raw bytes, and counts and hashes them.
 pub(super) struct Stored<'a> {
     input: &'a Input,
     reader: Box<dyn Read>,
@@ -30,7 +30,7 @@ impl<'a> Stored<'a> {
     /// Opens an input. The bytes that are read are added to `progress`.
     pub(super) fn open(input: &'a Input, progress: &'a AtomicU64) -> Result<Self, Error> {
         let reader = input.open().map_err(Error::read(&input.path))?;
-        // A file that grows ends where it did when it was listed.
+        // Ignore bytes that were appended after the file was listed.
         let reader = Box::new(reader.take(input.bytes.unwrap_or(u64::MAX)));
         Ok(Self { input, reader, bytes: 0, hash: Sha256::new(), progress })
     }
@@ -38,7 +38,9 @@ impl<'a> Stored<'a> {
     /// Starts reading. Temporary files go into `scratch`.
     pub(super) fn content<'b>(&'b mut self, scratch: &'b Path) -> Result<Content<'b>, Error> {
         let Input { path, bytes, .. } = self.input;
-        Ok(Content { len: *bytes, ..Content::new(path, scratch, Box::new(self))? })
+        let mut content = Content::new(path, scratch, Box::new(self))?;
+        content.len = *bytes;
+        Ok(content)
     }
 
     /// Hashes the rest, and describes the input.
@@ -56,7 +58,7 @@ impl<'a> Stored<'a> {
 impl Read for Stored<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = dcp::storage::retry_read(|| self.reader.read(into))?;
-        if read == 0 && !into.is_empty() && self.input.bytes > Some(self.bytes) {
+        if read == 0 && !into.is_empty() && self.input.bytes.is_some_and(|len| self.bytes < len) {
             return Err(io::Error::other("it was truncated while it was read"));
         }
         self.hash.update(&into[..read]);
@@ -66,10 +68,9 @@ impl Read for Stored<'_> {
     }
 }
 
-/// A stream whose start is known.
+/// A stream with a copy of its first bytes, from which the format is detected.
 pub(super) struct Content<'a> {
     pub(super) path: &'a Path,
-    /// A copy of the first bytes.
     pub(super) head: Vec<u8>,
     pub(super) reader: Box<dyn Read + 'a>,
     /// Whether a UTF-8 byte order mark was removed.
@@ -122,17 +123,15 @@ impl<'a> Content<'a> {
             [0xfe, 0xff, ..] | [0, 1..=127, 0, 1..=127, 0, 1..=127, ..] => encoding_rs::UTF_16BE,
             [0xef, 0xbb, 0xbf, ..] => {
                 read_up_to(&mut self.reader, 3, self.path)?;
-                return Ok(Self {
-                    had_bom: true,
-                    ..Self::new(self.path, self.scratch, self.reader)?
-                });
+                let rest = Self::new(self.path, self.scratch, self.reader)?;
+                return Ok(Self { had_bom: true, ..rest });
             }
             _ => return Ok(self),
         };
         Self::new(self.path, self.scratch, Box::new(Utf16::new(self.reader, encoding)))
     }
 
-    /// Puts a UTF-8 byte order mark back.
+    /// Restores a removed UTF-8 byte order mark, for the byte tokenizer, which keeps every byte.
     pub(super) fn with_bom(self) -> Self {
         let bom = if self.had_bom { "\u{feff}" } else { "" };
         Self { reader: Box::new(bom.as_bytes().chain(self.reader)), ..self }

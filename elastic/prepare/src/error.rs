@@ -45,7 +45,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// What another command line mends is told apart from what fails by itself.
+    /// The exit code: a usage error if other arguments or inputs would help, and else a failure.
     pub fn exit(&self) -> Exit {
         match self {
             Self::Read { error, .. } if error.kind() == io::ErrorKind::TimedOut => Exit::Failed,

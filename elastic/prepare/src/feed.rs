@@ -1,5 +1,5 @@
-//! Turns an input into batches of work. The batches depend only on the input, so a resumed
-//! preparation can skip them by count.
+//! Splits an input file into batches for the tokenizer threads, and assigns text to training or
+//! validation. Batches depend only on the input, so a resumed run can skip them by count.
 
 use datasets::Split;
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ pub(super) struct Counts {
 /// Collects the items of one input.
 pub(super) struct Feed<'a> {
     pub(super) recipe: &'a Recipe,
-    /// The part of the input that is held out.
+    /// The fraction of the input that goes to validation.
     fraction: f64,
     submit: &'a mut dyn FnMut(Batch) -> Result<(), Error>,
     batch: Batch,
@@ -60,7 +60,6 @@ impl<'a> Feed<'a> {
         (count as f64 * self.fraction) as u64
     }
 
-    /// Reads the whole input.
     pub(super) fn read(
         mut self,
         content: Content,
@@ -79,7 +78,7 @@ impl<'a> Feed<'a> {
     }
 
     pub(super) fn push(&mut self, split: Split, item: Item) -> Result<(), Error> {
-        // The constant bounds a batch of tiny items.
+        // Count 32 bytes of overhead per item, to bound a batch of tiny items.
         self.bytes += 32
             + match &item {
                 Item::Text(piece) => piece.text.len(),

@@ -1,4 +1,4 @@
-//! Detects what an input holds. The name counts only where the content is ambiguous.
+//! Detects an input file's format from its first bytes, or from its extension if that is ambiguous.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ pub(super) enum Format {
     Tokens(Option<usize>),
 }
 
-/// Offset, magic bytes and description.
+/// Unsupported formats: the offset of their magic bytes, those bytes, and the error message.
 const REFUSED: [(usize, &[u8], &str); 15] = [
     (0, b"version https://git-lfs", "a Git LFS pointer, not the data: run `git lfs pull`"),
     (0, b"PK\x03\x04", "a zip archive (as are .npz, .xlsx and .pt files): extract or convert it"),

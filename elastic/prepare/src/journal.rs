@@ -1,4 +1,5 @@
-//! How far a preparation has come. It is saved only after the tokens that it counts are durable.
+//! Records the progress of tokenization, so that an interrupted run can resume. The journal is
+//! saved only after the tokens that it counts are durable.
 
 use std::{fs, io, path::Path};
 
@@ -18,26 +19,26 @@ pub(super) struct Journal {
     pub(super) sources: Vec<Source>,
     /// The totals of those inputs.
     pub(super) counts: Counts,
-    /// At their end. If the next input has changed, perhaps to repair it, work resumes here.
-    complete: Mark,
-    /// Within the next input.
-    partial: Option<Mark>,
+    /// The end of the last complete input. Work resumes here if the next input has changed.
+    complete: Position,
+    /// The position within the next input.
+    partial: Option<Position>,
     /// Set once shards may have left the staging folder.
     pub(super) manifest: Option<Manifest>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Mark {
-    /// Identifies the recipe and the inputs up to here.
+struct Position {
+    /// A hash that identifies the settings and the inputs up to here.
     stamp: String,
-    /// Of the last of those inputs.
+    /// The number of batches written from the last of those inputs.
     batches: u64,
-    /// Of each split.
+    /// The total numbers of training and validation tokens.
     tokens: [u64; 2],
 }
 
 impl Journal {
-    /// The saved journal as far as it matches `stamps`, or an empty one.
+    /// Loads the progress that is still valid. `stamps[n]` identifies the settings and `n` inputs.
     pub(super) fn resume(staging: &Path, stamps: &[String]) -> Result<Self, Error> {
         let path = staging.join(JOURNAL_FILE);
         let mut journal: Self = match fs::read(&path) {
@@ -69,10 +70,10 @@ impl Journal {
     }
 
     pub(super) fn add_batch(&mut self, stamp: &str, tokens: [u64; 2]) {
-        self.partial = Some(Mark { stamp: stamp.into(), batches: self.batches() + 1, tokens });
+        self.partial = Some(Position { stamp: stamp.into(), batches: self.batches() + 1, tokens });
     }
 
-    /// Every input has at least one batch.
+    /// Marks the current input as complete. `partial` is set, because every input has a batch.
     pub(super) fn end_input(&mut self, source: Source, counts: Counts) {
         self.sources.push(source);
         self.counts = counts;

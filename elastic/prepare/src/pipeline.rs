@@ -1,4 +1,4 @@
-//! One thread reads, all cores tokenize, and one thread writes the results in order.
+//! Tokenizes a corpus: one thread reads, all cores tokenize, and one thread writes in input order.
 
 use std::{
     path::Path,
@@ -43,7 +43,8 @@ pub(super) fn run(
     journal: &mut Journal,
 ) -> Result<Manifest, Error> {
     let mut output = Output::resume(staging, recipe, journal.tokens())?;
-    let (bytes_read, remaining) = (AtomicU64::new(0), &inputs[journal.sources.len()..]);
+    let bytes_read = AtomicU64::new(0);
+    let remaining = &inputs[journal.sources.len()..];
     let mut progress = Progress::new(remaining, &bytes_read);
     let encoder = Encoder::new(recipe.tokenizer.as_ref().unwrap_or(&Tokenizer::Byte));
     let (sender, messages) = sync_channel(BATCHES_PER_THREAD * rayon::current_num_threads());
@@ -105,11 +106,8 @@ impl Reader<'_> {
                 let mut stored = Stored::open(input, self.bytes_read)?;
                 let content = stored.content(self.staging)?;
                 let fraction = input.fraction(self.recipe.validation_fraction);
-                Feed::new(self.recipe, fraction, &mut submit).read(
-                    content,
-                    input.format,
-                    &mut counts,
-                )?;
+                let feed = Feed::new(self.recipe, fraction, &mut submit);
+                feed.read(content, input.format, &mut counts)?;
                 send(Message::EndOfInput(stored.finish()?, counts))?;
             }
             Ok(())

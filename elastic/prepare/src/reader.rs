@@ -1,8 +1,8 @@
 //! The versions of the rules that turn raw files into a dataset. A job keeps the one that it began
 //! with, because the others may give it other tokens.
 //!
-//! A job's ledger has the paths of its prepared datasets, so the name of that folder tells the
-//! version on any host, and after the cache is gone.
+//! A job's ledger records the paths of its prepared datasets, and each folder's name includes the
+//! version. So the version is known on any host, even after the cache is deleted.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use datasets::mixture;
 
 const PREPARED: &str = "prepared";
 
-/// `training.dataset_reader`.
+/// A value of `training.dataset_reader`. Each older version lists what the next one fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Reader {
@@ -26,30 +26,30 @@ pub enum Reader {
     /// It trains no stop token that the template leaves out of an answer, and reads the prompt of
     /// a preference pair as a conversation.
     Fourth = 4,
-    /// That of new jobs.
+    /// The version for new jobs.
     Current = 5,
 }
 
 impl Reader {
-    /// The newest first.
+    /// All versions, newest first.
     pub const ALL: [Self; 5] =
         [Self::Current, Self::Fourth, Self::Third, Self::Second, Self::Legacy];
 
-    /// The one that `training.dataset_reader` asks for.
+    /// The version that `training.dataset_reader` asks for.
     #[must_use]
     pub fn chosen(config: &Config) -> Option<Self> {
         let is_chosen = |reader: &Self| config.training.dataset_reader == Some(*reader as u32);
         Self::ALL.into_iter().find(is_chosen)
     }
 
-    /// The one that prepared the datasets of a recorded job.
+    /// The version that prepared the datasets in a job's stored configuration.
     #[must_use]
     pub fn of_job(job: &Config) -> Self {
         let of_path = |(_, path): &(f64, PathBuf)| {
-            let name = path
-                .file_name()?
-                .to_str()
-                .filter(|_| path.parent().is_some_and(|it| it.ends_with(PREPARED)))?;
+            if !path.parent()?.ends_with(PREPARED) {
+                return None;
+            }
+            let name = path.file_name()?.to_str()?;
             let (number, stamp) = name.split_once('-').unwrap_or(("1", name));
             let reader =
                 Self::ALL.into_iter().find(|reader| number.parse() == Ok(*reader as u32))?;
@@ -59,7 +59,7 @@ impl Reader {
         entries.iter().filter_map(of_path).min().unwrap_or(Self::Current)
     }
 
-    /// The cache's folder for a stamp of 32 hex digits.
+    /// The cache folder of a dataset. `stamp` is the hash of its inputs, in 32 hex digits.
     pub(super) fn folder(self, cache: &Path, stamp: &str) -> PathBuf {
         cache.join(PREPARED).join(match self {
             Self::Legacy => stamp.to_owned(),

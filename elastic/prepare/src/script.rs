@@ -1,5 +1,5 @@
-//! `elastic data examples`, a hidden command: prepares data for Python's `elastic.read_examples`,
-//! whose extension module links no reader of raw files.
+//! `elastic data examples`, a hidden command that Python's `elastic.read_examples` runs to prepare
+//! its data, because the extension module does not link this crate.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ use super::{
     note,
 };
 
-/// Goes before [`ALPACA`], which would drop a tool call and print any other role as an answer.
+/// A guard before the [`ALPACA`] template, which drops tool calls and takes other roles as answers.
 const WITHOUT_TOOLS: &str = "{% for m in messages \
     if m.tool_calls or m.role not in ['system', 'user', 'assistant'] %}\
     {{ raise_exception(\"the model has no chat template, and Alpaca's prompt has no tool calls \
@@ -61,7 +61,7 @@ pub fn command() -> Command {
     ScriptArgs::augment_args(Command::new("examples")).hide(true)
 }
 
-/// Runs the command, if it is this one. It prints the dataset or the error as JSON.
+/// Runs `examples`, and prints the dataset or the error as JSON. `None` for other subcommands.
 #[must_use]
 pub fn run(data: &ArgMatches) -> Option<Exit> {
     let args = ScriptArgs::from_arg_matches(data.subcommand_matches("examples")?).ok()?;
@@ -127,7 +127,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
     Ok(Prepared { folder, chat_template: is_alpaca.then_some(ALPACA) })
 }
 
-/// Downloads a dataset of the hub.
+/// The local path of `data`. A dataset on the Hugging Face Hub is downloaded first.
 fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> {
     let path = config::import::data_path(data);
     let path = Path::new(&path);

@@ -22,7 +22,7 @@ use super::{Error, journal::JOURNAL_FILE, note};
 
 const LOCK_FILE: &str = "lock";
 
-/// Removed when it is dropped, unless it has a journal to resume from.
+/// A locked work folder for the dataset `out`. Dropping removes it, unless it has a journal.
 pub(super) struct Staging {
     path: PathBuf,
     out: Folder,
@@ -39,7 +39,7 @@ impl Staging {
         let created_out = !folder.is_remote() && !out.exists();
         let mut path = out.join(".preparing");
         if folder.is_remote() {
-            // Wrong credentials should not show only after hours of work.
+            // Check the credentials now, instead of after hours of work.
             folder.storage().list("").map_err(failed)?;
             let name = hex::encode(&Sha256::digest(out.as_os_str().as_encoded_bytes())[..16]);
             path = cache_folder(&Config::default()).join("uploads").join(name);
@@ -85,10 +85,8 @@ impl Staging {
             if let Some(json) = tokenizer {
                 storage.replace(TOKENIZER_FILE, json)?;
             }
-            storage.replace(
-                DATASET_FILE,
-                (serde_json::to_string_pretty(dataset)? + "\n").as_bytes(),
-            )?;
+            let json = serde_json::to_string_pretty(dataset)? + "\n";
+            storage.replace(DATASET_FILE, json.as_bytes())?;
             for split in [Split::Validation, Split::Train] {
                 for name in (0..manifest.shards(split).len()).map(|index| split.shard_file(index)) {
                     self.move_out(&name, if is_sharded { &name } else { split.file() })?;
@@ -129,7 +127,7 @@ impl Drop for Staging {
             note(&format!("the same command resumes from the work in {}", self.path.display()));
             return;
         }
-        // Another process may take over as soon as the lock file is gone.
+        // Remove the lock file last: another process may take over as soon as it is gone.
         let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
         for entry in entries.filter(|entry| entry.file_name() != LOCK_FILE) {
             let _ = fs::remove_file(entry.path());
@@ -167,9 +165,8 @@ fn acquire(folder: &Path, out: &Path) -> io::Result<Option<File>> {
         if is_current { Ok(Some(file)) } else { Err(ErrorKind::NotFound.into()) }
     };
     let mut results = (0..ATTEMPTS).map(|_| attempt());
-    results
-        .find(|result| !result.as_ref().is_err_and(is_gone))
-        .unwrap_or(Err(ErrorKind::NotFound.into()))
+    let outcome = results.find(|result| !result.as_ref().is_err_and(is_gone));
+    outcome.unwrap_or(Err(ErrorKind::NotFound.into()))
 }
 
 fn is_gone(error: &io::Error) -> bool {

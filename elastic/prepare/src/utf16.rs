@@ -24,8 +24,8 @@ impl<R: Read> Read for Utf16<R> {
             && self.decoded.fill_buf()?.is_empty()
         {
             let bytes = self.input.fill_buf()?;
-            let (mut text, is_last) =
-                (String::with_capacity(2 * bytes.len() + 8), bytes.is_empty());
+            let mut text = String::with_capacity(2 * bytes.len() + 8);
+            let is_last = bytes.is_empty();
             let (result, read) =
                 decoder.decode_to_string_without_replacement(bytes, &mut text, is_last);
             if let DecoderResult::Malformed(..) = result {

@@ -1,7 +1,7 @@
-//! `sft.examples_per_step`: a batch that counts examples.
+//! Implements `sft.examples_per_step`, a batch size in examples instead of packed sequences.
 //!
-//! A step has a fixed number of sequences. The examples are therefore spread over as many sequences
-//! as make a step hold the wanted number on average, and an epoch as many steps as without packing.
+//! A step has a fixed number of sequences, so the examples are spread over enough sequences that a
+//! step holds the requested number on average. An epoch then has as many steps as without packing.
 
 use std::path::Path;
 
@@ -11,13 +11,12 @@ use serde::{Deserialize, Serialize};
 use super::pack::Spool;
 use crate::Error;
 
-/// Beside the tokens: their [`Counts`].
 const COUNTS_FILE: &str = "counts.json";
 
-/// What a folder of prepared examples holds for training.
+/// The counts of the training split, which are stored beside its token file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Counts {
-    /// The examples.
+    /// The number of examples.
     pub examples: usize,
     /// The sequences of a step, if they were packed for `sft.examples_per_step`.
     pub batch: Option<usize>,
@@ -36,14 +35,21 @@ impl Counts {
     }
 }
 
-/// The wanted batch.
+/// The requested batch size.
 #[derive(Clone, Copy, Serialize)]
 pub(super) struct Batch {
     examples: usize,
-    /// The sequences of a step are a multiple of this, or as many as the examples.
+    /// The number of sequences per step is a multiple of this, or equals `examples`.
     unit: usize,
-    /// They are exactly that many.
+    /// Whether `training.global_batch_size` is set, so that a step has exactly `unit` sequences.
     is_fixed: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Fit {
+    pub(super) sequences_per_step: usize,
+    pub(super) sequences_per_epoch: usize,
+    pub(super) longest: usize,
 }
 
 impl Batch {
@@ -51,24 +57,23 @@ impl Batch {
     pub(super) fn of(config: &Config, unit: usize) -> Option<Self> {
         let given = usize::try_from(config.training.global_batch_size).ok();
         let examples = config.sft.examples_per_step? as usize;
-        Some(Self {
-            examples,
-            unit: given.unwrap_or(unit).clamp(1, examples),
-            is_fixed: given.is_some(),
-        })
+        let unit = given.unwrap_or(unit).clamp(1, examples);
+        Some(Self { examples, unit, is_fixed: given.is_some() })
     }
 
-    /// The fewest sequences per step with which none exceeds `max_len`, the sequences of an epoch,
-    /// and the tokens of the fullest.
-    pub(super) fn fit(self, train: &Spool, max_len: usize) -> Result<[usize; 3], Error> {
-        let (count, tokens) = (train.lengths().len(), train.lengths().sum::<usize>());
+    /// Finds the fewest sequences per step with which no sequence exceeds `max_len` tokens.
+    pub(super) fn fit(self, train: &Spool, max_len: usize) -> Result<Fit, Error> {
+        let count = train.lengths().len();
+        let tokens = train.lengths().sum::<usize>();
         let multiples = (self.unit..self.examples).step_by(self.unit).chain([self.examples]);
         let mut fitting = multiples.filter_map(|batch| {
             let sequences = (count * batch).div_ceil(self.examples);
             let longest = (tokens <= sequences * max_len).then(|| train.longest_of(sequences))?;
-            (longest <= max_len).then_some([batch, sequences, longest])
+            let fit = Fit { sequences_per_step: batch, sequences_per_epoch: sequences, longest };
+            (longest <= max_len).then_some(fit)
         });
-        let found = fitting.next().filter(|[batch, ..]| !self.is_fixed || *batch == self.unit);
+        let found =
+            fitting.next().filter(|it| !self.is_fixed || it.sequences_per_step == self.unit);
         found.ok_or_else(|| {
             Error::Setting(format!(
                 "sft.examples_per_step = {} does not fit into training.global_batch_size = {} \

@@ -1,8 +1,7 @@
-//! The names of a record's fields, and `sft.columns`, which gives them others.
+//! Maps the fields that fine-tuning reads to the columns of the user's files (`sft.columns`).
 
 use crate::{Error, Reader, records::is_named};
 
-/// The fields of a record.
 const FIELDS: [&str; 25] = [
     "instruction",
     "prompt",
@@ -31,7 +30,7 @@ const FIELDS: [&str; 25] = [
     "loss_mask",
 ];
 
-/// The sides of a preference pair in TRL, Axolotl, LLaMA-Factory and OpenAI's format.
+/// Space-separated names of a preference pair's sides in TRL, Axolotl, LLaMA-Factory and OpenAI.
 pub(super) const CHOSEN: &str = "chosen chosen_response chosen_messages preferred_output";
 pub(super) const REJECTED: &str =
     "rejected rejected_response rejected_messages non_preferred_output";
@@ -68,7 +67,7 @@ impl Columns {
         self.0.iter().find(|(name, _)| *name == field).map(|(_, column)| column.as_str())
     }
 
-    /// The column of a field. It has none if `sft.columns` gives its own to another field.
+    /// The column of a field. `None` if the field is off, or its column is mapped to another field.
     pub(super) fn of<'a>(&'a self, field: &'a str) -> Option<&'a str> {
         let is_taken =
             || self.0.iter().any(|(name, column)| FIELDS.contains(name) && is_named(column, field));

@@ -1,4 +1,4 @@
-//! Tokenizes an example, as far as it fits into a sequence.
+//! Tokenizes a fine-tuning example up to the sequence length, and marks its response tokens.
 
 use std::ops::Range;
 
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{Reader, records::UNSUPPORTED};
 
-/// Tokens beyond those that are needed. Cutting a text changes only its last few tokens.
+/// Extra tokens to encode, because truncating a text can change its last few tokens.
 const MARGIN: usize = 256;
 
 /// The sequences of a record.
@@ -22,11 +22,11 @@ const MARGIN: usize = 256;
 pub(super) struct Encoded {
     /// Each token comes with whether it is part of a response.
     pub(super) sequences: Vec<Vec<(u32, bool)>>,
-    /// Responses were left out for their position.
+    /// Whether responses were dropped because they begin beyond the sequence length.
     pub(super) is_cut: bool,
-    /// It has answers that stay out of the loss even without `sft.mask_prompt`.
+    /// Whether the record has its own loss mask, which applies even without `sft.mask_prompt`.
     pub(super) has_excluded: bool,
-    /// No prompt format was applied.
+    /// Whether the text has neither a chat template nor Alpaca's prompt.
     pub(super) is_plain: bool,
 }
 
@@ -41,6 +41,7 @@ pub(super) struct Encoder<'a> {
     pub(super) max_len: usize,
 }
 
+/// Token IDs with their byte ranges in the text.
 type Tokens = Vec<(u32, Range<usize>)>;
 
 impl Encoder<'_> {
@@ -50,7 +51,7 @@ impl Encoder<'_> {
         let tokens = match example {
             Example::Empty => return Ok(Encoded::default()),
             Example::Conversation(conversation) => return self.conversation(conversation, remarks),
-            Example::Tokens(tokens) => return self.given(tokens),
+            Example::Tokens(tokens) => return self.pretokenized(tokens),
             Example::Instruction(record) => {
                 let prompt = self.head(&record.alpaca())?.into_iter().map(|(id, _)| id);
                 let response = self.head(&record.output)?.into_iter().map(|(id, _)| (id, true));
@@ -58,9 +59,10 @@ impl Encoder<'_> {
                 prompt.chain(response).chain(eos).collect()
             }
             Example::Plain { prompt, completion } => {
-                // As in TRL, the completion begins where the tokens depart from the prompt's own.
-                let (own, all) = (self.head(prompt)?, self.head(&format!("{prompt}{completion}"))?);
-                let start = own.iter().zip(&all).take_while(|(a, b)| a.0 == b.0).count();
+                // As in TRL, the completion begins at the first token that `prompt` alone lacks.
+                let alone = self.head(prompt)?;
+                let all = self.head(&format!("{prompt}{completion}"))?;
+                let start = alone.iter().zip(&all).take_while(|(a, b)| a.0 == b.0).count();
                 let mut tokens =
                     Vec::from_iter((0..).zip(all).map(|(at, (id, _))| (id, at >= start)));
                 let bos = self.prefix.filter(|id| tokens.first().is_none_or(|it| it.0 != *id));
@@ -75,7 +77,7 @@ impl Encoder<'_> {
         Ok(Encoded { sequences: vec![tokens], is_plain, ..Encoded::default() })
     }
 
-    fn given(&self, tokens: &[(u32, bool)]) -> Result<Encoded> {
+    fn pretokenized(&self, tokens: &[(u32, bool)]) -> Result<Encoded> {
         let size = self.tokenizer.vocab_size();
         if let Some((id, _)) = tokens.iter().find(|(id, _)| u64::from(*id) >= size) {
             bail!(
@@ -107,7 +109,7 @@ impl Encoder<'_> {
                 stop_remark = Some(Remark::WithoutStop(advice));
             }
             let other = (text != chat.whole.text).then(|| self.head(text)).transpose()?;
-            sequences.push(marked(other.as_ref().unwrap_or(&whole), responses));
+            sequences.push(mark_responses(other.as_ref().unwrap_or(&whole), responses));
             Ok(())
         })?;
         remarks.extend(stop_remark);
@@ -119,7 +121,7 @@ impl Encoder<'_> {
         Ok(Encoded { sequences, is_cut, has_excluded, is_plain: false })
     }
 
-    /// The first tokens of a text: one more than a sequence holds, if it has that many.
+    /// Encodes the first `max_len + 1` tokens. The extra one shows that the text is too long.
     fn head(&self, text: &str) -> Result<Tokens> {
         if let Some((_, rest)) = text.split_once(UNSUPPORTED)
             && let Some((kind, _)) = rest.split_once(UNSUPPORTED)
@@ -140,7 +142,7 @@ impl Encoder<'_> {
 }
 
 /// Marks the tokens that overlap one of the sorted `responses`.
-fn marked(tokens: &Tokens, responses: &[Range<usize>]) -> Vec<(u32, bool)> {
+fn mark_responses(tokens: &Tokens, responses: &[Range<usize>]) -> Vec<(u32, bool)> {
     let mark = |(id, bytes): &(u32, Range<usize>)| {
         // Some tokenizers give whitespace an empty range at its end.
         let next =

@@ -1,4 +1,4 @@
-//! Tells from its first record what data holds, for callers that take any kind.
+//! Detects from the first record whether `elastic.read_examples` was given text or examples.
 
 use std::{path::Path, sync::atomic::AtomicU64};
 
@@ -17,7 +17,7 @@ use crate::{
     records::{self, is_named},
 };
 
-/// Files that are searched for records. A corpus may have very many.
+/// The most files to search for a record. A corpus may have very many.
 const MAX_FILES: usize = 32;
 
 pub(crate) enum Kind {
@@ -28,7 +28,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Records with a text are documents for `pretraining`, and otherwise examples.
+    /// A record with a `text` field counts as a document if `pretraining`, and else as an example.
     pub(crate) fn of(
         path: &Path,
         config: &Config,
@@ -68,12 +68,12 @@ impl Kind {
                     // The preparation reports a malformed record.
                     _ => Self::OtherExamples,
                 });
-                // Only an error ends the reading.
+                // Stop after this record. The error is only a signal, and is dropped below.
                 Err(Error::Disconnected)
             });
         match (kind, read) {
             (Some(kind), _) => Ok(Some(kind)),
-            // The reader of text also takes an array of strings.
+            // An array of strings has no objects, but is valid as pretraining text.
             (None, Err(Error::Record { .. })) if pretraining => Ok(Some(Self::text(forms))),
             (None, read) => read.map(|()| Some(Self::OtherExamples)),
         }

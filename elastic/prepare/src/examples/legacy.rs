@@ -1,5 +1,5 @@
-//! [`Reader::Legacy`](crate::Reader): how records were read when its jobs began. Do not change it,
-//! not even where it is wrong, because those jobs must resume on the same tokens.
+//! Reads fine-tuning records for jobs that began with `training.dataset_reader = 1`. Do not change
+//! it, not even where it is wrong, because those jobs must resume on the same tokens.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use common::error::describe;
@@ -29,7 +29,7 @@ const ROLES: [&str; 7] =
 pub(super) struct Record {
     /// One for each of [`FIELDS`].
     pub(super) values: Vec<Json>,
-    /// The record's text, in a JSON file. Templates print the keys of tools in its order.
+    /// The record's source if it is JSON, or empty. It preserves the order of the keys of tools.
     pub(super) json: Vec<u8>,
 }
 

@@ -1,5 +1,7 @@
 //! Prepares instructions and conversations for supervised fine-tuning, in the format of
-//! [`datasets::examples`]. Every node gets the same bytes from the same files.
+//! [`datasets::examples`]. Each record (a row of an input file) is parsed into an example
+//! (`record.rs`), tokenized (`encode.rs`) and packed into sequences (`pack.rs`). The result is
+//! cached, and every node gets the same bytes from the same files.
 
 mod batch;
 mod columns;
@@ -65,20 +67,20 @@ use super::{
     staging::Staging,
 };
 
-/// Part of the legacy reader's stamps. When the same inputs give other tokens, add a [`Reader`].
+/// Part of the cache key. Keep it: if the same inputs give other tokens, add a [`Reader`] version.
 const RECIPE_VERSION: u32 = 1;
-/// Records that are tokenized in parallel, and their size.
-const BATCH: usize = 512;
+/// Limits on the records, and their bytes, that are tokenized in one parallel batch.
+const BATCH_RECORDS: usize = 512;
 const BATCH_BYTES: usize = 16 << 20;
-/// Beside the tokens: what became of the records.
+/// A file in the dataset's folder that reports kept, dropped and truncated records.
 const NOTES_FILE: &str = "records.txt";
-/// Beside the tokens, if all records are plain.
+/// An empty file in the dataset's folder, present if no example has a prompt format.
 pub const PLAIN_FILE: &str = "plain";
 
 /// The prepared datasets whose notes this process has printed.
 static REPORTED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// The settings that the dataset depends on.
+/// The settings that the dataset depends on. Their JSON is part of the cache key.
 #[derive(Serialize)]
 struct Recipe {
     max_len: usize,
@@ -99,21 +101,21 @@ struct Recipe {
     short_context: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     litgpt: Option<LitgptRecords>,
-    /// It changes only a note.
+    /// Affects only a printed note, so it is not in the cache key.
     #[serde(skip)]
     skips_padding: bool,
 }
 
-/// How far the sequences may follow the data.
+/// How the sequence length and the batch size may be adapted to the data.
 #[derive(Clone, Copy)]
 pub struct Leeway {
-    /// `training.seq_len` is only an upper limit.
+    /// Whether sequences may be shorter than `training.seq_len` if all examples are.
     pub shrinks: bool,
-    /// An unset global batch becomes a multiple of so many sequences.
+    /// An unset global batch size becomes a multiple of this number of sequences.
     pub batch_unit: usize,
 }
 
-/// The folder with the examples of the raw files at `path`.
+/// Prepares the raw files at `path` unless they are cached, and returns the dataset's folder.
 pub fn prepared(
     path: &Path,
     config: &Config,
@@ -122,7 +124,8 @@ pub fn prepared(
     Leeway { shrinks, batch_unit }: Leeway,
     reader: Reader,
 ) -> Result<PathBuf, Error> {
-    let (columns, style) = (&config.sft.columns.0, config.sft.prompt_style);
+    let columns = &config.sft.columns.0;
+    let style = config.sft.prompt_style;
     let has_template = prompter.stamp().is_some();
     let forms = Forms { columns: Columns::parse(columns)?, style, prompter, reader };
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
@@ -132,19 +135,17 @@ pub fn prepared(
              add --job.reconfigure or --fresh"
         )));
     }
-    let (max_len, mesh) = (config.training.seq_len as usize, config.parallel());
+    let max_len = config.training.seq_len as usize;
+    let tp_times_cp = config.parallel().team() as usize;
+    let model_vocab = config.shape().ok().map(|shape| shape.vocab_size as u64);
     let recipe = Recipe {
         max_len,
-        multiple: if shrinks { 16 * mesh.team() as usize } else { max_len },
+        multiple: if shrinks { 16 * tp_times_cp } else { max_len },
         mask_prompt: config.sft.mask_prompt,
         packing: config.sft.packing,
         validation_fraction: config.sft.val_split_fraction,
         validation_batch: config.micro_batch_size() as usize,
-        model_vocab: config
-            .shape()
-            .ok()
-            .map(|it| it.vocab_size as u64)
-            .filter(|it| *it < tokenizer.vocab_size()),
+        model_vocab: model_vocab.filter(|size| *size < tokenizer.vocab_size()),
         batch: Batch::of(config, batch_unit),
         short_context: (config.model.longrope_original_seq_len.map(|it| it as usize))
             .filter(|it| *it < max_len),
@@ -153,13 +154,9 @@ pub fn prepared(
     };
     let stamp = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
-        let mut all = serde_json::json!([
-            RECIPE_VERSION,
-            recipe,
-            tokenizer.description(),
-            prompter.stamp(),
-            inputs
-        ]);
+        let tokenizer = tokenizer.description();
+        let template = prompter.stamp();
+        let mut all = serde_json::json!([RECIPE_VERSION, recipe, tokenizer, template, inputs]);
         if reader != Reader::Legacy {
             all = serde_json::json!([all, columns, style.text()]);
             // Earlier releases wrote no `PLAIN_FILE`.
@@ -205,8 +202,8 @@ pub fn prepared(
         lines.iter().for_each(|line| note(line));
         builder.check(path)?;
         let lines = [builder.notes.totals()].into_iter().chain(lines);
-        let (file, text) =
-            (out.join(NOTES_FILE), String::from_iter(lines.map(|line| escaped(&line) + "\n")));
+        let file = out.join(NOTES_FILE);
+        let text = String::from_iter(lines.map(|line| escaped(&line) + "\n"));
         std::fs::write(&file, text).map_err(Error::write(&file))?;
         if builder.is_plain {
             std::fs::write(out.join(PLAIN_FILE), "").map_err(Error::write(out))?;
@@ -224,7 +221,7 @@ pub fn report(folder: &Path) {
     }
 }
 
-/// Returns whether it was not marked before.
+/// Returns true on the first call for a folder.
 fn mark_reported(folder: &Path) -> bool {
     REPORTED.lock().unwrap_or_else(PoisonError::into_inner).insert(folder.to_owned())
 }
@@ -250,7 +247,7 @@ enum Record {
 }
 
 impl Builder<'_> {
-    /// Also returns notes on the files.
+    /// Reads all inputs. Returns their names and hashes, and notes for the user.
     fn read_all(&mut self, listing: &Listing) -> Result<(Vec<Source>, Vec<String>), Error> {
         let (inputs, is_held_out) = (&listing.inputs, legacy::is_held_out);
         let is_split = self.legacy.is_some()
@@ -266,7 +263,8 @@ impl Builder<'_> {
 
     /// Reads a file, and holds out this `fraction` of it.
     fn read(&mut self, input: &Input, fraction: f64) -> Result<Source, Error> {
-        let (progress, scratch) = (AtomicU64::new(0), self.staging.path().to_owned());
+        let progress = AtomicU64::new(0);
+        let scratch = self.staging.path().to_owned();
         let mut stored = Stored::open(input, &progress)?;
         let fields = self.forms.columns.all(self.forms.reader);
         let first = fields.first().copied().unwrap_or_default();
@@ -278,37 +276,30 @@ impl Builder<'_> {
         };
         let reader = self.forms.reader;
         let litgpt = self.recipe.litgpt;
-        let (is_legacy, mut batch, mut batch_bytes) = (self.legacy.is_some(), Vec::new(), 0);
+        let is_legacy = self.legacy.is_some();
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         let mut push = |place, record, bytes| {
             batch.push((place, record));
             batch_bytes += bytes;
-            if batch.len() < BATCH && batch_bytes < BATCH_BYTES {
+            if batch.len() < BATCH_RECORDS && batch_bytes < BATCH_BYTES {
                 return Ok(());
             }
             batch_bytes = 0;
             self.add(&std::mem::take(&mut batch), &input.path, fraction)
         };
         if is_legacy {
-            records::read_with_json(
-                table,
-                content,
-                &legacy::FIELDS,
-                &mut |place, values, json| {
-                    push(
-                        place,
-                        Record::Legacy(legacy::Record { values, json: json.to_vec() }),
-                        json.len(),
-                    )
-                },
-            )?;
+            let mut sink = |place, values, json: &[u8]| {
+                let record = legacy::Record { values, json: json.to_vec() };
+                push(place, Record::Legacy(record), json.len())
+            };
+            records::read_with_json(table, content, &legacy::FIELDS, &mut sink)?;
         } else {
             records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
                 let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };
                 let records = litgpt::records(kind, &object).context("cannot be used");
                 let records = records.map_err(|error| place.error(&input.path, describe(error)))?;
-                records
-                    .into_iter()
-                    .try_for_each(|object| push(place, Record::Current(object), bytes))
+                records.into_iter().map(Record::Current).try_for_each(|it| push(place, it, bytes))
             })?;
         }
         self.add(&batch, &input.path, fraction)?;
@@ -316,8 +307,8 @@ impl Builder<'_> {
     }
 
     fn add(&mut self, batch: &[(Place, Record)], path: &Path, fraction: f64) -> Result<(), Error> {
-        let (forms, encoder, Recipe { max_len, mask_prompt, .. }) =
-            (self.forms, &self.encoder, self.recipe);
+        let Self { forms, encoder, .. } = &*self;
+        let Recipe { max_len, mask_prompt, .. } = self.recipe;
         let prompter = self.legacy.as_ref().unwrap_or(encoder.prompter);
         let encode = |(_, record): &(Place, Record)| {
             let mut remarks = Remarks::new();
@@ -360,11 +351,8 @@ impl Builder<'_> {
             }
             // Rounding up gives even a small file a validation set.
             let held_out = |records: usize| (records as f64 * fraction).ceil();
-            let split = if held_out(self.notes.kept) < held_out(self.notes.kept + 1) {
-                Split::Validation
-            } else {
-                Split::Train
-            };
+            let is_held_out = held_out(self.notes.kept) < held_out(self.notes.kept + 1);
+            let split = if is_held_out { Split::Validation } else { Split::Train };
             self.notes.kept += 1;
             self.is_plain &= is_plain;
             for tokens in sequences {
@@ -373,15 +361,14 @@ impl Builder<'_> {
                 };
                 let mut tokens: Vec<u32> = tokens.into_iter().map(flagged).collect();
                 tokens[0] |= STARTS | MASKED;
-                self.spools[split as usize]
-                    .push(&tokens)
-                    .map_err(Error::write(self.staging.path()))?;
+                let spool = &mut self.spools[split as usize];
+                spool.push(&tokens).map_err(Error::write(self.staging.path()))?;
             }
         }
         Ok(())
     }
 
-    /// If some examples put all others on the factors that transformers uses only for long ones.
+    /// A note if long examples force LongRoPE's long factors on the short examples too.
     fn long_factors_note(&self) -> Option<String> {
         let short = self.recipe.short_context?;
         let lengths = || self.spools.iter().flat_map(Spool::lengths);
@@ -420,7 +407,8 @@ impl Builder<'_> {
         let longest = self.spools.iter().flat_map(Spool::lengths).max().unwrap_or(1);
         let trained = &self.spools[Split::Train as usize];
         let short = recipe.short_context.filter(|it| longest <= *it);
-        let max_len = short.filter(|_| recipe.multiple < recipe.max_len).unwrap_or(recipe.max_len);
+        let can_shrink = recipe.multiple < recipe.max_len;
+        let max_len = if can_shrink { short.unwrap_or(recipe.max_len) } else { recipe.max_len };
         if let Some(short) = short.filter(|it| *it < max_len) {
             note(&format!(
                 "training.seq_len = {max_len} selects LongRoPE's long factors, but transformers uses \
@@ -428,19 +416,19 @@ impl Builder<'_> {
             ));
         }
         let fitted = recipe.batch.map(|batch| batch.fit(trained, max_len)).transpose()?;
-        Counts { examples: trained.lengths().len(), batch: fitted.map(|[batch, ..]| batch) }
-            .write(out)?;
-        let longest = fitted.map_or(longest, |[.., fullest]| fullest.max(longest));
+        let batch = fitted.map(|fit| fit.sequences_per_step);
+        Counts { examples: trained.lengths().len(), batch }.write(out)?;
+        let longest = fitted.map_or(longest, |fit| fit.longest.max(longest));
         let seq_len = longest.next_multiple_of(recipe.multiple).min(max_len);
         let mut write = |split: Split, packing, batch| {
             let path = self.staging.path().join(split.shard_file(0));
             let layout = Layout { vocab_size, seq_len, packing, batch };
             self.spools[split as usize].write(&path, layout).map_err(Error::write(&path))
         };
-        let usual = if recipe.packing { Packing::Tight } else { Packing::None };
-        let packing = fitted.map_or(usual, |[_, sequences, _]| Packing::Even(sequences));
+        let configured = if recipe.packing { Packing::Tight } else { Packing::None };
+        let packing = fitted.map_or(configured, |fit| Packing::Even(fit.sequences_per_epoch));
         let train = write(Split::Train, packing, 1)?;
-        let validation = write(Split::Validation, usual, recipe.validation_batch)?;
+        let validation = write(Split::Validation, configured, recipe.validation_batch)?;
         let [trained, held_out] = &self.spools;
         let full = 100.0 * trained.lengths().sum::<usize>() as f64 / train.count as f64;
         let padding = match recipe.skips_padding {
@@ -463,10 +451,7 @@ impl Builder<'_> {
         };
         self.staging.remove_old_dataset()?;
         Journal::default().save(self.staging.path())?;
-        self.staging.publish(
-            &Manifest::new(vec![train], vec![validation]),
-            &dataset,
-            tokenizer.json(),
-        )
+        let manifest = Manifest::new(vec![train], vec![validation]);
+        self.staging.publish(&manifest, &dataset, tokenizer.json())
     }
 }

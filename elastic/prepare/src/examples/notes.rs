@@ -1,4 +1,4 @@
-//! Counts the records, and what did not reach their examples.
+//! Counts the fine-tuning records that were skipped, truncated or partly read, and words the notes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,10 +9,10 @@ use common::print::counted;
 
 use crate::{WARNING, records::Place};
 
-/// Ignored fields that are named.
+/// Bounds the number of distinct fields that the notes name.
 const MAX_FIELDS: usize = 40;
 
-/// Something about a record that its owner may not expect.
+/// Something about a record that the user may not expect.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Remark {
     WithoutResponse,
@@ -21,21 +21,21 @@ pub(super) enum Remark {
     /// This field marks the response as a bad one.
     Rejected(&'static str),
     Truncated,
-    /// The chat template leaves this out.
+    /// The chat template omits the named part of the conversation.
     Dropped(&'static str),
     /// The conversation became several examples.
     Split,
-    /// The same, but only because of the job's reader.
+    /// Like `Split`, but a newer `training.dataset_reader` would keep it whole.
     SplitByReader,
     /// Messages of this role, which only the template knows, are not in the loss.
     OtherRole(String),
     /// A prompt and a completion are joined as they are.
     Unformatted,
-    /// No stop token after an answer is in the loss, and what to do about that.
+    /// An answer has no stop token in the loss. Holds the advice to print.
     WithoutStop(&'static str),
     /// The rejected side of a preference pair is not read.
     Preference,
-    /// The better side is not read, and how to train on it.
+    /// The chosen side of a preference pair is not read. Holds the advice to print.
     UnreadChosen(String),
     /// This field is 0, which may or may not mark a bad response.
     ZeroLabel(&'static str),
@@ -59,7 +59,7 @@ pub(super) type Remarks = BTreeSet<Remark>;
 pub(super) struct Notes {
     pub(super) read: usize,
     pub(super) kept: usize,
-    /// The number of records, and the place of the first.
+    /// For each remark: the number of records with it, and the file and line of the first.
     remarks: BTreeMap<Remark, (usize, String)>,
     ignored: BTreeSet<String>,
 }
@@ -86,12 +86,10 @@ impl Notes {
     }
 
     pub(super) fn totals(&self) -> String {
-        let (read, truncated) = (counted(self.read, "record"), self.count(&Remark::Truncated));
-        format!(
-            "{read}: {} kept, {} dropped, {truncated} truncated",
-            self.kept,
-            self.read - self.kept
-        )
+        let read = counted(self.read, "record");
+        let dropped = self.read - self.kept;
+        let truncated = self.count(&Remark::Truncated);
+        format!("{read}: {} kept, {dropped} dropped, {truncated} truncated", self.kept)
     }
 
     pub(super) fn lines(&self, seq_len: usize) -> Vec<String> {

@@ -15,15 +15,14 @@ use sha2::{Digest, Sha256};
 
 const TOKEN_BYTES: usize = 4;
 
-/// The examples of a split. Only their positions are in memory.
+/// Buffers the tokenized examples of one split in a temporary file until they are packed.
 pub(super) struct Spool {
     file: BufWriter<File>,
-    /// The first token and the length of each.
+    /// The offset and the length of each example, in tokens.
     examples: Vec<(usize, usize)>,
     pub(super) highest_id: u32,
 }
 
-/// The form of a token file.
 #[derive(Clone, Copy)]
 pub(super) struct Layout {
     pub(super) vocab_size: u64,
@@ -33,14 +32,13 @@ pub(super) struct Layout {
     pub(super) batch: usize,
 }
 
-/// How examples are put into sequences.
 #[derive(Clone, Copy)]
 pub(super) enum Packing {
-    /// Each has its own.
+    /// One example per sequence.
     None,
-    /// Into as few as possible.
+    /// As few sequences as possible.
     Tight,
-    /// Into so many, as evenly as possible.
+    /// This number of sequences, filled as evenly as possible.
     Even(usize),
 }
 
@@ -62,7 +60,7 @@ impl Spool {
         self.examples.iter().map(|(_, length)| *length)
     }
 
-    /// The tokens of the fullest of so many sequences under [`Packing::Even`].
+    /// The length of the longest sequence that `Packing::Even(sequences)` would give.
     pub(super) fn longest_of(&self, sequences: usize) -> usize {
         let tokens = |examples: Vec<(usize, usize)>| examples.iter().map(|it| it.1).sum();
         even(self.examples.clone(), sequences).into_iter().map(tokens).max().unwrap_or(0)
@@ -79,6 +77,7 @@ impl Spool {
         let (mut file, mut hash) = (File::create(path)?, Sha256::new());
         file.write_all(&[0; HEADER_BYTES])?;
         let rows = sequences.iter().map(|examples| (examples.as_slice(), layout.seq_len));
+        // One padding token ends the file, because a sample includes the next one's first token.
         for (examples, length) in rows.chain([(&[][..], 1)]) {
             let bytes = self.padded(examples, length)?;
             hash.update(&bytes);
@@ -131,8 +130,9 @@ fn even(mut examples: Vec<(usize, usize)>, count: usize) -> Vec<Vec<(usize, usiz
     let mut loads = BinaryHeap::from_iter((0..count).map(|index| Reverse((0, index))));
     for example in examples {
         if let Some(mut emptiest) = loads.peek_mut() {
-            sequences[emptiest.0.1].push(example);
-            emptiest.0.0 += example.1;
+            let Reverse((tokens, index)) = &mut *emptiest;
+            sequences[*index].push(example);
+            *tokens += example.1;
         }
     }
     sequences

@@ -1,5 +1,6 @@
-//! Recognizes the example in a record, in the forms of Alpaca, LLaMA-Factory, OpenAI, ShareGPT and
-//! TRL. Each field is either used or reported.
+//! Parses a record (a row of a fine-tuning file) into an [`Example`], in the formats of Alpaca,
+//! LLaMA-Factory, OpenAI, ShareGPT and TRL. Each field is either used or reported in a [`Remark`].
+//! Checks of the [`Reader`] version keep the tokens of older jobs unchanged.
 
 mod report;
 
@@ -26,7 +27,7 @@ pub(super) enum Example {
         prompt: String,
         completion: String,
     },
-    /// For Alpaca's prompt.
+    /// Formatted with Alpaca's prompt, because there is no chat template.
     Instruction(Instruction),
     Conversation(Conversation),
     /// Token ids, and whether each is in the loss.
@@ -83,13 +84,13 @@ impl Record<'_> {
     fn example(&mut self, remarks: &mut Remarks) -> Result<Example> {
         for name in ["label", "kto_tag"] {
             let Some((_, at)) = self.find(&[name]) else { continue };
-            // CSV has no booleans.
+            // Compare as text, because CSV has no booleans.
             let label = self.values[at].to_string().trim().to_lowercase();
             if label == "false" {
                 remarks.insert(Remark::Rejected(name));
                 return Ok(Example::Empty);
             }
-            // The label of a plain text is its class.
+            // Without a response, a label of 0 is a class, and needs no warning.
             if ["0", "0.0"].contains(&&*label) && (self.has(&RESPONSE) || self.has(&MESSAGES)) {
                 remarks.insert(Remark::ZeroLabel(name));
             }
@@ -104,15 +105,14 @@ impl Record<'_> {
             let turns = self.turns("message", messages)?;
             return self.conversation(turns);
         }
-        let is_plain =
-            |names: &[&'static str], name| self.find(names).is_some_and(|(found, _)| found == name);
-        let is_plain = is_plain(&PROMPT, "prompt") && is_plain(&RESPONSE, "completion");
+        let found = |names: &[&'static str]| self.find(names).map(|(name, _)| name);
+        let is_plain = found(&PROMPT) == Some("prompt") && found(&RESPONSE) == Some("completion");
         let Some(response) = self.take(&RESPONSE) else { return self.without_response() };
         let mut sides = [self.take(&PROMPT), Some(response)];
         if sides[0].is_none() && !self.has(&PROMPT) && self.find(&INPUT).is_none() {
-            bail!(self.needs());
+            bail!(self.error());
         }
-        // CSV has messages as JSON. A response alone that looks like them is text.
+        // CSV stores messages as JSON strings. Decode them if both prompt and response are such.
         if sides.iter().all(|side| side.as_ref().is_some_and(|side| holds_messages(&side.1))) {
             sides.iter_mut().flatten().for_each(|side| side.1 = decoded(side.1.clone()));
         }
@@ -137,9 +137,10 @@ impl Record<'_> {
             return self.conversation(turns);
         }
         let (instruction, output) = (text(prompt)?, text(response)?);
-        let has_more = self.find(&INPUT).or(self.find(&["system", "history", "tools"])).is_some();
+        let has_context =
+            self.find(&INPUT).or(self.find(&["system", "history", "tools"])).is_some();
         if self.forms.style == PromptStyle::Plain {
-            if has_more {
+            if has_context {
                 bail!(
                     "sft.prompt_style = plain has no place for an input, a system prompt, a \
                      history or tools: use another style, or leave it out with sft.columns"
@@ -147,7 +148,7 @@ impl Record<'_> {
             }
             return Ok(Example::Plain { prompt: instruction, completion: output });
         }
-        if is_plain && !has_more && self.forms.style == PromptStyle::Auto {
+        if is_plain && !has_context && self.forms.style == PromptStyle::Auto {
             remarks.insert(Remark::Unformatted);
             return Ok(Example::Plain { prompt: instruction, completion: output });
         }
@@ -208,7 +209,7 @@ impl Record<'_> {
         all.map(Some).with_context(|| format!("its {field:?} are not integers"))
     }
 
-    /// A record for language modeling, an empty one, or a malformed one.
+    /// Parses a record that has no response: it is plain `text`, empty, or an error.
     fn without_response(&mut self) -> Result<Example> {
         let has_prompt = self.find(&PROMPT).or(self.find(&INPUT)).is_some();
         let is_mapped = self.forms.columns.mapped("text").is_some();
@@ -217,16 +218,16 @@ impl Record<'_> {
         {
             return Ok(Example::Plain { prompt: String::new(), completion: text(Some(whole))? });
         }
-        let is_empty = |at: usize| !self.values[at].is_none();
-        let has_empty_response = RESPONSE.iter().filter_map(|name| self.index(name)).any(is_empty);
+        let is_set = |at: usize| !self.values[at].is_none();
+        let has_empty_response = RESPONSE.iter().filter_map(|name| self.index(name)).any(is_set);
         let is_blank_row = !has_prompt
             && (self.values.iter().all(is_blank)
                 || self.has(&[&MESSAGES[..], &RESPONSE, &["text"]].concat()));
-        if has_empty_response || is_blank_row { Ok(Example::Empty) } else { bail!(self.needs()) }
+        if has_empty_response || is_blank_row { Ok(Example::Empty) } else { bail!(self.error()) }
     }
 
-    /// What to do about a record of an unknown form.
-    fn needs(&self) -> String {
+    /// The error message for a record of an unknown format.
+    fn error(&self) -> String {
         if let Some(chosen) = self.side_of_pair(CHOSEN) {
             return self.pair_error(chosen);
         }
@@ -256,12 +257,12 @@ impl Record<'_> {
             earlier.extend([Turn::new("user", question), Turn::new("assistant", answer)]);
         }
         // LLaMA-Factory and OpenAI's "functions" leave out the wrapper that templates expect.
-        let is_bare = self.find(&["tools"]).is_none()
+        let needs_wrapper = self.find(&["tools"]).is_none()
             || turns.iter().any(|turn| turn.is_sharegpt)
             || self.find(&["instruction"]).is_some() && self.find(&MESSAGES).is_none();
         let tool = |tool| match decoded(tool) {
             tool if tool.kind() != ValueKind::Map => bail!("one of its tools is not an object"),
-            tool if is_bare && field(&tool, "function").is_undefined() => Ok(wrapped(tool)),
+            tool if needs_wrapper && field(&tool, "function").is_undefined() => Ok(wrapped(tool)),
             tool => Ok(tool),
         };
         let tools = self.list(&["tools", "functions"])?;
@@ -307,7 +308,7 @@ impl Record<'_> {
         fields.iter().any(|field| self.index(field).is_some())
     }
 
-    /// The first of these fields that is not blank. Those of `sft.columns` come first.
+    /// The name and index of the first nonblank field. Fields mapped by `sft.columns` come first.
     fn find(&self, fields: &[&'static str]) -> Option<(&'static str, usize)> {
         let filled = fields.iter().filter_map(|field| Some((*field, self.index(field)?)));
         let filled = filled.filter(|(_, at)| !is_blank(&self.values[*at]));

@@ -1,4 +1,6 @@
-//! Applies the chat template to a conversation, and finds the responses in the text.
+//! Applies the chat template to a conversation, and finds the byte ranges of the responses, for the
+//! loss mask. They come from the template's `{% generation %}` blocks if it has any, and otherwise
+//! from rendering parts of the conversation and comparing the texts.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -13,8 +15,7 @@ use super::{
     unread::{Search, has_media},
 };
 
-/// Messages, fields or arguments of a record that are searched for in its whole text, so that the
-/// time stays linear.
+/// Bounds the searches of the rendered text in each check, so that the time stays linear.
 const MAX_SEARCHES: usize = 32;
 
 /// The index of an assistant message, and its bytes in a text.
@@ -30,12 +31,12 @@ pub(super) struct Chat<'a> {
     conversation: &'a Conversation,
     spelling: Spelling,
     messages: Vec<Value>,
-    /// What `apply_chat_template` gives.
+    /// The whole conversation, as transformers' `apply_chat_template` renders it.
     pub(super) whole: Rendered,
 }
 
 impl<'a> Chat<'a> {
-    /// Renders the conversation in the spelling that the template understands.
+    /// Renders the conversation, trying each [`Spelling`] until the template accepts one.
     pub(super) fn new(
         prompter: &'a Prompter,
         endings: Option<&'a Endings>,
@@ -101,7 +102,7 @@ impl<'a> Chat<'a> {
             Vec::from_iter((0..turns.len()).filter(|at| turns[*at].role() == "assistant"));
         let blocks = &self.whole.responses;
         if blocks.is_empty() {
-            // Nothing prompts a greeting.
+            // An assistant message that opens the conversation has no prompt, and is not trained.
             responses.retain(|index| *index > 0);
             return match self.by_windows(&responses, end) {
                 Some(spans) => finish(&self.whole.text, &spans).map(|()| false),
@@ -112,13 +113,13 @@ impl<'a> Chat<'a> {
             let spans = Vec::from_iter(responses.into_iter().zip(blocks.iter().cloned()));
             return finish(&self.whole.text, &spans).map(|()| false);
         }
-        // A message has no block, or several.
+        // Blocks do not map one to one to responses: some message has none, or several.
         let joined: String = blocks.iter().map(|block| &self.whole.text[block.clone()]).collect();
         for turn in turns.iter().filter(|turn| turn.is_trained).take(MAX_SEARCHES) {
             check_response(turn, &joined, remarks);
         }
         let mut is_trained = vec![true; blocks.len()];
-        // Counted on prompts, because a template may add a block after a final response.
+        // Count the blocks in a response's prompt: a template may add one after a final response.
         let blocks_before = |response: Option<&usize>| match response {
             None => Ok(blocks.len()),
             Some(0) => Ok(0),
@@ -209,17 +210,17 @@ impl<'a> Chat<'a> {
         let mut prompt = self.render(before, true)?.text;
         let text = self.render(messages, false)?.text;
         if !text.starts_with(&prompt) {
-            // The template treats a final question differently. The response begins where the
-            // text departs from that of another response.
+            // The template renders a final question differently. Render a placeholder response
+            // instead, and find where the two texts diverge.
             prompt =
                 self.render(&[before, &[message("assistant", "\u{fdd1}")]].concat(), false)?.text;
         }
-        let start = common_prefix(&prompt, &text);
+        let start = shared_bytes(&prompt, &text);
         Ok((text, start))
     }
 
-    /// A text that ends with the response at `index`, with the ending that it has in the whole text.
-    fn in_place(&self, text: String, index: usize) -> String {
+    /// Gives `text` the template's mid-conversation ending if messages follow response `index`.
+    fn adjust_ending(&self, text: String, index: usize) -> String {
         match self.endings {
             Some(endings) if index + 1 < self.messages.len() => {
                 endings.continued(&text).unwrap_or(text)
@@ -228,8 +229,8 @@ impl<'a> Chat<'a> {
         }
     }
 
-    /// Whether `longer` only adds to `text`. If it gives the last response another ending, that of
-    /// the `spans` is updated.
+    /// Whether `longer` starts with `text`, allowing another ending of the last response. In that
+    /// case, the last of the `spans` is adjusted to the new ending.
     fn continues(&self, text: &str, longer: &str, spans: &mut [Span]) -> bool {
         if longer.starts_with(text) {
             return true;
@@ -247,11 +248,11 @@ impl<'a> Chat<'a> {
     /// Finds the responses in linear time, by rendering each after only the opening messages and
     /// the previous response. That fails if the pieces do not add up to the whole text.
     fn by_windows(&self, responses: &[usize], end: usize) -> Option<Vec<Span>> {
-        // The prefixes of a short conversation take fewer renderings.
-        let (first, whole) =
-            (*responses.first().filter(|_| responses.len() > 4)?, &self.whole.text);
+        // For a short conversation, `by_prefixes` needs fewer renderings.
+        let first = if responses.len() > 4 { responses[0] } else { return None };
+        let whole = &self.whole.text;
         let (text, start) = self.last_response(&self.messages[..=first]).ok()?;
-        let text = self.in_place(text, first);
+        let text = self.adjust_ending(text, first);
         let mut at = whole.starts_with(&text).then_some(text.len())?;
         let mut spans = vec![(first, start.min(at)..at)];
         for pair in responses.windows(2) {
@@ -260,9 +261,9 @@ impl<'a> Chat<'a> {
             }
             let window = [&self.messages[..first], &self.messages[pair[0]..=pair[1]]].concat();
             let before = self.render(&window[..=first], false).ok()?.text;
-            let before = self.in_place(before, pair[0]);
+            let before = self.adjust_ending(before, pair[0]);
             let (text, start) = self.last_response(&window).ok()?;
-            let text = self.in_place(text, pair[1]);
+            let text = self.adjust_ending(text, pair[1]);
             let start = start.min(text.len());
             let added = text.strip_prefix(&before).filter(|it| whole[at..].starts_with(it))?;
             spans.push((pair[1], at + start.checked_sub(before.len())?..at + added.len()));
@@ -280,11 +281,13 @@ impl<'a> Chat<'a> {
         end: usize,
         finish: &mut impl FnMut(&str, &[Span]) -> Result<()>,
     ) -> Result<bool> {
-        let (mut last, mut spans, mut is_cut) = (String::new(), Vec::new(), false);
+        let mut last = String::new();
+        let mut spans = Vec::new();
+        let mut is_cut = false;
         for &index in responses.iter().filter(|index| self.conversation.turns[**index].is_trained) {
             let (text, start) = self.last_response(&self.messages[..=index])?;
-            // A prompt that is long only by text that the template removes later does not stop this.
-            is_cut = start.min(common_prefix(&text, &self.whole.text)) >= end || start / 8 >= end;
+            // Text that the template removes later does not count, up to 8 times the limit.
+            is_cut = start.min(shared_bytes(&text, &self.whole.text)) >= end || start / 8 >= end;
             if is_cut {
                 break;
             }
@@ -333,13 +336,12 @@ fn appears(piece: &str, mut text: &str) -> bool {
         || words.all(|word| text.split_once(word).map(|(_, rest)| text = rest).is_some())
 }
 
-/// Its length in bytes.
-fn common_prefix(first: &str, second: &str) -> usize {
+fn shared_bytes(first: &str, second: &str) -> usize {
     let same = first.bytes().zip(second.bytes()).take_while(|(a, b)| a == b).count();
     prefix(first, same).len()
 }
 
-/// The whole characters among the first `bytes`.
+/// Truncates `text` to at most `bytes`, at a character boundary.
 pub(super) fn prefix(text: &str, bytes: usize) -> &str {
     (0..=bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }

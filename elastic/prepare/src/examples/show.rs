@@ -11,11 +11,10 @@ use hub::tokenizer::{Tokenizer, verbatim};
 
 use super::NOTES_FILE;
 
-/// Earlier tokens that are decoded with a run, because they decide on its leading space.
-const CONTEXT: usize = 8;
+/// Preceding tokens to decode along with a span, because they determine its leading space.
+const CONTEXT_TOKENS: usize = 8;
 
-/// Prints `count` evenly spaced training examples of a prepared dataset, and what became of its
-/// records.
+/// Prints `count` evenly spaced training examples of a prepared dataset, and then its notes.
 ///
 /// # Errors
 /// When the dataset cannot be read.
@@ -30,12 +29,10 @@ pub fn show(folder: &Path, count: usize) -> Result<(), Box<dyn std::error::Error
     for_each_example(&file, &mut |tokens| {
         if shown < count && index == shown * total / count {
             let trained = tokens.iter().filter(|token| *token & MASKED == 0).count();
-            let (length, text) =
-                (counted(tokens.len(), "token"), runs(tokens, &tokenizer, has_color));
-            print(&format!(
-                "example {} of {total}: {length}, {trained} in the loss\n{text}\n",
-                index + 1
-            ));
+            let length = counted(tokens.len(), "token");
+            let text = format_example(tokens, &tokenizer, has_color);
+            let title = format!("example {} of {total}", index + 1);
+            print(&format!("{title}: {length}, {trained} in the loss\n{text}\n"));
             shown += 1;
         }
         index += 1;
@@ -62,12 +59,12 @@ pub(super) fn for_each_example(
 }
 
 /// An example's text. A line ends after a newline, and where the loss begins or ends.
-fn runs(tokens: &[u32], tokenizer: &Tokenizer, has_color: bool) -> String {
+fn format_example(tokens: &[u32], tokenizer: &Tokenizer, has_color: bool) -> String {
     let ids = Vec::from_iter(tokens.iter().map(|token| token & !(STARTS | MASKED)));
     let decode = |ids| verbatim::decode(tokenizer, ids).unwrap_or_else(|error| error.to_string());
     let (mut out, mut at) = (String::new(), 0_usize);
     for run in tokens.chunk_by(|a, b| a & MASKED == b & MASKED) {
-        let (from, end) = (at.saturating_sub(CONTEXT), at + run.len());
+        let (from, end) = (at.saturating_sub(CONTEXT_TOKENS), at + run.len());
         let text = decode(&ids[from..end]).strip_prefix(&decode(&ids[from..at])).map(Into::into);
         let (open, close) = match (run[0] & MASKED == 0, has_color) {
             (true, true) => ("loss | \x1b[32m", "\x1b[0m"),

@@ -1,4 +1,4 @@
-//! Puts the token that stops generation into the loss after each response.
+//! Extends each response in a rendered chat over its stop token, so that the model learns to stop.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use hub::tokenizer::Tokenizer;
 
 pub(super) struct Stops<'a> {
     tokenizer: &'a Tokenizer,
-    /// The texts at which generation stops.
+    /// The stop strings. If `is_implied`, the first ends an answer, and the last a tool call.
     texts: Vec<String>,
     /// The template prints nothing after an answer. See [`Prompter::implied_stops`].
     is_implied: bool,
@@ -32,8 +32,8 @@ impl<'a> Stops<'a> {
         Self { tokenizer, texts, is_implied: prompter.implied_stops().is_some() }
     }
 
-    /// Extends each response over the stop token that follows it. At the end of the text, one is
-    /// appended, which depends on whether the response `awaits_tool`.
+    /// Extends each byte range in `responses` over the stop token after it. If the template prints
+    /// none at the end of the text, appends one. `awaits_tool`: the last response calls a tool.
     pub(super) fn close(
         &self,
         text: &str,

@@ -1,4 +1,5 @@
-//! Brings one message into the form that transformers gives a chat template.
+//! Parses one chat message of a dataset (a turn), in OpenAI's, ShareGPT's or a similar format, into
+//! the form that transformers passes to a chat template.
 
 use std::io;
 
@@ -37,6 +38,7 @@ const MARKS: [(&str, bool); 6] = [
     ("masked", true),
 ];
 
+#[derive(Default)]
 pub(super) struct Turn {
     /// In the record's order, without nulls. The content is text, and arguments are objects.
     fields: Vec<(String, Value)>,
@@ -45,12 +47,12 @@ pub(super) struct Turn {
     /// The tool calls, with their arguments as JSON in a string.
     quoted_calls: Option<Value>,
     pub(super) is_trained: bool,
-    /// It has `weight: 0`, or one of the [`MARKS`].
+    /// Whether this is a response that `weight: 0` or one of the [`MARKS`] keeps out of the loss.
     pub(super) is_excluded: bool,
     pub(super) is_sharegpt: bool,
 }
 
-/// Templates disagree on these.
+/// How a message is represented for the chat template. Templates expect different forms.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Spelling {
     /// Content stays a list of parts.
@@ -64,13 +66,14 @@ pub(super) struct Spelling {
 impl Turn {
     pub(super) fn new(role: &str, content: &str) -> Self {
         let fields = vec![("role".into(), role.into()), ("content".into(), content.into())];
-        Self { is_trained: role == "assistant", ..Self::of(fields) }
+        Self { fields, is_trained: role == "assistant", ..Self::default() }
     }
 
     /// Templates would print or drop a malformed message without an error, so it is refused here.
     pub(super) fn parse(message: Value, forms: &Forms) -> Result<Self> {
         let Forms { columns, prompter, reader, .. } = forms;
-        let mut turn = Self::of(entries(&decoded(message)).context("is not an object")?);
+        let fields = entries(&decoded(message)).context("is not an object")?;
+        let mut turn = Self { fields, ..Self::default() };
         for (key, sharegpt) in [("role", "from"), ("content", "value")] {
             let other = columns.mapped(key).or(turn.get(key).is_none().then_some(sharegpt));
             if let Some(other) = other.filter(|other| *other != key && turn.get(other).is_some()) {
@@ -123,7 +126,7 @@ impl Turn {
         self.text("role")
     }
 
-    /// Whether only the template knows the role.
+    /// Whether the role is a custom one of the chat template, and not among [`ROLES`].
     pub(super) fn has_other_role(&self) -> bool {
         ROLES.iter().all(|(role, _)| *role != self.role())
     }
@@ -174,17 +177,6 @@ impl Turn {
         Value::from_pairs(spelled.chain(lacks_content.then(|| ("content", "".into()))))
     }
 
-    fn of(fields: Vec<(String, Value)>) -> Self {
-        Self {
-            fields,
-            parts: None,
-            quoted_calls: None,
-            is_trained: false,
-            is_excluded: false,
-            is_sharegpt: false,
-        }
-    }
-
     fn set(&mut self, key: &str, value: Value) {
         match self.fields.iter_mut().find(|(name, _)| name == key) {
             Some((_, old)) => *old = value,
@@ -207,13 +199,10 @@ impl Turn {
         };
         let parts = items(content).map(|parts| Vec::from_iter(parts.into_iter().map(decoded)));
         let is_text = |part: &Value| field(part, "type").as_str() == Some("text");
+        let is_image = |part: &Value| field(part, "type").to_string().contains("image");
         // A tool may return any value.
-        if ["tool", "ipython"].contains(&self.role())
-            && !parts
-                .iter()
-                .flatten()
-                .any(|part| is_text(part) || field(part, "type").to_string().contains("image"))
-        {
+        let is_tool = ["tool", "ipython"].contains(&self.role());
+        if is_tool && !parts.iter().flatten().any(|part| is_text(part) || is_image(part)) {
             return Ok(());
         }
         let parts = parts.context("has neither text nor a list of parts under \"content\"")?;
@@ -244,7 +233,9 @@ impl Turn {
 
     /// LLaMA-Factory's `function_call` turn: one call or a list in JSON, perhaps beside a thought.
     fn read_sharegpt_calls(&mut self) -> Result<()> {
-        let (mut rest, mut thought, mut calls) = (self.text("content"), String::new(), Vec::new());
+        let mut rest = self.text("content");
+        let mut thought = String::new();
+        let mut calls = Vec::new();
         while let Some((before, after)) = rest.split_once("<tool_call>")
             && let Some((call, after)) = after.split_once("</tool_call>")
         {
@@ -297,7 +288,7 @@ impl Turn {
         Ok(())
     }
 
-    /// Applies the [`MARKS`]. One that asks for a prompt in the loss stays, and is reported as ignored.
+    /// Applies the [`MARKS`]. A mark that asks to train on a prompt is kept, to be reported later.
     pub(super) fn read_marks(&mut self) -> Result<()> {
         let parts = self.parts.as_ref().and_then(items).filter(|_| self.role() == "assistant");
         for (key, excluding) in MARKS.into_iter().chain([("weight", false)]) {
@@ -340,7 +331,7 @@ impl Turn {
     }
 }
 
-/// A tool call without null fields, and with `arguments` applied to its arguments.
+/// Drops the null fields of a tool call, and converts its arguments with the given function.
 fn call(value: Value, arguments: fn(Value) -> Value, is_outer: bool) -> Option<Value> {
     let mut fields = entries(&decoded(value))?;
     for (key, value) in &mut fields {
@@ -353,7 +344,7 @@ fn call(value: Value, arguments: fn(Value) -> Value, is_outer: bool) -> Option<V
     Some(Value::from_pairs(fields))
 }
 
-/// A tool or a tool call, around its `function`.
+/// Wraps a function in OpenAI's `{"type": "function", "function": …}`.
 pub(super) fn wrapped(function: Value) -> Value {
     Value::from_pairs([("type", Value::from("function")), ("function", function)])
 }
@@ -366,8 +357,8 @@ pub(super) fn decoded(value: Value) -> Value {
 
 /// A string as it is, and anything else as Python's `json.dumps` writes it.
 fn quoted(value: Value) -> Value {
-    struct Spaced;
-    impl serde_json::ser::Formatter for Spaced {
+    struct PythonFormatter;
+    impl serde_json::ser::Formatter for PythonFormatter {
         fn begin_array_value<W: ?Sized + io::Write>(
             &mut self,
             out: &mut W,
@@ -397,7 +388,7 @@ fn quoted(value: Value) -> Value {
         }
     }
     let mut json = Vec::new();
-    let mut writer = serde_json::Serializer::with_formatter(&mut json, Spaced);
+    let mut writer = serde_json::Serializer::with_formatter(&mut json, PythonFormatter);
     if value.as_str().is_some() || value.serialize(&mut writer).is_err() {
         return value;
     }
@@ -412,7 +403,7 @@ pub(super) fn entries(object: &Value) -> Option<Vec<(String, Value)>> {
 }
 
 pub(super) fn items(list: &Value) -> Option<Vec<Value>> {
-    Some(list.try_iter().ok().filter(|_| list.kind() == ValueKind::Seq)?.collect())
+    if list.kind() == ValueKind::Seq { Some(list.try_iter().ok()?.collect()) } else { None }
 }
 
 pub(super) fn field(object: &Value, name: &str) -> Value {

@@ -1,4 +1,5 @@
-//! Finds the unread fields that matter: those that are neither metadata nor a copy of the example.
+//! Decides whether an unread field of a fine-tuning record deserves a warning: it does if it holds
+//! media, or text that is neither metadata nor already in the example.
 
 use minijinja::Value;
 
@@ -7,7 +8,7 @@ use crate::records::BINARY;
 
 /// Ids, dates, categories and sources have fewer words than this.
 const MANY_WORDS: usize = 8;
-/// Texts of a record that are searched for in its example, so that the time stays linear.
+/// The most texts to search for in one example, so that the time stays linear.
 const MAX_SEARCHES: usize = 256;
 
 /// Names for the parts of an example in Axolotl, LLaMA-Factory, LitGPT and TRL. Their text matters
@@ -73,7 +74,7 @@ fn any_text(value: &Value, test: &mut dyn FnMut(&str) -> bool) -> bool {
     contents.chain(items(value).unwrap_or_default()).any(|it| any_text(&it, test))
 }
 
-/// The user's picture in exports of ShareGPT, such as OpenHermes, is not part of the chat.
+/// Whether a field has images, audio or video. ShareGPT's `avatarUrl` is not part of the chat.
 pub(super) fn has_media(name: &str, value: &Value) -> bool {
     let mut test = |text: &str| is_among(name, MEDIA_NAMES) || is_media(text);
     name != "avatarUrl" && any_text(&decoded(value.clone()), &mut test)

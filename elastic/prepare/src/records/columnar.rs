@@ -1,4 +1,5 @@
-//! Parquet, and Arrow's file and stream formats.
+//! Reads records from Parquet and Arrow files. The requested `fields` are always decoded. With
+//! `with_texts`, other text columns are too, so that unread text can be reported.
 
 use std::{fmt::Display, path::Path};
 
@@ -19,7 +20,7 @@ use super::{
     select, too_large,
 };
 
-/// Few, because a row may be a book.
+/// The batch is small, because one row may hold a whole book.
 const BATCH_ROWS: usize = 16;
 
 pub(super) fn read(
@@ -49,7 +50,8 @@ pub(super) fn read_objects(
 ) -> Result<(), Error> {
     let path = content.path;
     let Opened { batches, schema, is_json } = open(table, content, fields, with_texts)?;
-    let (wanted, decoded) = (columns(&schema, fields, path)?, names(&batches.schema()));
+    let wanted = columns(&schema, fields, path)?;
+    let decoded = names(&batches.schema());
     let (mut sources, mut is_json) = (Vec::new(), &is_json[..]);
     for (index, field) in schema.fields().iter().enumerate() {
         let is_wanted = wanted.contains(&Some(index));
@@ -60,7 +62,7 @@ pub(super) fn read_objects(
     }
     for_each_row(batches, path, |place, batch, row| {
         let (mut object, mut bytes) = (Vec::new(), 0);
-        // Columns that no example has must not make a record too large, or invalid.
+        // Columns that were not requested must not make a record too large, or invalid.
         let mut other_bytes = 0;
         for &(field, column, is_json, is_wanted) in &sources {
             let size = if is_wanted { &mut bytes } else { &mut other_bytes };
@@ -68,6 +70,7 @@ pub(super) fn read_objects(
                 Some(Ok(value)) => value,
                 Some(Err(error)) if is_wanted => return Err(place.error(path, describe(error))),
                 _ if nested::has_binary(field.data_type()) => nested::BINARY.into(),
+                // A nonblank placeholder, so that the column is reported as ignored.
                 _ => true.into(),
             };
             object.push((field.name().clone(), value));
@@ -81,7 +84,7 @@ fn is_text(field: &Field) -> bool {
 }
 
 struct Opened<'a> {
-    /// They have at least the requested columns.
+    /// The batches have at least the requested columns.
     batches: Box<dyn RecordBatchReader + 'a>,
     /// All columns of the file.
     schema: SchemaRef,
@@ -157,11 +160,9 @@ fn value(array: &dyn Array, row: usize) -> Result<Value> {
         DataType::LargeList(_) => return list(&array.as_list::<i64>().value(row)),
         DataType::Struct(fields) => {
             // A column has the fields of all its rows, and null for those that one lacks.
-            let members = fields
-                .iter()
-                .zip(array.as_struct().columns())
-                .filter(|(_, column)| !column.is_null(row));
+            let members = fields.iter().zip(array.as_struct().columns());
             return members
+                .filter(|(_, column)| !column.is_null(row))
                 .map(|(field, column)| Ok((field.name().clone(), value(column, row)?)))
                 .collect();
         }

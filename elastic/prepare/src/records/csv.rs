@@ -1,4 +1,4 @@
-//! CSV with a header row, separated by commas, tabs, semicolons or bars.
+//! Reads records from CSV, and detects its header row and delimiter (comma, tab, semicolon or bar).
 
 use std::io::Read;
 
@@ -15,7 +15,7 @@ use super::{
 const DELIMITERS: [u8; 4] = *b",\t;|";
 /// The header may follow a title, or Excel's `sep=` line.
 const MAX_TITLE_ROWS: usize = 10;
-/// Appended as a last row. The parser accepts a quote that is never closed, and then swallows it.
+/// An extra last row that reveals an unclosed quote: the parser then reads it as part of a field.
 const SENTINEL: &[u8] = b"\n\0\xff";
 
 pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
@@ -100,19 +100,17 @@ fn for_each_row(
         if row.as_slice().ends_with(SENTINEL) {
             return Err(place.error(path, "has a quote that is never closed"));
         }
-        if number <= layout.titles as u64 + 1 || row.as_slice() == &SENTINEL[1..] {
+        if number <= layout.title_rows as u64 + 1 || row.as_slice() == &SENTINEL[1..] {
             continue;
         }
         if row.iter().skip(layout.names.len()).any(|cell| !cell.is_empty()) {
-            return Err(place.error(
-                path,
-                format!(
-                    "has {} fields, but the header has {}: quote text that contains {:?}",
-                    row.len(),
-                    layout.names.len(),
-                    char::from(layout.delimiter)
-                ),
-            ));
+            let what = format!(
+                "has {} fields, but the header has {}: quote text that contains {:?}",
+                row.len(),
+                layout.names.len(),
+                char::from(layout.delimiter)
+            );
+            return Err(place.error(path, what));
         }
         visit(place, &layout, &row)?;
     }
@@ -141,9 +139,9 @@ pub(in super::super) fn is_csv(head: &[u8], field: &str) -> bool {
 
 struct Layout {
     delimiter: u8,
-    /// Rows before the header.
-    titles: usize,
+    title_rows: usize,
     names: Vec<String>,
+    /// The column index of each requested field.
     columns: Vec<Option<usize>>,
 }
 
@@ -154,30 +152,24 @@ impl Layout {
     }
 
     fn detect(head: &[u8], fields: &[&str]) -> Result<Self> {
-        let mut headers = Vec::new();
+        let mut candidates = Vec::new();
         for delimiter in DELIMITERS {
-            for (titles, names) in first_rows(head, delimiter).into_iter().enumerate() {
-                headers.push((titles, delimiter, names));
+            for (title_rows, names) in first_rows(head, delimiter).into_iter().enumerate() {
+                candidates.push(Self { delimiter, title_rows, names, columns: Vec::new() });
             }
         }
         let filled = |names: &[String]| names.iter().filter(|name| !name.is_empty()).count();
-        headers.sort_by_key(|(titles, _, names)| (*titles, std::cmp::Reverse(names.len())));
+        candidates.sort_by_key(|row| (row.title_rows, std::cmp::Reverse(row.names.len())));
         let mut first_error = None;
-        for (titles, delimiter, names) in &headers {
-            // Below a row that is as wide, a cell that says "text" is data.
-            let mut above = headers.iter().filter(|row| row.0 < *titles && row.1 == *delimiter);
-            if above.any(|row| filled(&row.2) >= filled(names)) {
+        for header in &candidates {
+            // A row is not the header if an earlier row has as many filled cells.
+            let rows = candidates.iter().filter(|row| row.delimiter == header.delimiter);
+            let mut above = rows.filter(|row| row.title_rows < header.title_rows);
+            if above.any(|row| filled(&row.names) >= filled(&header.names)) {
                 continue;
             }
-            match select(names, fields) {
-                Ok(columns) => {
-                    return Ok(Self {
-                        delimiter: *delimiter,
-                        titles: *titles,
-                        names: names.clone(),
-                        columns,
-                    });
-                }
+            match select(&header.names, fields) {
+                Ok(columns) => return Ok(Self { names: header.names.clone(), columns, ..*header }),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }

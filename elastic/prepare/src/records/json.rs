@@ -1,4 +1,4 @@
-//! JSON Lines and JSON arrays, including what Python's `json` writes beyond the standard.
+//! Reads records from JSON Lines and JSON arrays. Accepts Python's `NaN` and lone surrogates.
 
 use std::{fmt, io::BufReader};
 
@@ -13,13 +13,15 @@ use super::{
     json_scanner::Scanner, select, too_large,
 };
 
-/// A file is refused if none of this many first records has a requested field.
+/// A file is refused if it starts with more than this many records without a requested field.
 const SCHEMA_RECORDS: usize = 1000;
 
 pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<(), Error> {
     let path = content.path;
     let mut scanner = Scanner::new(BufReader::with_capacity(1 << 16, content.reader));
-    let (mut bytes, mut has_field, mut misses) = (Vec::new(), false, Vec::new());
+    let mut bytes = Vec::new();
+    let mut has_field = false;
+    let mut misses = Vec::new();
     while let Some(line) = scanner.next(&mut bytes).map_err(Error::read(path))? {
         let place = Place::Line(line);
         let visitor = Fields { fields, allows_string: scanner.in_array() };
@@ -38,7 +40,7 @@ pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<
         }
         sink(place, record, &bytes)?;
     }
-    misses.into_iter().next().filter(|_| !has_field).map_or(Ok(()), Err)
+    if has_field { Ok(()) } else { misses.into_iter().next().map_or(Ok(()), Err) }
 }
 
 pub(super) fn read_objects(content: Content, sink: ObjectSink) -> Result<(), Error> {
@@ -62,7 +64,7 @@ pub(in super::super) fn parse_value(text: &str) -> Option<minijinja::Value> {
     parse(text.as_bytes(), |it| serde_json::from_slice(it)).ok()
 }
 
-/// An object's keys, and its values as far as they are requested.
+/// An object's keys and values. The values of keys that were not requested are null.
 type Object = (Vec<String>, Vec<Value>);
 
 #[derive(Clone, Copy)]
@@ -117,7 +119,7 @@ impl<'de> Visitor<'de> for Fields<'_> {
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Object, E> {
-        let field = self.fields.first().filter(|_| self.allows_string);
+        let field = if self.allows_string { self.fields.first() } else { None };
         let field = field.ok_or_else(|| E::custom("a string"))?;
         Ok((vec![(*field).into()], vec![text.into()]))
     }

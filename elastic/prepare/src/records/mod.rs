@@ -1,4 +1,5 @@
-//! Reads named fields from the records of a file. It knows nothing of tokens or documents.
+//! Reads records (JSON objects or table rows): selected fields with [`read`], for pretraining text,
+//! or all fields with [`read_objects`], for fine-tuning.
 
 mod columnar;
 mod csv;

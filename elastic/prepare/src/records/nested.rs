@@ -7,8 +7,8 @@ use minijinja::Value;
 
 use super::{MAX_RECORD_BYTES, NOT_UTF8, json, too_large};
 
-/// Encloses the name of a type that JSON lacks, in place of its value. That is an error only if it
-/// reaches an example, because datasets keep timestamps and the like beside their messages.
+/// A value that JSON cannot hold becomes its type's name between two of these noncharacters. It is
+/// an error only if it reaches an example, since datasets keep timestamps beside their messages.
 pub(in super::super) const UNSUPPORTED: char = '\u{fdd2}';
 
 /// Stands for the value of a binary column that is not decoded, such as an image.
@@ -49,7 +49,7 @@ fn children(kind: &DataType) -> Option<&[arrow_schema::FieldRef]> {
     }
 }
 
-/// `is_json` begins with the array's leaves. The size of the value is added to `bytes`.
+/// Converts a cell, and adds its size to `bytes`. `is_json` is [`json_leaves`] from this array on.
 pub(super) fn value(
     array: &dyn Array,
     row: usize,
@@ -61,7 +61,7 @@ pub(super) fn value(
             array.as_primitive::<$kind>().value(row)
         };
     }
-    grow(bytes, 1)?;
+    add_size(bytes, 1)?;
     let real = |number: f64| Value::from(number.is_finite().then_some(number));
     let mut list = |items: &dyn Array| -> Result<Value> {
         (0..items.len()).map(|index| value(items, index, is_json, bytes)).collect()
@@ -110,7 +110,7 @@ pub(super) fn value(
             let Some(text) = text(array, row) else {
                 return Ok(format!("{UNSUPPORTED}{other}{UNSUPPORTED}").into());
             };
-            grow(bytes, text.len())?;
+            add_size(bytes, text.len())?;
             let text = std::str::from_utf8(text).map_err(|_| anyhow!(NOT_UTF8))?;
             let parsed = (is_json.first() == Some(&true)).then(|| json::parse_value(text));
             parsed.flatten().unwrap_or_else(|| text.into())
@@ -130,7 +130,7 @@ pub(super) fn text(array: &dyn Array, row: usize) -> Option<&[u8]> {
     })
 }
 
-fn grow(bytes: &mut usize, more: usize) -> Result<()> {
+fn add_size(bytes: &mut usize, more: usize) -> Result<()> {
     *bytes += more;
     if *bytes > MAX_RECORD_BYTES { bail!(too_large()) } else { Ok(()) }
 }

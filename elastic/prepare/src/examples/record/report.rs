@@ -1,4 +1,5 @@
-//! Reports what a record's example lacks, with the mapping that would read it.
+//! Reports the fields of a fine-tuning record that were not read, and suggests an `sft.columns`
+//! value that reads them. A "pair" is a preference pair: a chosen and a rejected answer.
 
 use anyhow::{Result, bail};
 use minijinja::Value;
@@ -30,7 +31,7 @@ impl Record<'_> {
                 if is_unanswered && rejected.is_some() && self.forms.reader > Reader::Fourth {
                     bail!(self.pair_error(at));
                 }
-                // The prompt may quote a short answer.
+                // Search only the example's answer, because the prompt may quote a short one.
                 let has_answer = |text: &str| {
                     let answer = example.turns().last().map(|turn| turn.text("content"));
                     answer.or(example.texts().pop()).is_some_and(|it| it.contains(text.trim()))
@@ -42,7 +43,7 @@ impl Record<'_> {
             } else if rejected == Some(at) {
                 remarks.insert(Remark::Preference);
             } else if self.forms.columns.mapped(&name.trim().to_lowercase()) == Some("") {
-                // The user has turned it off.
+                // The user has turned this field off in `sft.columns`.
             } else if has_media(name, value) {
                 remarks.insert(Remark::Media(name.clone()));
             } else if is_unanswered && is_among(name, ANSWER_NAMES) || search.lacks(name, value) {
@@ -53,15 +54,15 @@ impl Record<'_> {
         Ok(())
     }
 
-    /// How the text of an unread field can reach the example.
+    /// Advice on how to include the unread field with the index `at` in the example.
     fn advice(&self, at: usize, example: &Example) -> String {
         let name = self.names[at].as_str();
         let is_answer = is_among(name, ANSWER_NAMES);
         let is_text = decoded(self.values[at].clone()).as_str().is_some();
         let messages = self.name_of(&MESSAGES);
-        let is_listed = |(_, at): (_, usize)| written_messages(&self.values[at]).is_some();
+        let has_messages = |(_, at): (_, usize)| written_messages(&self.values[at]).is_some();
         let is_chat = messages.is_some()
-            || self.find(&PROMPT).into_iter().chain(self.find(&RESPONSE)).any(is_listed);
+            || self.find(&PROMPT).into_iter().chain(self.find(&RESPONSE)).any(has_messages);
         let has_system =
             self.has(&["system"]) || example.turns().iter().any(|turn| turn.role() == "system");
         let document = if is_chat || self.has(&RESPONSE) { None } else { self.name_of(&["text"]) };
@@ -88,7 +89,7 @@ impl Record<'_> {
         format!("to make it {place}, {}", self.forms.columns.advice(&changes))
     }
 
-    /// The index of the field with one of these names. A number or a flag is no answer.
+    /// The index of a nonempty field with one of these `names`. Numbers and booleans do not count.
     pub(super) fn side_of_pair(&self, names: &str) -> Option<usize> {
         let is_side = |(name, value): (&String, &Value)| {
             is_among(name, names) && value.len().is_some_and(|length| length > 0)
@@ -101,7 +102,7 @@ impl Record<'_> {
         format!("it is a preference pair: to train on its better side, {advice}")
     }
 
-    /// The mapping that trains on the better side of a preference pair, after its prompt.
+    /// Advice on how to train on the prompt and the chosen answer of a preference pair.
     fn pair_advice(&self, chosen: usize) -> String {
         let name = self.names[chosen].as_str();
         let messages = written_messages(&self.values[chosen]).unwrap_or_default();
@@ -113,7 +114,7 @@ impl Record<'_> {
             _ if first.as_ref().is_some_and(|turn| turn.role() != "assistant") => {
                 columns.advice(&[("messages", name)])
             }
-            // OpenAI's format nests the prompt, where no mapping reaches it.
+            // OpenAI's format nests the prompt, so `sft.columns` cannot select it.
             Some((_, at)) if field(&decoded(self.values[at].clone()), "messages").is_true() => {
                 format!("join the prompt's messages and {name:?} in a top-level \"messages\" field")
             }
