@@ -1,4 +1,4 @@
-//! `elastic bench data`: preparation against `encode_batch` of Python's `tokenizers`.
+//! `elastic bench data`: times `elastic data prepare` against Python's `Tokenizer.encode_batch`.
 //!
 //! elastic is timed as a whole process, with its writes. Python's time leaves out its start-up, and
 //! it writes nothing. Both must produce the same tokens.
@@ -55,7 +55,7 @@ fn measure(args: &BenchDataArgs) -> Result<()> {
         Ok(started.elapsed().as_secs_f64())
     };
 
-    // The peak is over all children so far, so Python runs last.
+    // `getrusage` gives the peak over all child processes so far, so Python must run later.
     for (path, copies) in [(&corpus, 1), (&large, 10)] {
         write_corpus(path, &args.texts, copies)?;
         prepare(path)?;
@@ -63,7 +63,7 @@ fn measure(args: &BenchDataArgs) -> Result<()> {
         print_line(&format!("peak memory {peak} for {} of input", bytes(path.metadata()?.len())));
     }
 
-    // Nothing but its size is wrong with this record.
+    // Time the refusal of a record that is valid JSON, but too large.
     let text = io::repeat(b'a').take(2 * MAX_RECORD_BYTES as u64);
     let mut record = b"{\"text\": \"".chain(text).chain(&b"\"}\n"[..]);
     let size = bytes(io::copy(&mut record, &mut File::create(&large)?)?);
@@ -102,11 +102,8 @@ fn write_corpus(path: &Path, texts: &[PathBuf], copies: usize) -> Result<()> {
         while !lines.fill_buf().with_context(context)?.is_empty() {
             let mut document = Vec::new();
             while document.len() < DOCUMENT_BYTES && lines.read_until(b'\n', &mut document)? > 0 {}
-            writeln!(
-                corpus,
-                "{}",
-                serde_json::json!({"text": String::from_utf8_lossy(&document)})
-            )?;
+            let record = serde_json::json!({"text": String::from_utf8_lossy(&document)});
+            writeln!(corpus, "{record}")?;
         }
     }
     Ok(corpus.flush()?)

@@ -1,7 +1,7 @@
 //! `elastic bench recovery --silent`: the time from the silent death of nodes to the next step.
 //!
-//! Stopped processes stand in for the dead. Each sample has a new job, because a node that returned
-//! would stretch the others' timeouts (GRAY-2).
+//! A silent death sends no TCP reset, and is simulated by stopping the node's processes. Each
+//! sample has a new job, because a node that returned would extend the others' timeouts (GRAY-2).
 
 use std::time::Duration;
 
@@ -108,26 +108,27 @@ fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros> {
         .map_err(Error::msg)?;
     let voters = if nodes < 5 { 3 } else { 5 };
     let all_voters = || unstable::voters(group, "n1").filter(|found| found.len() == voters);
-    let mut order = group.wait("full set of voters", PATIENCE, all_voters).map_err(Error::msg)?;
+    let mut leader_first =
+        group.wait("full set of voters", PATIENCE, all_voters).map_err(Error::msg)?;
     let mut others = group.cluster().nodes_with_worker();
-    others.retain(|node| !order.contains(node));
-    order.extend(others);
+    others.retain(|node| !leader_first.contains(node));
+    leader_first.extend(others);
     let silent = match case {
-        Case::Follower => &order[1..2],
-        Case::Leader => &order[..1],
-        Case::Quorum => &order[..=voters / 2],
-        Case::AllButOne => &order[..order.len() - 1],
+        Case::Follower => &leader_first[1..2],
+        Case::Leader => &leader_first[..1],
+        Case::Quorum => &leader_first[..=voters / 2],
+        Case::AllButOne => &leader_first[..leader_first.len() - 1],
     };
-    let frozen = unstable::freeze(group, silent).map_err(Error::msg)?;
-    // The step in progress may still complete, so only one after a seal counts.
+    let frozen_at = unstable::freeze(group, silent).map_err(Error::msg)?;
+    // The step in progress may still complete, so wait for a step of the next sealed generation.
     let pause = || {
         let history = history();
         let sealed = history
             .of("sealed")
             .filter_map(|seal| seal["seen"].as_u64())
-            .find(|at| *at > frozen)?;
+            .find(|at| *at > frozen_at)?;
         let stepped = history.steps.iter().map(|step| step.seen).filter(|at| *at > sealed).min()?;
-        Some(stepped - frozen)
+        Some(stepped - frozen_at)
     };
     group.wait("step of the survivors", LONGEST_PAUSE, pause).map_err(Error::msg)
 }
