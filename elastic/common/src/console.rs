@@ -1,5 +1,5 @@
-//! Standard output and error of `elastic run`. A reader that stops or goes away costs lines, and
-//! never stalls or ends the job. Passwords in URLs are hidden.
+//! Standard output and error of `elastic run`. If the reader of a pipe blocks or exits, lines are
+//! dropped, and the job continues. Passwords in URLs are hidden.
 
 use std::{
     io::{self, Write},
@@ -18,7 +18,7 @@ pub fn set_flags(flags: Vec<(String, String)>) {
     let _ = FLAGS.set(flags);
 }
 
-/// The keys and flags of [`set_flags`].
+/// The `(key, flag)` pairs that were passed to [`set_flags`].
 pub fn flags() -> &'static [(String, String)] {
     FLAGS.get().map_or(&[], Vec::as_slice)
 }
@@ -38,7 +38,7 @@ fn replace_keys(message: &str, flags: &[(String, String)]) -> String {
     message.split_inclusive(' ').map(replace).collect()
 }
 
-/// From now on, [`out`] and [`err`] give up on a blocked reader.
+/// Moves the writes of [`out`] and [`err`] to threads, which drop lines if the reader blocks.
 pub fn detach() -> io::Result<()> {
     let _ = OUT.set(BackgroundWriter::new("stdout", io::stdout())?);
     let _ = ERR.set(BackgroundWriter::new("stderr", io::stderr())?);
@@ -62,8 +62,8 @@ pub fn err(line: &str) {
     }
 }
 
-/// Flushing keeps the two streams in order. It waits once when a reader blocks, so the agent's
-/// runtime must not print while it is in a job.
+/// Flushes each line to keep stdout and stderr in order. The first flush after a reader blocks
+/// waits for a timeout, so the agent's async runtime must not print during a job.
 fn write(mut to: impl Write, line: &str) {
     let line = appender::hide_passwords(line);
     let _ = to.write_all(format!("{line}\n").as_bytes()).and_then(|()| to.flush());

@@ -10,8 +10,7 @@ pub const THIS_PROGRAM: &str = "/proc/self/exe";
 /// File name of the worker program.
 pub const WORKER: &str = "elastic-worker";
 
-/// Where the worker program is if the configuration names none: beside this
-/// program.
+/// The default path of the worker program: in the folder of this executable.
 ///
 /// # Errors
 /// When the path of this program is unknown, which needs a broken `/proc`.
@@ -19,8 +18,8 @@ pub fn beside() -> std::io::Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(WORKER))
 }
 
-/// The kernel ends the child when this thread, the launcher's main one, ends. A
-/// process group of its own keeps Ctrl-C for the launcher to pass on.
+/// Makes the kernel kill the child when the spawning thread exits, so spawn it on the main thread.
+/// The child gets its own process group, so that Ctrl-C reaches only the launcher.
 pub fn die_with_launcher(command: &mut Command) {
     let parent = nix::unistd::getpid();
     // SAFETY: only async-signal-safe system calls on plain values.

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-/// Waits for the end of its input. It retries, because dying processes may still be writing.
+/// Removes the folder `$1` if stdin closes without a line. Retries, as processes may still write.
 const CLEANER: &str =
     r#"read -r keep || for _ in 1 2 3; do rm -rf -- "$1" && break; sleep 1; done"#;
 
@@ -19,19 +19,19 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// A new one among the temporary files.
+    /// Creates a folder in the system's temporary directory.
     pub fn new() -> Result<Self, String> {
         Self::within(&std::env::temp_dir())
     }
 
-    /// A new one in `parent`.
+    /// Creates a folder in `parent`.
     pub fn within(parent: &Path) -> Result<Self, String> {
         let create = || {
             let folder = tempfile::Builder::new()
                 .prefix("elastic-bench-")
                 .tempdir_in(parent.canonicalize()?)?;
             let mut command = Command::new("/bin/sh");
-            // In a process group of its own, it does not get the terminal's Ctrl-C.
+            // A separate process group keeps the terminal's Ctrl-C from killing the cleaner.
             command.args(["-c", CLEANER, "sh"]).arg(folder.path()).process_group(0);
             let cleaner = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
             std::io::Result::Ok(Self { path: folder.keep(), cleaner })
@@ -39,7 +39,7 @@ impl Scratch {
         create().map_err(|error| format!("cannot create a folder in {}: {error}", parent.display()))
     }
 
-    /// Its absolute path.
+    /// The absolute path of the folder.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -57,7 +57,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // This closes its input first.
+        // `wait` closes the cleaner's stdin, which starts the removal.
         let _ = self.cleaner.wait();
     }
 }
