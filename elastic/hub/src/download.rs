@@ -585,9 +585,8 @@ fn http_client(token: Option<&str>, redirects: fn() -> Policy) -> Result<Client,
 
 fn same_origin() -> Policy {
     Policy::custom(|attempt| {
-        let before = attempt.previous();
-        let stays = before.iter().all(|url| url.origin() == attempt.url().origin());
-        if stays && before.len() < 10 { attempt.follow() } else { attempt.stop() }
+        let stays = attempt.previous().iter().all(|url| url.origin() == attempt.url().origin());
+        if stays { Policy::default().redirect(attempt) } else { attempt.stop() }
     })
 }
 
