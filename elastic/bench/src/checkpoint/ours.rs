@@ -111,6 +111,7 @@ pub(super) fn reshard(state: &State, path: &Path, ranks: u32) -> Result<(f64, f6
         targets.extend(own.map(|((fqn, _), own)| Target::new(fqn, part.clone(), own)));
     }
     let report = checkpoint.load(targets)?;
+    drop(checkpoint);
     let seconds = started.elapsed().as_secs_f64();
     Ok((seconds, report.read as f64 / report.needed as f64))
 }
