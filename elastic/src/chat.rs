@@ -1,4 +1,4 @@
-//! Formats prompts with a job's chat template.
+//! The public API that formats prompts with a job's chat template. It wraps `config::chat`.
 
 use std::path::Path;
 

@@ -58,11 +58,11 @@ impl Config {
             ))
         };
         let mut kept = released.widen();
-        // The releases accept these keys and ignore them.
+        // Earlier releases accepted and ignored these keys, so they must not be refused.
         kept.metrics.enable_wandb = current.metrics.enable_wandb;
         kept.parallelism.enable_async_tensor_parallel =
             current.parallelism.enable_async_tensor_parallel;
-        // A new job records this one without being asked.
+        // elastic sets this key itself in every new job.
         kept.job.revision = current.job.revision;
         let lost: Vec<_> = current.difference(&kept).into_iter().map(refuse).collect();
         if lost.is_empty() { Ok(released) } else { Err(ConfigError(lost)) }
@@ -111,7 +111,7 @@ impl Resolved {
     }
 }
 
-/// As if it had come from other processes.
+/// Wraps a configuration without origins or notes.
 impl From<Config> for Resolved {
     fn from(config: Config) -> Self {
         Self { config, origins: BTreeMap::new(), notes: Vec::new() }

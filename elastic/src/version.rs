@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 pub(crate) static COMMIT: OnceLock<&str> = OnceLock::new();
 
-/// Call it before the command line is parsed.
+/// Sets the commit that `--version` prints. Call it before the command line is parsed.
 pub fn set_commit(commit: &'static str) {
     if !commit.is_empty() {
         let _ = COMMIT.set(commit);

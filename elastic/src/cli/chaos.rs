@@ -52,7 +52,7 @@ pub struct ChaosArgs {
     /// Decides the order of faults and their nodes; random by default.
     #[arg(long, value_name = "S")]
     pub seed: Option<u32>,
-    // It comes first, because clap consumes the value for `faults`.
+    // This field comes before `faults`, because clap removes the value when it fills `faults`.
     #[command(flatten)]
     pub(crate) exact_faults: ExactFaults,
     /// Faults to draw from, each KIND or KIND@PHASE, with :TIME for its length. By default, a set
@@ -105,8 +105,8 @@ pub struct ChaosArgs {
     pub overrides: Vec<String>,
 }
 
-/// The value of `--faults`, if [`scenario::Fault`] cannot express it. [`ChaosArgs::faults`] then has the
-/// closest faults that it can.
+/// The value of `--faults`, if the public [`scenario::Fault`], which cannot gain variants, does not
+/// express it. [`ChaosArgs::faults`] then holds the closest public faults.
 #[derive(Clone, Debug)]
 pub(crate) struct ExactFaults(pub(crate) Option<Vec<Fault>>);
 
@@ -226,7 +226,7 @@ fn positive(text: &str) -> Result<Time> {
 
 fn fault(text: &str) -> Result<scenario::Fault> {
     let fault = text.parse::<Fault>().map_err(anyhow::Error::msg)?;
-    // The schedule gives a fault without a phase its trigger.
+    // `check` needs a step or a phase. The schedule adds the real trigger later.
     let mut triggered = fault.clone();
     triggered.step = fault.phase.is_none().then_some(0);
     triggered.check(MAX_NODES).map_err(anyhow::Error::msg)?;

@@ -17,18 +17,18 @@ const NO_EFFECT: [&str; 11] = [
     "--local-ranks-filter",
 ];
 
-/// The arguments of `elastic run` or `elastic plan` in our spelling, and the dropped flags.
+/// Returns the arguments of `elastic run` or `elastic plan` in our spelling, and the dropped flags.
 pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<String>)> {
     let is_run = match arguments.get(1).map(String::as_str) {
         Some(command @ ("run" | "plan")) => command == "run",
         _ => return Ok((arguments, Vec::new())),
     };
-    let (mut ours, mut dropped) = (Vec::new(), Vec::new());
+    let (mut translated, mut dropped) = (Vec::new(), Vec::new());
     let (mut endpoint, mut host, mut port) = (None, None, None);
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
         if !argument.starts_with("--") {
-            ours.push(argument);
+            translated.push(argument);
             continue;
         }
         let (flag, inline) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
@@ -40,14 +40,14 @@ pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<Stri
             value.with_context(|| format!("{argument} needs a value"))
         };
         match (flag.as_str(), is_run) {
-            ("--nnodes", _) => ours.push(format!("--nodes{inline}")),
-            ("--nproc-per-node", false) => ours.push(format!("--gpus-per-node{inline}")),
+            ("--nnodes", _) => translated.push(format!("--nodes{inline}")),
+            ("--nproc-per-node", false) => translated.push(format!("--gpus-per-node{inline}")),
             ("--standalone", true) if inline.is_empty() && !has_count => {
-                ours.push("--standalone=1".into());
+                translated.push("--standalone=1".into());
             }
             ("--max-restarts", true) => {
                 let restarts = value()?.parse::<u32>().context(flag)?;
-                ours.push(format!("--max-failures={}", restarts.saturating_add(1)));
+                translated.push(format!("--max-failures={}", restarts.saturating_add(1)));
             }
             ("--rdzv-endpoint", true) => endpoint = Some(value()?),
             ("--master-addr", true) => host = Some(value()?),
@@ -56,7 +56,7 @@ pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<Stri
                 value()?;
                 dropped.push(flag.to_owned());
             }
-            _ => ours.push(format!("{flag}{inline}")),
+            _ => translated.push(format!("{flag}{inline}")),
         }
     }
     if endpoint.is_some() {
@@ -67,12 +67,13 @@ pub(crate) fn translate(arguments: Vec<String>) -> Result<(Vec<String>, Vec<Stri
         endpoint = Some(format!("{}:{}", host.unwrap_or("127.0.0.1"), port.unwrap_or("29500")));
     }
     if let Some(endpoint) = endpoint {
-        rendezvous(&endpoint, &mut ours);
+        rendezvous(&endpoint, &mut translated);
     }
-    Ok((ours, dropped))
+    Ok((translated, dropped))
 }
 
-/// The endpoint's host creates the job, so nodes listen on its port. Port 0 means a single node.
+/// Turns torchrun's rendezvous endpoint into `--join` and `--listen`. The endpoint's host creates
+/// the job, so nodes listen on its port. Port 0 means a single node.
 fn rendezvous(endpoint: &str, arguments: &mut Vec<String>) {
     let parts = endpoint.rsplit_once(':').filter(|_| !endpoint.ends_with(']'));
     let (host, port) = parts.unwrap_or((endpoint, "29400"));

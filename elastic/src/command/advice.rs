@@ -12,24 +12,25 @@ pub(super) fn foreign_flag(flag: &str) -> Option<String> {
     Some(format!("`elastic run` has no flag {flag}: {}", equivalent(flag, |_| true)?))
 }
 
-/// If the `typed` command line gives a script's arguments to elastic, shows the right one.
+/// If the `typed` command line lacks `--` before the script's arguments, shows the corrected line.
 pub(super) fn script_arguments(typed: &[String]) -> Option<String> {
     let command = typed.get(1).filter(|name| ["run", "chaos", "plan"].contains(&name.as_str()))?;
     let end = typed.iter().position(|word| word == "--").unwrap_or(typed.len());
     let script = typed[..end].iter().position(|word| names_script(word))?;
-    let mut ours = typed[..2].to_vec();
-    let mut theirs = Vec::new();
-    let mut is_theirs = false;
+    let mut for_elastic = typed[..2].to_vec();
+    let mut for_script = Vec::new();
+    let mut is_for_script = false;
     for (index, word) in typed[..end].iter().enumerate().skip(2) {
-        let is_their_value = is_theirs && !word.starts_with('-');
-        is_theirs = index != script && (is_their_value || is_unknown(&ours, word));
-        if is_theirs { &mut theirs } else { &mut ours }.push(word.clone());
+        let is_script_value = is_for_script && !word.starts_with('-');
+        is_for_script = index != script && (is_script_value || is_unknown(&for_elastic, word));
+        if is_for_script { &mut for_script } else { &mut for_elastic }.push(word.clone());
     }
-    let flag = theirs.first()?.split('=').next()?;
+    let flag = for_script.first()?.split('=').next()?;
     let otherwise = if command == "run" { equivalent(flag, applies_to_scripts) } else { None };
     let otherwise = otherwise.or_else(|| correct_typo(command, flag));
     let otherwise = otherwise.map(|advice| format!("\nIf {flag} was meant for elastic: {advice}"));
-    let words = [&ours[..], &["--".into()], &theirs, typed.get(end + 1..).unwrap_or_default()];
+    let words =
+        [&for_elastic[..], &["--".into()], &for_script, typed.get(end + 1..).unwrap_or_default()];
     Some(format!(
         "`elastic {command}` does not take {flag}. Put the script's arguments after `--`:\n  {}{}",
         join_line::for_shell(&words.concat()),
@@ -51,7 +52,7 @@ fn correct_typo(command: &str, flag: &str) -> Option<String> {
     Some(format!("use --{name}"))
 }
 
-/// Whether elastic has no use for `word` after the `accepted` words.
+/// Whether elastic's parser rejects `word` as unknown after the `accepted` words.
 fn is_unknown(accepted: &[String], word: &str) -> bool {
     let (words, _keys) = split_arguments([accepted, &[word.to_owned()]].concat());
     let error =
@@ -80,7 +81,7 @@ fn equivalent(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
     Some(advice.to_owned())
 }
 
-/// The only key that a flag spells with a dash for its dot, or without its section.
+/// Finds the key that `--optimizer-lr` or `--lr` stands for. `None` if several keys match.
 fn key_for(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
     let name = flag.trim_start_matches('-').replace('-', "_");
     let mut keys = KEYS.iter().filter(|key| usable(key)).map(Key::full_name).filter(|key| {

@@ -1,4 +1,4 @@
-//! `elastic config`.
+//! `elastic config import`: prints another tool's configuration as a job file.
 
 use anyhow::Result;
 use config::import::import;

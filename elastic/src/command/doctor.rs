@@ -44,6 +44,7 @@ pub struct DoctorArgs {
     pub(super) overrides: Vec<String>,
 }
 
+/// The text of a check that passed, or the problem that it found.
 type Finding = Result<String>;
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -90,7 +91,7 @@ pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
         return cluster::run(args);
     }
     let config = Config::load(args.config.as_deref(), &args.overrides).map_err(ExitError::usage)?;
-    // Without a job, a package without the engine is checked for what it can run.
+    // If no job is given and the built-in engine is missing, check only what scripts need.
     let is_script = config.is_script() || args.config.is_none() && check_engine(&config).is_err();
     Ok(exit(&check_machine(&config, is_script, Some(args.listen))))
 }
@@ -102,7 +103,7 @@ fn exit(lines: &[Line]) -> Exit {
     }
 }
 
-/// Prints each line as soon as it is known.
+/// Runs the checks of this machine, and prints each result as soon as it is known.
 fn check_machine(config: &Config, is_script: bool, listen: Option<SocketAddr>) -> Vec<Line> {
     let mut lines = Vec::new();
     let mut report = |name: &str, required: bool, finding: Finding| {
@@ -141,7 +142,7 @@ fn last_line(text: &str) -> &str {
     line.rsplit("refused: ").next().unwrap_or(line)
 }
 
-/// Runs `program`. A failure is cut to its last line, which in a traceback is the cause.
+/// Returns the stdout and stderr of `program`. An error keeps only its last line: the cause.
 fn ask(program: impl AsRef<Path>, arguments: &[&str]) -> Result<[String; 2]> {
     query(program.as_ref(), arguments).map_err(|error| anyhow!("{}", last_line(&describe(error))))
 }

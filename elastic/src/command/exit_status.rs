@@ -1,4 +1,4 @@
-//! The exit codes of the process, including the one that the released [`Exit`] lacks.
+//! The exit codes of the process. The public [`Exit`] cannot gain a variant, so `Status` adds one.
 
 use anyhow::anyhow;
 use common::error::describe;
@@ -20,7 +20,7 @@ impl From<Exit> for Status {
 }
 
 impl Status {
-    /// How a node that exited with `code` has ended, unless it has crashed.
+    /// The status for a node's exit `code`. `None` means that the node has crashed.
     pub(crate) fn from_code(code: i32) -> Option<Self> {
         let exit = match code {
             0 => Exit::Finished,
@@ -36,7 +36,7 @@ impl Status {
         Some(exit.into())
     }
 
-    /// The closest value for callers of the released functions.
+    /// The closest [`Exit`], for the public functions that return one.
     pub(crate) fn to_exit(self) -> Exit {
         match self {
             Self::Exit(exit) => exit,
@@ -44,7 +44,7 @@ impl Status {
         }
     }
 
-    /// Returns it, or ends the process with the code that an [`Exit`] cannot hold.
+    /// Returns the [`Exit`], or ends the process if no `Exit` has this status's code.
     pub(super) fn or_exit(self) -> Exit {
         match self {
             Self::Exit(exit) => exit,

@@ -33,7 +33,7 @@ const NAMES: [&str; 14] = [
 ];
 const PREFIXES: [&str; 5] = ["data.", "eval.", "lora_", "optimizer.init_args.", "train."];
 
-/// The same for those that only `litgpt pretrain` has.
+/// The flags and prefixes that only `litgpt pretrain` has.
 const PRETRAIN_NAMES: [&str; 5] =
     ["compiler", "strategy", "initial_checkpoint_dir", "model_name", "tokenizer_dir"];
 const PRETRAIN_PREFIXES: [&str; 2] = ["log.", "model_config."];
@@ -118,17 +118,16 @@ pub(super) fn pretrain_command() -> clap::Command {
         .after_help(PRETRAIN_FLAGS)
 }
 
-/// Runs `elastic pretrain`.
 pub(super) fn pretrain(matches: &ArgMatches) -> Status {
     let arguments: Vec<String> = matches.get_many("MODEL").into_iter().flatten().cloned().collect();
     if arguments == ["list"] {
         print(&String::from_iter(litgpt_names().map(|name| format!("{name}\n"))));
         return Exit::Finished.into();
     }
-    let is_theirs = |name: &str| {
+    let is_extra_flag = |name: &str| {
         PRETRAIN_NAMES.contains(&name) || PRETRAIN_PREFIXES.iter().any(|it| name.starts_with(it))
     };
-    run_as(arguments, Vec::new(), is_theirs, "model_name", pretrain_keys)
+    run_as(arguments, Vec::new(), is_extra_flag, "model_name", pretrain_keys)
 }
 
 /// Runs `elastic finetune`. With `full`, all weights are trained by default.
@@ -137,11 +136,12 @@ pub(super) fn run(args: FinetuneArgs, full: bool) -> Status {
     run_as(args.arguments, flags, |_| false, "checkpoint_dir", finetune_keys)
 }
 
-/// `is_theirs` names further flags of LitGPT, and `model` the one that needs no name.
+/// Translates LitGPT's flags and starts `elastic run`. `is_extra_flag` recognizes the command's
+/// flags beyond [`NAMES`], and `model` is the flag that the positional argument stands for.
 fn run_as(
     arguments: Vec<String>,
     mut flags: Vec<(String, String)>,
-    is_theirs: fn(&str) -> bool,
+    is_extra_flag: fn(&str) -> bool,
     model: &str,
     translate: Translate,
 ) -> Status {
@@ -154,17 +154,12 @@ fn run_as(
             let value = inline.strip_prefix('=').map(str::to_owned);
             let value =
                 value.or_else(|| arguments.next_if(|it| it.to_lowercase().parse::<bool>().is_ok()));
-            rest.push(
-                format!(
-                    "--profiling.enable_profiling={}",
-                    value.as_deref().unwrap_or("true").to_lowercase()
-                )
-                .into(),
-            );
+            let enabled = value.as_deref().unwrap_or("true").to_lowercase();
+            rest.push(format!("--profiling.enable_profiling={enabled}").into());
             continue;
         }
         let is_common = NAMES.contains(&&*name) || PREFIXES.iter().any(|it| name.starts_with(it));
-        if !is_common && !is_theirs(&name) {
+        if !is_common && !is_extra_flag(&name) {
             rest.push(argument.into());
             continue;
         }
@@ -180,12 +175,12 @@ fn run_as(
         Err(exit) => return exit,
     };
     if let Command::Run(run) = &mut cli.command {
-        // The model stands where `run` has its file.
+        // The parser of `run` took the positional model for a configuration file.
         let name = run.config.take().map(|name| name.display().to_string());
         let (typed, keys) = (flags.clone(), join_line::shared(run));
         flags.extend(name.clone().map(|name| (model.into(), name)));
-        answer_in_flags(command == "finetune", &flags, &run.keys());
-        if let Err(error) = complete(run, &flags, translate) {
+        use_flags_in_messages(command == "finetune", &flags, &run.keys());
+        if let Err(error) = add_keys(run, &flags, translate) {
             let exit = if hub::was_unavailable() { Exit::Left } else { Exit::Usage };
             return fail(exit, &describe(error)).into();
         }
@@ -202,7 +197,7 @@ fn run_as(
 }
 
 /// Makes messages name this command's flags, except where setting one would have no effect.
-fn answer_in_flags(finetunes: bool, flags: &[(String, String)], keys: &[String]) {
+fn use_flags_in_messages(finetunes: bool, flags: &[(String, String)], keys: &[String]) {
     let is_given = |key: &str| {
         let mut names = keys.iter().filter_map(|it| it.strip_prefix("--")?.split('=').next());
         names.any(|name| name.replace('-', "_") == key)
@@ -241,10 +236,10 @@ fn unknown_flag(command: &str, flag: &str) -> String {
     format!("`elastic {command}` has no flag {flag}: {}", flag_advice(flag, finetunes, &others))
 }
 
-fn complete(run: &mut RunArgs, flags: &[(String, String)], translate: Translate) -> Result<()> {
+fn add_keys(run: &mut RunArgs, flags: &[(String, String)], translate: Translate) -> Result<()> {
     let (keys, notes) = translate(flags, &run.keys())?;
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
-    // LitGPT's `num_nodes: 1` does not count.
+    // Check before the translated keys are added, so that LitGPT's `num_nodes: 1` does not count.
     let has_min_nodes = run.keys().iter().any(|key| key.starts_with("--elastic.min_nodes"));
     run.overrides.extend(keys);
     let counts_nodes = |key: &String| {

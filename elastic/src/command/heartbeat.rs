@@ -19,7 +19,8 @@ pub(super) struct Writer(SyncSender<String>);
 
 impl Writer {
     pub(super) fn start(dump_folder: &Path) -> Self {
-        let (path, (writer, lines)) = (dump_folder.join(FILE), mpsc::sync_channel(0));
+        let path = dump_folder.join(FILE);
+        let (writer, lines) = mpsc::sync_channel(0);
         let thread = std::thread::Builder::new().name("heartbeat".into()).spawn(move || {
             for line in lines {
                 let _ = fs::write(&path, format!("{}\n{line}", actors::clock::timestamp().0));
@@ -32,13 +33,13 @@ impl Writer {
         Self(writer)
     }
 
-    /// Does nothing unless a write is due.
+    /// Writes a heartbeat, unless the thread is still writing or sleeping after the last one.
     pub(super) fn beat(&self, doing: Option<&str>) {
         let _ = self.0.try_send(appender::hide_passwords(doing.unwrap_or_default()));
     }
 }
 
-/// The line that changes, and the rest.
+/// Returns the timestamp, and what the job is doing.
 pub(super) fn read(dump_folder: &Path) -> Option<(String, String)> {
     let text = io::read_to_string(File::open(dump_folder.join(FILE)).ok()?.take(64 << 10)).ok()?;
     text.split_once('\n').map(|(stamp, doing)| (stamp.into(), doing.into()))

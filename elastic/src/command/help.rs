@@ -35,12 +35,9 @@ pub(super) fn arrange(cli: Command) -> Command {
     for (task, names) in GROUPS {
         let _ = writeln!(template, "{header}Commands to {task}:{header:#}");
         for command in names.split(' ').filter_map(|name| cli.find_subcommand(name)) {
-            let (name, about) = (command.get_name(), command.get_about().cloned());
-            let _ = writeln!(
-                template,
-                "  {literal}{name:<13}{literal:#}  {}",
-                about.unwrap_or_default()
-            );
+            let name = command.get_name();
+            let about = command.get_about().cloned().unwrap_or_default();
+            let _ = writeln!(template, "  {literal}{name:<13}{literal:#}  {about}");
         }
         template.push('\n');
     }

@@ -1,5 +1,6 @@
 //! The hold of `elastic stop --hold`: a file in the checkpoint folder. A node that sees it does not
-//! start, or stops its job. `elastic resume` removes it.
+//! start, or stops its job. `elastic resume` removes it. A job "wants nodes" if its status tells an
+//! autoscaler to start some.
 
 use std::{
     io::ErrorKind,
@@ -30,8 +31,8 @@ const MAX_BYTES: u64 = 1 << 16;
 
 /// A node that starts or exits waits no longer than this for the folder.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The first and the longest pause between a running node's checks for a hold.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+const MIN_POLL: Duration = Duration::from_secs(2);
+const MAX_POLL: Duration = Duration::from_secs(60);
 
 /// The hold of the job in one checkpoint folder.
 #[derive(Clone)]
@@ -50,7 +51,7 @@ impl Hold {
         self.dir()?.replace(NAME, TEXT.as_bytes())
     }
 
-    /// Makes `job` want nodes again, if it has ended. Returns whether there was a hold.
+    /// Removes the hold, and makes an ended `job` want nodes. Returns whether there was a hold.
     pub(super) fn lift(&self, job: Option<&Overview>) -> Result<bool, dcp::Error> {
         let dir = self.dir()?;
         if let Some(job) = job
@@ -65,15 +66,15 @@ impl Hold {
         Ok(exists)
     }
 
-    /// Makes `job` want nodes after this end, unless it is on hold.
+    /// Writes [`RESUMED`], so that the ended `job` wants nodes, unless it is on hold.
     fn ask_for_nodes(&self, job: &Overview) -> Result<(), dcp::Error> {
         let text = format!("{}{}\n", end_of(job), actors::clock::timestamp().0);
         self.dir()?.replace(RESUMED, text.as_bytes())
     }
 
-    /// The same for a node that exits, whose fault may be that it cannot write to the folder.
+    /// [`Self::ask_for_nodes`] with a timeout, for an exiting node whose storage may be broken.
     pub(super) fn ask_for_nodes_promptly(&self, job: Overview) {
-        self.promptly(move |hold| hold.ask_for_nodes(&job));
+        self.with_timeout(move |hold| hold.ask_for_nodes(&job));
     }
 
     pub(super) fn is_set(&self) -> Result<bool, dcp::Error> {
@@ -84,7 +85,7 @@ impl Hold {
         Ok(is_set)
     }
 
-    /// Corrects the nodes that a job without nodes wants. Returns whether it is on hold.
+    /// Updates how many nodes a `job` that is not running wants. Returns whether it is on hold.
     pub(super) fn apply_to(&self, job: &mut Overview) -> Result<bool, dcp::Error> {
         if self.is_set()? {
             job.capacity.wanted = 0;
@@ -104,14 +105,13 @@ impl Hold {
         self.seen.get().is_some()
     }
 
-    /// The command that lifts it.
     pub(super) fn resume_command(&self) -> String {
         let folder = self.folder.to_string_lossy();
         let folder = appender::hide_passwords(&folder);
         format!("elastic resume --checkpoint-folder {}", quoted(&folder))
     }
 
-    /// The exit of a node of the held job.
+    /// Prints that the job is on hold, and returns the node's exit code.
     pub(super) fn refuse(&self) -> Exit {
         let why = format!("the job is on hold: run `{}` first", self.resume_command());
         fail(Exit::Interrupted, &why)
@@ -120,24 +120,24 @@ impl Hold {
     /// False if the folder is slow or cannot be read. For a node that starts, [`Self::watch`] then
     /// finds the hold.
     pub(super) fn is_set_promptly(&self) -> bool {
-        self.promptly(Self::is_set) == Some(true)
+        self.with_timeout(Self::is_set) == Some(true)
     }
 
     /// Stops the job if a hold appears. `elastic stop` may not have reached this node, because it
     /// was still starting, or had no quorum.
-    pub(super) async fn watch(self, wishes: mpsc::Sender<Wish>) {
-        for looks in 0.. {
+    pub(super) async fn watch(self, stop_requests: mpsc::Sender<Wish>) {
+        for attempt in 0.. {
             let hold = self.clone();
             if let Ok(Ok(true)) = tokio::task::spawn_blocking(move || hold.is_set()).await {
                 break;
             }
-            tokio::time::sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, looks)).await;
+            tokio::time::sleep(job::unstable::backoff(MIN_POLL, MAX_POLL, attempt)).await;
         }
-        let _ = wishes.send(Wish::StopJob).await;
+        let _ = stop_requests.send(Wish::StopJob).await;
     }
 
     /// `None` if `request` fails, or takes longer than [`TIMEOUT`].
-    fn promptly<T: Send + 'static>(
+    fn with_timeout<T: Send + 'static>(
         &self,
         request: impl FnOnce(&Self) -> Result<T, dcp::Error> + Send + 'static,
     ) -> Option<T> {

@@ -25,7 +25,6 @@ pub(super) fn headline(job: &Overview) -> String {
     text
 }
 
-/// The time left, if it is known.
 pub(super) fn eta(job: &Overview) -> Option<String> {
     job.time_left.map(|micros| format!("  eta {}", format_duration(Duration::from_micros(micros))))
 }
@@ -84,7 +83,7 @@ pub(super) fn digest_lines(job: &Overview) -> Vec<String> {
     checksum.chain(sha256).collect()
 }
 
-/// In RFC 3339, to the second.
+/// Formats `at` in RFC 3339, to the second.
 pub(super) fn time(at: Timestamp) -> String {
     /// humantime cannot format a time after the year 9999, which a damaged file may hold.
     const LATEST: Duration = Duration::from_secs(253_402_300_799);

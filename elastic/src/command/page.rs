@@ -1,4 +1,5 @@
-//! `elastic dashboard` and `elastic report`.
+//! `elastic dashboard` serves a job's HTML page, and `elastic report` writes it to a file. Both
+//! render a `Journal`, which holds the job's logs and its record.
 
 use std::{
     io,
@@ -33,12 +34,12 @@ use crate::{
 };
 
 const CONNECTIONS: usize = 64;
-/// Several heartbeats, and an election.
+/// When a job counts as silent. It allows for several heartbeats and an election.
 const MAX_SILENCE: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_secs(2);
 /// A bucket bills each request, and the record of a job that trains changes no more often.
 const BUCKET_POLL: Duration = Duration::from_secs(10);
-/// The same for a job that has ended, and may be started again.
+/// A job that has ended is still polled, because it may be started again.
 const ENDED_BUCKET_POLL: Duration = Duration::from_secs(60);
 /// How long the page shows a record that can no longer be read.
 const MAX_RECORD_AGE: Duration = Duration::from_secs(60);
@@ -129,18 +130,18 @@ fn serve(listener: TcpListener, journal: Journal, dump: &Path, flags: &RemoteArg
     let address = listener.local_addr()?;
     listener.set_nonblocking(true)?;
     print_line(&format!("dashboard: http://{address}/"));
-    let (to, news) = watch::channel(News::new());
+    let (sender, polled) = watch::channel(Polled::new());
     if journal.has_logs() {
-        follow_nodes(dump, to.clone())?;
+        follow_nodes(dump, sender.clone())?;
     }
-    follow_record(flags.folder(dump)?, to)?;
+    follow_record(flags.folder(dump)?, sender)?;
     let journal = Arc::new(Mutex::new(journal));
     let get = move |request| {
         std::future::ready(if address.ip().is_loopback() && !names_local_host(&request) {
             http::error(StatusCode::FORBIDDEN, "open this page as localhost or by IP address")
         } else {
-            let news = news.borrow().clone();
-            respond(&mut journal.lock().unwrap_or_else(PoisonError::into_inner), news, &request)
+            let polled = polled.borrow().clone();
+            respond(&mut journal.lock().unwrap_or_else(PoisonError::into_inner), polled, &request)
         })
     };
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -149,12 +150,12 @@ fn serve(listener: TcpListener, journal: Journal, dump: &Path, flags: &RemoteArg
     })
 }
 
-/// What a job's logs do not say.
+/// What the dashboard's polling threads have learned, beyond the job's logs.
 #[derive(Clone)]
-struct News {
+struct Polled {
     began: Instant,
     /// When a node last answered or wrote a heartbeat.
-    heard: Option<Instant>,
+    last_heard: Option<Instant>,
     storage: Option<String>,
     doing: Option<String>,
     live: Option<Overview>,
@@ -164,11 +165,11 @@ struct News {
     unreadable: Option<(Instant, String)>,
 }
 
-impl News {
+impl Polled {
     fn new() -> Self {
         Self {
             began: Instant::now(),
-            heard: None,
+            last_heard: None,
             storage: None,
             doing: None,
             live: None,
@@ -178,9 +179,9 @@ impl News {
     }
 }
 
-fn follow_record(folder: Folder, to: watch::Sender<News>) -> io::Result<()> {
+fn follow_record(folder: Folder, sender: watch::Sender<Polled>) -> io::Result<()> {
     std::thread::Builder::new().spawn(move || {
-        while !to.is_closed() {
+        while !sender.is_closed() {
             let no_job = || format!("no job in {}", folder.root().display());
             let mut bucket_poll = BUCKET_POLL;
             match JobRecord::read(&folder).and_then(|record| record.ok_or_else(no_job)) {
@@ -190,16 +191,16 @@ fn follow_record(folder: Folder, to: watch::Sender<News>) -> io::Result<()> {
                         bucket_poll = ENDED_BUCKET_POLL;
                     }
                     let is_running = !has_ended && remote::is_running(&folder);
-                    to.send_modify(|news| {
-                        news.heard = news.heard.max(is_running.then(Instant::now));
-                        news.record = Some((record, is_running));
-                        news.unreadable = None;
+                    sender.send_modify(|polled| {
+                        polled.last_heard = polled.last_heard.max(is_running.then(Instant::now));
+                        polled.record = Some((record, is_running));
+                        polled.unreadable = None;
                     });
                 }
-                Err(why) => to.send_modify(|news| {
+                Err(why) => sender.send_modify(|polled| {
                     let since =
-                        news.unreadable.take().map_or_else(Instant::now, |(since, _)| since);
-                    news.unreadable = Some((since, why));
+                        polled.unreadable.take().map_or_else(Instant::now, |(since, _)| since);
+                    polled.unreadable = Some((since, why));
                 }),
             }
             std::thread::sleep(if folder.is_bucket() { bucket_poll } else { POLL });
@@ -208,19 +209,19 @@ fn follow_record(folder: Folder, to: watch::Sender<News>) -> io::Result<()> {
     Ok(())
 }
 
-/// Each source has a thread, because either may hang while the job is well.
-fn follow_nodes(dump: &Path, to: watch::Sender<News>) -> io::Result<()> {
-    let asker = to.clone();
+/// Polls the local agents and the heartbeat file on separate threads, because either may hang.
+fn follow_nodes(dump: &Path, sender: watch::Sender<Polled>) -> io::Result<()> {
+    let status_sender = sender.clone();
     let folder = dump.to_owned();
     std::thread::Builder::new().spawn(move || {
         let flags = RemoteArgs::default();
         let mut job = Agents::new(&folder, &flags);
-        while !asker.is_closed() {
+        while !status_sender.is_closed() {
             let status = job.status().ok();
-            asker.send_modify(|news| {
-                news.heard = news.heard.max(status.is_some().then(Instant::now));
-                news.live = status.as_ref().map(|status| Overview::of(&status.job));
-                news.storage = status.as_deref().and_then(storage_warning);
+            status_sender.send_modify(|polled| {
+                polled.last_heard = polled.last_heard.max(status.is_some().then(Instant::now));
+                polled.live = status.as_ref().map(|status| Overview::of(&status.job));
+                polled.storage = status.as_deref().and_then(storage_warning);
             });
             std::thread::sleep(POLL);
         }
@@ -228,28 +229,28 @@ fn follow_nodes(dump: &Path, to: watch::Sender<News>) -> io::Result<()> {
     let folder = dump.to_owned();
     std::thread::Builder::new().spawn(move || {
         let (mut last, mut changed) = (heartbeat::read(&folder), Instant::now());
-        while !to.is_closed() {
+        while !sender.is_closed() {
             std::thread::sleep(POLL);
             if let Some(new) = heartbeat::read(&folder).filter(|new| last.as_ref() != Some(new)) {
                 let doing = Some(last.insert(new).1.clone()).filter(|line| !line.is_empty());
                 changed = Instant::now();
-                to.send_modify(|it| (it.heard, it.doing) = (Some(changed), doing));
+                sender.send_modify(|it| (it.last_heard, it.doing) = (Some(changed), doing));
             } else if changed.elapsed() > MAX_SILENCE {
-                to.send_modify(|it| it.doing = None);
+                sender.send_modify(|it| it.doing = None);
             }
         }
     })?;
     Ok(())
 }
 
-/// Otherwise a website could read the page by pointing its own name at 127.0.0.1.
+/// Guards against DNS rebinding: a website could point its own name at 127.0.0.1 to read the page.
 fn names_local_host(request: &Request<Incoming>) -> bool {
     let host = request.headers().get(HOST).map(|host| Authority::try_from(host.as_bytes()));
     let is_local = |name: &str| name == "localhost" || name.parse::<IpAddr>().is_ok();
     host.is_none_or(|host| host.is_ok_and(|host| is_local(host.host().trim_matches(['[', ']']))))
 }
 
-fn respond(journal: &mut Journal, news: News, request: &Request<Incoming>) -> http::Response {
+fn respond(journal: &mut Journal, polled: Polled, request: &Request<Incoming>) -> http::Response {
     let path = request.uri().path();
     if !["/", "/data.json"].contains(&path) {
         return http::error(StatusCode::NOT_FOUND, "the dashboard is served at /");
@@ -257,26 +258,26 @@ fn respond(journal: &mut Journal, news: News, request: &Request<Incoming>) -> ht
     if let Err(error) = journal.refresh() {
         return http::error(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
     }
-    if let Some((since, why)) = &news.unreadable
+    if let Some((since, why)) = &polled.unreadable
         && since.elapsed() > MAX_RECORD_AGE
         && !journal.has_logs()
     {
         return http::error(StatusCode::SERVICE_UNAVAILABLE, why);
     }
-    journal.set_live(news.live);
-    let mut silence = news.heard.unwrap_or(news.began).elapsed();
-    if let Some((mut record, is_running)) = news.record {
+    journal.set_live(polled.live);
+    let mut silence = polled.last_heard.unwrap_or(polled.began).elapsed();
+    if let Some((mut record, is_running)) = polled.record {
         if is_running && !journal.has_logs() {
             // A slow bucket may take longer than the limit to show the next heartbeat.
             silence = Duration::ZERO;
-        } else if !is_running && (news.heard.is_none() || silence > MAX_SILENCE) {
+        } else if !is_running && (polled.last_heard.is_none() || silence > MAX_SILENCE) {
             record.overview.mark_silent();
         }
         journal.set_record(record);
     }
     let mut view = journal.view();
-    view.storage = news.storage;
-    set_liveness(&mut view, (silence > MAX_SILENCE).then_some(silence), news.doing);
+    view.storage = polled.storage;
+    set_liveness(&mut view, (silence > MAX_SILENCE).then_some(silence), polled.doing);
     match path {
         "/" => http::ok("text/html; charset=utf-8", report::html(&view, true)),
         _ => http::ok("application/json", report::json(&view)),

@@ -17,7 +17,7 @@ pub(super) fn check(resolved: &Resolved) -> Result<()> {
     let config = &resolved.config;
     config.check_encryption()?;
     preemption::Source::new(config)?;
-    // Only its own program knows the parameters of any other model.
+    // The checks below need the model's parameters, which only the script or custom worker knows.
     if config.is_script() || config.is_foreign() {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub(super) fn check(resolved: &Resolved) -> Result<()> {
         job::unstable::check_float8_shards(&float8, &config.outline()?, degree)
             .map_err(anyhow::Error::msg)?;
     }
-    // A restart may leave out the frozen weights.
+    // A restarted LoRA job may omit the keys of its frozen weights: take them from the stored job.
     let start = config.uses_lora().then(|| resolved.start());
     let job = start.as_ref().and_then(Start::resumed_job);
     rehearse_export(&job.map_or_else(|| config.clone(), |job| config.over(job, |_| true)))
@@ -63,7 +63,6 @@ pub(super) fn dry_run(
     Ok((resolved.config, lengths))
 }
 
-/// The mesh of so many ranks.
 pub(super) fn mesh(config: &Config, ranks: u32) -> Result<Mesh> {
     let parallel = config.parallel();
     parallel.fit(config.sharding(), ranks, config.micro_batches()).with_context(|| {

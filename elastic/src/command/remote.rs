@@ -26,8 +26,8 @@ use transport::control::{JoinToken, unstable::probe};
 const COMMANDS: [&str; 4] = ["status", "events", "drain", "stop"];
 const FOLDER_COMMANDS: [&str; 3] = ["dashboard", "report", "resume"];
 
-// Not a part of `cli::Target`, which programs build by literal. clap would take a doc comment here
-// for the description of the commands.
+// Separate from the public `cli::Target`, which cannot gain fields. clap would take a doc comment
+// here for the description of the commands.
 #[derive(Clone, Default, Args)]
 #[command(next_help_heading = "From another machine")]
 pub(super) struct RemoteArgs {
@@ -56,9 +56,9 @@ struct FolderArgs {
 
 /// Why no node of another machine answers.
 pub(super) enum Absence {
-    /// The job has ended, or its storage heartbeat stands still.
+    /// The job has ended, or its storage heartbeat no longer changes.
     NotRunning,
-    /// All of its addresses refuse connections.
+    /// All of the job's addresses refuse connections.
     PortsClosed,
     /// The job is running, but the request cannot reach it.
     Unreachable(anyhow::Error),
@@ -83,7 +83,7 @@ impl RemoteArgs {
         })
     }
 
-    /// The `--checkpoint-folder` of `elastic run`. The key is relative to the dump folder.
+    /// Turns `run --checkpoint-folder` into a key. A relative key would start in the dump folder.
     pub(super) fn folder_as_key(run: &ArgMatches) -> Option<String> {
         let folder = Path::new(run.get_one::<String>("checkpoint_folder")?);
         let absolute = std::path::absolute(folder).ok().filter(|_| !dcp::storage::is_url(folder));
@@ -104,7 +104,7 @@ impl RemoteArgs {
         COMMANDS.contains(&command) || FOLDER_COMMANDS.contains(&command)
     }
 
-    /// For an argument that none of these commands takes, if it looks like a folder.
+    /// The error message for an unexpected `argument` that looks like a folder.
     pub(super) fn advice(argument: &str) -> Option<String> {
         (!argument.starts_with('-') && argument.contains('/')).then(|| {
             format!(
@@ -148,7 +148,7 @@ impl RemoteArgs {
 
     async fn client(&self, dump: &Path) -> Result<Client, Absence> {
         if !self.join.is_empty() {
-            let addresses = self.listed().map_err(Absence::Error)?;
+            let addresses = self.join_addresses().map_err(Absence::Error)?;
             let token = self.token(dump).map_err(Absence::Error)?;
             let client = Client::connect(&addresses, &token).await;
             return client.map_err(anyhow::Error::msg).map_err(Absence::NoAnswer);
@@ -162,7 +162,7 @@ impl RemoteArgs {
         if addresses.iter().all(is_closed) {
             return Err(Absence::PortsClosed);
         }
-        // On a file system, a copy of a folder names the original's nodes.
+        // A copied folder lists the original job's nodes, so require a heartbeat in this one.
         if !folder.is_bucket() && !has_heartbeat(&folder).await {
             return Err(Absence::NotRunning);
         }
@@ -178,7 +178,7 @@ impl RemoteArgs {
         client.map_err(Absence::Unreachable)
     }
 
-    fn listed(&self) -> Result<Vec<SocketAddr>> {
+    fn join_addresses(&self) -> Result<Vec<SocketAddr>> {
         let (mut addresses, mut failure) = (Vec::new(), String::new());
         for name in &self.join {
             match name.to_socket_addrs() {
@@ -245,8 +245,8 @@ impl Remote {
         self.runtime.block_on(self.client.events()).map_err(anyhow::Error::msg)
     }
 
-    /// Adds to this agent's status that of the leader, which knows what the job waits for, and that
-    /// of rank 0's node, which knows the step.
+    /// Fetches the status of the leader, which knows what the job waits for, and of rank 0's node,
+    /// which knows the step. It skips the node that gave `first`.
     pub(super) fn others(&self, first: &Status) -> Vec<Status> {
         let rank_0 = first.job.plan.as_ref().and_then(|plan| plan.members.first());
         let wanted = [first.leader.as_ref(), rank_0.map(|member| &member.worker.node)];

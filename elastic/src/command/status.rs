@@ -22,17 +22,17 @@ use super::{
 };
 use crate::{cli::StatusArgs, exit::Exit};
 
-const WATCH: Duration = Duration::from_millis(500);
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn run(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
     let dump = &args.target.dump_folder;
-    let mut job = Agents::new(dump, remote);
+    let mut client = Agents::new(dump, remote);
     loop {
-        let first = match job.status() {
+        let first = match client.status() {
             Ok(first) => first,
-            Err(unanswered) => return print_recorded(&job.look_up(unanswered), args.json),
+            Err(unanswered) => return print_recorded(&client.look_up(unanswered), args.json),
         };
-        let agents = job.statuses(&first);
+        let agents = client.statuses(&first);
         let status = newest(&agents).unwrap_or(&*first);
         let overview = overview_of(status, &agents);
         let text = if args.json {
@@ -47,7 +47,7 @@ pub(super) fn run(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
         if !args.watch {
             return Exit::Finished;
         }
-        std::thread::sleep(WATCH);
+        std::thread::sleep(WATCH_INTERVAL);
     }
 }
 
@@ -107,7 +107,7 @@ fn condition_lines(job: &Overview) -> Vec<String> {
     lines
 }
 
-/// The leader's, which has heard from all nodes, with the step that the workers report.
+/// The leader's overview, since it hears from all nodes, with the latest step that workers report.
 fn overview_of(status: &Status, agents: &[Status]) -> Overview {
     let leader = agents.iter().find(|agent| status.leader.as_ref() == Some(&agent.node));
     let mut overview = Overview::of(&leader.unwrap_or(status).job);
@@ -125,7 +125,7 @@ fn overview_of(status: &Status, agents: &[Status]) -> Overview {
     overview
 }
 
-/// Who knows most: a node that was just started may know only what its disk does.
+/// The most recent status. A node that has just started may know only the state on its disk.
 fn newest(agents: &[Status]) -> Option<&Status> {
     agents.iter().max_by_key(|status| {
         let job = &status.job;
@@ -145,7 +145,7 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
         pace.extend(overview::eta(overview));
     }
     let members = job.plan.iter().flat_map(|plan| &plan.members);
-    let mesh: Vec<String> = members.map(|member| member.worker.node.to_string()).collect();
+    let rank_nodes: Vec<String> = members.map(|member| member.worker.node.to_string()).collect();
     let era = if job.era.0 > 0 { format!(" of era {}", job.era) } else { String::new() };
     let mut text = format!(
         "job {}  {}{pace}  generation {}{era}  leader {}\n",
@@ -155,8 +155,8 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
         status.leader.as_ref().map_or("none", |leader| leader.as_str()),
     );
     text.extend(condition_lines(overview).into_iter().map(|line| line + "\n"));
-    if !mesh.is_empty() {
-        text += &format!("mesh {}: {}\n", job.mesh().brief(), mesh.join(" "));
+    if !rank_nodes.is_empty() {
+        text += &format!("mesh {}: {}\n", job.mesh().brief(), rank_nodes.join(" "));
     }
     let checkpoints = Vec::from_iter(job.checkpoints.keys().map(ToString::to_string));
     text += &match checkpoints.len() {
@@ -209,7 +209,7 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
             };
             here.map(rank).collect::<Vec<_>>().join("; ")
         };
-        // What another machine's agent would say of its own, the group knows as well.
+        // Only some agents are asked for their status. The other nodes' ranks come from the plan.
         let workers = agent.map_or_else(ranks, |agent| {
             let worker = |w: &actors::agent::WorkerStatus| {
                 let rank = w.rank.map_or("-".to_owned(), with_stage);

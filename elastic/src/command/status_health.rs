@@ -28,9 +28,9 @@ pub(super) fn standbys<'a>(status: &Status, agents: &'a [Status]) -> &'a [Standb
 struct Excluded<'a> {
     node: &'a NodeId,
     reason: &'a str,
-    /// It returns by itself once it passes its health check.
+    /// The node returns by itself once it passes its health check.
     temporary: bool,
-    /// The job cannot do without it, and uses those of its workers that run.
+    /// The job cannot do without the node, and still uses its running workers.
     needed: bool,
 }
 
@@ -57,7 +57,7 @@ struct Straggler<'a> {
 }
 
 impl<'a> HealthSummary<'a> {
-    /// All ranks of a generation come to the same findings, so any one's will do.
+    /// All ranks of a generation report the same health, so this takes the first report.
     pub(super) fn new(status: &'a Status, agents: &'a [Status]) -> Self {
         let (job, generation) = (&status.job, status.job.generation());
         let mut all = agents
@@ -67,19 +67,13 @@ impl<'a> HealthSummary<'a> {
             .map(|(_, health)| health);
         let health = all.find(|health| health.tolerance_in(generation).is_some());
         let straggler = |&(rank, percent): &(u32, u32)| {
-            Some(Straggler {
-                node: &job.plan.as_ref()?.members.get(rank as usize)?.worker.node,
-                rank,
-                percent,
-            })
+            let node = &job.plan.as_ref()?.members.get(rank as usize)?.worker.node;
+            Some(Straggler { node, rank, percent })
         };
+        let stragglers = health.iter().flat_map(|health| &health.stragglers);
         Self {
             tolerates: health.and_then(|health| health.tolerance_in(generation)),
-            stragglers: health
-                .iter()
-                .flat_map(|health| &health.stragglers)
-                .filter_map(straggler)
-                .collect(),
+            stragglers: stragglers.filter_map(straggler).collect(),
             excluded: excluded(job),
             standbys: standbys(status, agents),
         }

@@ -20,26 +20,24 @@ pub(super) struct StorageSummary<'a> {
 impl<'a> StorageSummary<'a> {
     /// `status` is the most recent view among `agents`.
     pub(super) fn new(status: &'a Status, agents: &'a [Status]) -> Self {
-        // A status is accounted for up to its own time, on the job's clock.
+        // `until` is the time at which the status was taken, on the job's clock.
         let (job, now) = (&status.job, status.job.incidents.until());
         let age = |at: Timestamp| now.0.saturating_sub(at.0) as f64 / 1e6;
         let errors = agents.iter().filter_map(|agent| agent.job.storage_error());
         let error = errors.min_by_key(|error| error.since);
         let steps = agents.iter().flat_map(|agent| &agent.workers).filter_map(|worker| worker.step);
         let checkpoint = job.checkpoints.keys().next_back().map(|step| step.0);
+        let latest_step = steps.max().unwrap_or(job.committed.0);
         Self {
             error: error.map(|error| error.why.as_str()),
             failing_seconds: error.map(|error| age(error.since)),
-            unsaved_steps: steps
-                .max()
-                .unwrap_or(job.committed.0)
-                .saturating_sub(checkpoint.unwrap_or(0)),
+            unsaved_steps: latest_step.saturating_sub(checkpoint.unwrap_or(0)),
             checkpoint_age_seconds: job.saved_at().map(age),
             checkpoint,
         }
     }
 
-    /// Two lines, while writes fail.
+    /// The storage error and the unsaved steps, in two lines. `None` unless writes fail.
     pub(super) fn warning(&self) -> Option<String> {
         let (error, seconds) = self.error.zip(self.failing_seconds)?;
         let last = match (self.checkpoint, self.checkpoint_age_seconds) {

@@ -1,4 +1,4 @@
-//! `elastic stop` and `elastic resume`.
+//! `elastic stop`, whose `--hold` keeps nodes from starting, and `elastic resume`, which ends that.
 
 use std::{
     path::Path,
@@ -33,14 +33,14 @@ const POLL: Duration = Duration::from_millis(500);
 /// A job that still trains after this time has missed the stop, or a node has resumed it. Nodes find
 /// a hold within a minute.
 const STILL_TRAINING: Duration = Duration::from_secs(90);
-/// The same for a job that waits, as for a quorum.
+/// The timeout of `--wait` for a job that is not training, as when it waits for a quorum.
 const STILL_WAITING: Duration = Duration::from_secs(900);
 /// The polls in a row that may find neither a node nor a record.
 const MAX_MISSES: u32 = 5;
 const STILL_WANTS_NODES: &str = "It still wants nodes: use `elastic stop --hold`";
 
-// Not a part of `StopArgs`, which programs build by literal. clap would take a doc comment here for
-// the description of the command.
+// Separate from the public `StopArgs`, which cannot gain fields. clap would take a doc comment here
+// for the description of the command.
 #[derive(Default, Args)]
 #[command(next_help_heading = None)]
 pub(super) struct StopFlags {
@@ -62,7 +62,7 @@ pub(super) fn stop(
     if flags.hold || flags.wait {
         check_folder(&mut job, dump, remote)?;
     }
-    // First, so that a node that starts after the stop finds it.
+    // Set the hold first, so that a node that starts after the stop finds it.
     if flags.hold {
         let (hold, _) = hold_of(dump, remote)?;
         hold.set().context("cannot hold the job").map_err(ExitError::failed)?;
@@ -110,7 +110,7 @@ fn check_folder(job: &mut Agents<'_>, dump: &Path, remote: &RemoteArgs) -> Resul
     }
 }
 
-/// Also returns the job, unless it was removed from under its hold.
+/// The folder's hold, and the job's overview. That is `None` if only the hold is left of the job.
 fn hold_of(dump: &Path, remote: &RemoteArgs) -> Result<(Hold, Option<Overview>), ExitError> {
     let folder = remote.folder(dump).map_err(ExitError::no_job)?;
     let hold = Hold::new(folder.root());
@@ -162,7 +162,7 @@ fn wait(job: &mut Agents<'_>) -> Result<Exit, ExitError> {
     }
 }
 
-/// The job itself limits the time for its save.
+/// How long `--wait` waits in this condition. A job that is saving has its own time limit.
 fn timeout(condition: Condition) -> Duration {
     match condition {
         Condition::Training => STILL_TRAINING,

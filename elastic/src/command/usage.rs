@@ -32,7 +32,7 @@ pub(super) fn rollout_steps(config: &Config) -> u32 {
     job::unstable::JobSettings::parse(&json).rollout_steps
 }
 
-/// For a machine with more GPUs than workers.
+/// The note for a machine with more GPUs than workers.
 pub(super) fn unused_gpus(machine: &str, gpus: usize, workers: usize) -> Option<String> {
     (gpus > workers).then(|| {
         format!("{machine} uses {workers} of its {gpus} GPUs: --nproc-per-node gpu uses all")
@@ -43,7 +43,7 @@ pub(super) fn unused_gpus(machine: &str, gpus: usize, workers: usize) -> Option<
 #[derive(Default)]
 struct Limits {
     usable: u32,
-    /// On the nodes beyond `--max-nodes`.
+    /// The line about the nodes beyond `--max-nodes`.
     spares: Option<String>,
     idle: Vec<String>,
 }
@@ -51,7 +51,7 @@ struct Limits {
 pub(super) struct Usage<'a> {
     state: &'a JobState,
     config: Config,
-    /// The workers of each node that stays.
+    /// Each active node, with its number of workers.
     nodes: Vec<(&'a NodeId, u32)>,
 }
 
@@ -104,7 +104,7 @@ impl<'a> Usage<'a> {
         if let Some(more @ 1..) = standbys.len().checked_sub(MAX_STANDBY_LINES) {
             lines.push(format!("standing by: {}, which --json lists", counted(more, "more node")));
         }
-        // Only the leader lists the standbys, but every node knows of these.
+        // Only the leader lists the standbys, but every node knows which nodes cannot write.
         let is_live = |name| self.state.nodes.get(name).is_some_and(|node| node.is_live());
         let non_writers = self.state.non_writers().iter().filter(|(name, _)| is_live(*name));
         let non_writers = Vec::from_iter(non_writers.filter(|(name, _)| !hosts.contains(name)));

@@ -1,4 +1,4 @@
-//! The released methods of [`Config`], forwarded to the internal configuration.
+//! The methods of the public [`Config`]. Each calls its namesake on the internal one (`widen`).
 
 use std::{
     path::{Path, PathBuf},
@@ -22,7 +22,7 @@ use job::{
 
 use super::Config;
 
-/// `=> describe` converts the internal error to the released one.
+/// Defines each listed method. `=> describe` converts the internal error to a `String`.
 macro_rules! forward {
     ($(
         $(#[$meta:meta])+
@@ -44,8 +44,7 @@ forward! {
     /// All time limits.
     ///
     /// # Errors
-    /// When budget and step limit do not fit together; a loaded configuration
-    /// has none.
+    /// If the failure budget and the step timeout conflict. Loading has already checked that.
     fn timeouts(&self) -> Result<Timeouts, Inconsistent>;
     /// How a worker with these digests paces itself.
     ///
@@ -55,8 +54,8 @@ forward! {
     /// The timeout for creating NCCL communicators.
     #[must_use]
     fn init_timeout(&self) -> Duration;
-    /// Micro-batches of a step; `None` takes one for each stage of the pipelines that found
-    /// the job (DATA-2).
+    /// The micro-batches of a step. `None` means that the job's first mesh decides: one for each
+    /// stage of each pipeline (DATA-2).
     #[must_use]
     fn micro_batches(&self) -> Option<u32>;
     /// Length of the learning-rate schedule.
@@ -148,7 +147,7 @@ forward! {
     /// # Errors
     /// When the model cannot be described.
     fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String> => describe;
-    /// Checks a job that begins with so many nodes, of which some are on this machine.
+    /// Checks a job that starts with `nodes` nodes, `here` of them on this machine.
     ///
     /// # Errors
     /// One line with the numbers and what to set instead.

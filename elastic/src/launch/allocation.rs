@@ -37,7 +37,7 @@ pub(crate) struct Allocation {
     /// The workers that a discovery script gives each of the `peers`.
     pub(crate) slots: Vec<Option<u32>>,
     pub(crate) notes: Vec<String>,
-    /// What this node lacks to be one of several.
+    /// The flags or variables that this node lacks to join the others, for the error message.
     missing: Vec<&'static str>,
 }
 
@@ -131,7 +131,7 @@ impl Allocation {
             let meets_in_bucket = on_bucket && args.token.is_some();
             match (asks_for_nodes(resolved), args.token.is_some()) {
                 (true, true) => return Ok(found.with_hint(hint, port, meets_in_bucket)),
-                // It could join nobody, but the others may be given its join line.
+                // Without a token it cannot join, but the other nodes may be given its join line.
                 (true, false) => found.notes.push(format!(
                     "{} says that this node is one of several, but it has no token and joins none \
                      of them. For them to find each other, give all the same ELASTIC_TOKEN",
@@ -151,13 +151,13 @@ impl Allocation {
         if args.token.is_none() {
             found.missing.push("the same ELASTIC_TOKEN");
         } else if on_bucket {
-            // They find each other there, and any of them may create the job.
+            // Nodes find each other in the bucket, and any of them may create the job.
             (found.peers, found.is_first) = (Vec::new(), None);
         }
         Ok(found)
     }
 
-    /// It refuses nothing and sizes no batch: the other nodes may be started with `--join`.
+    /// Takes the peers from `hint`, but not its size: nodes started with `--join` ignore hints.
     fn with_hint(mut self, hint: Hint, port: u16, meets_in_bucket: bool) -> Self {
         let source = &hint.size.source;
         if !meets_in_bucket && !hint.is_first {
@@ -221,8 +221,8 @@ impl Allocation {
         Ok(Self { notes: idle.map(note).into_iter().collect(), ..Self::default() })
     }
 
-    /// Refuses a node that is one of several, and would train a job of its own. One that
-    /// `is_member` of a stored job knows the others from there.
+    /// Refuses a node that is one of several but cannot find the others, so that it would train
+    /// alone. A node that `is_member` of a stored job already knows them.
     pub(crate) fn checked(mut self, is_member: bool) -> Result<Self> {
         let Some(size) = self.size.as_ref().filter(|_| !self.missing.is_empty()) else {
             return Ok(self);
@@ -260,7 +260,7 @@ fn asks_for_nodes(resolved: &Resolved) -> bool {
         || matches!(resolved.origins.get("elastic.min_nodes"), Some(Origin::CommandLine(_)))
 }
 
-/// A scheduler that states its size, even as one node, may also set `WORLD_SIZE`.
+/// The [`Hint`], unless a scheduler states a size, even of 1: it may also set `WORLD_SIZE`.
 fn hint(env: Environment) -> Option<Hint> {
     let is_scheduled = VARIABLES.iter().any(|(size, _)| env(size).is_some());
     if is_scheduled { None } else { Hint::read(env) }

@@ -1,6 +1,5 @@
-//! The launchers whose variables count only with `--min-nodes`: RunPod, dstack, SageMaker, and any
-//! that sets `WORLD_SIZE` and `RANK`. Without that flag and a token, their nodes may be meant to
-//! train alone.
+//! Reads hints: the variables of RunPod, dstack, SageMaker, or any launcher with `WORLD_SIZE` and
+//! `RANK`. They count only with `--min-nodes` and a token, as nodes may be meant to train alone.
 
 use std::net::IpAddr;
 
@@ -18,7 +17,7 @@ const VARIABLES: [(&str, &str, &[&str]); 3] = [
 pub(super) struct Hint {
     pub(super) size: Size,
     pub(super) is_first: bool,
-    /// Starting with the first node's.
+    /// The known hosts, starting with the first node's.
     pub(super) hosts: Vec<String>,
     /// This node's address in the cluster's network, if that is not its default route.
     pub(super) address: Option<IpAddr>,
@@ -46,7 +45,7 @@ impl Hint {
         let number = |name: &str| env(name)?.parse::<u32>().ok();
         VARIABLES.into_iter().find_map(|(size, index, hosts)| {
             let nodes = number(size)?;
-            // Under torchrun, it counts the processes of all nodes.
+            // Under torchrun, `WORLD_SIZE` counts processes, not nodes.
             if size == "WORLD_SIZE" && number("LOCAL_WORLD_SIZE").is_some_and(|count| count > 1) {
                 return None;
             }
@@ -55,13 +54,13 @@ impl Hint {
                 size: Size { nodes, source: format!("{size} = {nodes}") },
                 is_first: number(index)? == 0,
                 hosts: Vec::from_iter(hosts.iter().find_map(|name| env(name))),
-                // With or without the length of its network's prefix.
+                // The address may be in CIDR notation.
                 address: address.and_then(|text| text.split('/').next()?.parse().ok()),
             })
         })
     }
 
-    /// For a node without `--min-nodes`.
+    /// The note for a node that ignores the hint, because it has no `--min-nodes`.
     pub(super) fn note(&self) -> String {
         format!(
             "{} says that this node is one of several, but it trains alone. To train together, give \

@@ -1,4 +1,4 @@
-//! The stop signals of a process that only launches nodes.
+//! Counts the stop signals that a launcher (`--standalone` or `--restart`) has received.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -45,7 +45,7 @@ const POLL: Duration = Duration::from_millis(100);
 pub(crate) enum Report {
     /// `--fresh` has taken effect, and must not do so again.
     StartedFresh,
-    /// It was drained, quarantined or told to leave, or its job was told to stop.
+    /// Do not restart: the node was drained, quarantined or told to leave, or its job was stopped.
     StaysOut,
 }
 
@@ -163,8 +163,8 @@ fn wait(mut node: Child) -> io::Result<ExitStatus> {
     let mut passed_on = 0;
     loop {
         let received = interrupts::count();
-        // If the node got the same SIGINT, that must come first: after a SIGTERM, it would cut the
-        // save short.
+        // Wait before forwarding. If the node got the same SIGINT, that must arrive first: after
+        // our SIGTERM, it would cut the save short.
         thread::sleep(POLL);
         if let Some(exit) = node.try_wait()? {
             return Ok(exit);
@@ -179,7 +179,7 @@ fn wait(mut node: Child) -> io::Result<ExitStatus> {
 
 fn read_reports(pipe: &mut PipeReader) -> Vec<u8> {
     let mut reports = Vec::new();
-    // It ends with `WouldBlock`.
+    // The pipe is nonblocking, so the read ends with `WouldBlock`.
     let _ = pipe.read_to_end(&mut reports);
     reports
 }
@@ -199,7 +199,7 @@ fn allows_restart(status: Status) -> bool {
 /// Limits how often a node restarts.
 #[derive(Default)]
 struct Restarts {
-    /// Those within the last [`WINDOW`].
+    /// The times of the restarts within the last [`WINDOW`].
     recent: VecDeque<Instant>,
     short_runs: u32,
 }

@@ -1,4 +1,4 @@
-//! What `elastic chaos --simulate` takes from the configuration.
+//! The GPU cluster of `elastic chaos --simulate --gbit`, and the keys that a simulation ignores.
 
 use anyhow::{Context, Result, bail};
 use config::{Config, Origin, Resolved, gpu_machine, schema::Device};
@@ -18,8 +18,7 @@ const USED: [&str; 2] = [
      training.mixed_precision_param training.mixed_precision_reduce training.enable_cpu_offload \
      optimizer.name",
 ];
-/// The GB of a node without `--gpu`.
-const HOST_MEMORY: f64 = 768.0;
+const DEFAULT_HOST_GB: f64 = 768.0;
 
 /// Names the keys that were set and have no effect.
 pub(super) fn unused(args: &ChaosArgs, resolved: &Resolved) -> Option<String> {
@@ -33,10 +32,11 @@ pub(super) fn unused(args: &ChaosArgs, resolved: &Resolved) -> Option<String> {
     (!names.is_empty()).then(|| format!("the simulation does not use {}", names.join(", ")))
 }
 
-/// With `--gbit`, the configured model on at most so many nodes with GPUs.
+/// Estimates the model's costs on up to `nodes` GPU nodes. `None` without `--gbit`.
 pub(super) fn of(args: &ChaosArgs, config: &Config, nodes: u32) -> Result<Option<Hardware>> {
-    let (given, mut config) = (&args.simulation, config.clone());
-    let Some(gbit) = given.gbit else {
+    let flags = &args.simulation;
+    let mut config = config.clone();
+    let Some(gbit) = flags.gbit else {
         if config.shards_automatically() {
             eprintln!(
                 "elastic: note: without --gbit, parallelism.sharding = \"auto\" is simulated as FSDP"
@@ -47,23 +47,24 @@ pub(super) fn of(args: &ChaosArgs, config: &Config, nodes: u32) -> Result<Option
     config.elastic.device = Device::Cuda;
     let ranks = config.elastic.nproc_per_node;
     let mesh = preflight::mesh(&config, nodes.saturating_mul(ranks))?;
-    let mut gpu = given.gpu.unwrap_or(GPUS[0]);
-    gpu.memory = given.gpu_memory.unwrap_or(gpu.memory);
-    let host_memory = given.host_memory.or(given.gpu.is_none().then_some(HOST_MEMORY));
+    let mut gpu = flags.gpu.unwrap_or(GPUS[0]);
+    gpu.memory = flags.gpu_memory.unwrap_or(gpu.memory);
+    let host_memory = flags.host_memory.or(flags.gpu.is_none().then_some(DEFAULT_HOST_GB));
     gpu.host_memory = host_memory.map_or(gpu.host_memory, |gb| gb / f64::from(ranks));
     let mut costs = config.costs(mesh, gpu_machine(&gpu, ranks))?;
     let gpu_bytes = costs.machine.gpu_bytes.unwrap_or(0);
-    let Some(turn) = costs.model.turn.map(|turn| turn / given.gpu_speed) else {
+    // `turn` is the compute time of one micro-batch.
+    let Some(turn) = costs.model.turn.map(|turn| turn / flags.gpu_speed) else {
         bail!(
             "--gbit cannot estimate a script's compute: choose a built-in model of its \
                     size with --model.flavor and add --as-script, or give --step-time instead"
         );
     };
     costs.model.turn = Some(turn);
-    if given.as_script {
+    if flags.as_script {
         costs.model = config.as_script(&costs.model)?;
     }
-    costs.micro_batches = config.micro_batches().or(Some(given.micro_batches * mesh.degree()));
+    costs.micro_batches = config.micro_batches().or(Some(flags.micro_batches * mesh.degree()));
     let fewest = config.elastic.min_nodes.saturating_mul(ranks).max(mesh.width());
     config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes).with_context(
         || format!("the job must fit at elastic.min_nodes = {}", config.elastic.min_nodes),

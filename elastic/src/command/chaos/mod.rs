@@ -98,7 +98,7 @@ pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
     Ok(Exit::Failed)
 }
 
-/// A script's warnings may name what no check compares, such as a logged number.
+/// Prints the run's warnings, which may be about state that no check compares, such as a metric.
 fn repeat_warnings(dump: &Path) {
     let Ok(log) = fs::File::open(dump.join("run.log")) else { return };
     let mut warnings = Vec::new();
@@ -132,12 +132,13 @@ fn tiers(recoveries: &BTreeMap<String, usize>) -> String {
     if counts.is_empty() { "none".into() } else { counts.join(", ") }
 }
 
+/// The labels of the guarantees whose check had this `result`.
 fn promises(outcome: &Outcome, result: Verdict) -> Vec<&'static str> {
     let checks = outcome.checks.iter().filter(|check| check.result == result);
     checks.map(|check| check.promise).collect()
 }
 
-/// `shrunk.toml` always holds the smallest failing scenario so far.
+/// Searches for fewer faults that still fail. `shrunk.toml` always holds the best scenario so far.
 fn shrink(
     experiment: &Experiment,
     scenario: &Scenario,
@@ -146,10 +147,11 @@ fn shrink(
     bucket: Option<String>,
 ) -> Result<(), Error> {
     let (file, scratch) = (folder.join("shrunk.toml"), folder.join("shrinking"));
-    let (mut scenario, mut results) = (scenario.replay(&outcome.faults), outcome.faults.iter());
+    let mut scenario = scenario.replay(&outcome.faults);
+    let mut results = outcome.faults.iter();
     let bucket = bucket.map(|url| format!("{url}/shrinking"));
     if outcome.faults.iter().any(|fault| fault.at_s.is_some()) {
-        // Other faults may name a node that was never added.
+        // Drop the faults that never fired, except added nodes: other faults may name those.
         let is_added = |kind| kind == Kind::AddNode;
         scenario
             .faults

@@ -1,4 +1,4 @@
-//! The scenario that the arguments ask for.
+//! Builds the scenario (the faults and their times) of `elastic chaos` from its arguments.
 
 use std::path::Path;
 
@@ -69,8 +69,8 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario> {
     Ok(scenario)
 }
 
-/// What a script's own code can get wrong: a restart within an epoch, another number of ranks,
-/// and another main rank. There are two stops, because one may fall on the end of an epoch.
+/// The default faults for a script. They test what its own code can get wrong: a restart within an
+/// epoch, another number of ranks, and another main rank. Two stops, as one may end an epoch.
 fn rehearsal(config: &Config, nodes: usize) -> Vec<Fault> {
     let steps = config.training.steps.min(REHEARSED_STEPS);
     let fault = |kind, fifths: u64| {
@@ -93,7 +93,8 @@ pub(super) fn bucket(
     config: &Config,
     scenario: &Scenario,
 ) -> Result<Option<String>> {
-    let (folder, mut kinds) = (&config.checkpoint.folder, scenario.faults.iter().map(|f| f.kind));
+    let folder = &config.checkpoint.folder;
+    let mut kinds = scenario.faults.iter().map(|fault| fault.kind);
     match kinds.clone().find(|kind| kind.is_bucket()) {
         None if !asks_for_bucket(args, config) => return Ok(None),
         Some(kind) if !dcp::storage::is_url(Path::new(folder)) => bail!(
@@ -102,8 +103,8 @@ pub(super) fn bucket(
         ),
         _ => {}
     }
-    let of_folders = [Kind::StorageFull, Kind::StorageError, Kind::DamageShard];
-    match kinds.find(|kind| of_folders.contains(kind)) {
+    let local_only = [Kind::StorageFull, Kind::StorageError, Kind::DamageShard];
+    match kinds.find(|kind| local_only.contains(kind)) {
         None => Ok(Some(folder.trim_end_matches('/').into())),
         Some(kind) => bail!(
             "{kind} needs a local checkpoint folder, but checkpoint.folder = {folder:?}: \
@@ -134,7 +135,7 @@ fn defaults(config: &Config, nodes: usize, in_bucket: bool) -> Vec<Fault> {
         ),
         // It takes a majority to tell which node is wrong.
         (checks && nodes > 2 && mesh.is_some_and(|mesh| mesh.degree() > 2), &[Kind::FlipGradient]),
-        // There may be no GPU left for it.
+        // An added node might find no free GPU.
         (!config.uses_gpus(), &[Kind::AddNode]),
     ];
     let fault = |&kind| {
@@ -144,11 +145,6 @@ fn defaults(config: &Config, nodes: usize, in_bucket: bool) -> Vec<Fault> {
     let outages = [Kind::BucketDenied, Kind::BucketError, Kind::BucketHang]
         .map(|kind| Fault::new(kind, Some(Phase::Saving)));
     let outages = outages.into_iter().filter(|_| config.checkpoint.enable && in_bucket);
-    groups
-        .iter()
-        .filter(|group| group.0)
-        .flat_map(|group| group.1)
-        .map(fault)
-        .chain(outages)
-        .collect()
+    let enabled = groups.iter().filter(|(applies, _)| *applies).flat_map(|(_, kinds)| *kinds);
+    enabled.map(fault).chain(outages).collect()
 }

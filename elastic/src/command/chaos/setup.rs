@@ -1,4 +1,4 @@
-//! Turns the user's configuration into a job that stays within a new folder.
+//! Prepares the user's job for `elastic chaos`, with all its outputs in a new folder, `chaos-N`.
 
 use std::{
     fs, io,
@@ -34,10 +34,10 @@ pub(super) fn prepare(
     }
     let nodes = args.nodes.map_or(scenario.nodes, usize::from);
     let reference_nodes = args.reference_nodes.map_or(nodes, usize::from);
-    let most = scenario.capacity().max(reference_nodes);
+    let peak = scenario.capacity().max(reference_nodes);
     let (min_nodes, workers) = (config.elastic.min_nodes as usize, config.elastic.nproc_per_node);
-    if most > MAX_NODES {
-        bail!("this run needs {most} nodes, but {MAX_NODES} is the limit: lower --nodes");
+    if peak > MAX_NODES {
+        bail!("this run needs {peak} nodes, but {MAX_NODES} is the limit: lower --nodes");
     }
     if scenario.nodes < min_nodes {
         bail!(
@@ -45,9 +45,9 @@ pub(super) fn prepare(
             scenario.nodes
         );
     }
-    config.check_start(nodes as u32, most as u32)?;
+    config.check_start(nodes as u32, peak as u32)?;
     let gpus = if config.uses_gpus() {
-        gpus::assign(most as u32, workers, "--nodes")?
+        gpus::assign(peak as u32, workers, "--nodes")?
     } else {
         Vec::new()
     };
@@ -71,7 +71,7 @@ pub(super) fn prepare(
         command
     };
     let config = &resolved.config;
-    // The job may wait so long for state that only a vanished node held.
+    // A silent fault closes no connection, so the job may wait this long for the node's state.
     let is_silent = scenario.faults.iter().any(|fault| fault.silent);
     let wait_for_silent = (timeouts.step + timeouts.budget * 15) * u32::from(is_silent);
     let experiment = Experiment {
@@ -91,7 +91,7 @@ pub(super) fn prepare(
     Ok((experiment, folder))
 }
 
-/// Results must depend neither on the step at which the run ends nor on who starts first.
+/// Fixes the LR schedule and the batch, so that the run's length and start order change no result.
 fn pin_trajectory(config: &mut Config, nodes: u32) -> Result<()> {
     config.lr_scheduler.total_steps = Some(config.schedule_steps());
     let ranks = nodes.min(config.elastic.max_nodes) * config.elastic.nproc_per_node;

@@ -1,4 +1,5 @@
-//! `elastic chaos --simulate`: a whole trace or a series of pauses in the simulator, for each tier and interval.
+//! `elastic chaos --simulate`: replays a spot trace or a series of pauses in the simulator (the
+//! `world` crate), and prints the goodput for each recovery tier and checkpoint interval.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{collections::BTreeMap, sync::Arc};
@@ -25,7 +26,7 @@ use world::{
 use super::{INCONCLUSIVE, hardware, inconclusive, print_line, schedule, tiers, write_json};
 use crate::{cli::ChaosArgs, command::ExitError, exit::Exit};
 
-/// A tier, with the settings under which lost shards come from there.
+/// A recovery tier (where a lost shard is restored from), and the settings that select it.
 #[derive(Clone, Copy)]
 struct Tier {
     name: &'static str,
@@ -53,7 +54,7 @@ struct Simulation<'a> {
     runs: Vec<Replay>,
 }
 
-/// The seconds of a step on the hardware at the peak size, and of the compute in it.
+/// The estimated seconds of a step at the peak size, and the part of them that is compute.
 #[derive(Clone, Copy)]
 struct Estimate {
     step: f64,
@@ -152,8 +153,7 @@ impl<'a> Simulation<'a> {
         )
     }
 
-    /// The tier of the job as it is configured.
-    fn own_tier(&self) -> Tier {
+    fn configured_tier(&self) -> Tier {
         let sharding = self.config.sharding();
         let name = match sharding {
             Sharding::Replicated => "replica",
@@ -173,7 +173,7 @@ impl<'a> Simulation<'a> {
         let asked = &self.args.simulation.tiers;
         let is_asked = |tier: &Tier| asked.is_empty() || asked.iter().any(|name| name == tier.name);
         let tiers = match self.hardware {
-            Some(_) => vec![self.own_tier()],
+            Some(_) => vec![self.configured_tier()],
             None => TIERS.into_iter().filter(is_asked).collect(),
         };
         let with_intervals = |tier| intervals.iter().map(move |interval| (tier, *interval));
@@ -181,8 +181,8 @@ impl<'a> Simulation<'a> {
     }
 
     fn options(&self, tier: Tier) -> Options {
-        // As an alternative, that tier stands for plain restarts from checkpoints.
-        let is_plain = tier.name == "checkpoint" && tier.name != self.own_tier().name;
+        // Unless the job uses it, the checkpoint tier is a baseline of plain restarts.
+        let is_plain = tier.name == "checkpoint" && tier.name != self.configured_tier().name;
         let mut options = Options::default();
         options.connect = self.args.simulation.connect_time.0.as_micros() as Micros;
         options.recovery_checkpoints = self.config.checkpoint.recovery && !is_plain;
@@ -226,7 +226,7 @@ impl<'a> Simulation<'a> {
 
     /// Judges by the row of the job's own tier. The others are alternatives, which may well fail.
     fn conclude(&self, rows: &[Row]) -> Result<Exit, ExitError> {
-        let own = rows.iter().find(|row| row.tier == self.own_tier().name).or(rows.first());
+        let own = rows.iter().find(|row| row.tier == self.configured_tier().name).or(rows.first());
         let passed = own.is_some_and(|row| row.error.is_none());
         let untested = if !passed {
             None
@@ -269,7 +269,7 @@ fn seconds(micros: Micros) -> f64 {
     micros as f64 / 1e6
 }
 
-/// Counts are rounded up, so that what happened in one run shows.
+/// Averages `runs`. Counts are rounded up, so that an event of a single run still shows.
 fn mean(runs: &[Replayed]) -> Replayed {
     let count = runs.len().max(1);
     let mut recoveries = BTreeMap::<String, usize>::new();
@@ -286,7 +286,7 @@ fn mean(runs: &[Replayed]) -> Replayed {
     }
 }
 
-/// The faults of `--faults`.
+/// Converts `--faults` to pauses, the only faults that can be simulated without a trace.
 fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<Pause>> {
     if args.trace.is_some() {
         return Ok(Vec::new());

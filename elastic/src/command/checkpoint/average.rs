@@ -13,7 +13,7 @@ use super::{
 };
 use crate::cli::ExportDtype;
 
-/// Each holds its index in memory, and up to 256 files open.
+/// Each source checkpoint holds its index in memory, and up to 256 files open.
 const MAX_SOURCES: usize = 64;
 
 /// Arguments of `elastic ckpt average`.
@@ -60,7 +60,7 @@ pub(super) fn run(args: &AverageArgs, progress: Progress<'_>) -> Result<Report, 
     let weights = args.weights.iter().copied().chain(std::iter::repeat(1.0));
     let mean = average(&Vec::from_iter(weights.zip(parts.iter().map(|it| it as &dyn Source))))?;
     let mean = cast(&mean, args.export_dtype.map(dtype)).except(Moe::is_balance_bias);
-    // With them, the result can be exported and loaded outside of its job's folder.
+    // The tokenizer and `config.json` let the result be used outside of its job's folder.
     let files = models.last().map(|model| model.portable_assets(args.export_dtype));
     let files = Vec::from_iter(files.unwrap_or_default());
     let ranks = mean.tensors().iter().map(Tensor::bytes).sum::<u64>().div_ceil(FILE_BYTES);

@@ -1,4 +1,5 @@
-//! `elastic ckpt to-hf`, `to-litgpt` and `from-hf`.
+//! `elastic ckpt to-hf`, `to-litgpt` and `from-hf`. Checkpoints have torchtitan's tensor names,
+//! which `Names` maps to Hugging Face's. `Assets` are `config.json` and the tokenizer's files.
 
 use std::path::{Path, PathBuf};
 
@@ -39,10 +40,10 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Of a job or a folder of checkpoints, the newest is taken.
+    /// Opens a model or a checkpoint. If `path` holds several checkpoints, it takes the newest.
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
         if let Saved::Model(folder) = Saved::at(path)?
-            && !has_our_names(path)
+            && !has_torchtitan_names(path)
         {
             return Self::of_folder(folder);
         }
@@ -63,18 +64,18 @@ impl Model {
 
     /// A Hugging Face model, a LitGPT model, or an adapter with its base model.
     fn of_folder(path: PathBuf) -> Result<Self, Error> {
-        let none =
+        let no_flags =
             HfModel { heads: None, hf_assets_path: None, model_name: None, model_flavor: None };
         let stored = weights::open(&path).map_err(about(&path))?;
         let mut files = assets::read(&path).map_err(about(&path))?;
-        let names = names(&shape(&none, &mut files, &path)?, &none)?;
+        let names = names(&shape(&no_flags, &mut files, &path)?, &no_flags)?;
         names.check_head(&*stored).map_err(about(&path))?;
         // The import borrows the files, which stay open until the command ends.
         let weights = Box::new(names.import(Box::leak(stored))?);
         Ok(Self { path, weights, job: None, files })
     }
 
-    /// Its tokenizer, and a `config.json` if that can describe it.
+    /// The tokenizer's files, and a `config.json` if that format can describe the model.
     pub(super) fn portable_assets(&self, dtype: Option<ExportDtype>) -> Assets {
         let mut files = self.files.clone();
         if self.describe(dtype, &mut files).is_err() {
@@ -83,7 +84,7 @@ impl Model {
         files
     }
 
-    /// Its architecture, also if transformers has no equal of it.
+    /// The mapping of the model's tensor names, even if transformers lacks its architecture.
     pub(super) fn names(&self, given: &HfModel) -> Result<Names, Error> {
         if let Some(model) = self.job.as_ref().and_then(|job| job.description().ok()) {
             return names(&model.shape, given);
@@ -139,8 +140,8 @@ impl Model {
     }
 }
 
-/// Whether a checkpoint lies beside the `config.json` of a model, or has its file names.
-fn has_our_names(path: &Path) -> bool {
+/// Whether `path` is one of our checkpoints, even if its files look like a Hugging Face model's.
+fn has_torchtitan_names(path: &Path) -> bool {
     let is_ours = |fqn: &str| {
         fqn.ends_with("tok_embeddings.weight")
             || fqn.starts_with("layers.") && fqn.contains(".lora_A.")
@@ -148,7 +149,7 @@ fn has_our_names(path: &Path) -> bool {
     dcp::Checkpoint::open(path).is_ok_and(|it| it.tensors().any(|tensor| is_ours(tensor.fqn)))
 }
 
-/// Calls `write` with the tensors that transformers has a place for, under its names.
+/// Calls `write` with `model` under transformers' names, without tensors that transformers lacks.
 pub(super) fn with_hf_names<T>(
     names: &Names,
     model: &dyn Source,
@@ -166,8 +167,8 @@ pub(super) fn with_hf_names<T>(
     write(&cast)
 }
 
-/// On an object store, the last file marks an export as complete.
-fn in_order(files: Assets) -> Vec<(String, Vec<u8>)> {
+/// Sorts `config.json` last: on an object store, its presence marks an export as complete.
+fn config_last(files: Assets) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::from_iter(files);
     files.sort_by_key(|(name, _)| name == CONFIG_FILE);
     files
@@ -175,7 +176,7 @@ fn in_order(files: Assets) -> Vec<(String, Vec<u8>)> {
 
 pub(super) fn to_hf(args: &ToHfArgs, progress: Progress<'_>) -> Result<Report, Error> {
     Model::open(&args.source)?.export(&args.model, args.export_dtype, |weights, files| {
-        let files = in_order(files);
+        let files = config_last(files);
         Ok(to_safetensors_folder(weights, &args.target, args.max_shard_size, &files, progress)?)
     })
 }
@@ -197,7 +198,8 @@ pub(in crate::command) struct ToLitgptArgs {
 }
 
 pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<Report, Error> {
-    let (hf_assets_path, model) = (args.hf_assets_path.clone(), Model::open(&args.source)?);
+    let hf_assets_path = args.hf_assets_path.clone();
+    let model = Model::open(&args.source)?;
     let given = HfModel { heads: None, hf_assets_path, model_name: None, model_flavor: None };
     let exported = model.export(&given, args.export_dtype, |weights, mut files| {
         let config = hub::parse(files.get(CONFIG_FILE).ok_or(Error::Model)?);
@@ -210,7 +212,7 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
         if let Some(Err(note)) = model.job.as_ref().map(|job| add_litgpt_style(job, &mut files)) {
             console::err(&format!("elastic: note: {}", describe(note)));
         }
-        let (weights, files) = (convert::litgpt::to_litgpt(weights)?, in_order(files));
+        let (weights, files) = (convert::litgpt::to_litgpt(weights)?, config_last(files));
         Ok(convert::to_torch_folder(
             &weights,
             &args.target,
@@ -232,7 +234,7 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
     let (name, source) = (args.source.to_string_lossy(), &args.source);
     let is_direct = dcp::storage::is_url(source) || source.is_file();
     let behind = hub::model_behind(&name).ok().flatten().filter(|_| !dcp::storage::is_url(source));
-    if behind.is_none() && !is_direct && has_our_names(&newest(source)?) {
+    if behind.is_none() && !is_direct && has_torchtitan_names(&newest(source)?) {
         return Err(failed(anyhow!("it has torchtitan's tensor names, and needs no conversion")));
     }
     let locate = |files| match &behind {
@@ -281,7 +283,8 @@ fn update_files(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, fi
             job.training.dataset_path
         )),
     }
-    let (dtype, stated) = (dtype.unwrap_or(ExportDtype::Float32).text(), job.model.context_length);
+    let dtype = dtype.unwrap_or(ExportDtype::Float32).text();
+    let stated = job.model.context_length;
     let context = job.training.seq_len.max(stated.unwrap_or(0)) as usize;
     if let Some(mut config) = files.get(SPECIAL_FILE).and_then(|file| hub::parse(file).ok())
         && config["model_max_length"].as_u64().is_some_and(|length| length < context as u64)

@@ -48,7 +48,7 @@ pub(super) fn merged(
     }
     let job = job.context(NO_JOB).map_err(about(path))?;
     job.check_lora_export(true).map_err(about(path))?;
-    // The factors are small, and are read past the checks of the conversion.
+    // Verify the small adapters now: the merge reads them without the conversion's checks.
     checkpoint.verify()?;
     let changes = Changes {
         adapters: Some(checkpoint),
@@ -76,7 +76,8 @@ pub(super) fn to_peft(
         )));
     }
     let path = chosen(source)?;
-    let (adapters, path) = (verified(&path)?, whole(&path).unwrap_or_else(|_| path.clone()));
+    let adapters = verified(&path)?;
+    let path = whole(&path).unwrap_or_else(|_| path.clone());
     let refused = about(&path);
     if !has_adapters(&adapters) {
         return Err(refused(anyhow!(
@@ -127,7 +128,6 @@ pub(super) fn to_peft(
     Ok(report)
 }
 
-/// The name or path of the model that the job's adapters belong to.
 fn base_model(job: &Config) -> Option<&String> {
     let (keys, model) = (&job.checkpoint, &job.model);
     let path = keys.initial_load_path.as_ref().filter(|_| keys.initial_load_in_hf);
@@ -143,7 +143,8 @@ fn adapter_config(
     let is_dense = job.extensions().is_ok_and(|model| model.moe.is_none());
     let modules =
         modules.iter().map(|name| name.rsplit('.').next().filter(|_| is_dense).unwrap_or(name));
-    let (model, alpha) = (&job.model, job.lora.alpha * (rank / u64::from(job.lora.r)) as f64);
+    let model = &job.model;
+    let alpha = job.lora.alpha * (rank / u64::from(job.lora.r)) as f64;
     let mut config = json!({
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",

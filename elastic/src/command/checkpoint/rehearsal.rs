@@ -49,7 +49,7 @@ impl Zeros {
     fn of(model: &Outline) -> Self {
         let tensor = |Declaration { name, shape, .. }| {
             let mut shape: Vec<u64> = shape.into_iter().map(|size| size as u64).collect();
-            // An export has tensors for each expert, and two show as much as thousands.
+            // An export has tensors for each expert. Two experts are enough to test that.
             if Moe::is_expert(&name) {
                 shape[0] = shape[0].min(2);
             }

@@ -1,4 +1,4 @@
-//! `elastic ckpt to-torchtitan`.
+//! `elastic ckpt to-torchtitan`: fuses a checkpoint's projections, as torchtitan 0.4.0 expects.
 
 use std::path::PathBuf;
 

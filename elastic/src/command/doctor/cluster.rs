@@ -41,8 +41,7 @@ use crate::{
 
 /// The longest wait for the other nodes' results, once they have all arrived.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Prefixes of the environment variables in the report.
-const VARIABLES: [&str; 6] = ["NCCL_", "CUDA_", "PYTORCH_", "FI_", "OFI_", "UCX_"];
+const REPORTED_ENV_PREFIXES: [&str; 6] = ["NCCL_", "CUDA_", "PYTORCH_", "FI_", "OFI_", "UCX_"];
 const SECRETS: [&str; 5] = ["TOKEN", "SECRET", "PASSWORD", "CREDENTIAL", "_KEY"];
 /// Keys that the test jobs set themselves, from the user's values.
 const DERIVED_KEYS: [&str; 4] =
@@ -94,11 +93,11 @@ pub(super) struct ClusterArgs {
 struct Machine {
     checks: Vec<Line>,
     workers: u32,
-    /// Bytes of its smallest GPU; `None` if it trains on the CPU.
+    /// The bytes of the machine's smallest GPU; `None` if it trains on the CPU.
     gpu_memory: Option<u64>,
     #[serde(default)]
     lacks_bfloat16: bool,
-    /// Its torch is not the one of the built-in engine.
+    /// The built-in engine cannot load this machine's torch.
     #[serde(default)]
     lacks_engine: bool,
     details: Value,
@@ -113,7 +112,7 @@ struct Doctor<'a> {
     lines: Vec<Line>,
     /// The file of the test job, and the keys that it needs.
     job: (PathBuf, Vec<String>),
-    /// What each stage gathered.
+    /// All nodes' results of each stage of the test, for the report.
     stages: BTreeMap<&'static str, Value>,
 }
 
@@ -122,7 +121,7 @@ pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
     // An interrupted run must not leave an earlier report to be taken for its own.
     let path = doctor.output("doctor-report.json");
     let _ = fs::remove_file(&path);
-    // Every wait has a deadline, but a call to the driver or a file system may never return.
+    // A watchdog: every wait has a deadline, but a call to the driver or a file system may hang.
     let limit = 4 * doctor.timeout + 6 * GATHER_TIMEOUT;
     thread::spawn(move || {
         thread::sleep(limit);
@@ -222,14 +221,14 @@ impl<'a> Doctor<'a> {
         ));
 
         let outcomes = self.train(&group, &folder, "training", None)?;
-        let quiet = Verdict::new(&outcomes);
-        self.add(quiet.bandwidth().map(|found| Line::new("links", false, found)));
-        self.add(quiet.problems("training"));
+        let baseline = Verdict::new(&outcomes);
+        self.add(baseline.bandwidth().map(|found| Line::new("links", false, found)));
+        self.add(baseline.problems("training"));
         if !self.has_failed() {
-            self.add([Line::new("training", true, quiet.training(ranks))]);
+            self.add([Line::new("training", true, baseline.training(ranks))]);
         }
         if outcomes.values().any(|outcome| !outcome.step_micros.is_empty()) {
-            self.add([Line::new("speed", false, quiet.speed(self.estimate(ranks)))]);
+            self.add([Line::new("speed", false, baseline.speed(self.estimate(ranks)))]);
         }
         if self.has_failed() {
             return Ok(());
@@ -241,7 +240,7 @@ impl<'a> Doctor<'a> {
         if !self.has_failed() {
             self.add([Line::new("recovery", true, killed.recovery())]);
             self.add(killed.lost_state().map(|text| Line::note("recovery", text)));
-            self.add([Line::new("digests", true, killed.digests(&quiet))]);
+            self.add([Line::new("digests", true, killed.digests(&baseline))]);
         }
         if self.has_failed() {
             return Ok(());
@@ -249,7 +248,7 @@ impl<'a> Doctor<'a> {
 
         // Without a peer copy, the job would only wait for the frozen node.
         if nodes > 1 && killed.lost_state().is_none() {
-            let lines = self.freeze(&group, &folder, &quiet);
+            let lines = self.freeze(&group, &folder, &baseline);
             let has_passed = lines.iter().all(|line| line.mark == Mark::Ok);
             self.add(lines);
             if !has_passed || self.has_failed() {
@@ -262,7 +261,7 @@ impl<'a> Doctor<'a> {
 
     /// Trains through the freeze of a node. A cluster that fails this can still train, so its
     /// problems are notes.
-    fn freeze(&mut self, group: &Rendezvous, folder: &Path, quiet: &Verdict) -> Vec<Line> {
+    fn freeze(&mut self, group: &Rendezvous, folder: &Path, baseline: &Verdict) -> Vec<Line> {
         let outcomes = match self.train(group, folder, "freeze", Some(Fault::Freeze)) {
             Ok(outcomes) => outcomes,
             Err(error) => return vec![Line::new("freeze", false, Err(error))],
@@ -270,7 +269,7 @@ impl<'a> Doctor<'a> {
         let frozen = Verdict::new(&outcomes);
         let problems = frozen.problems("freeze");
         if problems.is_empty() {
-            let found = frozen.freeze().and_then(|found| frozen.digests(quiet).map(|_| found));
+            let found = frozen.freeze().and_then(|found| frozen.digests(baseline).map(|_| found));
             return vec![Line::new("freeze", false, found)];
         }
         problems.into_iter().map(|line| Line { mark: Mark::Note, ..line }).collect()
@@ -281,7 +280,7 @@ impl<'a> Doctor<'a> {
         let workers = self.config.elastic.nproc_per_node * standalone.unwrap_or(1);
         let variables = env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            let is_relevant = VARIABLES.iter().any(|prefix| name.starts_with(prefix));
+            let is_relevant = REPORTED_ENV_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             let is_secret = SECRETS.iter().any(|word| name.contains(word));
             (is_relevant && !is_secret).then(|| (name, value.to_string_lossy().into_owned()))
         });
@@ -427,7 +426,7 @@ impl<'a> Doctor<'a> {
         self.lines.iter().any(|line| line.mark == Mark::Fail)
     }
 
-    /// Atomically, because nodes may share the folder.
+    /// Writes the report atomically, because nodes may share the folder.
     fn write_report(&self, path: &Path) -> std::io::Result<()> {
         let (passed, findings) = (!self.has_failed(), &self.lines);
         let mut report = json!({ "passed": passed, "findings": findings, "stages": self.stages });
@@ -456,7 +455,7 @@ fn write_job(
 ) -> std::io::Result<(PathBuf, Vec<String>)> {
     let [dim, heads, kv_heads, hidden, layers, seq_len, steps] = match gpu_memory {
         Some(..20_000_000_000) => [1024, 8, 2, 3584, 4, 2048, 40],
-        // Llama 8B's layers. One with its activations takes 7 GB, and one GPU may have to hold all.
+        // Llama 8B's layers take 7 GB each with activations, and one GPU may have to hold them all.
         Some(memory) => [4096, 32, 8, 14336, (memory / 10_000_000_000).min(8), 8192, 40],
         // These steps take milliseconds, and the job must not end before the kill.
         None => [64, 2, 2, 128, 2, 32, 200],
@@ -485,7 +484,7 @@ steps = {steps}
     Ok((folder.join("job.toml"), Vec::new()))
 }
 
-/// The same through `elastic.fit`. Each worker builds the whole model in host memory, so it is small.
+/// Like [`write_job`], as a script. The model is small: each worker builds it whole in host memory.
 fn write_script(
     folder: &Path,
     ranks: u32,

@@ -1,5 +1,5 @@
-//! Reads `collective_broke` records. Their released form, on the wire and in `events.jsonl`, has
-//! the transport's error only as text.
+//! Parses the reason of a `collective_broke` event. Its format, on the wire and in `events.jsonl`,
+//! must match earlier releases, so it has the transport's error only as text.
 
 /// The ranks that the `reason` of such a record names as lost or late.
 pub(super) fn blamed_ranks(reason: &str) -> impl Iterator<Item = usize> {

@@ -47,7 +47,7 @@ pub(super) struct Frozen {
 }
 
 impl Frozen {
-    /// Stops the workers of the node with this folder, in a transfer if one shows within `step`.
+    /// Stops the workers of the `node` folder, after waiting up to one `step` for a transfer.
     pub(super) fn new(node: &Path, step: Duration) -> Option<Self> {
         let Ok(Response::Status(status)) = request_blocking(node, &Request::Status) else {
             return None;
@@ -70,7 +70,7 @@ impl Drop for Frozen {
     }
 }
 
-/// RDMA and shared memory bypass the kernel's counters, so it may wait for all of `limit`.
+/// Waits for a transfer. RDMA and shared memory bypass the counters, and then take all of `limit`.
 fn wait_for_traffic(limit: Duration) {
     let deadline = Instant::now() + limit;
     while Instant::now() < deadline {
@@ -82,7 +82,7 @@ fn wait_for_traffic(limit: Duration) {
     }
 }
 
-/// Over all network interfaces.
+/// The bytes sent so far on all network interfaces.
 fn bytes_sent() -> u64 {
     let table = fs::read_to_string("/proc/net/dev").unwrap_or_default();
     let sent = |line: &str| line.split_once(':')?.1.split_whitespace().nth(8)?.parse::<u64>().ok();

@@ -8,9 +8,9 @@ use super::{Finding, ask, last_line};
 use crate::command::bytes;
 
 const SHARED_MEMORY: &str = "/dev/shm";
-/// For each GPU. Over sockets, NCCL 2.28 took 33 MB for each of FSDP's three communicators.
+/// The minimum per GPU. Over sockets, NCCL 2.28 took 33 MB for each of FSDP's three communicators.
 const LEAST_SHARED_BYTES: u64 = 100_000_000;
-/// Between four GPUs without peer access, it took 161 MB for each.
+/// A safe size per GPU. Between four GPUs without peer access, NCCL took 161 MB for each.
 const AMPLE_SHARED_BYTES: u64 = 256 << 20;
 
 /// Whether the job must not train without this machine's GPUs.
@@ -54,7 +54,7 @@ pub(super) fn torch() -> Finding {
     }
 }
 
-/// A finding, and whether a problem is sure to stop a job with several ranks.
+/// Checks the free shared memory. The flag is true if a job with several ranks is sure to fail.
 pub(in crate::command) fn shared_memory(gpus: u32) -> (Finding, bool) {
     let free = rustix::fs::statvfs(SHARED_MEMORY)
         .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));

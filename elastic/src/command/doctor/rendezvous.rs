@@ -73,7 +73,7 @@ impl Rendezvous {
         self.root.join(&self.id).join(stage)
     }
 
-    /// Publishes `value`, and waits for those of the other nodes. Also returns who sent none.
+    /// Publishes `value`. Returns all nodes' values, and the nodes that sent none within `limit`.
     pub(super) fn all_gather<T: Serialize + DeserializeOwned>(
         &self,
         stage: &str,

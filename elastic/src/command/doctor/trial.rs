@@ -29,7 +29,7 @@ const POLL: Duration = Duration::from_millis(10);
 const STOP_POLL: Duration = Duration::from_millis(500);
 /// A job is stopped after this many unplanned failures.
 const MAX_FAILURES: usize = 2;
-/// The workers of a frozen node may be noticed one by one.
+/// The failures that one freeze may cause: its workers may be noticed one by one.
 const MAX_FREEZE_PLANS: usize = 8;
 const MAX_EVENTS: usize = 500;
 const LOG_LINES: usize = 40;
@@ -67,7 +67,7 @@ pub(super) fn run(
     let mut child = command.spawn()?;
     let (mut outcome, mut metrics) = (Outcome::default(), BTreeMap::new());
     let (deadline, mut next_check) = (Instant::now() + limit, Instant::now());
-    let last_words = || {
+    let last_log_line = || {
         let mut lines = [&console, &errors].into_iter().flat_map(|log| tail(log));
         lines.rfind(|line| !line.starts_with("elastic: note:")).unwrap_or_default()
     };
@@ -89,10 +89,10 @@ pub(super) fn run(
             }
         }
         if let Some(status) = status {
-            break (!status.success()).then(|| format!("{} ({status})", last_words().trim()));
+            break (!status.success()).then(|| format!("{} ({status})", last_log_line().trim()));
         }
         if Instant::now() > deadline {
-            let (step, last) = (outcome.step, last_words());
+            let (step, last) = (outcome.step, last_log_line());
             break Some(format!(
                 "only reached step {step} in {limit:?} (--timeout), after: {last}"
             ));
@@ -108,7 +108,7 @@ pub(super) fn run(
                 Some(Fault::Kill) => 1,
                 Some(Fault::Freeze) => MAX_FREEZE_PLANS,
             };
-            // First, since the nodes that have stopped look like failures.
+            // Check this first, because nodes that have stopped look like failures.
             if is_stopped() {
                 break None;
             } else if is_evicted || failures(&events).len() >= MAX_FAILURES + planned {
@@ -137,7 +137,7 @@ pub(super) fn run(
 
 /// A step that rank 0 has completed.
 struct Step {
-    /// The folder of its node.
+    /// The folder of rank 0's node.
     node: PathBuf,
     generation: Value,
     time: Duration,
@@ -150,7 +150,7 @@ fn is_due(fault: Fault, step: &Step, events: &[Value]) -> bool {
         .filter(|plan| plan["generation"] == step.generation)
         .filter_map(|plan| plan["mesh"].as_array())
         .any(|nodes| nodes.iter().any(|node| *node != nodes[0]));
-    // After the fault, another node's worker becomes rank 0.
+    // Inject only once: after the fault, another node's worker becomes rank 0.
     failures(events).is_empty() && (fault == Fault::Kill || has_other_node)
 }
 

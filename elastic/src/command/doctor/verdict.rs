@@ -1,4 +1,5 @@
-//! Turns what all nodes saw of a test job into findings.
+//! Turns all nodes' outcomes of a `doctor --cluster` test job into findings. A `planned` event
+//! announces a new mesh, whereas a planned fault is the kill or freeze that doctor injects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use crate::command::{bytes, counted};
 /// The ratio of measured to estimated step time that gets a note.
 const SLOW: f64 = 1.5;
 
-/// An abort takes seconds. One that takes this many has hung, even if training resumed in the end.
+/// Aborting a collective takes seconds. A longer abort has hung, even if training resumed.
 const MAX_ABORT_SECONDS: f64 = 20.0;
 
 /// The outcomes of one job, by node.
@@ -37,17 +38,17 @@ impl<'a> Verdict<'a> {
             let nodes = self.outcomes.iter().filter(|(_, it)| it.error.as_ref() == Some(why));
             add(job, format!("{}: {why}", list(nodes.map(|(node, _)| node))));
         }
-        let (inside, outside): (Vec<_>, Vec<_>) =
+        let (joined, absent): (Vec<_>, Vec<_>) =
             self.outcomes.keys().partition(|node| self.outcomes[*node].joined);
         // A node may also miss a job because the others have finished it.
-        if !inside.is_empty() && self.final_report().is_none() {
+        if !joined.is_empty() && self.final_report().is_none() {
             let advice =
                 "check --join, the token, and that the control port is open for UDP and TCP";
-            // One that has failed to join has stopped the others, perhaps before they joined.
+            // A node that failed to join stops the others, so blame only the nodes with errors.
             let has_error = |node: &&String| self.outcomes[*node].error.is_some();
-            let any_failed = outside.iter().any(has_error);
-            for node in outside.into_iter().filter(|node| !any_failed || has_error(node)) {
-                add("links", format!("{node} did not reach {}: {advice}", list(&inside)));
+            let any_failed = absent.iter().any(has_error);
+            for node in absent.into_iter().filter(|node| !any_failed || has_error(node)) {
+                add("links", format!("{node} did not reach {}: {advice}", list(&joined)));
             }
         }
         // After an error, doctor itself ends the agents.
@@ -60,14 +61,14 @@ impl<'a> Verdict<'a> {
         let failures = failures(&unplanned);
         let mut broken = self.probed(|link| link["error"].as_str().map(String::from));
         if broken.is_empty() && unplanned.iter().any(|it| has_kind(it, FailureKind::BrokenLinks)) {
-            broken = self.accusations();
+            broken = self.blamed_links();
         }
         broken.iter().for_each(|(link, why)| add("links", format!("{link} is broken: {why}")));
         failures.iter().for_each(|why| add(job, format!("unplanned failure: {why}")));
         lines
     }
 
-    /// For the job without faults, which must have used all `ranks`.
+    /// Checks that the job without faults finished, and used all `ranks`.
     pub(super) fn training(&self, ranks: u32) -> Finding {
         let report = self.final_report().context("the job did not finish")?;
         let used = self.meshes().into_values().map(Vec::len).max().unwrap_or_default();
@@ -153,8 +154,8 @@ impl<'a> Verdict<'a> {
     }
 
     /// Compares the results with those of the job without faults.
-    pub(super) fn digests(&self, quiet: &Verdict) -> Finding {
-        let reports = self.final_report().zip(quiet.final_report());
+    pub(super) fn digests(&self, baseline: &Verdict) -> Finding {
+        let reports = self.final_report().zip(baseline.final_report());
         let (ours, theirs) = reports.context("the job did not finish")?;
         let sizes = list(self.meshes().into_values().map(Vec::len).filter(|ranks| *ranks > 0));
         let fault = if self.frozen().is_some() { "freeze" } else { "kill" };
@@ -235,7 +236,7 @@ impl<'a> Verdict<'a> {
 
     /// The links that ranks blamed for a failed collective. Ranks that only waited blame others
     /// too, so where both ends of a link blame each other, only such links count.
-    fn accusations(&self) -> BTreeMap<String, String> {
+    fn blamed_links(&self) -> BTreeMap<String, String> {
         let (meshes, mut blamed) = (self.meshes(), BTreeMap::new());
         for event in of_kind(&self.events, "collective_broke") {
             let (node, reason) = (&event["node"], text(&event["reason"]));

@@ -18,8 +18,8 @@ const TRAINER_MODEL: &str = "distilbert/distilgpt2";
 
 const TRAINER_SCRIPT: &str = include_str!("../../../python/package/_elastic/scripts/finetune.py");
 
-// Not a part of `Command::Init`, which programs build by literal. clap would take a doc comment here
-// for the description of the command.
+// Separate from the public `Command::Init`, which cannot gain fields. clap would take a doc comment
+// here for the description of the command.
 #[derive(Default, Args)]
 #[command(group(ArgGroup::new("starter").args(["finetune", "trainer"])))]
 pub(super) struct StarterArgs {
@@ -40,7 +40,7 @@ pub(super) struct StarterArgs {
 }
 
 impl StarterArgs {
-    /// What the starter will not be able to load.
+    /// Warns of a model or data that the starter will not be able to load.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some(model) = &self.trainer
@@ -62,7 +62,7 @@ impl StarterArgs {
         warnings
     }
 
-    /// A starter, with the user's model and data in place of its own.
+    /// Replaces the placeholders in `text`: the model `ours` with the user's, and the data file.
     fn filled(&self, text: &str, [ours, theirs]: [&str; 2]) -> String {
         let data = self.data.as_deref().map(config::import::data_path);
         let pairs = [(ours, theirs)].into_iter().chain(data.as_deref().map(|it| (EXAMPLES, it)));
@@ -126,7 +126,7 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> 
     Ok(Exit::Finished)
 }
 
-/// Writes new files. Returns the list of those that are not hidden, in words.
+/// Writes `files`, unless one exists. Returns their names as "a, b and c", without hidden files.
 fn write(folder: &Path, files: &[(&str, String)]) -> Result<String, ExitError> {
     let mut paths = files.iter().map(|(name, _)| folder.join(name));
     if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
@@ -157,7 +157,7 @@ fn unused_folder() -> String {
     names.find(|name| !Path::new(name).exists()).unwrap_or_else(|| "FOLDER".into())
 }
 
-/// A string in TOML or Python. A local path stays valid in the starter's folder.
+/// Quotes `value` for TOML or Python. A local path becomes absolute, to work from any folder.
 fn literal(value: &str) -> String {
     let path = Path::new(value).exists().then(|| std::path::absolute(value).ok()).flatten();
     json!(path.as_deref().and_then(Path::to_str).unwrap_or(value)).to_string()

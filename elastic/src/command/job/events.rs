@@ -1,4 +1,4 @@
-//! `elastic events`.
+//! `elastic events`: lists a job's incidents, the failures and mesh changes that paused training.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +19,7 @@ use crate::{
     exit::Exit,
 };
 
-// Not a part of `EventsArgs`, which programs build by literal.
+// Separate from the public `EventsArgs`, which cannot gain fields.
 #[derive(Default, Args)]
 pub(in crate::command) struct DetailArgs {
     /// Print a table with the phases of each pause and the reasons for each layout, and each rank's
@@ -93,11 +93,11 @@ pub(in crate::command) fn run(
     Ok(Exit::Finished)
 }
 
-/// The job has only the latest incidents, and a log only those since its node joined.
+/// The job's state has only the latest incidents, and a log only those since its node joined.
 fn merge_incidents(records: &[String], known: Option<&Timeline>) -> Vec<(Arc<Incident>, Pause)> {
     let known = known.into_iter().flat_map(Timeline::with_pauses);
     let known = known.map(|(incident, pause)| (Arc::clone(incident), pause));
-    // A logged one has ended, while an old copy of the history may still have it open.
+    // Logged incidents win: they have ended, while an old history may still show them as open.
     let all = known.chain(records.iter().filter_map(|line| logged_incident(line)));
     let keyed = all.map(|(incident, pause)| ((incident.noticed, incident.from), (incident, pause)));
     BTreeMap::from_iter(keyed).into_values().collect()

@@ -1,4 +1,4 @@
-//! What the commands know of a job when none of its nodes answers (OBS-2).
+//! Reads a job's record from its checkpoint folder, for commands that reach no node (OBS-2).
 
 use std::path::Path;
 
@@ -20,7 +20,6 @@ pub(in crate::command) struct Unanswered {
     pub(super) remote: Absence,
 }
 
-/// What is known of a job when none of its nodes answers.
 pub(in crate::command) struct Recorded {
     /// The message that says why no node answers.
     pub(in crate::command) why: String,
@@ -36,7 +35,7 @@ impl Recorded {
 }
 
 impl Unanswered {
-    /// Reads the job's record, and finds out whether it has fallen silent.
+    /// Reads the job's record, and marks it silent if the job has neither ended nor a heartbeat.
     pub(in crate::command) fn look_up(self, dump: &Path, flags: &RemoteArgs) -> Recorded {
         let without_record = |why| Recorded::new(why, None);
         match self.remote {
@@ -73,7 +72,7 @@ impl Unanswered {
         };
         let hold = Hold::new(folder.root());
         let is_held = if unreachable.is_some() {
-            // It keeps its nodes until it has saved.
+            // A held job that still runs needs its nodes until it has saved.
             hold.is_set()
         } else {
             record.overview.mark_silent();
@@ -95,7 +94,7 @@ impl Unanswered {
         Recorded { why, record: Some(record), is_held }
     }
 
-    /// The checkpoint folder is elsewhere, so the job may have gone on without this machine.
+    /// Falls back on the dump folder. The job may since have continued on other machines.
     fn look_locally(self, dump: &Path) -> Recorded {
         if let Some(why) = self.local {
             return Recorded::new(why, None);
@@ -119,7 +118,7 @@ impl Unanswered {
     }
 }
 
-/// The logs of an older release are all that tells how its job ended.
+/// How the job ended according to its event log. Older releases wrote no record.
 fn logged_end(dump: &Path) -> Option<String> {
     let records = records(dump);
     let events = records.iter().rev().filter_map(|line| serde_json::from_str(line).ok());

@@ -1,11 +1,12 @@
-//! The stacks in `elastic events`: by incident, identical ones once, the odd one first.
+//! Formats workers' stack traces for `elastic events`. Within an incident, workers with the same
+//! stack form a group. Crashed and hung groups come first, then the smallest.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use actors::unstable::stacks::{Cause, Stacks, Thread, printable};
 use job::{incident::Incident, unstable::record::without_layout};
 
-/// Frames that are shown of a thread, and workers that are named of a group.
+/// The most frames shown for a thread, and the most workers named for a group.
 const MAX_FRAMES: usize = 20;
 const MAX_NAMES: usize = 16;
 
@@ -15,7 +16,7 @@ pub(super) fn lines(all: &[Stacks], incidents: &[Arc<Incident>]) -> Vec<String> 
         let incident = incidents.iter().find(|it| (it.from..it.to).contains(&stacks.generation));
         let section =
             (incident.map_or(stacks.generation, |it| it.from), incident.map(|it| &it.cause));
-        // Which of the waiting ranks times out first is chance, and does not make it the odd one.
+        // Treat `Waiting` as `TimedOut`: which of the waiting ranks times out first is chance.
         let group = (stacks.cause.min(Cause::TimedOut), &stacks.error, location(stacks));
         sections.entry(section).or_default().entry(group).or_default().push(stacks);
     }

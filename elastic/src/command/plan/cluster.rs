@@ -40,11 +40,11 @@ pub(super) struct Planned {
     /// `None` on CPUs.
     pub(super) gpu: Option<GpuModel>,
     pub(super) speeds: Speeds,
-    /// Why `auto` has chosen it.
+    /// Why automatic sharding has chosen this layout.
     pub(super) reason: Option<String>,
-    /// The network's speed is not the user's.
+    /// The network's speed is a default, because `--gbit` was not given.
     pub(super) assumes_link: bool,
-    /// Of a fine-tune's examples, if they were read.
+    /// The lengths of a fine-tune's examples, if they were read.
     pub(super) lengths: Option<Lengths>,
 }
 
@@ -62,7 +62,7 @@ fn gpu_help() -> String {
 }
 
 impl ClusterArgs {
-    /// `mesh` is the one that the keys give.
+    /// Prices the job on this cluster. Automatic sharding may replace the configured `mesh`.
     pub(super) fn plan(
         &self,
         args: &PlanArgs,
@@ -90,7 +90,8 @@ impl ClusterArgs {
         let speeds = Speeds { link: machine.rates.network * on_node, ..costs.assumed_speeds() };
         let given = Conditions::new(speeds);
         // As in a job, no node stands by unless the speeds are known.
-        let (is_timed, most) = (costs.model.turn.is_some(), mesh.ranks());
+        let is_timed = costs.model.turn.is_some();
+        let most = mesh.ranks();
         let fewest = config.elastic.min_nodes.max(2).saturating_mul(ranks);
         let ranks = if is_timed { fewest } else { most }..=most;
         let chosen = costs.model.auto.then(|| costs.choose(ranks.clone(), &given)).flatten();
@@ -126,9 +127,8 @@ impl Planned {
         f64::from(run.micro_batches) * f64::from(run.local_batch) * length
     }
 
-    /// The same in a second on each GPU, if a step takes so many `seconds`.
-    pub(super) fn tokens_per_s_per_gpu(&self, seconds: f64) -> f64 {
-        self.tokens_per_step() / f64::from(self.layout.mesh.ranks()) / seconds
+    pub(super) fn tokens_per_s_per_gpu(&self, step_seconds: f64) -> f64 {
+        self.tokens_per_step() / f64::from(self.layout.mesh.ranks()) / step_seconds
     }
 
     pub(super) fn checkpoint_bytes(&self) -> f64 {

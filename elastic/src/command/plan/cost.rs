@@ -1,4 +1,4 @@
-//! What a job uses and costs on one cluster, if nothing fails.
+//! The cost in dollars that `elastic plan --price` estimates for a job without failures.
 
 use anyhow::{Result, anyhow};
 use clap::Args;

@@ -26,13 +26,13 @@ use crate::{
 };
 
 /// More than any cluster, and few enough to draw.
-const MOST: u32 = 1 << 20;
+const MAX_RANKS: u32 = 1 << 20;
 
 const NODES_HELP: &str = "Number of nodes, or a range to compare in a table. Without it, the job's \
                           elastic.min_nodes counts";
 
-// Not a part of `PlanArgs`, which programs build by literal. clap would take a doc comment here for
-// the description of the command.
+// Separate from the public `PlanArgs`, which cannot gain fields. clap would take a doc comment here
+// for the description of the command.
 #[derive(Default, Args)]
 pub(super) struct FormatArgs {
     /// Print the main figures as JSON, in bytes and seconds.
@@ -92,7 +92,6 @@ impl FormatArgs {
     }
 }
 
-/// Runs the command.
 pub(super) fn plan(args: &PlanArgs, format: &FormatArgs) -> Result<Exit> {
     print(&text(args, format)?);
     Ok(Exit::Finished)
@@ -122,12 +121,13 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     resolved.notes.extend(resolved.config.resolve_device());
     resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
     let largest = format.max_nodes.unwrap_or(args.nodes);
-    let ranks = largest.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MOST);
+    let ranks = largest.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MAX_RANKS);
     let Some(ranks) = ranks else {
-        bail!("{largest} nodes of {} devices exceed the limit of {MOST} ranks", args.gpus_per_node);
+        let devices = args.gpus_per_node;
+        bail!("{largest} nodes of {devices} devices exceed the limit of {MAX_RANKS} ranks");
     };
     match resolved.config.check_pipelines(args.nodes) {
-        // The batch of a torchtitan file follows from the cluster, so the plan may be the way to it.
+        // Only warn: a torchtitan file's batch depends on the cluster, which is yet to be chosen.
         Err(error) if !resolved.origins.contains_key("training.global_batch_size") => {
             eprintln!("elastic: warning: `elastic run` would refuse this job: {}", describe(error));
         }
@@ -139,14 +139,14 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     for note in [config.schedule_note(), precision, gpu].into_iter().flatten() {
         eprintln!("elastic: note: {note}");
     }
-    let most = config.elastic.max_nodes;
-    if most < largest {
-        eprintln!("elastic: note: nodes beyond elastic.max_nodes = {most} stand by");
+    let max_nodes = config.elastic.max_nodes;
+    if max_nodes < largest {
+        eprintln!("elastic: note: nodes beyond elastic.max_nodes = {max_nodes} stand by");
     }
     if format.max_nodes.is_some() {
         return sizes::text(&args, largest, format, &config, lengths.as_ref());
     }
-    let whole = preflight::mesh(&config, args.nodes.min(most) * args.gpus_per_node)?;
+    let whole = preflight::mesh(&config, args.nodes.min(max_nodes) * args.gpus_per_node)?;
     let planned = format.cluster.plan(&args, &config, whole, lengths, true)?;
     if config.is_script() && args.svg {
         bail!("--svg needs a built-in model, not a script");
@@ -191,7 +191,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     Ok(summary::text(&args, &config, (&planned, &size_origin), &verdict, cost) + &details)
 }
 
-/// Loads the job. Where a flag has its default, `args` gets the job's own size, and the text says so.
+/// Loads the job, and fills omitted size flags from its keys. Also returns a note that names them.
 fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String)> {
     let load = |args: &PlanArgs| {
         let context = Context {
@@ -217,7 +217,7 @@ fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String)> 
     if taken.is_empty() {
         return Ok((resolved, String::new()));
     }
-    // An imported batch may depend on the ranks. A script's does not, and it would run again.
+    // Reload: an imported batch may depend on the ranks. A script's does not, and loading runs it.
     let resolved = if resolved.config.is_script() { resolved } else { load(args)? };
     Ok((resolved, format!(" (from {})", taken.join(" and "))))
 }
@@ -246,10 +246,8 @@ impl Table {
 
     fn mesh(&mut self, args: &PlanArgs, planned: &Planned) {
         let (mesh, ranks) = (planned.layout.mesh, args.nodes * args.gpus_per_node);
-        self.row(
-            "mesh",
-            format!("{mesh} = {} ranks, {} stand by", mesh.ranks(), ranks - mesh.ranks()),
-        );
+        let standby = ranks - mesh.ranks();
+        self.row("mesh", format!("{mesh} = {} ranks, {standby} stand by", mesh.ranks()));
         planned.reason.iter().for_each(|reason| self.row("  auto", reason));
     }
 }

@@ -1,10 +1,11 @@
-//! What a job can keep within its cloud's preemption notice: by a handover, or by a save.
+//! Estimates for `elastic plan` whether a job can rescue its state within a preemption notice: by a
+//! handover, which sends the leaving nodes' shards to the others, or by saving a checkpoint.
 
 use config::Config;
 
 use super::{Planned, Table, size};
 
-/// Assumed seconds to find the notice, stop the step and connect, up to half of the notice.
+/// Assumed seconds to detect the notice, stop the step and connect. Capped at half of the notice.
 const OVERHEAD: f64 = 10.0;
 /// Assumed bytes per second from a node to the storage, up to half of its link.
 const STORAGE_RATE: f64 = 2e9;
@@ -13,7 +14,7 @@ const STORAGE_RATE: f64 = 2e9;
 #[derive(serde::Serialize)]
 pub(super) struct NoticeEstimate {
     seconds: f64,
-    /// The most nodes that can be taken at once without a save, whichever they are.
+    /// The most nodes that can be preempted at once without a save, whichever they are.
     handover_nodes: u32,
     /// The flag or key that would raise that number.
     handover_limit: Option<&'static str>,
@@ -55,11 +56,11 @@ impl NoticeEstimate {
     }
 }
 
-/// What keeps the unluckiest choice of `taken` nodes from handing over within `usable` seconds.
+/// The flag or key that keeps some choice of `taken` nodes from handing over in `usable` seconds.
 fn limit(planned: &Planned, taken: u32, usable: f64) -> Option<&'static str> {
     let layout = &planned.layout;
     let leaving = taken * layout.on_node;
-    // A node that stays already holds its own shards and its copies.
+    // A node that stays holds its own shards and its peer copies. `mesh.copies()` counts replicas.
     let held = layout.on_node * (1 + layout.copies);
     let others = (layout.mesh.ranks() / layout.mesh.copies()).saturating_sub(held);
     let missing = (leaving / layout.mesh.copies()).min(others).max(1);

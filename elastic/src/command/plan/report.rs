@@ -1,4 +1,5 @@
-//! The details of a plan for a built-in model.
+//! The table and the JSON of `elastic plan` for a built-in model. A rank's `turns` are the
+//! micro-batches that it runs in a step, and a `round` is a group of them that runs together.
 
 use config::{Config, Field, memory_parts};
 use job::estimate::{best_interval, goodput, tree_cost};
@@ -80,14 +81,9 @@ fn model_rows(table: &mut Table, config: &Config, planned: &Planned) {
     }
     if let Some(frozen) = &model.frozen {
         table.row("LoRA adapters", format!("{} parameters", grouped(run.model.parameters as u64)));
-        table.row(
-            "frozen weights",
-            format!(
-                "{}, {} per rank",
-                size(4.0 * frozen.run.model.parameters as f64),
-                size(model.frozen_shard(mesh))
-            ),
-        );
+        let total = size(4.0 * frozen.run.model.parameters as f64);
+        let shard = size(model.frozen_shard(mesh));
+        table.row("frozen weights", format!("{total}, {shard} per rank"));
     }
     table.row("device", format!("{}, backend {}", config.elastic.device.text(), config.backend()));
 }
@@ -120,10 +116,8 @@ fn batch_rows(table: &mut Table, planned: &Planned) {
         );
     }
     if run.sharding.cuts_gradients() && mesh.cuts() > 1 && run.turns(mesh) > 1 {
-        table.row(
-            "  run together",
-            format!("up to {} (parallelism.fsdp_max_micro_batches)", layout.round),
-        );
+        let text = format!("up to {} (parallelism.fsdp_max_micro_batches)", layout.round);
+        table.row("  run together", text);
     }
     if run.reshards && !layout.reshards {
         table.row("  weights", "stay gathered during a step, as under ZeRO-2");
@@ -133,13 +127,9 @@ fn batch_rows(table: &mut Table, planned: &Planned) {
 fn memory_rows(table: &mut Table, config: &Config, planned: &Planned) {
     let model = &planned.costs.model;
     let mesh = planned.layout.mesh;
-    table.row(
-        "training state",
-        format!(
-            "{} per rank: weights, gradients and optimizer state in float32",
-            size(model.run.state_bytes(mesh))
-        ),
-    );
+    let state = size(model.run.state_bytes(mesh));
+    let text = format!("{state} per rank: weights, gradients and optimizer state in float32");
+    table.row("training state", text);
     let memory = planned.layout.peak;
     if config.uses_gpus() {
         table.breakdown("GPU memory per rank", &memory_parts(memory));
@@ -155,10 +145,8 @@ fn traffic_rows(table: &mut Table, config: &Config, planned: &Planned) {
     let run = &planned.costs.model.run;
     let mesh = planned.layout.mesh;
     let traffic = planned.layout.traffic;
-    table.row(
-        "communication per step",
-        format!("{} sent by the busiest rank", size(traffic.total())),
-    );
+    let sent = size(traffic.total());
+    table.row("communication per step", format!("{sent} sent by the busiest rank"));
     table.part("intra-node", traffic.total() - traffic.to_other_nodes);
     table.part("inter-node", traffic.to_other_nodes);
     table.part("weight all-gather", traffic.gather);
@@ -179,28 +167,18 @@ fn peer_copy_rows(table: &mut Table, config: &Config, planned: &Planned) {
     let layout = &planned.layout;
     if layout.copies > 0 {
         let key = config.elastic.peer_copies.text();
-        let [memory, peak] = layout.copy_memory();
-        table.row(
-            "peer copies",
-            format!(
-                "{} per rank (elastic.peer_copies = {key}), in addition to the above",
-                layout.copies
-            ),
-        );
-        table.row(
-            "  host memory per rank",
-            format!("{}, {} while resharding", size(memory), size(peak)),
-        );
-        table.row(
-            "  inter-node per step",
-            format!("{} sent by each rank", size(f64::from(layout.copies) * layout.gradient)),
-        );
+        let copies = layout.copies;
+        let [memory, peak] = layout.copy_memory().map(size);
+        let sent = size(f64::from(copies) * layout.gradient);
+        let text =
+            format!("{copies} per rank (elastic.peer_copies = {key}), in addition to the above");
+        table.row("peer copies", text);
+        table.row("  host memory per rank", format!("{memory}, {peak} while resharding"));
+        table.row("  inter-node per step", format!("{sent} sent by each rank"));
     }
     let copies = if layout.copies > 0 { ", with peer copies" } else { "" };
-    table.row(
-        "on a node's network link",
-        format!("{} per step{copies}", size(layout.bytes_between_nodes())),
-    );
+    let sent = size(layout.bytes_between_nodes());
+    table.row("on a node's network link", format!("{sent} per step{copies}"));
 }
 
 fn step_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &Planned) {
@@ -225,7 +203,6 @@ fn step_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &Plan
     }
 }
 
-/// Only with `--step-seconds`.
 fn goodput_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &Planned) {
     let Some(step) = args.step_seconds else { return };
     let run = &planned.costs.model.run;
@@ -233,9 +210,9 @@ fn goodput_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &P
     let mtbf = 3600.0 / (args.failures_per_node_hour * f64::from(args.nodes)).max(1e-12);
     let recovery = args.recovery_seconds.unwrap_or(config.elastic.failure_budget_ms as f64 / 1e3);
     let interval = step * config.checkpoint.interval as f64;
-    let live =
+    let from_memory =
         layout.tolerance.nodes > 0 || (layout.order.len() == 1 && run.survives_live(layout.mesh));
-    let redo = if live { step } else { interval };
+    let redo = if from_memory { step } else { interval };
     let share = goodput(mtbf, recovery, redo, args.save_seconds, interval);
     table.row(
         "goodput",
@@ -243,19 +220,16 @@ fn goodput_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &P
             "{:.2} % with a failure every {:.0} s; a lost rank's state is {}",
             100.0 * share,
             mtbf,
-            match (live, layout.copies) {
+            match (from_memory, layout.copies) {
                 (true, 0) => "restored from a replica",
                 (true, _) => "restored from a peer copy",
                 (false, _) => "read from a checkpoint",
             }
         ),
     );
-    if !live && args.save_seconds > 0.0 {
-        let best = best_interval(args.save_seconds, mtbf) / step;
-        table.row(
-            "best checkpoint.interval",
-            format!("{:.0} steps (Young's formula)", best.max(1.0)),
-        );
+    if !from_memory && args.save_seconds > 0.0 {
+        let best = (best_interval(args.save_seconds, mtbf) / step).max(1.0);
+        table.row("best checkpoint.interval", format!("{best:.0} steps (Young's formula)"));
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) fn figures(
     }))
 }
 
-/// The host memory beside a GPU. It is known only for an `elastic.Pretrained`, which maps its files.
+/// A GPU rank's host memory. It is known only for an `elastic.Pretrained`, which maps its files.
 fn host_bytes(planned: &Planned, sizes: &ScriptSizes) -> Option<f64> {
     planned.gpu.and(sizes.activations)?;
     let layout = &planned.layout;

@@ -97,6 +97,7 @@ pub(super) fn text(
         let mesh = planned.layout.mesh;
         let turns = f64::from(planned.costs.model.run.turns(mesh));
         let work = estimate.unwrap_or(turns / f64::from(mesh.stages));
+        // `--step-seconds` refers to the smallest size that fits, and is scaled for the others.
         let (measured_work, _) =
             smallest.get_or_insert_with(|| (work, assumptions(&args, format, config, &planned)));
         let step_seconds =

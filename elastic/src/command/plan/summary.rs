@@ -11,7 +11,7 @@ use crate::{
     command::{grouped, preflight},
 };
 
-/// What the CUDA context takes of a GPU.
+/// The GPU memory that the CUDA context takes.
 const CONTEXT_BYTES: f64 = 1e9;
 
 /// Whether a rank has the memory that it needs.
@@ -67,7 +67,7 @@ impl Verdict {
         verdict
     }
 
-    /// For a rank that `needs` so many bytes, and takes up to its `peak` if they are free.
+    /// Judges a rank that `needs` some bytes at least, and uses up to `peak` if they are free.
     fn of_bytes(planned: &Planned, [needs, peak]: [f64; 2], besides: &str) -> Self {
         let machine = &planned.costs.machine;
         let usable = machine.gpu_bytes.unwrap_or(machine.host_bytes) as f64;
@@ -92,7 +92,9 @@ pub(super) fn text(
     verdict: &Verdict,
     cost: Option<String>,
 ) -> String {
-    let (mut table, layout, run) = (Table::default(), &planned.layout, &planned.costs.model.run);
+    let mut table = Table::default();
+    let layout = &planned.layout;
+    let run = &planned.costs.model.run;
     let devices = devices(args, planned);
     table.row("cluster", format!("{} × {devices}{origin}", counted(args.nodes as usize, "node")));
     let answer = verdict.fits.map_or("barely, if at all", |fits| if fits { "yes" } else { "no" });
@@ -139,7 +141,7 @@ pub(super) fn text(
     table.0 + "\n"
 }
 
-/// What one node has.
+/// Describes the GPUs or CPU workers of one node.
 pub(super) fn devices(args: &PlanArgs, planned: &Planned) -> String {
     match planned.gpu {
         Some(gpu) if args.gpus_per_node == 1 => format!("1 {}", gpu.name),
@@ -160,13 +162,13 @@ pub(super) fn assumed_link(planned: &Planned) -> String {
     format!("an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT)
 }
 
-/// `None` if they follow from epochs of data that has not been read.
+/// Stops the workers of the `node` folder, after waiting up to one `step` for a transfer.
 pub(super) fn steps(config: &Config) -> Option<u64> {
     let training = &config.training;
     Some(training.steps).filter(|steps| training.epochs.is_none() || *steps != u64::from(u32::MAX))
 }
 
-/// The losses after which training goes on from memory.
+/// Describes which node and zone losses the job survives without a rollback.
 fn survives(planned: &Planned) -> String {
     let (tolerance, model) = (planned.layout.tolerance, &planned.costs.model);
     let mut text = match tolerance.nodes {

@@ -24,8 +24,8 @@ pub(super) fn named(text: &str, flag: &str) -> Result<()> {
     }
 }
 
-/// Whether the first of `--join` is this node, which then founds. A name that nobody
-/// knows yet may be its own: some clusters publish it only once the node answers.
+/// Whether the first address of `--join` is this node, which then creates the job. A name that does
+/// not resolve may still be ours: some clusters publish it only once the node answers.
 pub(super) fn names_this_node(
     first: &str,
     listen: SocketAddr,
@@ -43,7 +43,6 @@ pub(super) fn names_this_node(
     found.into_iter().any(|first| is_this_node(first, listen, advertise))
 }
 
-/// Whether an address is this node's own.
 fn is_this_node(address: SocketAddr, listen: SocketAddr, advertise: Option<SocketAddr>) -> bool {
     if advertise == Some(address) {
         return true;

@@ -1,4 +1,4 @@
-//! The batch of a fine-tuning job, in sequences and in examples.
+//! Derives the batch and sequence length of a fine-tune, which packs examples into sequences.
 
 use std::path::Path;
 
@@ -12,8 +12,8 @@ use crate::launch::{self, allocation};
 /// Packing is reported once it divides the number of steps by this.
 const FEWER_STEPS: f64 = 1.5;
 
-/// How far the sequences of a new job may follow its data. `standalone` is the size of the group
-/// that this command launches.
+/// How a new job's batch may adapt to its data: whether `seq_len` may shrink, and the number of
+/// sequences that keeps all ranks busy. `standalone` is the value of `--standalone`.
 pub(super) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
     let config = &resolved.config;
     let is_set = |key| resolved.origins.contains_key(key);
@@ -37,8 +37,8 @@ pub(super) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
     }
 }
 
-/// `job` with this node's values of the keys that follow from examples. Nobody gave those, so they
-/// are no changes of their own.
+/// The stored `job` with this node's values of the keys that are derived from the examples. The
+/// user did not set those keys, so they must not be reported as changes.
 pub(super) fn with_derived_keys(job: &Config, mine: &Resolved) -> Config {
     let Config { sft, training, .. } = &mine.config;
     let mut job = job.clone();
@@ -51,7 +51,7 @@ pub(super) fn with_derived_keys(job: &Config, mine: &Resolved) -> Config {
     job
 }
 
-/// Says if packing makes the `epochs` far fewer `steps` than a batch of as many examples would.
+/// Warns if packing leaves the `epochs` far fewer `steps` than unpacked batches would.
 pub(super) fn packing_warning(config: &Config, epochs: f64, steps: u64) -> Option<String> {
     if !config.sft.enable || config.sft.examples_per_step.is_some() || steps > config.training.steps
     {

@@ -1,4 +1,4 @@
-//! The last lines of a run, and its export.
+//! Prints the last lines of `elastic run`, and exports the final weights.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +26,7 @@ use crate::{
     exit::Exit,
 };
 
-/// Prints the job's result and failures, on the node that speaks for the job.
+/// Prints the job's result and failures. Only a node with `ended.speaks` reports for the whole job.
 pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     let Some(state) = &ended.state else { return };
     let mut text = String::new();
@@ -151,8 +151,8 @@ fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
         return vec![format!("elastic ckpt dcp-to-torch {folder} checkpoint.pt")];
     }
     // Only a custom worker knows its model.
-    let own = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
-    let program = quoted(own.unwrap_or("elastic"));
+    let custom = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
+    let program = quoted(custom.unwrap_or("elastic"));
     let generate = format!("{program} generate --ckpt {folder} --prompt Hello");
     let classes = [
         ("adapter_config.json", "peft.AutoPeftModelForCausalLM"),
@@ -163,7 +163,7 @@ fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
         let (_, class) = classes.iter().find(|(file, _)| path.join(file).exists())?;
         Some(format!("{class}.from_pretrained({:?})  # in Python", path.to_string_lossy()))
     });
-    let convert = own.is_none().then(|| format!("elastic ckpt to-hf {folder} hf-model"));
+    let convert = custom.is_none().then(|| format!("elastic ckpt to-hf {folder} hf-model"));
     [generate].into_iter().chain(load.or(convert)).collect()
 }
 
@@ -173,7 +173,7 @@ fn stopped(state: &JobState) -> String {
         return line + "\n";
     }
     let saved = state.checkpoints.keys().next_back().copied();
-    // A restore from a checkpoint sets `committed` back, but its incident remembers.
+    // A rollback lowers `committed`, but the open incident has the step that was reached.
     let unresolved = state
         .incidents()
         .last()

@@ -1,5 +1,5 @@
-//! Reads incidents. Their released form, in the job's state and in `events.jsonl`, has all their
-//! causes as one text.
+//! Searches the causes of an incident. Its format, in the job's state and in `events.jsonl`, must
+//! match earlier releases, so it has all causes in one string.
 
 use actors::unstable::stacks::printable;
 use job::{incident::Incident, unstable::record::without_layout};

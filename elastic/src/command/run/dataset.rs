@@ -1,4 +1,5 @@
-//! Prepares and checks the data before a job is created or restarted.
+//! Prepares and checks the data before a job is created or restarted. `Start` says which stored job
+//! or checkpoint it continues. `STANDALONE` is set in the nodes that `--standalone` starts.
 
 use std::{
     collections::BTreeMap,
@@ -29,11 +30,10 @@ use crate::{command::ExitError, console, exit::Exit, launch::STANDALONE, tokeniz
 /// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
 const PREVIEW_BYTES: u64 = 8 << 20;
 
-/// Prepares the data, and sets the keys that follow from it. `standalone` is the size of the group
-/// that this command launches.
+/// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
 pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
     prepare_quietly(resolved, standalone)?;
-    // The launcher of a local group has printed them.
+    // Under `--standalone`, the launcher has already printed these reports.
     if resolved.config.sft.enable && std::env::var_os(STANDALONE).is_none() {
         for (_, folder) in entries(&resolved.config).unwrap_or_default() {
             examples::report(&folder);
@@ -42,12 +42,12 @@ pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Resul
     Ok(())
 }
 
-/// [`prepare`], without the notes of examples that are in the cache.
+/// [`prepare`], without the report on examples that were already in the cache.
 pub(super) fn prepare_quietly(
     resolved: &mut Resolved,
     standalone: Option<u32>,
 ) -> Result<(), ExitError> {
-    // With nothing to choose, a slow bucket need not be read.
+    // Skip reading a slow bucket if nothing below depends on the stored job.
     let is_settled = has_own_reader(&resolved.config) && resolved.config.training.epochs.is_none();
     let start = if is_settled { Start::New } else { resolved.start() };
     prepare_for(resolved, &start, standalone)
@@ -62,12 +62,12 @@ pub(super) fn prepare_for(
     let leeway = batch::leeway(resolved, standalone);
     let Resolved { config, origins, .. } = resolved;
     if config.training.epochs.is_some() {
-        // A running job may delete the checkpoint while this node prepares.
+        // Cache the position now: a running job may delete the checkpoint while this node prepares.
         let _ = start.position();
     }
     download(config, start)?;
     tokenize(config, leeway, start)?;
-    // The launcher of a local group has said all this, and so has the job's first start.
+    // Print notes only at the job's first start, and under `--standalone` only in the launcher.
     let is_first_start = std::env::var_os(STANDALONE).is_none() && start.resumed_job().is_none();
     if is_first_start && let Some(note) = other_data_note(config, start) {
         console::err(&format!("elastic: note: {note}"));
@@ -108,8 +108,7 @@ fn other_data_note(config: &Config, start: &Start) -> Option<String> {
 }
 
 /// [`prepare`] and [`check`], without a download, much tokenizing or a write to the cache. Returns
-/// what is not checked, and the lengths of a fine-tune's examples. Whatever is at the default path
-/// passes.
+/// what is not checked, and the lengths of a fine-tune's examples. It skips the default path.
 pub(in crate::command) fn preview(
     resolved: &mut Resolved,
     standalone: Option<u32>,
@@ -139,7 +138,7 @@ pub(in crate::command) fn preview(
             && let Ok(data) = path.canonicalize()
             && cache.starts_with(data)
         {
-            // With another cache, this one would be read as data.
+            // The preview uses a temporary cache, so it would read the real cache as data.
             unchecked.push(format!("the content of {}, which holds the cache", path.display()));
         }
     }
@@ -209,7 +208,7 @@ pub(super) fn other_commit(resolved: &Resolved) -> Option<String> {
     ))
 }
 
-/// The opposite of [`entries`].
+/// Formats weighted paths as a `training.dataset_path`, which [`entries`] parses.
 fn joined(entries: &[(f64, PathBuf)]) -> String {
     let weighted = |(weight, path): &(f64, PathBuf)| format!("{weight}:{}", path.display());
     match entries {
@@ -254,7 +253,7 @@ fn unreadable(error: datasets::Error) -> ExitError {
     ExitError::msg(exit, explain(&error))
 }
 
-/// The prepared examples of raw files. The length and the batch follow them within the leeway.
+/// Returns the folder of the prepared examples. It may adapt `seq_len` and the batch in `config`.
 fn prepare_examples(
     path: &Path,
     config: &mut Config,
@@ -330,7 +329,7 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
         config.sft.prompt_style = PromptStyle::Plain;
     }
     config.training.dataset_path = joined(&entries);
-    // The launcher of a local group has compared them.
+    // Under `--standalone`, the launcher has already compared the tokenizers.
     if std::env::var_os(STANDALONE).is_none() {
         check_tokenizers(config, &entries)?;
     }
@@ -341,7 +340,7 @@ fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>> {
     Ok(config.tokenizer_folder().as_deref().map(Tokenizer::open).transpose()?)
 }
 
-/// Datasets that do not record their tokenizer pass.
+/// Compares the datasets' tokenizers with each other and the model's. Unrecorded ones pass.
 fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)]) -> Result<()> {
     let mut seen = Vec::new();
     let mut known = entries.iter().filter_map(|(_, path)| {
@@ -431,7 +430,7 @@ fn check_fit(config: &Config, corpus: &Corpus) -> Result<()> {
     }
 }
 
-/// A token file in the cache is named after the user's files.
+/// Names `file` in messages. A file in the cache is named after the user's source files.
 fn name(config: &Config, file: &TokenFile) -> String {
     let (path, cache) = (file.path(), std::path::absolute(cache_folder(config)));
     let is_cached = cache.is_ok_and(|cache| path.starts_with(cache));

@@ -1,4 +1,5 @@
-//! What a node says and returns once its agent has ended.
+//! Chooses a node's last messages and exit code once its agent has ended. `Received` holds the
+//! signals, preemption notice and GPU fault that the node has seen.
 
 use actors::{agent::Outcome, unstable::Ended};
 use config::Config;
@@ -20,7 +21,7 @@ use crate::{
     launch::STANDALONE,
 };
 
-/// Prints the last lines, exports the result, and chooses the exit code. A finished job's is `success`.
+/// Prints the last lines, exports, and returns the exit code, which is `success` if all finished.
 pub(super) fn conclude(
     ended: &Ended,
     kind: FailureKind,
@@ -30,8 +31,8 @@ pub(super) fn conclude(
     received: &Received,
     success: Exit,
 ) -> Status {
-    // Nobody asked for a stop that this node's fault has caused, so the job needs a replacement.
-    // The same holds if its preemption notice came too late for the job to record it.
+    // Ask for a replacement if this node's fault has stopped the job, or if its preemption notice
+    // came too late for the job to record it.
     if (is_faulty(&ended.outcome, kind, received) || received.preempted.get().is_some())
         && let Some(state) = &ended.state
         && matches!(state.phase, Phase::Stopped | Phase::Failed { final_: false, .. })
@@ -39,7 +40,7 @@ pub(super) fn conclude(
     {
         hold.ask_for_nodes_promptly(Overview::of(state));
     }
-    // The launcher of a group speaks for its nodes.
+    // `alone`: no `--standalone` launcher prints for this node. `speaks`: it reports for the job.
     let alone = std::env::var_os(STANDALONE).is_none();
     if ended.speaks {
         closing::farewell(ended, kind, config);
@@ -108,7 +109,7 @@ pub(super) fn conclude(
     exit.into()
 }
 
-/// Whether `--restart` must not undo this end, whatever its exit code.
+/// Whether `--restart` must not start this node again, whatever its exit code.
 pub(super) fn stays_out(ended: Option<&Ended>, kind: FailureKind, received: &Received) -> bool {
     let job = ended.and_then(|ended| ended.state.as_ref());
     let outcome = ended.map(|ended| &ended.outcome);

@@ -6,14 +6,13 @@
 use config::{Config, Start};
 use datasets::TokenFile;
 
-/// The last step.
 pub(super) fn last_step(config: &Config, epochs: f64, files: &[TokenFile], start: &Start) -> u64 {
     let training = &config.training;
     let seq_len = u64::from(training.seq_len);
     let samples = files.iter().map(|file| file.header().count.saturating_sub(1) / seq_len);
     let wanted = (epochs * samples.sum::<u64>() as f64).ceil();
     let datasets: Vec<u64> = files.iter().map(|file| file.fingerprint(seq_len)).collect();
-    // Other trainers keep no cursor, and count by steps.
+    // Other trainers' checkpoints have no data position, so the count starts at step 0.
     let position = start.position().and_then(|at| Some((at.step, at.consumed(&datasets)?)));
     let (step, consumed) = position.unwrap_or_default();
     let left = ((wanted - consumed as f64) / training.global_batch_size as f64).ceil();

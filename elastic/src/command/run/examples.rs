@@ -11,8 +11,8 @@ use datasets::mixture;
 use super::dataset;
 use crate::{cli::RunArgs, command::ExitError, console, exit::Exit};
 
-// Not a part of `RunArgs`, which programs build by literal. clap would take a doc comment here for
-// the description of the command.
+// Separate from the public `RunArgs`, which cannot gain fields. clap would take a doc comment here
+// for the description of the command.
 #[derive(Clone, Copy, Default, Args)]
 pub(in crate::command) struct ExamplesArgs {
     /// Print N fine-tuning examples (5 without N) with their loss mask, and counts of dropped and

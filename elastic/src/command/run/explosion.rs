@@ -34,7 +34,7 @@ pub(crate) fn has_finished_exploded(config: &Config) -> bool {
         && in_last_checkpoint(config).is_some()
 }
 
-/// A node on a new host finds only the checkpoint folder of a finished job.
+/// Reads the explosion from the last checkpoint, which is all that a node on a new host finds.
 fn in_last_checkpoint(config: &Config) -> Option<Rise> {
     let checkpoint = dcp::Checkpoint::open(&newest(&config.checkpoint_folder()).ok()?).ok()?;
     let saved = checkpoint.object(&format!("train_state.{}", LossMonitor::KEY)).ok()?;

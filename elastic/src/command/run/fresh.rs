@@ -33,29 +33,28 @@ use transport::control::unstable::probe;
 use super::{batch, dataset, frozen, initial};
 use crate::{command::remote, console};
 
-/// The most addresses of `--join` that are probed.
-const PROBED: usize = 8;
+const MAX_PROBED_ADDRESSES: usize = 8;
 
 const OUTDATED: &str = "--fresh: this rollback has been applied before, and the job has changed \
     since. To continue the job, leave training.skip_batches out and give its training.steps; to \
     roll back again, skip other batches";
 
-/// For the launcher of `--standalone`.
+/// Applies `--fresh` in the launcher of `--standalone`.
 pub(crate) fn start_anew(config: &Config) -> Result<()> {
     if !folder(config)?.is_bucket() {
-        return if is_running(config, &[])? { Err(running(config)) } else { move_aside(config) };
+        return if is_running(config, &[])? { Err(busy_error(config)) } else { move_aside(config) };
     }
     if has_agents(config) {
-        return Err(running(config));
+        return Err(busy_error(config));
     }
     let nodes = nodes(config);
     if start_over_in_bucket(config, true)? && nodes.exists() {
-        keep("logs", &nodes, unused_number(&[&nodes]))?;
+        set_aside("logs", &nodes, unused_number(&[&nodes]))?;
     }
     Ok(())
 }
 
-/// For a single node, before it opens any file or port.
+/// Applies `--fresh` on one node, before it opens any file or port. `founds`: it creates the job.
 pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
     let (folder, own) = (folder(config)?, super::node_folder(config, &options.node));
     if options.founds && folder.is_bucket() && !restart::is_in_use(&own) {
@@ -66,7 +65,7 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
         wait_for_first_node(config, options)?;
         let is_new = Note::read(&folder).is_some() || folder.root().join(FRESH_MARKER).exists();
         if has_job(&folder) && !is_new || restart::is_in_use(&own) {
-            return Err(running(config));
+            return Err(busy_error(config));
         }
         console::err(
             "elastic: --fresh: the new job has been started already, so this node joins it",
@@ -85,7 +84,8 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
 fn wait_for_first_node(config: &Config, options: &Options) -> Result<()> {
     let Options { join, timeouts, .. } = options;
     let (shared, timeout) = (folder(config)?, timeouts.join * 6);
-    let (mut until, mut first) = (Instant::now() + timeout, Preparations::new(&shared));
+    let mut until = Instant::now() + timeout;
+    let mut first = Preparations::new(&shared);
     while !options.founds && !is_alive(config, join)? {
         if first.progress().is_some() {
             until = Instant::now() + timeout;
@@ -103,10 +103,12 @@ fn wait_for_first_node(config: &Config, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns `false` if the same command has done it before: nodes of a fleet start, and start again,
-/// at any time. Only a launcher (`is_launcher`) has no latecomers, and repeats a finished job.
+/// Ends the previous job in the ledger, with a `Note` of this command. Returns `false` if the same
+/// command has done so before, because a fleet's nodes start and restart at any time. Only a
+/// `--standalone` launcher, which has no late nodes, starts a finished job over again.
 fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
-    let (folder, command) = (Folder::open(&config.checkpoint_folder())?, command(config));
+    let folder = Folder::open(&config.checkpoint_folder())?;
+    let command = command_digest(config);
     loop {
         let records = folder.history()?;
         let mut ends = records.iter().rev().filter_map(|(_, record)| match record {
@@ -139,7 +141,7 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
             if is_done() {
                 continue;
             }
-            return Err(running(config));
+            return Err(busy_error(config));
         }
         let is_used = !records.is_empty() || !folder.unrecorded()?.is_empty();
         let note = Note::new(config, is_used.then_some(&folder));
@@ -182,9 +184,9 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
     }
 }
 
-/// A digest of what decides the results: the trajectory, its start and the data. What a restart may
-/// derive differently is left out.
-fn command(config: &Config) -> String {
+/// Identifies a `--fresh` command by what decides the results: the settings, the initial weights
+/// and the data. It leaves out what a restart may derive differently.
+fn command_digest(config: &Config) -> String {
     let mut same = config.clone();
     same.model.revision = None;
     if same.training.epochs.is_some() {
@@ -205,8 +207,8 @@ fn command(config: &Config) -> String {
     Digest::of(parts.to_string().as_bytes()).to_string()
 }
 
-/// In a bucket, `--fresh` takes effect once. If this command has created the job there, returns it
-/// with the job's data and batch, which a new job on this node might not get.
+/// If this `--fresh` command has already created the job in a bucket, returns `resolved` with that
+/// job's data and batch. Preparing them anew on this node might give different ones.
 pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
     let config = &resolved.config;
     let may_differ = config.sft.examples_per_step.is_some()
@@ -224,10 +226,10 @@ pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
     }
     let mut resumed = resolved.clone();
     dataset::prepare_for(&mut resumed, &start, None).ok()?;
-    (command(&resumed.config) == note.command).then_some(resumed)
+    (command_digest(&resumed.config) == note.command).then_some(resumed)
 }
 
-fn running(config: &Config) -> anyhow::Error {
+fn busy_error(config: &Config) -> anyhow::Error {
     anyhow!(
         "--fresh: a job is running in {}, or on a node of --join: stop it with `elastic stop`, or \
          leave --fresh out to join it",
@@ -239,7 +241,7 @@ fn is_running(config: &Config, join: &[String]) -> Result<bool> {
     Ok(has_agents(config) || is_alive(config, join)?)
 }
 
-/// Only the node that moves folders probes locks: a probe could fail an agent that is starting.
+/// Probes locks. That can fail a starting agent, so only the node that moves folders calls it.
 fn has_agents(config: &Config) -> bool {
     let mut stores = fs::read_dir(nodes(config)).into_iter().flatten().flatten();
     stores.any(|node| restart::is_in_use(&node.path()))
@@ -260,7 +262,7 @@ fn has_heartbeat(folder: &Folder, timeouts: &Timeouts) -> Result<bool> {
 }
 
 fn anybody_listens(join: &[String], timeouts: &Timeouts) -> bool {
-    let addresses = join.iter().take(PROBED).flat_map(ToSocketAddrs::to_socket_addrs);
+    let addresses = join.iter().take(MAX_PROBED_ADDRESSES).flat_map(ToSocketAddrs::to_socket_addrs);
     addresses.flatten().any(|to| probe(&to, timeouts.lease).is_ok())
 }
 
@@ -272,17 +274,17 @@ fn move_aside(config: &Config) -> Result<()> {
     initial::check_source(config, target.as_deref())?;
     let number = unused_number(&[&nodes, &checkpoints]);
     if nodes.exists() {
-        keep("logs", &nodes, number)?;
+        set_aside("logs", &nodes, number)?;
     }
     if earlier.is_some_and(|earlier| earlier.root() == checkpoints) {
-        keep("checkpoints", &checkpoints, number)?;
+        set_aside("checkpoints", &checkpoints, number)?;
     }
     let folder = Folder::open(&checkpoints)?;
     folder.dir().replace(FRESH_MARKER, &serde_json::to_vec(&note)?)?;
     Ok(folder.dir().join("ledger").sync()?)
 }
 
-fn keep(what: &str, path: &Path, number: u32) -> Result<()> {
+fn set_aside(what: &str, path: &Path, number: u32) -> Result<()> {
     let kept = aside(path, number);
     rename(path, &kept)?;
     console::err(&format!("elastic: the earlier job's {what} are kept in {}", kept.display()));

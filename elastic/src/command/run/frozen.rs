@@ -39,7 +39,7 @@ pub(super) fn is_stored(config: &Config, folder: &Folder) -> Result<bool> {
         && dir.read(SOURCE_FILE, 1 << 20)? == description(config)?)
 }
 
-/// Whether the job needs frozen weights, and files of them are gone.
+/// Whether the job needs frozen weights, and some of their files are missing.
 pub(super) fn is_lost(job: &Config, folder: &Folder) -> bool {
     let Some(path) = job.base_weights(folder.root()) else { return false };
     let Ok(names) = folder.dir().join(BASE_FOLDER).list() else { return false };
@@ -47,7 +47,7 @@ pub(super) fn is_lost(job: &Config, folder: &Folder) -> bool {
     !has(".metadata") || Checkpoint::open(&path).is_ok_and(|base| !base.files().all(has))
 }
 
-/// In a bucket, the adapters that `--fresh` keeps share the folder of frozen weights with the new job.
+/// Refuses a `--fresh` in a bucket that would replace the frozen weights of the kept adapters.
 pub(super) fn check_replaceable(config: &Config, folder: &Folder) -> Result<()> {
     let Some(path) = config.base_weights(folder.root()) else { return Ok(()) };
     if !is_complete(&base(folder)?)? || is_stored(config, folder)? {
@@ -60,7 +60,7 @@ pub(super) fn check_replaceable(config: &Config, folder: &Folder) -> Result<()> 
     )
 }
 
-/// Adapters that come without their ledger must still get the weights that they were trained on.
+/// Checks that adapters found without a ledger get the frozen weights that they were trained on.
 pub(super) fn check_adopted(config: &Config, folder: &Folder) -> Result<()> {
     if !config.uses_lora() {
         return Ok(());
@@ -103,7 +103,7 @@ pub(super) fn store(
     Ok(false)
 }
 
-/// The settings under which the adapters of an `earlier` job would mean something else.
+/// Warns of settings that change the meaning of the `earlier` job's adapters.
 fn changes(config: &Config, earlier: &Config) -> impl Iterator<Item = String> {
     let (alpha, old) = (config.lora.alpha, earlier.lora.alpha);
     let rescaled = (alpha != old).then(|| {
@@ -140,8 +140,8 @@ pub(super) fn check_source(
     check(&source.tensors(), &config.outline()?).map(|()| None)
 }
 
-/// Adapters on the blocks cannot prefer a token to one with nearly the same row in the output head,
-/// as the chat tokens of base models often have.
+/// Warns if the end-of-turn token has nearly the same output row as other tokens, as is common in
+/// base models. Adapters on the blocks could then never learn to prefer it.
 fn untrained_end_of_turn(config: &Config, model: &dyn Source) -> Option<String> {
     let assets = config.tokenizer_folder().filter(|_| config.sft.enable)?;
     let (tokenizer, lora) = (Tokenizer::open(&assets).ok()?, config.extensions().ok()?.lora?);
@@ -153,13 +153,14 @@ fn untrained_end_of_turn(config: &Config, model: &dyn Source) -> Option<String> 
     frozen.find_map(|id| untrained_token(id, &tokenizer, model))
 }
 
-/// The warning, if other tokens share this one's row.
+/// Returns a warning if other tokens share the output row of token `id`.
 fn untrained_token(id: u32, tokenizer: &Tokenizer, model: &dyn Source) -> Option<String> {
     let mut matrices = model.tensors().into_iter().filter(|it| VOCABULARY.contains(&&*it.fqn));
     let head = matrices.next().filter(|head| u64::from(id) < head.shape[0])?;
     let mut own: Vec<f32> = Vec::new();
     each_row(model, &head, id.into()..u64::from(id) + 1, |row| own.extend(row)).ok()?;
-    let (limit, mut alike) = (own.iter().map(|x| (SAME_ROW * x).powi(2)).sum::<f32>(), 0);
+    let limit = own.iter().map(|x| (SAME_ROW * x).powi(2)).sum::<f32>();
+    let mut alike = 0;
     let distance = |row: &[f32]| row.iter().zip(&own).map(|(x, y)| (x - y) * (x - y)).sum::<f32>();
     each_row(model, &head, 0..head.shape[0], |row| alike += usize::from(distance(row) <= limit))
         .ok()?;

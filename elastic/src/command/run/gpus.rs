@@ -24,14 +24,14 @@ use crate::{
     launch::{self, STANDALONE},
 };
 
-/// The seconds for which a driver that is starting is retried.
+/// The environment variable with the seconds to wait for a driver that is still starting.
 const WAIT: &str = "ELASTIC_DRIVER_WAIT_S";
 const DEFAULT_WAIT_S: u64 = 180;
 const RETRY_S: u64 = 5;
-/// A replacement machine has its predecessor's exclusion until the leader has seen its ID.
-const INHERITED: Duration = Duration::from_secs(30);
+/// How long an exclusion may be a replaced machine's, until the leader sees the new machine's ID.
+const EXCLUSION_GRACE: Duration = Duration::from_secs(30);
 
-/// Fails if the driver does, unless the job `wants_cpu`. To retry, it replaces this process.
+/// Fails if the GPU driver is broken, unless the job `wants_cpu`. A retry re-executes this program.
 pub(super) fn check_driver(wants_cpu: impl FnOnce() -> bool) -> Result<()> {
     let Some(driver::Failure { why, is_starting }) = driver::failure().filter(|_| !wants_cpu())
     else {
@@ -60,7 +60,7 @@ pub(super) struct DeadGpu {
 }
 
 impl DeadGpu {
-    /// The reason, once the job has excluded `node` for a fault that no later check can end.
+    /// Why `node` should exit, once the job has excluded it for a permanent GPU fault.
     pub(super) fn reason(&mut self, vitals: &Vitals, node: &NodeId) -> Option<String> {
         let state = &vitals.state;
         let has_leader = matches!(vitals.leader, Leader::Here { .. } | Leader::Elsewhere);
@@ -69,7 +69,7 @@ impl DeadGpu {
         let is_stored = exclusion.is_some_and(|it| it.cause == Cause::GpuFault);
         self.excluded_since = (is_stored && has_leader && state.stays_out(node))
             .then(|| self.excluded_since.unwrap_or_else(Instant::now));
-        let has_lasted = self.excluded_since.is_some_and(|since| since.elapsed() > INHERITED);
+        let has_lasted = self.excluded_since.is_some_and(|since| since.elapsed() > EXCLUSION_GRACE);
         (actors::unstable::has_dead_gpu() || has_lasted).then_some(exclusion?.reason.clone())
     }
 }

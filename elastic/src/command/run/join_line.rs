@@ -1,5 +1,5 @@
-//! The commands that add a node and that start it again. A token is printed only if elastic
-//! generated it: output often ends up in logs that others can read.
+//! Builds the join line, which adds a node, and the command that resumes a job. A token is printed
+//! only if elastic generated it: output often ends up in logs that others can read.
 
 use std::{env, fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::OnceLock};
 
@@ -45,7 +45,7 @@ pub(crate) fn shared(args: &RunArgs) -> Vec<String> {
     keys
 }
 
-/// What another node gives, up to where it joins: the same configuration.
+/// The start of the join line: the command and its configuration, without `--join` and `--token`.
 pub(super) fn command(args: &RunArgs, job: &Config) -> String {
     // Fails only for a zero byte, which no argument has.
     let join = |words: &mut dyn Iterator<Item = &str>| shlex::try_join(words).unwrap_or_default();
@@ -135,7 +135,7 @@ pub(super) fn keep_resuming(folder: &Path) {
     write_private(&folder.join(RESUME_FILE), &appender::hide_passwords(&resuming()));
 }
 
-/// That command, of the node in `dump` that the job admitted last.
+/// The stored resume command of the node in `dump` that the job admitted last.
 pub(crate) fn latest_resuming(dump: &Path) -> Option<String> {
     let files = report::node_folders(dump).into_iter().map(|node| node.join(RESUME_FILE));
     let latest = files.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())?;

@@ -27,7 +27,7 @@ pub(in crate::command) struct Lengths {
     /// The tokens of the examples, and those of them that are in the loss.
     tokens: usize,
     targets: usize,
-    /// The squares of the examples' lengths.
+    /// The sum of the squares of the examples' lengths.
     squares: f64,
     /// The tokens that the engine computes for each micro-batch, in random order.
     micro_batches: Vec<usize>,
@@ -50,7 +50,7 @@ impl Lengths {
         let seq_len = u64::from(config.training.seq_len.max(1));
         let batch = config.micro_batch_size().max(1) as usize;
         let count = (MAX_TOKENS / seq_len).clamp(1, MAX_SEQUENCES).next_multiple_of(batch as u64);
-        // Preparation sorts the sequences by length.
+        // Shuffle, because preparation has sorted the sequences by length.
         let order = Permutation::new(0, 0, count);
         let compaction = config.compaction();
         let mut lengths = Self { batch, skips_unlabelled: compaction.is_some(), ..Self::default() };
@@ -84,15 +84,15 @@ impl Lengths {
         self.tokens as f64 / self.sequences as f64
     }
 
-    /// The same with the padding that the engine computes.
+    /// The mean tokens of a sequence, including the padding that the engine computes.
     pub(in crate::command) fn computed(&self) -> f64 {
         self.micro_batches.iter().sum::<usize>() as f64 / self.sequences as f64
     }
 
-    /// For a step in which each of so many `ranks` computes so many `turns` of micro-batches.
+    /// The slowest rank's average sequence, if each of the `ranks` runs `turns` micro-batches.
     pub(in crate::command) fn fill(&self, turns: u32, ranks: u32) -> Fill {
         let mut lengths = self.micro_batches.iter().cycle();
-        // More would only repeat the sample.
+        // More ranks or turns would only repeat the sample.
         let ranks = (ranks as usize).clamp(1, self.micro_batches.len());
         let turns = (turns as usize).clamp(1, self.micro_batches.len());
         let steps = STEPS.max(self.micro_batches.len() / (ranks * turns));
@@ -124,14 +124,14 @@ impl Lengths {
 
 /// Reads the sequence at `position`, of `count` that are spread evenly over the mixture.
 fn read(mixture: &Mixture, seq_len: u64, position: u64, count: u64) -> Option<Vec<i64>> {
-    let (dataset, earlier) = mixture.locate(position);
+    let (dataset, index_in_dataset) = mixture.locate(position);
     let file = &mixture.files()[dataset];
     let sequences = file.header().count.saturating_sub(1) / seq_len;
     if sequences == 0 {
         return None;
     }
     let share = mixture.counts(count)[dataset];
-    let first = (2 * earlier + 1) * sequences / (2 * share) * seq_len;
+    let first = (2 * index_in_dataset + 1) * sequences / (2 * share) * seq_len;
     let bytes = file.read_bytes(first, seq_len as usize).ok()?;
     let mut tokens = Vec::new();
     file.decode(first, &bytes, &mut tokens).ok()?;

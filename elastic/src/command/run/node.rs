@@ -134,7 +134,7 @@ pub(super) fn runtime() -> std::io::Result<Runtime> {
         .inspect(|runtime| drop(runtime.spawn(release_free_memory())))
 }
 
-/// A node without a quorum dials all others again and again. glibc would keep that peak for good.
+/// Returns freed memory to the OS. glibc would keep the peak of redialing peers without a quorum.
 async fn release_free_memory() {
     loop {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;

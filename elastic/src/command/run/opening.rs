@@ -1,4 +1,4 @@
-//! The summary that a run opens with.
+//! The summary of model, data, batch and devices that `elastic run` prints at its start.
 
 use anyhow::Result;
 use common::{console, print::quoted};
@@ -14,7 +14,8 @@ use crate::{
 /// Describes the job that this node has entered. The node may have left the job's keys out, and
 /// `state` may be an old snapshot, so this says nothing about the job's progress.
 pub(super) fn summary(node: &Restart, state: &JobState) -> String {
-    let (mine, job) = (&node.resolved.config, serde_json::from_str(&state.spec.config));
+    let mine = &node.resolved.config;
+    let job = serde_json::from_str(&state.spec.config);
     let job = job.as_ref().unwrap_or(mine);
     let rows = [
         ("model", Some(model(job))),

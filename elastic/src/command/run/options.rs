@@ -30,7 +30,7 @@ use crate::{
 };
 
 pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, Option<Size>)> {
-    // A job without the engine has no revision, so its slow bucket need not be read.
+    // Only the built-in engine needs the stored `job.revision`, so other jobs skip the slow bucket.
     let mut config = match has_own_reader(&resolved.config) {
         true => resolved.config.clone(),
         false => resolved.start().with_revision(&resolved.config),
@@ -115,7 +115,7 @@ fn worker_program(config: &Config) -> Result<PathBuf> {
     Ok(worker)
 }
 
-/// Several ranks on one machine: more threads than cores make each step slower.
+/// Defaults to one thread for each worker: ranks share a machine, and excess threads slow a step.
 fn worker_environment() -> Vec<(String, String)> {
     [("OMP_NUM_THREADS", "1"), ("OMP_WAIT_POLICY", "PASSIVE"), ("MKL_CBWR", "AUTO")]
         .into_iter()
@@ -162,7 +162,7 @@ fn difference(mine: &str, theirs: &str) -> String {
     text
 }
 
-/// This node's own keys under the job's.
+/// Merges this node's node-scope keys into the job's configuration. All three are JSON.
 fn adopt(mine: &str, job: &str) -> String {
     let text = job.to_owned();
     let parsed = (serde_json::from_str::<Config>(mine), serde_json::from_str::<Config>(job));

@@ -1,5 +1,5 @@
-//! Chooses the [`Reader`] of raw files and the batch that examples are packed for, so that a job
-//! continues on the tokens that it began with.
+//! Chooses the [`Reader`] (the version of the rules for parsing raw files) and the batch that
+//! examples are packed for, so that a job continues on the tokens that it began with.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,7 @@ impl Choice<'_> {
     ) -> Result<PathBuf, E> {
         let chosen = Reader::chosen(config);
         let mut kept = self.leeway;
-        // DATA-2: the batch does not follow the nodes of a later start.
+        // DATA-2: keep the stored batch, even if this start has another number of nodes.
         if config.sft.examples_per_step.is_some()
             && let Some(batch) = self.start.batch(config)
         {
@@ -38,8 +38,8 @@ impl Choice<'_> {
             }
             return prepare(reader, kept);
         }
-        // Another job's checkpoint binds this one only if it has read the same files, which the
-        // fingerprints in its cursor show.
+        // When continuing another job's checkpoint, keep its reader and batch only if they
+        // reproduce a dataset that the checkpoint has read.
         if let Some(position) = self.start.position()
             && !position.datasets.is_empty()
         {
@@ -60,14 +60,14 @@ impl Choice<'_> {
     }
 }
 
-/// What the engine's cursor calls a dataset.
+/// The ID of a dataset in a checkpoint's data position.
 fn fingerprint(folder: &Path, config: &Config) -> Option<u64> {
     let file = TokenFile::open_split(folder, Split::Train).ok()?;
     Some(file.fingerprint(file.seq_len().unwrap_or(config.training.seq_len).into()))
 }
 
 fn note_legacy() {
-    // The launcher of a local group has said it.
+    // Under `--standalone`, the launcher has already printed this.
     if std::env::var_os(STANDALONE).is_none() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \

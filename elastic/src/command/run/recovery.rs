@@ -21,14 +21,13 @@ use super::compat::has_cause;
 use crate::command::{counted, overview, timeline};
 
 /// A recovery that takes longer is reported twice: first its cause, and later its outcome.
-const PATIENCE: Duration = Duration::from_secs(3);
+const OUTCOME_WAIT: Duration = Duration::from_secs(3);
 
-/// Failures that are listed at the end of a run.
-const LISTED: usize = 20;
+const MAX_LISTED_FAILURES: usize = 20;
 
 #[derive(Default)]
 pub(super) struct Recoveries {
-    /// A cause that waits for its outcome, and when to print it without.
+    /// A cause that is held back to be printed with its outcome, and the deadline for that.
     held: Option<(Cause, Instant)>,
     reported: Reported,
 }
@@ -99,7 +98,7 @@ impl Recoveries {
                 let is_restart = open.is_some_and(|open| was_requested(open, state.stop_cause()));
                 let trains = plan.is_some_and(|plan| plan.purpose == Purpose::Train);
                 if leads && open.is_some() && trains && !mesh.is_empty() && !is_restart {
-                    self.held = Some((cause, Instant::now() + PATIENCE));
+                    self.held = Some((cause, Instant::now() + OUTCOME_WAIT));
                 } else if leads {
                     let is_paused = mesh.is_empty() && !is_restart;
                     let line = cause.line(if is_paused { ". Training is paused." } else { "" });
@@ -137,7 +136,7 @@ impl Recoveries {
         self.held.as_ref().is_some_and(|(_, due)| *due <= now).then(|| self.release())?
     }
 
-    /// The cause that has not been printed yet.
+    /// Takes the line of the cause that is held back.
     pub(super) fn release(&mut self) -> Option<Line> {
         let (cause, _) = self.held.take()?;
         let line = cause.line("");
@@ -154,7 +153,7 @@ pub(super) fn list(state: &JobState) -> String {
     }
     let failures = state.incidents.with_pauses().filter(|(incident, _)| incident.failure);
     let failures = Vec::from_iter(failures);
-    let newest = &failures[failures.len().saturating_sub(LISTED)..];
+    let newest = &failures[failures.len().saturating_sub(MAX_LISTED_FAILURES)..];
     let part = match newest.len() as u64 == count {
         true => "",
         false => ", of which these are the latest (elastic events shows all)",
@@ -185,7 +184,7 @@ pub(in crate::command) fn sentence(incident: &Incident, pause: Pause) -> String 
     }
 }
 
-/// Whether the incident is only a stop that somebody wanted, whose length is no news.
+/// Whether the incident is only a requested stop, whose duration need not be reported.
 fn was_requested(incident: &Incident, stop: Option<StopCause>) -> bool {
     !incident.failure && matches!(stop, Some(StopCause::Request | StopCause::Departure))
 }
@@ -257,7 +256,7 @@ fn unprinted_cause(incident: &Incident, held: Option<Cause>, has_printed: bool) 
     cause + "."
 }
 
-/// What the job knows of the steps that an incident has cost (OBS-3).
+/// Says how many steps an incident has cost (OBS-3).
 fn lost(incident: &Incident, pause: Pause) -> String {
     let at_least = if pause.steps_redone_is_lower_bound { "At least " } else { "" };
     match incident.steps_redone {

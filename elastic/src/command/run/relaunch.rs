@@ -1,5 +1,5 @@
-//! Tells a member that `--restart` or `--standalone` has started again from a user's command. Only
-//! the latter resumes a job after `elastic stop` (RES-1).
+//! Distinguishes an automatic restart of a node (`--restart`, `--standalone`) from a new command by
+//! the user. Only a new command resumes a job after `elastic stop` (RES-1).
 //!
 //! A start that crashes before it is admitted has not resumed the job yet, so the next one still may.
 
@@ -7,7 +7,7 @@ use std::{fs, path::Path};
 
 use crate::launch::LAUNCH_ID;
 
-/// In the node's folder: the latest command under which the node was admitted.
+/// The file in the node's folder with the [`LAUNCH_ID`] of the last command that was admitted.
 const FILE: &str = "launch-id";
 
 pub(super) fn note_admission(node_folder: &Path) {

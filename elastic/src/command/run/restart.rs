@@ -1,4 +1,5 @@
-//! What this node's configuration means for a job that exists (RES-2, DIV-1).
+//! The agent's `Policy` for a stored job (`Previous`): compares this node's configuration with the
+//! job's, and accepts the changes as a `Revision` or refuses them (RES-2, DIV-1).
 
 use std::path::Path;
 
@@ -21,7 +22,7 @@ use crate::{
     launch::allocation::Size,
 };
 
-/// A script may compute these anew at each start, and it reports the differences that matter.
+/// This key never counts as a change: a script recomputes it, and reports differences itself.
 const FACTS: &str = "job.script_facts";
 
 #[derive(Clone)]
@@ -41,7 +42,7 @@ pub(super) struct Restart {
 }
 
 impl Restart {
-    /// The launcher's nodes, if the job's batch is sized for them.
+    /// Describes the scheduler's allocation, if the job's batch was sized for it.
     pub(super) fn sized_for(&self, state: &JobState) -> Option<String> {
         let (_, size) = self.batch.as_ref().filter(|it| Some(it.0) == state.micro_batches)?;
         let nodes = counted(size.nodes.min(state.spec.max_nodes) as usize, "node");
@@ -54,7 +55,7 @@ impl Restart {
         config.over(job, |key| counts_in_full || origins.contains_key(&key.full_name()))
     }
 
-    /// Names the keys of this node that the job it has entered does not follow.
+    /// Warns of this node's keys that have no effect, because the job has other values.
     pub(super) fn not_applied(&self, state: &JobState) -> Option<String> {
         // A restarted node enters with its snapshot, which may be from before the end.
         let has_last_checkpoint = || {
@@ -69,7 +70,7 @@ impl Restart {
     fn not_applied_to(&self, config: &str, is_finished: impl Fn() -> bool) -> Option<String> {
         let job = serde_json::from_str(config).ok()?;
         let changes = self.wanted(&job).changes(&job);
-        // Once the job has finished, this one only decides the node's exit code and export (DIV-2).
+        // In a finished job, the loss limit only decides the local exit code and export (DIV-2).
         let is_own =
             |key: &str| is_export(key) || key == "training.max_high_loss_steps" && is_finished();
         let changes = changes.iter().filter(|change| !is_own(&change.key) && change.key != FACTS);
@@ -94,7 +95,7 @@ impl Restart {
         })
     }
 
-    /// The settings that may have made other data of the same files, in parentheses.
+    /// Lists, in parentheses, the changed keys that affect how the same files are prepared.
     fn preparation_changes(&self, job: &Config) -> String {
         let Resolved { config, origins, .. } = &self.resolved;
         let matters = |key: &str| match key {
@@ -108,7 +109,7 @@ impl Restart {
     }
 
     fn revision(&self, previous: &Previous) -> Result<Revision> {
-        // This node may have waited for minutes since it last looked.
+        // Check the hold again: this node may have waited for minutes since the last check.
         if self.hold.is_set_promptly() {
             bail!("it is on hold");
         }
@@ -220,7 +221,7 @@ impl Policy for Restart {
         let Ok(job) = serde_json::from_str(&previous.config) else { return false };
         let wanted = self.wanted(&job);
         let differs = match previous.finished {
-            // Other keys have nothing left to act on.
+            // In a finished job, only these changes matter.
             Some(step) => {
                 wanted.last_step() != planned_end(&job, step)
                     || lifts_stop(&wanted, &job)

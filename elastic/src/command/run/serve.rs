@@ -27,10 +27,10 @@ use crate::{
     launch::supervisor::{self, Report},
 };
 
-/// Lines for a person that may wait; further ones are dropped.
+/// The capacity of the agent's queue of console messages. Further ones are dropped.
 pub(super) const NOTICES: usize = 1024;
 
-/// How long the last of them may take to print.
+/// How long an exiting node waits for the queued messages to be printed.
 const PRINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error is the status of a node whose agent did not start.
@@ -52,7 +52,8 @@ pub(super) async fn serve(
     let (notices, lines) = tokio::sync::mpsc::channel(NOTICES);
     let printer = Printer::spawn(lines, args, policy, &options, watch, received);
     let listener = metrics::listen(config).map_err(usage_error)?;
-    let scraped = listener.map(|listener| tokio::spawn(metrics::serve(listener, folder.clone())));
+    let metrics_server =
+        listener.map(|listener| tokio::spawn(metrics::serve(listener, folder.clone())));
 
     let served =
         actors::unstable::serve(options, policy, wishes, notices, watch.take_commands()).await;
@@ -64,8 +65,8 @@ pub(super) async fn serve(
         error => unfit::exit_of(config, error),
     });
     let mut ended = served.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
-    if let Some(scraped) = scraped {
-        scraped.abort();
+    if let Some(metrics_server) = metrics_server {
+        metrics_server.abort();
     }
     let was_admitted = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
     ended.iter().for_each(|ended| watch.on_end(ended));
@@ -93,7 +94,7 @@ pub(super) async fn serve(
     }
 }
 
-/// A store in use is a running job: say how to join it.
+/// Formats `error`. A locked node store means that the job is running, so add its join line.
 fn explain(error: &AgentError, folder: &Path) -> String {
     match (error, join_line::printable(folder)) {
         (AgentError::Group(control_group::Error::Store(StoreError::InUse { .. })), Some(line)) => {

@@ -1,4 +1,4 @@
-//! What a run does before it becomes a node or a launcher. Each error has been printed.
+//! The checks and preparation before `elastic run` starts nodes. Each prints its own errors.
 
 use std::path::Path;
 

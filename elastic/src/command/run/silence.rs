@@ -1,6 +1,7 @@
-//! Reports on the time between steps: to the console, the webhook and the dashboard.
+//! Tells the console, the webhook and the dashboard what a job is doing while it takes no steps.
 //!
-//! The agent core decides on stalls. Only a hang while no core runs is detected here.
+//! The agent detects stalls, and sends its status as `Vitals`. This file only detects a hang while
+//! the node enters the job, when no vitals arrive.
 
 use std::{
     path::Path,
@@ -23,15 +24,15 @@ pub(super) const TICK: Duration = Duration::from_millis(500);
 const RETRY_BYTES: u64 = 8;
 
 pub(super) struct Silence {
-    /// The latest. There are none until the node has entered the job.
+    /// The latest vitals. `None` until the node has entered the job.
     vitals: Option<Box<Vitals>>,
     quiet: Quiet,
-    long_phase: Duration,
+    hang_limit: Duration,
     founds: bool,
-    patience: Duration,
+    print_interval: Duration,
     /// Whether this node's latest alert was `stalled`.
     is_stalled: bool,
-    /// If that was about a hang: the step and the time of the alert.
+    /// The step and the time of that alert, if it was about a hang detected here.
     hang: Option<(Option<Step>, Instant)>,
     heartbeat: heartbeat::Writer,
     started: Instant,
@@ -46,9 +47,9 @@ impl Silence {
         Self {
             vitals: None,
             quiet: Quiet::default(),
-            long_phase: timeouts.long_phase(),
+            hang_limit: timeouts.long_phase(),
             founds,
-            patience: patience(&timeouts),
+            print_interval: patience(&timeouts),
             is_stalled: false,
             hang: None,
             heartbeat,
@@ -59,10 +60,11 @@ impl Silence {
     }
 
     pub(super) fn on_vitals(&mut self, vitals: Box<Vitals>, watch: &Watch) {
-        (self.vitals, self.quiet.time) = (Some(vitals), Duration::ZERO);
+        self.vitals = Some(vitals);
+        self.quiet.time = Duration::ZERO;
         if let Some((_, since)) = self.hang.filter(|(step, _)| *step != self.step()) {
             let message =
-                format!("training has resumed after {}", clock(self.long_phase + since.elapsed()));
+                format!("training has resumed after {}", clock(self.hang_limit + since.elapsed()));
             self.on_alert(Alert { change: Change::Resumed, step: self.step(), message }, watch);
         }
     }
@@ -71,12 +73,12 @@ impl Silence {
     pub(super) fn on_alert(&mut self, alert: Alert, watch: &Watch) {
         let is_stalled = alert.change == Change::Stalled;
         self.hang.take_if(|_| !is_stalled);
-        if !(std::mem::replace(&mut self.is_stalled, is_stalled) && is_stalled) {
+        let was_stalled = std::mem::replace(&mut self.is_stalled, is_stalled);
+        if !(was_stalled && is_stalled) {
             watch.on_stall(alert, self.vitals.as_deref());
         }
     }
 
-    /// The latest that the agent has sent.
     pub(super) fn vitals(&self) -> Option<&Vitals> {
         self.vitals.as_deref()
     }
@@ -88,9 +90,9 @@ impl Silence {
     pub(super) fn tick(&mut self, watch: &Watch) {
         let elapsed = std::mem::replace(&mut self.ticked, Instant::now()).elapsed();
         let quiet = self.quiet.tick(dcp::storage::bytes_transferred(), elapsed);
-        // A joiner cannot tell a founder that hangs from one that is busy.
+        // A joining node sends no alert: it cannot tell whether the first node hangs or is busy.
         let speaks = self.founds || self.vitals.as_deref().is_some_and(Vitals::speaks);
-        if quiet > self.long_phase && speaks && !self.is_stalled {
+        if quiet > self.hang_limit && speaks && !self.is_stalled {
             let message = format!("a node has hung for {} while entering the job", clock(quiet));
             self.hang = Some((self.step(), Instant::now()));
             self.on_alert(Alert { change: Change::Stalled, step: self.step(), message }, watch);
@@ -108,7 +110,7 @@ impl Silence {
             ))
         };
         self.heartbeat.beat(line.as_deref());
-        if let Some(line) = line.filter(|_| self.printed.elapsed() >= self.patience) {
+        if let Some(line) = line.filter(|_| self.printed.elapsed() >= self.print_interval) {
             self.printed = Instant::now();
             console::out(&format!("- {line}"));
         }

@@ -1,5 +1,5 @@
-//! Whether a node that cannot start takes the job with it: schedulers end a job on exit codes 2
-//! and 3.
+//! Chooses the exit code of a node that cannot start. Schedulers end the whole job on codes 2 and
+//! 3, so a problem of one machine gets `NodeUnfit` or `Left` instead.
 
 use actors::{
     agent::{Error as AgentError, restart},
@@ -35,7 +35,7 @@ pub(super) fn exit_of(config: &Config, error: &AgentError) -> Status {
     let store = match error {
         AgentError::File { error, .. } => return exit_of_write(config, error),
         AgentError::Group(control_group::Error::Store(error)) => error,
-        // This error has only a text, so the folder is asked for the cause.
+        // This error has only a text, so open the folder again to find the cause.
         AgentError::Checkpoints(_) => {
             return match dcp::Folder::open(&config.checkpoint_folder()) {
                 Err(dcp::folder::Error::NotWritable { source, .. }) => {

@@ -1,4 +1,4 @@
-//! A job's adapters under PEFT's names.
+//! Renames a job's LoRA adapters for PEFT. An adapter consists of two factors, `A` and `B`.
 //!
 //! Where transformers fuses projections, as in Phi-3, their adapters become one of a higher rank:
 //! the `A` matrices are stacked, and the `B` matrices lie on a diagonal. All other adapters are padded
@@ -37,10 +37,10 @@ pub(in crate::command::checkpoint) fn with_peft_names<T>(
 struct UpProjections<'a> {
     adapters: &'a dyn Source,
     factors: BTreeMap<String, Tensor>,
-    /// For each weight, those that have an adapter among it and the ones that it is fused with.
+    /// For each weight, the weights of its fused projection (itself included) that have adapters.
     groups: BTreeMap<String, Vec<String>>,
-    /// The job's, and the export's.
-    own_rank: u64,
+    job_rank: u64,
+    /// The rank of the exported adapters: `job_rank` times the size of the largest group.
     rank: u64,
     tensors: Vec<Tensor>,
     /// The weight that was read last.
@@ -51,13 +51,13 @@ impl<'a> UpProjections<'a> {
     fn new(job: &Config, names: &Names, adapters: &'a dyn Source) -> Result<Self> {
         let factors =
             BTreeMap::from_iter(adapters.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
-        let (params, own_rank) = (job.outline()?.parameters(), u64::from(job.lora.r));
+        let (params, job_rank) = (job.outline()?.parameters(), u64::from(job.lora.r));
         let groups = BTreeMap::from_iter(params.iter().map(|param| {
             let mut group = names.fused_with(&param.name);
             group.retain(|weight| factors.contains_key(&factor(weight, 'B')));
             (param.name.clone(), group)
         }));
-        let rank = own_rank * groups.values().map(Vec::len).max().unwrap_or(1) as u64;
+        let rank = job_rank * groups.values().map(Vec::len).max().unwrap_or(1) as u64;
         let mut tensors = Vec::from_iter(params.iter().map(|param| {
             let shape = Vec::from_iter(param.shape.iter().map(|size| *size as u64));
             match groups[&param.name].is_empty() {
@@ -66,7 +66,7 @@ impl<'a> UpProjections<'a> {
             }
         }));
         tensors.sort_by(|a, b| a.fqn.cmp(&b.fqn));
-        Ok(Self { adapters, factors, groups, own_rank, rank, tensors, last: RefCell::default() })
+        Ok(Self { adapters, factors, groups, job_rank, rank, tensors, last: RefCell::default() })
     }
 
     fn factor(&self, weight: &str, which: char) -> Result<&Tensor, convert::Error> {
@@ -74,7 +74,7 @@ impl<'a> UpProjections<'a> {
         self.factors.get(&name).ok_or(convert::Error::Missing(name))
     }
 
-    /// Copies what a `region` of a larger matrix has of a factor, which lies `at` this place in it.
+    /// Reads `region` of a larger float32 matrix that contains `factor` at the offsets `at`.
     fn place(
         &self,
         factor: &Tensor,
@@ -117,14 +117,13 @@ impl Source for UpProjections<'_> {
         let group = self.groups.get(&weight.fqn).into_iter().flatten();
         match (0..).zip(group).find(|(_, name)| **name == weight.fqn) {
             Some((index, name)) => {
-                self.place(self.factor(name, 'B')?, [0, index * self.own_rank], region, into)
+                self.place(self.factor(name, 'B')?, [0, index * self.job_rank], region, into)
             }
             None => Ok(()),
         }
     }
 }
 
-/// The adapters under PEFT's names.
 struct Peft<'a> {
     model: &'a UpProjections<'a>,
     renamed: &'a dyn Source,
@@ -142,7 +141,7 @@ impl<'a> Peft<'a> {
     fn new(model: &'a UpProjections<'a>, renamed: &'a dyn Source) -> Result<Self, convert::Error> {
         let mut peft = Self { model, renamed, tensors: BTreeMap::new(), modules: Vec::new() };
         for b in renamed.tensors().into_iter().filter(|tensor| tensor.dtype == Dtype::F32) {
-            // Reading an element shows which of our weights this is.
+            // Reading one element sets `model.last`, which reveals the weight's original name.
             renamed.read(&b, &Region::whole(&[1, 1]), &mut [0; 4])?;
             let group = &model.groups[&model.last.take()];
             let inputs = model.factor(&group[0], 'A')?.shape[1];
@@ -174,7 +173,7 @@ impl Source for Peft<'_> {
             Origin::Stacked(group) => {
                 into.fill(0);
                 (0..).zip(*group).try_for_each(|(index, weight)| {
-                    let at = [index * self.model.own_rank, 0];
+                    let at = [index * self.model.job_rank, 0];
                     self.model.place(self.model.factor(weight, 'A')?, at, region, into)
                 })
             }

@@ -1,4 +1,4 @@
-//! The rows of trained tokens in PEFT's format, which holds them whole rather than as differences.
+//! Exports the embedding rows that a LoRA job trains. PEFT stores them whole, not as differences.
 
 use config::Config;
 use dcp::{
@@ -14,7 +14,7 @@ pub(super) fn trained(job: &Config) -> Vec<usize> {
     job.extensions().ok().and_then(|it| it.lora).map(|lora| lora.tokens).unwrap_or_default()
 }
 
-/// PEFT's `adapters`, and the rows of these `ids` in the merged `model`.
+/// A tensor source with the `adapters`, plus the rows of the token `ids` in the merged `model`.
 pub(super) struct WithTokens<'a> {
     pub(super) adapters: &'a dyn Source,
     pub(super) model: Option<Box<dyn Source>>,

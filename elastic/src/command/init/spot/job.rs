@@ -1,4 +1,4 @@
-//! What a job needs on a rented machine: its arguments, local files and bucket prefixes.
+//! Collects what a job of `elastic init --spot` needs on its nodes: arguments, files and URLs.
 
 use std::{
     collections::BTreeSet,
@@ -177,7 +177,7 @@ fn read(file: &str, overrides: &[String]) -> Result<Config> {
     };
     match config {
         Some(config) => Ok(config),
-        // This names the invalid argument.
+        // A full load gives the error that names the invalid argument.
         None => Ok(Config::load(Some(path), overrides)?),
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     exit::Exit,
 };
 
-/// Covers the boot, and the download and conversion of a 70B model.
+/// The default time limit without a step. It covers the boot, download and conversion of 70B.
 const STALL_MINUTES: u32 = 120;
 /// The fleets have no RDMA, so the default of `elastic plan` would be far too high.
 const GBIT: f64 = 25.0;
@@ -167,7 +167,7 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<String> {
     ))
 }
 
-/// Reads the plan's table, whose columns are aligned to the right.
+/// The minimum of the plan's "node hours" column, which ends where "GPU hours" begins.
 fn fewest_node_hours(plan: &str) -> Option<f64> {
     let end = plan.lines().next()?.find("  GPU hours")?;
     let rows = plan.lines().take_while(|line| !line.is_empty());

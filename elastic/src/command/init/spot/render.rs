@@ -1,4 +1,4 @@
-//! Fills the templates. A value from the user is quoted here, for the shell or as JSON for YAML.
+//! Fills the templates of `elastic init --spot`. Users' values are quoted for the shell or YAML.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ impl Values {
         self.0.insert(name, value.to_string());
     }
 
-    /// In one pass, so that a value is never read as a template.
+    /// Substitutes in one pass, so that a value is never read as a template.
     fn fill(&self, template: &str) -> String {
         let parts = template.split("@@").enumerate();
         parts.map(|(index, part)| if index % 2 == 0 { part } else { &self.0[part] }).collect()
@@ -149,7 +149,7 @@ fn set_permissions(
     Ok(())
 }
 
-/// It follows from the checkpoint folder, so that a job has one stack however often it is written.
+/// The name depends only on the checkpoint folder, so regenerated files address the same stack.
 fn fleet_name(checkpoints: &str) -> String {
     let run = checkpoints.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     let run = String::from_iter(run.chars().filter(char::is_ascii_alphanumeric).take(16));

@@ -1,4 +1,4 @@
-//! Notices from the instance metadata services of AWS, Google Cloud and Azure.
+//! Polls the instance metadata service of AWS, Google Cloud or Azure for a preemption notice.
 
 use std::{sync::Arc, time::Duration};
 
@@ -169,7 +169,7 @@ impl Metadata {
         }
         let InstanceAction { action, time } = response.json()?;
         let longest = if action == "hibernate" { Duration::ZERO } else { AWS_NOTICE };
-        let time_left = parse_time(&time).map(|left| left.min(longest));
+        let time_left = parse_time_left(&time).map(|left| left.min(longest));
         Ok(Some(Notice { what: format!("AWS: {action}"), time_left }))
     }
 
@@ -186,7 +186,7 @@ impl Metadata {
         }
     }
 
-    /// A live migration keeps the machine's memory. A proxy for containers may lack the key.
+    /// A live migration is no notice, as it keeps the memory. A container's proxy may lack the key.
     async fn gcp_maintenance(&self) -> Result<Option<Notice>> {
         let path = "computeMetadata/v1/instance/maintenance-event";
         let response = self.request(Method::GET, path, GCP_HEADER).await?;
@@ -196,7 +196,7 @@ impl Metadata {
         Ok(stops.then(|| Notice { what: "GCP: host maintenance".into(), time_left }))
     }
 
-    /// The list includes the events of neighboring machines. A freeze keeps the machine's memory.
+    /// Skips the events of neighboring machines, and `Freeze`, which keeps the machine's memory.
     async fn azure(&mut self) -> Result<Option<Notice>> {
         let header = Some(("Metadata", "true"));
         if self.azure_name.is_none() {
@@ -211,11 +211,11 @@ impl Metadata {
             let is_ours = event.resources.iter().any(|other| other.eq_ignore_ascii_case(name));
             let stops = match event.event_type.as_str() {
                 "Preempt" | "Terminate" => true,
-                // One that has started is still listed when the machine is back.
+                // Skip an event that has started: it is still listed when the machine is back.
                 "Reboot" | "Redeploy" => !event.not_before.is_empty(),
                 _ => false,
             };
-            let time_left = Some(parse_time(&event.not_before).unwrap_or_default());
+            let time_left = Some(parse_time_left(&event.not_before).unwrap_or_default());
             (is_ours && stops)
                 .then(|| Notice { what: format!("Azure: {}", event.event_type), time_left })
         });
@@ -263,7 +263,7 @@ impl Response {
     }
 }
 
-fn parse_time(text: &str) -> Option<Duration> {
+fn parse_time_left(text: &str) -> Option<Duration> {
     let time =
         OffsetDateTime::parse(text, &Rfc3339).or_else(|_| OffsetDateTime::parse(text, &Rfc2822));
     time.ok().map(time_until)

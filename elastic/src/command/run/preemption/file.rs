@@ -1,4 +1,4 @@
-//! A notice as a file that some other program creates.
+//! `preemption_notice = "file:PATH"`: another program creates the file, with an optional deadline.
 
 use std::{io, path::Path, time::Duration};
 
@@ -31,7 +31,7 @@ pub(super) async fn poll(path: &Path) -> Result<Option<Notice>> {
 
 fn time_left(text: &str) -> Option<Duration> {
     match text.parse() {
-        // Seconds count from each poll, so a larger number would never come close.
+        // The seconds count anew at each poll, so a notice beyond `HORIZON` would never fire.
         Ok(seconds) => Some(Duration::try_from_secs_f64(seconds).ok()?.min(super::HORIZON)),
         Err(_) => OffsetDateTime::parse(text, &Rfc3339).ok().map(time_until),
     }

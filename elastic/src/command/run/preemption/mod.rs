@@ -20,8 +20,7 @@ use crate::console;
 use cloud::{Metadata, Provider};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a signal waits for one more poll.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
+const SIGNAL_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maintenance may be announced days ahead. The node trains until it is this close.
 const HORIZON: Duration = Duration::from_secs(15 * 60);
@@ -110,13 +109,13 @@ impl Source {
     }
 }
 
-/// What a signal asks for. A cloud may send it together with its notice, so this polls once more
-/// (STOP-4). The deadline follows from [`Source::watch`].
+/// The stop request (`Wish`) for a signal. A cloud may send the signal together with its notice, so
+/// this polls once more (STOP-4). [`Source::watch`] supplies the deadline later.
 pub(super) async fn on_signal(source: Option<&Source>, preempted: &OnceLock<()>) -> Wish {
     // The watcher's own request may hang, so this one does not wait for it.
     if preempted.get().is_none()
         && let Some(mut source) = source.cloned()
-        && let Ok(Ok(Some(_))) = tokio::time::timeout(LOOK_TIMEOUT, source.poll()).await
+        && let Ok(Ok(Some(_))) = tokio::time::timeout(SIGNAL_POLL_TIMEOUT, source.poll()).await
     {
         preempted.get_or_init(|| ());
     }

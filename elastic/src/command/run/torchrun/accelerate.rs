@@ -23,7 +23,7 @@ pub(crate) fn command() -> clap::Command {
         ))
 }
 
-/// Becomes Python, unless `arguments` lack the word `launch`.
+/// Replaces this process with `accelerate_launch.py`. It returns only on an error.
 pub(crate) fn exec(arguments: &[String]) -> Exit {
     if !arguments.iter().any(|argument| argument == "launch") {
         let advice = match arguments.first().filter(|word| !word.starts_with('-')) {

@@ -9,7 +9,7 @@ import os
 import sys
 from typing import Any, NoReturn
 
-# Accelerate gives a single process none of these, and would take it for a rank.
+# Unset for a single process, which Accelerate would otherwise take for a distributed rank.
 RANK_VARIABLES = """
     RANK LOCAL_RANK GROUP_RANK ROLE_RANK ROLE_NAME WORLD_SIZE LOCAL_WORLD_SIZE GROUP_WORLD_SIZE
     ROLE_WORLD_SIZE MASTER_ADDR MASTER_PORT TORCHELASTIC_RUN_ID TORCH_NCCL_ASYNC_ERROR_HANDLING

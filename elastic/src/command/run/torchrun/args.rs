@@ -21,7 +21,7 @@ use super::torch;
 const GRACE: Duration = Duration::from_secs(30);
 const GRACE_VARIABLE: &str = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT";
 
-/// They configure parts of torchrun's agent that have no equivalent.
+/// These variables configure parts of torchrun's agent that elastic does not have.
 const IGNORED_VARIABLES: [&str; 4] = [
     "TORCH_ELASTIC_EXIT_BARRIER_TIMEOUT",
     "TORCHELASTIC_ENABLE_FILE_TIMER",
@@ -180,7 +180,7 @@ pub struct TorchrunArgs {
 }
 
 impl TorchrunArgs {
-    /// Returns the flags and variables that have no effect.
+    /// Refuses invalid flags. Returns the flags and variables that have no effect.
     pub(super) fn check(&self) -> Result<Vec<&'static str>> {
         let (min, max) = self.nnodes;
         if let Some(name) = self.logs_specs.as_ref().filter(|name| *name != "default") {

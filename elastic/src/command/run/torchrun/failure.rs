@@ -52,7 +52,7 @@ impl Failure {
         }
     }
 
-    /// Empty without an error file.
+    /// The end of the traceback. Empty without an error file.
     pub(super) fn traceback(&self) -> String {
         let stack = self.data["message"]["extraInfo"]["py_callstack"].as_str();
         let text = stack.or(self.message()).unwrap_or_default().trim_end();

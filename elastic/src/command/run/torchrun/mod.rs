@@ -51,7 +51,7 @@ use crate::{
 
 /// The supervisors learn of a signal at their next vote, so the script's grace period begins up to
 /// this much later.
-const VOTE: Duration = Duration::from_secs(5);
+const MAX_VOTE_DELAY: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(args: TorchrunArgs) -> Result<Exit> {
     if let Some(shell) = args.print_completion {
@@ -171,7 +171,7 @@ async fn serve(
     }
 }
 
-/// The script gets its grace period first, because a node that has left kills its worker.
+/// Has the supervisor signal the script, and waits: a node that leaves kills its worker.
 async fn end_script(signal: Signal, folder: &Path, grace: Duration) {
     if fs::write(folder.join(supervisor::SIGNAL), signal.as_str()).is_ok() {
         let exited = async {
@@ -179,7 +179,7 @@ async fn end_script(signal: Signal, folder: &Path, grace: Duration) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let _ = tokio::time::timeout(grace + VOTE, exited).await;
+        let _ = tokio::time::timeout(grace + MAX_VOTE_DELAY, exited).await;
     }
 }
 

@@ -73,7 +73,7 @@ impl Node {
             None => IpAddr::from([0_u8; 4]),
         };
         let address = master.map(str::to_owned).or(args.local_addr.clone());
-        // Part of the job's identity, so that a job refuses the nodes of another.
+        // The seed is part of a job's identity, so this makes it refuse another job's nodes.
         let identity = crc32c::crc32c(format!("{}:{port}", args.rdzv_id).as_bytes());
 
         let mut overrides = vec![
@@ -116,7 +116,7 @@ impl Node {
         }
         options.difference = |_, _| OTHER_JOB.into();
         if let Some(join) = rendezvous.join {
-            // A node gives up after six of these.
+            // A node gives up after six join timeouts, which must outlast the user's limit.
             options.timeouts.join = options.timeouts.join.max(join / 5);
         }
         if endpoint.is_none() && rendezvous.store.is_none() && args.rdzv_id == "none" {
@@ -173,7 +173,7 @@ fn resolve(host: &str) -> Option<IpAddr> {
     Some((host, 0).to_socket_addrs().ok()?.next()?.ip())
 }
 
-/// Nodes on one machine are HOST, HOST-1, and so on.
+/// Locks the first free name of HOST, HOST-1, and so on. Returns its index, the name and the lock.
 fn claim_name(dump: &Path, host: &NodeId) -> io::Result<(u32, String, File)> {
     fs::create_dir_all(dump)?;
     let mut index = 0;
@@ -188,7 +188,7 @@ fn claim_name(dump: &Path, host: &NodeId) -> io::Result<(u32, String, File)> {
     }
 }
 
-/// The text of the first node that arrives. The file is readable by its user only.
+/// Writes `text` to a private file, unless another node was first. Returns the file's content.
 fn first_written(folder: &Path, name: &str, text: &str) -> io::Result<String> {
     let (path, mut draft) = (folder.join(name), NamedTempFile::new_in(folder)?);
     draft.write_all(text.as_bytes())?;

@@ -28,7 +28,7 @@ pub(super) struct Console {
 }
 
 impl Console {
-    /// Also keeps the script from inheriting the descriptors that came from the agent.
+    /// Takes the agent's streams, and keeps the script from inheriting the agent's descriptors.
     pub(super) fn inherit() -> Option<Self> {
         let lists = [CONSOLE, AGENT_FD, LIFELINE_FD].map(|name| env::var(name).unwrap_or_default());
         let fds: Vec<i32> = lists.join(",").split(',').filter_map(|fd| fd.parse().ok()).collect();
@@ -40,7 +40,7 @@ impl Console {
         }
     }
 
-    /// In one write, so that the script's output does not split it.
+    /// Prints a line in one write, so that the script's output does not split it.
     pub(super) fn say(&self, text: &str) {
         let _ = (&self.stderr).write_all(format!("{text}\n").as_bytes());
     }
@@ -136,7 +136,7 @@ pub(super) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Two commas stand for one.
+/// Splits `list` at commas. Two commas in a row stand for a literal comma.
 fn split_filters(list: &str) -> Vec<String> {
     let list = list.replace(",,", "\0");
     list.split(',').filter(|_| !list.is_empty()).map(|item| item.replace('\0', ",")).collect()

@@ -40,6 +40,7 @@ record(runpy.run_path)(sys.argv[0], run_name='__main__')";
 /// What a node tells the others before the script starts.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Peer {
+    /// Nodes are ranked by `--node-rank`, and then by their rank in the mesh.
     pub(super) order: (u32, usize),
     pub(super) processes: u32,
     pub(super) role: String,
@@ -47,7 +48,7 @@ pub(super) struct Peer {
     pub(super) intent: Intent,
 }
 
-/// The greatest one of all nodes decides.
+/// Whether a node wants to start the script. The maximum over all nodes decides.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Intent {
     /// The last call for further nodes is still open.
@@ -84,8 +85,9 @@ pub(super) struct Processes {
 
 impl Processes {
     pub(super) fn start(launch: &Launch, console: &Console, attempt: &Attempt) -> io::Result<Self> {
-        let (args, Attempt { peers, index, port, restarts }) = (&launch.args, *attempt);
-        // It inherits the supervisor's ignored signals.
+        let args = &launch.args;
+        let Attempt { peers, index, port, restarts } = *attempt;
+        // The guard inherits the supervisor's ignored signals.
         let mut guard = Command::new("/bin/sh");
         let script = "trap '' TERM; read line; kill -9 0";
         guard.args(["-c", script]).stdin(Stdio::piped()).process_group(0);
@@ -98,7 +100,7 @@ impl Processes {
             let rank = count(&peers[..index], true) + local;
             let output = Output::new(args, restarts, local, rank)?;
             let error_file = output.error_file();
-            // A membership change does not begin a new attempt.
+            // Remove a stale error file: a membership change reuses the attempt's folder.
             let _ = error_file.as_ref().map(fs::remove_file);
             let numbers = [
                 ("RANK", rank),
@@ -130,7 +132,7 @@ impl Processes {
         Ok(processes)
     }
 
-    /// Whether all have exited with code 0. The error is the first one that failed.
+    /// Whether all ranks have exited with code 0. The error is the rank that failed first.
     pub(super) fn have_succeeded(&mut self) -> Result<bool, Failure> {
         let (mut all, mut failures) = (true, Vec::new());
         for Rank { number, child, error_file } in &mut self.ranks {
@@ -189,7 +191,7 @@ impl Drop for Processes {
     fn drop(&mut self) {
         self.signal(Signal::SIGKILL);
         for child in self.ranks.iter_mut().map(|rank| &mut rank.child).chain([&mut self.guard]) {
-            // It may have left the group.
+            // Kill each child too, because it may have left the process group.
             let _ = (child.kill(), child.wait());
         }
         wait_until(Duration::from_secs(1), || self.tees.iter().all(JoinHandle::is_finished));

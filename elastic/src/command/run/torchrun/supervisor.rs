@@ -1,7 +1,8 @@
-//! The worker of `elastic torchrun`: a trainer whose step is to watch the script for a second.
+//! The worker of `elastic torchrun`. It implements `Trainer` to get elastic's membership handling,
+//! but each step only starts the script or watches it for a second.
 //!
 //! Nodes vote on the state of their processes. A vote needs every node, so a script that exits
-//! because a node was lost is never counted as a failure. Leases fence it like any other rank.
+//! because a node was lost never counts as a failure. Leases fence this worker like any rank.
 
 use std::{
     fs, io,
@@ -61,16 +62,16 @@ pub(super) struct Launch {
     pub(super) grace: Duration,
 }
 
-/// A ballot. The verdict is the greatest one.
+/// A node's vote on its processes. The maximum over all nodes is the step's verdict.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Status {
     Succeeded,
     Running,
-    /// When, how, and the traceback. The earliest failure is the likeliest cause of the others.
+    /// The time, reason and traceback. The earliest failure wins, as the likeliest root cause.
     Failed(std::cmp::Reverse<u64>, String, String),
     Leaving,
-    /// No restart is left. The end of the job kills its workers, so it takes this further vote,
-    /// which follows every node's grace period.
+    /// No restart is left. Ending the job kills its workers, so this extra vote first lets every
+    /// node's grace period pass.
     GaveUp(String),
 }
 
@@ -85,7 +86,7 @@ struct Supervisor {
     /// The kind of the fatal error that is being returned.
     failure: FailureKind,
     /// The next step starts the script, on every node.
-    starts: bool,
+    must_start: bool,
     /// When the last call for further nodes ends. Only the first start has a long one.
     last_call: Option<Instant>,
     processes: Option<Processes>,
@@ -124,7 +125,7 @@ impl Factory for SupervisorFactory {
             step: None,
             restarts: 0,
             failure: FailureKind::Other,
-            starts: true,
+            must_start: true,
             last_call: None,
             processes: None,
             reservation: None,
@@ -176,7 +177,7 @@ impl Supervisor {
         let mut peers = all_gather(mesh, &own, deadline)?;
         if peers.iter().map(|peer| peer.intent).max() != Some(Intent::Start) {
             std::thread::sleep(10 * POLL);
-            self.starts = true;
+            self.must_start = true;
             return Ok(Status::Running);
         }
         self.last_call = Some(Instant::now());
@@ -285,7 +286,7 @@ impl Trainer for Supervisor {
     }
 
     fn enter(&mut self, _: Token, _: u32, _: u32, _: &Shares) -> Result<()> {
-        self.starts = true;
+        self.must_start = true;
         Ok(())
     }
 
@@ -295,8 +296,8 @@ impl Trainer for Supervisor {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>> {
-        let starts = std::mem::take(&mut self.starts);
-        let status = if starts { self.start(mesh, deadline) } else { self.watch(abort) }?;
+        let must_start = std::mem::take(&mut self.must_start);
+        let status = if must_start { self.start(mesh, deadline) } else { self.watch(abort) }?;
         Ok(codec::encode(&match &self.gave_up {
             Some(why) => Status::GaveUp(why.clone()),
             None if self.signal().is_some() => Status::Leaving,
@@ -317,7 +318,7 @@ impl Trainer for Supervisor {
         match &status {
             Status::Failed(_, why, traceback) => {
                 self.on_failure(why, traceback);
-                self.starts = true;
+                self.must_start = true;
                 if self.launch.args.min_growth > 0 {
                     self.last_call = Some(Instant::now() + STANDBY_CALL);
                 }

@@ -30,13 +30,13 @@ pub(super) fn url_in(variable: &str) -> Result<Option<Url>> {
 /// A client that is created by its first request: most nodes never send one.
 #[derive(Default)]
 pub(super) struct Http {
-    made: Option<(Client, Runtime)>,
+    client: Option<(Client, Runtime)>,
     tls: Tls,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Tls {
-    /// They replace the system's root certificates.
+    /// Certificates that replace the system's root certificates.
     pub(super) authorities: Option<Vec<Certificate>>,
     pub(super) identity: Option<Identity>,
     pub(super) is_insecure: bool,
@@ -44,7 +44,7 @@ pub(super) struct Tls {
 
 impl Http {
     pub(super) fn with(tls: Tls) -> Self {
-        Self { made: None, tls }
+        Self { client: None, tls }
     }
 
     /// Sends the request that `build` makes for `url`. Returns the status and the JSON body, or
@@ -54,11 +54,11 @@ impl Http {
         url: &Url,
         build: impl FnOnce(&Client, Url) -> RequestBuilder,
     ) -> Result<(StatusCode, Value), Failure> {
-        let (client, runtime) = match &mut self.made {
-            Some(made) => made,
+        let (client, runtime) = match &mut self.client {
+            Some(client) => client,
             empty => {
-                let made = create(url, self.tls.clone());
-                empty.insert(made.map_err(|error| Failure::Transient(describe(error)))?)
+                let client = create(url, self.tls.clone());
+                empty.insert(client.map_err(|error| Failure::Transient(describe(error)))?)
             }
         };
         let request = build(client, url.clone()).header(CONTENT_TYPE, "application/json");

@@ -82,7 +82,7 @@ impl AfterCheckpoint {
         Ok((client, closer))
     }
 
-    /// Returns `None` if this node's exit cut it short.
+    /// Runs the command for `checkpoint`. `None` if this node's exit cut it short.
     fn run(&self, checkpoint: &Checkpoint, status: &Status) -> Option<TaskResult> {
         let step = checkpoint.position.step;
         let mut child = match self.spawn(checkpoint.job, &checkpoint.path, step) {
@@ -117,7 +117,7 @@ impl AfterCheckpoint {
         command.spawn().with_context(|| format!("cannot start {program}"))
     }
 
-    /// `None` if this node exits first.
+    /// Waits for the command, and kills it at its timeout. `None` if this node exits first.
     fn wait(&self, child: &mut Child, step: u64, status: &Status) -> Result<Option<ExitStatus>> {
         let (began, limit) = (Instant::now(), self.config.checkpoint.command_timeout_s);
         let mut next_line = Duration::from_secs(1);

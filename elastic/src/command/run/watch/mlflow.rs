@@ -214,7 +214,7 @@ impl Sink for Mlflow {
     }
 }
 
-/// A run comes with the latest point of each metric. Other programs may log their own to it.
+/// The latest loss point that the server has in `run`. Other metrics may be other programs'.
 fn latest(run: &Value) -> Option<Mark> {
     let integer = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
     let metrics = run["data"]["metrics"].as_array()?.iter();

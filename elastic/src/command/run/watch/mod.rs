@@ -50,7 +50,7 @@ use super::signals::Received;
 /// How long a node that exits waits for its destinations, and how long if the job has finished.
 pub(super) const FLUSH: Duration = Duration::from_secs(10);
 const LAST_FLUSH: Duration = Duration::from_secs(60);
-/// The time to kill a command that is still running then.
+/// The time allowed for killing a command that is still running after that wait.
 const GRACE: Duration = Duration::from_millis(200);
 
 /// How long a node may take to exit after the job has finished, beyond the usual.
@@ -72,7 +72,7 @@ pub(super) struct Watch(Arc<Mutex<Destinations>>);
 
 struct Destinations {
     node: NodeId,
-    /// What people call the job.
+    /// The job's name in trackers and alerts.
     name: String,
     alerts: Option<Alerts>,
     command: Option<Closer>,
@@ -146,19 +146,19 @@ impl Watch {
         }
     }
 
-    /// Takes the console's line about a failure.
+    /// Sends the console's line about a failure as an alert.
     pub(super) fn on_incident(&self, event: &'static str, message: String, state: &JobState) {
         if let Some(alerts) = &self.lock().alerts {
             alerts.on_incident(event, message, state);
         }
     }
 
-    /// Takes figures of rank 0, by TensorBoard's tags.
+    /// Logs rank 0's metrics, named by their TensorBoard tags, to the trackers.
     pub(super) fn log(&self, step: u64, values: Vec<(&'static str, f64)>, state: &JobState) {
         self.lock().log(step, values, state);
     }
 
-    /// Takes a committed event.
+    /// Sends any alert for `event`, and stops logging if rank 0 has moved to another node.
     pub(super) fn on_event(&self, event: &Event, state: &JobState, leads: bool) {
         let to = &mut *self.lock();
         to.alerts.iter().for_each(|alerts| alerts.on_event(event, state, leads));
@@ -170,7 +170,7 @@ impl Watch {
         }
     }
 
-    /// Takes the end of the agent.
+    /// Tells the trackers how the job has ended.
     pub(super) fn on_end(&self, ended: &Ended) {
         let to = &mut *self.lock();
         to.has_finished = ended.outcome == Outcome::Finished;
@@ -244,7 +244,7 @@ impl Destinations {
         self.mlflow.iter().for_each(|mlflow| mlflow.push(entry.clone()));
     }
 
-    /// Each with the time for which an exit waits.
+    /// The `Closer` of each destination, and how long an exiting node waits for it.
     fn closers(&self) -> Vec<(Closer, Duration)> {
         let limit = |if_finished| if self.has_finished { if_finished } else { FLUSH };
         let command = self.command.iter().map(|it| (it.clone(), limit(self.time_to_finish)));
@@ -267,7 +267,7 @@ fn name(config: &Config, dump_folder: &Path) -> String {
     name.as_str().unwrap_or_default().to_owned()
 }
 
-/// Appends a child's output to a file, and keeps the node's secrets and its role from it.
+/// Appends a child's output to `log`, and removes the node's secrets and role from its environment.
 fn log_to<'a>(command: &'a mut Command, log: &Path) -> &'a mut Command {
     let open = || File::options().create(true).append(true).open(log);
     let output = || open().map_or(Stdio::null(), Stdio::from);

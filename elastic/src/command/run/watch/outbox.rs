@@ -16,7 +16,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// A destination. It may block.
 pub(super) trait Sink: Send + 'static {
     type Item: Send + 'static;
-    /// The destination and its items, in warnings.
+    /// What warnings call the destination and its items, such as `("MLflow", "points")`.
     const NAMES: (&'static str, &'static str);
     /// With more items waiting, the oldest is dropped.
     const CAPACITY: usize;
@@ -101,7 +101,7 @@ impl Status {
 
 /// The producer's end.
 pub(super) struct Outbox<S: Sink> {
-    /// Locked only while the flags are.
+    /// Lock `status.flags` before this.
     items: Arc<Mutex<VecDeque<S::Item>>>,
     status: Arc<Status>,
 }
@@ -123,7 +123,7 @@ impl<S: Sink> Outbox<S> {
         Ok(Self { items, status: Closer::spawn(S::NAMES, run)?.status })
     }
 
-    /// Never waits for the sink.
+    /// Queues `item` without waiting. If the queue is full, it drops the oldest item.
     pub(super) fn push(&self, item: S::Item) {
         let mut flags = lock(&self.status.flags);
         if flags.stage > Stage::Open {
@@ -132,11 +132,12 @@ impl<S: Sink> Outbox<S> {
         let mut items = lock(&self.items);
         items.push_back(item);
         let is_full = items.len() > S::CAPACITY && items.pop_front().is_some();
-        let is_news = is_full && !std::mem::replace(&mut flags.overflows, true);
-        (flags.waiting, flags.dropped) = (items.len(), flags.dropped + u64::from(is_full));
+        let is_first_overflow = is_full && !std::mem::replace(&mut flags.overflows, true);
+        flags.waiting = items.len();
+        flags.dropped += u64::from(is_full);
         drop((items, flags));
         self.status.changed.notify_all();
-        if is_news {
+        if is_first_overflow {
             let (name, items) = S::NAMES;
             warn(&format!("{name} is {} {items} behind: the oldest are dropped", S::CAPACITY));
         }
@@ -234,10 +235,8 @@ impl Closer {
         let lost = flags.dropped + (flags.waiting + flags.in_flight) as u64;
         drop(flags);
         if lost > 0 {
-            warn(&format!(
-                "{}: {} that failed or were dropped: {lost}",
-                self.names.0, self.names.1
-            ));
+            let (name, items) = self.names;
+            warn(&format!("{name}: {items} that failed or were dropped: {lost}"));
         }
     }
 }

@@ -1,7 +1,7 @@
-//! How far a tracker's run has come, so that redone steps are not logged again: neither tracker
-//! can delete a point.
+//! Remembers the latest point of an MLflow or W&B run, so that steps redone after a rollback are
+//! not logged again: neither tracker can delete a point.
 //!
-//! The server knows best. A file in the dump folder stands in if it does not say, as when offline.
+//! The server's answer takes precedence. A file in the dump folder is the fallback, as offline.
 
 use std::{fs, path::PathBuf};
 
@@ -35,14 +35,15 @@ impl Shown {
         let stored = fs::read(&self.file)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<(String, Mark)>(&bytes).ok());
-        // What was sent may not have arrived.
+        // Ignore the file if the server has another step: points that were sent may be lost.
         let stored = stored
             .filter(|(of, mark)| of == run && latest.is_none_or(|latest| latest.step == mark.step));
-        (self.run, self.latest) = (run.into(), latest.max(stored.map(|(_, mark)| mark)));
+        self.run = run.into();
+        self.latest = latest.max(stored.map(|(_, mark)| mark));
     }
 
-    /// Returns whether the point is new. One from before the latest is not redone but late: it has
-    /// waited out an outage on the previous node with rank 0.
+    /// Returns whether to log `point`. An earlier step with an earlier time was not redone, but
+    /// delayed by an outage on rank 0's previous node, so it is logged too.
     pub(super) fn insert(&mut self, point: &Point) -> bool {
         let is_validation = point.values.iter().any(|(tag, _)| *tag == VALIDATION);
         let mark = Mark { step: point.step, is_validation, at_ms: point.at.0 / 1000 };
@@ -57,7 +58,7 @@ impl Shown {
         }
     }
 
-    /// Call it once the points are delivered. A failure only costs repeated points.
+    /// Saves the latest mark, after the points are delivered. A failure only repeats points.
     pub(super) fn store(&self) {
         let draft = self.file.with_extension("draft");
         let json = serde_json::json!([self.run, self.latest]);

@@ -29,7 +29,7 @@ pub(super) struct Point {
     pub(super) step: u64,
     /// On the job's clock.
     pub(super) at: Timestamp,
-    /// By TensorBoard's tags.
+    /// The metrics, named by their TensorBoard tags.
     pub(super) values: Vec<(&'static str, f64)>,
 }
 
@@ -58,7 +58,7 @@ impl Run {
     }
 }
 
-/// A number for JSON, which has no others than finite ones. Python and protobuf read these strings.
+/// JSON has only finite numbers, so others become strings that Python and protobuf can read.
 pub(super) fn number(value: f64) -> Value {
     match value {
         f64::INFINITY => json!("Infinity"),

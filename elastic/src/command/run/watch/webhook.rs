@@ -50,7 +50,7 @@ impl Alert {
         Self { event, job: state.spec.job.to_string(), step: step.0, condition, message }
     }
 
-    /// An agent may have something to say before its first vitals.
+    /// An alert from the agent, which has no `vitals` (status report) before it enters the job.
     fn of_agent(event: &'static str, message: String, vitals: Option<&Vitals>) -> Self {
         match vitals {
             Some(vitals) => {
@@ -69,7 +69,7 @@ impl Alert {
 }
 
 impl Alerts {
-    /// None unless the variable is set.
+    /// `None` unless [`URL`] is set.
     pub(super) fn start(name: &str, node: &str) -> Result<Option<Self>> {
         let Some(url) = url_in(URL)? else { return Ok(None) };
         let (name, node) = (name.to_owned(), node.to_owned());
@@ -106,7 +106,7 @@ impl Alerts {
         }
     }
 
-    /// The job ends on this node without a commit that says so.
+    /// Reports a failure that only this node has seen, and that has no committed event.
     pub(super) fn on_local_failure(&self, why: &str, state: &JobState) {
         let alert = Alert::new("failed", format!("the job failed: {why}"), state);
         self.outbox.push(Alert { condition: Condition::Failed, ..alert });
@@ -170,7 +170,7 @@ impl Alerts {
             | Event::NodeHeldBack { .. }
             | Event::NodePreempted { .. }
             | Event::NodeLeaving { .. }
-            // These two go with the console's lines.
+            // `Planned` and `Resumed` are reported through `on_incident`.
             | Event::Planned { .. }
             | Event::Resumed { .. }
             | Event::Sealed { .. }
@@ -183,7 +183,7 @@ impl Alerts {
     }
 }
 
-/// What has been reported of the storage errors, which are not replicated.
+/// Debounces the alerts about storage errors, which are not in the replicated job state.
 #[derive(Default)]
 struct Storage {
     fails: bool,
