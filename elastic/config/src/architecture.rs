@@ -1,4 +1,4 @@
-//! From the `[model]` keys for experts and attention to what the engine computes.
+//! Derives a built-in model's experts and attention variants from its flavor and `[model]` keys.
 
 use anyhow::{Context, Result, bail};
 use hub::weights;
@@ -17,7 +17,7 @@ impl Config {
     pub fn description(&self) -> Result<Pretrained> {
         let shape = self.shape()?;
         let mut keys = Features::of(&shape, self.training.seq_len as usize).keys();
-        let written = self.written_features();
+        let written = self.explicit_features();
         keys.extend(written.iter().map(|(key, value)| (key.clone(), json!(value))));
         let features: Features = serde_json::from_value(keys.into())?;
         let is_unset = |switch: &&str| written.iter().all(|(key, _)| key != switch);
@@ -40,7 +40,7 @@ impl Config {
         Ok(extensions)
     }
 
-    fn written_features(&self) -> Vec<(String, Value)> {
+    fn explicit_features(&self) -> Vec<(String, Value)> {
         let written = |(name, _): (String, _)| {
             let value = (Key::find(&format!("model.{name}"))?.get)(self);
             (value != Value::Unset).then_some((name, value))
@@ -48,10 +48,9 @@ impl Config {
         Features::default().keys().into_iter().filter_map(written).collect()
     }
 
-    /// Checks the keys for experts and attention against the other keys.
     pub(super) fn check_architecture(&self) -> Result<()> {
         if self.is_foreign() {
-            let Some((key, _)) = self.written_features().into_iter().next() else { return Ok(()) };
+            let Some((key, _)) = self.explicit_features().into_iter().next() else { return Ok(()) };
             bail!("model.{key} is for built-in models, and {} is not one", self.model.name.0);
         }
         if let Some(step) = self.model.load_balance_coeff
@@ -74,7 +73,7 @@ impl Resolved {
     /// Applies the flavor's attention mask, and warns of an export that will be inexact.
     pub(super) fn complete_architecture(&mut self) -> Result<()> {
         let config = &self.config;
-        // A fault of the model itself is reported later.
+        // An invalid model is reported later.
         let Ok(shape) = config.shape() else { return Ok(()) };
         let Ok(family) = Family::named(&shape.name) else { return Ok(()) };
         let is_balanced = config.moe().is_some_and(|moe| moe.load_balance_coeff.is_some());

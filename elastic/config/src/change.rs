@@ -1,5 +1,4 @@
-//! What a changed key means for a job that is restarted (RES-2): it takes effect, or it is
-//! refused by name.
+//! Decides whether a restart may change a key (RES-2). `job` is always the stored configuration.
 
 use anyhow::{Result, bail, ensure};
 
@@ -14,7 +13,7 @@ pub(super) enum Rule {
     Reconfigure,
     /// Never: the checkpoints or the order of the data depend on it.
     Fixed,
-    /// It is read when the job is created, and may be left out afterwards.
+    /// Only a new job reads the key. A restart may leave it out.
     Initial,
 }
 
@@ -38,14 +37,14 @@ impl Key {
 }
 
 impl Config {
-    /// What this configuration asks of an existing `job`. Job-scope keys for which `counts` is
-    /// false keep the job's value.
-    pub fn over(&self, job: &Self, counts: impl Fn(&Key) -> bool) -> Self {
+    /// Overlays this configuration on that of an existing `job`. Job-scope keys for which `applies`
+    /// is false keep the job's value.
+    pub fn over(&self, job: &Self, applies: impl Fn(&Key) -> bool) -> Self {
         let (mut wanted, default) = (self.clone(), Self::default());
         for key in KEYS.iter().filter(|key| key.scope == Scope::Job) {
             let is_kept = key.rule() == Rule::Initial || key.full_name() == "job.revision";
             let left_out = is_kept && (key.get)(self) == (key.get)(&default);
-            if left_out || !counts(key) {
+            if left_out || !applies(key) {
                 (key.set)(&mut wanted, &(key.get)(job));
             }
         }
@@ -66,7 +65,7 @@ impl Config {
         changes
     }
 
-    /// Where the job ends, with the key that this may follow from.
+    /// States the last step for a message, with `training.epochs` if that is set.
     #[must_use]
     pub fn describe_end(&self) -> String {
         let steps = self.training.steps;
@@ -76,7 +75,7 @@ impl Config {
         }
     }
 
-    /// What to do with a command that means another job than the one in its checkpoint folder.
+    /// The advice for a command whose checkpoint folder holds a different job.
     #[must_use]
     pub fn start_another(&self) -> String {
         let key = match self.checkpoint_folder().starts_with(&self.job.dump_folder) {
@@ -114,7 +113,7 @@ impl Config {
         let (mine, theirs) = (&self.training, &job.training);
         let mut new_skips =
             mine.skip_batches.0.iter().filter(|skip| !theirs.skip_batches.0.contains(skip));
-        let past = if self.checkpoint.create_seed_checkpoint && step > 0 {
+        let why = if self.checkpoint.create_seed_checkpoint && step > 0 {
             "checkpoint.create_seed_checkpoint saves step 0".into()
         } else if mine.steps < step {
             self.describe_end()
@@ -129,13 +128,11 @@ impl Config {
         } else {
             return Ok(());
         };
-        bail!(
-            "{past}, but the job is at step {step}: roll back with --fresh --checkpoint.load_step"
-        )
+        bail!("{why}, but the job is at step {step}: roll back with --fresh --checkpoint.load_step")
     }
 }
 
-/// What to do about a change that affects the results.
+/// The advice for a change that affects the results.
 pub const RECONFIGURE: &str = "add --job.reconfigure to continue from the latest \
                                       checkpoint with this change, or --fresh to start a new job";
 

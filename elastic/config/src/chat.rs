@@ -63,12 +63,12 @@ pub struct Rendered {
 /// Formats prompts as the `[sft]` keys of a job say.
 pub struct Prompter<'a> {
     tokenizer: &'a Tokenizer,
-    /// Alpaca's prompt is used without one.
+    /// `None` selects Alpaca's prompt.
     template: Option<Template>,
     style: PromptStyle,
 }
 
-/// `sft.chat_template`, as the file that it replaces among the model's.
+/// Reads `sft.chat_template`, under the name of the model's file that it replaces.
 pub fn custom_template(config: &Config) -> Result<Assets> {
     let Some(path) = &config.sft.chat_template else { return Ok(Assets::new()) };
     let text = std::fs::read(path).and_then(|bytes| decode(&bytes));
@@ -106,7 +106,7 @@ impl<'a> Prompter<'a> {
     }
 
     fn with_files(style: PromptStyle, files: &Assets, tokenizer: &'a Tokenizer) -> Result<Self> {
-        // The template of an export cannot tell an instruction from its input.
+        // Our exported Alpaca template cannot tell an instruction from its input, so avoid it.
         let is_exported = files.get(TEMPLATE_FILE).is_some_and(|it| it == ALPACA.as_bytes());
         let is_used = style == PromptStyle::Chat || style == PromptStyle::Auto && !is_exported;
         let template = if is_used { Template::find(files)? } else { None };
@@ -158,13 +158,12 @@ impl<'a> Prompter<'a> {
             (Example::Conversation { messages, tools }, Some(template)) => {
                 template.render_responses(messages, tools.as_ref())?
             }
-            (_, None) => return Err(self.cannot_format()),
+            (_, None) => return Err(self.no_template_error()),
         };
         texts.iter().map(|text| self.tokenize(text)).collect()
     }
 
-    /// The error for a conversation when there is no template.
-    fn cannot_format(&self) -> anyhow::Error {
+    fn no_template_error(&self) -> anyhow::Error {
         match self.style.text().as_str() {
             "auto" => anyhow!("it is a conversation, but {NO_TEMPLATE}"),
             style => {

@@ -1,4 +1,4 @@
-//! From the configuration to the cost model that evaluates its layouts.
+//! Builds the cost model, which estimates a layout's memory and step time, from the configuration.
 
 use anyhow::{Result, bail};
 use job::{
@@ -33,7 +33,7 @@ impl Config {
         }
     }
 
-    /// The job's cost model. Without a global batch, it has that of `mesh`.
+    /// The job's cost model. If the global batch size is unset, `mesh` determines it.
     pub fn cost_model(&self, mesh: Mesh) -> Result<Model> {
         if self.is_script() {
             return Ok(self.script_model(&self.script_sizes()?));
@@ -77,7 +77,7 @@ impl Config {
         }
     }
 
-    /// The `built_in` model of this job as a sharded script that computes equally fast.
+    /// Converts the `built_in` cost model to that of a sharded script that computes equally fast.
     ///
     /// # Errors
     /// When a script could not train it that way.
@@ -97,7 +97,7 @@ impl Config {
         Ok(Model { script: Some(memory), turn: built_in.turn, ..self.script_model(&sizes) })
     }
 
-    /// Evaluates the job on such machines. Without a global batch, it has that of `mesh`.
+    /// The job's costs on nodes like `machine`. If the global batch is unset, `mesh` determines it.
     pub fn costs(&self, mesh: Mesh, machine: Machine) -> Result<Costs> {
         let mut model = self.cost_model(mesh)?;
         let parallel = self.parallel();
@@ -127,7 +127,7 @@ impl Config {
         Some(converted / params.iter().map(size).sum::<f64>())
     }
 
-    /// The elements that stay in one byte each after their all-gather.
+    /// The number of weight elements that stay in float8 after their all-gather.
     fn gathered_in_float8(&self) -> Option<f64> {
         let extensions = self.extensions().ok()?;
         // Expert parallelism may shard the dense matrices, which then travel in the compute dtype.

@@ -17,9 +17,9 @@ const DOCUMENT_MASK: &str = "model.attn_mask_type = block_causal";
 /// The token that separates the documents of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Separator {
-    /// It ends a document.
+    /// The token ends each document.
     Last(u32),
-    /// It begins one.
+    /// The token begins each document.
     First(u32),
 }
 

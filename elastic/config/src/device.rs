@@ -57,7 +57,7 @@ impl Config {
         if self.uses_gpus() { "nccl" } else { "host" }
     }
 
-    /// Says what float32 costs, if the job computes in it on about `ranks` GPUs, by default H100s.
+    /// Warns that float32 is slow, with an estimate for `ranks` GPUs, by default H100s.
     pub fn precision_note(&self, ranks: u32, gpu: Option<GpuModel>) -> Option<String> {
         let gpu = gpu.unwrap_or(GPUS[0]);
         let is_float32 = self.training.mixed_precision_param == ComputePrecision::Float32;
@@ -88,12 +88,14 @@ impl Config {
             Some(costs.model.run.tokens_per_rank(mesh) / step)
         };
         let cost = match (rate(self)?, rate(&faster)?) {
-            (now, then) if then < 1.2 * now => "which is slow for larger models".into(),
-            (now, then) => format!(
+            (float32, bfloat16) if bfloat16 < 1.2 * float32 => {
+                "which is slow for larger models".into()
+            }
+            (float32, bfloat16) => format!(
                 "at an estimated {} tokens/s per {}, against {} in bfloat16",
-                grouped(now as u64),
+                grouped(float32 as u64),
                 gpu.name,
-                grouped(then as u64)
+                grouped(bfloat16 as u64)
             ),
         };
         Some(format!(

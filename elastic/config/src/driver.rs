@@ -9,10 +9,10 @@ use transport::collective::{
 
 const STUB_LIBRARY: u32 = 34;
 const NO_DEVICE: u32 = 100;
-/// On machines with NVSwitches, until the fabric manager is up.
+/// CUDA returns this code on machines with NVSwitches, until the fabric manager is up.
 const SYSTEM_NOT_READY: u32 = 802;
 
-/// The error of a driver that has GPUs.
+/// A driver error on a machine that has GPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// One line for the user.

@@ -65,8 +65,8 @@ impl Config {
         Ok(())
     }
 
-    /// The footprint of `outline` for the estimates, which know only elements that all ranks of the
-    /// mesh's tensor dimension copy or divide. One that only a TP group divides is partly each.
+    /// Adjusts a footprint for expert parallelism. The estimates treat an element as copied or
+    /// divided over the whole tensor dimension. One that only a TP group divides is partly each.
     pub(super) fn spread(&self, mut model: Footprint, outline: Option<&Outline>) -> Footprint {
         let batches = self.expert_batches() as usize;
         let Some(outline) = outline.filter(|_| batches > 1) else { return model };
@@ -85,7 +85,7 @@ impl Config {
         model
     }
 
-    /// The parameters of the experts that a token does not pass.
+    /// The number of parameters in the experts that a token is not routed to.
     pub(super) fn inactive_parameters(&self) -> usize {
         let count = |(moe, outline): (Moe, Outline)| {
             let experts =

@@ -1,4 +1,4 @@
-//! From the keys for LoRA, quantization and experts to the model's [`Extensions`].
+//! Checks the keys for LoRA, quantization and fine-tuning, and builds the model's [`Extensions`].
 
 mod frozen;
 mod targets;
@@ -99,10 +99,10 @@ choices!(Float8Recipe {
 });
 
 impl Config {
-    /// Among the frozen weights, marks a job that began with the adapters of another one.
+    /// A file among the frozen weights. It marks a job that began with another job's adapters.
     pub const CONTINUED_FILE: &str = "continued";
 
-    /// What the model has beyond its shape.
+    /// The model's experts, attention variants, LoRA and float8 settings.
     pub fn extensions(&self) -> Result<Extensions> {
         let mut extensions =
             if self.is_foreign() { Extensions::default() } else { self.architecture()? };
@@ -138,7 +138,7 @@ impl Config {
         (self.uses_lora() && self.loads_weights()).then(|| checkpoint_folder.join(BASE_FOLDER))
     }
 
-    /// Whether the trained state of step 0 follows from the seed, although the model is pretrained.
+    /// Whether a pretrained model's adapters are initialized from the seed instead of loaded.
     #[must_use]
     pub fn starts_with_new_adapters(&self, checkpoint_folder: &Path) -> bool {
         let continues =
@@ -177,7 +177,6 @@ impl Config {
         float8
     }
 
-    /// Checks the keys for LoRA and float8.
     pub(super) fn check_extensions(&self) -> Result<()> {
         if let Some(name) =
             self.model.converters.0.iter().find(|name| !FLOAT8.contains(&name.as_str()))
@@ -203,7 +202,7 @@ impl Config {
         if self.is_foreign() {
             bail!("lora.r: LoRA is for built-in models, and {} is not one", self.model.name.0);
         }
-        // A fault of the model itself is reported elsewhere.
+        // An invalid model is reported elsewhere.
         let Ok(whole) = self.outline() else { return Ok(()) };
         self.lora_settings()?.adapters(&whole).map_err(anyhow::Error::msg)?;
         if self.checkpoint.last_save_in_hf {
@@ -258,7 +257,7 @@ impl Config {
 }
 
 impl Resolved {
-    /// Handles the keys of features that are off.
+    /// Refuses or resets the keys of disabled features, checks `[sft]`, and fills in its defaults.
     pub(super) fn complete_extensions(&mut self) -> Result<()> {
         let default = Config::default();
         let changed = |prefix: &str| -> Vec<&'static Key> {

@@ -20,7 +20,7 @@ use super::{
     value::Value,
 };
 
-/// What the command says about the job.
+/// How the calling command will use the configuration.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Context {
     /// A job that exists in the checkpoint folder is not resumed.
@@ -79,7 +79,7 @@ impl Resolved {
             None => resolve::assign_all(&layers)?,
         };
         resolved.is_fresh = context.fresh;
-        // The printed configuration of a user's script identifies its weights. A plan does not.
+        // A printed configuration identifies a script's weights, so only a plan skips loading them.
         let is_plan = context.is_dry_run && context.ranks.is_some();
         resolved.apply_script(is_plan, &mut on_script_failure).map_err(conflict)?;
         resolved.complete().map_err(conflict)?;
@@ -145,7 +145,7 @@ impl Resolved {
     }
 }
 
-/// A launcher appends the keys of the package's script to the user's, which they replace.
+/// Keeps each key's last value if a launcher has appended the keys of the fine-tuning script.
 fn drop_replaced_arguments(arguments: &mut Vec<Assignment>) {
     if arguments.iter().any(|it| it.key == "job.script" && it.value == Value::Text(SCRIPT.into())) {
         let last = BTreeMap::from_iter(arguments.drain(..).map(|it| (it.key.clone(), it)));

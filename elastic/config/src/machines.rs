@@ -1,4 +1,4 @@
-//! Describes machines to the cost model, and takes a worker's settings from its evaluation.
+//! Describes machines and GPUs to the cost model, and derives each rank's memory budgets from it.
 
 use anyhow::{Context, Result};
 use job::{
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::machine;
 
-/// What the CUDA context and NCCL leave of a GPU.
+/// The fraction of a GPU's memory that the CUDA context and NCCL leave free.
 const USABLE_GPU: f64 = 0.94;
 /// How much faster a GPU's largest matmul is than those of a training step. It is an assumption.
 const PEAK_OVER_SUSTAINED: f64 = 1.25;
@@ -27,9 +27,9 @@ const BFLOAT16_SM: u32 = 80;
 /// How a rank runs its mesh. All ranks get the same values, except for `host` and `spare`.
 #[derive(Debug)]
 pub struct RankPlan {
-    /// Where it runs, and its machine's room for peer copies.
+    /// The rank's machine, and its capacity for peer copies.
     pub host: Host,
-    /// The trained weights. Under `auto` or LoRA, [`Run::reshards`] is the evaluation's choice.
+    /// The trained weights' costs. Under `auto` or LoRA, the cost model chooses [`Run::reshards`].
     pub run: Run,
     /// The most micro-batches in a round, and the bytes that it may take for them.
     pub round: (u32, u64),
@@ -44,7 +44,7 @@ pub fn planned_gpu() -> Option<GpuModel> {
     Some(GpuModel::detected(&name, bytes))
 }
 
-/// A node with so many of these GPUs.
+/// A node with `ranks` GPUs of this model.
 #[must_use]
 pub fn gpu_machine(gpu: &GpuModel, ranks: u32) -> Machine {
     let [usable, host] = [USABLE_GPU * gpu.memory, gpu.host_memory].map(|gb| (gb * 1e9) as u64);
@@ -116,8 +116,8 @@ impl Config {
         peak_flops: Option<f64>,
     ) -> Option<Profile> {
         let parallel = self.parallel();
-        let one = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
-        let mut model = self.cost_model(one).ok()?;
+        let smallest = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
+        let mut model = self.cost_model(smallest).ok()?;
         let rates = gpu.and_then(|_| planned_gpu()).map_or(Rates::H100, |gpu| gpu.rates());
         let rated = PEAK_OVER_SUSTAINED
             * if model.run.compute_bytes == 4 { rates.float32 } else { rates.matmul };
@@ -133,17 +133,16 @@ impl Config {
         })
     }
 
-    /// What NCCL leaves of a GPU's `free` bytes, in any mesh.
+    /// The part of a GPU's `free` bytes that remains after NCCL's buffers, in the worst mesh.
     pub fn beside_nccl(&self, free: u64) -> u64 {
         let parallel = self.parallel();
-        let one = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
+        let smallest = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
         // Replicas of whole nodes need the most buffers.
-        let mesh = Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..one };
+        let mesh = Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..smallest };
         free.saturating_sub(self.nccl_bytes(mesh) as u64)
     }
 
-    /// Evaluates `mesh` with so many `micro_batches` on the [`Self::worker_node`]s of all its ranks,
-    /// for one of them.
+    /// Plans for `rank` of `mesh`. `ranks` has the [`Self::worker_node`] of every rank.
     pub fn rank_plan(
         &self,
         (mesh, micro_batches): (Mesh, u32),
@@ -177,7 +176,7 @@ impl Config {
         Ok(self.worker_node(node, None).host(capacity))
     }
 
-    /// How many copies this job keeps.
+    /// The job's settings for peer copies.
     pub fn peer_policy(&self) -> Policy {
         let mut policy = Policy::new(self.elastic.max_peer_copies, Vec::new());
         policy.required = self.elastic.peer_copies == PeerCopies::On;
@@ -188,30 +187,34 @@ impl Config {
     pub fn nccl_bytes(&self, mesh: Mesh) -> f64 {
         // MiB for a communicator, for its ring, and for each peer on the node that it sends to.
         let (base, ring, peer) = (196_u64, 288, 384_u64);
-        let near =
+        let local_peers =
             |size: u32, stride: u32| size.min(self.elastic.nproc_per_node / stride).max(1) - 1;
         let group = |size: u32, stride, ring: u64, most: u32| {
-            if size > 1 { base + ring + peer * u64::from(near(size, stride).min(most)) } else { 0 }
+            if size > 1 {
+                base + ring + peer * u64::from(local_peers(size, stride).min(most))
+            } else {
+                0
+            }
         };
-        // An ordered sum sends to every peer. A ring evens out shards between neighbors.
-        let (summing_ring, summed) =
+        // An ordered reduction sends to every peer. A ring evens out shards between neighbors.
+        let (reduce_ring, reduce_peers) =
             if self.gpu_options().fast_reduction { (ring, 2) } else { (0, u32::MAX) };
         let Mesh { stages, replicas, shards, context, tensor, .. } = mesh;
         let data = match self.sharding().cuts_gradients() {
             true => {
                 group(mesh.cuts(), tensor, ring, 2)
-                    + group(mesh.cuts(), tensor, summing_ring, summed)
-                    + group(replicas, mesh.cuts() * tensor, ring, summed)
+                    + group(mesh.cuts(), tensor, reduce_ring, reduce_peers)
+                    + group(replicas, mesh.cuts() * tensor, ring, reduce_peers)
             }
-            false => group(replicas * shards, context * tensor, ring, summed),
+            false => group(replicas * shards, context * tensor, ring, reduce_peers),
         };
         let muon =
             if self.optimizer.name == Algorithm::Muon { mesh.ranks() / mesh.copies() } else { 1 };
         let mebibytes = group(mesh.ranks(), 1, 0, muon - 1)
             + data
             + group(stages, mesh.ranks() / stages, 0, 2)
-            + group(context, tensor, ring, summed)
-            + group(tensor, 1, ring, summed);
+            + group(context, tensor, ring, reduce_peers)
+            + group(tensor, 1, ring, reduce_peers);
         (mebibytes << 20) as f64
     }
 }

@@ -17,7 +17,7 @@ struct Capacity {
     gpu: f64,
 }
 
-/// What the advice is for.
+/// The command that prints the advice.
 #[derive(Clone, Copy)]
 enum Purpose {
     Run,
@@ -128,7 +128,7 @@ impl Config {
         Ok(on_host(&model.host_parts(mesh).map(|(name, size)| (name, size * workers))))
     }
 
-    /// The cheapest change with which the job fits, and bfloat16 sums if they alone would do.
+    /// Advises the cheapest change that makes the job fit, and bfloat16 reduction if that suffices.
     fn remedy(
         &self,
         capacity: Capacity,
@@ -159,7 +159,7 @@ impl Config {
         let most = if here < nodes || here == 1 { self.elastic.max_nodes } else { nodes };
         let doubled = (0..u32::BITS).map(|power| nodes.saturating_mul(1 << power));
         for count in doubled.take_while(|count| *count <= most.max(nodes)) {
-            // Counting up tries each set after all of its subsets, so no key is superfluous.
+            // `set` is a bit mask of remedies. Its subsets come first, so no key is superfluous.
             for set in 0..1_u32 << REMEDIES.len() {
                 let (mut changed, mut settings) = (self.clone(), Vec::new());
                 if count > nodes {

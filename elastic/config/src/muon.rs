@@ -1,4 +1,4 @@
-//! The sizes of the matrices that Muon orthogonalizes.
+//! Tells the cost model the sizes and FLOPs of the matrices that Muon orthogonalizes.
 
 use job::{optimizer::ParamGroup, unstable::cost::Muon};
 
@@ -8,13 +8,12 @@ impl Config {
     /// `None` with another optimizer.
     pub(super) fn muon_costs(&self) -> Option<Muon> {
         let elements = self.muon_cost(|m, n| m * n)?;
-        // An iteration has two products with the matrix, and squares the Gram matrix.
+        // A Newton-Schulz iteration has two matmuls with the matrix, and squares the Gram matrix.
         let flops = self.muon_cost(|m, n| 4.0 * m * m * n + 2.0 * m * m * m)?;
         Some(Muon { elements, flops: flops.map(|of| of * f64::from(self.optimizer.muon_ns_steps)) })
     }
 
-    /// The `cost` of all of Muon's matrices, and the largest cost of one. `cost` takes
-    /// the shorter side first.
+    /// The sum and the maximum of `cost(shorter side, longer side)` over Muon's matrices.
     fn muon_cost(&self, cost: fn(f64, f64) -> f64) -> Option<[f64; 2]> {
         let outline = (self.optimizer.name == Algorithm::Muon).then(|| self.trained_outline())?;
         let (params, groups) = (outline.ok()?.parameters(), self.param_groups().ok()?);

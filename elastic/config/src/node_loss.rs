@@ -4,17 +4,18 @@ use job::mesh::Mesh;
 
 use super::Config;
 
-/// The loss of speed beyond a node's share from which a job is warned.
+/// A job is warned if it would lose this fraction of its speed beyond the lost node's share.
 const TOLERATED: f64 = 0.1;
-/// Smaller jobs are not warned: a node is a large share anyway.
-const GPU_NODES: u32 = 4;
-const CPU_NODES: u32 = 16;
+/// Jobs with fewer nodes are not warned: one node is a large share anyway.
+const MIN_GPU_NODES: u32 = 4;
+const MIN_CPU_NODES: u32 = 16;
 
 impl Config {
     /// What losing one of `nodes` nodes with `ranks` ranks in all would cost a job of so many
     /// `micro_batches`, and which batch sizes avoid that; `None` if it is near the node's share.
     pub fn node_loss_warning(&self, nodes: u32, ranks: u32, micro_batches: u32) -> Option<String> {
-        if self.is_script() || nodes < if self.uses_gpus() { GPU_NODES } else { CPU_NODES } {
+        let min_nodes = if self.uses_gpus() { MIN_GPU_NODES } else { MIN_CPU_NODES };
+        if self.is_script() || nodes < min_nodes {
             return None;
         }
         let fit = |ranks, count| self.parallel().fit(self.sharding(), ranks, Some(count));

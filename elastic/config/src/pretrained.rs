@@ -18,7 +18,7 @@ use super::{
 pub(super) fn apply(resolved: &mut Resolved) -> Result<()> {
     follow_paths(resolved)?;
     if let Some(name) = resolved.config.model.pretrained.clone() {
-        named(resolved, &name).with_context(|| format!("model.pretrained = {name:?}"))?;
+        apply_model(resolved, &name).with_context(|| format!("model.pretrained = {name:?}"))?;
     } else {
         ensure!(resolved.config.model.revision.is_none(), "model.revision needs model.pretrained");
         from_initial_checkpoint(resolved)?;
@@ -28,7 +28,7 @@ pub(super) fn apply(resolved: &mut Resolved) -> Result<()> {
     resolved.complete_architecture()
 }
 
-/// Replaces a job, a checkpoint or a model's file by the folder of that model.
+/// Resolves paths that name a job, a checkpoint or a model's file to the folder of the model.
 fn follow_paths(resolved: &mut Resolved) -> Result<()> {
     let text = |it: PathBuf| it.to_string_lossy().into_owned();
     // A checkpoint or a single file of safetensors can be loaded as it is.
@@ -39,7 +39,7 @@ fn follow_paths(resolved: &mut Resolved) -> Result<()> {
     let job = resolved.config.model.pretrained.as_ref().and_then(|_| own_job(resolved));
     if let Some(name) = &mut resolved.config.model.pretrained {
         // An existing job keeps its model, whatever has become of the job that exported it.
-        let kept = job.and_then(|job| job.model.pretrained).filter(|it| led_to(name, it));
+        let kept = job.and_then(|job| job.model.pretrained).filter(|it| resolved_to(name, it));
         let behind = match kept {
             Some(kept) => Ok(Some(kept.into())),
             None => hub::model_behind(name),
@@ -54,8 +54,8 @@ fn own_job(resolved: &Resolved) -> Option<Config> {
     resolved.start().own_job().cloned()
 }
 
-/// Whether `model` is what [`hub::model_behind`] may have made of the path `given`.
-fn led_to(given: &str, model: &str) -> bool {
+/// Whether [`hub::model_behind`] may once have resolved the path `given` to `model`.
+fn resolved_to(given: &str, model: &str) -> bool {
     let (given, model) = (Path::new(given), Path::new(model));
     let name = model.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let step = ["export-", "adapter-"].into_iter().find_map(|kind| name.strip_prefix(kind));
@@ -65,7 +65,7 @@ fn led_to(given: &str, model: &str) -> bool {
         || given.parent() == Some(model) && !given.is_dir() && given.extension().is_some()
 }
 
-/// What to do about a model of transformers that no built-in family can express.
+/// The advice for a transformers model that no built-in family can express.
 pub(super) fn trainer_advice(model: &str, data: Option<&str>, from_scratch: bool) -> String {
     let data = data.map(|path| format!(" --data {}", quoted(path))).unwrap_or_default();
     let scratch = if from_scratch { " --from-scratch" } else { "" };
@@ -79,7 +79,7 @@ pub(super) fn trainer_advice(model: &str, data: Option<&str>, from_scratch: bool
 /// Recognizes a Hugging Face model, a LitGPT model or an adapter as what a new job starts from.
 fn start_from_export(resolved: &mut Resolved) -> Result<()> {
     let (config, yes) = (resolved.config.clone(), Value::Bool(true));
-    let Some(start) = start(&config).filter(|it| weights::is_model(it)) else {
+    let Some(start) = initial_path(&config).filter(|it| weights::is_model(it)) else {
         return Ok(());
     };
     let keys = &config.checkpoint;
@@ -99,15 +99,14 @@ fn start_from_export(resolved: &mut Resolved) -> Result<()> {
             train_added_rows(resolved, &model, job.as_ref())?;
         }
     }
-    // No tool could find the base model of the new adapters.
+    // Merge when continuing an adapter: no tool could find the base model of the new one.
     if peft::is_adapter(start) && config.uses_lora() && keys.last_save_in_hf {
         resolved.derive("lora.merge", &yes, "lora.r")?;
     }
     Ok(())
 }
 
-/// What a job starts from.
-fn start(config: &Config) -> Option<&Path> {
+fn initial_path(config: &Config) -> Option<&Path> {
     config.checkpoint.initial_load_path.as_ref().or(config.model.pretrained.as_ref()).map(Path::new)
 }
 
@@ -115,7 +114,9 @@ fn start(config: &Config) -> Option<&Path> {
 /// is gone or the restart leaves it out.
 fn keep_derived(resolved: &mut Resolved) -> Result<()> {
     let job = resolved.config.uses_lora().then(|| own_job(resolved)).flatten();
-    let Some((job, start)) = job.as_ref().zip(job.as_ref().and_then(start)) else { return Ok(()) };
+    let Some((job, start)) = job.as_ref().zip(job.as_ref().and_then(initial_path)) else {
+        return Ok(());
+    };
     let is_hub = job.checkpoint.initial_load_path.is_none()
         && job.model.revision.as_deref().is_some_and(is_commit);
     if is_hub || is_url(start) || !job.checkpoint.initial_load_in_hf {
@@ -131,7 +132,7 @@ fn keep_derived(resolved: &mut Resolved) -> Result<()> {
     })
 }
 
-/// Under LoRA, the rows that `model.vocab_size` adds to a `model` are trained. A `job` keeps its own.
+/// Under LoRA, trains the embedding rows that `model.vocab_size` adds. A `job` keeps its setting.
 fn train_added_rows(
     resolved: &mut Resolved,
     model: &Pretrained,
@@ -167,7 +168,7 @@ impl Config {
     }
 }
 
-fn named(resolved: &mut Resolved, name: &str) -> Result<()> {
+fn apply_model(resolved: &mut Resolved, name: &str) -> Result<()> {
     let asked = resolved.config.model.revision.clone();
     let is_resumed = resolved.start().resumed_job().is_some();
     let job = own_job(resolved).filter(|job| {
@@ -210,8 +211,8 @@ fn named(resolved: &mut Resolved, name: &str) -> Result<()> {
     check_overrides(resolved, &model)?;
     train_added_rows(resolved, &model, job.as_ref())?;
     let config = &resolved.config;
-    let has_no_place = model.is_nested || model.shape.name == "gpt2";
-    if has_no_place && config.uses_lora() && config.checkpoint.last_save_in_hf && !config.lora.merge
+    let needs_merge = model.is_nested || model.shape.name == "gpt2";
+    if needs_merge && config.uses_lora() && config.checkpoint.last_save_in_hf && !config.lora.merge
     {
         let note = "PEFT could not load adapters into this model, so lora.merge exports it whole";
         resolved.derive("lora.merge", &Value::Bool(true), "lora.r")?;
@@ -263,7 +264,7 @@ fn derive_shape(resolved: &mut Resolved, model: &Pretrained, from: &str) -> Resu
     keys.iter().try_for_each(|(key, value)| resolved.derive(&format!("model.{key}"), value, from))
 }
 
-/// Written sizes win over the model's, for example to extend its context.
+/// Notes the sizes that the user overrides, as for a longer context. Refuses another family.
 fn check_overrides(resolved: &mut Resolved, theirs: &Pretrained) -> Result<()> {
     let name = &resolved.config.model.name.0;
     if !model_json::same_type(name, &theirs.shape.name) {

@@ -1,4 +1,4 @@
-//! Parameter groups, Muon, z-losses, the spike filter and the schedules of the data.
+//! Parses and checks the keys for parameter groups, Muon, z-losses, loss spikes and data schedules.
 
 use std::path::Path;
 
@@ -28,7 +28,7 @@ impl Config {
         muon
     }
 
-    /// `training.mixture_schedule`: steps, and the weights after each.
+    /// Parses `training.mixture_schedule` into steps, each with the datasets' weights after it.
     pub fn mixture_schedule(&self) -> Result<Vec<(u64, Vec<f64>)>> {
         let parse = |text: &str| {
             let (step, weights) = text.split_once(':')?;

@@ -15,8 +15,7 @@ use crate::{Config, weights};
 
 const FILE: &str = "initial.json";
 const VERSION: u32 = 1;
-/// Bytes of the record.
-const LIMIT: u64 = 16 << 20;
+const MAX_RECORD_BYTES: u64 = 16 << 20;
 
 /// The files of a model, as they were when the job was created.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +32,7 @@ struct Version {
 }
 
 impl RemoteWeights {
-    /// The model at `path` as it is now, if the ranks of this job can read it themselves.
+    /// Records the current files of the model at `path`. `None` if the job needs a copy instead.
     pub fn pin(config: &Config, path: &Path) -> Result<Option<Self>> {
         let keys = &config.checkpoint;
         // Frozen weights and a seed checkpoint outlive their source. Another worker program may
@@ -55,7 +54,7 @@ impl RemoteWeights {
 
     /// The record in a checkpoint folder, if there is one.
     pub fn read(folder: &Dir) -> Result<Option<Self>> {
-        let bytes = match folder.read(FILE, LIMIT) {
+        let bytes = match folder.read(FILE, MAX_RECORD_BYTES) {
             Err(dcp::Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 return Ok(None);
             }
@@ -85,7 +84,7 @@ impl RemoteWeights {
         Path::new(&self.url)
     }
 
-    /// Calls `read` with the model under the job's names, unless its files have changed.
+    /// Calls `read` with the model under the job's tensor names. Fails if its files have changed.
     pub fn with<T>(&self, config: &Config, read: impl FnOnce(&dyn Source) -> T) -> Result<T> {
         let model = self.open().map_err(|error| {
             anyhow!(

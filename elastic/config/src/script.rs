@@ -20,7 +20,7 @@ use super::{
 const PYTHON: &str = "ELASTIC_PYTHON";
 
 /// Keys that need `shard=True`: otherwise every rank is a copy of all others.
-pub(super) const OF_SHARDS: [&str; 8] = [
+pub(super) const SHARDING_KEYS: [&str; 8] = [
     "elastic.peer_copies",
     "elastic.max_peer_copies",
     "elastic.failure_domain",
@@ -49,7 +49,7 @@ pub fn python_module(module: &str) -> Command {
     command
 }
 
-/// The configuration that a path stands for, if it is a script.
+/// If `path` is a Python script, the equivalent configuration file, which only sets `job.script`.
 pub(super) fn as_file(path: &Path) -> Option<Vec<Assignment>> {
     let text = path.to_str().filter(|path| path.ends_with(".py"))?;
     let (value, origin) = (Value::Text(text.into()), Origin::CommandLine(text.into()));
@@ -77,7 +77,7 @@ pub fn applies_to_scripts(key: &Key) -> bool {
         "job" => !among("revision"),
         "validation" | "metrics" | "comm" => true,
         "elastic" => !among("compute_threads worker_bin"),
-        "parallelism" => OF_SHARDS.contains(&key.full_name().as_str()),
+        "parallelism" => SHARDING_KEYS.contains(&key.full_name().as_str()),
         "training" => among(
             "steps local_batch_size global_batch_size max_norm seed max_non_finite_steps \
              max_rollbacks skip_batches max_high_loss_steps spike_sigma spike_window \
@@ -97,7 +97,7 @@ impl Config {
         self.job.script.is_some()
     }
 
-    /// Python's `Stored`: the job in the checkpoint folder.
+    /// Describes the job in the checkpoint folder, with the fields of Python's `Stored`.
     fn stored_job(&self) -> Option<serde_json::Value> {
         let folder = dcp::Folder::look(dcp::Dir::at(&self.checkpoint_folder()).ok()?);
         let previous = actors::unstable::previous_job(&folder)?;
@@ -125,7 +125,7 @@ impl Resolved {
             ensure!(self.config.job.script_args.is_empty(), "job.script_args needs job.script");
             return Ok(());
         };
-        // A launcher has done all this for its nodes.
+        // With a fingerprint, a launcher has already run the script and passed its keys on.
         if self.config.job.script_fingerprint.is_some() {
             if self.config.is_trainer_script() {
                 self.unset_engine_keys();
@@ -144,7 +144,7 @@ impl Resolved {
         );
         let (line, mut keys) =
             self.describe(&script, is_dry_run).inspect_err(|_| on_failure(&self.config))?;
-        let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
+        let unused = SHARDING_KEYS.iter().find(|key| self.origins.contains_key(**key));
         if let Some(key) = unused
             && !keys.contains_key(SHARDING)
         {
@@ -180,7 +180,7 @@ impl Resolved {
         Ok(())
     }
 
-    /// The line of the call to `fit`, and the keys that follow from it.
+    /// Runs the script up to `fit`. Returns that call's line number, and the keys that it sets.
     fn describe(
         &self,
         script: &str,
@@ -208,7 +208,7 @@ impl Resolved {
                  epochs() of elastic.Accelerator; to run it unchanged, use `elastic torchrun`"
             ),
             b"\n" => bail!("{script} failed before training began ({})", output.status),
-            // The package's own script answers bad input, or a failed download, with a message.
+            // The package's own script reports bad input after `!`, and a hub outage after `?`.
             [b'\n', mark @ (b'!' | b'?'), message @ ..] => {
                 if *mark == b'?' {
                     hub::set_unavailable();
@@ -219,7 +219,7 @@ impl Resolved {
         }
     }
 
-    /// The keys that the script gave, as arguments. A node that gets them need not ask again.
+    /// The keys that the script set, as arguments. With them, a node need not run it to learn them.
     pub fn script_keys(&self) -> Vec<String> {
         let script = self.config.job.script.as_deref().map(Path::new);
         let given = self.origins.iter().filter(

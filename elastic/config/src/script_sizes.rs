@@ -1,4 +1,4 @@
-//! The sizes that a script reports, as the cost model takes them.
+//! Converts the model sizes that a Python script reports to the inputs of the cost model.
 
 use anyhow::{Result, anyhow};
 use job::{
@@ -14,13 +14,13 @@ use super::Config;
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[non_exhaustive]
 pub struct ScriptSizes {
-    /// All parameters.
+    /// The number of parameters.
     pub parameters: u64,
-    /// Those that an optimizer updates.
+    /// The number of parameters that an optimizer updates.
     pub trained: u64,
-    /// Those that are gathered together, the root included. 0 without sharding.
+    /// The number of FSDP units, including the root module. 0 without sharding.
     pub units: u32,
-    /// Weights and optimizer state. Only an estimate without sharding.
+    /// Weights and optimizer state. Without sharding, this is an estimate.
     state: u64,
     /// The weights as the model computes with them.
     weights: u64,
@@ -68,17 +68,17 @@ impl ScriptSizes {
                 node: config.elastic.nproc_per_node,
             }
         };
-        let item = (self.gradients / self.trained.max(1)).clamp(1, 8) as u32;
+        let element_bytes = (self.gradients / self.trained.max(1)).clamp(1, 8) as u32;
         let frozen = self.weights.saturating_sub(self.gradients);
         let frozen =
             (frozen > 0).then(|| run(frozen, self.root[0].saturating_sub(self.root[1]), 4));
         (
-            run(self.gradients, self.root[1], item),
+            run(self.gradients, self.root[1], element_bytes),
             frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }),
         )
     }
 
-    /// Before a run has measured the activations.
+    /// The script's memory without activations, which only a run can measure.
     #[must_use]
     pub fn memory(&self) -> ScriptMemory {
         let unit = |[weights, gradients]: [u64; 2]| UnitBytes { weights, gradients };

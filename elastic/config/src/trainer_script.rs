@@ -11,7 +11,7 @@ use job::spec::Sharding;
 use super::{
     Config, Key, Origin, Resolved, applies_to_scripts,
     schema::KEYS,
-    script::OF_SHARDS,
+    script::SHARDING_KEYS,
     value::{Allowed, Field, Value},
 };
 
@@ -50,7 +50,7 @@ const ARGUMENTS: [(&str, &str); 24] = [
     ("lr_scheduler.decay_type", "lr_scheduler_type"),
 ];
 
-/// The same for keys whose default the script chooses.
+/// Like [`ARGUMENTS`], but passed only if the user set the key: the script has its own default.
 const ARGUMENTS_IF_SET: [(&str, &str); 4] = [
     ("training.steps", "max_steps"),
     ("validation.steps", "eval_batches"),
@@ -101,7 +101,7 @@ impl Config {
     /// The folder in which that script saves its result. For a bucket, it is then uploaded.
     fn result_folder(&self) -> PathBuf {
         let checkpoints = self.checkpoint_folder();
-        // What a killed job has left of an adapter must not be uploaded with a whole model.
+        // Separate folders, so that a killed job's adapter files are not uploaded with a model.
         let staging = if self.uses_lora() { ".adapter-upload" } else { ".model-upload" };
         match dcp::storage::is_url(&checkpoints) {
             true => Path::new(&self.job.dump_folder).join(staging),
@@ -204,7 +204,7 @@ impl Resolved {
                 "use auto, fsdp or hsdp".into()
             }
             (SHARDING, _) => return None,
-            _ if OF_SHARDS.contains(&key) && is_quantized => {
+            _ if SHARDING_KEYS.contains(&key) && is_quantized => {
                 "a quantized model is not sharded, so leave it unset".into()
             }
             ("training.dataset_path", _) if is_mixture() => "give one dataset".into(),
@@ -216,7 +216,7 @@ impl Resolved {
         Some(format!("{key} = {value}: {advice}"))
     }
 
-    /// Sets the model's commit, the reader and the length. A job keeps the first two.
+    /// Fixes the model's commit, `dataset_reader` and `seq_len`. A restart keeps the first two.
     fn pin_inputs(&mut self, folder: &Path, model: &serde_json::Value) {
         let start = self.start();
         let stored = |name| start.own_job()?.trainer_argument(name);

@@ -25,10 +25,10 @@ fn is_plain_text(config: &Config) -> bool {
         .is_ok_and(|all| all.iter().all(|(_, path)| path.extension().is_some_and(|it| it == "txt")))
 }
 
-/// The names of keys, when they have no effect, and why.
-type Idle = (&'static [&'static str], fn(&Config) -> bool, &'static str);
+/// Key names (a final `_` makes a prefix), the condition under which they have no effect, and why.
+type NoEffect = (&'static [&'static str], fn(&Config) -> bool, &'static str);
 
-const IDLE: [Idle; 10] = [
+const NO_EFFECT: [NoEffect; 10] = [
     (&["dataset_text_key"], is_plain_text, "on plain text"),
     (
         &["mixture_schedule"],
@@ -75,8 +75,8 @@ const IDLE: [Idle; 10] = [
 const AT_DEGREE_1: &str = "at a parallel degree of 1";
 
 impl Config {
-    /// torchtitan stores the learning rate and the data position on their own.
-    fn excluded_in_vain(&self) -> Option<String> {
+    /// Notes excluded parts that only torchtitan stores separately, so that nothing is excluded.
+    fn exclusion_note(&self) -> Option<String> {
         let excluded = self.checkpoint.exclude_from_loading.0.iter().map(String::as_str);
         let parts: Vec<&str> =
             excluded.filter(|part| ["dataloader", "lr_scheduler"].contains(part)).collect();
@@ -99,7 +99,7 @@ impl Config {
 
 impl Resolved {
     pub(super) fn note_unused_keys(&mut self) {
-        // Files are exempt, because torchtitan's list the keys of features that are off.
+        // Only flags are checked, because torchtitan's files list the keys of disabled features.
         let flags = self.origins.iter().filter(|(_, from)| matches!(from, Origin::CommandLine(_)));
         for ((name, _), (prefix, switch, on)) in flags.flat_map(|it| SWITCHES.map(|of| (it, of))) {
             // `elastic finetune` passes the keys of validation even if nothing is held out.
@@ -108,20 +108,20 @@ impl Resolved {
                 self.notes.push(format!("{name} has no effect without {switch} = {on}"));
             }
         }
-        self.notes.extend(self.config.excluded_in_vain());
+        self.notes.extend(self.config.exclusion_note());
         // For the same reason, default values are exempt.
         let (config, default) = (&self.config, Config::default());
-        let mut idle = Vec::new();
+        let mut unused = Vec::new();
         for key in KEYS.iter().filter(|key| (key.get)(config) != (key.get)(&default)) {
             let is_meant = |name: &&str| {
                 key.name == *name || name.ends_with('_') && key.name.starts_with(name)
             };
-            let rule = IDLE
+            let rule = NO_EFFECT
                 .iter()
-                .find(|(names, is_idle, _)| names.iter().any(is_meant) && is_idle(config));
-            idle.extend(rule.map(|(.., why)| (*why, Key::full_name(key))));
+                .find(|(names, applies, _)| names.iter().any(is_meant) && applies(config));
+            unused.extend(rule.map(|(.., why)| (*why, Key::full_name(key))));
         }
-        for same in idle.chunk_by(|a, b| a.0 == b.0) {
+        for same in unused.chunk_by(|a, b| a.0 == b.0) {
             let names = Vec::from_iter(same.iter().map(|(_, name)| name.as_str())).join(", ");
             self.notes.push(format!("no effect {}: {names}", same[0].0));
         }
@@ -138,7 +138,7 @@ mod tests {
             let mut config = Config::default();
             config.checkpoint.load_step = 4;
             config.checkpoint.exclude_from_loading.0.extend(parts.iter().map(ToString::to_string));
-            config.excluded_in_vain()
+            config.exclusion_note()
         };
         assert!(note(&["dataloader"]).is_some_and(|note| note.contains("exclude train_state")));
         assert_eq!(note(&["dataloader", "train_state"]), None);

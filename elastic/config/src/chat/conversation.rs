@@ -6,7 +6,7 @@ use minijinja::Value;
 use super::{Prompter, Rendered};
 
 impl Prompter<'_> {
-    /// `apply_chat_template`, with a map of further `variables`.
+    /// Renders like transformers' `apply_chat_template`, with a map of further `variables`.
     ///
     /// # Errors
     /// When there is no chat template, or it refuses the conversation.
@@ -17,7 +17,7 @@ impl Prompter<'_> {
         variables: Option<&Value>,
         add_generation_prompt: bool,
     ) -> Result<Rendered> {
-        let template = self.template.as_ref().ok_or_else(|| self.cannot_format())?;
+        let template = self.template.as_ref().ok_or_else(|| self.no_template_error())?;
         template.render_with(messages, tools, variables, add_generation_prompt)
     }
 
@@ -41,7 +41,7 @@ impl Prompter<'_> {
     }
 }
 
-/// The end of a template's source, from the start of a tag or of a condition's operand on.
+/// The part of `source` from its last tag opener, `and`, `or`, `if` or `else` on.
 fn last_clause(source: &str) -> &str {
     let starts = ["{%", "{{", " and ", " or ", " if ", " else "].map(|start| source.rfind(start));
     &source[starts.into_iter().flatten().max().unwrap_or(0)..]

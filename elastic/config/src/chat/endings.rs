@@ -1,5 +1,5 @@
-//! Some templates end the last answer of a conversation differently from the earlier ones. Phi's
-//! adds the EOS token, and OLMo 3's has it in place of the end-of-turn token.
+//! Finds what a chat template prints after an answer, by rendering probe conversations. The last
+//! answer may differ: Phi's adds EOS, and OLMo 3's has EOS in place of the end-of-turn token.
 
 use minijinja::Value;
 
@@ -21,7 +21,7 @@ pub struct Endings {
 }
 
 impl Endings {
-    /// A conversation that ends with an answer, as it stands before another message.
+    /// Replaces the `last` ending of `text` by the `earlier` one, so that a message can follow.
     #[must_use]
     pub fn continued(&self, text: &str) -> Option<String> {
         Some([text.strip_suffix(&self.last)?, &self.earlier].concat())
@@ -75,7 +75,7 @@ impl Prompter<'_> {
         between(&text, THOUGHT, ANSWER).is_some_and(|gap| gap.contains(ending))
     }
 
-    /// The text of a question and these further messages.
+    /// Renders a dummy question, followed by these messages.
     fn probe(&self, further: &[Value]) -> Option<String> {
         let messages = [&[message("user", "?")], further].concat();
         Some(self.template.as_ref()?.render(&messages, None, false).ok()?.text)
@@ -88,7 +88,7 @@ impl Prompter<'_> {
         text.strip_suffix(rest)
     }
 
-    /// The tokens at the start of `text` with which `other` starts too.
+    /// The longest prefix of `text` that ends before a token, and with which `other` starts too.
     fn shared_tokens<'t>(&self, text: &'t str, other: &str) -> Option<&'t str> {
         let tokens = self.tokenizer.encode_with_offsets(text).ok()?;
         let starts = tokens.iter().filter_map(|(_, bytes)| text.get(..bytes.start));

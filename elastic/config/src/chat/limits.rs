@@ -1,5 +1,5 @@
-//! Limits on a chat template, which comes with a downloaded model. They count work, not time, so
-//! that every node gets the same result.
+//! Limits on a chat template, which comes with a downloaded model. They count work (minijinja's
+//! fuel), not time, so that every node gets the same result. `rewrite` inserts the calls.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ const ATTRIBUTES: usize = 100;
 pub(super) const COMPILER_STACK: usize = 32 << 20;
 /// minijinja counts 1 for a loop and 5 for a macro call.
 pub(super) const RECURSION: usize = 200;
-/// Levels of lists and dicts.
+/// The deepest nesting of lists and dicts.
 const DEPTH: usize = 100;
 
 /// What one rendering may use.
@@ -110,8 +110,8 @@ pub(super) fn namespace(defaults: Option<ValueOrKwargs>) -> Result<Value, Error>
     at_most(made.len().unwrap_or(0), ATTRIBUTES, "attributes of namespaces").map(|()| made)
 }
 
-/// The method before a subscript. minijinja charges the length of a string whose method is called,
-/// and that of the result. An index does not scan a list, so its result is wrapped in another.
+/// Runs before each index or slice, as a method: minijinja then charges fuel for the length of a
+/// string and of the result. Indexing does not scan a list, so that result is `[value]`.
 pub(super) fn subscripted(state: &State, value: &Value, is_slice: bool) -> Result<Value, Error> {
     let is_lazy = value.kind() == ValueKind::Iterable;
     let value =
@@ -130,7 +130,7 @@ pub(super) fn bounded(
         return Ok(value);
     }
     measure(state, &value, in_namespace.is_some())?;
-    // A lazy slice would keep its source, and that its own.
+    // Collect lazy slices: each keeps its source alive, so they could form an unbounded chain.
     Ok(match (value.kind(), value.len()) {
         (ValueKind::Iterable, Some(_)) => value.try_iter()?.collect(),
         (ValueKind::Iterable, None) => generator(value.try_iter()?.collect()),

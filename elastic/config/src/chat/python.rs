@@ -1,4 +1,5 @@
-//! Jinja's filters and tests, and Python's methods and `str`, where minijinja's differ.
+//! Makes minijinja's filters, tests and methods behave like Jinja's and Python's, as chat templates
+//! expect. Each consumes fuel, minijinja's measure of work, according to the size of its input.
 
 use std::borrow::Cow;
 
@@ -85,7 +86,7 @@ pub(super) fn install(environment: &mut Environment<'static>) {
         ("items", unchanged, lazy),
     ];
     for (names, before, after) in groups {
-        names.split(' ').for_each(|name| adapt(name, before, builtin(name), after));
+        names.split(' ').for_each(|name| adapt(name, before, minijinja_filter(name), after));
     }
     // These use the filters, tests or escaping of our environment.
     adapt("join", strings, Value::from_function(filters::join), unchanged);
@@ -96,8 +97,7 @@ pub(super) fn install(environment: &mut Environment<'static>) {
     adapt("selectattr", unchanged, Value::from_function(filters::selectattr), lazy);
 }
 
-/// minijinja's own filter of this name.
-fn builtin(name: &'static str) -> Value {
+fn minijinja_filter(name: &'static str) -> Value {
     Value::from_function(move |state: &State, arguments: Rest<ValueOrKwargs>| {
         let mut original = Environment::new();
         original.set_fuel(state.fuel_levels().map(|(_, left)| left));
@@ -109,7 +109,7 @@ pub(super) fn invalid(why: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::InvalidOperation, why)
 }
 
-/// Like Python's generators, it has no length, and is true even if it is empty.
+/// An iterable like Python's generators: it has no length, and is true even if it is empty.
 pub(super) fn generator(items: Vec<Value>) -> Value {
     Value::make_object_iterable(items, |items| {
         let mut items = items.iter().cloned();
@@ -178,7 +178,7 @@ fn repr(state: &State, value: &Value, depth: usize, out: &mut String) -> Result<
     Ok(())
 }
 
-/// minijinja escapes only control characters. Rust's unprintable ones are Python's.
+/// Python's `repr` of a string. It escapes what Rust deems unprintable, which minijinja does not.
 fn quote(string: &Value, out: &mut String) {
     for character in format!("{string:?}").chars() {
         match u32::from(character) {
@@ -193,7 +193,7 @@ fn quote(string: &Value, out: &mut String) {
     }
 }
 
-/// What `strip` removes.
+/// Matches the characters that Python's `strip(characters)` removes.
 fn stripped(characters: Option<&str>) -> impl Fn(char) -> bool + Copy {
     move |it| match characters {
         Some(characters) => characters.contains(it),
@@ -215,11 +215,12 @@ fn method(state: &mut State, value: &Value, name: &str, args: &[Value]) -> Resul
         let found = value.try_iter()?.position(|item| item == *wanted);
         return found.map(Value::from).ok_or_else(|| invalid("the item is not in the list"));
     };
-    let (length, given) = (text.len() as u64, charge(state, args)?);
+    let length = text.len() as u64;
+    let argument_bytes = charge(state, args)?;
     let work = match name {
-        "startswith" | "endswith" => given,
-        "strip" | "lstrip" | "rstrip" => length.saturating_mul(1 + given / 16),
-        "format" => text.split('{').skip(1).map(|field| given + width(field)).sum(),
+        "startswith" | "endswith" => argument_bytes,
+        "strip" | "lstrip" | "rstrip" => length.saturating_mul(1 + argument_bytes / 16),
+        "format" => text.split('{').skip(1).map(|field| argument_bytes + width(field)).sum(),
         _ => length,
     };
     state.consume_fuel(work / 64)?;
@@ -249,7 +250,7 @@ fn method(state: &mut State, value: &Value, name: &str, args: &[Value]) -> Resul
     })
 }
 
-/// At least the width and the precision in the field of a format string that `text` begins with.
+/// An upper bound on the width plus precision of the format field at the start of `text`.
 fn width(text: &str) -> u64 {
     let field = text.split_once('}').unwrap_or_default().0;
     let numbers = field.split(|it: char| !it.is_ascii_digit()).filter(|it| !it.is_empty());

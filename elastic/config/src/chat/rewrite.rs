@@ -1,4 +1,5 @@
-//! Inserts filters into a template where minijinja has no hook. Lines keep their numbers.
+//! Inserts filters into a chat template where minijinja has no hook: `bounded` enforces the
+//! [`limits`], and `string` and `iterable` give Python's semantics. Lines keep their numbers.
 
 use minijinja::{
     Error,
@@ -13,6 +14,11 @@ type Tokens<'a> = [(Token<'a>, Span)];
 /// Byte offsets, and what to insert there.
 #[derive(Default)]
 struct Insertions(Vec<(u32, String)>);
+
+struct Operand {
+    start: usize,
+    follows_tilde: bool,
+}
 
 pub(super) fn rewrite(source: &str, syntax: SyntaxConfig) -> Result<String, Error> {
     let mut insertions = Insertions::default();
@@ -43,7 +49,7 @@ impl Insertions {
         }
     }
 
-    /// `tokens` begin with the keyword.
+    /// Rewrites a `{% ... %}` tag. `tokens` begin with its keyword.
     fn statement(&mut self, keyword: &str, tokens: &Tokens) {
         let (start, end) = (tokens[0].1.start_offset, tokens[tokens.len() - 1].1.end_offset);
         let find = |is: fn(&Token) -> bool| {
@@ -75,46 +81,49 @@ impl Insertions {
     /// whole through `bounded`. Subscripts get [`limits::subscripted`].
     fn operands(&mut self, tokens: &Tokens, keyword: &str) {
         // The targets of an assignment, or the parameters of a macro, end here.
-        let names = nested(tokens, 0).find(|at| match (keyword, &tokens[*at].0) {
+        let targets_end = nested(tokens, 0).find(|at| match (keyword, &tokens[*at].0) {
             ("macro", token) => closes(token),
             ("call", token) => closes(token) && opens(&tokens[0].0),
             ("for", Token::Ident("in")) | (_, Token::Assign) => true,
             _ => false,
         });
-        // Where the current operand starts, and whether it follows a `~`.
-        let (mut operand, mut outer) = ((0, false), Vec::new());
+        let mut operand = Operand { start: 0, follows_tilde: false };
+        let mut outer = Vec::new();
         for at in 0..=tokens.len() {
             let token = tokens.get(at).map(|(token, _)| token);
             if let Some(method) = subscript(tokens, at) {
                 self.0.push((tokens[at].1.start_offset, method.into()));
             }
             if token.is_some_and(opens) {
-                outer.push(std::mem::replace(&mut operand, (at + 1, false)));
-            } else if token.is_none() || ends_operand(tokens, operand.0, at) {
+                outer.push(operand);
+                operand = Operand { start: at + 1, follows_tilde: false };
+            } else if token.is_none() || ends_operand(tokens, operand.start, at) {
                 let is_tilde = matches!(token, Some(Token::Tilde));
-                let inner = &tokens[operand.0..at];
+                let inner = &tokens[operand.start..at];
                 // A leading `*` unpacks arguments.
                 let unpacks = matches!(inner, [(Token::Mul | Token::Pow, _), ..]);
                 let inner = &inner[usize::from(unpacks)..];
                 let is_default = inner.len() > 1 && matches!(keyword, "macro" | "call");
                 let from =
-                    names.filter(|_| matches!(keyword, "for" | "set")).map_or(0, |at| at + 1);
-                let before = tokens.get(from..operand.0).unwrap_or_default();
-                if (Some(at) > names || is_default) && is_read(before, inner, token, outer.len()) {
+                    targets_end.filter(|_| matches!(keyword, "for" | "set")).map_or(0, |at| at + 1);
+                let before = tokens.get(from..operand.start).unwrap_or_default();
+                if (Some(at) > targets_end || is_default)
+                    && is_read(before, inner, token, outer.len())
+                {
                     self.apply("bounded", inner);
                 }
-                if is_tilde || operand.1 {
+                if is_tilde || operand.follows_tilde {
                     self.apply("string", inner);
                 }
                 let resumed = token.filter(|token| closes(token)).and_then(|_| outer.pop());
-                operand = resumed.unwrap_or((at + 1, is_tilde));
+                operand = resumed.unwrap_or(Operand { start: at + 1, follows_tilde: is_tilde });
             }
         }
     }
 }
 
-/// Whether an operand is a product, a summand, searched, assigned or within brackets. A comparison
-/// reads no more than its right side.
+/// Whether minijinja may read all of an operand: it is multiplied, added, searched, assigned,
+/// within brackets, or the right side of a comparison, which reads no more than that side.
 fn is_read(before: &Tokens, operand: &Tokens, next: Option<&Token>, depth: usize) -> bool {
     use Token::{Assign, Eq, Gt, Gte, Ident, Lt, Lte, Mul, Ne, Plus};
     let is_short = matches!(operand, [(Token::Str(text), _)] if text.len() <= 64);

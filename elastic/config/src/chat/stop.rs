@@ -1,5 +1,5 @@
-//! Where a fine-tuned model's answer ends. A base model's EOS token is often not the token with
-//! which the chat template ends a turn.
+//! Finds the tokens that end a fine-tuned model's answer, and writes them into exports. A base
+//! model's EOS token is often not the token with which the chat template ends a turn.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ pub const ALPACA: &str = "{{ bos_token or '' }}{% for m in messages %}\
 #[derive(Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Stop {
-    /// Each of these tokens.
+    /// Generation stops at any of these tokens.
     pub tokens: Vec<u32>,
     /// The end of a turn, if the tokenizer has no token for it.
     pub text: Option<String>,
@@ -49,14 +49,14 @@ impl Stop {
         stop
     }
 
-    /// The EOS token alone. A token that begins documents ends the one before, too.
+    /// Only the EOS token, or else BOS: the start of a document also ends the previous one.
     pub fn eos(tokenizer: &Tokenizer) -> Self {
         Self { tokens: Vec::from_iter(tokenizer.eos().or(tokenizer.bos())), text: None }
     }
 }
 
 impl Prompter<'_> {
-    /// What follows each response in training. The token of a conversation's last one is first.
+    /// What follows each response in training. The token after the final response is listed first.
     pub fn end_of_turn(&self) -> Stop {
         if self.template.is_none() {
             return Stop::eos(self.tokenizer);

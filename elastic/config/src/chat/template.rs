@@ -40,7 +40,7 @@ const DATE: [(&str, &str); 10] = [
     ("%S", "00"),
 ];
 
-/// The codes that legacy rendering leaves in the text.
+/// Further date codes, which legacy rendering does not replace.
 const MORE_DATE: [(&str, &str); 11] = [
     ("%y", "24"),
     ("%-m", "7"),
@@ -60,10 +60,10 @@ const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
 
 pub(super) struct Template {
     environment: Environment<'static>,
-    /// With minijinja's own semantics, in which some operations take no fuel.
+    /// Renders as earlier releases did: with minijinja's semantics, and without all fuel charges.
     legacy: Environment<'static>,
     is_legacy: bool,
-    /// The sources and the special tokens.
+    /// Identifies the template: its sources and the special tokens, as JSON.
     pub(super) stamp: String,
 }
 
@@ -101,7 +101,7 @@ impl Template {
             anyhow!("the chat template is invalid: {error}{hint}")
         })?;
         let template = Self { environment, legacy, is_legacy: false, stamp };
-        // Otherwise every record of a batch would run into the limit.
+        // Refuse a template that is too costly now, instead of once for every record.
         match template.text(&[message("user", "?"), message("assistant", "!")], None, None, false) {
             Err(error) if error.kind() == ErrorKind::OutOfFuel => Err(failure(&error)),
             _ => Ok(Some(template)),
@@ -117,7 +117,7 @@ impl Template {
         self.environment.templates().map(|(_, template)| template.source().to_owned()).collect()
     }
 
-    /// Whether the text depends on this variable.
+    /// Whether the name of this variable occurs in the template.
     pub(super) fn mentions(&self, variable: &str) -> bool {
         self.environment.templates().any(|(_, template)| template.source().contains(variable))
     }
@@ -224,7 +224,7 @@ impl Template {
     }
 }
 
-/// The templates by name. Files win over the `inline` ones.
+/// The templates by name. Jinja files take precedence over the `inline` ones of a JSON file.
 fn sources(files: &Assets, inline: &Json) -> Result<BTreeMap<&'static str, String>> {
     let mut sources = BTreeMap::new();
     for (name, file) in

@@ -23,8 +23,8 @@ impl Config {
         Ok(if self.uses_lora() { self.with_parameters(run, &self.trained_outline()?) } else { run })
     }
 
-    /// The engine shards and gathers packed weights like float32 ones, so they cost what the
-    /// weights of a model with that many words do.
+    /// The cost of a LoRA job's frozen weights. The engine packs them into 32-bit words and shards
+    /// those like float32 weights, so each word counts as one parameter.
     pub(crate) fn frozen(&self, mesh: Mesh) -> Option<Frozen> {
         let run = self.uses_lora().then(|| self.cost(mesh))?.ok()?;
         let (whole, lora) = (self.outline().ok()?, self.lora_settings().ok()?);
@@ -46,7 +46,7 @@ impl Config {
         Some(Frozen { run: run.into(), dequantized: dequantized as f64 })
     }
 
-    /// The same activations, with other parameters.
+    /// `run` with the parameters of `outline`. Its activations stay the same.
     fn with_parameters(&self, run: Run, outline: &Outline) -> Run {
         let Footprint { parameters, embedding, block, head, .. } =
             self.spread(Footprint::of(outline), Some(outline));

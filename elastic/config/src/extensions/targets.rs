@@ -1,4 +1,4 @@
-//! The layers that `lora.target_modules` names, and where PEFT would adapt others.
+//! Resolves `lora.target_modules` to the engine's layers, and notes where PEFT would choose others.
 
 use std::collections::BTreeSet;
 
@@ -32,19 +32,18 @@ const MODULES: [(&str, &str); 14] = [
 /// What `lora.target_modules` means for a model.
 #[derive(Default)]
 pub(super) struct Targets {
-    /// The ends of our names of the layers that get adapters.
+    /// Suffixes of the engine's names for the layers that get adapters.
     pub(super) modules: BTreeSet<String>,
-    /// In transformers' names: the layers that are named but get no adapters, and those that get
-    /// adapters although PEFT would not take the names for them.
+    /// The layers that only PEFT would adapt, and those that only we adapt, by transformers' names.
     left_out: BTreeSet<String>,
     added: BTreeSet<String>,
 }
 
-/// A matrix of the model, or stacked ones.
+/// A weight matrix, or the stacked matrices of routed experts.
 struct Layer {
     /// Our name, if it can have an adapter.
     ours: Option<String>,
-    /// Its names in transformers, below the block. Those of experts have `*` for the index.
+    /// transformers' names, without the block's prefix. `*` stands for the index of an expert.
     theirs: Vec<String>,
     is_in_block: bool,
 }
@@ -57,7 +56,7 @@ impl Config {
         for name in &self.lora.target_modules.0 {
             let named = Vec::from_iter(layers.iter().filter(|layer| layer.is_named(name)));
             let usual = self.usual_modules(name);
-            let exists = |end: &String| layers.iter().any(|layer| layer.is_adapted_by(end));
+            let exists = |suffix: &String| layers.iter().any(|layer| layer.is_adapted_by(suffix));
             if usual.iter().all(exists) {
                 // torchtitan's names mean nothing to PEFT.
                 if usual_name(name).is_none() {
@@ -73,7 +72,7 @@ impl Config {
             expected.extend(named.into_iter().map(Layer::title));
         }
         let is_adapted =
-            |layer: &&Layer| targets.modules.iter().any(|end| layer.is_adapted_by(end));
+            |layer: &&Layer| targets.modules.iter().any(|suffix| layer.is_adapted_by(suffix));
         let adapted = BTreeSet::from_iter(layers.iter().filter(is_adapted).map(Layer::title));
         if adapted.is_empty() {
             let names = &self.lora.target_modules.0;
@@ -84,7 +83,7 @@ impl Config {
         Ok(targets)
     }
 
-    /// Our names for one that every family takes, or else the name itself.
+    /// Translates a name in [`MODULES`] to the engine's names. Any other name is taken as ours.
     fn usual_modules(&self, name: &str) -> Vec<String> {
         let latent = self.architecture().ok().and_then(|model| model.attention.latent);
         // Latent attention computes queries, keys and values in these layers.
@@ -108,12 +107,12 @@ impl Config {
         for (index, unit) in model.units().enumerate() {
             let is_in_block = (1..=model.blocks.len()).contains(&index);
             for param in unit.iter().filter(is_matrix) {
-                let ours = if is_in_block { below_block(&param.name) } else { &param.name };
+                let ours = if is_in_block { strip_block(&param.name) } else { &param.name };
                 if !seen.insert(ours.to_owned()) {
                     continue;
                 }
                 let module = |weight: &String| {
-                    let weight = if is_in_block { below_block(weight) } else { weight };
+                    let weight = if is_in_block { strip_block(weight) } else { weight };
                     weight.trim_end_matches(".weight").to_owned()
                 };
                 let is_linear = index > 0 && param.linear_module().is_some();
@@ -129,7 +128,7 @@ impl Config {
 }
 
 impl Targets {
-    /// Where PEFT adapts other layers.
+    /// Notes for the user on the differences from PEFT.
     pub(super) fn notes(&self) -> Vec<String> {
         let list = |names: &BTreeSet<String>| Vec::from_iter(names.iter().cloned()).join(", ");
         let mut notes = Vec::new();
@@ -151,7 +150,7 @@ impl Targets {
 }
 
 impl Layer {
-    /// Whether PEFT takes a target for this layer.
+    /// Whether `target` selects this layer in PEFT.
     fn is_named(&self, target: &str) -> bool {
         if target == ALL_LINEAR {
             return self.is_in_block;
@@ -161,8 +160,8 @@ impl Layer {
             .any(|name| is_selected(name, target) || is_selected(&name.replace(".*.", "."), target))
     }
 
-    fn is_adapted_by(&self, end: &str) -> bool {
-        self.ours.as_ref().is_some_and(|ours| is_selected(ours, end))
+    fn is_adapted_by(&self, suffix: &str) -> bool {
+        self.ours.as_ref().is_some_and(|ours| is_selected(ours, suffix))
     }
 
     /// Its name in messages. All matrices of routed experts share one.
@@ -178,7 +177,7 @@ fn usual_name(name: &str) -> Option<&'static str> {
 }
 
 /// A name without the prefix of its block, such as `layers.3.`.
-fn below_block(name: &str) -> &str {
+fn strip_block(name: &str) -> &str {
     let index = name.split('.').find(|part| part.parse::<u32>().is_ok());
     index.and_then(|index| name.split_once(&format!(".{index}."))).map_or(name, |(_, rest)| rest)
 }

@@ -1,4 +1,4 @@
-//! The file that `accelerate config` writes.
+//! Converts the YAML file that `accelerate config` writes to our keys.
 
 use anyhow::{Result, bail};
 

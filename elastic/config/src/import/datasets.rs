@@ -17,8 +17,8 @@ const ON_HUB: [(&str, &str, bool); 7] = [
     ("TinyStories", "roneneldan/TinyStories", false),
 ];
 
-/// Sets their `key` for the data's path if the dataset is named instead, and has no path yet.
-/// `example` is a dataset to suggest.
+/// Sets LitGPT's path setting `key` from the name of a dataset, unless it is set already. `example`
+/// is the dataset that an error suggests.
 pub(super) fn resolve(import: &mut Import, key: &str, example: &str) -> Result<()> {
     if import.peek(key).is_some() {
         return Ok(());

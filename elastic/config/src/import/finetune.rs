@@ -1,4 +1,4 @@
-//! The settings of `litgpt finetune`, from its YAML file or from the flags of `elastic finetune`.
+//! Converts `litgpt finetune`'s settings, from YAML or the flags of `elastic finetune`, to keys.
 
 use std::path::Path;
 
@@ -9,8 +9,7 @@ use super::{
     flags::{Flags, argument},
     litgpt,
 };
-use crate::machine;
-use crate::value::Value;
+use crate::{machine, value::Value};
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.
 pub(super) const TARGETS: [(&str, bool, &str); 6] = [
@@ -22,7 +21,7 @@ pub(super) const TARGETS: [(&str, bool, &str); 6] = [
     ("lora_head", false, "lm_head"),
 ];
 
-/// LitGPT's datasets that do not hold out 0.05.
+/// The validation fractions of LitGPT's datasets, where they differ from the usual 0.05.
 const HELD_OUT: [(&str, &str); 3] =
     [("Alpaca", "0.03865"), ("AlpacaGPT4", "0.03847"), ("LIMA", "0.1")];
 
@@ -146,7 +145,7 @@ pub fn finetune_keys(
     }
     import.default_to("lora_r", "8");
     let is_full = import.peek("lora_r").as_deref() == Some("0");
-    let mut in_litgpt = flags.files().next().is_some().then(|| import.clone());
+    let mut in_litgpt = flags.config_files().next().is_some().then(|| import.clone());
     import.default_to("train.learning_rate", if is_full { "2e-5" } else { "2e-4" });
     import.default_to("out_dir", if is_full { "out/finetune/full" } else { "out/finetune/lora" });
     import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });

@@ -1,4 +1,4 @@
-//! The command line of `elastic finetune` and `elastic pretrain`: LitGPT's flags, among our keys.
+//! Reads the arguments of `elastic finetune` and `pretrain`, which mix LitGPT's flags and our keys.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -12,10 +12,10 @@ use crate::{
 };
 
 /// Flags whose value is text, whatever it looks like.
-const TEXTS: &str = "checkpoint_dir initial_checkpoint_dir model_name out_dir tokenizer_dir";
+const TEXT_FLAGS: &str = "checkpoint_dir initial_checkpoint_dir model_name out_dir tokenizer_dir";
 
 pub(super) struct Flags<'a> {
-    /// LitGPT's, by name.
+    /// LitGPT's flags, as names and values.
     theirs: &'a [(String, String)],
     /// Our keys, which take precedence.
     ours: Vec<Assignment>,
@@ -31,23 +31,22 @@ impl<'a> Flags<'a> {
         self.ours.iter().find(|it| canonical(&it.key) == key).map(|it| it.value.clone())
     }
 
-    /// The values of `--config`.
-    pub(super) fn files(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn config_files(&self) -> impl Iterator<Item = &String> {
         self.theirs.iter().filter(|(flag, _)| flag == "config").map(|(_, file)| file)
     }
 
-    /// The flags, over the files. `--data PATH` stands for the flag `data_path`. `inputs` are
-    /// settings on which others depend, each with our key for it.
+    /// Reads the `--config` files and then the flags. `--data PATH` sets the flag `data_path`.
+    /// `inputs` pairs LitGPT's settings that others depend on with our keys that override them.
     pub(super) fn read(&self, data_path: &str, inputs: &[(&str, &str)]) -> Result<Import> {
         let mut import = Import::default();
-        for file in self.files() {
+        for file in self.config_files() {
             import.read(&source::text(Path::new(file))?).with_context(|| file.clone())?;
         }
         let mut seen = BTreeMap::new();
         for (flag, text) in self.theirs {
             let is_path = text.contains(['.', '/']) && !text.starts_with("litgpt.")
                 || Path::new(text).exists();
-            let is_text = flag == data_path || TEXTS.split(' ').any(|name| name == flag);
+            let is_text = flag == data_path || TEXT_FLAGS.split(' ').any(|name| name == flag);
             if flag == "data" && super::data_path(text) != *text {
                 import.skipped.push(format!(
                     "--data {text} is no local path, so it names a dataset on the hub"
@@ -89,7 +88,7 @@ impl<'a> Flags<'a> {
         self.resume(&mut import).map(|()| import)
     }
 
-    /// `--resume PATH` continues the job that PATH is or belongs to.
+    /// For `--resume PATH`, sets `out_dir` to the job folder that is or contains PATH.
     fn resume(&self, import: &mut Import) -> Result<()> {
         // With a checkpoint folder of its own, a node may start without the job's dump folder.
         let own = self.given("checkpoint.folder").as_ref().map(plain);
@@ -131,7 +130,7 @@ pub(super) fn argument((key, value): (&String, &Value)) -> String {
     format!("--{key}={}", plain(value))
 }
 
-/// On the command line, `init_args` is optional.
+/// The YAML key for a flag. On the command line, `init_args` is optional.
 fn yaml_key(flag: &str) -> String {
     match flag.split_once('.') {
         Some((class @ ("data" | "optimizer"), name))

@@ -1,4 +1,4 @@
-//! The `--config` file of `litgpt pretrain` or `litgpt finetune`.
+//! Converts the settings that `litgpt pretrain` and `litgpt finetune` share to our keys.
 
 use anyhow::{Result, bail};
 
@@ -39,8 +39,7 @@ const RENAMED: [(&str, &str); 16] = [
     ("seed", "training.seed"),
 ];
 
-/// The keys that a flag of `elastic finetune` or `elastic pretrain` sets to its own value, each with
-/// that flag.
+/// Pairs each key with the flag of `elastic finetune` or `elastic pretrain` that sets it directly.
 pub fn flags_by_key(finetunes: bool) -> impl Iterator<Item = (&'static str, String)> {
     let common = [("data", "training.dataset_path"), ("train.max_steps", "training.steps")];
     let own: &[_] = match finetunes {

@@ -26,7 +26,7 @@ const FLAVORS: [(&str, &str, &str); 7] = [
     ("Mistral-7B-v0.3", "mistral", "7B"),
 ];
 
-/// The settings and the names of each row.
+/// Each row of [`TABLE`]: its settings, and the names of the models that have them.
 fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
     TABLE.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "))
 }
@@ -81,13 +81,13 @@ fn named(name: &str) -> Option<Settings> {
     Some(settings)
 }
 
-/// Takes `model_name`, `model_config` and the folder of the initial weights. Returns why the model
-/// cannot be trained, if so.
+/// Converts `model_name`, `model_config` and the folder of the initial weights. If the engine
+/// cannot train the model, returns the reason.
 pub(super) fn convert(import: &mut Import) -> Result<Option<String>> {
     let name: Option<String> = import.take("model_name")?;
     let name = import.take("model_config.name")?.or(name).unwrap_or_else(|| "unnamed".into());
     let (short, known) = (name.rsplit('/').next().unwrap_or_default(), on_hub(&name));
-    // With an owner, any other spelling is that of a model on the hub.
+    // Only a bare name is respelled. `OWNER/NAME` may be a different model on the hub.
     let respelled = known.as_ref().filter(|_| !name.contains('/') && named(short).is_none());
     let short = respelled.map_or(short, |known| known.name);
     let mut custom = Settings::new();

@@ -1,5 +1,5 @@
 //! Converts the YAML configuration of Accelerate or LitGPT, or a torchtitan recipe, to TOML. A
-//! converter takes the keys that it understands; all that remain are reported.
+//! converter moves keys from `Import::theirs` to `ours`. All that remain are reported as skipped.
 
 mod accelerate;
 mod datasets;
@@ -69,7 +69,7 @@ fn convert(text: &str) -> Result<(String, Vec<String>)> {
 
 #[derive(Clone, Default)]
 struct Import {
-    /// The keys that are not converted yet, without the null ones.
+    /// The other tool's keys that are not converted yet, without the null ones.
     theirs: BTreeMap<String, Value>,
     nulls: BTreeSet<String>,
     ours: BTreeMap<String, Value>,
@@ -109,7 +109,7 @@ impl Import {
         self.theirs.get(key).map(plain)
     }
 
-    /// Takes a key if it has this value.
+    /// Removes one of their keys if it has this value, and returns whether it did.
     fn take_if(&mut self, key: &str, value: &str) -> bool {
         let matches = self.peek(key).is_some_and(|found| found.eq_ignore_ascii_case(value));
         matches && self.theirs.remove(key).is_some()
@@ -120,10 +120,10 @@ impl Import {
         for (theirs, ours) in pairs {
             let theirs = format!("{prefix}{theirs}");
             if let Some(value) = self.theirs.remove(&theirs) {
-                // The console would name our key by their flag.
-                let is_same = common::console::flags().iter().any(|(key, _)| key == ours);
+                // The console may print our key as their flag, which would give "X becomes X".
+                let is_flag = common::console::flags().iter().any(|(key, _)| key == ours);
                 match self.set(ours, plain(&value)) {
-                    Err(error) if !is_same => bail!("{theirs} becomes {}", describe(error)),
+                    Err(error) if !is_flag => bail!("{theirs} becomes {}", describe(error)),
                     result => result?,
                 }
             }

@@ -1,4 +1,4 @@
-//! The settings of `litgpt pretrain`, from the flags of `elastic pretrain`.
+//! Converts the flags of `elastic pretrain`, which are those of `litgpt pretrain`, to our keys.
 
 use std::path::Path;
 
@@ -12,8 +12,7 @@ use super::{
     litgpt,
     litgpt_models::{self, hub_name},
 };
-use crate::machine;
-use crate::{pretrained::trainer_advice, value::Value};
+use crate::{machine, pretrained::trainer_advice, value::Value};
 
 const DATA: &str = "data.init_args.train_data_path";
 
@@ -103,7 +102,7 @@ pub fn pretrain_keys(
         })?;
         import.set("model.hf_assets_path", folder)?;
     }
-    // LitGPT ends with a `lit_model.pth` too. A hub model's architecture is not known yet.
+    // Export a `lit_model.pth`, as LitGPT does, unless the architecture is yet to be downloaded.
     let exports = flags.given("checkpoint.enable") != Some(Value::Bool(false))
         && ["last_save_in_hf", "last_save_model_only"]
             .iter()

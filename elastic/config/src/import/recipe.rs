@@ -11,14 +11,14 @@ use job::model::Family;
 use super::Import;
 use crate::{python, torchtitan_file::SCHEDULES};
 
-/// What to do with a recipe that was given as something else.
+/// The advice for a user who passes a recipe where a configuration file is expected.
 pub const RECIPE_ADVICE: &str = "convert a recipe of torchtitan 0.4.0 with `elastic config import \
                                  MODULE:FUNCTION` or `FILE.py:FUNCTION`";
 
 /// What `dump_recipe.py` prints.
 #[derive(serde::Deserialize)]
 enum Answer {
-    /// Our keys, and the settings that have none.
+    /// Our keys with their values, and the recipe's settings that were skipped.
     Ok(BTreeMap<String, String>, Vec<String>),
     Err(String),
 }

@@ -37,7 +37,7 @@ fn flatten(key: &str, yaml: &Yaml, keys: &mut BTreeMap<String, Value>) -> Result
     Ok(())
 }
 
-/// A map's own entries, and the others of the maps that it merges with `<<`.
+/// A map's entries, including those that it merges with `<<`. Its own take precedence.
 fn entries(map: &yaml_rust2::yaml::Hash) -> BTreeMap<&Yaml, &Yaml> {
     let (mut all, merge) = (BTreeMap::from_iter(map), Yaml::String("<<".into()));
     let Some(merged) = map.get(&merge) else { return all };
@@ -54,7 +54,7 @@ fn scalar(yaml: &Yaml) -> Value {
         Yaml::Boolean(value) => Value::Bool(*value),
         Yaml::Integer(value) => Value::Integer(*value),
         Yaml::Real(_) => yaml.as_f64().map_or(Value::Unset, Value::Real),
-        // Both tools read YAML 1.1, which has more spellings of booleans and numbers.
+        // Accelerate and LitGPT read YAML 1.1, with more spellings of booleans and numbers.
         Yaml::String(text) => match text.to_lowercase().as_str() {
             "yes" | "on" | "true" => Value::Bool(true),
             "no" | "off" | "false" => Value::Bool(false),

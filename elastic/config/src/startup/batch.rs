@@ -1,10 +1,10 @@
-//! The batch that a job keeps from the training that it continues (DATA-2).
+//! Finds the global batch size of the earlier training, so that a job can keep it (DATA-2).
 
 use super::{Batch, Earlier, Start};
 use crate::Config;
 
 impl Start {
-    /// The sequences of a step so far, if they are known.
+    /// The global batch size of the earlier training, in sequences, if it is known.
     #[must_use]
     pub fn batch(&self, config: &Config) -> Option<u64> {
         let earlier = self.earlier()?;
@@ -60,10 +60,10 @@ impl Start {
 }
 
 impl Earlier {
-    /// The sequences of the checkpoint's step, if the ledger tells them.
+    /// The global batch size of the checkpoint's step, if the ledger records it.
     fn recorded_batch(&self, config: &Config) -> Option<u64> {
         let Batch { micro_batches, size } = self.recorded?;
-        // Commits that were salvaged without their job are taken to have this one's size.
+        // If the earlier job's configuration is lost, assume the current micro-batch size.
         let size =
             if self.job.is_some() { size? } else { size.unwrap_or(config.micro_batch_size()) };
         Some(u64::from(micro_batches) * u64::from(size))

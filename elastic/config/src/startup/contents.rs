@@ -1,4 +1,4 @@
-//! Reads what a checkpoint folder holds. It decides nothing.
+//! Reads a checkpoint folder's job, checkpoints and batch sizes, from which `Start` is decided.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ pub(super) struct Contents {
     pub(super) resumes_at: Option<u64>,
     /// The names of its checkpoints by step.
     pub(super) checkpoints: BTreeMap<u64, String>,
-    /// By step. In a bucket, also of the checkpoints that `--fresh` has set aside.
+    /// Each checkpoint's batch, by step. In a bucket, this includes those that `--fresh` replaced.
     pub(super) batches: BTreeMap<u64, Batch>,
     pub(super) note: Option<Note>,
 }
@@ -36,7 +36,7 @@ pub(super) struct Contents {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Batch {
     pub(super) micro_batches: u32,
-    /// The sequences in each, if the settings of that time are recorded.
+    /// The micro-batch size, if the settings of that time are recorded.
     pub(super) size: Option<u32>,
 }
 
@@ -57,7 +57,7 @@ impl Contents {
         let mut checkpoints = BTreeMap::new();
         let names = if is_bucket { Vec::new() } else { folder.dir().list()? };
         for commit in commits.values() {
-            // On a file system, a save that was interrupted after its commit is still in its stage.
+            // On a file system, a save interrupted after its commit is still in its staging folder.
             if let Some(name) = file_name(&folder.stage(&commit.stage))
                 && (is_bucket || names.contains(&name))
             {
@@ -102,7 +102,7 @@ impl Contents {
     }
 }
 
-/// A commit counts micro-batches, whose size is among the settings of its era.
+/// The batch of each committed step. A commit has the count, and its era's settings have the size.
 fn batches(folder: &Folder, records: &[(u64, Record)]) -> BTreeMap<u64, Batch> {
     let mut sizes = BTreeMap::new();
     let mut batches = BTreeMap::new();
@@ -119,7 +119,7 @@ fn batches(folder: &Folder, records: &[(u64, Record)]) -> BTreeMap<u64, Batch> {
     batches
 }
 
-/// By the latest settings among `records` that are not newer than `era`.
+/// The micro-batch size in the latest settings among `records` that are not newer than `era`.
 fn micro_batch_size(folder: &Folder, records: &[(u64, Record)], era: u32) -> Option<u32> {
     let size_in = |config| Config::deserialize(config).ok().map(|job| job.micro_batch_size());
     for (seq, record) in records.iter().rev() {

@@ -46,7 +46,7 @@ pub enum Start {
 #[derive(Clone, Debug, Default)]
 pub struct Earlier {
     job: Option<Config>,
-    /// The checkpoint to load, and then those that replace it if it is damaged.
+    /// The checkpoint to load, followed by the fallbacks in case it is damaged.
     checkpoints: Vec<PathBuf>,
     /// The batch of that checkpoint's step.
     recorded: Option<Batch>,
@@ -57,8 +57,8 @@ pub struct Earlier {
     position: OnceLock<Option<Position>>,
 }
 
-/// The folders that a start depends on. Each is read at most once, and only if it matters, because
-/// it may be in a bucket.
+/// The job's checkpoint folder, the one that `--fresh` moved aside, and the source of a branch.
+/// Each is read at most once, and only if it matters, because it may be in a bucket.
 #[derive(Clone, Debug, Default)]
 pub struct Folders {
     own: OnceLock<Contents>,
@@ -93,7 +93,7 @@ impl Start {
         Self::Resume(Earlier {
             job: Some(job.clone()),
             skips: job.training.skip_batches.0.clone(),
-            skipped: own.note.as_ref().map(Note::skipped).unwrap_or_default(),
+            skipped: own.note.as_ref().map(|note| note.skipped).unwrap_or_default(),
             ..earlier
         })
     }
@@ -145,14 +145,14 @@ impl Start {
     }
 
     fn rollback(config: &Config, note: &Note, replaced: &Contents) -> Option<Self> {
-        let name = note.rollback()?;
+        let name = note.rollback.as_ref()?;
         let step = u64::try_from(config.checkpoint.load_step).ok();
         let mut earlier = Earlier {
             job: note.replaced_job().or_else(|| replaced.job.clone()),
             checkpoints: vec![replaced.path.join(name)],
             recorded: step.and_then(|step| replaced.batches.get(&step).copied()),
             skips: config.training.skip_batches.0.clone(),
-            skipped: note.skipped(),
+            skipped: note.skipped,
             position: OnceLock::new(),
         };
         if !config.for_own_state().loads_part("train_state") {
@@ -172,7 +172,7 @@ impl Start {
         }
     }
 
-    /// The folder of the job that `--fresh` replaces. An interrupted one may have moved it already.
+    /// The folder of the job that `--fresh` replaces, even if an interrupted run has moved it.
     pub fn replaced_folder(config: &Config) -> Result<Option<Folder>> {
         let own = look_at(&config.checkpoint_folder())?;
         if own.is_bucket() || contents::is_used(&own) {
@@ -194,8 +194,8 @@ impl Start {
             && previous.checkpoint.is_some_and(|step| !continues_from(step.0))
     }
 
-    /// Refuses to adopt step `latest` if `checkpoint.load_step` asks for another: a rollback needs
-    /// `--fresh`. The key may be left over from one whose checkpoint is retired by now.
+    /// Refuses to adopt step `latest` if `checkpoint.load_step` asks for another, which needs
+    /// `--fresh`. An earlier step whose checkpoint is deleted counts as a leftover, and is ignored.
     pub fn check_adoption(config: &Config, latest: u64, folder: &Folder) -> Result<()> {
         let keys = &config.checkpoint;
         if let (None, Ok(step)) = (&keys.initial_load_path, u64::try_from(keys.load_step))
@@ -254,7 +254,7 @@ impl Start {
         }
     }
 
-    /// The job that is resumed or rolled back. What it has derived stays as it is.
+    /// The stored configuration of a resumed or rolled-back job, whose derived keys are kept.
     #[must_use]
     pub fn own_job(&self) -> Option<&Config> {
         match self {
@@ -298,8 +298,8 @@ impl Resolved {
         Start::decide(&self.config, self.is_fresh, &self.folders)
     }
 
-    /// In a bucket, `--fresh` takes effect once. This is the start if it has, with the note that
-    /// tells whether it was the same command.
+    /// In a bucket, `--fresh` takes effect once. If one has, returns the start without `--fresh`,
+    /// and the note that tells whether it came from the same command.
     #[must_use]
     pub fn start_if_applied(&self) -> Option<(Start, Note)> {
         let path = self.config.checkpoint_folder();
@@ -427,7 +427,7 @@ impl Config {
         }
     }
 
-    /// Whether a new job takes a part of its initial checkpoint other than the model.
+    /// Whether a new job loads `part`, such as `train_state`, from its initial checkpoint.
     #[must_use]
     pub fn loads_part(&self, part: &str) -> bool {
         let keys = &self.checkpoint;

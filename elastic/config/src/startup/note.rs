@@ -1,7 +1,7 @@
 //! The record that tells a rollback from a start at `checkpoint.initial_load_path` (RES-2).
 //!
 //! `checkpoint.load_step` selects the step of both, and a job's file keeps naming the path that it
-//! started from. `--fresh` decides before it moves anything, and leaves a note for the founder.
+//! started from. So `--fresh` decides before it moves anything, and leaves a note for the new job.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -22,16 +22,16 @@ pub struct Note {
     /// Digest of what the command asked for.
     pub command: String,
     /// The checkpoint of the earlier job that the new one continues, by name.
-    rollback: Option<String>,
+    pub(super) rollback: Option<String>,
     /// The batches that were skipped before that checkpoint.
-    skipped: Skipped,
+    pub(super) skipped: Skipped,
     /// Where the job first started from, before any rollback.
     origin: Option<Origin>,
     /// In a bucket, the earlier job's checkpoints, in case that the new job is never created.
     steps: BTreeMap<u64, String>,
     /// In a bucket, the earlier job's configuration, which the ledger no longer gives.
     job: Option<serde_json::Value>,
-    /// In a bucket, the latest commands with their skipped batches. Old machines may repeat them.
+    /// In a bucket, digests of the latest `--fresh` commands, which old machines may repeat.
     applied: Vec<String>,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Skipped {
 }
 
 impl Skipped {
-    /// The count for `step`, in a job that went on with `skips`.
+    /// Advances the count to `step`. `skips` is the job's `training.skip_batches`.
     pub(super) fn until(self, step: u64, skips: &[(u64, u64)]) -> Self {
         let known = if self.step <= step { self } else { Self::default() };
         let later = skips.iter().filter(|(at, _)| (known.step..step).contains(at));
@@ -90,7 +90,7 @@ impl Note {
             job.iter().for_each(|job| last.apply(job));
             applied = std::mem::take(&mut last.applied);
         }
-        let skipped = last.as_ref().map(Self::skipped).unwrap_or_default();
+        let skipped = last.as_ref().map(|note| note.skipped).unwrap_or_default();
         let origin = match last {
             Some(last) if job.is_none() && steps.is_empty() => {
                 job = last.replaced_job();
@@ -116,19 +116,19 @@ impl Note {
 
     /// Records that the command takes effect with the batches that `config` skips.
     pub fn apply(&mut self, config: &Config) {
-        let request = self.request(config);
-        self.applied.retain(|old| *old != request);
-        self.applied.insert(0, request);
+        let digest = self.digest(config);
+        self.applied.retain(|old| *old != digest);
+        self.applied.insert(0, digest);
         self.applied.truncate(MAX_APPLIED);
     }
 
     /// Whether the command has taken effect with the batches that `config` skips.
     #[must_use]
     pub fn has_applied(&self, config: &Config) -> bool {
-        self.applied.contains(&self.request(config))
+        self.applied.contains(&self.digest(config))
     }
 
-    fn request(&self, config: &Config) -> String {
+    fn digest(&self, config: &Config) -> String {
         let parts = serde_json::json!([self.command, config.training.skip_batches.0]);
         Digest::of(parts.to_string().as_bytes()).to_string()
     }
@@ -136,21 +136,13 @@ impl Note {
     /// The checkpoint to roll back to, given the folder of the earlier job.
     #[must_use]
     pub fn target(&self, earlier: &Folder) -> Option<PathBuf> {
-        self.rollback().map(|name| earlier.dir().path_of(name))
+        self.rollback.as_ref().map(|name| earlier.dir().path_of(name))
     }
 
     /// If the job was rolled back, the `checkpoint.load_step` of its first start from `path`.
     pub(super) fn first_load_step(&self, path: Option<&str>) -> Option<i64> {
         let origin = self.rollback.as_ref().and(self.origin.as_ref())?;
         (origin.path.as_deref() == path).then_some(origin.load_step)
-    }
-
-    pub(super) fn rollback(&self) -> Option<&str> {
-        self.rollback.as_deref()
-    }
-
-    pub(super) fn skipped(&self) -> Skipped {
-        self.skipped
     }
 
     pub(super) fn replaced_job(&self) -> Option<Config> {

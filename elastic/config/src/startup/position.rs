@@ -13,7 +13,7 @@ pub struct Position {
     pub step: u64,
     /// The samples that were read or skipped. Other trainers keep no such count.
     pub samples: Option<u64>,
-    /// How they divide among the datasets, by fingerprint. Empty if that is unknown.
+    /// The samples of each dataset, by its fingerprint. Empty if that is unknown.
     pub datasets: BTreeMap<u64, u64>,
     /// The tokens that were in the loss.
     tokens: Option<u64>,
@@ -51,7 +51,7 @@ impl Position {
         Some(used.map(|(_, count)| *count).fold(0, u64::saturating_add).min(samples))
     }
 
-    /// The mean number of sequences in a step, if it is whole. No single step need have had it.
+    /// The mean global batch size so far, if it is an integer. Single steps may have differed.
     pub(super) fn batch(&self, config: &Config, skipped: u64) -> Option<u64> {
         let samples = self.samples?;
         let batches = self.step.checked_add(skipped)?;
@@ -59,7 +59,7 @@ impl Position {
             return None;
         }
         let batch = samples / batches;
-        // Every token of a text is in the loss, so they reveal skipped batches that nobody named.
+        // On text, all tokens are in the loss, so their count reveals batches missing in `skipped`.
         let tokens = (batch * self.step).checked_mul(config.training.seq_len.into());
         (config.sft.enable || self.tokens == tokens).then_some(batch)
     }

@@ -19,7 +19,7 @@ impl Config {
         self.job.revision.unwrap_or(FIRST)
     }
 
-    /// How that job's micro-batches of examples lose their padding, unless it computes it.
+    /// How padding is removed from micro-batches of examples. `None` in revision 1, which keeps it.
     #[must_use]
     pub fn compaction(&self) -> Option<Compaction> {
         (self.revision() > FIRST).then(|| {
