@@ -104,7 +104,7 @@ fn compare(title: &str, model: &Value, rank: u32, arguments: &Arguments) -> Resu
     Ok(())
 }
 
-/// The model's `config.json`, and random tokens that both models have.
+/// Writes the model's `config.json`, and random tokens below 8192, the smaller vocabulary.
 fn write_inputs(folder: &Path, model: &Value) -> std::io::Result<()> {
     let random = (0..1_u32 << 13).flat_map(|block| Sha256::digest(block.to_le_bytes()));
     let payload: Vec<u8> =

@@ -1,14 +1,14 @@
-//! Names the keys that a benchmark is given and does not use.
+//! Tells the user which of the given configuration keys a benchmark ignores.
 
 use std::sync::{Mutex, PoisonError};
 
 use config::Resolved;
 
-/// The keys that a benchmark uses, as lists of prefixes. The last prefix that fits a key decides,
-/// and one behind a `!` excludes it.
+/// The keys that a benchmark uses, as space-separated prefixes. The last prefix that matches a key
+/// decides. A prefix that starts with `!` excludes the key.
 pub(super) type Uses = &'static [&'static str];
 
-/// What reaches an engine that steps without agents, on a prepared dataset.
+/// The keys that affect an engine which runs without agents, on a prepared dataset.
 pub(super) const ENGINE: &str = "model. lora. !lora.merge quantize. optimizer. lr_scheduler. \
     sft.enable activation_checkpoint. parallelism. !parallelism.fsdp_max_micro_batches training. \
     !training.dataset_ training.dataset_path !training.max_ training.max_norm !training.epochs \
@@ -26,11 +26,11 @@ pub(super) fn unused(resolved: &Resolved, uses: Uses) -> Vec<&str> {
 
 /// Prints the configuration's own notes and the `unused` keys, each once for all variants.
 pub(super) fn note(resolved: &Resolved, mut unused: Vec<&str>) {
-    static SAID: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let mut said = SAID.lock().unwrap_or_else(PoisonError::into_inner);
+    static PRINTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
     let mut is_new = |text: &str| {
-        let is_new = said.iter().all(|before| before != text);
-        said.push(text.to_owned());
+        let is_new = printed.iter().all(|before| before != text);
+        printed.push(text.to_owned());
         is_new
     };
     for note in resolved.notes.iter().filter(|note| is_new(note)) {

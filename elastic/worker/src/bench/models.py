@@ -1,6 +1,5 @@
-"""Our models in plain PyTorch, written apart from the engine's: the judge of what a
-checkpoint means. Parameters come as a dict under the checkpoint's names; a model whose
-output projection is its embedding has none of its own.
+"""The built-in models in plain PyTorch, as an independent reference for tests and benchmarks.
+`weights` is a dict under the checkpoint's names. With tied embeddings it has no output weight.
 """
 
 import torch
@@ -35,7 +34,7 @@ def angles(shape, time, dtype):
 
 
 def rotate(x, angles, halves):
-    """Turns [batch, time, heads, head_dim]: of each head its halves, or pairs of neighbours."""
+    """Applies RoPE to [batch, time, heads, head_dim], pairing a head's halves or neighbors."""
     cos, sin = angles.cos()[None, :, None], angles.sin()[None, :, None]
     a, b = x.chunk(2, -1) if halves else (x[..., ::2], x[..., 1::2])
     turned = (a * cos - b * sin, b * cos + a * sin)
@@ -68,8 +67,8 @@ def experts(shape, weights, at, h, routers):
 
 
 def decoder(shape, weights, ids, routers=None):
-    """The same of one document in a row. GPT-2 has biases, learned positions and GELU; of
-    Qwen 3 queries and keys are normalised, and halves of a head rotate."""
+    """Logits for one document per row. GPT-2 has biases, learned positions and GELU.
+    Qwen 3 normalizes queries and keys, and its RoPE pairs the halves of a head."""
     name, eps = shape["name"], shape["norm_eps"]
     gpt2 = name == "gpt2"
     batch, time = ids.shape

@@ -1,4 +1,4 @@
-//! `elastic bench state`: the time until a replicated job has its state, and until a new rank has it.
+//! `elastic bench state`: how long a replicated job takes to start, and a new rank to join it.
 
 use std::{path::PathBuf, time::Instant};
 
@@ -38,7 +38,7 @@ struct Row {
     peak_bytes: u64,
 }
 
-/// No step is taken.
+/// This benchmark takes no step, so only the keys that shape the state matter.
 const USES: Uses = &["model. lora. !lora.merge quantize. optimizer.name optimizer.param_groups \
     parallelism. !parallelism.fsdp_ training.dataset_path training.seq_len training.seed \
     training.local_batch_size training.global_batch_size training.mixed_precision_param \

@@ -62,7 +62,7 @@ impl Bucket {
     }
 
     fn signal(&self, signal: Signal) {
-        // A process that has ended fails the work.
+        // If the process has ended, the throttled work reports the failure.
         let _ = kill(Pid::from_raw(self.process.cast_signed()), signal);
     }
 }

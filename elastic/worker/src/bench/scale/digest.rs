@@ -1,4 +1,4 @@
-//! A rank's part of the final checksums, without the download from its GPU.
+//! Measures one rank's part of the final checksums, without the copy from its GPU to the host.
 
 use std::time::Instant;
 

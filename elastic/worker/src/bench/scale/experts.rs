@@ -1,4 +1,4 @@
-//! The training state of the fullest rank of DeepSeek-V3 under expert parallelism.
+//! Computes the largest training state of any rank, for DeepSeek-V3 with expert parallelism.
 
 use anyhow::Result;
 use engine::unstable::bench;

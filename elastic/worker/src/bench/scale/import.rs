@@ -16,10 +16,10 @@ use serde_json::json;
 
 use super::{Cost, Scale};
 
-/// Bytes of a file, as Hugging Face's programs cut them.
+/// The size at which Hugging Face's tools start a new safetensors file.
 const FILE_BYTES: u64 = 5_000_000_000;
 
-/// Includes the headers of all files.
+/// The cost includes reading the headers of all files.
 pub(super) fn import(scale: &Scale) -> Result<Cost> {
     let folder = tempfile::tempdir()?;
     let reads = bench::shard_reads(&scale.engine()?, scale.mesh.shard(scale.mesh.ranks() / 2));

@@ -17,14 +17,14 @@ use super::{
     import::{read, traffic},
 };
 
-/// About the bytes of the archive around a shard.
+/// The approximate overhead, in bytes, of the archive around each saved chunk.
 const ARCHIVE: u64 = 1024;
 
 pub(super) fn index(scale: &Scale) -> Result<Cost> {
     measure(scale, false)
 }
 
-/// Leaves out the index.
+/// The cost of reading the state, without the checkpoint's index.
 pub(super) fn load(scale: &Scale) -> Result<Cost> {
     measure(scale, true)
 }
@@ -32,7 +32,7 @@ pub(super) fn load(scale: &Scale) -> Result<Cost> {
 fn measure(scale: &Scale, with_state: bool) -> Result<Cost> {
     let engine = scale.engine()?;
     let folder = tempfile::tempdir()?;
-    // Unlike the middle rank's, its shard does not begin where one of another mesh does.
+    // Not the middle rank: its shard would begin at a shard boundary of the saved mesh too.
     let shard = scale.mesh.shard(scale.mesh.ranks() / 3);
     let readers = with_state.then_some(shard);
     let bucket = save(&engine, scale.first_mesh, readers.as_slice(), folder.path())?;
@@ -45,12 +45,12 @@ fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result
     let needs = Vec::from_iter(readers.iter().map(|shard| bench::needs(engine, *shard)));
     let mut shards = vec![bench::saved_scalars(engine)?.write(folder, mesh.ranks())?];
     for rank in 0..mesh.ranks() {
-        let boxes = bench::saved_boxes(engine, mesh, rank);
+        let chunks = bench::saved_boxes(engine, mesh, rank);
         let is_read =
-            boxes.iter().any(|(fqn, _, region)| needs.iter().any(|it| it.meets(fqn, region)));
+            chunks.iter().any(|(fqn, _, region)| needs.iter().any(|it| it.meets(fqn, region)));
         let mut writer = ShardWriter::create_in(&bucket.dir(), rank, 0)?;
         let mut unwritten = Vec::<Entry>::new();
-        for (fqn, shape, region) in boxes {
+        for (fqn, shape, region) in chunks {
             let path = vec![fqn.as_str().into()];
             let bytes = region.elements() * Dtype::F32.size() as u64;
             if is_read {
@@ -71,7 +71,6 @@ fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result
     Ok(bucket)
 }
 
-/// The cost of the index, or that of the state.
 fn count(engine: &Engine, bucket: &Metered, shard: Shard, with_state: bool) -> Result<Cost> {
     let began = Instant::now();
     let needs = bench::needs(engine, shard);

@@ -93,7 +93,7 @@ pub(crate) struct Arguments {
     json: Option<PathBuf>,
 }
 
-/// A job on so many ranks.
+/// The simulated job, at one number of ranks.
 struct Scale {
     config: Config,
     mesh: Mesh,
@@ -104,10 +104,10 @@ struct Scale {
 /// What a phase costs one rank. `None` where the phase does not count it.
 #[derive(Debug, Default, Serialize)]
 struct Cost {
-    /// Of this process, without any network.
+    /// The time in this process, without any network.
     #[serde(rename = "seconds", serialize_with = "as_seconds")]
     time: Option<Duration>,
-    /// Received from other ranks or from storage.
+    /// The bytes received from other ranks or from storage.
     bytes: Option<u64>,
     /// Kernels and collectives.
     launches: Option<u64>,
@@ -120,7 +120,7 @@ struct Cost {
 struct Row {
     phase: &'static str,
     ranks: u32,
-    /// Since the batch size was chosen.
+    /// The nodes lost since the batch size was chosen.
     lost_nodes: u32,
     #[serde(flatten)]
     cost: Cost,

@@ -1,4 +1,4 @@
-//! Planning the reshard after a lost node, with peer copies before and after it.
+//! Measures how long a rank plans the resharding after a lost node, and the bytes it would receive.
 
 use std::time::Instant;
 
@@ -36,7 +36,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     Ok(Cost { time: Some(began.elapsed()), bytes: Some(bytes as u64), ..Cost::default() })
 }
 
-/// By rank, its own shard and those that it copies, on hosts with enough memory.
+/// Each rank's own shard and its peer copies, on hosts with enough memory.
 fn shards(&Scale { ref config, mesh, .. }: &Scale) -> Result<Vec<Vec<Shard>>> {
     let capacity = if config.elastic.peer_copies == PeerCopies::Off { 0 } else { u32::MAX };
     let host = |rank| {

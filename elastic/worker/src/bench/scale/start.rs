@@ -1,4 +1,4 @@
-//! The host connections of a rank on a GPU: those of the generation, and of its process groups.
+//! Counts and times the TCP connections that a GPU rank opens for a generation and its groups.
 
 use std::{
     net::{SocketAddr, TcpListener},

@@ -1,4 +1,6 @@
-//! The vote of a step: the exchange of the gradient norm's sums, the relay, the ballots, and the verdict.
+//! Measures a step's vote: ranks exchange partial sums of the gradient norm, and all-gather their
+//! ballots. In a large step, a [`Relay`] first counts the ballots in parts (legs), each on one
+//! rank. A [`Rehearsal`] does one rank's work in a collective, without a network.
 
 use std::time::{Duration, Instant};
 
@@ -17,11 +19,11 @@ use transport::collective::Rehearsal;
 
 use super::{Cost, Scale};
 
-/// Forwarding is uneven, so the cost is the largest of so many ranks. The first counts a leg.
+/// Ranks forward unequal amounts, so the cost is the maximum over a sample. Rank 0 counts a leg.
 const SAMPLED_RANKS: usize = 4;
 const STEP: Step = Step(1000);
 
-/// The messages of one rank that are not empty, each with the other rank.
+/// The non-empty messages that one rank sends, each with its receiver.
 type Messages = Vec<(usize, Vec<u8>)>;
 
 pub(super) fn measure(scale: &Scale) -> Result<Cost> {
@@ -51,7 +53,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
                 let send = |at: usize| relay.message(leg, at, &ballots[at], counts[at].take());
                 let (messages, began) = (Vec::from_iter((0..size).map(send)), Instant::now());
                 counts[counter] = Some(relay.count(&messages)?);
-                // All ranks wait for it.
+                // All ranks wait for this count.
                 counting += began.elapsed();
                 exchanges.push(messages.into_iter().map(|sent| vec![(counter, sent)]).collect());
             }
@@ -86,7 +88,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     Ok(cost)
 }
 
-/// Each rank's ballot on the micro-batches that it is dealt, without norms.
+/// Each rank's ballot for its own micro-batches, without norms.
 fn ballots(scale: &Scale) -> Result<Vec<Ballot>> {
     let (mesh, total) = (scale.mesh, scale.config.cost(scale.mesh)?.micro_batches);
     let (teams, rounds, shares) =
