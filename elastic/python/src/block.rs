@@ -1,4 +1,4 @@
-//! PyTorch's memory as a [`Buffer`]. Python's `_model.blocks` module does the arithmetic.
+//! [`Block`], a [`Buffer`] in a PyTorch tensor. Python's `_model.blocks` does its arithmetic.
 //!
 //! Any thread may use a block, as long as it does not hold the GIL while it waits for another.
 
@@ -15,7 +15,7 @@ use transport::collective::{self, DeviceAllocator, DeviceBlock, Dtype, Gpu, View
 /// A GPU's index, or `None` for the host.
 pub(crate) type Device = Option<u32>;
 
-/// The replica's `blocks()`.
+/// The Python object that implements the calls of [`Blocks`].
 static OPERATIONS: Mutex<Option<Py<PyAny>>> = Mutex::new(None);
 /// A worker has one GPU.
 static KERNELS: OnceLock<Arc<Kernels>> = OnceLock::new();
@@ -29,10 +29,10 @@ pub(crate) struct Memory {
     owner: Py<PyAny>,
 }
 
-/// A run of elements in a tensor that it keeps alive.
+/// A contiguous range of a tensor's elements. It keeps the tensor alive.
 #[derive(Clone)]
 pub(crate) struct Block {
-    /// Dropping it without the GIL frees it before Python next allocates for us.
+    /// The tensor. If it is dropped without the GIL, it is freed before our next allocation.
     owner: Option<Arc<Py<PyAny>>>,
     /// The address of the owner, and the bytes from there to the first element.
     base: usize,
@@ -50,7 +50,6 @@ pub(crate) fn set_operations(operations: Py<PyAny>) {
 pub(crate) struct Blocks;
 
 impl Blocks {
-    /// Only [`crate::calls`] uses it.
     pub(crate) fn call<R>(
         &self,
         ((), name): ((), &str),
@@ -90,7 +89,7 @@ impl DeviceAllocator for TorchAllocator {
 }
 
 impl Memory {
-    /// Its bytes as elements of `kind`, to which they are aligned.
+    /// Views the bytes as elements of `kind`. They must be aligned for that type.
     pub(crate) fn block(self, kind: Dtype) -> Block {
         let Self { address, nbytes, gpu, owner } = self;
         let (owner, length) = (Some(Arc::new(owner)), nbytes / kind.size());
@@ -105,12 +104,12 @@ impl Block {
     }
 
     fn address(&self) -> usize {
-        // An empty tensor may have no memory at all.
+        // An empty tensor may have a null address, but a slice needs an aligned, non-null one.
         if self.length == 0 { 64 } else { self.base + self.offset }
     }
 }
 
-/// Python's `Part`.
+/// Converts to Python's `Part`: the tensor, the offset and length in bytes, and the dtype.
 impl<'py> IntoPyObject<'py> for Block {
     type Target = PyTuple;
     type Output = Bound<'py, PyTuple>;

@@ -1,8 +1,8 @@
 //! Runs the body of the script's `for step in elastic.steps(...)` between two steps.
 //!
 //! A loop body cannot be rewound, so it outlives generations. It runs until it needs the other
-//! ranks, and then waits with a [`Request`] while its thread serves the trainer's calls. In each
-//! round the ranks exchange their [`Status`] and all take the same [`Action`], so a new generation
+//! ranks, and then waits with a [`Request`] while its thread serves the trainer's calls. The ranks
+//! repeatedly exchange their [`Status`] and all take the same [`Action`], so a new generation
 //! continues wherever the last one ended.
 //!
 //! A trainer that generates its own samples gets a second turn, the rollout. It pauses in the same
@@ -28,7 +28,7 @@ use crate::{
     trainer::{Result, ScriptTrainer, failed, restart},
 };
 
-/// For one rank's value in a gather. Python checks it first.
+/// The most bytes that one rank may contribute to a gather. Python checks this first.
 pub(crate) const GATHER_LIMIT: usize = 1 << 30;
 /// An exception that recurs within this time is the script's fault.
 const RECURRENCE: Duration = Duration::from_secs(24 * 3600);
@@ -46,10 +46,10 @@ pub(crate) enum Stage {
 /// Why the body has stopped.
 #[derive(Clone, Serialize, Deserialize)]
 enum Request {
-    /// It can go on, given a mesh.
+    /// The body can continue as soon as there is a mesh.
     Continue,
     Gather,
-    /// These tensors of a sharded model: see [`Strategy::export_tensors`].
+    /// The body needs these tensors of a sharded model: see [`Strategy::export_tensors`].
     Export(Vec<(usize, usize)>),
     /// The script has left its loop for good.
     Raised(Raised),
@@ -86,7 +86,7 @@ enum Rollout {
     #[default]
     NotNeeded,
     Needed,
-    /// It has made no gather yet, so other ranks can still take part.
+    /// The rollout has not gathered anything yet, so other ranks can still join it.
     Starting,
     Running,
 }
@@ -103,16 +103,16 @@ pub(crate) struct Body {
     pub(crate) exists: bool,
     /// All ranks of this generation know that this step's body has ended.
     pub(crate) settled: bool,
-    /// All ranks know that it asked for a checkpoint.
+    /// All ranks know that the body asked for a checkpoint.
     pub(crate) saves: bool,
-    /// The state was loaded, and the loop has yet to hear of it.
+    /// The state was replaced, and the script's loop has not been told yet.
     loaded: bool,
-    /// The earlier bodies that this process has run. The one with the most is the main rank.
+    /// How many earlier bodies this process has run. The process with the most is the main rank.
     seniority: u64,
     /// This step's body has begun in this process.
     ran: bool,
     request: Option<Request>,
-    /// The script has paused in a turn. A rollout has a request even before it is entered.
+    /// The script is paused in a body or a rollout. A rollout has a `request` even before that.
     is_inside: bool,
     /// The generation in which this rank last took part in an action.
     acted_in: (Era, Generation),
@@ -125,7 +125,7 @@ pub(crate) struct Body {
     rollout: Rollout,
     /// If the body has settled and some rank needs a rollout, the count of gathers to begin it with.
     next_rollout: Option<u64>,
-    /// The signature of the last exception that cost a worker.
+    /// The signature and time of the last exception for which a worker was restarted.
     suspect: Option<(String, Instant)>,
 }
 
@@ -147,16 +147,16 @@ struct Status {
     finished: bool,
 }
 
-/// Each names the ranks that it concerns.
+/// What all ranks do next. Each `Vec<usize>` lists the ranks that the action applies to.
 #[derive(Debug, PartialEq)]
 enum Action {
-    /// They are too far behind to take part.
+    /// These ranks are too far behind to take part, and abandon the body.
     Skip(Vec<usize>),
-    /// They join a rollout that others began, at this count of gathers, just as a mesh ended.
+    /// These ranks join, at this gather count, a rollout that began just as a generation ended.
     BeginRollout(Vec<usize>, u64),
     Run(Vec<usize>),
     Export(usize, Vec<(usize, usize)>),
-    /// They lack the result of the last gather, which the other rank has.
+    /// These ranks lack the result of the last gather, and get it from the rank in the last field.
     Resend(Vec<usize>, usize),
     Gather(Vec<usize>),
     Blame,
@@ -188,7 +188,7 @@ fn next_action(all: &[Status]) -> Action {
         |of: &Status| all_missed || is_due(of) || matches!(of.request, Some(Request::Continue));
     let latest = all.iter().map(|of| of.acted_in).max().unwrap_or_default();
     let is_behind = |of: &Status| {
-        // Its parts have gone to other ranks, and its last gather may not be theirs.
+        // The rank missed a generation: others took over its work, and its last gather may differ.
         let left_rollout = of.rollout.has_begun() && !of.has_raised() && of.acted_in < latest;
         is_due(of) && lag(of) > 0 || gathers(of) && lag(of) > 1 || left_rollout
     };
@@ -226,13 +226,13 @@ impl Body {
         self.settled = false;
     }
 
-    /// The bodies that this process has begun.
+    /// How many bodies this process has begun.
     pub(crate) fn runs(&self) -> u64 {
         self.seniority + u64::from(self.ran)
     }
 
-    /// The stage of a copy of this rank's state.
-    pub(crate) fn of_copy(&self, own: Stage) -> Stage {
+    /// The stage of a rank that receives a copy of this rank's state.
+    pub(crate) fn stage_of_copy(&self, own: Stage) -> Stage {
         if own == Stage::Due && self.ran { Stage::Missed } else { own }
     }
 }
@@ -291,7 +291,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(())
     }
 
-    /// `None` if there is an exception to settle.
+    /// `None` if this rank has an exception that [`Self::settle`] must handle first.
     fn body_status(&self) -> Option<Status> {
         let progress = self.failed.is_none().then(|| self.progress())?;
         let Body { ran, loaded, seniority, gathers, .. } = self.body;
@@ -374,11 +374,11 @@ impl<S: Strategy> ScriptTrainer<S> {
                 self.share_main_changes(all, mesh, deadline)?;
                 self.body.settled = true;
                 let stops = all.iter().any(|of| of.stops);
-                // A stop brings its own save.
+                // A stop saves a checkpoint anyway.
                 self.body.saves = all.iter().any(|of| of.save) && !stops;
                 let is_needed = all.iter().any(|of| of.rollout == Rollout::Needed) && !stops;
                 let gathers = all.iter().map(|of| of.gathers).max().unwrap_or(0);
-                // The gap makes a rank that returns from an earlier turn skip this one.
+                // A lag of 2 makes a rank that returns from an earlier turn skip this rollout.
                 self.body.next_rollout = is_needed.then_some(gathers + 2);
                 let validation = all.iter().find_map(|of| of.validation);
                 self.progress.iter_mut().for_each(|progress| progress.validated = validation);
@@ -387,7 +387,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(())
     }
 
-    /// Tells all ranks what only the main one has changed, since any of them may replace it.
+    /// Sends all ranks the variables that only the main rank changed: any rank may succeed it.
     fn share_main_changes(
         &mut self,
         all: &[Status],
@@ -412,8 +412,10 @@ impl<S: Strategy> ScriptTrainer<S> {
     fn deliver(&mut self, values: Vec<u8>) -> Result<()> {
         self.replica.deliver(values.clone())?;
         let body = &mut self.body;
-        (body.gathered, body.gathers) = (values, body.gathers + 1);
-        (body.request, body.value) = (Some(Request::Continue), Vec::new());
+        body.gathered = values;
+        body.gathers += 1;
+        body.request = Some(Request::Continue);
+        body.value = Vec::new();
         if body.rollout == Rollout::Starting {
             body.rollout = Rollout::Running;
         }
@@ -423,8 +425,8 @@ impl<S: Strategy> ScriptTrainer<S> {
     /// Lets the script run until it pauses. `index` is this rank's among those that run the body.
     pub(crate) fn resume_body(&mut self, index: usize) -> Result<(), Raised> {
         let mut progress = self.progress();
-        let (is_due, loaded) =
-            (progress.body != Stage::Done, std::mem::take(&mut self.body.loaded));
+        let is_due = progress.body != Stage::Done;
+        let is_loaded = std::mem::take(&mut self.body.loaded);
         let batches = (progress.samples / self.global_batch(), self.cursor() / self.global_batch());
         let is_last = progress.stop.is_some() || progress.step.0 >= self.config.training.steps;
         let is_validated = progress.validated.is_some();
@@ -432,21 +434,21 @@ impl<S: Strategy> ScriptTrainer<S> {
         let turn = TurnFields {
             rank: index,
             is_due,
-            is_loaded: loaded,
+            is_loaded,
             batches,
             is_last,
             is_validated,
             is_rollout,
         };
         if !self.replica.resume(turn)? {
-            return if is_due || is_rollout {
-                restart("the script has left its loop")
-            } else {
-                Ok(())
-            };
+            if is_due || is_rollout {
+                restart("the script has left its loop");
+            }
+            return Ok(());
         }
-        (self.body.ran, self.modified) = (self.body.ran || is_due, true);
-        let pause = self.replica.hand_over(Some(self.patience())).pause()?;
+        self.body.ran |= is_due;
+        self.modified = true;
+        let pause = self.replica.hand_over(Some(self.body_timeout())).pause()?;
         self.body.is_inside = !pause.ended;
         progress.body = if pause.ended || !is_due { Stage::Done } else { Stage::Due };
         if pause.ended {
@@ -480,16 +482,16 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(())
     }
 
-    /// The watchdog adds one step timeout, which makes the ten that other callbacks get.
-    fn patience(&self) -> Duration {
+    /// Nine step timeouts. The watchdog adds one, so the body gets ten, like other callbacks.
+    fn body_timeout(&self) -> Duration {
         Duration::from_secs_f64(self.config.elastic.step_timeout_s).saturating_mul(9)
     }
 
-    /// Prepares for another state. Only a loop of our own can leave its body halfway.
+    /// Leaves the body before the state is replaced. Restarts the worker if the loop cannot do so.
     pub(crate) fn abandon_body(&mut self) -> Result<()> {
         if self.body.is_inside {
             let has_left = self.replica.abandon()?
-                && self.replica.hand_over(Some(self.patience())).pause()?.ended;
+                && self.replica.hand_over(Some(self.body_timeout())).pause()?.ended;
             if !has_left {
                 restart("its state is replaced while the script is in its loop body");
             }
@@ -516,7 +518,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             });
         let Some((node, raised)) = failures.next() else { return Ok(TrainerError::Aborted) };
         let step = self.progress().step;
-        // At the end, no later step could show that it recurs.
+        // At the end of training, no later step could show that the exception recurs.
         if failures.any(|(other, _)| other != node)
             || known.iter().any(|(_, seen)| seen.as_ref() == Some(&raised.signature))
             || all.iter().all(|of| of.has_raised() || of.stage != Stage::Done)

@@ -35,7 +35,7 @@ macro_rules! calls {
             $(calls!(@method $target, $error, $name($($argument: $type),*) $($result)?);)*
         })*
 
-        /// For the test that compares them with Python's protocols.
+        /// Lists all calls, for the test that compares them with Python's protocols.
         #[pyfunction]
         pub(crate) fn signatures() -> Vec<Signature> {
             vec![$($((

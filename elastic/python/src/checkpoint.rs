@@ -1,4 +1,4 @@
-//! What a script's checkpoint has. Tensors have the keys that the engine uses.
+//! Saves and loads a script's checkpoints. Tensors have the same keys as the built-in engine's.
 
 use std::path::Path;
 
@@ -20,13 +20,13 @@ use crate::{
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
-/// The objects under `train_state`. `skeleton` is Python's state without its tensors.
+/// The required objects under `train_state`. `skeleton` is Python's state without its tensors.
 const KEYS: [&str; 6] = ["step", "samples", "non_finite", "loss", "loss_chain", "skeleton"];
-/// A further one, which older checkpoints lack.
+/// This object and the following ones are optional. Older checkpoints lack the token count.
 const TOKENS: &str = "ntokens_seen";
-/// The validation loss, if the callbacks have had that of this step.
+/// The validation loss of this step, if the callbacks have already received it.
 const VALIDATED: &str = "validation_loss";
-/// After an early stop, the `training.steps` that it cut short. More steps train on.
+/// After an early stop, the value of `training.steps`. A restart with another value trains on.
 const STOPPED: &str = "stopped_before";
 /// Present if that stop was a `sys.exit(0)`.
 const EXITED: &str = "exited";
@@ -41,7 +41,7 @@ pub(crate) fn stored_dtype(name: &str, dtype: &str) -> Result<Dtype> {
 }
 
 impl<S: Strategy> ScriptTrainer<S> {
-    /// Copies this rank's share of the tensors to host memory.
+    /// Copies this rank's share of the tensors to host memory. The shares are balanced by size.
     pub(crate) fn stage_checkpoint(&mut self) -> Result<Box<dyn Snapshot>> {
         let Progress { step, samples, non_finite, tokens, loss, loss_chain, .. } = self.progress();
         let Progress { validated, stop, body, .. } = self.progress();

@@ -1,4 +1,4 @@
-//! What the script's own code decides: validation callbacks, early stops and the end of the script.
+//! Makes the ranks agree on a script's validation callbacks, early stops and the code after `fit`.
 //!
 //! Ranks may have got differently far when a generation ended, so each decision is gathered again
 //! in the generation that acts on it.
@@ -27,6 +27,7 @@ use crate::{
 
 /// How long a script that failed after `fit` waits for the last checkpoint's commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_BYTES: usize = 1 << 10;
 
 /// How a callback ended training.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,12 +56,13 @@ impl Control {
     }
 }
 
-fn gather<T: Serialize + DeserializeOwned>(
+pub(crate) fn gather<T: Serialize + DeserializeOwned>(
     own: &T,
+    max_bytes: usize,
     mesh: &mut dyn Communicator,
     deadline: Instant,
 ) -> Result<Vec<T>> {
-    let all = mesh.all_gather_bytes(&codec::encode(own), 1 << 10, deadline)?;
+    let all = mesh.all_gather_bytes(&codec::encode(own), max_bytes, deadline)?;
     all.iter().map(|bytes| codec::decode(bytes).map_err(fatal)).collect()
 }
 
@@ -70,7 +72,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.config.validation.enable && !self.body.exists
     }
 
-    /// Takes over a stop that a callback of this rank has just asked for.
+    /// Records a stop that a callback on this rank has just requested.
     pub(crate) fn note_stop(&mut self) {
         if !self.control.has_callbacks {
             return;
@@ -82,7 +84,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
     }
 
-    /// Before a step: all ranks have had the last one's validation loss, and know whether to stop.
+    /// Before a step, completes any due validation on all ranks, and agrees on whether to stop.
     pub(crate) fn agree_on_callbacks(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -93,15 +95,15 @@ impl<S: Strategy> ScriptTrainer<S> {
         if !self.control.has_callbacks {
             return Ok(());
         }
-        let own = self.progress.filter(|_| self.failed.is_none());
-        let all = gather(&own.map(|own| (own.stop, own.validated)), mesh, deadline)?;
+        let own = if self.failed.is_none() { self.progress } else { None };
+        let all = gather(&own.map(|own| (own.stop, own.validated)), MAX_BYTES, mesh, deadline)?;
         let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else {
             return self.settle(mesh, deadline);
         };
         let (step, validation) = (self.progress().step.0, &self.config.validation);
         let is_due = self.validates() && step > 0 && step.is_multiple_of(validation.freq);
         if is_due && all.iter().any(|(_, validated)| validated.is_none()) {
-            self.last_validation(mesh, abort, deadline)?;
+            self.validate_and_settle(mesh, abort, deadline)?;
             return self.agree_on_callbacks(mesh, abort, deadline);
         }
         let stop = all.iter().filter_map(|(stop, _)| *stop).max();
@@ -110,14 +112,15 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(())
     }
 
-    /// Validates this step and calls the callbacks. A rank that has already done so proves the loss.
+    /// Validates this step and calls the callbacks. If any rank already has the loss, it is reused.
     pub(crate) fn run_validation(
         &mut self,
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<f64> {
-        let known = gather(&self.progress.and_then(|own| own.validated), mesh, deadline)?;
+        let known =
+            gather(&self.progress.and_then(|own| own.validated), MAX_BYTES, mesh, deadline)?;
         let loss = match known.into_iter().flatten().next() {
             Some(loss) => loss,
             None => self.validation_loss(mesh, abort, deadline)?,
@@ -136,8 +139,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(loss)
     }
 
-    /// The same, and settles the callbacks' exceptions.
-    pub(crate) fn last_validation(
+    /// Runs the validation, and then handles any exception that its callbacks raised.
+    pub(crate) fn validate_and_settle(
         &mut self,
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
@@ -154,13 +157,13 @@ impl<S: Strategy> ScriptTrainer<S> {
         (progress.step.0, progress.stop == Some(Stop::Exit))
     }
 
-    /// This rank's report, if one of the mesh has ended the script in an earlier generation.
+    /// This rank's final report, if any rank ran the script to its end in an earlier generation.
     pub(crate) fn earlier_end(
         &self,
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<Option<FinalReport>> {
-        let all = gather(&self.control.ended, mesh, deadline)?;
+        let all = gather(&self.control.ended, MAX_BYTES, mesh, deadline)?;
         Ok(all.into_iter().flatten().next().map(|report| report_of(self.rank, report)))
     }
 
@@ -172,18 +175,18 @@ impl<S: Strategy> ScriptTrainer<S> {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<FinalReport> {
-        let mut all = gather(&(self.body.runs(), report), mesh, deadline)?;
+        let mut all = gather(&(self.body.runs(), report), MAX_BYTES, mesh, deadline)?;
         let main = (0..all.len()).rev().max_by_key(|rank| all[*rank].0).unwrap_or(0);
         let (_, report) = all.swap_remove(0);
         S::export(self, main, mesh, deadline)?;
         if self.rank == main {
             self.attempt(Task::OnEnd);
-            // It may have changed the model, for example by merging adapters.
+            // `on_end` may have changed the model, for example by merging adapters.
             (self.progress, self.modified) = (None, true);
         }
         self.settle(mesh, deadline)?;
         if self.rank == main && self.control.checkpoint_folder.is_some() {
-            // It may take as long as it would under plain Python.
+            // The code after `fit` has no timeout, as under plain Python.
             if let Some(why) = self.replica.hand_over(None).failure()? {
                 self.await_commit(report.step);
                 let why = format!("{SCRIPT_FAILED} after fit, on node {}: {why}", self.node);
@@ -192,7 +195,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.control.ended = Some(report.clone());
         }
         if main != 0 {
-            gather(&true, mesh, deadline)?;
+            gather(&true, MAX_BYTES, mesh, deadline)?;
         }
         Ok(report_of(self.rank, report))
     }

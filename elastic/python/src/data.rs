@@ -2,15 +2,15 @@
 
 use std::time::Instant;
 
-use job::codec;
 use shards::transfer::all_gather;
 use trajectory::permutation::Permutation;
 use transport::collective::Communicator;
 
 use crate::{
+    control::gather,
     exceptions::Task,
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, failed, fatal},
+    trainer::{Progress, Result, ScriptTrainer, failed},
 };
 
 /// The most bytes of stream positions or metrics that one rank may send in a step.
@@ -148,10 +148,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             return Ok(());
         }
         let own: Vec<Position> = self.replica.stream_positions(S::micro_batches(self))?;
-        let mut all = Vec::new();
-        for bytes in mesh.all_gather_bytes(&codec::encode(&own), MAX_SHARED_BYTES, deadline)? {
-            all.extend(codec::decode::<Vec<Position>>(&bytes).map_err(fatal)?);
-        }
-        Ok(self.replica.stage_positions(all)?)
+        let all = gather(&own, MAX_SHARED_BYTES, mesh, deadline)?;
+        Ok(self.replica.stage_positions(all.into_iter().flatten().collect())?)
     }
 }

@@ -19,7 +19,7 @@ const IGNORED: i64 = -100;
 pub(crate) struct Examples {
     file: TokenFile,
     max_length: u64,
-    /// The tokens of each packed example. `None` for text.
+    /// The token range of each packed example. `None` for text.
     ranges: Option<Vec<Range<u64>>>,
 }
 
@@ -30,7 +30,7 @@ impl Examples {
         let split = if held_out { Split::Validation } else { Split::Train };
         let opened = py.detach(|| {
             let file = TokenFile::open_split(&folder, split)?;
-            let ranges = file.seq_len().map(|seq_len| packed(&file, seq_len.into(), max_length));
+            let ranges = file.seq_len().map(|seq_len| unpack(&file, seq_len.into(), max_length));
             let ranges = ranges.transpose()?;
             Ok(Self { file, max_length: max_length.max(1), ranges })
         });
@@ -66,14 +66,14 @@ impl Examples {
             None => index as u64 * self.max_length..self.file.header().count,
         };
         let count = (range.end - range.start).min(self.max_length);
-        let tokens = py.detach(|| tokens(&self.file, range.start, count)).map_err(unreadable)?;
+        let tokens = py.detach(|| decode(&self.file, range.start, count)).map_err(unreadable)?;
         let labelled = |(id, flags)| (id, if flags & MASKED == 0 { id } else { IGNORED });
         Ok(tokens.into_iter().map(labelled).unzip())
     }
 }
 
-/// The positions of the examples, without the padding and those whose loss begins too late.
-fn packed(
+/// The examples' token ranges. Skips padding, and examples with no label within `max_length`.
+fn unpack(
     file: &TokenFile,
     seq_len: u64,
     max_length: u64,
@@ -81,7 +81,7 @@ fn packed(
     let mut ranges = Vec::new();
     for sequence in 0..file.header().count / seq_len {
         let mut start = sequence * seq_len;
-        for example in tokens(file, start, seq_len)?.chunk_by(|_, (_, flags)| flags & STARTS == 0) {
+        for example in decode(file, start, seq_len)?.chunk_by(|_, (_, flags)| flags & STARTS == 0) {
             let end = start + example.len() as u64;
             if example.iter().take(max_length as usize).any(|(_, flags)| flags & MASKED == 0) {
                 ranges.push(start..end);
@@ -92,8 +92,7 @@ fn packed(
     Ok(ranges)
 }
 
-/// Ids and their flags.
-fn tokens(file: &TokenFile, first: u64, count: u64) -> Result<Vec<(i64, u32)>, datasets::Error> {
+fn decode(file: &TokenFile, first: u64, count: u64) -> Result<Vec<(i64, u32)>, datasets::Error> {
     let mut stored = Vec::new();
     file.decode(first, &file.read_bytes(first, count as usize)?, &mut stored)?;
     Ok(stored.into_iter().map(split).collect())

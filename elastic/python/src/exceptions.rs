@@ -18,7 +18,7 @@ use crate::{
     trainer::{Result, ScriptTrainer, fatal, restart},
 };
 
-/// Fits the sample indices of the largest micro-batch.
+/// The most bytes of a rank's report. It fits the sample indices of the largest micro-batch.
 const REPORT_LIMIT: usize = 16 << 20;
 /// The signature of every exception that says that memory has run out.
 pub(crate) const OUT_OF_MEMORY: &str = "out of memory";
@@ -44,13 +44,13 @@ pub(crate) enum Task {
     TryRound {
         first: u32,
     },
-    /// Loads a micro-batch ahead of the step. Its result is the loss's items and the samples.
+    /// Loads a micro-batch ahead of the step. Returns its counts of loss items and of samples.
     Count {
         step: u64,
         index: u32,
         samples: Vec<u64>,
     },
-    /// A stretch of the loop body, which reports the script's exceptions itself.
+    /// Runs the loop body until it pauses. The body reports the script's exceptions itself.
     Body {
         index: usize,
     },
@@ -84,7 +84,8 @@ pub(crate) struct Failed {
 }
 
 impl<S: Strategy> ScriptTrainer<S> {
-    /// Runs a task unless one has failed. Returns its loss and weight, if it has them.
+    /// Runs a task and returns its loss and weight, if any. An exception is stored in
+    /// `self.failed`, and later tasks are skipped until [`Self::settle`] has handled it.
     pub(crate) fn attempt(&mut self, task: Task) -> Option<(f64, u64)> {
         let result = match task.clone() {
             _ if self.failed.is_some() => return None,
@@ -99,7 +100,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             }
             Task::Body { index } => self.resume_body(index).map(|()| None),
             Task::Trial => self.replica.checksum(),
-            // Every rank has run it already.
+            // Every rank has run the update already, so it is not repeated.
             Task::Update { .. } => Ok(None),
             Task::OnStep { step, loss, grad_norm, lr, counts } => {
                 self.replica.on_step(step, loss, grad_norm, lr, counts).map(|()| None)
@@ -134,7 +135,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
     }
 
-    /// Succeeds if no rank has an exception. Every rank calls it.
+    /// Assigns the blame for any rank's exception, or succeeds if there is none. All ranks call it.
     pub(crate) fn settle(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         // With a dead CUDA context, the worker may not survive the next collective.
         let is_shown = self.failed.is_some() && GpuFault::find().is_some();
@@ -144,7 +145,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         if let Some(failed) = &self.failed {
             failed.raised.check_gpu()?;
         }
-        let ranks = self.gather(mesh, deadline)?;
+        let ranks = self.gather_failures(mesh, deadline)?;
         let mut failures = ranks.iter().enumerate();
         let Some((first, node, Failed { mut task, raised })) =
             failures.find_map(|(rank, (node, failed))| Some((rank, node, failed.clone()?)))
@@ -183,7 +184,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         if let Some(failed) = &self.failed {
             failed.raised.check_gpu()?;
         }
-        let (other, repeated) = self.gather(mesh, deadline)?.swap_remove(second);
+        let (other, repeated) = self.gather_failures(mesh, deadline)?.swap_remove(second);
         if repeated.is_some_and(|repeated| repeated.raised.signature == raised.signature) {
             let nodes = match other == *node {
                 true => format!("node {node}"),
@@ -208,8 +209,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(())
     }
 
-    /// Each rank's node and exception.
-    fn gather(
+    fn gather_failures(
         &self,
         mesh: &mut dyn Communicator,
         deadline: Instant,
@@ -226,9 +226,9 @@ fn second_opinion(ranks: &[(String, Option<Failed>)], first: usize) -> usize {
         ranks[rank].1.as_ref().is_some_and(|failed| failed.raised.signature == OUT_OF_MEMORY)
     };
     let preference = |&rank: &usize| {
-        // Without another node, another rank has to do.
+        // Prefer a rank on another node, and then any other rank.
         let shares_node = ranks[rank].0 == ranks[first].0;
-        // That a rank with more free memory succeeds does not help the two that have run out.
+        // Prefer a rank that ran out of memory too: success with more memory proves nothing.
         let confirms = is_out_of_memory(first) && is_out_of_memory(rank);
         (shares_node, rank == first, !confirms)
     };

@@ -78,7 +78,7 @@ impl Worker {
         record_exit_reason(reason);
     }
 
-    /// Runs the trainer's calls, until the script is to run its loop body or its rest.
+    /// Runs the trainer's calls, until the script is to run its loop body or the code after `fit`.
     fn serve(&self, replica: &Bound<'_, PyAny>) -> PyResult<()> {
         if serve(&self.calls, replica)? { Ok(()) } else { await_exit() }
     }
@@ -141,7 +141,6 @@ fn serve(calls: &Mutex<Calls>, replica: &Bound<'_, PyAny>) -> PyResult<bool> {
     Ok(false)
 }
 
-/// Why this process is about to exit.
 static EXIT_REASON: OnceLock<String> = OnceLock::new();
 
 /// The agent notices either the exit or the trainer's error first, so both have the reason.
@@ -155,14 +154,14 @@ fn exit(code: u8) -> ! {
     unsafe { libc::_exit(code.into()) }
 }
 
-/// The worker's thread reports to the agent and then ends the process.
+/// Blocks forever. The worker's thread reports to the agent and then ends the process.
 fn await_exit() -> ! {
     loop {
         std::thread::park();
     }
 }
 
-/// The variables to set unless the user has chosen their values.
+/// NCCL's environment variables to set, unless the user has set them.
 #[pyfunction]
 fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
     transport::collective::unstable::nccl_defaults()

@@ -113,7 +113,6 @@ impl<S: Strategy> ScriptTrainer<S> {
         S::connect(self, &ranks, mesh, deadline)
     }
 
-    /// Records the compute time of a micro-batch.
     pub(crate) fn record_compute_time(&mut self, busy: Duration) {
         if let Some(timer) = self.protection.cluster.as_mut().and_then(Cluster::timer) {
             timer.record(busy, true);
@@ -129,8 +128,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.fail_job(FailureKind::Script, why)
     }
 
-    /// `None` if a rank can no longer run a micro-batch, or if most ranks do not even agree with
-    /// themselves: the script is not deterministic.
+    /// Runs the same micro-batch on every rank, and returns this rank's checksum. `None` if a rank
+    /// cannot run it, or if most ranks get another result on a second run (nondeterminism).
     fn trial_checksum(
         &mut self,
         mesh: &mut dyn Communicator,

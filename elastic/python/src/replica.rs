@@ -1,4 +1,4 @@
-//! Calls Python's `Replica` from the device thread.
+//! Calls Python's `Replica`, the script's model and optimizer, from the trainer's (device) thread.
 //!
 //! Calls run on Python's main thread, which has the script's autocast state, CUDA device and
 //! debugger. The device thread waits meanwhile, and runs what Python asks of it. So only one of
@@ -27,13 +27,13 @@ static HAS_PROGRESSED: AtomicBool = AtomicBool::new(false);
 static EXPECTS_PROGRESS: AtomicBool = AtomicBool::new(false);
 static IS_ABORTED: AtomicBool = AtomicBool::new(false);
 
-/// Python calls it while the script's own code is at work.
+/// Python calls this to show the watchdog that the script's own code is not hung.
 #[pyfunction]
 pub(crate) fn report_progress() {
     HAS_PROGRESSED.store(true, Ordering::Relaxed);
 }
 
-/// While this is on, the script gets the step timeout and no further patience.
+/// While this is on, the script must report progress within the plain step timeout.
 #[pyfunction]
 pub(crate) fn expect_progress(is_on: bool) {
     EXPECTS_PROGRESS.store(is_on, Ordering::Relaxed);
@@ -45,39 +45,37 @@ pub(crate) fn is_aborted() -> bool {
     IS_ABORTED.load(Ordering::Relaxed)
 }
 
-/// `None` hands control to the script.
+/// The calls for Python's main thread to run. `None` hands control back to the script.
 pub(crate) type Calls = mpsc::Receiver<Option<Call>>;
 
 pub(crate) struct Replica {
     calls: mpsc::Sender<Option<Call>>,
     inbox: mpsc::Receiver<Option<Work>>,
-    device_thread: DeviceThread,
+    pub(crate) device_thread: DeviceThread,
     pub(crate) monitor: Option<Monitor>,
 }
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// Reaches the device thread while it waits for a call. `None` says that an answer is ready.
+/// Sends work to the device thread while that waits for Python. `None` wakes it for the answer.
 #[derive(Clone)]
 pub(crate) struct DeviceThread {
     inbox: mpsc::Sender<Option<Work>>,
     process: u32,
 }
 
-/// The object of the script that has a method.
+/// The Python object whose method is called.
 #[derive(Clone, Copy)]
 pub(crate) enum Target {
     Script,
     Loop,
 }
 
-/// One of [`calls`].
 type Method = (Target, &'static str);
 
-/// Lets the script run before its calls. See [`Replica::hand_over`].
 pub(crate) struct HandOver<'a> {
     replica: &'a Replica,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 /// A Python exception.
@@ -85,8 +83,8 @@ pub(crate) struct HandOver<'a> {
 pub(crate) struct Raised {
     /// Its type and the first line of its message.
     pub(crate) summary: String,
-    /// Its type and the line that raised it, or [`crate::exceptions::OUT_OF_MEMORY`]. Messages may
-    /// name a host or a device.
+    /// Its type and the line that raised it, or [`crate::exceptions::OUT_OF_MEMORY`]. Ranks compare
+    /// this instead of the message, which may name a host or a device.
     pub(crate) signature: String,
     #[serde(skip)]
     pub(crate) traceback: String,
@@ -110,11 +108,7 @@ impl Replica {
         (Self { calls, inbox, device_thread, monitor: None }, receiver)
     }
 
-    pub(crate) fn device_thread(&self) -> DeviceThread {
-        self.device_thread.clone()
-    }
-
-    /// Only [`calls`] uses it.
+    /// Calls a Python method and waits for its result. Use the typed wrappers in [`calls`].
     pub(crate) fn call<R>(
         &self,
         method: Method,
@@ -128,7 +122,7 @@ impl Replica {
         result
     }
 
-    /// Serves Python until it has answered. It calls `on_poll` once in each [`POLL`].
+    /// Runs the work that Python sends until `answer` arrives. Calls `on_poll` every [`POLL`].
     fn wait<R>(
         &self,
         answer: &mpsc::Receiver<Result<R, Raised>>,
@@ -152,9 +146,9 @@ impl Replica {
     }
 
     /// Lets the script run, and makes a call when it serves calls again. The watchdog is held off
-    /// until the script has shown no progress for `patience`.
-    pub(crate) fn hand_over(&self, patience: Option<Duration>) -> HandOver<'_> {
-        HandOver { replica: self, patience }
+    /// until the script has shown no progress for `timeout`.
+    pub(crate) fn hand_over(&self, timeout: Option<Duration>) -> HandOver<'_> {
+        HandOver { replica: self, timeout }
     }
 
     fn send<R>(
@@ -181,14 +175,14 @@ impl Replica {
         answer
     }
 
-    /// The bytes of these tensors of the listed state. Loading them ends with `end_load`.
+    /// The memory of these tensors, which `list_state` or `begin_load` has returned.
     pub(crate) fn open(&self, entries: &[Entry]) -> Result<Vec<Block>, Raised> {
         let names: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
         let all = self.open_tensors(names)?;
         Ok(all.into_iter().map(|memory| memory.block(Dtype::U8)).collect())
     }
 
-    /// Reports progress, and says whether the generation is over.
+    /// Returns a function that reports progress, and says whether the generation is over.
     pub(crate) fn abort_poll(&self) -> impl Fn() -> bool + use<> {
         let monitor = self.monitor.clone();
         move || monitor.as_ref().inspect(|of| of.progress()).is_some_and(Monitor::is_aborted)
@@ -196,7 +190,6 @@ impl Replica {
 }
 
 impl HandOver<'_> {
-    /// Only [`calls`] uses it.
     pub(crate) fn call<R>(&self, method: Method, (): ()) -> Result<R, Raised>
     where
         R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
@@ -211,8 +204,8 @@ impl HandOver<'_> {
             let Some(monitor) = &self.replica.monitor else { return };
             IS_ABORTED.store(monitor.is_aborted(), Ordering::Relaxed);
             let is_strict = EXPECTS_PROGRESS.load(Ordering::Relaxed);
-            let patience = if is_strict { Some(POLL) } else { self.patience };
-            if patience.is_none_or(|patience| idle < patience) {
+            let timeout = if is_strict { Some(POLL) } else { self.timeout };
+            if timeout.is_none_or(|timeout| idle < timeout) {
                 monitor.progress();
             }
         })
@@ -220,7 +213,7 @@ impl HandOver<'_> {
 }
 
 impl DeviceThread {
-    /// Waits for the result. `None` if the trainer is gone.
+    /// Runs `work` on the device thread and returns its result, or `None` if the trainer is gone.
     pub(crate) fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

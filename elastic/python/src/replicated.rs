@@ -36,12 +36,12 @@ use crate::{
 
 #[derive(Default)]
 pub(crate) struct Replicated {
-    /// Of the all-reduce, for the current shares.
+    /// The all-reduce's routes for the current assignment of micro-batches.
     routes: Option<Routes>,
 }
 
 impl Strategy for Replicated {
-    fn make_contact(trainer: &ScriptTrainer<Self>, mesh: &mut dyn Communicator) -> Result<()> {
+    fn warm_up(trainer: &ScriptTrainer<Self>, mesh: &mut dyn Communicator) -> Result<()> {
         let deadline = Instant::now() + trainer.config.init_timeout();
         let mut block = Block::empty(mesh.size(), Dtype::F32, trainer.sizes.gpu).map_err(failed)?;
         mesh.all_reduce(Reduce::Sum, block.view_mut()?, deadline)?;

@@ -14,7 +14,7 @@ use crate::{
 
 pub(crate) fn train<S: Strategy>(mut trainer: ScriptTrainer<S>) -> Result<()> {
     let token = Token { job: JobId(Default::default()), era: Era(0), generation: Generation(1) };
-    // Nothing waits on this mesh.
+    // A mesh of one rank never waits, so the deadline does not matter.
     let (mesh, abort, deadline) = (&mut Solo::new(token), &|| false, Instant::now());
     let Config { training, validation, metrics, .. } = trainer.config.clone();
     let (steps, mut exploded) = (training.steps, None);

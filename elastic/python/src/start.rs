@@ -1,4 +1,4 @@
-//! Makes the trainer that suits a script.
+//! Creates a replicated or a sharded trainer for a script, as a job's worker or on its own.
 
 use actors::worker::{Settings, Start, Trainer};
 use common::error::describe;
@@ -40,7 +40,6 @@ fn new_trainer(replica: Replica, config: Config) -> Result<AnyTrainer> {
     Ok(AnyTrainer::Replicated(Box::new(trainer)))
 }
 
-/// The trainer of a job's worker.
 pub(crate) fn for_job(
     replica: Replica,
     start: &Start,
@@ -62,7 +61,6 @@ pub(crate) fn for_job(
     }
 }
 
-/// Trains in this process alone.
 pub(crate) fn train_alone(replica: Replica, config: Config) -> Result<()> {
     match new_trainer(replica, config)? {
         AnyTrainer::Replicated(trainer) => solo::train(*trainer),

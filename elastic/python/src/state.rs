@@ -1,5 +1,5 @@
-//! The state that every rank has: all of it, or with `shard=True` all but the parameters and their
-//! optimizer state.
+//! Transfers and hashes the replicated state, which is in Python. With `shard=True` it excludes the
+//! parameters and their optimizer state. Its skeleton is the state without the tensors.
 
 use std::time::Instant;
 
@@ -18,20 +18,21 @@ use transport::collective::{Communicator, Dtype};
 
 use crate::{
     block::Block,
+    control::gather,
     replica::Entry,
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, failed, fatal},
+    trainer::{Progress, Result, ScriptTrainer, failed},
 };
 
-/// The largest state outside of tensors.
+/// The most bytes of an [`Offer`], and so of the skeleton.
 const HEADER_LIMIT: usize = 64 << 20;
 
-/// What a rank with state tells the others: its checks, and a digest of its list of tensors. The
-/// first such rank adds its progress and Python's skeleton.
+/// What a rank with state tells the others: its last integrity check, and a digest of its list of
+/// tensors. The lowest such rank adds its progress, loss history and skeleton.
 type Offer = (Checked, [u8; 32], Option<(Progress, LossMonitor, Vec<u8>)>);
 
 impl<S: Strategy> ScriptTrainer<S> {
-    /// The script may have initialized its replicas differently.
+    /// Copies rank 0's state to all ranks, since the script may have initialized them differently.
     pub(crate) fn copy_initial_state(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -41,7 +42,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.replicate(mesh, &others, deadline)
     }
 
-    /// Sends it to the `receivers`. Every rank calls it.
+    /// Sends the replicated state to the `receivers`. Every rank calls it.
     pub(crate) fn replicate(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -49,25 +50,20 @@ impl<S: Strategy> ScriptTrainer<S> {
         deadline: Instant,
     ) -> Result<()> {
         let receivers: Vec<_> = receivers.iter().map(|rank| *rank as usize).collect();
-        let lacks = receivers.contains(&self.rank);
-        let (skeleton, entries): (Vec<u8>, Vec<Entry>) = match lacks || receivers.is_empty() {
+        let receives = receivers.contains(&self.rank);
+        let (skeleton, entries): (Vec<u8>, Vec<Entry>) = match receives || receivers.is_empty() {
             true => Default::default(),
             false => self.replica.list_state()?,
         };
         let list: Vec<_> = entries.iter().map(|entry| (&entry.name, entry.nbytes)).collect();
-        let progress = (!lacks && !receivers.is_empty()).then(|| self.progress());
-        let progress = progress.map(|own| Progress { body: self.body.of_copy(own.body), ..own });
+        let progress = (!receives && !receivers.is_empty()).then(|| self.progress());
+        let progress =
+            progress.map(|own| Progress { body: self.body.stage_of_copy(own.body), ..own });
         let list = (list, progress.map(|progress| progress.body));
-        let is_first = !lacks && (0..self.rank).all(|rank| receivers.contains(&rank));
+        let is_first = !receives && (0..self.rank).all(|rank| receivers.contains(&rank));
         let header = progress.filter(|_| is_first).map(|own| (own, self.losses.clone(), skeleton));
         let own: Offer = (self.checked, Sha256::digest(codec::encode(&list)).into(), header);
-        let all = mesh.all_gather_bytes(
-            &codec::encode(&(!lacks).then_some(own)),
-            HEADER_LIMIT,
-            deadline,
-        )?;
-        let all = all.iter().map(|bytes| codec::decode::<Option<Offer>>(bytes).map_err(fatal));
-        let all = all.collect::<Result<Vec<_>>>()?;
+        let all = gather(&(!receives).then_some(own), HEADER_LIMIT, mesh, deadline)?;
         self.checked = all.iter().flatten().map(|offer| offer.0).max().unwrap_or_default();
         let Some((_, list, Some((progress, losses, skeleton)))) = all.iter().flatten().next()
         else {
@@ -81,7 +77,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             let mut transfer = Transfer::<Block>::new(mesh, device, deadline).in_kind(Dtype::U8);
             transfer.replicate(&blocks, holders, receivers).map_err(failed)
         };
-        match lacks {
+        match receives {
             true => self.replace_state(*progress, skeleton.clone(), fill),
             false => fill(&entries, self.replica.open(&entries)?),
         }
@@ -119,7 +115,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok([weights, state])
     }
 
-    /// Shows the progress of the final digests.
+    /// Returns the function with which rank 0 reports the progress of the final digests.
     pub(crate) fn digest_progress(&self) -> impl Fn(u64, u64) + use<S> {
         let monitor = if self.rank == 0 { self.replica.monitor.clone() } else { None };
         move |done, total| {

@@ -1,19 +1,15 @@
-//! A training step and a validation pass, with results that do not depend on the mesh (TRAJ-1).
+//! Applies a script's step and computes its validation loss, independently of the mesh (TRAJ-1).
 
 use std::time::Instant;
 
 use actors::worker::{Applied, TrainerError};
-use job::{
-    codec,
-    report::Usage,
-    shares::{Shares, TreeNode},
-    tree,
-};
+use job::{codec, report::Usage, shares::Shares, tree};
 use sha2::{Digest, Sha256};
 use trajectory::vote::Verdict;
 use transport::collective::Communicator;
 
 use crate::{
+    control::gather,
     exceptions::Task,
     strategy::Strategy,
     trainer::{Progress, Result, ScriptTrainer, fatal},
@@ -62,7 +58,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok((index, digest))
     }
 
-    /// There is no collective here, so an exception is settled by the next operation.
+    /// Applies the vote's result. It has no collective, so the next operation settles an exception.
     pub(crate) fn update(&mut self, verdict: &Verdict) -> Result<Applied> {
         let Verdict { loss, max_loss, grad_norm, tokens, .. } = *verdict;
         let Progress { step, non_finite, mut loss_chain, tokens: seen, .. } = self.progress();
@@ -134,7 +130,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let total = u32::try_from(count.div_ceil(size)).map_err(fatal)?;
         let own = Shares::even(total, mesh.size() as u32).of(self.rank);
         let mut sums = Vec::new();
-        // With shards, a rank that has had its batches serves the others.
+        // All ranks take equally many turns: a rank without a batch still serves its shards.
         for turn in 0..total.div_ceil(mesh.size() as u32) {
             if abort() {
                 return Err(TrainerError::Aborted);
@@ -148,11 +144,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         self.settle(mesh, deadline)?;
         let add = |a: Loss, b: Loss| (a.0 + b.0, a.1 + b.1);
-        let partials = codec::encode(&tree::partials(own.start, total, sums, add));
-        let mut pieces = Vec::new();
-        for bytes in mesh.all_gather_bytes(&partials, 1 << 16, deadline)? {
-            pieces.extend(codec::decode::<Vec<(TreeNode, Loss)>>(&bytes).map_err(fatal)?);
-        }
+        let partials = tree::partials(own.start, total, sums, add);
+        let pieces = gather(&partials, 1 << 16, mesh, deadline)?.concat();
         let (sum, weight) = tree::combine(total, pieces, add).map_err(fatal)?.unwrap_or_default();
         Ok(sum / weight.max(1) as f64)
     }

@@ -1,4 +1,4 @@
-//! What differs between a replicated and a sharded model.
+//! The operations of [`ScriptTrainer`] that differ between a replicated and a sharded model.
 
 use std::{path::Path, time::Instant};
 
@@ -34,13 +34,13 @@ pub(crate) type Subgroups = (Option<Box<dyn Communicator>>, Vec<Partition>);
 /// All ranks call the functions that take a communicator together. The defaults suit a strategy
 /// whose state is all in Python.
 pub(crate) trait Strategy: Sized + 'static {
-    /// Takes a place in a new mesh.
+    /// Records this rank's position in a new generation's mesh.
     fn enter(&mut self, _mesh: Mesh, _rank: usize) {}
 
     /// Gives up the generation's communicators, and ends whatever is under way on them.
     fn leave(&mut self) {}
 
-    /// It may run in the background, before [`Self::enter`].
+    /// Creates the strategy's subgroups. It may run in the background, before [`Self::enter`].
     fn split(_: Mesh, _: &mut HostMesh, _: Instant) -> Result<Subgroups, collective::Error> {
         Ok((None, Vec::new()))
     }
@@ -48,12 +48,12 @@ pub(crate) trait Strategy: Sized + 'static {
     /// Takes the host communicator of [`Self::split`].
     fn adopt(&mut self, _: Option<Box<dyn Communicator>>) {}
 
-    /// NCCL allocates a peer's buffers at first contact. In a step, PyTorch's cache has the memory.
-    fn make_contact(_: &ScriptTrainer<Self>, _: &mut dyn Communicator) -> Result<()> {
+    /// Makes NCCL allocate its buffers for each peer now, before PyTorch's cache takes the memory.
+    fn warm_up(_: &ScriptTrainer<Self>, _: &mut dyn Communicator) -> Result<()> {
         Ok(())
     }
 
-    /// Prepares the generation's steps, once the ranks have met.
+    /// Prepares the generation's steps, once the ranks have described their nodes to each other.
     fn connect(
         trainer: &mut ScriptTrainer<Self>,
         ranks: &[Node],
@@ -61,7 +61,7 @@ pub(crate) trait Strategy: Sized + 'static {
         deadline: Instant,
     ) -> Result<()>;
 
-    /// Deals the micro-batches anew, from the next step on.
+    /// Reassigns the micro-batches to the ranks, from the next step on.
     fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload);
 
     /// This rank's micro-batches in each step.
@@ -94,7 +94,7 @@ pub(crate) trait Strategy: Sized + 'static {
         reported
     }
 
-    /// The leaves of the gradient norm's tree.
+    /// The number of blocks whose squared norms add up to that of the gradient.
     fn norm_blocks(trainer: &ScriptTrainer<Self>) -> u32;
 
     /// The elements of the gradient that this rank sums.
@@ -115,7 +115,7 @@ pub(crate) trait Strategy: Sized + 'static {
         Shard::WHOLE
     }
 
-    /// Its own shard and its peer copies.
+    /// This rank's own shard and its peer copies.
     fn held_shards(&self) -> Vec<Shard> {
         Vec::new()
     }
@@ -155,7 +155,7 @@ pub(crate) trait Strategy: Sized + 'static {
         download: Option<Download<Block>>,
     ) -> Result<Box<dyn actors::worker::Snapshot>>;
 
-    /// What [`Self::load`] reads.
+    /// The regions of a checkpoint that [`Self::load`] reads.
     fn needs(&self) -> Needs {
         Needs::default()
     }
@@ -168,7 +168,6 @@ pub(crate) trait Strategy: Sized + 'static {
     /// Checksums of the state that other ranks hold too.
     fn state_checksums(trainer: &mut ScriptTrainer<Self>) -> Result<Vec<Checksum>>;
 
-    /// The digests for the final report.
     fn final_digests(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<FinalDigests>;
 
     /// Gives the model on rank `to` its trained weights back.

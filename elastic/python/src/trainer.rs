@@ -1,4 +1,6 @@
-//! A Python replica behind the actors' trait.
+//! [`ScriptTrainer`] implements the worker's [`Trainer`] trait for a Python script. It calls the
+//! script through [`Replica`]. The sibling modules add its methods, such as `settle`, with which
+//! the ranks agree on exceptions, and `run_body`, which runs the body of the script's own loop.
 
 use std::{
     path::{Path, PathBuf},
@@ -63,7 +65,7 @@ pub(crate) struct Progress {
     pub(crate) samples: u64,
     /// How many of the latest steps were non-finite.
     pub(crate) non_finite: u64,
-    /// The weights of all steps' losses. Older checkpoints do not have it.
+    /// The sum of all steps' loss weights, usually tokens. Older checkpoints do not have it.
     pub(crate) tokens: Option<u64>,
     pub(crate) loss: f32,
     pub(crate) loss_chain: LossChain,
@@ -93,11 +95,11 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) order: Order,
     pub(crate) control: Control,
     pub(crate) body: Body,
-    /// The loss is Python's `Accumulating`.
+    /// The loss divides by the step's item count itself: it is Python's `Accumulating`.
     pub(crate) accumulates: bool,
-    /// The script's own loop makes the update. It cannot run a trial pass between that and its body.
+    /// The script's own loop steps the optimizer. No trial pass fits between that and the body.
     pub(crate) steps_optimizer: bool,
-    /// Of the step that is being prepared.
+    /// The gradient scaling of the step that is being prepared.
     pub(crate) scaling: Scaling,
     /// This generation has not begun a step.
     is_new_mesh: bool,
@@ -106,14 +108,14 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) rank: usize,
     pub(crate) shares: Shares,
     pub(crate) progress: Option<Progress>,
-    /// It belongs to `progress`.
+    /// The recent losses. They are saved and transferred with `progress`.
     pub(crate) losses: LossMonitor,
     /// Identifies the training data. Losses on different data are not compared.
     pub(crate) data_identity: u64,
     pub(crate) skipped_spike: bool,
     /// The replica no longer has the state that the script gave it.
     pub(crate) modified: bool,
-    /// An exception that the other ranks have yet to hear of.
+    /// An exception of the script that the other ranks do not know of yet.
     pub(crate) failed: Option<Failed>,
     /// The kind of the fatal error that is being returned.
     failure: FailureKind,
@@ -134,12 +136,12 @@ pub(crate) struct ScriptTrainer<S> {
     /// The bytes of this rank's device that it has never used.
     pub(crate) spare_memory: u64,
     pub(crate) warned_of_nondeterminism: bool,
-    /// What is asked of the mesh, as the job was founded with.
+    /// The parallelism degrees that the job was created with.
     parallel: Parallel,
     /// The host communicator of [`Strategy::split`], for the latest mesh that was connected in the
     /// background.
-    next_talk: Arc<Mutex<Option<Box<dyn Communicator>>>>,
-    /// This node's, for scratch files. `None` under plain Python.
+    next_comm: Arc<Mutex<Option<Box<dyn Communicator>>>>,
+    /// This node's folder, for scratch files. `None` under plain Python.
     pub(crate) folder: Option<PathBuf>,
 }
 
@@ -202,14 +204,14 @@ impl<S: Strategy> ScriptTrainer<S> {
             failure: FailureKind::Other,
             ledger: None,
             staging: None,
-            next_talk: Arc::default(),
+            next_comm: Arc::default(),
             host_memory: config::machine::memory().unwrap_or(0),
             mesh: Mesh::SOLO,
             folder: None,
         })
     }
 
-    /// Makes it a worker of a job, whose node has this `folder`. Its errors refer to the `log`.
+    /// Sets the trainer up as a job's worker. `folder` is its node's, and errors refer to `log`.
     pub(crate) fn join(
         &mut self,
         start: &Start,
@@ -240,7 +242,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(settings)
     }
 
-    /// A rank that has lost its state exits, and the agent runs the script again.
+    /// Exits the process if this rank has lost its state. The agent then runs the script again.
     pub(crate) fn progress(&self) -> Progress {
         self.progress.unwrap_or_else(|| restart("the training state is incomplete"))
     }
@@ -317,13 +319,17 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
     }
 
     fn enter(&mut self, token: Token, rank: u32, width: u32, shares: &Shares) -> Result<()> {
-        // Not earlier: the leader needs the finding until this generation is sealed (SDC-1).
+        // Restart only now: the leader needs the finding until this generation is sealed (SDC-1).
         if self.protection.corruption.is_some() {
             restart("an integrity check failed, and the script's own variables may be the cause");
         }
-        (self.rank, self.shares, self.staging) = (rank as usize, shares.clone(), None);
+        self.rank = rank as usize;
+        self.shares = shares.clone();
+        self.staging = None;
         self.mesh = self.parallel.of(self.config.sharding(), width, shares);
-        (self.protection.cluster, self.body.settled, self.is_new_mesh) = (None, false, true);
+        self.protection.cluster = None;
+        self.body.settled = false;
+        self.is_new_mesh = true;
         self.generation = (token.era, token.generation);
         self.strategy.enter(self.mesh, self.rank);
         self.forget_failed_pass();
@@ -339,13 +345,13 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
 
     fn connect(&mut self, mut host: HostMesh) -> Result<Box<dyn Communicator>> {
         let deadline = Instant::now() + self.config.init_timeout();
-        let (talk, _) = S::split(self.mesh, &mut host, deadline)?;
-        self.strategy.adopt(talk);
+        let (comm, _) = S::split(self.mesh, &mut host, deadline)?;
+        self.strategy.adopt(comm);
         let Some(kernels) = Block::kernels(self.sizes.gpu).map_err(failed)? else {
             return Ok(Box::new(host));
         };
         let mut mesh = kernels.gpu.connect_with(host, Default::default(), deadline)?;
-        S::make_contact(self, &mut mesh)?;
+        S::warm_up(self, &mut mesh)?;
         Ok(Box::new(mesh))
     }
 
@@ -370,18 +376,18 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
     fn connector(&self) -> Option<Connector> {
         let kernels = Block::kernels(self.sizes.gpu).map_err(|error| error.to_string());
         let (kernels, timeout) = (kernels.transpose()?, self.config.init_timeout());
-        let next_talk = Arc::clone(&self.next_talk);
+        let next_comm = Arc::clone(&self.next_comm);
         let (parallel, sharding) = (self.parallel, self.config.sharding());
         Some(Arc::new(move |mut host, plan| {
             let kernels = kernels.clone().map_err(|what| collective::Error::Refused { what })?;
             let deadline = Instant::now() + timeout;
-            let (talk, groups) = match &plan.shares {
+            let (comm, groups) = match &plan.shares {
                 Some(shares) => S::split(parallel.of(sharding, 1, shares), &mut host, deadline)?,
                 None => (None, Vec::new()),
             };
             let mesh =
                 kernels.gpu.connect_in_background(host, Default::default(), groups, deadline)?;
-            *next_talk.lock().unwrap_or_else(PoisonError::into_inner) = talk;
+            *next_comm.lock().unwrap_or_else(PoisonError::into_inner) = comm;
             Ok(Box::new(mesh))
         }))
     }
@@ -390,8 +396,8 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if let Some(kernels) = Block::kernels(self.sizes.gpu).map_err(failed)? {
             kernels.gpu.free_previous()?;
         }
-        self.strategy.adopt(self.next_talk.lock().unwrap_or_else(PoisonError::into_inner).take());
-        S::make_contact(self, &mut *mesh)?;
+        self.strategy.adopt(self.next_comm.lock().unwrap_or_else(PoisonError::into_inner).take());
+        S::warm_up(self, &mut *mesh)?;
         Ok(mesh)
     }
 
@@ -431,15 +437,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if self.steps_optimizer && self.progress().step.next().0 == self.config.training.steps {
             policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })?;
         }
-        let (limit, may_roll_back) =
-            (self.config.training.max_non_finite_steps, self.config.may_roll_back());
-        policy::before_step(
-            self,
-            limit,
-            may_roll_back,
-            &mut Context { comm: mesh, abort, deadline },
-        )?
-        .map_err(|diverged| self.diverged(diverged))
+        let limit = self.config.training.max_non_finite_steps;
+        let may_roll_back = self.config.may_roll_back();
+        let cx = &mut Context { comm: mesh, abort, deadline };
+        policy::before_step(self, limit, may_roll_back, cx)?
+            .map_err(|diverged| self.diverged(diverged))
     }
 
     fn stops_early(&self) -> bool {
@@ -490,7 +492,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         self.update(&Verdict::decode(verdict).map_err(fatal)?)
     }
 
-    /// `enter` follows, and frees the gradient.
+    /// Does nothing: `enter` follows, and frees the gradient.
     fn discard(&mut self) {}
 
     fn leave(&mut self) {
@@ -546,8 +548,8 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         }
         self.run_body(mesh, abort, deadline)?;
         let has_loss = self.validates() || self.body.exists && self.progress().validated.is_some();
-        let validate = has_loss.then_some(|of: &mut Self, cx: &mut Context| {
-            of.last_validation(cx.comm, cx.abort, cx.deadline)
+        let validate = has_loss.then_some(|trainer: &mut Self, cx: &mut Context| {
+            trainer.validate_and_settle(cx.comm, cx.abort, cx.deadline)
         });
         let (loss, cx) = (self.progress().loss, &mut Context { comm: mesh, abort, deadline });
         let (report, checksums) = policy::finish(self, loss, validate, S::final_digests, cx)?

@@ -17,16 +17,16 @@ const SHARD: usize = 2;
 
 type Comm = Box<dyn Communicator>;
 
-/// The communicators of a replica of several ranks.
+/// The communicators among the ranks that shard one replica of the model.
 pub(super) struct Groups {
-    /// On the host, so that a round does not wait for the GPU.
-    pub(super) talk: Comm,
+    /// Agrees on the next collective. It runs on the host, so that it does not wait for the GPU.
+    pub(super) control: Comm,
     pub(super) gather: Comm,
     pub(super) reduce: Comm,
 }
 
-/// Makes [`Groups::talk`]. All ranks call it together.
-pub(super) fn talk(
+/// Creates the communicator for [`Groups::control`]. All ranks call it together.
+pub(super) fn control(
     mesh: Mesh,
     host: &mut HostMesh,
     deadline: Instant,
@@ -37,7 +37,7 @@ pub(super) fn talk(
     Ok(host.split(&[collective::groups(&mesh.shape(), &[SHARD])], deadline)?.pop())
 }
 
-/// What [`connect`] splits the world into.
+/// The rank groups for all-gathers, reduce-scatters and all-reduces, without those of one rank.
 pub(super) fn partitions(mesh: Mesh) -> Vec<Partition> {
     let needed = [SHARD, SHARD, REPLICA].into_iter().filter(|along| mesh.shape()[*along] > 1);
     needed.map(|along| collective::groups(&mesh.shape(), &[along])).collect()
@@ -48,33 +48,34 @@ pub(super) fn partitions(mesh: Mesh) -> Vec<Partition> {
 pub(super) fn connect(
     world: &mut dyn Communicator,
     (mesh, device): (Mesh, Device),
-    (talk, teams): (Option<Comm>, Option<&Teams>),
+    (control, teams): (Option<Comm>, Option<&Teams>),
     deadline: Instant,
 ) -> shards::Result<(Option<Groups>, Option<Comm>)> {
     if mesh.ranks() == 1 {
         return Ok((None, None));
     }
-    let mut made = world.split(&partitions(mesh), deadline)?;
-    let mut replicas = made.pop_if(|_| mesh.replicas > 1);
+    let mut comms = world.split(&partitions(mesh), deadline)?;
+    let mut replicas = comms.pop_if(|_| mesh.replicas > 1);
     if let Some(comm) = replicas.as_mut().filter(|_| world.is_stream_ordered()) {
         let mut contact = Block::empty(comm.size(), Dtype::F32, device)?.zeroed()?;
         comm.all_reduce(Reduce::Sum, contact.view_mut()?, deadline)?;
         comm.synchronize(deadline)?;
     }
     let Some(teams) = teams else { return Ok((None, replicas)) };
-    let (Some(talk), Ok([mut gather, mut reduce])) = (talk, <[Comm; 2]>::try_from(made)) else {
+    let (Some(control), Ok([mut gather, mut reduce])) = (control, <[Comm; 2]>::try_from(comms))
+    else {
         return Err(shards::Error::device("internal error: a communicator is missing"));
     };
     if world.is_stream_ordered() {
-        make_contact([&mut *gather, &mut *reduce], teams, device, deadline)?;
+        warm_up([&mut *gather, &mut *reduce], teams, device, deadline)?;
     } else {
         (gather, reduce) = (Box::new(Overlapped::new(gather)?), Box::new(Overlapped::new(reduce)?));
     }
-    Ok((Some(Groups { talk, gather, reduce }), replicas))
+    Ok((Some(Groups { control, gather, reduce }), replicas))
 }
 
-/// NCCL allocates a peer's buffers at first contact. In a step, PyTorch's cache has the memory.
-fn make_contact(
+/// Makes NCCL allocate its buffers for each peer now, before PyTorch's cache takes the memory.
+fn warm_up(
     [gather, reduce]: [&mut dyn Communicator; 2],
     teams: &Teams,
     device: Device,

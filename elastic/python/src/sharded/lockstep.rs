@@ -1,4 +1,4 @@
-//! The all-gathers and reduce-scatters of a module whose control flow nobody knows beforehand.
+//! Schedules FSDP's collectives for a PyTorch module whose control flow is not known in advance.
 //!
 //! Ranks may skip units, repeat them, have no micro-batch or raise an exception, yet all must start
 //! the same collectives in the same order. So they negotiate on the host: each names the
@@ -31,44 +31,43 @@ use crate::{
     replica::DeviceThread,
 };
 
-/// Something of a unit's trained parameters, and the same of its frozen ones.
+/// One value for a unit's trained parameters, and then one for its frozen parameters.
 pub(super) type Both<T> = [T; 2];
 
-/// A unit's elements, and each rank's shard of them from their start on.
-pub(super) struct Cuts {
+/// A unit's range in the flat layout, and each rank's shard, relative to the start of that range.
+pub(super) struct UnitShards {
     pub(super) range: Range<usize>,
     pub(super) splits: Splits,
 }
 
-/// The parts of a unit that are being gathered.
+/// A running all-gather of a unit's trained part, its frozen part, or both.
 type Gathering = Pending<Vec<(Block, Splits)>>;
 
 /// What becomes of a round's gradients.
 #[derive(Clone)]
 pub(super) enum Sink {
-    /// There are none, or they are dropped.
+    /// The round has no gradients, or drops them.
     Nowhere,
-    /// The rank is alone, and adds them.
+    /// The rank is the only one of its replica, and accumulates the gradients itself.
     Local,
-    /// Each wave of the round has a route.
+    /// The gradients are reduce-scattered, along one route for each wave.
     Scatter(Vec<Arc<Route>>),
 }
 
 /// One rank's side of a generation's negotiations.
 pub(super) struct Lockstep {
     groups: Option<Groups>,
-    units: Vec<Both<Cuts>>,
+    units: Vec<Both<UnitShards>>,
     /// The dtype in which trained weights are gathered, and their gradients computed.
     kind: Dtype,
-    /// That of the sums.
     sum_kind: Dtype,
     device: Device,
     pub(super) monitor: Option<Monitor>,
     /// For each unit, this rank's shard of the step's gradient.
     sums: Vec<Accumulator<Block>>,
-    /// With their units, oldest first.
+    /// The running reduce-scatters with their units, oldest first.
     scattering: VecDeque<(usize, ReduceScatter<Block>)>,
-    /// The script's own loop runs the passes, and an exception would end it.
+    /// Set if the script's own loop runs the passes, since an exception would end that loop.
     pub(super) always_confirms: bool,
     /// The units that were gathered since the last negotiation.
     unconfirmed: BTreeSet<usize>,
@@ -81,13 +80,13 @@ struct Round {
     own: Vec<Both<Block>>,
     sink: Sink,
     deadline: Instant,
-    /// Into the model's memory.
+    /// The running all-gathers into the model's memory, by unit.
     gathering: BTreeMap<usize, Gathering>,
     /// The latest gather that only other ranks wanted.
     serving: Option<Gathering>,
     unreduced: BTreeSet<usize>,
-    /// Those of `unreduced` that this rank has finished, with its sum for each wave. `None` stands
-    /// for zeros.
+    /// The units of `unreduced` whose gradient this rank has finished, with its sum for each wave.
+    /// `None` stands for zeros.
     finished: BTreeMap<usize, Vec<Option<Memory>>>,
     gathers: usize,
     error: Option<Error>,
@@ -96,15 +95,15 @@ struct Round {
 /// What a rank says in a negotiation.
 #[derive(Serialize, Deserialize)]
 struct Message {
-    /// Whether it is for a backward pass, and the unit.
+    /// The unit that the rank needs next, as `(is_backward, unit)`.
     wanted: Option<(bool, usize)>,
-    /// The parts of that unit that it lacks.
+    /// Which parts of that unit the rank lacks.
     parts: Both<bool>,
-    /// `None` once its micro-batch is over.
+    /// The units whose gradient the rank has finished. `None` once its whole pass is over.
     finished: Option<Vec<usize>>,
 }
 
-/// Python's handle. Each method says whether the pass can go on, and the trainer learns why not.
+/// Python's handle. A method returns false if the pass must stop. `end_round` returns the error.
 #[pyclass(frozen)]
 #[derive(Clone)]
 pub(crate) struct Collectives {
@@ -152,7 +151,7 @@ impl Collectives {
         };
         py.detach(|| self.lock().as_ref().is_some_and(is_ready))
             || self.communicate(py, move |lockstep, round| {
-                // Usually, the negotiation for the next unit has confirmed it.
+                // Usually, the negotiation for the next unit has confirmed this all-gather.
                 if lockstep.must_confirm(round, unit) {
                     let finished = Some(round.finished.keys().copied().collect());
                     let message = Message { wanted: None, parts: [false; 2], finished };
@@ -177,7 +176,7 @@ impl Collectives {
     /// Takes a unit's whole gradient: this rank's sum for each wave.
     fn finish(&self, py: Python, unit: usize, sums: Vec<Option<Memory>>) -> bool {
         py.detach(|| {
-            self.step(|lockstep, round| {
+            self.with_round(|lockstep, round| {
                 if round.unreduced.contains(&unit) {
                     round.finished.insert(unit, sums);
                     // With kept weights, no negotiation would follow before the pass ends.
@@ -201,8 +200,8 @@ impl Collectives {
         self.lockstep.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// [`Self::step`] on the device thread. It launches all of NCCL's operations, and its waits
-    /// count as the step's communication.
+    /// Runs [`Self::with_round`] on the device thread, which launches all of NCCL's operations, and
+    /// whose waits count as the step's communication time.
     fn communicate(
         &self,
         py: Python,
@@ -212,18 +211,18 @@ impl Collectives {
             // Outside a round, the device thread may not be waiting for Python.
             let has_round = self.lock().as_ref().is_some_and(|lockstep| lockstep.round.is_some());
             let collectives = self.clone();
-            has_round && self.device_thread.run(move || collectives.step(work)) == Some(true)
+            has_round && self.device_thread.run(move || collectives.with_round(work)) == Some(true)
         })
     }
 
-    fn step(&self, work: impl FnOnce(&mut Lockstep, &mut Round) -> Result<()>) -> bool {
+    fn with_round(&self, work: impl FnOnce(&mut Lockstep, &mut Round) -> Result<()>) -> bool {
         let mut guard = self.lock();
         let Some(lockstep) = guard.as_mut() else { return false };
         let Some(mut round) = lockstep.round.take() else { return false };
         if round.error.is_none()
             && let Err(error) = work(lockstep, &mut round)
         {
-            // Python frees the memory next.
+            // Python frees the targets of the all-gathers next, so they must have ended.
             _ = round.drain();
             round.error = Some(error);
         }
@@ -243,7 +242,7 @@ impl Round {
 impl Lockstep {
     pub(super) fn new(
         groups: Option<Groups>,
-        units: Vec<Both<Cuts>>,
+        units: Vec<Both<UnitShards>>,
         [kind, sum_kind]: [Dtype; 2],
         device: Device,
     ) -> Self {
@@ -283,12 +282,12 @@ impl Lockstep {
     }
 
     fn rank(&self) -> usize {
-        self.groups.as_ref().map_or(0, |groups| groups.talk.rank())
+        self.groups.as_ref().map_or(0, |groups| groups.control.rank())
     }
 
     /// Begins the sums of the replica's `own` micro-batches, in a step of `total`.
     pub(super) fn begin_step(&mut self, own: Range<u32>, total: u32) {
-        let sum = |[trained, _]: &Both<Cuts>| {
+        let sum = |[trained, _]: &Both<UnitShards>| {
             let length = trained.splits[self.rank()].len();
             let buffer = BufferSpec::new(length, self.device, false);
             Accumulator::new(own.clone(), total, buffer, Reduction::Ordered)
@@ -312,11 +311,12 @@ impl Lockstep {
         sink: Sink,
         deadline: Instant,
     ) -> Result<()> {
-        let part = |cuts: &Cuts, of: &shards::Sharded<Block>| match &cuts.splits[self.rank()] {
+        let part = |unit: &UnitShards, of: &shards::Sharded<Block>| match &unit.splits[self.rank()]
+        {
             own if own.is_empty() => Block::empty(0, Dtype::F32, self.device),
-            own => of.at(&(cuts.range.start + own.start..cuts.range.start + own.end)),
+            own => of.at(&(unit.range.start + own.start..unit.range.start + own.end)),
         };
-        let own = |[trained, frozen]: &Both<Cuts>| {
+        let own = |[trained, frozen]: &Both<UnitShards>| {
             Ok([part(trained, &tensors.weights)?, part(frozen, &tensors.base)?])
         };
         let is_reduced =
@@ -338,16 +338,17 @@ impl Lockstep {
     /// Serves the other ranks until all have ended their micro-batch.
     pub(super) fn end_round(&mut self) -> Result<()> {
         let Some(mut round) = self.round.take() else { return Ok(()) };
-        let mut served = round.error.take().map_or(Ok(false), Err);
+        let mut is_over = round.error.take().map_or(Ok(false), Err);
         let done = Message { wanted: None, parts: [false; 2], finished: None };
-        while let Ok(false) = served {
-            served = self.negotiate(&mut round, &done, &mut None);
+        while let Ok(false) = is_over {
+            is_over = self.negotiate(&mut round, &done, &mut None);
         }
         let drained = round.drain();
-        served.and(drained)
+        is_over.and(drained)
     }
 
-    /// Takes `into` if this rank's unit is gathered. Returns whether the round is over.
+    /// Exchanges messages once, and starts the collectives that follow from them. Takes `into` if
+    /// the unit that this rank wants is gathered. Returns whether the round is over.
     fn negotiate(
         &mut self,
         round: &mut Round,
@@ -362,15 +363,18 @@ impl Lockstep {
                 if confirms && !self.unconfirmed.is_empty() {
                     groups.gather.synchronize_own(round.deadline)?;
                 }
-                gathered = all_gather(&mut *groups.talk, own, round.deadline)?;
+                gathered = all_gather(&mut *groups.control, own, round.deadline)?;
                 self.unconfirmed.clear();
                 &gathered[..]
             }
             None => std::slice::from_ref(own),
         };
-        let time =
-            |&(backward, unit): &(bool, usize)| (backward, if backward { !unit } else { unit });
-        if let Some((_, unit)) = all.iter().filter_map(|message| message.wanted).min_by_key(time) {
+        let pass_order = |&(backward, unit): &(bool, usize)| {
+            (backward, if backward { usize::MAX - unit } else { unit })
+        };
+        if let Some((_, unit)) =
+            all.iter().filter_map(|message| message.wanted).min_by_key(pass_order)
+        {
             let wants = |message: &Message| message.wanted.is_some_and(|(_, of)| of == unit);
             let parts = [0, 1].map(|at| all.iter().any(|one| wants(one) && one.parts[at]));
             self.gather(round, unit, parts, into.take_if(|_| wants(own)))?;
@@ -405,7 +409,7 @@ impl Lockstep {
         let mut wholes = Vec::new();
         let mut has_temporary = false;
         for (at, into) in into.unwrap_or_default().into_iter().enumerate() {
-            let Cuts { range, splits } = &self.units[unit][at];
+            let UnitShards { range, splits } = &self.units[unit][at];
             if parts[at] && !range.is_empty() {
                 has_temporary |= into.is_none();
                 let kind = [self.kind, Dtype::F32][at];
@@ -447,7 +451,7 @@ impl Lockstep {
             return self.sums[unit].push_whole(gradient);
         };
         for (wave, route) in routes.iter().enumerate() {
-            // The root is large and comes last, so its waves take turns with the receive buffers.
+            // The root, unit 0, is large and comes last: scatter one wave at a time to save memory.
             while unit == 0 && wave > 0 && !self.scattering.is_empty() {
                 self.advance_scatters(round.deadline)?;
             }
@@ -471,7 +475,7 @@ impl Lockstep {
         sum: Option<Memory>,
         deadline: Instant,
     ) -> Result<()> {
-        let Cuts { range, splits } = &self.units[unit][0];
+        let UnitShards { range, splits } = &self.units[unit][0];
         let given = if route.is_summed { self.sum_kind } else { self.kind };
         let sent = if self.sum_kind == Dtype::Bf16 { Dtype::Bf16 } else { given };
         // Python has added this rank's subtree, so it counts as one gradient.

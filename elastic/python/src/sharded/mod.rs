@@ -35,7 +35,7 @@ use transport::collective::{Communicator, Dtype};
 
 use self::{
     groups::Groups,
-    lockstep::{Both, Cuts, Lockstep, Sink},
+    lockstep::{Both, Lockstep, Sink, UnitShards},
     rounds::Sizing,
 };
 pub(crate) use self::{lockstep::Collectives, rounds::RoundTrial, update::Plan};
@@ -70,20 +70,18 @@ pub(crate) struct Shards {
     frozen: Vec<Declared>,
     units: Both<Vec<Range<usize>>>,
     layouts: Both<Arc<Layout>>,
-    /// Of the trained weights, as they are gathered.
+    /// The dtype in which the trained weights are gathered.
     kind: Dtype,
-    /// Of the gradient sums.
-    sums: Dtype,
+    sum_kind: Dtype,
     collectives: Collectives,
     mesh: Mesh,
     rank: usize,
-    /// From `Trainer::connect` until [`Self::connect_groups`].
-    talk: Option<Box<dyn Communicator>>,
+    /// Holds [`Groups::control`] from `Trainer::connect` until [`Self::connect_groups`].
+    control: Option<Box<dyn Communicator>>,
     teams: Option<Teams>,
-    /// The ranks that hold this rank's shard, if there are several.
     replicas: Option<Replicas>,
     workload: Workload,
-    /// Those of each step, the most micro-batches that this rank has in one, and what decides that.
+    /// The rounds of each step. This rank has at most `round_size` micro-batches in each.
     rounds: Vec<Round>,
     round_size: u32,
     sizing: Sizing,
@@ -115,7 +113,7 @@ impl Round {
 struct Replicas {
     comm: Box<dyn Communicator>,
     teams: Teams,
-    /// For the current workload.
+    /// The all-reduce's routes for the current workload.
     routes: Routes,
 }
 
@@ -124,12 +122,12 @@ impl Declared {
         self.shape.iter().product::<usize>() * self.itemsize
     }
 
-    /// Whether its rows are whole 32-bit words, so that it can be cut when it is frozen.
+    /// Whether each row is whole 32-bit words. Only then can a frozen parameter be sharded by row.
     fn has_word_rows(&self) -> bool {
         matches!(self.shape[..], [_, .., last] if (last * self.itemsize).is_multiple_of(4))
     }
 
-    /// Its shape as words.
+    /// The shape in 32-bit words, which is how frozen parameters of any dtype are stored.
     fn packed(&self) -> Vec<usize> {
         match &self.shape[..] {
             [outer @ .., last] if self.has_word_rows() => {
@@ -158,12 +156,12 @@ fn lay_out(
 }
 
 impl Shards {
-    /// It starts out as the only rank.
+    /// Creates the state for a mesh of one rank, until the trainer enters a generation.
     pub(crate) fn new(
         replica: &Replica,
         Outline { trained, frozen, units, slots }: Outline,
         micro_batches: u32,
-        (sums, device): (Dtype, Device),
+        (sum_kind, device): (Dtype, Device),
     ) -> Result<Self> {
         frozen.iter().try_for_each(|of| stored_dtype(&of.name, &of.dtype).map(drop))?;
         let both = [
@@ -180,7 +178,7 @@ impl Shards {
                 .map(|(of, param)| param.offset - units[of.unit].start);
             (offsets.collect::<Vec<_>>(), units.iter().map(Range::len).collect::<Vec<_>>())
         });
-        let collectives = Collectives::new(replica.device_thread());
+        let collectives = Collectives::new(replica.device_thread.clone());
         replica.bind(collectives.clone(), places.into())?;
         let slots: Vec<_> = slots.iter().map(String::as_str).collect();
         let mut shards = Self {
@@ -190,14 +188,14 @@ impl Shards {
             } else {
                 Dtype::F32
             },
-            sums,
+            sum_kind,
             frozen,
             layouts: both.clone().map(|(layout, _)| layout),
             units: both.map(|(_, units)| units),
             collectives,
             mesh: Mesh::SOLO,
             rank: 0,
-            talk: None,
+            control: None,
             teams: None,
             replicas: None,
             workload: Workload::even(Mesh::SOLO, Sharding::Zero3, micro_batches),
@@ -224,8 +222,8 @@ impl Shards {
     ) -> shards::Result<()> {
         let node = |rank: u32| &cluster.hosts()[rank as usize].node;
         self.teams = (self.mesh.shards > 1).then(|| Teams::new(self.mesh, self.rank as u32, node));
-        let (place, own) =
-            ((self.mesh, self.store.device()), (self.talk.take(), self.teams.as_ref()));
+        let place = (self.mesh, self.store.device());
+        let own = (self.control.take(), self.teams.as_ref());
         let (groups, replicas) = groups::connect(world, place, own, deadline)?;
         self.copy_threads = cluster.copy_threads();
         self.replicas = replicas.map(|comm| {
@@ -243,39 +241,39 @@ impl Shards {
     }
 
     fn start(&mut self, groups: Option<Groups>, monitor: Option<Monitor>) {
-        let cuts = |part: usize, unit: usize| {
+        let shards = |part: usize, unit: usize| {
             let range = self.units[part][unit].clone();
             let splits = cuts_within(&self.layouts[part], &range, self.mesh.shards as usize);
-            Cuts { range, splits: splits.into() }
+            UnitShards { range, splits: splits.into() }
         };
-        let units = (0..self.units[0].len()).map(|unit| [cuts(0, unit), cuts(1, unit)]).collect();
+        let units =
+            (0..self.units[0].len()).map(|unit| [shards(0, unit), shards(1, unit)]).collect();
         let mut lockstep =
-            Lockstep::new(groups, units, [self.kind, self.sums], self.store.device());
+            Lockstep::new(groups, units, [self.kind, self.sum_kind], self.store.device());
         lockstep.monitor = monitor;
         *self.collectives.lock() = Some(lockstep);
         let (place, memory) = ((self.mesh, self.rank), (Dtype::Bf16, self.store.device()));
         let has_muon = |param| self.muon.contains(&param);
         self.matrices = matrices::Plan::new(has_muon, self.store.placement(), place, memory);
         self.workload = Workload::even(self.mesh, Sharding::Zero3, self.workload.shares.total());
-        self.deal();
+        self.plan_rounds();
     }
 
-    /// The micro-batches of this rank's replica.
-    fn own(&self) -> Range<u32> {
+    fn replica_share(&self) -> Range<u32> {
         self.workload.shares.of(self.mesh.place(self.rank as u32).replica as usize)
     }
 
     fn set_round_size(&mut self, size: u32) {
         if std::mem::replace(&mut self.round_size, size) != size {
-            self.deal();
+            self.plan_rounds();
         }
     }
 
-    fn deal(&mut self) {
+    fn plan_rounds(&mut self) {
         let (total, size) = (self.workload.shares.total(), self.mesh.shards);
         let Some(teams) = &self.teams else {
             let alone = |index| Round { waves: vec![(false, index..index + 1)], sink: Sink::Local };
-            self.rounds = self.own().map(alone).collect();
+            self.rounds = self.replica_share().map(alone).collect();
             return;
         };
         let first = self.rank as u32 / size * size;
@@ -287,7 +285,8 @@ impl Shards {
             let waves = routes.iter().map(|route| (route.is_summed, route.own.clone())).collect();
             Round { waves, sink: Sink::Scatter(routes) }
         };
-        let rounds = scatter::rounds(self.own(), total, active.len() as u32, self.round_size);
+        let rounds =
+            scatter::rounds(self.replica_share(), total, active.len() as u32, self.round_size);
         self.rounds = rounds.iter().map(round).collect();
     }
 }

@@ -16,7 +16,7 @@ use crate::{
 
 const BALLOT_LIMIT: usize = 1 << 20;
 
-/// Python's `Muon`, by the number of its trained parameter.
+/// Python's `Muon` settings, by the index of the trained parameter.
 pub(super) type Rules = BTreeMap<usize, Muon>;
 
 pub(super) fn rule(rules: &Rules, parameter: usize) -> shards::Result<&Muon> {

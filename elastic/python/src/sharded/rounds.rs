@@ -1,8 +1,8 @@
 //! Chooses how many micro-batches share each all-gather and reduce-scatter.
 //!
-//! The script's code runs interleaved in a round, which changes the result if it keeps state where
-//! Python's `lanes` cannot switch it. So a trial precedes the first round, and follows each
-//! integrity check. Rounds of one are the reference: a step that fails in larger ones is repeated.
+//! A round interleaves the script's code for several micro-batches, which changes the result if the
+//! script has state that Python's `lanes` cannot switch. So a trial precedes the first round, and
+//! follows each integrity check. A step that fails in larger rounds is repeated in smaller ones.
 //!
 //! A rank that has room to keep all units gathered needs no interleaving, and so no trial.
 
@@ -32,7 +32,7 @@ use crate::{
 const RECURRENCE: u64 = 16;
 const KEEPS: &str = "each rank keeps the frozen weights";
 
-/// Python's `RoundTrial`.
+/// The result of a trial, from Python. `kept` and `working` are the bytes of [`Activations`].
 #[derive(Clone, FromPyObject, Serialize, Deserialize)]
 pub(crate) struct RoundTrial {
     kept: u64,
@@ -44,8 +44,8 @@ pub(crate) struct RoundTrial {
     has_lasting_effect: bool,
 }
 
-/// What the job has learned about rounds. The ranks merge theirs before each step, so it outlasts
-/// any of them.
+/// What the job has learned about rounds. The ranks merge their findings before each step, so the
+/// loss of a rank loses none.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Findings {
     /// The step after which the latest trial ran.
@@ -65,9 +65,9 @@ struct Findings {
 #[derive(Default)]
 pub(super) struct Sizing {
     findings: Findings,
-    /// Of this generation, if it may have rounds or keep its weights.
+    /// This generation's cost model. `None` if it can neither interleave nor keep weights gathered.
     costs: Option<(Model, Machine)>,
-    /// If the weights fit: a rank's estimated peak with them, and the configured limit of a round.
+    /// If all weights fit gathered: a rank's peak bytes, and the configured limit of a round.
     kept: Option<(f64, u32)>,
     /// The size that this rank has last announced, and whether it kept the weights.
     shown: Option<(u32, bool)>,
@@ -104,7 +104,7 @@ impl Sizing {
         self.findings.too_few_shards.take_if(|shards| mesh.shards > *shards);
     }
 
-    /// The script's `reported` sizes, with what its rounds have shown.
+    /// The script's `reported` sizes, updated with the measured activations and the round limit.
     pub(super) fn memory(&self, reported: ScriptMemory) -> ScriptMemory {
         let Findings { is_off, limit, activations, .. } = self.findings;
         let limit = if is_off { 1 } else { limit.map_or(u32::MAX, |(limit, _)| limit) };
@@ -129,12 +129,12 @@ impl Sizing {
         Some(Choice { size, wanted, bytes: model.memory(mesh, size).total(), keeps: false })
     }
 
-    /// After a rank that keeps its weights has run out of memory.
+    /// Records that keeping the weights gathered has run out of memory on this mesh.
     pub(super) fn stop_keeping(&mut self, mesh: Mesh) {
         self.findings.too_few_shards = Some(mesh.shards);
     }
 
-    /// After a round of `size` has run out of memory. Returns the new limit.
+    /// Halves the limit after a round of `size` has run out of memory, and returns it.
     pub(super) fn halve(&mut self, size: u32, mesh: Mesh) -> u32 {
         let limit = (size / 2).max(1);
         self.findings.limit = Some((limit, mesh.shards));
@@ -143,7 +143,7 @@ impl Sizing {
 }
 
 impl ScriptTrainer<Shards> {
-    /// At the start of a generation.
+    /// At the start of a generation, works out whether it can interleave or keep weights gathered.
     pub(super) fn prepare_rounds(&mut self, mut model: Model, machine: Machine) {
         // All ranks must choose alike, also if their nodes have different sizes.
         model.run.node = machine.ranks;
@@ -163,7 +163,7 @@ impl ScriptTrainer<Shards> {
         Ok(())
     }
 
-    /// Deals the next step's micro-batches in the largest rounds that fit. Every rank calls it.
+    /// Divides the next step's micro-batches into the largest rounds that fit. Every rank calls it.
     pub(super) fn choose_round_size(
         &mut self,
         mesh: &mut dyn Communicator,

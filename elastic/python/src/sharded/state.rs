@@ -1,5 +1,5 @@
-//! Where a script's shards come from and go to: its own initial weights, other ranks and
-//! checkpoints.
+//! Initializes, transfers, saves and loads a script's shards. Frozen weights of any dtype are
+//! stored as 32-bit words. In `layouts` and `units`, index 0 is trained and index 1 is frozen.
 
 use std::{ops::Range, path::Path, time::Instant};
 
@@ -27,7 +27,7 @@ use crate::{
     trainer::{Result, ScriptTrainer, failed},
 };
 
-/// See [`parts_of`].
+/// The index of the frozen weights in [`parts_of`].
 pub(super) const FROZEN: usize = 1;
 
 impl Shards {
@@ -35,7 +35,7 @@ impl Shards {
         self.mesh.shard(self.rank as u32)
     }
 
-    /// What [`Self::read`] reads.
+    /// The regions of a checkpoint's tensors that [`Self::read`] needs.
     pub(super) fn saved_regions(&self) -> Needs {
         let [trained, words] = self.store.placement().portions(self.target());
         let mut needs = Needs::new(&self.layouts[0], &trained, self.store.slots());
@@ -46,21 +46,22 @@ impl Shards {
         needs
     }
 
-    /// Gives up what the rank's place no longer asks for.
-    pub(super) fn settle(&mut self) -> Result<()> {
+    /// Drops the elements outside this rank's shard in the current mesh. Fails if it has no state.
+    pub(super) fn trim_to_shard(&mut self) -> Result<()> {
         self.store.progress().ok_or(shards::Error::Fresh).map_err(failed)?;
         self.store.narrow(self.target()).map_err(failed)
     }
 
     /// This rank's share of a checkpoint. Replicas split the work.
     pub(super) fn pieces(&mut self) -> Result<Vec<Piece<Block>>> {
-        self.settle()?;
+        self.trim_to_shard()?;
         let mut pieces =
             self.store.pieces(&self.store.spoken_for(self.mesh, self.rank)).map_err(failed)?;
-        let boxes = frozen_boxes(&self.frozen, &self.layouts[1], &self.store.tensors.base);
+        let chunks = frozen_chunks(&self.frozen, &self.layouts[1], &self.store.tensors.base);
         let (copy, copies) = (self.mesh.copy(self.rank as u32), self.mesh.copies());
-        let boxes = boxes.map_err(failed)?.into_iter().skip(copy as usize).step_by(copies as usize);
-        for (Declared { name, shape, dtype, .. }, region, source) in boxes {
+        let chunks =
+            chunks.map_err(failed)?.into_iter().skip(copy as usize).step_by(copies as usize);
+        for (Declared { name, shape, dtype, .. }, region, source) in chunks {
             pieces.push(Piece::new(name, stored_dtype(name, dtype)?, sizes(shape), region, source));
         }
         Ok(pieces)
@@ -79,9 +80,9 @@ impl Shards {
         }
         let loaded = self.store.rebuild(self.target(), (step, step), |tensors| {
             saved.read(&self.layouts[0], &slots, tensors)?;
-            let boxes = frozen_boxes(&self.frozen, &self.layouts[1], &tensors.base)?;
+            let chunks = frozen_chunks(&self.frozen, &self.layouts[1], &tensors.base)?;
             saved.fill(
-                boxes
+                chunks
                     .into_iter()
                     .map(|(of, region, place)| (of.name.clone(), region, place))
                     .collect(),
@@ -100,8 +101,8 @@ fn sizes(shape: &[usize]) -> Vec<u64> {
     shape.iter().map(|size| *size as u64).collect()
 }
 
-/// The boxes of frozen parameters in a shard of their words, each with its bytes.
-fn frozen_boxes<'a>(
+/// The regions of the frozen parameters that the shard `words` holds, each with its bytes.
+fn frozen_chunks<'a>(
     frozen: &'a [Declared],
     layout: &Layout,
     words: &Sharded<Block>,
@@ -113,26 +114,26 @@ fn frozen_boxes<'a>(
     frozen_regions(frozen, layout, words.portion()).into_iter().map(with_bytes).collect()
 }
 
-/// The same boxes, each with its words in the layout.
+/// The regions of the frozen parameters within `words`, each with its range in the layout.
 fn frozen_regions<'a>(
     frozen: &'a [Declared],
     layout: &Layout,
     words: &Portion,
 ) -> Vec<(&'a Declared, Region, Range<usize>)> {
-    let mut boxes = Vec::new();
+    let mut chunks = Vec::new();
     for (param, slice) in words.slices(layout) {
         let of = &frozen[slice.param];
         if !of.has_word_rows() {
-            boxes.push((of, Region::whole(&sizes(&of.shape)), slice.elements));
+            chunks.push((of, Region::whole(&sizes(&of.shape)), slice.elements));
             continue;
         }
         for (elements, mut region) in regions(param, slice.rows) {
             let last = of.shape.len() - 1;
             region.sizes[last] = of.shape[last] as u64;
-            boxes.push((of, region, elements));
+            chunks.push((of, region, elements));
         }
     }
-    boxes
+    chunks
 }
 
 /// Carries either kind of error through [`shards::Store::rebuild`].

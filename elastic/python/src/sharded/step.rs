@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use actors::worker::TrainerError;
-use job::{codec, shares::TreeNode};
+use job::shares::TreeNode;
 use shards::{
     Buffer, Cluster, Sharded,
     accumulator::Accumulator,
@@ -20,13 +20,14 @@ use super::{
 };
 use crate::{
     block::{self, Block},
+    control::gather,
     exceptions::Task,
     step::Loss,
     strategy::Strategy,
     trainer::{Result, ScriptTrainer, failed, fatal},
 };
 
-/// For the changes that one rank's micro-batches make to the model's buffers.
+/// The most bytes of one rank's [`Notes`].
 const NOTES_LIMIT: usize = 256 << 20;
 
 /// A bit for each trained parameter that got a gradient, and the changes of buffers: micro-batch,
@@ -47,7 +48,7 @@ impl Shards {
     ) -> Result<T> {
         let mut lockstep = self.collectives.lock();
         match work(lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?) {
-            // The other ranks wait in a collective, so it takes a new generation.
+            // The other ranks are waiting in a collective, so a retry needs a new generation.
             Err(error) if self.keeps && is_device_full(&error) => {
                 self.sizing.stop_keeping(self.mesh);
                 tracing::warn!(%error, "no longer keeping the weights gathered");
@@ -62,10 +63,9 @@ impl Shards {
         }
     }
 
-    /// Puts this rank's shards at the service of all, until [`Lockstep::end_round`]. Every rank
-    /// calls it.
+    /// Lets all ranks gather this rank's shards, until [`Lockstep::end_round`]. All ranks call it.
     pub(super) fn begin_round(&mut self, sink: Sink, deadline: Instant) -> Result<()> {
-        self.settle()?;
+        self.trim_to_shard()?;
         let mut lockstep = self.collectives.lock();
         let lockstep = lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?;
         lockstep.begin_round(&self.store.tensors, sink, deadline).map_err(failed)
@@ -84,7 +84,7 @@ impl Shards {
 
     /// Completes the gradient, sends it to the holders of its peer copies, and returns this rank's
     /// part of its norm.
-    fn conclude(
+    fn finish_gradient(
         &mut self,
         world: &mut dyn Communicator,
         cluster: Option<&Cluster>,
@@ -150,10 +150,10 @@ impl ScriptTrainer<Shards> {
     /// Runs the next step's rounds. Returns this rank's micro-batches and its shard of the sums.
     fn run_rounds(&mut self, cx: &mut Context) -> Result<(Vec<Trained>, Vec<Accumulator<Block>>)> {
         self.count_items(cx.comm, cx.deadline)?;
-        let own = self.strategy.own();
+        let own = self.strategy.replica_share();
         let total = self.shares.total();
-        self.strategy.lockstep(|all| {
-            all.begin_step(own, total);
+        self.strategy.lockstep(|lockstep| {
+            lockstep.begin_step(own, total);
             Ok(())
         })?;
         self.prefetch()?;
@@ -164,7 +164,7 @@ impl ScriptTrainer<Shards> {
             }
             trained.extend(self.run_round(&round, cx.deadline)?);
         }
-        Ok((trained, self.strategy.lockstep(|all| all.end_step(cx.deadline))?))
+        Ok((trained, self.strategy.lockstep(|lockstep| lockstep.end_step(cx.deadline))?))
     }
 
     pub(super) fn compute_gradient(&mut self, cx: &mut Context) -> Result<Vec<u8>> {
@@ -188,7 +188,7 @@ impl ScriptTrainer<Shards> {
         self.share_positions(mesh, deadline)?;
         self.share_notes(mesh, deadline)?;
         let cluster = self.protection.cluster.as_ref();
-        let norms = self.strategy.conclude(mesh, cluster, sums, deadline).map_err(failed)?;
+        let norms = self.strategy.finish_gradient(mesh, cluster, sums, deadline).map_err(failed)?;
         let weighted = |&(node, loss): &(_, Loss)| (node, self.scaling.weigh(loss));
         let ballot = Ballot {
             step: self.progress().step,
@@ -206,14 +206,13 @@ impl ScriptTrainer<Shards> {
         Ok(ballot)
     }
 
-    /// Every rank learns the [`Notes`] of all. Applying the step uses them.
+    /// All-gathers the [`Notes`], and hands them to Python for the update.
     fn share_notes(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         let own: Notes = self.replica.take_notes()?;
         let (mut used, mut changes) = (own.0.clone(), Vec::new());
-        for bytes in mesh.all_gather_bytes(&codec::encode(&own), NOTES_LIMIT, deadline)? {
-            let notes: Notes = codec::decode(&bytes).map_err(fatal)?;
-            used.iter_mut().zip(notes.0).for_each(|(all, one)| *all |= one);
-            changes.extend(notes.1);
+        for (rank_used, rank_changes) in gather(&own, NOTES_LIMIT, mesh, deadline)? {
+            used.iter_mut().zip(rank_used).for_each(|(all, one)| *all |= one);
+            changes.extend(rank_changes);
         }
         Ok(self.replica.stage_notes(used, changes)?)
     }

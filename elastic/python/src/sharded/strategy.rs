@@ -1,4 +1,4 @@
-//! The trainer's way into the sharded state.
+//! Implements [`Strategy`], which documents each method, for a script with `shard=True`.
 
 use std::{collections::BTreeSet, path::Path, time::Instant};
 
@@ -42,7 +42,7 @@ use crate::{
     trainer::{Result, ScriptTrainer, failed, fatal},
 };
 
-/// A snapshot whose download the checkpoint writer waits for.
+/// A snapshot that is still being copied to the host. The checkpoint writer waits for the copy.
 struct Downloading(PendingSnapshot);
 
 impl Snapshot for Downloading {
@@ -64,7 +64,7 @@ impl Strategy for Shards {
 
     fn leave(&mut self) {
         *self.collectives.lock() = None;
-        self.talk = None;
+        self.control = None;
         self.replicas = None;
     }
 
@@ -73,11 +73,11 @@ impl Strategy for Shards {
         host: &mut HostMesh,
         deadline: Instant,
     ) -> Result<Subgroups, collective::Error> {
-        Ok((groups::talk(mesh, host, deadline)?, groups::partitions(mesh)))
+        Ok((groups::control(mesh, host, deadline)?, groups::partitions(mesh)))
     }
 
-    fn adopt(&mut self, talk: Option<Box<dyn Communicator>>) {
-        self.talk = talk;
+    fn adopt(&mut self, control: Option<Box<dyn Communicator>>) {
+        self.control = control;
     }
 
     fn connect(
@@ -96,8 +96,8 @@ impl Strategy for Shards {
         let monitor = trainer.replica.monitor.clone();
         trainer.strategy.connect_groups(mesh, cluster, monitor, deadline).map_err(failed)?;
         let has_own_loop = trainer.steps_optimizer;
-        trainer.strategy.lockstep(|all| {
-            all.always_confirms = has_own_loop;
+        trainer.strategy.lockstep(|lockstep| {
+            lockstep.always_confirms = has_own_loop;
             Ok(())
         })
     }
@@ -109,7 +109,7 @@ impl Strategy for Shards {
                 replicas.routes = Routes::new(&replicas.teams, &workload.shares);
             }
             shards.workload = workload;
-            shards.deal();
+            shards.plan_rounds();
         }
     }
 
@@ -260,13 +260,13 @@ impl Strategy for Shards {
     }
 
     fn final_digests(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<FinalDigests> {
-        // The state in Python is the small part, so it shows no progress.
+        // The state in Python is small, so hashing it reports no progress.
         let [_, state] = trainer.common_digests(cx, &|_, _| ())?;
         let progress = trainer.digest_progress();
         let place = (trainer.mesh, trainer.progress().step);
         let kind = trainer.config.elastic.final_digest;
         let shards = &mut trainer.strategy;
-        shards.settle()?;
+        shards.trim_to_shard()?;
         let checksums = kind.is_checksum(shards.store.placement().layout().parameter_count());
         let request = Request::new(kind.has_sha256(), checksums, &progress);
         let partial = &mut trainer.partial_hash;
@@ -299,7 +299,7 @@ impl Strategy for Shards {
         deadline: Instant,
     ) -> Result<Result<(), Raised>> {
         let mut written = Ok(());
-        self.settle()?;
+        self.trim_to_shard()?;
         let abort = replica.abort_poll();
         Block::release_cached_memory(self.store.device()).map_err(failed)?;
         for (part, own) in parts_of(&self.store.tensors).enumerate() {
@@ -315,7 +315,9 @@ impl Strategy for Shards {
                         .and_then(|whole| whole.map(|whole| whole.at(&param.range())).transpose()),
                 };
                 let whole = whole.map_err(failed)?;
-                if let Some(whole) = whole.filter(|_| written.is_ok()) {
+                if let Some(whole) = whole
+                    && written.is_ok()
+                {
                     written = replica.export(part, index, whole);
                 }
             }

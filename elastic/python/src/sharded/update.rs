@@ -35,11 +35,11 @@ fn row(name: &Bound<'_, PyAny>) -> PyResult<&'static Row> {
         .ok_or_else(|| PyValueError::new_err(format!("shard=True does not support {name}")))
 }
 
-/// Python's `Plan`.
+/// What the script's optimizers would do in this step, from Python's `Plan`.
 #[derive(FromPyObject)]
 pub(crate) struct Plan {
     groups: Vec<Settings>,
-    /// For each trained parameter, its group and the number of its update. 0 skips it.
+    /// For each trained parameter, its group and its optimizer step count. A count of 0 skips it.
     parameters: Vec<(usize, u64)>,
     muon: muon::Rules,
 }
