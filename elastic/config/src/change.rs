@@ -1,5 +1,6 @@
-//! What a changed key means for a job that is restarted (RES-2): it takes effect, or it is
-//! refused by name.
+//! Decides whether a restart may change a key (RES-2). `job` is always the stored configuration.
+
+use anyhow::{Result, bail, ensure};
 
 use super::{Config, Key, Scope, schema::KEYS};
 
@@ -12,7 +13,7 @@ pub(super) enum Rule {
     Reconfigure,
     /// Never: the checkpoints or the order of the data depend on it.
     Fixed,
-    /// It is read when the job is created, and may be left out afterwards.
+    /// Only a new job reads the key. A restart may leave it out.
     Initial,
 }
 
@@ -36,14 +37,14 @@ impl Key {
 }
 
 impl Config {
-    /// What this configuration asks of an existing `job`. Job-scope keys for which `counts` is
-    /// false keep the job's value.
-    pub fn over(&self, job: &Self, counts: impl Fn(&Key) -> bool) -> Self {
+    /// Overlays this configuration on that of an existing `job`. Job-scope keys for which `applies`
+    /// is false keep the job's value.
+    pub fn over(&self, job: &Self, applies: impl Fn(&Key) -> bool) -> Self {
         let (mut wanted, default) = (self.clone(), Self::default());
         for key in KEYS.iter().filter(|key| key.scope == Scope::Job) {
             let is_kept = key.rule() == Rule::Initial || key.full_name() == "job.revision";
             let left_out = is_kept && (key.get)(self) == (key.get)(&default);
-            if left_out || !counts(key) {
+            if left_out || !applies(key) {
                 (key.set)(&mut wanted, &(key.get)(job));
             }
         }
@@ -64,7 +65,7 @@ impl Config {
         changes
     }
 
-    /// Where the job ends, with the key that this may follow from.
+    /// States the last step for a message, with `training.epochs` if that is set.
     #[must_use]
     pub fn describe_end(&self) -> String {
         let steps = self.training.steps;
@@ -74,7 +75,7 @@ impl Config {
         }
     }
 
-    /// What to do with a command that means another job than the one in its checkpoint folder.
+    /// The advice for a command whose checkpoint folder holds a different job.
     #[must_use]
     pub fn start_another(&self) -> String {
         let key = match self.checkpoint_folder().starts_with(&self.job.dump_folder) {
@@ -85,7 +86,7 @@ impl Config {
     }
 
     /// Checks that `job` can continue with this configuration from the checkpoint of `step`.
-    pub fn check_changes(&self, job: &Self, step: u64) -> Result<(), String> {
+    pub fn check_changes(&self, job: &Self, step: u64) -> Result<()> {
         let extends = self.training.steps != job.training.steps
             && self.schedule_steps() == self.training.steps
             && job.schedule_steps() == job.training.steps;
@@ -100,7 +101,8 @@ impl Config {
                 .filter(|change| Key::find(&change.key).is_some_and(|key| key.rule() == rule))
                 .map(ToString::to_string)
                 .collect();
-            if lines.is_empty() { Ok(()) } else { Err(format!("{}: {remedy}", lines.join(", "))) }
+            ensure!(lines.is_empty(), "{}: {remedy}", lines.join(", "));
+            Ok(())
         };
         refuse(Rule::Fixed, &format!("this cannot change; {}", self.start_another()))?;
         refuse(Rule::Initial, "only a new job reads this; leave it out, or add --fresh")?;
@@ -111,33 +113,33 @@ impl Config {
         let (mine, theirs) = (&self.training, &job.training);
         let mut new_skips =
             mine.skip_batches.0.iter().filter(|skip| !theirs.skip_batches.0.contains(skip));
-        let past = if self.checkpoint.create_seed_checkpoint && step > 0 {
+        let why = if self.checkpoint.create_seed_checkpoint && step > 0 {
             "checkpoint.create_seed_checkpoint saves step 0".into()
         } else if mine.steps < step {
             self.describe_end()
         } else if let Some((at, _)) = new_skips.find(|(at, _)| *at < step) {
             format!("training.skip_batches names step {at}")
         } else if mine.global_batch_size < 0 && theirs.global_batch_size > 0 && !is_seed {
-            return Err(format!(
+            bail!(
                 "training.global_batch_size = -1 is only for a new job: give the size, which has \
                  been {}",
                 theirs.global_batch_size
-            ));
+            );
         } else {
             return Ok(());
         };
-        Err(format!(
-            "{past}, but the job is at step {step}: roll back with --fresh --checkpoint.load_step"
-        ))
+        bail!("{why}, but the job is at step {step}: roll back with --fresh --checkpoint.load_step")
     }
 }
 
-/// What to do about a change that affects the results.
+/// The advice for a change that affects the results.
 pub const RECONFIGURE: &str = "add --job.reconfigure to continue from the latest \
                                       checkpoint with this change, or --fresh to start a new job";
 
 #[cfg(test)]
 mod tests {
+    use common::error::describe;
+
     use super::{super::value::Value, *};
 
     /// The default configuration with another value for `key`, unless it has only one.
@@ -162,7 +164,7 @@ mod tests {
             };
             mine.job.reconfigure |= reconfigure;
             let wanted = mine.over(&job, |_| true);
-            if let Err(why) = wanted.check_changes(&job, 5) {
+            if let Err(why) = wanted.check_changes(&job, 5).map_err(describe) {
                 assert!(why.contains(&name), "{name}: {why}");
                 assert!(!reconfigure || !why.contains("--job.reconfigure"), "{why}");
                 continue;

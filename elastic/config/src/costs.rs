@@ -1,5 +1,6 @@
-//! From the configuration to the cost model that evaluates its layouts.
+//! Builds the cost model, which estimates a layout's memory and step time, from the configuration.
 
+use anyhow::{Result, bail};
 use job::{
     estimate::{GpuOptions, Run},
     mesh::Mesh,
@@ -32,11 +33,8 @@ impl Config {
         }
     }
 
-    /// The job's cost model. Without a global batch, it has that of `mesh`.
-    ///
-    /// # Errors
-    /// When the model cannot be described.
-    pub fn cost_model(&self, mesh: Mesh) -> Result<Model, String> {
+    /// The job's cost model. If the global batch size is unset, `mesh` determines it.
+    pub fn cost_model(&self, mesh: Mesh) -> Result<Model> {
         if self.is_script() {
             return Ok(self.script_model(&self.script_sizes()?));
         }
@@ -79,18 +77,17 @@ impl Config {
         }
     }
 
-    /// The `built_in` model of this job as a sharded script that computes equally fast.
+    /// Converts the `built_in` cost model to that of a sharded script that computes equally fast.
     ///
     /// # Errors
     /// When a script could not train it that way.
-    pub fn as_script(&self, built_in: &Model) -> Result<Model, String> {
+    pub fn as_script(&self, built_in: &Model) -> Result<Model> {
         let parallel = self.parallel();
         let is_plain = parallel.stages() * parallel.team() == 1 && built_in.frozen.is_none();
         if self.sharding() != Sharding::Zero3 || !is_plain {
-            return Err(
+            bail!(
                 "--as-script needs parallelism.sharding = \"fsdp\", \"hsdp\" or \"auto\", \
-                        and no LoRA or other kind of parallelism"
-                    .into(),
+                 and no LoRA or other kind of parallelism"
             );
         }
         let memory = ScriptMemory::like(&built_in.run);
@@ -100,12 +97,10 @@ impl Config {
         Ok(Model { script: Some(memory), turn: built_in.turn, ..self.script_model(&sizes) })
     }
 
-    /// Evaluates the job on such machines. Without a global batch, it has that of `mesh`.
-    ///
-    /// # Errors
-    /// As [`Self::cost_model`].
-    pub fn costs(&self, mesh: Mesh, machine: Machine) -> Result<Costs, String> {
-        let (mut model, parallel) = (self.cost_model(mesh)?, self.parallel());
+    /// The job's costs on nodes like `machine`. If the global batch is unset, `mesh` determines it.
+    pub fn costs(&self, mesh: Mesh, machine: Machine) -> Result<Costs> {
+        let mut model = self.cost_model(mesh)?;
+        let parallel = self.parallel();
         model.turn = model.turn_at(&parallel, &machine.rates);
         let micro_batches = Some(model.run.micro_batches);
         Ok(Costs::new(model, machine, parallel, micro_batches))
@@ -132,7 +127,7 @@ impl Config {
         Some(converted / params.iter().map(size).sum::<f64>())
     }
 
-    /// The elements that stay in one byte each after their all-gather.
+    /// The number of weight elements that stay in float8 after their all-gather.
     fn gathered_in_float8(&self) -> Option<f64> {
         let extensions = self.extensions().ok()?;
         // Expert parallelism may shard the dense matrices, which then travel in the compute dtype.

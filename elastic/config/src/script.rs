@@ -9,6 +9,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use job::spec::Sharding;
 
 use super::{
@@ -19,7 +20,7 @@ use super::{
 const PYTHON: &str = "ELASTIC_PYTHON";
 
 /// Keys that need `shard=True`: otherwise every rank is a copy of all others.
-pub(super) const OF_SHARDS: [&str; 8] = [
+pub(super) const SHARDING_KEYS: [&str; 8] = [
     "elastic.peer_copies",
     "elastic.max_peer_copies",
     "elastic.failure_domain",
@@ -48,7 +49,7 @@ pub fn python_module(module: &str) -> Command {
     command
 }
 
-/// The configuration that a path stands for, if it is a script.
+/// If `path` is a Python script, the equivalent configuration file, which only sets `job.script`.
 pub(super) fn as_file(path: &Path) -> Option<Vec<Assignment>> {
     let text = path.to_str().filter(|path| path.ends_with(".py"))?;
     let (value, origin) = (Value::Text(text.into()), Origin::CommandLine(text.into()));
@@ -76,7 +77,7 @@ pub fn applies_to_scripts(key: &Key) -> bool {
         "job" => !among("revision"),
         "validation" | "metrics" | "comm" => true,
         "elastic" => !among("compute_threads worker_bin"),
-        "parallelism" => OF_SHARDS.contains(&key.full_name().as_str()),
+        "parallelism" => SHARDING_KEYS.contains(&key.full_name().as_str()),
         "training" => among(
             "steps local_batch_size global_batch_size max_norm seed max_non_finite_steps \
              max_rollbacks skip_batches max_high_loss_steps spike_sigma spike_window \
@@ -96,7 +97,7 @@ impl Config {
         self.job.script.is_some()
     }
 
-    /// Python's `Stored`: the job in the checkpoint folder.
+    /// Describes the job in the checkpoint folder, with the fields of Python's `Stored`.
     fn stored_job(&self) -> Option<serde_json::Value> {
         let folder = dcp::Folder::look(dcp::Dir::at(&self.checkpoint_folder()).ok()?);
         let previous = actors::unstable::previous_job(&folder)?;
@@ -119,14 +120,12 @@ impl Resolved {
         &mut self,
         is_dry_run: bool,
         on_failure: impl FnOnce(&Config),
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let Some(script) = self.config.job.script.clone() else {
-            return match self.config.job.script_args.is_empty() {
-                true => Ok(()),
-                false => Err("job.script_args needs job.script".into()),
-            };
+            ensure!(self.config.job.script_args.is_empty(), "job.script_args needs job.script");
+            return Ok(());
         };
-        // A launcher has done all this for its nodes.
+        // With a fingerprint, a launcher has already run the script and passed its keys on.
         if self.config.job.script_fingerprint.is_some() {
             if self.config.is_trainer_script() {
                 self.unset_engine_keys();
@@ -137,58 +136,58 @@ impl Resolved {
         // Scripts could always set this key, without effect.
         let foreign = foreign.filter(|key| key != "parallelism.enable_async_tensor_parallel");
         let foreign: Vec<String> = foreign.filter(|key| self.origins.contains_key(key)).collect();
-        if !foreign.is_empty() {
-            return Err(format!(
-                "{}: only for the built-in engine. {script} defines its own model, optimizer and \
-                 data. Put its arguments after `--`. To shard the model, pass shard=True to fit",
-                foreign.join(", ")
-            ));
-        }
+        ensure!(
+            foreign.is_empty(),
+            "{}: only for the built-in engine. {script} defines its own model, optimizer and \
+             data. Put its arguments after `--`. To shard the model, pass shard=True to fit",
+            foreign.join(", ")
+        );
         let (line, mut keys) =
             self.describe(&script, is_dry_run).inspect_err(|_| on_failure(&self.config))?;
-        let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
-        if let Some(key) = unused.filter(|_| !keys.contains_key(SHARDING)) {
-            return Err(format!(
+        let unused = SHARDING_KEYS.iter().find(|key| self.origins.contains_key(**key));
+        if let Some(key) = unused
+            && !keys.contains_key(SHARDING)
+        {
+            bail!(
                 "{key}: every rank of {script} holds the whole model, so there are no peer copies, \
                  shards or all-gathers: leave it unset, or pass shard=True in the script"
-            ));
+            );
         }
         if self.config.parallelism.fsdp_reshard_after_forward == super::schema::Reshard::Never {
-            return Err(format!(
+            bail!(
                 "{RESHARD} = never: only for the built-in engine. By default, {script} keeps its \
                  frozen weights gathered if they fit"
-            ));
+            );
         }
         if self.origins.contains_key(SHARDING) {
             keys.remove(SHARDING);
             if self.config.sharding() != Sharding::Zero3 {
-                return Err(format!(
+                bail!(
                     "{SHARDING} = {}: {script} shards its weights, so choose auto, fsdp or hsdp, or \
                      pass shard=False",
                     self.get(SHARDING)
-                ));
+                );
             }
         }
         let arguments: Vec<String> =
             keys.iter().map(|(key, value)| format!("--{key}={value}")).collect();
         let origin = Origin::File(script.into(), line);
-        for given in super::source::arguments(&arguments).map_err(|error| error.to_string())? {
-            let key = Key::find(&given.key).ok_or_else(|| format!("no key {}", given.key))?;
-            resolve::set(&mut self.config, key, &given.value, &origin)
-                .map_err(|error| error.to_string())?;
+        for given in super::source::arguments(&arguments)? {
+            let key = Key::find(&given.key).with_context(|| format!("no key {}", given.key))?;
+            resolve::set(&mut self.config, key, &given.value, &origin)?;
             self.origins.entry(given.key).or_insert_with(|| origin.clone());
         }
         Ok(())
     }
 
-    /// The line of the call to `fit`, and the keys that follow from it.
+    /// Runs the script up to `fit`. Returns that call's line number, and the keys that it sets.
     fn describe(
         &self,
         script: &str,
         is_dry_run: bool,
-    ) -> Result<(usize, BTreeMap<String, String>), String> {
+    ) -> Result<(usize, BTreeMap<String, String>)> {
         if !self.config.is_trainer_script() {
-            std::fs::read(script).map_err(|error| format!("cannot read {script}: {error}"))?;
+            std::fs::read(script).with_context(|| format!("cannot read {script}"))?;
         }
         let python = python();
         // Not `self.start()`, which would remember a folder that the script may still change.
@@ -200,27 +199,27 @@ impl Resolved {
         let install = format!("install the Python package elastic-train, or set {PYTHON}");
         let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
         let output = output
-            .map_err(|error| format!("cannot start {}: {error}: {install}", python.display()))?;
+            .map_err(|error| anyhow!("cannot start {}: {error}: {install}", python.display()))?;
         // The package prints a blank line before it runs the script.
         match &output.stdout[..] {
-            [] => Err(format!("{} cannot load the package: {install}", python.display())),
-            b"\n" if output.status.success() => Err(format!(
+            [] => bail!("{} cannot load the package: {install}", python.display()),
+            b"\n" if output.status.success() => bail!(
                 "{script} did not call elastic.fit, elastic.steps, the train() of elastic.hf or the \
                  epochs() of elastic.Accelerator; to run it unchanged, use `elastic torchrun`"
-            )),
-            b"\n" => Err(format!("{script} failed before training began ({})", output.status)),
-            // The package's own script answers bad input, or a failed download, with a message.
+            ),
+            b"\n" => bail!("{script} failed before training began ({})", output.status),
+            // The package's own script reports bad input after `!`, and a hub outage after `?`.
             [b'\n', mark @ (b'!' | b'?'), message @ ..] => {
                 if *mark == b'?' {
                     hub::set_unavailable();
                 }
-                Err(String::from_utf8_lossy(message).trim().into())
+                bail!("{}", String::from_utf8_lossy(message).trim())
             }
-            json => serde_json::from_slice(json).map_err(|error| format!("{script}: {error}")),
+            json => serde_json::from_slice(json).with_context(|| script.to_owned()),
         }
     }
 
-    /// The keys that the script gave, as arguments. A node that gets them need not ask again.
+    /// The keys that the script set, as arguments. With them, a node need not run it to learn them.
     pub fn script_keys(&self) -> Vec<String> {
         let script = self.config.job.script.as_deref().map(Path::new);
         let given = self.origins.iter().filter(

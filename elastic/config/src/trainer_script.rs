@@ -4,13 +4,14 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, ensure};
 use hub::{is_commit, weights};
 use job::spec::Sharding;
 
 use super::{
     Config, Key, Origin, Resolved, applies_to_scripts,
     schema::KEYS,
-    script::OF_SHARDS,
+    script::SHARDING_KEYS,
     value::{Allowed, Field, Value},
 };
 
@@ -49,7 +50,7 @@ const ARGUMENTS: [(&str, &str); 24] = [
     ("lr_scheduler.decay_type", "lr_scheduler_type"),
 ];
 
-/// The same for keys whose default the script chooses.
+/// Like [`ARGUMENTS`], but passed only if the user set the key: the script has its own default.
 const ARGUMENTS_IF_SET: [(&str, &str); 4] = [
     ("training.steps", "max_steps"),
     ("validation.steps", "eval_batches"),
@@ -100,7 +101,7 @@ impl Config {
     /// The folder in which that script saves its result. For a bucket, it is then uploaded.
     fn result_folder(&self) -> PathBuf {
         let checkpoints = self.checkpoint_folder();
-        // What a killed job has left of an adapter must not be uploaded with a whole model.
+        // Separate folders, so that a killed job's adapter files are not uploaded with a model.
         let staging = if self.uses_lora() { ".adapter-upload" } else { ".model-upload" };
         match dcp::storage::is_url(&checkpoints) {
             true => Path::new(&self.job.dump_folder).join(staging),
@@ -116,25 +117,23 @@ impl Resolved {
         folder: &Path,
         model: &serde_json::Value,
         reason: String,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let is_quantized = model["quantization_config"]["quant_method"] == "bitsandbytes"
             || self.text_of("quantize.base") != "none";
         let refused =
             Vec::from_iter(self.origins.keys().filter_map(|key| self.refusal(key, is_quantized)));
-        if !refused.is_empty() {
-            return Err(format!(
-                "the built-in engine lacks this model, and the Trainer script that trains it does \
-                 not support:\n  {}",
-                refused.join("\n  ")
-            ));
-        }
+        ensure!(
+            refused.is_empty(),
+            "the built-in engine lacks this model, and the Trainer script that trains it does \
+             not support:\n  {}",
+            refused.join("\n  ")
+        );
         self.note_unused_keys();
         self.clone().complete_extensions()?;
         let file = self.print_set_keys();
         self.pin_inputs(folder, model);
         let arguments = self.script_arguments();
-        let arguments = shlex::try_join(arguments.iter().map(String::as_str));
-        self.config.job.script_args = arguments.map_err(|error| error.to_string())?;
+        self.config.job.script_args = shlex::try_join(arguments.iter().map(String::as_str))?;
         self.config.job.script = Some(SCRIPT.into());
         self.notes.push(format!(
             "transformers' Trainer trains this model, with {} unpacked examples in a step, because \
@@ -205,7 +204,7 @@ impl Resolved {
                 "use auto, fsdp or hsdp".into()
             }
             (SHARDING, _) => return None,
-            _ if OF_SHARDS.contains(&key) && is_quantized => {
+            _ if SHARDING_KEYS.contains(&key) && is_quantized => {
                 "a quantized model is not sharded, so leave it unset".into()
             }
             ("training.dataset_path", _) if is_mixture() => "give one dataset".into(),
@@ -217,7 +216,7 @@ impl Resolved {
         Some(format!("{key} = {value}: {advice}"))
     }
 
-    /// Sets the model's commit, the reader and the length. A job keeps the first two.
+    /// Fixes the model's commit, `dataset_reader` and `seq_len`. A restart keeps the first two.
     fn pin_inputs(&mut self, folder: &Path, model: &serde_json::Value) {
         let start = self.start();
         let stored = |name| start.own_job()?.trainer_argument(name);

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use anyhow::{Context, Result, bail};
 use common::text::decode;
 use layouts::model::hugging_face::{self as format, Pretrained};
 use serde_json::{Value, json};
@@ -19,27 +20,26 @@ pub const CONFIG_FILE: &str = "model_config.yaml";
 /// keys.
 pub type Settings = BTreeMap<String, Value>;
 
-/// Whether a local folder has LitGPT's weights, and not also those that they were converted from.
+/// Whether a local folder has LitGPT's weights, and no complete Hugging Face weights.
 pub fn is_model(folder: &Path) -> bool {
     folder.join(WEIGHTS_FILE).exists() && !weights::are_complete(folder)
 }
 
 /// The `config.json` for the model in a folder. LitGPT copies that file from a tokenizer's folder,
 /// so the one that is there may describe another model.
-pub fn read(folder: &Path) -> Result<Value, String> {
+pub fn read(folder: &Path) -> Result<Value> {
     let file = folder.join(CONFIG_FILE);
     let bytes = assets::read_file(&file)?;
     let convert = || {
-        let text = decode(&bytes).map_err(|error| error.to_string())?;
         let mut settings = Settings::new();
-        flatten("", &yaml::load(&text)?, &mut settings);
+        flatten("", &yaml::load(&decode(&bytes)?)?, &mut settings);
         to_hugging_face(settings)
     };
-    convert().map_err(|why| format!("{}: {why}", file.display()))
+    convert().with_context(|| file.display().to_string())
 }
 
-/// Replaces the `config.json` among the files of a folder, but for its special tokens. A folder of
-/// an unsupported model still has a tokenizer.
+/// Replaces the `config.json` in `files` with the result of [`read`], keeping its BOS and EOS IDs.
+/// For an unsupported model it is only removed, so that the tokenizer stays usable.
 pub(super) fn replace_config(folder: &Path, files: &mut assets::Assets) {
     let copied = files.remove(super::CONFIG_FILE).and_then(|bytes| super::parse(&bytes).ok());
     let Ok(mut config) = read(folder) else { return };
@@ -69,7 +69,7 @@ fn flatten(key: &str, yaml: &Yaml, settings: &mut Settings) {
     settings.insert(key.into(), value);
 }
 
-/// Hands out each setting once, so that those without a meaning here remain.
+/// The unread settings. Reading one removes it, so that [`Self::finish`] can refuse the rest.
 struct Fields(Settings);
 
 impl Fields {
@@ -77,22 +77,22 @@ impl Fields {
         self.0.remove(key).unwrap_or(default)
     }
 
-    fn size(&mut self, key: &str, default: u64) -> Result<u64, String> {
+    fn size(&mut self, key: &str, default: u64) -> Result<u64> {
         let value = self.take(key, json!(default));
         let size = value.as_u64().filter(|size| (1..=1 << 31).contains(size));
-        size.ok_or_else(|| format!("{key} = {value}: must be an integer from 1 to 2147483648"))
+        size.with_context(|| format!("{key} = {value}: must be an integer from 1 to 2147483648"))
     }
 
     /// The index of a setting's value among the `supported` ones.
-    fn one_of(&mut self, key: &str, default: Value, supported: &[Value]) -> Result<usize, String> {
+    fn one_of(&mut self, key: &str, default: Value, supported: &[Value]) -> Result<usize> {
         let value = self.take(key, default);
         let is_same = |it: &Value| *it == value || it.is_number() && it.as_f64() == value.as_f64();
         let supported_text = || Vec::from_iter(supported.iter().map(Value::to_string)).join(" or ");
         let found = supported.iter().position(is_same);
-        found.ok_or_else(|| format!("{key} = {value}: only {} is supported", supported_text()))
+        found.with_context(|| format!("{key} = {value}: only {} is supported", supported_text()))
     }
 
-    fn flag(&mut self, key: &str) -> Result<bool, String> {
+    fn flag(&mut self, key: &str) -> Result<bool> {
         Ok(self.one_of(key, json!(false), &[json!(false), json!(true)])? == 1)
     }
 
@@ -114,8 +114,8 @@ impl Fields {
         })
     }
 
-    /// Requires the default of everything that is left.
-    fn finish(mut self) -> Result<(), String> {
+    /// Fails if an unread setting is unknown or differs from its default.
+    fn finish(mut self) -> Result<()> {
         let off = "post_attention_norm post_mlp_norm shared_attention_norm rope_interleave \
                    scale_embeddings lm_head_bias attn_bias norm_qk";
         let defaults = off.split_whitespace().map(|key| (key, json!(false))).chain([
@@ -135,7 +135,7 @@ impl Fields {
             key.starts_with("hf_config.") || ["gelu_approximate", "norm_topk_prob"].contains(&key)
         };
         match self.0.iter().find(|(key, _)| !is_ignored(key)) {
-            Some((key, value)) => Err(format!("{} = {value} is not supported", key.escape_debug())),
+            Some((key, value)) => bail!("{} = {value} is not supported", key.escape_debug()),
             None => Ok(()),
         }
     }
@@ -143,7 +143,7 @@ impl Fields {
 
 /// The `config.json` of the same model. A setting that changes the computation is either honored
 /// or refused by name.
-pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
+pub fn to_hugging_face(settings: Settings) -> Result<Value> {
     let mut lit = Fields(settings);
     lit.one_of("norm_class_name", json!("LayerNorm"), &[json!("RMSNorm")])?;
     let mlps = [json!("LLaMAMLP"), json!("LLaMAMoE")];
@@ -152,7 +152,7 @@ pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
     lit.one_of("parallel_residual", json!(true), &[json!(false)])?;
     lit.one_of("bias", json!(true), &[json!(false)])?;
     if lit.take("name", Value::Null).as_str().is_some_and(|name| name.contains("Gemma")) {
-        return Err("a name with Gemma in it selects Gemma's norms, which are not supported".into());
+        bail!("a name with Gemma in it selects Gemma's norms, which are not supported");
     }
     let (dim, heads) = (lit.size("n_embd", 4096)?, lit.size("n_head", 32)?);
     let padded =
@@ -175,9 +175,7 @@ pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
     if lit.flag("norm_qk")? {
         config["model_type"] = json!(if has_experts { "qwen3_moe" } else { "qwen3" });
     } else if has_experts {
-        return Err(
-            "mlp_class_name = \"LLaMAMoE\" is only supported with norm_qk, as in Qwen3".into()
-        );
+        bail!("mlp_class_name = \"LLaMAMoE\" is only supported with norm_qk, as in Qwen3");
     } else if lit.flag("attn_bias")? {
         config["model_type"] = json!("qwen2");
     } else if let Some(window) = lit.0.remove("sliding_window_size") {
@@ -193,7 +191,8 @@ pub fn to_hugging_face(settings: Settings) -> Result<Value, String> {
         config["norm_topk_prob"] = json!(true);
     }
     lit.finish()?;
-    let (model, family) = (format::read(&config)?, format::family(&config)?);
+    let model = format::read(&config).map_err(anyhow::Error::msg)?;
+    let family = format::family(&config).map_err(anyhow::Error::msg)?;
     Ok(family.hugging_face.describe(&model, config))
 }
 
@@ -202,7 +201,7 @@ pub fn settings(model: &Pretrained, context: usize) -> Settings {
     let config = super::parse(&super::new_config(model, context, "float32", None));
     let config = config.unwrap_or_default();
     let kind = config["model_type"].as_str().unwrap_or_default();
-    // LitGPT's own export chooses the names of the tensors by this.
+    // LitGPT's own export chooses the tensor names by the model's name.
     let name = match kind {
         "qwen2" => "Qwen2.5",
         "qwen3" | "qwen3_moe" => "Qwen3",
@@ -248,13 +247,13 @@ pub fn settings(model: &Pretrained, context: usize) -> Settings {
 
 /// The text of a `model_config.yaml`.
 pub fn to_yaml(settings: &Settings) -> String {
-    let (mut text, mut open) = (String::new(), "");
+    let (mut text, mut current_dict) = (String::new(), "");
     for (key, value) in settings {
         // PyYAML takes 1e-5 for a string.
         let value = value.as_f64().map_or_else(|| value.to_string(), |number| number.to_string());
         text += &match key.split_once('.') {
             None => format!("{key}: {value}\n"),
-            Some((dict, key)) if std::mem::replace(&mut open, dict) == dict => {
+            Some((dict, key)) if std::mem::replace(&mut current_dict, dict) == dict => {
                 format!("  {key}: {value}\n")
             }
             Some((dict, key)) => format!("{dict}:\n  {key}: {value}\n"),

@@ -1,9 +1,9 @@
-//! When a request to the hub is repeated, and for how long.
+//! Retries requests to the Hugging Face Hub, with backoff and with waits for rate limits.
 
 use std::time::Duration;
 
-use common::console;
-use hub_reqwest::{StatusCode, header::HeaderMap};
+use common::{console, error::describe};
+use reqwest::{StatusCode, header::HeaderMap};
 
 /// Attempts for a request, or for a download that makes no progress.
 const ATTEMPTS: u32 = 5;
@@ -13,8 +13,11 @@ const MAX_WAIT: Duration = Duration::from_secs(16 * 60);
 /// The wait for a rate limit that does not say when it ends.
 const DEFAULT_WAIT: Duration = Duration::from_secs(60);
 
+/// A failure of the hub or the cache.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub(super) struct Failure {
-    pub(super) why: String,
+    pub(super) message: String,
     pub(super) retry: Retry,
 }
 
@@ -31,13 +34,19 @@ impl Failure {
     }
 
     pub(super) fn context(self, context: &str) -> Self {
-        Self { why: format!("{context}: {}", self.why), ..self }
+        Self { message: format!("{context}: {}", self.message), ..self }
     }
 }
 
 impl From<String> for Failure {
-    fn from(why: String) -> Self {
-        Self { why, retry: Retry::Never }
+    fn from(message: String) -> Self {
+        Self { message, retry: Retry::Never }
+    }
+}
+
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
+        describe(error).into()
     }
 }
 
@@ -46,7 +55,8 @@ impl From<String> for Failure {
 pub(super) fn requested_wait(status: StatusCode, headers: &HeaderMap) -> Retry {
     let header = |name: &str| headers.get(name)?.to_str().ok();
     let is_limited = status == StatusCode::TOO_MANY_REQUESTS;
-    let limits = header("ratelimit").filter(|_| is_limited).unwrap_or_default().replace(' ', "");
+    let limits = if is_limited { header("ratelimit") } else { None };
+    let limits = limits.unwrap_or_default().replace(' ', "");
     let exhausted = limits.split(',').filter(|limit| limit.split(';').any(|part| part == "r=0"));
     let reset = |limit: &str| limit.split(';').find_map(|p| p.strip_prefix("t=")?.parse().ok());
     let seconds: Option<u64> =
@@ -74,7 +84,7 @@ pub(super) fn retry<T>(
         }
         let Some(pause) = spent.pause(failure.retry) else { return Err(failure) };
         if matches!(failure.retry, Retry::After(_)) {
-            console::err(&format!("elastic: {}: retrying in {} s", failure.why, pause.as_secs()));
+            console::err(&format!("elastic: {failure}: retrying in {} s", pause.as_secs()));
         }
         std::thread::sleep(pause);
     }
@@ -87,7 +97,7 @@ struct Spent {
 }
 
 impl Spent {
-    /// The pause before the next attempt, if there is one.
+    /// Records a failure, and returns the pause before the next attempt, or `None` to give up.
     fn pause(&mut self, retry: Retry) -> Option<Duration> {
         match retry {
             Retry::Never => None,

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fs::File, os::unix::fs::FileExt, path::Path};
 
+use anyhow::{Context, Result, anyhow};
 use dcp::{
     Checkpoint,
     convert::{
@@ -26,8 +27,8 @@ const ENTRIES: [&str; 4] = [
 /// The prefix of a local model's revision.
 pub(super) const LOCAL: &str = "local-";
 
-/// Bytes at the end of each weight file that identify a local model.
-const SAMPLE: u64 = 1 << 20;
+/// A local model's revision hashes this many bytes from the end of each weight file.
+const TAIL_BYTES: u64 = 1 << 20;
 
 /// Translates between our tensor names and those of transformers.
 pub struct Names {
@@ -46,9 +47,8 @@ impl Names {
     }
 
     /// Warns if [`Self::import`] leaves out an output projection that is not the embedding.
-    pub fn check_head(&self, source: &dyn Source) -> Result<(), String> {
-        let checked = if self.tied { left_out::check_tied_head(source) } else { Ok(()) };
-        checked.map_err(|error| error.to_string())
+    pub fn check_head(&self, source: &dyn Source) -> Result<()> {
+        if self.tied { Ok(left_out::check_tied_head(source)?) } else { Ok(()) }
     }
 
     /// The parameters that form one tensor with `weight` in transformers, in their order there.
@@ -64,7 +64,7 @@ impl Names {
     /// The names that transformers and its files have for one of our parameters, the newest last.
     pub fn in_transformers(&self, name: &str) -> Vec<String> {
         let rows = self.family.hugging_face.layer_tensors;
-        // The first row that has the parameter counts, so later ones are other names for it.
+        // A lookup uses the first matching table row, so skip rows to find the other names.
         let names = (0..rows.len().max(1)).map_while(|first| {
             let rows = &rows[first..];
             let is_listed = rows.iter().any(|row| row.1.iter().any(|own| name.ends_with(own)));
@@ -94,7 +94,7 @@ impl Names {
     }
 }
 
-/// What to say when load-balancing biases are exported, if the family's format has none.
+/// The warning for an export of load-balancing biases, if the family's format has none.
 pub fn lost_bias_warning(family: &Family) -> Option<String> {
     let mut names = family.hugging_face.layer_tensors.iter().flat_map(|row| row.1);
     (!names.any(|name| Moe::is_balance_bias(name))).then(|| {
@@ -107,8 +107,8 @@ pub fn lost_bias_warning(family: &Family) -> Option<String> {
 }
 
 /// The language model in a model's files: dequantized, and with stacked experts.
-pub fn stacked(source: impl Source + 'static) -> Result<Box<dyn Source>, String> {
-    Ok(Box::new(experts::stack(source).map_err(|error| error.to_string())?))
+pub fn stacked(source: impl Source + 'static) -> Result<Box<dyn Source>> {
+    Ok(Box::new(experts::stack(source)?))
 }
 
 /// Whether a local folder has a Hugging Face model, a LitGPT model or a PEFT adapter.
@@ -139,36 +139,35 @@ pub fn are_local(folder: &Path) -> bool {
 }
 
 /// Opens the language model in a folder, as [`stacked`]. Formats with checksums are verified.
-pub fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
+pub fn open(folder: &Path) -> Result<Box<dyn Source>> {
     if litgpt::is_model(folder) {
         let groups = super::read(folder)?.shape.n_kv_heads as u64;
-        let file = WeightFiles::open(&[folder.join(litgpt::WEIGHTS_FILE)]);
-        let model = file.and_then(|file| from_litgpt(file, groups));
-        return stacked(model.map_err(|error| error.to_string())?);
+        let file = WeightFiles::open(&[folder.join(litgpt::WEIGHTS_FILE)])?;
+        return stacked(from_litgpt(file, groups)?);
     }
     if peft::is_adapter(folder) {
         return peft::Adapter::read(folder, Files::All)?.merge();
     }
     if let Ok(entry) = local_entry(folder) {
         let paths: Vec<_> = shards(folder, entry)?.iter().map(|name| folder.join(name)).collect();
-        let files = WeightFiles::open(&paths).map_err(|error| error.to_string())?;
+        let files = WeightFiles::open(&paths)?;
         left_out::note_other_parts(&files);
         return stacked(files);
     }
     let weights = open_files(folder)?;
     left_out::note_other_parts(&weights);
     if !are_safetensors(&weights) {
-        weights.verify().map_err(|error| error.to_string())?;
+        weights.verify()?;
     }
     stacked(weights)
 }
 
 /// Reads the headers at a URL, of a single file, or of the output of PyTorch's sharded writer.
-pub fn open_files(folder: &Path) -> Result<Checkpoint, String> {
+pub fn open_files(folder: &Path) -> Result<Checkpoint> {
     Checkpoint::open(folder).map_err(|error| match (error, local_entry(folder)) {
         (dcp::Error::NoIndex(_), Err(missing)) if folder.exists() => missing,
-        (dcp::Error::NoIndex(_), _) => "there is no such folder".into(),
-        (error, _) => error.to_string(),
+        (dcp::Error::NoIndex(_), _) => anyhow!("there is no such folder"),
+        (error, _) => error.into(),
     })
 }
 
@@ -178,12 +177,12 @@ pub fn are_safetensors(weights: &Checkpoint) -> bool {
     weights.files().all(|name| name.ends_with(".safetensors"))
 }
 
-pub(super) fn entry(exists: impl Fn(&str) -> bool) -> Result<&'static str, String> {
+pub(super) fn entry(exists: impl Fn(&str) -> bool) -> Result<&'static str> {
     let entry = ENTRIES.into_iter().find(|name| exists(name));
-    entry.ok_or_else(|| format!("it has no weights: expected one of {}", ENTRIES.join(", ")))
+    entry.with_context(|| format!("it has no weights: expected one of {}", ENTRIES.join(", ")))
 }
 
-fn local_entry(folder: &Path) -> Result<&'static str, String> {
+fn local_entry(folder: &Path) -> Result<&'static str> {
     entry(|name| folder.join(name).symlink_metadata().is_ok())
 }
 
@@ -194,7 +193,7 @@ pub(super) fn are_complete(folder: &Path) -> bool {
 }
 
 /// The files that an index lists, or `entry` itself if it is no index.
-pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>, String> {
+pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>> {
     if !entry.ends_with(".json") {
         return Ok(vec![entry.to_owned()]);
     }
@@ -205,7 +204,7 @@ pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>, String> 
         names.collect::<Option<BTreeSet<_>>>()
     });
     let names =
-        names.ok_or_else(|| format!("{entry}: weight_map must name files in the folder"))?;
+        names.with_context(|| format!("{entry}: weight_map must name files in the folder"))?;
     Ok(names.into_iter().map(str::to_owned).collect())
 }
 
@@ -220,10 +219,10 @@ pub fn revision(folder: &Path) -> String {
     let sample = |name: &String| {
         let file = File::open(folder.join(name)).ok()?;
         let length = file.metadata().ok()?.len();
-        let mut bytes = vec![0; length.min(SAMPLE) as usize];
-        file.read_exact_at(&mut bytes, length.saturating_sub(SAMPLE)).ok().map(|()| bytes)
+        let mut bytes = vec![0; length.min(TAIL_BYTES) as usize];
+        file.read_exact_at(&mut bytes, length.saturating_sub(TAIL_BYTES)).ok().map(|()| bytes)
     };
-    // Only the node that creates the job needs the weights, and `open` reports their faults.
+    // Ignore missing files: only the node that creates the job needs them, and `open` checks.
     let names = match litgpt::is_model(&folder) {
         true => vec![litgpt::WEIGHTS_FILE.into()],
         false if peft::is_adapter(&folder) => vec![peft::weights_file(&folder).into()],

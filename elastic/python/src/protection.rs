@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use actors::worker::TrainerError;
+use common::error::describe;
 use config::{
     Config,
     schema::{Reduction, Stragglers},
@@ -105,14 +106,13 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.config.worker_node(NodeId::new(self.node.clone()).map_err(fatal)?, gpu_bytes);
         let ranks = all_gather(mesh, &own, deadline).map_err(failed)?;
         let plan = self.config.rank_plan((self.mesh, self.shares.total()), &ranks, self.rank);
-        let host = plan.map_err(fatal)?.host;
+        let host = plan.map_err(describe).map_err(fatal)?.host;
         let (policy, detects) = (&self.peers, self.config.elastic.stragglers != Stragglers::Off);
         let cluster = Cluster::introduce(mesh, (self.mesh, &host), policy, detects, deadline);
         self.protection.cluster = Some(cluster.map_err(failed)?);
         S::connect(self, &ranks, mesh, deadline)
     }
 
-    /// Records the compute time of a micro-batch.
     pub(crate) fn record_compute_time(&mut self, busy: Duration) {
         if let Some(timer) = self.protection.cluster.as_mut().and_then(Cluster::timer) {
             timer.record(busy, true);
@@ -128,8 +128,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.fail_job(FailureKind::Script, why)
     }
 
-    /// `None` if a rank can no longer run a micro-batch, or if most ranks do not even agree with
-    /// themselves: the script is not deterministic.
+    /// Runs the same micro-batch on every rank, and returns this rank's checksum. `None` if a rank
+    /// cannot run it, or if most ranks get another result on a second run (nondeterminism).
     fn trial_checksum(
         &mut self,
         mesh: &mut dyn Communicator,

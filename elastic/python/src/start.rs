@@ -1,6 +1,7 @@
-//! Makes the trainer that suits a script.
+//! Creates a replicated or a sharded trainer for a script, as a job's worker or on its own.
 
 use actors::worker::{Settings, Start, Trainer};
+use common::error::describe;
 use config::Config;
 use shards::Buffer;
 use transport::collective::Dtype;
@@ -39,14 +40,13 @@ fn new_trainer(replica: Replica, config: Config) -> Result<AnyTrainer> {
     Ok(AnyTrainer::Replicated(Box::new(trainer)))
 }
 
-/// The trainer of a job's worker.
 pub(crate) fn for_job(
     replica: Replica,
     start: &Start,
 ) -> Result<(Box<dyn Trainer>, Settings), String> {
     let config: Config = serde_json::from_str(&start.config)
         .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
-    config.check_encryption()?;
+    config.check_encryption().map_err(describe)?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str());
     let log = folder.join(format!("worker-{}.log", start.slot));
     match new_trainer(replica, config).map_err(|why| format!("{why} (see {})", log.display()))? {
@@ -61,7 +61,6 @@ pub(crate) fn for_job(
     }
 }
 
-/// Trains in this process alone.
 pub(crate) fn train_alone(replica: Replica, config: Config) -> Result<()> {
     match new_trainer(replica, config)? {
         AnyTrainer::Replicated(trainer) => solo::train(*trainer),

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Result, ensure};
 use chaos::{
     scenario::{self, MAX_FAULTS, MAX_NODES, Time},
     unstable::Fault,
@@ -51,7 +52,7 @@ pub struct ChaosArgs {
     /// Decides the order of faults and their nodes; random by default.
     #[arg(long, value_name = "S")]
     pub seed: Option<u32>,
-    // It comes first, because clap consumes the value for `faults`.
+    // This field comes before `faults`, because clap removes the value when it fills `faults`.
     #[command(flatten)]
     pub(crate) exact_faults: ExactFaults,
     /// Faults to draw from, each KIND or KIND@PHASE, with :TIME for its length. By default, a set
@@ -104,8 +105,8 @@ pub struct ChaosArgs {
     pub overrides: Vec<String>,
 }
 
-/// The value of `--faults`, if [`scenario::Fault`] cannot express it. [`ChaosArgs::faults`] then has the
-/// closest faults that it can.
+/// The value of `--faults`, if the public [`scenario::Fault`], which cannot gain variants, does not
+/// express it. [`ChaosArgs::faults`] then holds the closest public faults.
 #[derive(Clone, Debug)]
 pub(crate) struct ExactFaults(pub(crate) Option<Vec<Fault>>);
 
@@ -217,23 +218,24 @@ pub struct ReportArgs {
     pub out: Option<PathBuf>,
 }
 
-fn positive(text: &str) -> Result<Time, String> {
-    let time: Time = text.parse()?;
-    if time.0.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
+fn positive(text: &str) -> Result<Time> {
+    let time = text.parse::<Time>().map_err(anyhow::Error::msg)?;
+    ensure!(time.0.as_millis() > 0, "must be at least 1ms");
+    Ok(time)
 }
 
-fn fault(text: &str) -> Result<scenario::Fault, String> {
-    let fault: Fault = text.parse()?;
-    // The schedule gives a fault without a phase its trigger.
+fn fault(text: &str) -> Result<scenario::Fault> {
+    let fault = text.parse::<Fault>().map_err(anyhow::Error::msg)?;
+    // `check` needs a step or a phase. The schedule adds the real trigger later.
     let mut triggered = fault.clone();
     triggered.step = fault.phase.is_none().then_some(0);
-    triggered.check(MAX_NODES).map(|()| fault.closest_released())
+    triggered.check(MAX_NODES).map_err(anyhow::Error::msg)?;
+    Ok(fault.closest_released())
 }
 
-fn outage(text: &str) -> Result<Fault, String> {
-    let fault: Fault = text.parse()?;
-    match fault.kind.is_outage() {
-        true => Ok(fault),
-        false => Err(format!("{} is no disk or bucket fault: give it to --faults", fault.kind)),
-    }
+fn outage(text: &str) -> Result<Fault> {
+    let fault = text.parse::<Fault>().map_err(anyhow::Error::msg)?;
+    let kind = fault.kind;
+    ensure!(kind.is_outage(), "{kind} is no disk or bucket fault: give it to --faults");
+    Ok(fault)
 }

@@ -1,4 +1,7 @@
-//! The exit codes of the process, including the one that the released [`Exit`] lacks.
+//! The exit codes of the process. The public [`Exit`] cannot gain a variant, so `Status` adds one.
+
+use anyhow::anyhow;
+use common::error::describe;
 
 use crate::exit::Exit;
 
@@ -17,7 +20,7 @@ impl From<Exit> for Status {
 }
 
 impl Status {
-    /// How a node that exited with `code` has ended, unless it has crashed.
+    /// The status for a node's exit `code`. `None` means that the node has crashed.
     pub(crate) fn from_code(code: i32) -> Option<Self> {
         let exit = match code {
             0 => Exit::Finished,
@@ -33,7 +36,7 @@ impl Status {
         Some(exit.into())
     }
 
-    /// The closest value for callers of the released functions.
+    /// The closest [`Exit`], for the public functions that return one.
     pub(crate) fn to_exit(self) -> Exit {
         match self {
             Self::Exit(exit) => exit,
@@ -41,12 +44,53 @@ impl Status {
         }
     }
 
-    /// Returns it, or ends the process with the code that an [`Exit`] cannot hold.
+    /// Returns the [`Exit`], or ends the process if no `Exit` has this status's code.
     pub(super) fn or_exit(self) -> Exit {
         match self {
             Self::Exit(exit) => exit,
             // `EX_NOPERM` of `sysexits.h`.
             Self::NodeUnfit => std::process::exit(77),
         }
+    }
+}
+
+/// An error, with the exit code that it causes.
+#[derive(Debug)]
+pub(crate) struct ExitError {
+    pub(super) exit: Exit,
+    pub(super) error: anyhow::Error,
+}
+
+impl ExitError {
+    pub(super) fn new(exit: Exit, error: impl Into<anyhow::Error>) -> Self {
+        Self { exit, error: error.into() }
+    }
+
+    pub(crate) fn failed(error: impl Into<anyhow::Error>) -> Self {
+        Self::new(Exit::Failed, error)
+    }
+
+    pub(super) fn no_job(error: impl Into<anyhow::Error>) -> Self {
+        Self::new(Exit::NoJob, error)
+    }
+
+    pub(super) fn usage(error: impl Into<anyhow::Error>) -> Self {
+        Self::new(Exit::Usage, error)
+    }
+
+    pub(super) fn msg(exit: Exit, message: impl Into<String>) -> Self {
+        Self::new(exit, anyhow!(message.into()))
+    }
+
+    /// Prints the error, and returns the exit code.
+    pub(super) fn report(self) -> Exit {
+        super::fail(self.exit, &describe(self.error))
+    }
+}
+
+/// An error without a code of its own is a mistake in the command line or the configuration.
+impl From<anyhow::Error> for ExitError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::usage(error)
     }
 }

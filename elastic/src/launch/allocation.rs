@@ -4,6 +4,7 @@
 use std::{fs, net::IpAddr, path::Path};
 
 use actors::agent::Script;
+use anyhow::{Result, bail, ensure};
 use config::{Config, Origin, Resolved};
 
 use super::{STANDALONE_NODES, hints::Hint, slurm};
@@ -36,7 +37,7 @@ pub(crate) struct Allocation {
     /// The workers that a discovery script gives each of the `peers`.
     pub(crate) slots: Vec<Option<u32>>,
     pub(crate) notes: Vec<String>,
-    /// What this node lacks to be one of several.
+    /// The flags or variables that this node lacks to join the others, for the error message.
     missing: Vec<&'static str>,
 }
 
@@ -49,7 +50,7 @@ pub(crate) struct Size {
 
 /// Whether a scheduler started this process on several nodes. `follows_hint` says whether the
 /// command has both `--min-nodes` and a token.
-pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool, String> {
+pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool> {
     let is_hinted = follows_hint && hint(&variable).is_some();
     Ok(Allocation::of_scheduler(0, &variable)?.size.is_some() || is_hinted)
 }
@@ -78,7 +79,7 @@ impl Allocation {
         discovery: Option<&Script>,
         resolved: &Resolved,
         port: u16,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let Some(script) = discovery else {
             let mut found = Self::parse(args, resolved, port, &variable)?;
             if resolved.config.elastic.max_nodes > 1 {
@@ -86,22 +87,18 @@ impl Allocation {
             }
             return Ok(found);
         };
-        let hosts = script.ask()?;
+        let hosts = script.ask().map_err(anyhow::Error::msg)?;
         if hosts.is_empty() {
-            return Err("--host-discovery-script printed no node: it must list at least the node \
+            bail!(
+                "--host-discovery-script printed no node: it must list at least the node \
                         that creates the job"
-                .into());
+            );
         }
         let (peers, slots) = hosts.into_iter().map(|host| (host.address, host.slots)).unzip();
         Ok(Self { peers, slots, ..Self::default() })
     }
 
-    fn parse(
-        args: &RunArgs,
-        resolved: &Resolved,
-        port: u16,
-        env: Environment,
-    ) -> Result<Self, String> {
+    fn parse(args: &RunArgs, resolved: &Resolved, port: u16, env: Environment) -> Result<Self> {
         let is_set = |key: &str| resolved.origins.contains_key(key);
         let scheduled = Self::of_scheduler(port, env);
         if !args.join.is_empty() {
@@ -134,7 +131,7 @@ impl Allocation {
             let meets_in_bucket = on_bucket && args.token.is_some();
             match (asks_for_nodes(resolved), args.token.is_some()) {
                 (true, true) => return Ok(found.with_hint(hint, port, meets_in_bucket)),
-                // It could join nobody, but the others may be given its join line.
+                // Without a token it cannot join, but the other nodes may be given its join line.
                 (true, false) => found.notes.push(format!(
                     "{} says that this node is one of several, but it has no token and joins none \
                      of them. For them to find each other, give all the same ELASTIC_TOKEN",
@@ -145,7 +142,7 @@ impl Allocation {
             }
         }
         // Slurm's nodes may read the token from a shared dump folder.
-        if found.size.is_none() || slurm::step(env)?.is_some() {
+        if found.size.is_none() || slurm::step(env).map_err(anyhow::Error::msg)?.is_some() {
             return Ok(found);
         }
         if !on_bucket && found.peers.is_empty() && found.is_first != Some(true) {
@@ -154,13 +151,13 @@ impl Allocation {
         if args.token.is_none() {
             found.missing.push("the same ELASTIC_TOKEN");
         } else if on_bucket {
-            // They find each other there, and any of them may create the job.
+            // Nodes find each other in the bucket, and any of them may create the job.
             (found.peers, found.is_first) = (Vec::new(), None);
         }
         Ok(found)
     }
 
-    /// It refuses nothing and sizes no batch: the other nodes may be started with `--join`.
+    /// Takes the peers from `hint`, but not its size: nodes started with `--join` ignore hints.
     fn with_hint(mut self, hint: Hint, port: u16, meets_in_bucket: bool) -> Self {
         let source = &hint.size.source;
         if !meets_in_bucket && !hint.is_first {
@@ -183,8 +180,8 @@ impl Allocation {
         Self { address: hint.address, ..self }
     }
 
-    fn of_scheduler(port: u16, env: Environment) -> Result<Self, String> {
-        if let Some(slurm::Step { nodes, node }) = slurm::step(env)? {
+    fn of_scheduler(port: u16, env: Environment) -> Result<Self> {
+        if let Some(slurm::Step { nodes, node }) = slurm::step(env).map_err(anyhow::Error::msg)? {
             let source = format!("a Slurm step of {}", nodes.len());
             return Ok(Self {
                 size: Some(Size { nodes: nodes.len() as u32, source }),
@@ -224,9 +221,9 @@ impl Allocation {
         Ok(Self { notes: idle.map(note).into_iter().collect(), ..Self::default() })
     }
 
-    /// Refuses a node that is one of several, and would train a job of its own. One that
-    /// `is_member` of a stored job knows the others from there.
-    pub(crate) fn checked(mut self, is_member: bool) -> Result<Self, String> {
+    /// Refuses a node that is one of several but cannot find the others, so that it would train
+    /// alone. A node that `is_member` of a stored job already knows them.
+    pub(crate) fn checked(mut self, is_member: bool) -> Result<Self> {
         let Some(size) = self.size.as_ref().filter(|_| !self.missing.is_empty()) else {
             return Ok(self);
         };
@@ -236,9 +233,7 @@ impl Allocation {
             size.source,
             self.missing.join(" and ")
         );
-        if !is_member {
-            return Err(why);
-        }
+        ensure!(is_member, why);
         self.notes.push(format!("resuming this node's stored job, although {why}"));
         Ok(Self { notes: self.notes, ..Self::default() })
     }
@@ -265,7 +260,7 @@ fn asks_for_nodes(resolved: &Resolved) -> bool {
         || matches!(resolved.origins.get("elastic.min_nodes"), Some(Origin::CommandLine(_)))
 }
 
-/// A scheduler that states its size, even as one node, may also set `WORLD_SIZE`.
+/// The [`Hint`], unless a scheduler states a size, even of 1: it may also set `WORLD_SIZE`.
 fn hint(env: Environment) -> Option<Hint> {
     let is_scheduled = VARIABLES.iter().any(|(size, _)| env(size).is_some());
     if is_scheduled { None } else { Hint::read(env) }
@@ -295,7 +290,7 @@ fn mpi_note(env: Environment) -> Option<String> {
     }
 }
 
-fn variable(name: &str) -> Option<String> {
+pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -343,7 +338,7 @@ mod tests {
 
     /// `words` are variables, keys, `join`, `alone`, `token`, `bucket`, `member`, and `file` for a
     /// file that spells out the default of `elastic.min_nodes`.
-    fn parse(words: &str) -> Result<(Allocation, Config), String> {
+    fn parse(words: &str) -> Result<(Allocation, Config)> {
         let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
         let has = |word| words.iter().any(|given| given == word);
         let keys: Vec<_> = words.iter().filter(|word| word.starts_with("--")).cloned().collect();
@@ -372,7 +367,7 @@ mod tests {
         let found = parse(words).map(|(it, _)| {
             format!("[{}] {:?} {}", it.peers.join(" "), it.is_first, it.notes.len())
         });
-        match (found, expected) {
+        match (found.map_err(common::error::describe), expected) {
             (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
             (found, _) => assert_eq!(found.as_deref().map_err(String::as_str), expected),
         }

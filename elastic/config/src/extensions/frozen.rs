@@ -1,5 +1,6 @@
 //! Splits the cost of a LoRA job into that of the adapters and that of the frozen weights.
 
+use anyhow::Result;
 use job::{
     estimate::Run,
     mesh::Mesh,
@@ -11,22 +12,19 @@ use super::Config;
 
 impl Config {
     /// The bytes of a checkpoint, and the peak memory of a rank on a CPU.
-    ///
-    /// # Errors
-    /// As [`Self::cost`].
-    pub fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64), String> {
+    pub fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64)> {
         let model = self.cost_model(mesh)?;
         Ok((model.run.checkpoint_bytes(), model.memory_of_ranks(mesh, 1).total()))
     }
 
     /// [`Self::cost`] without the frozen weights.
-    pub fn trained_cost(&self, mesh: Mesh) -> Result<Run, String> {
+    pub fn trained_cost(&self, mesh: Mesh) -> Result<Run> {
         let run = self.cost(mesh)?;
         Ok(if self.uses_lora() { self.with_parameters(run, &self.trained_outline()?) } else { run })
     }
 
-    /// The engine shards and gathers packed weights like float32 ones, so they cost what the
-    /// weights of a model with that many words do.
+    /// The cost of a LoRA job's frozen weights. The engine packs them into 32-bit words and shards
+    /// those like float32 weights, so each word counts as one parameter.
     pub(crate) fn frozen(&self, mesh: Mesh) -> Option<Frozen> {
         let run = self.uses_lora().then(|| self.cost(mesh))?.ok()?;
         let (whole, lora) = (self.outline().ok()?, self.lora_settings().ok()?);
@@ -48,7 +46,7 @@ impl Config {
         Some(Frozen { run: run.into(), dequantized: dequantized as f64 })
     }
 
-    /// The same activations, with other parameters.
+    /// `run` with the parameters of `outline`. Its activations stay the same.
     fn with_parameters(&self, run: Run, outline: &Outline) -> Run {
         let Footprint { parameters, embedding, block, head, .. } =
             self.spread(Footprint::of(outline), Some(outline));

@@ -13,7 +13,7 @@ pub struct Position {
     pub step: u64,
     /// The samples that were read or skipped. Other trainers keep no such count.
     pub samples: Option<u64>,
-    /// How they divide among the datasets, by fingerprint. Empty if that is unknown.
+    /// The samples of each dataset, by its fingerprint. Empty if that is unknown.
     pub datasets: BTreeMap<u64, u64>,
     /// The tokens that were in the loss.
     tokens: Option<u64>,
@@ -28,14 +28,16 @@ impl Position {
             return Some(Self { step, ..Self::default() });
         };
         let cursor: Vec<u64> = cursor.iter().map(count).collect::<Option<_>>()?;
-        let (&[only, samples, _], rest) = cursor.split_first_chunk::<3>()?;
-        let pairs = rest.as_chunks::<2>().0.iter().map(|&[dataset, count]| (dataset, count));
-        Some(Self {
-            step,
-            samples: Some(samples),
-            datasets: pairs.chain((only != 0).then_some((only, samples))).collect(),
-            tokens: object("ntokens_seen").as_ref().and_then(count),
-        })
+        // The first item is the fingerprint of the job's only dataset, or else 0.
+        let (&[fingerprint, samples, _], counts_by_dataset) = cursor.split_first_chunk::<3>()?;
+        let (pairs, _) = counts_by_dataset.as_chunks::<2>();
+        let mut datasets: BTreeMap<_, _> =
+            pairs.iter().map(|&[dataset, count]| (dataset, count)).collect();
+        if fingerprint != 0 {
+            datasets.insert(fingerprint, samples);
+        }
+        let tokens = object("ntokens_seen").as_ref().and_then(count);
+        Some(Self { step, samples: Some(samples), datasets, tokens })
     }
 
     /// The samples that were read of the datasets with these fingerprints.
@@ -49,7 +51,7 @@ impl Position {
         Some(used.map(|(_, count)| *count).fold(0, u64::saturating_add).min(samples))
     }
 
-    /// The mean number of sequences in a step, if it is whole. No single step need have had it.
+    /// The mean global batch size so far, if it is an integer. Single steps may have differed.
     pub(super) fn batch(&self, config: &Config, skipped: u64) -> Option<u64> {
         let samples = self.samples?;
         let batches = self.step.checked_add(skipped)?;
@@ -57,7 +59,7 @@ impl Position {
             return None;
         }
         let batch = samples / batches;
-        // Every token of a text is in the loss, so they reveal skipped batches that nobody named.
+        // On text, all tokens are in the loss, so their count reveals batches missing in `skipped`.
         let tokens = (batch * self.step).checked_mul(config.training.seq_len.into());
         (config.sft.enable || self.tokens == tokens).then_some(batch)
     }

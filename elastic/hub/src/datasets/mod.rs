@@ -1,7 +1,7 @@
 //! Datasets on the hub, as `hf://datasets/OWNER/NAME[@REVISION][/FILES][#CONFIG][#CONFIG/SPLIT]`.
 //!
-//! The files of one split are downloaded into the hub's cache. A folder of links to them is what the
-//! readers of raw files get. `select.rs` chooses the files.
+//! The files of one split are downloaded into the Hugging Face cache, and the `prepare` crate gets
+//! a folder of links to them. `select.rs` chooses the files.
 
 mod card;
 mod first_rules;
@@ -12,7 +12,8 @@ mod select;
 
 use std::path::{Path, PathBuf};
 
-use common::{console, print::grouped};
+use anyhow::{Context, Result, anyhow};
+use common::{console, error::describe, print::grouped};
 
 use self::{
     links::Links,
@@ -23,15 +24,15 @@ use super::{
     retry::Failure,
 };
 
-/// What such a path begins with.
+/// The prefix of a dataset path on the hub.
 pub const PREFIX: &str = "hf://datasets/";
 /// Follows `NAME@REVISION` in the pin that marks a dataset as read by [`Rules::Current`].
 const CURRENT_RULES: &str = ":rules=2";
-/// The choices that an error lists, and the files that a note lists.
+/// The most choices that an error lists, and the most files that a note lists.
 const LISTED_CHOICES: usize = 20;
 const LISTED_FILES: usize = 4;
 
-/// Which files a path stands for. A job keeps the rules that it began with.
+/// The version of the file selection rules. A job keeps the version that it began with.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rules {
     /// See [`first_rules`].
@@ -39,7 +40,7 @@ enum Rules {
     Current,
 }
 
-/// The parts of a path.
+/// A parsed dataset path.
 #[derive(Debug, PartialEq, Eq)]
 struct Wanted<'a> {
     name: &'a str,
@@ -54,25 +55,22 @@ impl<'a> Wanted<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let cut =
             |text: &'a str, at| text.split_once(at).map_or((text, None), |it| (it.0, Some(it.1)));
-        let (path, part) = cut(text, '#');
-        let (config, split) = cut(part.unwrap_or_default(), '/');
+        let (path, fragment) = cut(text, '#');
+        let (config, split) = cut(fragment.unwrap_or_default(), '/');
         // The hub's own refs have slashes.
         let is_ref =
             |at| ["@refs/convert/", "@refs/pr/"].iter().any(|start| path[at..].starts_with(start));
         let slashes = if path.find('@').is_some_and(is_ref) { 3 } else { 1 };
         let end = path.match_indices('/').nth(slashes).map_or(path.len(), |(at, _)| at);
-        let ((name, revision), files) = (cut(&path[..end], '@'), path.get(end + 1..));
+        let (name, revision) = cut(&path[..end], '@');
+        let files = path.get(end + 1..);
         let [files, config, split] =
             [files, Some(config), split].map(|it| it.filter(|it| !it.is_empty()));
         let revision = revision.unwrap_or("main");
         let is_valid = name.contains('/') && is_name(name) && !revision.is_empty();
-        (is_valid && is_relative(revision) && (files.is_none() || part.is_none())).then_some(Self {
-            name,
-            revision,
-            files,
-            config,
-            split,
-        })
+        let has_conflict = files.is_some() && fragment.is_some();
+        let wanted = Self { name, revision, files, config, split };
+        (is_valid && is_relative(revision) && !has_conflict).then_some(wanted)
     }
 }
 
@@ -89,15 +87,15 @@ pub fn is_bare_name(text: &str) -> bool {
     })
 }
 
-/// The path on the hub that a text may be meant as, if it is neither local nor a valid name.
+/// Suggests a dataset path for a misspelled one, such as `hf://a/b` or `a/b:config`.
 pub fn near_miss(text: &str) -> Option<String> {
     if text.starts_with(PREFIX) || is_local(text) {
         return None;
     }
-    let spelled =
+    let corrected =
         text.strip_prefix("hf://").map_or_else(|| text.replacen(':', "#", 1), str::to_owned);
-    let wanted = Wanted::parse(&spelled)?;
-    (spelled != text || wanted.files.is_some()).then(|| format!("{PREFIX}{spelled}"))
+    let wanted = Wanted::parse(&corrected)?;
+    (corrected != text || wanted.files.is_some()).then(|| format!("{PREFIX}{corrected}"))
 }
 
 /// Whether the first part of a path exists.
@@ -105,13 +103,15 @@ fn is_local(path: &str) -> bool {
     path.split('/').next().is_some_and(|first| Path::new(first).exists())
 }
 
-/// A folder in `cache` with the files that `path` names. `pins` has the commits of datasets as
-/// `NAME@REVISION=COMMIT`, and the rules for their files. It gets this one's if it lacks them.
-pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBuf, String> {
+/// Downloads the files that `path` names, and returns their folder in `cache`. `pins` is the job's
+/// record of `NAME@REVISION=COMMIT` and of rule versions. An unpinned dataset is added to it.
+pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBuf> {
     let text = path.to_string_lossy();
-    let failed = |why: &str| format!("the dataset {text}: {why}");
-    let wanted = text.strip_prefix(PREFIX).and_then(Wanted::parse).ok_or_else(|| {
-        failed(&format!("write {PREFIX}OWNER/NAME, and then /FILES, #CONFIG or #CONFIG/SPLIT"))
+    let wanted = text.strip_prefix(PREFIX).and_then(Wanted::parse).with_context(|| {
+        format!(
+            "the dataset {text}: write {PREFIX}OWNER/NAME, and then /FILES, #CONFIG or \
+             #CONFIG/SPLIT"
+        )
     })?;
     let key = format!("{}@{}", wanted.name, wanted.revision);
     let pinned = pinned(pins, &key);
@@ -120,12 +120,15 @@ pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBu
             let links = Links::new(cache, &text, *rules, commit);
             match links.is_complete() {
                 true => Ok(links),
-                false => download(&wanted, commit, *rules, cache, &text).map_err(Error::failure),
+                false => download(&wanted, commit, *rules, cache, &text),
             }
         }
         None => newest(&wanted, cache, &text),
     };
-    let links = links.map_err(|failure| failed(&failure.reported()))?;
+    let links = links.map_err(|error| match error.downcast::<Failure>() {
+        Ok(failure) => anyhow!("the dataset {text}: {}", failure.reported()),
+        Err(error) => error.context(format!("the dataset {text}")),
+    })?;
     if pinned.is_none() {
         pins.push(format!("{key}={}", links.commit));
         if links.rules == Rules::Current {
@@ -144,31 +147,8 @@ fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
     Some((commit.to_owned(), if is_current { Rules::Current } else { Rules::First }))
 }
 
-/// Why a dataset's files were not fetched.
-enum Error {
-    /// Of the hub or the cache.
-    Access(Failure),
-    /// The current rules refuse the path.
-    Selection(String),
-}
-
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
-        Self::Access(failure)
-    }
-}
-
-impl Error {
-    fn failure(self) -> Failure {
-        match self {
-            Self::Access(failure) => failure,
-            Self::Selection(why) => why.into(),
-        }
-    }
-}
-
 /// The files for a new job: from the hub, or else those that were fetched last.
-fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links, Failure> {
+fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links> {
     let cached = match Links::latest(cache, path, Rules::Current) {
         Some(links) if download::prefers_cached_datasets() => return Ok(links),
         cached => cached,
@@ -177,30 +157,30 @@ fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links, Failure> {
         Ok(links) => return Ok(links),
         Err(error) => error,
     };
-    let is_refused = matches!(error, Error::Selection(_));
-    let failure = error.failure();
+    let is_refused = !error.is::<Failure>();
     if let Some(links) = cached {
-        console::err(&format!("elastic: note: using the cached {path}: {}", failure.why));
+        console::err(&format!("elastic: note: using the cached {path}: {}", describe(error)));
         return Ok(links);
     }
-    // Those files do not stand in for a dataset that the current rules refuse.
+    // Fall back to an earlier release's files only if the hub or the cache has failed.
     let earlier = if is_refused { None } else { Links::latest(cache, path, Rules::First) };
-    let Some(links) = earlier else { return Err(failure) };
+    let Some(links) = earlier else { return Err(error) };
     console::err(&format!(
         "elastic: warning: using the files of {path} that an earlier version cached, which may \
          differ from those of load_dataset: {}",
-        failure.why
+        describe(error)
     ));
     Ok(links)
 }
 
+/// An error that is not a [`Failure`] means that the rules refuse the path.
 fn download(
     wanted: &Wanted,
     revision: &str,
     rules: Rules,
     cache: &Path,
     path: &str,
-) -> Result<Links, Error> {
+) -> Result<Links> {
     download::dataset(wanted.name, revision, |dataset| {
         let (files, selection) = match rules {
             Rules::Current => current_selection(wanted, dataset)?,
@@ -214,25 +194,22 @@ fn download(
 }
 
 /// All files of a dataset, and what [`Rules::Current`] select.
-fn current_selection(
-    wanted: &Wanted,
-    dataset: &Dataset,
-) -> Result<(Vec<String>, Selection), Error> {
+fn current_selection(wanted: &Wanted, dataset: &Dataset) -> Result<(Vec<String>, Selection)> {
     let Listing { files, warning } = dataset.files()?;
     let readme = read_listed(dataset, &files, card::README)?;
     let standalone = read_listed(dataset, &files, card::STANDALONE)?;
-    let mut selection = select(wanted, &files, &readme, &standalone).map_err(Error::Selection)?;
+    let mut selection = select(wanted, &files, &readme, &standalone)?;
     selection.warnings.extend(warning);
     Ok((files, selection))
 }
 
-/// The content of a file, which is empty unless it is among `files`.
+/// Reads the file `name`, or returns no bytes if it is not among `files`.
 fn read_listed(dataset: &Dataset, files: &[String], name: &str) -> Result<Vec<u8>, Failure> {
     if files.iter().any(|file| file == name) { dataset.read(name) } else { Ok(Vec::new()) }
 }
 
 /// What [`Rules::First`] select, with a warning if a new job would get other files.
-fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection, Failure> {
+fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection> {
     let siblings = dataset.siblings();
     let readme = read_listed(dataset, &siblings, card::README)?;
     let trained = first_rules::choose(wanted, &siblings, &String::from_utf8_lossy(&readme))?;
@@ -247,7 +224,7 @@ fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection, Fail
     Ok(selection)
 }
 
-/// The first few of some files, and how many more there are.
+/// Formats a list for a message, as in `a, b, c, d and 3 more`.
 fn listed<T: AsRef<str>>(files: &[T]) -> String {
     let first =
         files.iter().take(LISTED_FILES).map(|file| file.as_ref().replace(char::is_control, "?"));

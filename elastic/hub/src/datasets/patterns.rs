@@ -1,8 +1,9 @@
-//! How `load_dataset` resolves glob patterns, and how it finds splits where no card names them.
-//! The rules are those of `data_files.py` in `datasets` 5.2.
+//! How Hugging Face's `load_dataset` resolves glob patterns, and infers splits from paths if the
+//! dataset card lists none. The rules are those of `data_files.py` in `datasets` 5.2.
 
 use std::collections::BTreeSet;
 
+use anyhow::{Context, Result, bail};
 use glob::{MatchOptions, Pattern};
 
 use super::card::Splits;
@@ -19,7 +20,7 @@ const IN_NAME: [&str; 2] = ["**/K_*", "**/*_K_*"];
 const SEPARATOR: &str = "[-._ 0-9]";
 /// What follows the split in the names that `push_to_hub` gives.
 const SHARD: &str = "-[0-9][0-9][0-9][0-9][0-9]-of-[0-9][0-9][0-9][0-9][0-9]*.*";
-/// Only a pattern that ends with such a name matches it.
+/// Metadata files, which match only a pattern that spells out their name.
 const IGNORED: [&str; 6] = [
     "README.md",
     "config.json",
@@ -34,15 +35,15 @@ pub(super) fn resolve<'a>(
     listed: &[&'a str],
     folder: &str,
     patterns: &[String],
-) -> Result<Vec<&'a str>, String> {
+) -> Result<Vec<&'a str>> {
     let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
     let mut found = Vec::new();
     for pattern in patterns {
         if pattern.contains("://") {
-            return Err(format!("its card points to {pattern:?}: give those files instead"));
+            bail!("its card points to {pattern:?}: give those files instead");
         }
         let text = format!("{folder}{}", pattern.trim_start_matches("./"));
-        let glob = Pattern::new(&text).map_err(|why| format!("{pattern:?}: {why}"))?;
+        let glob = Pattern::new(&text).with_context(|| format!("{pattern:?}"))?;
         let prefix = &text[..text.find(WILDCARDS).unwrap_or(text.len())];
         let matches = listed.iter().filter(|path| {
             path.starts_with(prefix) && glob.matches_with(path, options) && is_visible(path, &text)
@@ -53,10 +54,8 @@ pub(super) fn resolve<'a>(
     Ok(found)
 }
 
-/// The characters that make a path a pattern.
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
-/// The last part of a path.
 pub(super) fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
@@ -74,10 +73,10 @@ fn is_visible(path: &str, pattern: &str) -> bool {
 
 /// The splits that the paths below `folder` name: by shards in `data`, or else by folders, or else
 /// by file names. There are none if no path has a keyword.
-pub(super) fn named_splits(listed: &[&str], folder: &str) -> Result<Splits, String> {
+pub(super) fn named_splits(listed: &[&str], folder: &str) -> Result<Splits> {
     let shards = resolve(listed, folder, &[format!("data/*{SHARD}")])?;
     if !shards.is_empty() {
-        let shard = Pattern::new(SHARD).map_err(|why| why.to_string())?;
+        let shard = Pattern::new(SHARD)?;
         let split = |path: &&str| {
             let name = file_name(path);
             let (end, _) = name.rmatch_indices('-').find(|(at, _)| shard.matches(&name[*at..]))?;

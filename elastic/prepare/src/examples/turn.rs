@@ -1,7 +1,9 @@
-//! Brings one message into the form that transformers gives a chat template.
+//! Parses one chat message of a dataset (a turn), in OpenAI's, ShareGPT's or a similar format, into
+//! the form that transformers passes to a chat template.
 
 use std::io;
 
+use anyhow::{Context, Result, bail, ensure};
 use minijinja::{Value, value::ValueKind};
 use serde::Serialize;
 
@@ -36,6 +38,7 @@ const MARKS: [(&str, bool); 6] = [
     ("masked", true),
 ];
 
+#[derive(Default)]
 pub(super) struct Turn {
     /// In the record's order, without nulls. The content is text, and arguments are objects.
     fields: Vec<(String, Value)>,
@@ -44,12 +47,12 @@ pub(super) struct Turn {
     /// The tool calls, with their arguments as JSON in a string.
     quoted_calls: Option<Value>,
     pub(super) is_trained: bool,
-    /// It has `weight: 0`, or one of the [`MARKS`].
+    /// Whether this is a response that `weight: 0` or one of the [`MARKS`] keeps out of the loss.
     pub(super) is_excluded: bool,
     pub(super) is_sharegpt: bool,
 }
 
-/// Templates disagree on these.
+/// How a message is represented for the chat template. Templates expect different forms.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Spelling {
     /// Content stays a list of parts.
@@ -63,13 +66,14 @@ pub(super) struct Spelling {
 impl Turn {
     pub(super) fn new(role: &str, content: &str) -> Self {
         let fields = vec![("role".into(), role.into()), ("content".into(), content.into())];
-        Self { is_trained: role == "assistant", ..Self::of(fields) }
+        Self { fields, is_trained: role == "assistant", ..Self::default() }
     }
 
     /// Templates would print or drop a malformed message without an error, so it is refused here.
-    pub(super) fn parse(message: Value, forms: &Forms) -> Result<Self, String> {
+    pub(super) fn parse(message: Value, forms: &Forms) -> Result<Self> {
         let Forms { columns, prompter, reader, .. } = forms;
-        let mut turn = Self::of(entries(&decoded(message)).ok_or("is not an object")?);
+        let fields = entries(&decoded(message)).context("is not an object")?;
+        let mut turn = Self { fields, ..Self::default() };
         for (key, sharegpt) in [("role", "from"), ("content", "value")] {
             let other = columns.mapped(key).or(turn.get(key).is_none().then_some(sharegpt));
             if let Some(other) = other.filter(|other| *other != key && turn.get(other).is_some()) {
@@ -78,7 +82,7 @@ impl Turn {
                 turn.is_sharegpt = true;
             }
         }
-        let given = turn.get("role").ok_or("has no \"role\" or \"from\"")?.to_string();
+        let given = turn.get("role").context("has no \"role\" or \"from\"")?.to_string();
         let mapped = ROLES.iter().find(|(role, _)| columns.mapped(role) == Some(&given));
         let name = given.trim().to_lowercase();
         let known =
@@ -97,12 +101,12 @@ impl Turn {
             role => role,
         };
         let Some(role) = role else {
-            return Err(format!(
+            bail!(
                 "has the role {:?}, which is none of {}, nor one that the chat template names: name it \
                  with sft.columns, such as \"assistant=NAME\"",
                 format!("{given:.40}"),
                 ROLES.map(|(role, _)| role).join(", ")
-            ));
+            );
         };
         turn.set("role", role.into());
         turn.read_content()?;
@@ -113,9 +117,7 @@ impl Turn {
         let has = |key: &&str| turn.get(key).is_some();
         let has_text = ["content", "tool_calls"].iter().chain(&REASONING).any(has)
             || has(&WRITTEN_CALLS) && prompter.mentions(WRITTEN_CALLS);
-        if !has_text {
-            return Err("has no text under \"content\" or \"value\"".into());
-        }
+        ensure!(has_text, "has no text under \"content\" or \"value\"");
         turn.read_weight()?;
         Ok(turn)
     }
@@ -124,7 +126,7 @@ impl Turn {
         self.text("role")
     }
 
-    /// Whether only the template knows the role.
+    /// Whether the role is a custom one of the chat template, and not among [`ROLES`].
     pub(super) fn has_other_role(&self) -> bool {
         ROLES.iter().all(|(role, _)| *role != self.role())
     }
@@ -175,18 +177,6 @@ impl Turn {
         Value::from_pairs(spelled.chain(lacks_content.then(|| ("content", "".into()))))
     }
 
-    fn of(fields: Vec<(String, Value)>) -> Self {
-        let (parts, quoted_calls) = (None, None);
-        Self {
-            fields,
-            parts,
-            quoted_calls,
-            is_trained: false,
-            is_excluded: false,
-            is_sharegpt: false,
-        }
-    }
-
     fn set(&mut self, key: &str, value: Value) {
         match self.fields.iter_mut().find(|(name, _)| name == key) {
             Some((_, old)) => *old = value,
@@ -198,7 +188,7 @@ impl Turn {
         Some(self.fields.remove(self.fields.iter().position(|(name, _)| name == key)?).1)
     }
 
-    fn read_content(&mut self) -> Result<(), String> {
+    fn read_content(&mut self) -> Result<()> {
         if self.get("content").is_none()
             && let Some(refusal) = self.remove("refusal")
         {
@@ -209,16 +199,13 @@ impl Turn {
         };
         let parts = items(content).map(|parts| Vec::from_iter(parts.into_iter().map(decoded)));
         let is_text = |part: &Value| field(part, "type").as_str() == Some("text");
+        let is_image = |part: &Value| field(part, "type").to_string().contains("image");
         // A tool may return any value.
-        if ["tool", "ipython"].contains(&self.role())
-            && !parts
-                .iter()
-                .flatten()
-                .any(|part| is_text(part) || field(part, "type").to_string().contains("image"))
-        {
+        let is_tool = ["tool", "ipython"].contains(&self.role());
+        if is_tool && !parts.iter().flatten().any(|part| is_text(part) || is_image(part)) {
             return Ok(());
         }
-        let parts = parts.ok_or("has neither text nor a list of parts under \"content\"")?;
+        let parts = parts.context("has neither text nor a list of parts under \"content\"")?;
         let (mut text, mut reasoning) = (String::new(), String::new());
         for part in &parts {
             let kind = field(part, "type").to_string();
@@ -226,14 +213,12 @@ impl Turn {
                 "" | "text" | "input_text" | "output_text" | "refusal" => &mut text,
                 "thinking" | "reasoning" => &mut reasoning,
                 _ => {
-                    return Err(format!(
-                        "has a part of type {:?}: only text is supported",
-                        format!("{kind:.40}")
-                    ));
+                    bail!("has a part of type {:?}: only text is supported", format!("{kind:.40}"))
                 }
             };
             let values = [part.clone(), field(part, "text"), field(part, &kind)];
-            *into += values.iter().find_map(Value::as_str).ok_or("has a part without \"text\"")?;
+            *into +=
+                values.iter().find_map(Value::as_str).context("has a part without \"text\"")?;
         }
         if parts.iter().all(is_text) {
             let part = |part| Value::from_pairs(entries(part).unwrap_or_default());
@@ -247,8 +232,10 @@ impl Turn {
     }
 
     /// LLaMA-Factory's `function_call` turn: one call or a list in JSON, perhaps beside a thought.
-    fn read_sharegpt_calls(&mut self) -> Result<(), String> {
-        let (mut rest, mut thought, mut calls) = (self.text("content"), String::new(), Vec::new());
+    fn read_sharegpt_calls(&mut self) -> Result<()> {
+        let mut rest = self.text("content");
+        let mut thought = String::new();
+        let mut calls = Vec::new();
         while let Some((before, after)) = rest.split_once("<tool_call>")
             && let Some((call, after)) = after.split_once("</tool_call>")
         {
@@ -269,7 +256,7 @@ impl Turn {
             functions.extend(items(&call).unwrap_or_else(|| vec![call]));
         }
         if functions.iter().any(|function| field(function, "name").as_str().is_none()) {
-            return Err("is a function call, but not JSON with \"name\" and \"arguments\"".into());
+            bail!("is a function call, but not JSON with \"name\" and \"arguments\"");
         }
         self.set("role", "assistant".into());
         self.set("content", thought.trim().into());
@@ -278,7 +265,7 @@ impl Turn {
         Ok(())
     }
 
-    fn read_calls(&mut self) -> Result<(), String> {
+    fn read_calls(&mut self) -> Result<()> {
         // OpenAI's earlier form.
         if self.get("tool_calls").is_none_or(|calls| !calls.is_true())
             && let Some(function) = self.remove("function_call").filter(Value::is_true)
@@ -293,7 +280,7 @@ impl Turn {
         let spelled = |arguments: fn(Value) -> Value| {
             let calls = items(&calls).into_iter().flatten().map(|it| call(it, arguments, true));
             let calls = calls.collect::<Option<Value>>().filter(Value::is_true);
-            calls.ok_or("has \"tool_calls\" that are not a list of objects")
+            calls.context("has \"tool_calls\" that are not a list of objects")
         };
         let (calls, quoted_calls) = (spelled(decoded)?, spelled(quoted)?);
         self.set("tool_calls", calls);
@@ -301,26 +288,23 @@ impl Turn {
         Ok(())
     }
 
-    /// Applies the [`MARKS`]. One that asks for a prompt in the loss stays, and is reported as ignored.
-    pub(super) fn read_marks(&mut self) -> Result<(), String> {
+    /// Applies the [`MARKS`]. A mark that asks to train on a prompt is kept, to be reported later.
+    pub(super) fn read_marks(&mut self) -> Result<()> {
         let parts = self.parts.as_ref().and_then(items).filter(|_| self.role() == "assistant");
         for (key, excluding) in MARKS.into_iter().chain([("weight", false)]) {
             let excludes = |mark: Value| {
                 !mark.is_undefined() && flag(&mark).unwrap_or(mark.is_true()) == excluding
             };
             if parts.iter().flatten().any(|part| excludes(field(part, key))) {
-                return Err(format!(
+                bail!(
                     "has a part with {key:?}, but only a whole message can be left out of the loss"
-                ));
+                );
             }
         }
         for (key, excluding) in MARKS {
             let Some(mark) = self.get(key) else { continue };
             let Some(excludes) = flag(mark).map(|mark| mark == excluding) else {
-                return Err(format!(
-                    "has the {key:?} {:.40}: it must be true or false",
-                    mark.to_string()
-                ));
+                bail!("has the {key:?} {:.40}: it must be true or false", mark.to_string());
             };
             if self.role() == "assistant" && excludes {
                 (self.is_trained, self.is_excluded) = (false, true);
@@ -332,25 +316,22 @@ impl Turn {
         Ok(())
     }
 
-    fn read_weight(&mut self) -> Result<(), String> {
+    fn read_weight(&mut self) -> Result<()> {
         let is_response = self.role() == "assistant";
-        let weight =
-            self.get("weight").map(|weight| flag(weight).ok_or_else(|| weight.to_string()));
-        match weight {
-            Some(Ok(false)) => self.is_excluded = is_response,
-            // It is reported as ignored.
+        let weight = self.get("weight").cloned().unwrap_or(true.into());
+        match flag(&weight) {
+            Some(false) => self.is_excluded = is_response,
+            // The weight of a prompt stays, and is reported as ignored.
             _ if !is_response => return Ok(()),
-            None | Some(Ok(true)) => self.is_trained = true,
-            Some(Err(other)) => {
-                return Err(format!("has the \"weight\" {other:.40}: it must be 0 or 1"));
-            }
+            Some(true) => self.is_trained = true,
+            None => bail!("has the \"weight\" {:.40}: it must be 0 or 1", weight.to_string()),
         }
         self.remove("weight");
         Ok(())
     }
 }
 
-/// A tool call without null fields, and with `arguments` applied to its arguments.
+/// Drops the null fields of a tool call, and converts its arguments with the given function.
 fn call(value: Value, arguments: fn(Value) -> Value, is_outer: bool) -> Option<Value> {
     let mut fields = entries(&decoded(value))?;
     for (key, value) in &mut fields {
@@ -363,7 +344,7 @@ fn call(value: Value, arguments: fn(Value) -> Value, is_outer: bool) -> Option<V
     Some(Value::from_pairs(fields))
 }
 
-/// A tool or a tool call, around its `function`.
+/// Wraps a function in OpenAI's `{"type": "function", "function": …}`.
 pub(super) fn wrapped(function: Value) -> Value {
     Value::from_pairs([("type", Value::from("function")), ("function", function)])
 }
@@ -376,8 +357,8 @@ pub(super) fn decoded(value: Value) -> Value {
 
 /// A string as it is, and anything else as Python's `json.dumps` writes it.
 fn quoted(value: Value) -> Value {
-    struct Spaced;
-    impl serde_json::ser::Formatter for Spaced {
+    struct PythonFormatter;
+    impl serde_json::ser::Formatter for PythonFormatter {
         fn begin_array_value<W: ?Sized + io::Write>(
             &mut self,
             out: &mut W,
@@ -407,7 +388,7 @@ fn quoted(value: Value) -> Value {
         }
     }
     let mut json = Vec::new();
-    let mut writer = serde_json::Serializer::with_formatter(&mut json, Spaced);
+    let mut writer = serde_json::Serializer::with_formatter(&mut json, PythonFormatter);
     if value.as_str().is_some() || value.serialize(&mut writer).is_err() {
         return value;
     }
@@ -422,7 +403,7 @@ pub(super) fn entries(object: &Value) -> Option<Vec<(String, Value)>> {
 }
 
 pub(super) fn items(list: &Value) -> Option<Vec<Value>> {
-    Some(list.try_iter().ok().filter(|_| list.kind() == ValueKind::Seq)?.collect())
+    if list.kind() == ValueKind::Seq { Some(list.try_iter().ok()?.collect()) } else { None }
 }
 
 pub(super) fn field(object: &Value, name: &str) -> Value {

@@ -1,10 +1,13 @@
-//! Parquet, and Arrow's file and stream formats.
+//! Reads records from Parquet and Arrow files. The requested `fields` are always decoded. With
+//! `with_texts`, other text columns are too, so that unread text can be reported.
 
 use std::{fmt::Display, path::Path};
 
+use anyhow::{Context, Result, anyhow, ensure};
 use arrow_array::{Array, RecordBatch, RecordBatchReader, cast::AsArray};
 use arrow_ipc::reader::{FileReader, StreamReader};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
+use common::error::describe;
 use parquet::arrow::{
     ProjectionMask,
     arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder},
@@ -17,7 +20,7 @@ use super::{
     select, too_large,
 };
 
-/// Few, because a row may be a book.
+/// The batch is small, because one row may hold a whole book.
 const BATCH_ROWS: usize = 16;
 
 pub(super) fn read(
@@ -34,7 +37,7 @@ pub(super) fn read(
             column.map_or(Ok(Value::Null), |column| value(batch.column(column), row))
         };
         let values = columns.iter().map(cell).collect::<Result<_, _>>();
-        sink(place, values.map_err(|what| place.error(path, what))?)
+        sink(place, values.map_err(|error| place.error(path, describe(error)))?)
     })
 }
 
@@ -47,7 +50,8 @@ pub(super) fn read_objects(
 ) -> Result<(), Error> {
     let path = content.path;
     let Opened { batches, schema, is_json } = open(table, content, fields, with_texts)?;
-    let (wanted, decoded) = (columns(&schema, fields, path)?, names(&batches.schema()));
+    let wanted = columns(&schema, fields, path)?;
+    let decoded = names(&batches.schema());
     let (mut sources, mut is_json) = (Vec::new(), &is_json[..]);
     for (index, field) in schema.fields().iter().enumerate() {
         let is_wanted = wanted.contains(&Some(index));
@@ -58,14 +62,15 @@ pub(super) fn read_objects(
     }
     for_each_row(batches, path, |place, batch, row| {
         let (mut object, mut bytes) = (Vec::new(), 0);
-        // Columns that no example has must not make a record too large, or invalid.
+        // Columns that were not requested must not make a record too large, or invalid.
         let mut other_bytes = 0;
         for &(field, column, is_json, is_wanted) in &sources {
             let size = if is_wanted { &mut bytes } else { &mut other_bytes };
             let value = match column.map(|it| nested::value(batch.column(it), row, is_json, size)) {
                 Some(Ok(value)) => value,
-                Some(Err(what)) if is_wanted => return Err(place.error(path, what)),
+                Some(Err(error)) if is_wanted => return Err(place.error(path, describe(error))),
                 _ if nested::has_binary(field.data_type()) => nested::BINARY.into(),
+                // A nonblank placeholder, so that the column is reported as ignored.
                 _ => true.into(),
             };
             object.push((field.name().clone(), value));
@@ -79,7 +84,7 @@ fn is_text(field: &Field) -> bool {
 }
 
 struct Opened<'a> {
-    /// They have at least the requested columns.
+    /// The batches have at least the requested columns.
     batches: Box<dyn RecordBatchReader + 'a>,
     /// All columns of the file.
     schema: SchemaRef,
@@ -136,14 +141,14 @@ fn for_each_row(
 }
 
 fn columns(schema: &Schema, fields: &[&str], path: &Path) -> Result<Vec<Option<usize>>, Error> {
-    select(&names(schema), fields).map_err(|what| Error::input(path, what))
+    select(&names(schema), fields).map_err(|error| Error::input(path, describe(error)))
 }
 
 fn names(schema: &Schema) -> Vec<String> {
     schema.fields().iter().map(|field| field.name().clone()).collect()
 }
 
-fn value(array: &dyn Array, row: usize) -> Result<Value, String> {
+fn value(array: &dyn Array, row: usize) -> Result<Value> {
     let bytes = match array.data_type() {
         kind if kind.is_null() || array.is_null(row) => return Ok(Value::Null),
         DataType::Dictionary(..) => {
@@ -155,24 +160,20 @@ fn value(array: &dyn Array, row: usize) -> Result<Value, String> {
         DataType::LargeList(_) => return list(&array.as_list::<i64>().value(row)),
         DataType::Struct(fields) => {
             // A column has the fields of all its rows, and null for those that one lacks.
-            let members = fields
-                .iter()
-                .zip(array.as_struct().columns())
-                .filter(|(_, column)| !column.is_null(row));
+            let members = fields.iter().zip(array.as_struct().columns());
             return members
+                .filter(|(_, column)| !column.is_null(row))
                 .map(|(field, column)| Ok((field.name().clone(), value(column, row)?)))
                 .collect();
         }
         other => nested::text(array, row)
-            .ok_or_else(|| format!("has {other} in the selected column, not text"))?,
+            .with_context(|| format!("has {other} in the selected column, not text"))?,
     };
-    if bytes.len() > MAX_RECORD_BYTES {
-        return Err(too_large());
-    }
-    std::str::from_utf8(bytes).map(Value::from).map_err(|_| NOT_UTF8.into())
+    ensure!(bytes.len() <= MAX_RECORD_BYTES, too_large());
+    std::str::from_utf8(bytes).map(Value::from).map_err(|_| anyhow!(NOT_UTF8))
 }
 
-fn list(items: &dyn Array) -> Result<Value, String> {
+fn list(items: &dyn Array) -> Result<Value> {
     (0..items.len()).map(|index| value(items, index)).collect()
 }
 

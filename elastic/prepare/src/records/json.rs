@@ -1,7 +1,9 @@
-//! JSON Lines and JSON arrays, including what Python's `json` writes beyond the standard.
+//! Reads records from JSON Lines and JSON arrays. Accepts Python's `NaN` and lone surrogates.
 
 use std::{fmt, io::BufReader};
 
+use anyhow::{Result, anyhow, ensure};
+use common::error::describe;
 use minijinja::value::ValueKind;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
@@ -11,18 +13,21 @@ use super::{
     json_scanner::Scanner, select, too_large,
 };
 
-/// A file is refused if none of this many first records has a requested field.
+/// A file is refused if it starts with more than this many records without a requested field.
 const SCHEMA_RECORDS: usize = 1000;
 
 pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<(), Error> {
     let path = content.path;
     let mut scanner = Scanner::new(BufReader::with_capacity(1 << 16, content.reader));
-    let (mut bytes, mut has_field, mut misses) = (Vec::new(), false, Vec::new());
+    let mut bytes = Vec::new();
+    let mut has_field = false;
+    let mut misses = Vec::new();
     while let Some(line) = scanner.next(&mut bytes).map_err(Error::read(path))? {
         let place = Place::Line(line);
         let visitor = Fields { fields, allows_string: scanner.in_array() };
         let mut record = vec![Value::Null; fields.len()];
-        let (names, mut values) = visitor.parse(&bytes).map_err(|what| place.error(path, what))?;
+        let (names, mut values) =
+            visitor.parse(&bytes).map_err(|error| place.error(path, describe(error)))?;
         match select(&names, fields) {
             Ok(indexes) => {
                 has_field = true;
@@ -31,11 +36,11 @@ pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<
             }
             Err(_) if has_field || names.is_empty() => {}
             Err(_) if misses.len() == SCHEMA_RECORDS => break,
-            Err(what) => misses.push(place.error(path, what)),
+            Err(error) => misses.push(place.error(path, describe(error))),
         }
         sink(place, record, &bytes)?;
     }
-    misses.into_iter().next().filter(|_| !has_field).map_or(Ok(()), Err)
+    if has_field { Ok(()) } else { misses.into_iter().next().map_or(Ok(()), Err) }
 }
 
 pub(super) fn read_objects(content: Content, sink: ObjectSink) -> Result<(), Error> {
@@ -44,7 +49,7 @@ pub(super) fn read_objects(content: Content, sink: ObjectSink) -> Result<(), Err
     while let Some(line) = scanner.next(&mut bytes).map_err(Error::read(path))? {
         let place = Place::Line(line);
         let record: Result<minijinja::Value, _> = parse(&bytes, |it| serde_json::from_slice(it));
-        let record = record.map_err(|what| place.error(path, what))?;
+        let record = record.map_err(|error| place.error(path, describe(error)))?;
         if !matches!(record.kind(), ValueKind::Map | ValueKind::None) {
             return Err(place.error(path, "is not a JSON object, such as {\"messages\": […]}"));
         }
@@ -59,7 +64,7 @@ pub(in super::super) fn parse_value(text: &str) -> Option<minijinja::Value> {
     parse(text.as_bytes(), |it| serde_json::from_slice(it)).ok()
 }
 
-/// An object's keys, and its values as far as they are requested.
+/// An object's keys and values. The values of keys that were not requested are null.
 type Object = (Vec<String>, Vec<Value>);
 
 #[derive(Clone, Copy)]
@@ -70,7 +75,7 @@ struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    fn parse(self, bytes: &[u8]) -> Result<Object, String> {
+    fn parse(self, bytes: &[u8]) -> Result<Object> {
         parse(bytes, |bytes| {
             let mut parser = serde_json::Deserializer::from_slice(bytes);
             let object = parser.deserialize_any(self)?;
@@ -79,24 +84,22 @@ impl Fields<'_> {
     }
 }
 
-fn parse<T>(bytes: &[u8], strict: impl Fn(&[u8]) -> serde_json::Result<T>) -> Result<T, String> {
+fn parse<T>(bytes: &[u8], strict: impl Fn(&[u8]) -> serde_json::Result<T>) -> Result<T> {
     let parsed = match strict(bytes) {
         Err(error) if error.is_syntax() => strict(&standardized(bytes)),
         parsed => parsed,
     };
     let is_malformed = parsed.as_ref().is_err_and(|error| !error.is_eof());
-    if bytes.len() > MAX_RECORD_BYTES && !is_malformed {
-        return Err(too_large());
-    }
+    ensure!(bytes.len() <= MAX_RECORD_BYTES || is_malformed, too_large());
     parsed.map_err(|error| {
         if std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_some()) {
-            NOT_UTF8.into()
+            anyhow!(NOT_UTF8)
         } else if error.is_data() {
-            "is not a JSON object: each record must be one, such as {\"text\": \"…\"}".into()
+            anyhow!("is not a JSON object: each record must be one, such as {{\"text\": \"…\"}}")
         } else if error.is_eof() && !bytes.is_empty() {
-            "starts a JSON record that does not end: the file is truncated".into()
+            anyhow!("starts a JSON record that does not end: the file is truncated")
         } else {
-            format!(
+            anyhow!(
                 "is not valid JSON ({error} of the record): repair it, or put text: before the \
                      path of a plain text"
             )
@@ -116,7 +119,7 @@ impl<'de> Visitor<'de> for Fields<'_> {
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Object, E> {
-        let field = self.fields.first().filter(|_| self.allows_string);
+        let field = if self.allows_string { self.fields.first() } else { None };
         let field = field.ok_or_else(|| E::custom("a string"))?;
         Ok((vec![(*field).into()], vec![text.into()]))
     }

@@ -1,13 +1,14 @@
 //! Converts a cell of an Arrow array to the value that a JSON file would hold.
 
+use anyhow::{Result, anyhow, bail};
 use arrow_array::{Array, cast::AsArray, types::*};
 use arrow_schema::{DataType, Field};
 use minijinja::Value;
 
 use super::{MAX_RECORD_BYTES, NOT_UTF8, json, too_large};
 
-/// Encloses the name of a type that JSON lacks, in place of its value. That is an error only if it
-/// reaches an example, because datasets keep timestamps and the like beside their messages.
+/// A value that JSON cannot hold becomes its type's name between two of these noncharacters. It is
+/// an error only if it reaches an example, since datasets keep timestamps beside their messages.
 pub(in super::super) const UNSUPPORTED: char = '\u{fdd2}';
 
 /// Stands for the value of a binary column that is not decoded, such as an image.
@@ -48,21 +49,21 @@ fn children(kind: &DataType) -> Option<&[arrow_schema::FieldRef]> {
     }
 }
 
-/// `is_json` begins with the array's leaves. The size of the value is added to `bytes`.
+/// Converts a cell, and adds its size to `bytes`. `is_json` is [`json_leaves`] from this array on.
 pub(super) fn value(
     array: &dyn Array,
     row: usize,
     is_json: &[bool],
     bytes: &mut usize,
-) -> Result<Value, String> {
+) -> Result<Value> {
     macro_rules! number {
         ($kind:ty) => {
             array.as_primitive::<$kind>().value(row)
         };
     }
-    grow(bytes, 1)?;
+    add_size(bytes, 1)?;
     let real = |number: f64| Value::from(number.is_finite().then_some(number));
-    let mut list = |items: &dyn Array| -> Result<Value, String> {
+    let mut list = |items: &dyn Array| -> Result<Value> {
         (0..items.len()).map(|index| value(items, index, is_json, bytes)).collect()
     };
     Ok(match array.data_type() {
@@ -88,7 +89,7 @@ pub(super) fn value(
                 let rest = is_json.get(1..).unwrap_or_default();
                 Ok((key, value(entries.column(1), index, rest, bytes)?))
             };
-            Value::from_pairs((0..entries.len()).map(entry).collect::<Result<Vec<_>, String>>()?)
+            Value::from_pairs((0..entries.len()).map(entry).collect::<Result<Vec<_>>>()?)
         }
         DataType::Struct(fields) => {
             let (mut members, mut is_json) = (Vec::new(), is_json);
@@ -109,8 +110,8 @@ pub(super) fn value(
             let Some(text) = text(array, row) else {
                 return Ok(format!("{UNSUPPORTED}{other}{UNSUPPORTED}").into());
             };
-            grow(bytes, text.len())?;
-            let text = std::str::from_utf8(text).map_err(|_| NOT_UTF8)?;
+            add_size(bytes, text.len())?;
+            let text = std::str::from_utf8(text).map_err(|_| anyhow!(NOT_UTF8))?;
             let parsed = (is_json.first() == Some(&true)).then(|| json::parse_value(text));
             parsed.flatten().unwrap_or_else(|| text.into())
         }
@@ -129,7 +130,7 @@ pub(super) fn text(array: &dyn Array, row: usize) -> Option<&[u8]> {
     })
 }
 
-fn grow(bytes: &mut usize, more: usize) -> Result<(), String> {
+fn add_size(bytes: &mut usize, more: usize) -> Result<()> {
     *bytes += more;
-    if *bytes > MAX_RECORD_BYTES { Err(too_large()) } else { Ok(()) }
+    if *bytes > MAX_RECORD_BYTES { bail!(too_large()) } else { Ok(()) }
 }

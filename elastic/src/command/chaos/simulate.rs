@@ -1,8 +1,10 @@
-//! `elastic chaos --simulate`: a whole trace or a series of pauses in the simulator, for each tier and interval.
+//! `elastic chaos --simulate`: replays a spot trace or a series of pauses in the simulator (the
+//! `world` crate), and prints the goodput for each recovery tier and checkpoint interval.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{collections::BTreeMap, sync::Arc};
 
+use anyhow::{Result, bail};
 use chaos::{
     scenario::Time,
     unstable::{Fault, Kind, Scenario},
@@ -21,12 +23,10 @@ use world::{
     unstable::{Hardware, Pause, replay_goodput, run_replay},
 };
 
-use super::{
-    Failure, INCONCLUSIVE, hardware, inconclusive, print_line, schedule, tiers, usage, write_json,
-};
-use crate::{cli::ChaosArgs, exit::Exit};
+use super::{INCONCLUSIVE, hardware, inconclusive, print_line, schedule, tiers, write_json};
+use crate::{cli::ChaosArgs, command::ExitError, exit::Exit};
 
-/// A tier, with the settings under which lost shards come from there.
+/// A recovery tier (where a lost shard is restored from), and the settings that select it.
 #[derive(Clone, Copy)]
 struct Tier {
     name: &'static str,
@@ -54,7 +54,7 @@ struct Simulation<'a> {
     runs: Vec<Replay>,
 }
 
-/// The seconds of a step on the hardware at the peak size, and of the compute in it.
+/// The estimated seconds of a step at the peak size, and the part of them that is compute.
 #[derive(Clone, Copy)]
 struct Estimate {
     step: f64,
@@ -75,12 +75,9 @@ struct Row {
     error: Option<String>,
 }
 
-pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure> {
+pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, ExitError> {
     hardware::unused(args, resolved).iter().for_each(|note| eprintln!("elastic: note: {note}"));
-    if args.trace.is_none() && (args.faults.is_empty() || args.duration.is_none()) {
-        return Err(usage("--simulate needs --trace, or --faults and --duration".into()));
-    }
-    let simulation = Simulation::new(args, &resolved.config).map_err(usage)?;
+    let simulation = Simulation::new(args, &resolved.config)?;
     print_line(&simulation.heading());
     let cases = simulation.cases();
     let started = AtomicUsize::new(0);
@@ -98,7 +95,10 @@ pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure
 }
 
 impl<'a> Simulation<'a> {
-    fn new(args: &'a ChaosArgs, config: &'a Config) -> Result<Self, String> {
+    fn new(args: &'a ChaosArgs, config: &'a Config) -> Result<Self> {
+        if args.trace.is_none() && (args.faults.is_empty() || args.duration.is_none()) {
+            bail!("--simulate needs --trace, or --faults and --duration");
+        }
         let scenario = schedule::choose(args, config)?;
         let pauses = pauses(args, config, &scenario)?;
         let mut base = replay(args, config, &scenario)?;
@@ -153,8 +153,7 @@ impl<'a> Simulation<'a> {
         )
     }
 
-    /// The tier of the job as it is configured.
-    fn own_tier(&self) -> Tier {
+    fn configured_tier(&self) -> Tier {
         let sharding = self.config.sharding();
         let name = match sharding {
             Sharding::Replicated => "replica",
@@ -174,7 +173,7 @@ impl<'a> Simulation<'a> {
         let asked = &self.args.simulation.tiers;
         let is_asked = |tier: &Tier| asked.is_empty() || asked.iter().any(|name| name == tier.name);
         let tiers = match self.hardware {
-            Some(_) => vec![self.own_tier()],
+            Some(_) => vec![self.configured_tier()],
             None => TIERS.into_iter().filter(is_asked).collect(),
         };
         let with_intervals = |tier| intervals.iter().map(move |interval| (tier, *interval));
@@ -182,8 +181,8 @@ impl<'a> Simulation<'a> {
     }
 
     fn options(&self, tier: Tier) -> Options {
-        // As an alternative, that tier stands for plain restarts from checkpoints.
-        let is_plain = tier.name == "checkpoint" && tier.name != self.own_tier().name;
+        // Unless the job uses it, the checkpoint tier is a baseline of plain restarts.
+        let is_plain = tier.name == "checkpoint" && tier.name != self.configured_tier().name;
         let mut options = Options::default();
         options.connect = self.args.simulation.connect_time.0.as_micros() as Micros;
         options.recovery_checkpoints = self.config.checkpoint.recovery && !is_plain;
@@ -226,8 +225,8 @@ impl<'a> Simulation<'a> {
     }
 
     /// Judges by the row of the job's own tier. The others are alternatives, which may well fail.
-    fn conclude(&self, rows: &[Row]) -> Result<Exit, Failure> {
-        let own = rows.iter().find(|row| row.tier == self.own_tier().name).or(rows.first());
+    fn conclude(&self, rows: &[Row]) -> Result<Exit, ExitError> {
+        let own = rows.iter().find(|row| row.tier == self.configured_tier().name).or(rows.first());
         let passed = own.is_some_and(|row| row.error.is_none());
         let untested = if !passed {
             None
@@ -270,7 +269,7 @@ fn seconds(micros: Micros) -> f64 {
     micros as f64 / 1e6
 }
 
-/// Counts are rounded up, so that what happened in one run shows.
+/// Averages `runs`. Counts are rounded up, so that an event of a single run still shows.
 fn mean(runs: &[Replayed]) -> Replayed {
     let count = runs.len().max(1);
     let mut recoveries = BTreeMap::<String, usize>::new();
@@ -287,20 +286,20 @@ fn mean(runs: &[Replayed]) -> Replayed {
     }
 }
 
-/// The faults of `--faults`.
-fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<Pause>, String> {
+/// Converts `--faults` to pauses, the only faults that can be simulated without a trace.
+fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<Pause>> {
     if args.trace.is_some() {
         return Ok(Vec::new());
     }
-    let default = config.timeouts().map_err(|error| error.to_string())?.budget * 2;
+    let default = config.timeouts()?.budget * 2;
     let pause = |fault: &Fault| {
         let whole_node = fault.kind == Kind::Pause;
         if !(whole_node || fault.kind == Kind::PauseWorker) || fault.phase.is_some() {
-            return Err(format!(
+            bail!(
                 "--simulate cannot inject this {} fault: --faults takes only pause and \
                  pause-worker there, without a phase",
                 fault.kind
-            ));
+            );
         }
         let at = fault.at.map_or(0, |at| at.0.as_micros() as Micros);
         let length = fault.lasts.map_or(default, |lasts| lasts.0).as_micros() as Micros;
@@ -309,17 +308,13 @@ fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<
     schedule.faults.iter().map(pause).collect()
 }
 
-fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Replay, String> {
+fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Replay> {
     let (peak, min_nodes) = (scenario.capacity(), config.elastic.min_nodes);
     if peak > MAX_NODES {
-        return Err(format!(
-            "{peak} nodes exceed the simulator's {MAX_NODES}: scale the trace with --nodes"
-        ));
+        bail!("{peak} nodes exceed the simulator's {MAX_NODES}: scale the trace with --nodes");
     }
     if peak < min_nodes as usize {
-        return Err(format!(
-            "elastic.min_nodes = {min_nodes}, but the trace peaks at {peak}: lower it"
-        ));
+        bail!("elastic.min_nodes = {min_nodes}, but the trace peaks at {peak}: lower it");
     }
     let micros = |time: Time| time.0.as_micros() as Micros;
     let mut changes = Vec::new();
@@ -346,7 +341,7 @@ fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Repl
     };
     Ok(Replay {
         settings,
-        timeouts: config.timeouts().map_err(|error| error.to_string())?,
+        timeouts: config.timeouts()?,
         max_failures: config.elastic.max_failures,
         peer_copies: false,
         async_saves: config.checkpoint.async_mode != AsyncMode::Disabled,

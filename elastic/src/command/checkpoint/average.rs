@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context, Result};
 use clap::Args;
 use dcp::convert::{Progress, Report, Source, Tensor, average, cast, to_dcp_with};
 use job::model::Moe;
@@ -12,7 +13,7 @@ use super::{
 };
 use crate::cli::ExportDtype;
 
-/// Each holds its index in memory, and up to 256 files open.
+/// Each source checkpoint holds its index in memory, and up to 256 files open.
 const MAX_SOURCES: usize = 64;
 
 /// Arguments of `elastic ckpt average`.
@@ -38,9 +39,9 @@ pub(in crate::command) struct AverageArgs {
     export_dtype: Option<ExportDtype>,
 }
 
-fn weight(text: &str) -> Result<f64, String> {
+fn weight(text: &str) -> Result<f64> {
     let weight = text.parse().ok().filter(|weight| (1e-100..=1e100).contains(weight));
-    weight.ok_or_else(|| "must be a positive number".into())
+    weight.context("must be a positive number")
 }
 
 pub(super) fn run(args: &AverageArgs, progress: Progress<'_>) -> Result<Report, Error> {
@@ -59,7 +60,7 @@ pub(super) fn run(args: &AverageArgs, progress: Progress<'_>) -> Result<Report, 
     let weights = args.weights.iter().copied().chain(std::iter::repeat(1.0));
     let mean = average(&Vec::from_iter(weights.zip(parts.iter().map(|it| it as &dyn Source))))?;
     let mean = cast(&mean, args.export_dtype.map(dtype)).except(Moe::is_balance_bias);
-    // With them, the result can be exported and loaded outside of its job's folder.
+    // The tokenizer and `config.json` let the result be used outside of its job's folder.
     let files = models.last().map(|model| model.portable_assets(args.export_dtype));
     let files = Vec::from_iter(files.unwrap_or_default());
     let ranks = mean.tensors().iter().map(Tensor::bytes).sum::<u64>().div_ceil(FILE_BYTES);

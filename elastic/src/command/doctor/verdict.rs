@@ -1,7 +1,10 @@
-//! Turns what all nodes saw of a test job into findings.
+//! Turns all nodes' outcomes of a `doctor --cluster` test job into findings. A `planned` event
+//! announces a new mesh, whereas a planned fault is the kill or freeze that doctor injects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use common::error::describe;
 use job::failure::FailureKind;
 use serde_json::{Value, json};
 
@@ -11,7 +14,7 @@ use crate::command::{bytes, counted};
 /// The ratio of measured to estimated step time that gets a note.
 const SLOW: f64 = 1.5;
 
-/// An abort takes seconds. One that takes this many has hung, even if training resumed in the end.
+/// Aborting a collective takes seconds. A longer abort has hung, even if training resumed.
 const MAX_ABORT_SECONDS: f64 = 20.0;
 
 /// The outcomes of one job, by node.
@@ -29,23 +32,23 @@ impl<'a> Verdict<'a> {
     /// Everything that went wrong in the job, apart from the planned fault.
     pub(super) fn problems(&self, job: &str) -> Vec<Line> {
         let mut lines = Vec::new();
-        let mut add = |check: &str, text: String| lines.push(Line::new(check, true, Err(text)));
+        let mut add = |check: &str, text: String| lines.push(Line::fail(check, text));
         let errors: BTreeSet<_> = self.outcomes.values().flat_map(|it| &it.error).collect();
         for why in errors.iter().copied() {
             let nodes = self.outcomes.iter().filter(|(_, it)| it.error.as_ref() == Some(why));
             add(job, format!("{}: {why}", list(nodes.map(|(node, _)| node))));
         }
-        let (inside, outside): (Vec<_>, Vec<_>) =
+        let (joined, absent): (Vec<_>, Vec<_>) =
             self.outcomes.keys().partition(|node| self.outcomes[*node].joined);
         // A node may also miss a job because the others have finished it.
-        if !inside.is_empty() && self.final_report().is_none() {
+        if !joined.is_empty() && self.final_report().is_none() {
             let advice =
                 "check --join, the token, and that the control port is open for UDP and TCP";
-            // One that has failed to join has stopped the others, perhaps before they joined.
+            // A node that failed to join stops the others, so blame only the nodes with errors.
             let has_error = |node: &&String| self.outcomes[*node].error.is_some();
-            let any_failed = outside.iter().any(has_error);
-            for node in outside.into_iter().filter(|node| !any_failed || has_error(node)) {
-                add("links", format!("{node} did not reach {}: {advice}", list(&inside)));
+            let any_failed = absent.iter().any(has_error);
+            for node in absent.into_iter().filter(|node| !any_failed || has_error(node)) {
+                add("links", format!("{node} did not reach {}: {advice}", list(&joined)));
             }
         }
         // After an error, doctor itself ends the agents.
@@ -58,20 +61,18 @@ impl<'a> Verdict<'a> {
         let failures = failures(&unplanned);
         let mut broken = self.probed(|link| link["error"].as_str().map(String::from));
         if broken.is_empty() && unplanned.iter().any(|it| has_kind(it, FailureKind::BrokenLinks)) {
-            broken = self.accusations();
+            broken = self.blamed_links();
         }
         broken.iter().for_each(|(link, why)| add("links", format!("{link} is broken: {why}")));
         failures.iter().for_each(|why| add(job, format!("unplanned failure: {why}")));
         lines
     }
 
-    /// For the job without faults, which must have used all `ranks`.
+    /// Checks that the job without faults finished, and used all `ranks`.
     pub(super) fn training(&self, ranks: u32) -> Finding {
-        let report = self.final_report().ok_or("the job did not finish")?;
+        let report = self.final_report().context("the job did not finish")?;
         let used = self.meshes().into_values().map(Vec::len).max().unwrap_or_default();
-        if used < ranks as usize {
-            return Err(format!("only {used} of {ranks} workers trained"));
-        }
+        ensure!(used >= ranks as usize, "only {used} of {ranks} workers trained");
         let (steps, ranks) = (&report["step"], counted(used, "rank"));
         Ok(format!("{steps} steps on {ranks} without a failure, final loss {}", report["loss"]))
     }
@@ -87,25 +88,26 @@ impl<'a> Verdict<'a> {
         Some(if slow.is_empty() {
             Ok(text)
         } else {
-            Err(format!("{text}; slow: {}", list(slow.keys())))
+            Err(anyhow!("{text}; slow: {}", list(slow.keys())))
         })
     }
 
-    pub(super) fn speed(&self, estimate: Result<f64, String>) -> Finding {
+    pub(super) fn speed(&self, estimate: Result<f64>) -> Finding {
         let mut micros: Vec<_> = self.outcomes.values().flat_map(|it| &it.step_micros).collect();
         micros.sort();
-        let seconds = **micros.get(micros.len() / 2).ok_or("no step was timed")? as f64 / 1e6;
-        let estimate = estimate.map_err(|why| format!("{seconds:.3} s per step; {why}"))?;
+        let seconds = **micros.get(micros.len() / 2).context("no step was timed")? as f64 / 1e6;
+        let estimate =
+            estimate.map_err(|error| anyhow!("{seconds:.3} s per step; {}", describe(error)))?;
         let ratio = seconds / estimate;
         let text = format!(
             "{seconds:.3} s per step, {ratio:.2} times the {estimate:.3} s that `elastic plan` \
              estimates for H100s"
         );
-        if ratio < SLOW { Ok(text) } else { Err(text) }
+        if ratio < SLOW { Ok(text) } else { Err(anyhow!(text)) }
     }
 
     pub(super) fn recovery(&self) -> Finding {
-        let incident = self.incident().ok_or("the job ended before a worker was killed")?;
+        let incident = self.incident().context("the job ended before a worker was killed")?;
         let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
         Ok(format!(
             "{}, and trained again after {:.2} s from step {} of {} state",
@@ -118,25 +120,23 @@ impl<'a> Verdict<'a> {
 
     /// Whether the other nodes trained on from memory while one was frozen.
     pub(super) fn freeze(&self) -> Finding {
-        let node = self.frozen().ok_or("the job ended before a node was frozen")?;
+        let node = self.frozen().context("the job ended before a node was frozen")?;
         let incident = first_recovery(&self.events)
-            .ok_or_else(|| format!("the job did not continue without the frozen node {node}"))?;
+            .with_context(|| format!("the job did not continue without the frozen node {node}"))?;
         let seconds = |from: &str, to: &str| {
             let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
             (micros(to) - micros(from)) / 1e6
         };
         if incident["tier"] == "initial" {
-            return Err(format!(
-                "the state was lost when {node} froze, although it survived a kill"
-            ));
+            bail!("the state was lost when {node} froze, although it survived a kill");
         }
         let abort = seconds("planned", "sealed");
         if abort > MAX_ABORT_SECONDS {
-            return Err(format!(
+            bail!(
                 "the other nodes took {abort:.0} s to abort their transfers when {node} froze, and \
                  a machine that vanishes may cost the state in memory: update NCCL's network \
                  plugin, and run with NCCL_DEBUG=INFO"
-            ));
+            );
         }
         Ok(format!(
             "{node} froze, and the others trained again after {:.2} s from step {} of {} state",
@@ -154,15 +154,15 @@ impl<'a> Verdict<'a> {
     }
 
     /// Compares the results with those of the job without faults.
-    pub(super) fn digests(&self, quiet: &Verdict) -> Finding {
-        let reports = self.final_report().zip(quiet.final_report());
-        let (ours, theirs) = reports.ok_or("the job did not finish")?;
+    pub(super) fn digests(&self, baseline: &Verdict) -> Finding {
+        let reports = self.final_report().zip(baseline.final_report());
+        let (ours, theirs) = reports.context("the job did not finish")?;
         let sizes = list(self.meshes().into_values().map(Vec::len).filter(|ranks| *ranks > 0));
         let fault = if self.frozen().is_some() { "freeze" } else { "kill" };
         let meshes = format!("with and without the {fault} (ranks of each mesh: {sizes})");
         let fields = ["weights_sha256", "state_sha256", "loss_sha256"];
         match fields.iter().find(|field| ours[field] != theirs[field] || !ours[field].is_string()) {
-            Some(field) => Err(format!("{field} differs {meshes}")),
+            Some(field) => bail!("{field} differs {meshes}"),
             None => Ok(format!("weights, optimizer state and losses are bit-identical {meshes}")),
         }
     }
@@ -236,7 +236,7 @@ impl<'a> Verdict<'a> {
 
     /// The links that ranks blamed for a failed collective. Ranks that only waited blame others
     /// too, so where both ends of a link blame each other, only such links count.
-    fn accusations(&self) -> BTreeMap<String, String> {
+    fn blamed_links(&self) -> BTreeMap<String, String> {
         let (meshes, mut blamed) = (self.meshes(), BTreeMap::new());
         for event in of_kind(&self.events, "collective_broke") {
             let (node, reason) = (&event["node"], text(&event["reason"]));
@@ -265,10 +265,10 @@ pub(super) fn first_recovery(events: &[Value]) -> Option<&Value> {
 
 /// Each failure of a worker, a node or a link.
 pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
-    events.iter().filter_map(describe).collect()
+    events.iter().filter_map(failure_text).collect()
 }
 
-fn describe(event: &Value) -> Option<String> {
+fn failure_text(event: &Value) -> Option<String> {
     match text(&event["kind"]) {
         "planned" if event["failure"] == true => {
             Some(format!("{} (generation {})", text(&event["reason"]), event["generation"]))

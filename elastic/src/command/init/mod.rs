@@ -4,10 +4,11 @@ pub(super) mod spot;
 
 use std::{fs, path::Path};
 
+use anyhow::{Context, anyhow};
 use clap::{ArgGroup, Args};
 use serde_json::json;
 
-use super::{fail, print};
+use super::{ExitError, print};
 use crate::exit::Exit;
 
 /// The placeholders in the starters.
@@ -17,8 +18,8 @@ const TRAINER_MODEL: &str = "distilbert/distilgpt2";
 
 const TRAINER_SCRIPT: &str = include_str!("../../../python/package/_elastic/scripts/finetune.py");
 
-// Not a part of `Command::Init`, which programs build by literal. clap would take a doc comment here
-// for the description of the command.
+// Separate from the public `Command::Init`, which cannot gain fields. clap would take a doc comment
+// here for the description of the command.
 #[derive(Default, Args)]
 #[command(group(ArgGroup::new("starter").args(["finetune", "trainer"])))]
 pub(super) struct StarterArgs {
@@ -39,7 +40,7 @@ pub(super) struct StarterArgs {
 }
 
 impl StarterArgs {
-    /// What the starter will not be able to load.
+    /// Warns of a model or data that the starter will not be able to load.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some(model) = &self.trainer
@@ -61,7 +62,7 @@ impl StarterArgs {
         warnings
     }
 
-    /// A starter, with the user's model and data in place of its own.
+    /// Replaces the placeholders in `text`: the model `ours` with the user's, and the data file.
     fn filled(&self, text: &str, [ours, theirs]: [&str; 2]) -> String {
         let data = self.data.as_deref().map(config::import::data_path);
         let pairs = [(ours, theirs)].into_iter().chain(data.as_deref().map(|it| (EXAMPLES, it)));
@@ -76,9 +77,9 @@ impl StarterArgs {
     }
 }
 
-pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
+pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> {
     if args.fleet.spot.is_some() {
-        return spot::run(folder, &args.fleet).err().unwrap_or(Exit::Finished);
+        return spot::run(folder, &args.fleet);
     }
     // The hub also has models without an owner, such as gpt2.
     if let Some(model) = &args.finetune
@@ -120,30 +121,27 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
     if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
         files.push((EXAMPLES, examples()));
     }
-    let names = match write(folder, &files) {
-        Ok(names) => names,
-        Err(exit) => return exit,
-    };
+    let names = write(folder, &files)?;
     print(&format!("wrote {names} to {}; in that folder, {commands}\n", folder.display()));
-    Exit::Finished
+    Ok(Exit::Finished)
 }
 
-/// Writes new files. Returns the list of those that are not hidden, in words.
-fn write(folder: &Path, files: &[(&str, String)]) -> Result<String, Exit> {
+/// Writes `files`, unless one exists. Returns their names as "a, b and c", without hidden files.
+fn write(folder: &Path, files: &[(&str, String)]) -> Result<String, ExitError> {
     let mut paths = files.iter().map(|(name, _)| folder.join(name));
     if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
-        let why = format!(
+        return Err(ExitError::usage(anyhow!(
             "{} exists: name a new folder, as in `elastic init {}`",
             path.display(),
             unused_folder()
-        );
-        return Err(fail(Exit::Usage, &why));
+        )));
     }
     for (name, content) in files {
         let path = folder.join(name);
-        if let Err(error) = fs::create_dir_all(folder).and_then(|()| fs::write(&path, content)) {
-            return Err(fail(Exit::Failed, &format!("cannot write {}: {error}", path.display())));
-        }
+        fs::create_dir_all(folder)
+            .and_then(|()| fs::write(&path, content))
+            .with_context(|| format!("cannot write {}", path.display()))
+            .map_err(ExitError::failed)?;
     }
     let names = files.iter().map(|(name, _)| *name).filter(|name| !name.starts_with('.'));
     let mut names = Vec::from_iter(names).join(", ");
@@ -159,7 +157,7 @@ fn unused_folder() -> String {
     names.find(|name| !Path::new(name).exists()).unwrap_or_else(|| "FOLDER".into())
 }
 
-/// A string in TOML or Python. A local path stays valid in the starter's folder.
+/// Quotes `value` for TOML or Python. A local path becomes absolute, to work from any folder.
 fn literal(value: &str) -> String {
     let path = Path::new(value).exists().then(|| std::path::absolute(value).ok()).flatten();
     json!(path.as_deref().and_then(Path::to_str).unwrap_or(value)).to_string()

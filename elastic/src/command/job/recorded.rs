@@ -1,8 +1,9 @@
-//! What the commands know of a job when none of its nodes answers (OBS-2).
+//! Reads a job's record from its checkpoint folder, for commands that reach no node (OBS-2).
 
 use std::path::Path;
 
 use actors::unstable::JobRecord;
+use common::error::describe;
 use job::unstable::Event;
 
 use super::{no_job, records};
@@ -19,12 +20,11 @@ pub(in crate::command) struct Unanswered {
     pub(super) remote: Absence,
 }
 
-/// A job that no node speaks for.
 pub(in crate::command) struct Recorded {
-    /// For an error message.
+    /// The message that says why no node answers.
     pub(in crate::command) why: String,
     pub(in crate::command) record: Option<JobRecord>,
-    /// `elastic stop --hold` keeps its nodes from starting.
+    /// Whether `elastic stop --hold` keeps the job's nodes from starting.
     pub(in crate::command) is_held: bool,
 }
 
@@ -35,17 +35,19 @@ impl Recorded {
 }
 
 impl Unanswered {
-    /// Reads the job's record, and finds out whether it has fallen silent.
+    /// Reads the job's record, and marks it silent if the job has neither ended nor a heartbeat.
     pub(in crate::command) fn look_up(self, dump: &Path, flags: &RemoteArgs) -> Recorded {
         let without_record = |why| Recorded::new(why, None);
         match self.remote {
-            Absence::Error(why) => return without_record(why),
-            Absence::NoAnswer(why) if !flags.names_folder() => return without_record(why),
+            Absence::Error(error) => return without_record(describe(error)),
+            Absence::NoAnswer(error) if !flags.names_folder() => {
+                return without_record(describe(error));
+            }
             _ => {}
         }
         let folder = match flags.folder(dump) {
             Ok(folder) => folder,
-            Err(why) => return without_record(why),
+            Err(error) => return without_record(describe(error)),
         };
         let mut record = match JobRecord::read(&folder) {
             Ok(Some(record)) => record,
@@ -56,8 +58,8 @@ impl Unanswered {
             Ok(None) | Err(_) => return self.look_locally(dump),
         };
         let unreachable = match self.remote {
-            Absence::Unreachable(why) => Some(why),
-            Absence::NoAnswer(why) => remote::is_running(&folder).then_some(why),
+            Absence::Unreachable(error) => Some(describe(error)),
+            Absence::NoAnswer(error) if remote::is_running(&folder) => Some(describe(error)),
             // From another network, the addresses of a running job may refuse connections too.
             Absence::PortsClosed
                 if (flags.names_job() || !remote::is_local(&folder))
@@ -70,7 +72,7 @@ impl Unanswered {
         };
         let hold = Hold::new(folder.root());
         let is_held = if unreachable.is_some() {
-            // It keeps its nodes until it has saved.
+            // A held job that still runs needs its nodes until it has saved.
             hold.is_set()
         } else {
             record.overview.mark_silent();
@@ -92,7 +94,7 @@ impl Unanswered {
         Recorded { why, record: Some(record), is_held }
     }
 
-    /// The checkpoint folder is elsewhere, so the job may have gone on without this machine.
+    /// Falls back on the dump folder. The job may since have continued on other machines.
     fn look_locally(self, dump: &Path) -> Recorded {
         if let Some(why) = self.local {
             return Recorded::new(why, None);
@@ -116,7 +118,7 @@ impl Unanswered {
     }
 }
 
-/// The logs of an older release are all that tells how its job ended.
+/// How the job ended according to its event log. Older releases wrote no record.
 fn logged_end(dump: &Path) -> Option<String> {
     let records = records(dump);
     let events = records.iter().rev().filter_map(|line| serde_json::from_str(line).ok());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Result, bail};
 use clap::Args;
 use config::{Config, gpu_machine, planned_gpu};
 use job::{
@@ -39,11 +40,11 @@ pub(super) struct Planned {
     /// `None` on CPUs.
     pub(super) gpu: Option<GpuModel>,
     pub(super) speeds: Speeds,
-    /// Why `auto` has chosen it.
+    /// Why automatic sharding has chosen this layout.
     pub(super) reason: Option<String>,
-    /// The network's speed is not the user's.
+    /// The network's speed is a default, because `--gbit` was not given.
     pub(super) assumes_link: bool,
-    /// Of a fine-tune's examples, if they were read.
+    /// The lengths of a fine-tune's examples, if they were read.
     pub(super) lengths: Option<Lengths>,
 }
 
@@ -61,7 +62,7 @@ fn gpu_help() -> String {
 }
 
 impl ClusterArgs {
-    /// `mesh` is the one that the keys give.
+    /// Prices the job on this cluster. Automatic sharding may replace the configured `mesh`.
     pub(super) fn plan(
         &self,
         args: &PlanArgs,
@@ -69,7 +70,7 @@ impl ClusterArgs {
         mesh: Mesh,
         lengths: Option<Lengths>,
         prints_notes: bool,
-    ) -> Result<Planned, String> {
+    ) -> Result<Planned> {
         let (ranks, on_node) = (args.gpus_per_node, f64::from(args.gpus_per_node));
         let mut machine =
             self.gpu.map_or_else(|| config.planned_machine(), |gpu| gpu_machine(&gpu, ranks));
@@ -79,10 +80,7 @@ impl ClusterArgs {
             self.gbit.map_or(Rates::H100.network, |gbit| gbit * PER_GBIT / on_node);
         machine.zones = self.zones.unwrap_or(1);
         if machine.zones > args.nodes {
-            return Err(format!(
-                "--zones {} exceeds --nodes {}: lower it",
-                machine.zones, args.nodes
-            ));
+            bail!("--zones {} exceeds --nodes {}: lower it", machine.zones, args.nodes);
         }
         let mut costs = config.costs(mesh, machine)?;
         if let Some((lengths, kernels)) = lengths.as_ref().zip(costs.model.kernels.as_mut()) {
@@ -92,7 +90,8 @@ impl ClusterArgs {
         let speeds = Speeds { link: machine.rates.network * on_node, ..costs.assumed_speeds() };
         let given = Conditions::new(speeds);
         // As in a job, no node stands by unless the speeds are known.
-        let (is_timed, most) = (costs.model.turn.is_some(), mesh.ranks());
+        let is_timed = costs.model.turn.is_some();
+        let most = mesh.ranks();
         let fewest = config.elastic.min_nodes.max(2).saturating_mul(ranks);
         let ranks = if is_timed { fewest } else { most }..=most;
         let chosen = costs.model.auto.then(|| costs.choose(ranks.clone(), &given)).flatten();
@@ -128,9 +127,8 @@ impl Planned {
         f64::from(run.micro_batches) * f64::from(run.local_batch) * length
     }
 
-    /// The same in a second on each GPU, if a step takes so many `seconds`.
-    pub(super) fn tokens_per_s_per_gpu(&self, seconds: f64) -> f64 {
-        self.tokens_per_step() / f64::from(self.layout.mesh.ranks()) / seconds
+    pub(super) fn tokens_per_s_per_gpu(&self, step_seconds: f64) -> f64 {
+        self.tokens_per_step() / f64::from(self.layout.mesh.ranks()) / step_seconds
     }
 
     pub(super) fn checkpoint_bytes(&self) -> f64 {
@@ -167,8 +165,8 @@ impl Planned {
         }
         if self.costs.machine.zones > 1 {
             let hourly = hourly.map(|[sent, _]| format!(", {} per hour", size(sent)));
-            let (sent, hourly) =
-                (size(self.layout.bytes_between_zones()), hourly.unwrap_or_default());
+            let sent = size(self.layout.bytes_between_zones());
+            let hourly = hourly.unwrap_or_default();
             table.row("between zones", format!("{sent} per step{hourly}, which clouds bill"));
         }
     }

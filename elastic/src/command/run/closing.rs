@@ -1,4 +1,4 @@
-//! The last lines of a run, and its export.
+//! Prints the last lines of `elastic run`, and exports the final weights.
 
 use std::path::{Path, PathBuf};
 
@@ -6,6 +6,7 @@ use actors::{
     agent::Outcome,
     unstable::{Ended, JobRecord},
 };
+use common::error::describe;
 use common::print::quoted;
 use config::Config;
 use job::{
@@ -25,7 +26,7 @@ use crate::{
     exit::Exit,
 };
 
-/// Prints the job's result and failures, on the node that speaks for the job.
+/// Prints the job's result and failures. Only a node with `ended.speaks` reports for the whole job.
 pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     let Some(state) = &ended.state else { return };
     let mut text = String::new();
@@ -112,7 +113,7 @@ fn preemption(state: &JobState) -> Option<String> {
 
 /// Exports the weights, if the job asks for that.
 pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
-    let export = export_patiently(config).map_err(|why| fail(Exit::Failed, &why))?;
+    let export = export_patiently(config).map_err(|error| fail(Exit::Failed, &describe(error)))?;
     export.iter().for_each(|path| say(&format!("weights {}", path.display())));
     Ok(export)
 }
@@ -150,8 +151,8 @@ fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
         return vec![format!("elastic ckpt dcp-to-torch {folder} checkpoint.pt")];
     }
     // Only a custom worker knows its model.
-    let own = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
-    let program = quoted(own.unwrap_or("elastic"));
+    let custom = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
+    let program = quoted(custom.unwrap_or("elastic"));
     let generate = format!("{program} generate --ckpt {folder} --prompt Hello");
     let classes = [
         ("adapter_config.json", "peft.AutoPeftModelForCausalLM"),
@@ -162,7 +163,7 @@ fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
         let (_, class) = classes.iter().find(|(file, _)| path.join(file).exists())?;
         Some(format!("{class}.from_pretrained({:?})  # in Python", path.to_string_lossy()))
     });
-    let convert = own.is_none().then(|| format!("elastic ckpt to-hf {folder} hf-model"));
+    let convert = custom.is_none().then(|| format!("elastic ckpt to-hf {folder} hf-model"));
     [generate].into_iter().chain(load.or(convert)).collect()
 }
 
@@ -172,7 +173,7 @@ fn stopped(state: &JobState) -> String {
         return line + "\n";
     }
     let saved = state.checkpoints.keys().next_back().copied();
-    // A restore from a checkpoint sets `committed` back, but its incident remembers.
+    // A rollback lowers `committed`, but the open incident has the step that was reached.
     let unresolved = state
         .incidents()
         .last()

@@ -17,6 +17,7 @@ use actors::agent::{
     restart::{self, FRESH_MARKER, has_job},
 };
 use actors::unstable::Preparations;
+use anyhow::{Context, Result, anyhow, bail};
 use config::{
     Config, Resolved, Scope, Start,
     startup::{Note, aside, latest_aside},
@@ -29,36 +30,32 @@ use hub::{assets, folders::copy_aside};
 use job::timeouts::Timeouts;
 use transport::control::unstable::probe;
 
-use super::{
-    batch, dataset, frozen,
-    initial::{self, text},
-};
-use crate::console;
+use super::{batch, dataset, frozen, initial};
+use crate::{command::remote, console};
 
-/// So many addresses of `--join` are probed.
-const PROBED: usize = 8;
+const MAX_PROBED_ADDRESSES: usize = 8;
 
 const OUTDATED: &str = "--fresh: this rollback has been applied before, and the job has changed \
     since. To continue the job, leave training.skip_batches out and give its training.steps; to \
     roll back again, skip other batches";
 
-/// For the launcher of `--standalone`.
-pub(crate) fn start_anew(config: &Config) -> Result<(), String> {
+/// Applies `--fresh` in the launcher of `--standalone`.
+pub(crate) fn start_anew(config: &Config) -> Result<()> {
     if !folder(config)?.is_bucket() {
-        return if is_running(config, &[])? { Err(running(config)) } else { move_aside(config) };
+        return if is_running(config, &[])? { Err(busy_error(config)) } else { move_aside(config) };
     }
     if has_agents(config) {
-        return Err(running(config));
+        return Err(busy_error(config));
     }
     let nodes = nodes(config);
     if start_over_in_bucket(config, true)? && nodes.exists() {
-        keep("logs", &nodes, unused_number(&[&nodes]))?;
+        set_aside("logs", &nodes, unused_number(&[&nodes]))?;
     }
     Ok(())
 }
 
-/// For a single node, before it opens any file or port.
-pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), String> {
+/// Applies `--fresh` on one node, before it opens any file or port. `founds`: it creates the job.
+pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
     let (folder, own) = (folder(config)?, super::node_folder(config, &options.node));
     if options.founds && folder.is_bucket() && !restart::is_in_use(&own) {
         start_over_in_bucket(config, false)?;
@@ -68,7 +65,7 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), Str
         wait_for_first_node(config, options)?;
         let is_new = Note::read(&folder).is_some() || folder.root().join(FRESH_MARKER).exists();
         if has_job(&folder) && !is_new || restart::is_in_use(&own) {
-            return Err(running(config));
+            return Err(busy_error(config));
         }
         console::err(
             "elastic: --fresh: the new job has been started already, so this node joins it",
@@ -84,34 +81,36 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), Str
     Ok(())
 }
 
-fn wait_for_first_node(config: &Config, options: &Options) -> Result<(), String> {
+fn wait_for_first_node(config: &Config, options: &Options) -> Result<()> {
     let Options { join, timeouts, .. } = options;
-    let (shared, patience) = (folder(config)?, timeouts.join * 6);
-    let (mut until, mut first) = (Instant::now() + patience, Preparations::new(&shared));
+    let (shared, timeout) = (folder(config)?, timeouts.join * 6);
+    let mut until = Instant::now() + timeout;
+    let mut first = Preparations::new(&shared);
     while !options.founds && !is_alive(config, join)? {
         if first.progress().is_some() {
-            until = Instant::now() + patience;
+            until = Instant::now() + timeout;
         }
         // The first node also writes heartbeats while it prepares the initial checkpoint.
         if Instant::now() > until && !has_heartbeat(&shared, timeouts)? {
-            return Err(format!(
+            bail!(
                 "--fresh: the first node of --join {} has not started the new job: start it, then \
                  this node",
                 join.join(",")
-            ));
+            );
         }
         std::thread::sleep(timeouts.beat);
     }
     Ok(())
 }
 
-/// Returns `false` if the same command has done it before: nodes of a fleet start, and start again,
-/// at any time. Only a launcher (`is_launcher`) has no latecomers, and repeats a finished job.
-fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, String> {
-    let (folder, command) =
-        (Folder::open(&config.checkpoint_folder()).map_err(text)?, command(config));
+/// Ends the previous job in the ledger, with a `Note` of this command. Returns `false` if the same
+/// command has done so before, because a fleet's nodes start and restart at any time. Only a
+/// `--standalone` launcher, which has no late nodes, starts a finished job over again.
+fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
+    let folder = Folder::open(&config.checkpoint_folder())?;
+    let command = command_digest(config);
     loop {
-        let records = folder.history().map_err(text)?;
+        let records = folder.history()?;
         let mut ends = records.iter().rev().filter_map(|(_, record)| match record {
             Record::Finish { .. } => Some(true),
             Record::Reform { .. } => Some(false),
@@ -128,7 +127,7 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
         if is_done() {
             // The restart would be refused with the advice to run this very command.
             if Start::needs_rollback(config, &folder) && !is_alive(config, &[])? {
-                return Err(OUTDATED.into());
+                bail!(OUTDATED);
             }
             console::err(&format!(
                 "elastic: --fresh: this command has started over in {} already, so its job goes \
@@ -142,12 +141,12 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
             if is_done() {
                 continue;
             }
-            return Err(running(config));
+            return Err(busy_error(config));
         }
-        let is_used = !records.is_empty() || !folder.unrecorded().map_err(text)?.is_empty();
+        let is_used = !records.is_empty() || !folder.unrecorded()?.is_empty();
         let note = Note::new(config, is_used.then_some(&folder));
-        // Whoever was faster has changed what the note is made from.
-        if next_seq(&folder.history().map_err(text)?) != next_seq(&records) {
+        // Another node has appended to the ledger, so the note is outdated.
+        if next_seq(&folder.history()?) != next_seq(&records) {
             continue;
         }
         let mut note = note?;
@@ -159,22 +158,21 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
             frozen::check_replaceable(config, &folder)?;
         }
         if records.is_empty() && is_used {
-            folder.salvage().map_err(text)?;
+            folder.salvage()?;
             continue;
         }
-        let has_assets = folder.dir().exists(assets::FOLDER).map_err(text)?;
+        let has_assets = folder.dir().exists(assets::FOLDER)?;
         if has_assets && target.is_none() {
-            copy_aside(folder.dir(), assets::FOLDER).map(drop).or_else(|error| match error {
-                // Another node is copying them.
-                dcp::Error::Io { source, .. } if source.kind() == ErrorKind::AlreadyExists => {
-                    Ok(())
+            match copy_aside(folder.dir(), assets::FOLDER) {
+                // Another node is copying the assets.
+                Err(dcp::Error::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {
                 }
-                error => Err(text(error)),
-            })?;
+                copied => drop(copied?),
+            }
         }
         match folder.start_over(next_seq(&records), &note) {
             Err(Error::Taken { .. }) => continue,
-            appended => appended.map_err(text)?,
+            appended => appended?,
         }
         if is_used {
             let root = folder.root().display();
@@ -186,9 +184,9 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
     }
 }
 
-/// A digest of what decides the results: the trajectory, its start and the data. What a restart may
-/// derive differently is left out.
-fn command(config: &Config) -> String {
+/// Identifies a `--fresh` command by what decides the results: the settings, the initial weights
+/// and the data. It leaves out what a restart may derive differently.
+fn command_digest(config: &Config) -> String {
     let mut same = config.clone();
     same.model.revision = None;
     if same.training.epochs.is_some() {
@@ -209,8 +207,8 @@ fn command(config: &Config) -> String {
     Digest::of(parts.to_string().as_bytes()).to_string()
 }
 
-/// In a bucket, `--fresh` takes effect once. If this command has created the job there, returns it
-/// with the job's data and batch, which a new job on this node might not get.
+/// If this `--fresh` command has already created the job in a bucket, returns `resolved` with that
+/// job's data and batch. Preparing them anew on this node might give different ones.
 pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
     let config = &resolved.config;
     let may_differ = config.sft.examples_per_step.is_some()
@@ -228,30 +226,30 @@ pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
     }
     let mut resumed = resolved.clone();
     dataset::prepare_for(&mut resumed, &start, None).ok()?;
-    (command(&resumed.config) == note.command).then_some(resumed)
+    (command_digest(&resumed.config) == note.command).then_some(resumed)
 }
 
-fn running(config: &Config) -> String {
-    format!(
+fn busy_error(config: &Config) -> anyhow::Error {
+    anyhow!(
         "--fresh: a job is running in {}, or on a node of --join: stop it with `elastic stop`, or \
          leave --fresh out to join it",
         config.job.dump_folder
     )
 }
 
-fn is_running(config: &Config, join: &[String]) -> Result<bool, String> {
+fn is_running(config: &Config, join: &[String]) -> Result<bool> {
     Ok(has_agents(config) || is_alive(config, join)?)
 }
 
-/// Only the node that moves folders probes locks: a probe could fail an agent that is starting.
+/// Probes locks. That can fail a starting agent, so only the node that moves folders calls it.
 fn has_agents(config: &Config) -> bool {
     let mut stores = fs::read_dir(nodes(config)).into_iter().flatten().flatten();
     stores.any(|node| restart::is_in_use(&node.path()))
 }
 
 /// Whether an agent listens at an address of `join`, or a leader writes heartbeats.
-fn is_alive(config: &Config, join: &[String]) -> Result<bool, String> {
-    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+fn is_alive(config: &Config, join: &[String]) -> Result<bool> {
+    let timeouts = config.timeouts()?;
     if anybody_listens(join, &timeouts) {
         return Ok(true);
     }
@@ -259,18 +257,16 @@ fn is_alive(config: &Config, join: &[String]) -> Result<bool, String> {
     Ok(has_job(&folder) && has_heartbeat(&folder, &timeouts)?)
 }
 
-fn has_heartbeat(folder: &Folder, timeouts: &Timeouts) -> Result<bool, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-    Ok(runtime.block_on(restart::is_running(folder, timeouts)))
+fn has_heartbeat(folder: &Folder, timeouts: &Timeouts) -> Result<bool> {
+    Ok(remote::runtime()?.block_on(restart::is_running(folder, timeouts)))
 }
 
 fn anybody_listens(join: &[String], timeouts: &Timeouts) -> bool {
-    let addresses = join.iter().take(PROBED).flat_map(ToSocketAddrs::to_socket_addrs);
+    let addresses = join.iter().take(MAX_PROBED_ADDRESSES).flat_map(ToSocketAddrs::to_socket_addrs);
     addresses.flatten().any(|to| probe(&to, timeouts.lease).is_ok())
 }
 
-fn move_aside(config: &Config) -> Result<(), String> {
+fn move_aside(config: &Config) -> Result<()> {
     let (nodes, checkpoints) = (nodes(config), config.checkpoint_folder());
     let earlier = Start::replaced_folder(config)?;
     let note = Note::new(config, earlier.as_ref())?;
@@ -278,17 +274,17 @@ fn move_aside(config: &Config) -> Result<(), String> {
     initial::check_source(config, target.as_deref())?;
     let number = unused_number(&[&nodes, &checkpoints]);
     if nodes.exists() {
-        keep("logs", &nodes, number)?;
+        set_aside("logs", &nodes, number)?;
     }
     if earlier.is_some_and(|earlier| earlier.root() == checkpoints) {
-        keep("checkpoints", &checkpoints, number)?;
+        set_aside("checkpoints", &checkpoints, number)?;
     }
-    let folder = Folder::open(&checkpoints).map_err(text)?;
-    folder.dir().replace(FRESH_MARKER, &serde_json::to_vec(&note).map_err(text)?).map_err(text)?;
-    folder.dir().join("ledger").sync().map_err(text)
+    let folder = Folder::open(&checkpoints)?;
+    folder.dir().replace(FRESH_MARKER, &serde_json::to_vec(&note)?)?;
+    Ok(folder.dir().join("ledger").sync()?)
 }
 
-fn keep(what: &str, path: &Path, number: u32) -> Result<(), String> {
+fn set_aside(what: &str, path: &Path, number: u32) -> Result<()> {
     let kept = aside(path, number);
     rename(path, &kept)?;
     console::err(&format!("elastic: the earlier job's {what} are kept in {}", kept.display()));
@@ -299,15 +295,15 @@ fn unused_number(paths: &[&Path]) -> u32 {
     paths.iter().filter_map(|path| latest_aside(path)).max().map_or(1, |number| number + 1)
 }
 
-fn rename(from: &Path, to: &Path) -> Result<(), String> {
+fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to)
-        .map_err(|error| format!("cannot move {} to {}: {error}", from.display(), to.display()))
+        .with_context(|| format!("cannot move {} to {}", from.display(), to.display()))
 }
 
 fn nodes(config: &Config) -> PathBuf {
     Path::new(&config.job.dump_folder).join("nodes")
 }
 
-pub(super) fn folder(config: &Config) -> Result<Folder, String> {
-    Dir::at(&config.checkpoint_folder()).map(Folder::look).map_err(|error| error.to_string())
+pub(super) fn folder(config: &Config) -> Result<Folder> {
+    Ok(Folder::look(Dir::at(&config.checkpoint_folder())?))
 }

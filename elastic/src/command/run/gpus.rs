@@ -9,6 +9,8 @@ use std::{
 };
 
 use actors::unstable::{Leader, Vitals};
+use anyhow::{Result, anyhow, bail};
+use common::error::describe;
 use config::Config;
 use config::driver;
 use job::{NodeId, unstable::hosts::Cause};
@@ -16,36 +18,39 @@ use job::{NodeId, unstable::hosts::Cause};
 use super::unfit::cannot_train;
 use crate::{
     cli::RunArgs,
-    command::{doctor, usage},
+    command::{ExitError, doctor, usage},
     console,
     exit::Exit,
     launch::{self, STANDALONE},
 };
 
-/// The seconds for which a driver that is starting is retried.
+/// The environment variable with the seconds to wait for a driver that is still starting.
 const WAIT: &str = "ELASTIC_DRIVER_WAIT_S";
 const DEFAULT_WAIT_S: u64 = 180;
 const RETRY_S: u64 = 5;
-/// A replacement machine has its predecessor's exclusion until the leader has seen its ID.
-const INHERITED: Duration = Duration::from_secs(30);
+/// How long an exclusion may be a replaced machine's, until the leader sees the new machine's ID.
+const EXCLUSION_GRACE: Duration = Duration::from_secs(30);
 
-/// Fails if the driver does, unless the job `wants_cpu`. To retry, it replaces this process.
-pub(super) fn check_driver(wants_cpu: impl FnOnce() -> bool) -> Result<(), String> {
+/// Fails if the GPU driver is broken, unless the job `wants_cpu`. A retry re-executes this program.
+pub(super) fn check_driver(wants_cpu: impl FnOnce() -> bool) -> Result<()> {
     let Some(driver::Failure { why, is_starting }) = driver::failure().filter(|_| !wants_cpu())
     else {
         return Ok(());
     };
     let left = match env::var(WAIT) {
-        Ok(text) => text.parse().map_err(|_| format!("{why}, and {WAIT} = {text} is no number"))?,
+        Ok(text) => text.parse().map_err(|_| anyhow!("{why}, and {WAIT} = {text} is no number"))?,
         Err(_) => DEFAULT_WAIT_S,
     };
-    if let (true, Ok(program)) = (is_starting && left > 0, env::current_exe()) {
+    if is_starting
+        && left > 0
+        && let Ok(program) = env::current_exe()
+    {
         eprintln!("elastic: {why}; retrying for {left} s");
         std::thread::sleep(Duration::from_secs(left.min(RETRY_S)));
         let left = left.saturating_sub(RETRY_S).to_string();
         let _ = Command::new(program).args(env::args_os().skip(1)).env(WAIT, left).exec();
     }
-    Err(format!("{why}: repair or replace this machine, or pass --elastic.device cpu"))
+    bail!("{why}: repair or replace this machine, or pass --elastic.device cpu")
 }
 
 /// Decides when a node leaves because of its GPU. Schedulers replace only processes that end.
@@ -55,16 +60,16 @@ pub(super) struct DeadGpu {
 }
 
 impl DeadGpu {
-    /// The reason, once the job has excluded `node` for a fault that no later check can end.
+    /// Why `node` should exit, once the job has excluded it for a permanent GPU fault.
     pub(super) fn reason(&mut self, vitals: &Vitals, node: &NodeId) -> Option<String> {
-        let (state, has_leader) =
-            (&vitals.state, matches!(vitals.leader, Leader::Here { .. } | Leader::Elsewhere));
+        let state = &vitals.state;
+        let has_leader = matches!(vitals.leader, Leader::Here { .. } | Leader::Elsewhere);
         let exclusion = state.exclusions().get(node);
         // ECC errors, or a fault that an earlier agent of this machine has seen.
         let is_stored = exclusion.is_some_and(|it| it.cause == Cause::GpuFault);
         self.excluded_since = (is_stored && has_leader && state.stays_out(node))
             .then(|| self.excluded_since.unwrap_or_else(Instant::now));
-        let has_lasted = self.excluded_since.is_some_and(|since| since.elapsed() > INHERITED);
+        let has_lasted = self.excluded_since.is_some_and(|since| since.elapsed() > EXCLUSION_GRACE);
         (actors::unstable::has_dead_gpu() || has_lasted).then_some(exclusion?.reason.clone())
     }
 }
@@ -80,8 +85,9 @@ pub(super) fn assign(
     if !config.uses_gpus() {
         return Ok(Vec::new());
     }
-    let assigned = launch::gpus::assign(nodes, workers, "--standalone")
-        .map_err(|why| cannot_train(args, config, node, (Exit::DoNotRequeue, why)))?;
+    let assigned = launch::gpus::assign(nodes, workers, "--standalone").map_err(|error| {
+        cannot_train(args, config, node, ExitError::new(Exit::DoNotRequeue, error))
+    })?;
     if std::env::var_os(STANDALONE).is_none() {
         let gpus = crate::machine::gpu_count();
         let used = nodes * workers;
@@ -100,9 +106,9 @@ pub(super) fn assign(
         let rdma = is_networked.then(transport::collective::Gpu::rdma_warning).flatten();
         let shared =
             if is_networked || used > 1 { doctor::shared_memory(used).0.err() } else { None };
-        rdma.iter()
-            .chain(&shared)
-            .for_each(|why| console::err(&format!("elastic: warning: {why}")));
+        for warning in rdma.into_iter().chain(shared.map(describe)) {
+            console::err(&format!("elastic: warning: {warning}"));
+        }
     }
     Ok(assigned)
 }

@@ -1,8 +1,9 @@
-//! The commands that add a node and that start it again. A token is printed only if elastic
-//! generated it: output often ends up in logs that others can read.
+//! Builds the join line, which adds a node, and the command that resumes a job. A token is printed
+//! only if elastic generated it: output often ends up in logs that others can read.
 
 use std::{env, fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::OnceLock};
 
+use anyhow::{Context, Result};
 use common::print::quoted;
 use config::Config;
 
@@ -44,7 +45,7 @@ pub(crate) fn shared(args: &RunArgs) -> Vec<String> {
     keys
 }
 
-/// What another node gives, up to where it joins: the same configuration.
+/// The start of the join line: the command and its configuration, without `--join` and `--token`.
 pub(super) fn command(args: &RunArgs, job: &Config) -> String {
     // Fails only for a zero byte, which no argument has.
     let join = |words: &mut dyn Iterator<Item = &str>| shlex::try_join(words).unwrap_or_default();
@@ -81,9 +82,9 @@ pub(super) fn invite(config: &Config, node_folder: &Path, line: &str) -> String 
 }
 
 /// Remembers that the token is the user's, also for later starts without `--token`.
-pub(super) fn mark_given(folder: &Path) -> Result<(), String> {
+pub(super) fn mark_given(folder: &Path) -> Result<()> {
     let path = folder.join(GIVEN);
-    fs::write(&path, "").map_err(|error| format!("cannot write {}: {error}", path.display()))
+    fs::write(&path, "").with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// In doubt the token counts as the user's, which is never printed.
@@ -134,7 +135,7 @@ pub(super) fn keep_resuming(folder: &Path) {
     write_private(&folder.join(RESUME_FILE), &appender::hide_passwords(&resuming()));
 }
 
-/// That command, of the node in `dump` that the job admitted last.
+/// The stored resume command of the node in `dump` that the job admitted last.
 pub(crate) fn latest_resuming(dump: &Path) -> Option<String> {
     let files = report::node_folders(dump).into_iter().map(|node| node.join(RESUME_FILE));
     let latest = files.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())?;

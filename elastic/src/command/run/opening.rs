@@ -1,5 +1,6 @@
-//! The summary that a run opens with.
+//! The summary of model, data, batch and devices that `elastic run` prints at its start.
 
+use anyhow::Result;
 use common::{console, print::quoted};
 use config::Config;
 use job::{mesh::Mesh, model::PRETRAINED, unstable::JobState};
@@ -13,7 +14,8 @@ use crate::{
 /// Describes the job that this node has entered. The node may have left the job's keys out, and
 /// `state` may be an old snapshot, so this says nothing about the job's progress.
 pub(super) fn summary(node: &Restart, state: &JobState) -> String {
-    let (mine, job) = (&node.resolved.config, serde_json::from_str(&state.spec.config));
+    let mine = &node.resolved.config;
+    let job = serde_json::from_str(&state.spec.config);
     let job = job.as_ref().unwrap_or(mine);
     let rows = [
         ("model", Some(model(job))),
@@ -45,7 +47,7 @@ fn model(job: &Config) -> String {
 }
 
 /// The model's parameters, and those that the optimizer updates.
-fn parameters(job: &Config) -> Result<(u64, u64), String> {
+fn parameters(job: &Config) -> Result<(u64, u64)> {
     if job.is_script() {
         return job.script_sizes().map(|sizes| (sizes.parameters, sizes.trained));
     }

@@ -1,4 +1,5 @@
-//! What this node's configuration means for a job that exists (RES-2, DIV-1).
+//! The agent's `Policy` for a stored job (`Previous`): compares this node's configuration with the
+//! job's, and accepts the changes as a `Revision` or refuses them (RES-2, DIV-1).
 
 use std::path::Path;
 
@@ -6,6 +7,8 @@ use actors::{
     agent::restart::{Policy, Previous, Revision},
     unstable::EntryPolicy,
 };
+use anyhow::{Result, bail};
+use common::error::describe;
 use config::{Config, RECONFIGURE, Resolved};
 use job::{Step, failure::FailureKind, state::Phase, unstable::JobState};
 
@@ -19,7 +22,7 @@ use crate::{
     launch::allocation::Size,
 };
 
-/// A script may compute these anew at each start, and it reports the differences that matter.
+/// This key never counts as a change: a script recomputes it, and reports differences itself.
 const FACTS: &str = "job.script_facts";
 
 #[derive(Clone)]
@@ -39,7 +42,7 @@ pub(super) struct Restart {
 }
 
 impl Restart {
-    /// The launcher's nodes, if the job's batch is sized for them.
+    /// Describes the scheduler's allocation, if the job's batch was sized for it.
     pub(super) fn sized_for(&self, state: &JobState) -> Option<String> {
         let (_, size) = self.batch.as_ref().filter(|it| Some(it.0) == state.micro_batches)?;
         let nodes = counted(size.nodes.min(state.spec.max_nodes) as usize, "node");
@@ -52,7 +55,7 @@ impl Restart {
         config.over(job, |key| counts_in_full || origins.contains_key(&key.full_name()))
     }
 
-    /// Names the keys of this node that the job it has entered does not follow.
+    /// Warns of this node's keys that have no effect, because the job has other values.
     pub(super) fn not_applied(&self, state: &JobState) -> Option<String> {
         // A restarted node enters with its snapshot, which may be from before the end.
         let has_last_checkpoint = || {
@@ -67,7 +70,7 @@ impl Restart {
     fn not_applied_to(&self, config: &str, is_finished: impl Fn() -> bool) -> Option<String> {
         let job = serde_json::from_str(config).ok()?;
         let changes = self.wanted(&job).changes(&job);
-        // Once the job has finished, this one only decides the node's exit code and export (DIV-2).
+        // In a finished job, the loss limit only decides the local exit code and export (DIV-2).
         let is_own =
             |key: &str| is_export(key) || key == "training.max_high_loss_steps" && is_finished();
         let changes = changes.iter().filter(|change| !is_own(&change.key) && change.key != FACTS);
@@ -92,7 +95,7 @@ impl Restart {
         })
     }
 
-    /// The settings that may have made other data of the same files, in parentheses.
+    /// Lists, in parentheses, the changed keys that affect how the same files are prepared.
     fn preparation_changes(&self, job: &Config) -> String {
         let Resolved { config, origins, .. } = &self.resolved;
         let matters = |key: &str| match key {
@@ -105,8 +108,85 @@ impl Restart {
         if lines.is_empty() { String::new() } else { format!(" ({})", lines.join(", ")) }
     }
 
+    fn revision(&self, previous: &Previous) -> Result<Revision> {
+        // Check the hold again: this node may have waited for minutes since the last check.
+        if self.hold.is_set_promptly() {
+            bail!("it is on hold");
+        }
+        let mine = &self.resolved.config;
+        let job = match serde_json::from_str(&previous.config) {
+            Ok(job) => job,
+            Err(_) if previous.config_digest == hex::encode(mine.digest()) => mine.clone(),
+            Err(error) => bail!("its configuration cannot be read: {error}"),
+        };
+        let mut wanted = self.wanted(&job);
+        let dataset = self.dataset_change(previous);
+        // Without a checkpoint there is nothing that a change could contradict.
+        if let Some(step) = previous.checkpoint {
+            let checked = match dataset {
+                Some(_) => {
+                    wanted.check_changes(&batch::with_derived_keys(&job, &self.resolved), step.0)
+                }
+                None => wanted.check_changes(&job, step.0),
+            };
+            let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
+            let another = mine.start_another();
+            // Other keys follow from the model and the data, so name these first.
+            if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
+                && new != old
+                && mine.model.revision != job.model.revision
+                && checked.is_err()
+            {
+                bail!("it trains {old}, not {new}: {another}");
+            }
+            if previous.finished.is_some() && dataset.is_some() && !may_change {
+                let further = match checked {
+                    Ok(()) if wanted.last_step() > step => {
+                        ". To train it further, add --job.reconfigure"
+                    }
+                    Ok(()) => {
+                        ". To train it further, raise training.steps and add --job.reconfigure"
+                    }
+                    Err(_) => "",
+                };
+                bail!(
+                    "it finished at step {step}, and training.dataset_path = {:?} is other data or \
+                     is prepared differently{}: {another}{further}",
+                    self.data,
+                    self.preparation_changes(&job)
+                );
+            }
+            checked?;
+            if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
+                bail!("{change}{}: {RECONFIGURE}", self.preparation_changes(&job));
+            }
+            if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
+                && !lifts_stop(&wanted, &job)
+            {
+                let key = if wanted.training.epochs.is_some() { "epochs" } else { "steps" };
+                bail!("it finished at step {step}: raise training.{key} to train with the changes");
+            }
+        }
+        self.check_same_job(previous, &job)?;
+        if let Some(divergence) = previous.divergence.filter(|_| wanted.may_roll_back()) {
+            let from = previous.checkpoint.unwrap_or_default().0;
+            wanted.training.skip_batches.0.push((from, divergence.last.0.saturating_sub(from)));
+        }
+        let changes = wanted.changes(&job).into_iter().filter(|change| change.key != FACTS);
+        let changes = changes.map(|change| {
+            format!("{} changes from {} to {}", change.key, change.theirs, change.mine)
+        });
+        let mut proposal = proposal(&wanted)?;
+        let allocated = self.batch.as_ref().map(|(count, _)| *count);
+        proposal.micro_batches =
+            proposal.micro_batches.or_else(|| kept_micro_batches(mine)).or(allocated);
+        // Keys of this node and of the job may conflict.
+        serde_json::from_str::<Config>(&proposal.config)?;
+        Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
+    }
+
     /// Two experiments may name one checkpoint folder by mistake.
-    fn check_same_job(&self, previous: &Previous, job: &Config) -> Result<(), String> {
+    fn check_same_job(&self, previous: &Previous, job: &Config) -> Result<()> {
         let mine = &self.resolved.config;
         let dump = Path::new(&mine.job.dump_folder);
         let same =
@@ -114,11 +194,11 @@ impl Restart {
         if same || previous.is_member || self.reform {
             return Ok(());
         }
-        Err(format!(
+        bail!(
             "it ran with job.dump_folder = {:?}: add --reform to resume it from here, join it with \
              --join and --token, or choose another checkpoint.folder",
             job.job.dump_folder
-        ))
+        )
     }
 }
 
@@ -141,7 +221,7 @@ impl Policy for Restart {
         let Ok(job) = serde_json::from_str(&previous.config) else { return false };
         let wanted = self.wanted(&job);
         let differs = match previous.finished {
-            // Other keys have nothing left to act on.
+            // In a finished job, only these changes matter.
             Some(step) => {
                 wanted.last_step() != planned_end(&job, step)
                     || lifts_stop(&wanted, &job)
@@ -154,82 +234,7 @@ impl Policy for Restart {
     }
 
     fn revise(&self, previous: &Previous) -> Result<Revision, String> {
-        // This node may have waited for minutes since it last looked.
-        if self.hold.is_set_promptly() {
-            return Err("it is on hold".into());
-        }
-        let mine = &self.resolved.config;
-        let job = match serde_json::from_str(&previous.config) {
-            Ok(job) => job,
-            Err(_) if previous.config_digest == hex::encode(mine.digest()) => mine.clone(),
-            Err(error) => return Err(format!("its configuration cannot be read: {error}")),
-        };
-        let mut wanted = self.wanted(&job);
-        let dataset = self.dataset_change(previous);
-        // Without a checkpoint there is nothing that a change could contradict.
-        if let Some(step) = previous.checkpoint {
-            let checked = match dataset {
-                Some(_) => {
-                    wanted.check_changes(&batch::with_derived_keys(&job, &self.resolved), step.0)
-                }
-                None => wanted.check_changes(&job, step.0),
-            };
-            let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
-            let another = mine.start_another();
-            // Other keys follow from the model and the data, so name these first.
-            if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
-                && new != old
-                && mine.model.revision != job.model.revision
-                && checked.is_err()
-            {
-                return Err(format!("it trains {old}, not {new}: {another}"));
-            }
-            if previous.finished.is_some() && dataset.is_some() && !may_change {
-                let further = match checked {
-                    Ok(()) if wanted.last_step() > step => {
-                        ". To train it further, add --job.reconfigure"
-                    }
-                    Ok(()) => {
-                        ". To train it further, raise training.steps and add --job.reconfigure"
-                    }
-                    Err(_) => "",
-                };
-                return Err(format!(
-                    "it finished at step {step}, and training.dataset_path = {:?} is other data or \
-                     is prepared differently{}: {another}{further}",
-                    self.data,
-                    self.preparation_changes(&job)
-                ));
-            }
-            checked?;
-            if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
-                return Err(format!("{change}{}: {RECONFIGURE}", self.preparation_changes(&job)));
-            }
-            if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
-                && !lifts_stop(&wanted, &job)
-            {
-                let key = if wanted.training.epochs.is_some() { "epochs" } else { "steps" };
-                return Err(format!(
-                    "it finished at step {step}: raise training.{key} to train with the changes"
-                ));
-            }
-        }
-        self.check_same_job(previous, &job)?;
-        if let Some(divergence) = previous.divergence.filter(|_| wanted.may_roll_back()) {
-            let from = previous.checkpoint.unwrap_or_default().0;
-            wanted.training.skip_batches.0.push((from, divergence.last.0.saturating_sub(from)));
-        }
-        let changes = wanted.changes(&job).into_iter().filter(|change| change.key != FACTS);
-        let changes = changes.map(|change| {
-            format!("{} changes from {} to {}", change.key, change.theirs, change.mine)
-        });
-        let mut proposal = proposal(&wanted)?;
-        let allocated = self.batch.as_ref().map(|(count, _)| *count);
-        proposal.micro_batches =
-            proposal.micro_batches.or_else(|| kept_micro_batches(mine)).or(allocated);
-        // Keys of this node and of the job may conflict.
-        serde_json::from_str::<Config>(&proposal.config).map_err(|error| error.to_string())?;
-        Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
+        self.revision(previous).map_err(describe)
     }
 
     fn retries(&self, job: &job::state::JobState) -> bool {

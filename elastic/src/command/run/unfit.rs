@@ -1,10 +1,11 @@
-//! Whether a node that cannot start takes the job with it: schedulers end a job on exit codes 2
-//! and 3.
+//! Chooses the exit code of a node that cannot start. Schedulers end the whole job on codes 2 and
+//! 3, so a problem of one machine gets `NodeUnfit` or `Left` instead.
 
 use actors::{
     agent::{Error as AgentError, restart},
     control_group::{self, StoreError},
 };
+use common::error::describe;
 use config::Config;
 use job::NodeId;
 use nix::libc;
@@ -12,7 +13,7 @@ use nix::libc;
 use super::summary;
 use crate::{
     cli::RunArgs,
-    command::{Status, fail},
+    command::{ExitError, Status, fail},
     console,
     exit::Exit,
     launch::STANDALONE,
@@ -34,7 +35,7 @@ pub(super) fn exit_of(config: &Config, error: &AgentError) -> Status {
     let store = match error {
         AgentError::File { error, .. } => return exit_of_write(config, error),
         AgentError::Group(control_group::Error::Store(error)) => error,
-        // This error has only a text, so the folder is asked for the cause.
+        // This error has only a text, so open the folder again to find the cause.
         AgentError::Checkpoints(_) => {
             return match dcp::Folder::open(&config.checkpoint_folder()) {
                 Err(dcp::folder::Error::NotWritable { source, .. }) => {
@@ -78,11 +79,12 @@ pub(super) fn cannot_train(
     args: &RunArgs,
     config: &Config,
     node: &NodeId,
-    (exit, why): (Exit, String),
+    ExitError { exit, error }: ExitError,
 ) -> Exit {
-    let exit = fail(exit, &why);
+    let reason = describe(error);
+    let exit = fail(exit, &reason);
     let Some(path) = &args.summary else { return exit };
-    match summary::write(path, node, &Err(why), config, std::time::Duration::ZERO) {
+    match summary::write(path, node, &Err(reason), config, std::time::Duration::ZERO) {
         Ok(()) => exit,
         Err(why) => fail(exit, &why),
     }

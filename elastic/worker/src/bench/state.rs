@@ -1,7 +1,8 @@
-//! `elastic bench state`: the time until a replicated job has its state, and until a new rank has it.
+//! `elastic bench state`: how long a replicated job takes to start, and a new rank to join it.
 
 use std::{path::PathBuf, time::Instant};
 
+use anyhow::Result;
 use clap::Args;
 use common::scratch::Scratch;
 use serde::Serialize;
@@ -37,7 +38,7 @@ struct Row {
     peak_bytes: u64,
 }
 
-/// No step is taken.
+/// This benchmark takes no step, so only the keys that shape the state matter.
 const USES: Uses = &["model. lora. !lora.merge quantize. optimizer.name optimizer.param_groups \
     parallelism. !parallelism.fsdp_ training.dataset_path training.seq_len training.seed \
     training.local_batch_size training.global_batch_size training.mixed_precision_param \
@@ -73,11 +74,9 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
 }
 
 /// The seconds from spawning a group until it could step, and its peak memory.
-fn start(
-    name: &str,
-    spawn: impl FnOnce() -> Result<Group, String>,
-) -> Result<(&str, f64, u64), String> {
-    let (began, mut group) = (Instant::now(), spawn()?);
+fn start(name: &str, spawn: impl FnOnce() -> Result<Group>) -> Result<(&str, f64, u64)> {
+    let began = Instant::now();
+    let mut group = spawn()?;
     group.steps(0)?;
     Ok((name, began.elapsed().as_secs_f64(), group.peak_memory()))
 }

@@ -1,7 +1,8 @@
-//! A notice as a file that some other program creates.
+//! `preemption_notice = "file:PATH"`: another program creates the file, with an optional deadline.
 
 use std::{io, path::Path, time::Duration};
 
+use anyhow::{Context, Result};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::io::AsyncReadExt;
 
@@ -10,13 +11,13 @@ use super::{Notice, time_until};
 const MAX_BYTES: u64 = 256;
 
 /// The file's existence is the notice, so contents that cannot be parsed only cost the deadline.
-pub(super) async fn poll(path: &Path) -> Result<Option<Notice>, String> {
+pub(super) async fn poll(path: &Path) -> Result<Option<Notice>> {
     let mut bytes = Vec::new();
     let read =
         async { tokio::fs::File::open(path).await?.take(MAX_BYTES).read_to_end(&mut bytes).await };
     match read.await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|error| format!("{}: {error}", path.display()))?,
+        read => read.with_context(|| path.display().to_string())?,
     };
     let text = String::from_utf8_lossy(&bytes);
     let text = text.trim_start_matches('\u{feff}').trim();
@@ -30,7 +31,7 @@ pub(super) async fn poll(path: &Path) -> Result<Option<Notice>, String> {
 
 fn time_left(text: &str) -> Option<Duration> {
     match text.parse() {
-        // Seconds count from each poll, so a larger number would never come close.
+        // The seconds count anew at each poll, so a notice beyond `HORIZON` would never fire.
         Ok(seconds) => Some(Duration::try_from_secs_f64(seconds).ok()?.min(super::HORIZON)),
         Err(_) => OffsetDateTime::parse(text, &Rfc3339).ok().map(time_until),
     }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use actors::agent::Options;
+use anyhow::{Context, Result, anyhow};
 use job::NodeId;
 use tempfile::{NamedTempFile, TempDir};
 use uuid::Uuid;
@@ -38,15 +39,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(mut args: TorchrunArgs, rendezvous: &Rendezvous) -> Result<Self, String> {
+    pub(super) fn new(mut args: TorchrunArgs, rendezvous: &Rendezvous) -> Result<Self> {
         let endpoint = &rendezvous.endpoint;
         let default = Path::new("outputs/torchrun").join(file_name(&args.rdzv_id));
         let temporary = (endpoint.is_none() && args.dump_folder.is_none()).then(TempDir::new);
-        let temporary = temporary.transpose().map_err(|error| format!("TMPDIR: {error}"))?;
+        let temporary = temporary.transpose().context("TMPDIR")?;
         let lasting = args.dump_folder.clone().unwrap_or(default);
         let home = temporary.as_ref().map_or(lasting.as_path(), TempDir::path);
         let unusable =
-            |error: io::Error| format!("cannot use {}: {error}: set --dump-folder", home.display());
+            |error: io::Error| anyhow!("cannot use {}: {error}: set --dump-folder", home.display());
         let host = host_name()?;
         fs::create_dir_all(home).map_err(unusable)?;
         let dump = match endpoint.as_ref().filter(|_| args.dump_folder.is_none()) {
@@ -65,12 +66,14 @@ impl Node {
         let loopback = first.trim_matches(['[', ']']).parse().ok().filter(IpAddr::is_loopback);
         args.local_addr = args.local_addr.or(loopback.map(|ip| ip.to_string()));
         let ip = match &args.local_addr {
-            Some(name) => resolve(name).ok_or(format!("--local-addr {name} does not resolve"))?,
+            Some(name) => {
+                resolve(name).with_context(|| format!("--local-addr {name} does not resolve"))?
+            }
             None if first.starts_with('[') => IpAddr::from([0_u16; 8]),
             None => IpAddr::from([0_u8; 4]),
         };
         let address = master.map(str::to_owned).or(args.local_addr.clone());
-        // Part of the job's identity, so that a job refuses the nodes of another.
+        // The seed is part of a job's identity, so this makes it refuse another job's nodes.
         let identity = crc32c::crc32c(format!("{}:{port}", args.rdzv_id).as_bytes());
 
         let mut overrides = vec![
@@ -99,20 +102,21 @@ impl Node {
             nodes: Some(args.nnodes),
             join: vec![format!("{first}:{port}")],
             listen: Some(SocketAddr::new(ip, if index == 0 { port } else { 0 }).to_string()),
-            node_id: Some(NodeId::new(&name).map_err(|error| error.to_string())?),
+            node_id: Some(NodeId::new(&name)?),
             token: Some(token),
             overrides,
             ..RunArgs::default()
         };
-        let resolved = run.load().map_err(|error| error.to_string())?;
+        let resolved = run.load()?;
         let preemption = preemption::Source::new(&resolved.config)?;
         let (mut options, _) = options(&run, &resolved)?;
         if endpoint.is_none() {
-            (options.founds, options.join) = (true, Vec::new());
+            options.founds = true;
+            options.join.clear();
         }
         options.difference = |_, _| OTHER_JOB.into();
         if let Some(join) = rendezvous.join {
-            // A node gives up after six of these.
+            // A node gives up after six join timeouts, which must outlast the user's limit.
             options.timeouts.join = options.timeouts.join.max(join / 5);
         }
         if endpoint.is_none() && rendezvous.store.is_none() && args.rdzv_id == "none" {
@@ -138,7 +142,7 @@ impl Node {
             rendezvous: rendezvous.clone(),
             args,
         };
-        let json = serde_json::to_string(&launch).map_err(|error| error.to_string())?;
+        let json = serde_json::to_string(&launch)?;
         options.worker_environment =
             vec![script::share_console()?, (supervisor::ARGUMENTS.into(), json)];
         Ok(Self { options, folder, preemption, _name_lock: lock, _temporary: temporary })
@@ -169,7 +173,7 @@ fn resolve(host: &str) -> Option<IpAddr> {
     Some((host, 0).to_socket_addrs().ok()?.next()?.ip())
 }
 
-/// Nodes on one machine are HOST, HOST-1, and so on.
+/// Locks the first free name of HOST, HOST-1, and so on. Returns its index, the name and the lock.
 fn claim_name(dump: &Path, host: &NodeId) -> io::Result<(u32, String, File)> {
     fs::create_dir_all(dump)?;
     let mut index = 0;
@@ -184,7 +188,7 @@ fn claim_name(dump: &Path, host: &NodeId) -> io::Result<(u32, String, File)> {
     }
 }
 
-/// The text of the first node that arrives. The file is readable by its user only.
+/// Writes `text` to a private file, unless another node was first. Returns the file's content.
 fn first_written(folder: &Path, name: &str, text: &str) -> io::Result<String> {
     let (path, mut draft) = (folder.join(name), NamedTempFile::new_in(folder)?);
     draft.write_all(text.as_bytes())?;

@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, Result};
+
 use crate::console;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -14,7 +16,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// A destination. It may block.
 pub(super) trait Sink: Send + 'static {
     type Item: Send + 'static;
-    /// The destination and its items, in warnings.
+    /// What warnings call the destination and its items, such as `("MLflow", "points")`.
     const NAMES: (&'static str, &'static str);
     /// With more items waiting, the oldest is dropped.
     const CAPACITY: usize;
@@ -99,7 +101,7 @@ impl Status {
 
 /// The producer's end.
 pub(super) struct Outbox<S: Sink> {
-    /// Locked only while the flags are.
+    /// Lock `status.flags` before this.
     items: Arc<Mutex<VecDeque<S::Item>>>,
     status: Arc<Status>,
 }
@@ -112,7 +114,7 @@ pub(super) struct Closer {
 }
 
 impl<S: Sink> Outbox<S> {
-    pub(super) fn start(sink: S) -> Result<Self, String> {
+    pub(super) fn start(sink: S) -> Result<Self> {
         let items = Arc::default();
         let theirs = Arc::clone(&items);
         let run = move |status: &Arc<Status>| {
@@ -121,7 +123,7 @@ impl<S: Sink> Outbox<S> {
         Ok(Self { items, status: Closer::spawn(S::NAMES, run)?.status })
     }
 
-    /// Never waits for the sink.
+    /// Queues `item` without waiting. If the queue is full, it drops the oldest item.
     pub(super) fn push(&self, item: S::Item) {
         let mut flags = lock(&self.status.flags);
         if flags.stage > Stage::Open {
@@ -130,11 +132,12 @@ impl<S: Sink> Outbox<S> {
         let mut items = lock(&self.items);
         items.push_back(item);
         let is_full = items.len() > S::CAPACITY && items.pop_front().is_some();
-        let is_news = is_full && !std::mem::replace(&mut flags.overflows, true);
-        (flags.waiting, flags.dropped) = (items.len(), flags.dropped + u64::from(is_full));
+        let is_first_overflow = is_full && !std::mem::replace(&mut flags.overflows, true);
+        flags.waiting = items.len();
+        flags.dropped += u64::from(is_full);
         drop((items, flags));
         self.status.changed.notify_all();
-        if is_news {
+        if is_first_overflow {
             let (name, items) = S::NAMES;
             warn(&format!("{name} is {} {items} behind: the oldest are dropped", S::CAPACITY));
         }
@@ -204,16 +207,15 @@ impl Closer {
     pub(super) fn spawn(
         names: (&'static str, &'static str),
         run: impl FnOnce(&Arc<Status>) + Send + 'static,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let status = Arc::<Status>::default();
         let theirs = Arc::clone(&status);
         let thread = std::thread::Builder::new().name("outbox".into()).spawn(move || {
             run(&theirs);
             theirs.advance(Stage::Done);
         });
-        thread
-            .map(|_| Self { names, status })
-            .map_err(|error| format!("cannot start a thread: {error}"))
+        thread.context("cannot start a thread")?;
+        Ok(Self { names, status })
     }
 
     /// Lets the thread end once it has delivered what is queued.
@@ -233,10 +235,8 @@ impl Closer {
         let lost = flags.dropped + (flags.waiting + flags.in_flight) as u64;
         drop(flags);
         if lost > 0 {
-            warn(&format!(
-                "{}: {} that failed or were dropped: {lost}",
-                self.names.0, self.names.1
-            ));
+            let (name, items) = self.names;
+            warn(&format!("{name}: {items} that failed or were dropped: {lost}"));
         }
     }
 }

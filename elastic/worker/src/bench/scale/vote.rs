@@ -1,10 +1,10 @@
-//! The vote of a step: the exchange of the gradient norm's sums, the relay, the ballots, and the verdict.
+//! Measures a step's vote: ranks exchange partial sums of the gradient norm, and all-gather their
+//! ballots. In a large step, a [`Relay`] first counts the ballots in parts (legs), each on one
+//! rank. A [`Rehearsal`] does one rank's work in a collective, without a network.
 
-use std::{
-    error::Error,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use engine::unstable::bench;
 use job::{
     Step, codec,
@@ -19,18 +19,14 @@ use transport::collective::Rehearsal;
 
 use super::{Cost, Scale};
 
-/// Forwarding is uneven, so the cost is the largest of so many ranks. The first counts a leg.
+/// Ranks forward unequal amounts, so the cost is the maximum over a sample. Rank 0 counts a leg.
 const SAMPLED_RANKS: usize = 4;
 const STEP: Step = Step(1000);
 
-/// The messages of one rank that are not empty, each with the other rank.
+/// The non-empty messages that one rank sends, each with its receiver.
 type Messages = Vec<(usize, Vec<u8>)>;
 
-pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
-    vote(scale).map_err(|error| error.to_string())
-}
-
-fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
+pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let (engine, mesh) = (scale.engine()?, scale.mesh);
     let (blocks, size) = (engine.layout().blocks(), mesh.ranks() as usize);
     // Each block adds 1 to the square of the norm.
@@ -57,7 +53,7 @@ fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
                 let send = |at: usize| relay.message(leg, at, &ballots[at], counts[at].take());
                 let (messages, began) = (Vec::from_iter((0..size).map(send)), Instant::now());
                 counts[counter] = Some(relay.count(&messages)?);
-                // All ranks wait for it.
+                // All ranks wait for this count.
                 counting += began.elapsed();
                 exchanges.push(messages.into_iter().map(|sent| vec![(counter, sent)]).collect());
             }
@@ -83,7 +79,7 @@ fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
         let (time, all) = (began.elapsed() + counting, || before.iter().chain([&vote]));
         let expected = f64::from(blocks).sqrt() * f64::from(verdict.scale(1.0).unwrap_or(0.0));
         if verdict.grad_norm.to_bits() != expected.to_bits() {
-            return Err(format!("the norm is {} instead of {expected}", verdict.grad_norm).into());
+            bail!("the norm is {} instead of {expected}", verdict.grad_norm);
         }
         cost.time = cost.time.max(Some(all().fold(time, |time, of| time + of.time)));
         cost.bytes = cost.bytes.max(Some(all().map(|of| of.bytes as u64).sum()));
@@ -92,8 +88,8 @@ fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
     Ok(cost)
 }
 
-/// Each rank's ballot on the micro-batches that it is dealt, without norms.
-fn ballots(scale: &Scale) -> Result<Vec<Ballot>, String> {
+/// Each rank's ballot for its own micro-batches, without norms.
+fn ballots(scale: &Scale) -> Result<Vec<Ballot>> {
     let (mesh, total) = (scale.mesh, scale.config.cost(scale.mesh)?.micro_batches);
     let (teams, rounds, shares) =
         (scale.teams(), scale.rounds()?, Shares::even(total, mesh.degree()));
