@@ -7,8 +7,6 @@ use job::timeouts::Timeouts;
 
 /// The timeouts are halved after this many failure budgets without a false alarm.
 const CALM_BUDGETS: u32 = 25;
-/// Log lines show this target, and users may filter by it.
-const LOG_TARGET: &str = "actors::agent::core::patience";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TimeoutScale {
@@ -42,7 +40,7 @@ impl TimeoutScale {
     fn log(&self, base: &Timeouts, change: &str) {
         let timeout_factor = 1_u32 << self.doublings;
         let suspect = self.stretch(base).suspect;
-        tracing::info!(target: LOG_TARGET, timeout_factor, ?suspect, "timeouts are {change}");
+        tracing::info!(timeout_factor, ?suspect, "timeouts are {change}");
     }
 
     /// Only the timeouts that accuse others stretch. Leases do not.
