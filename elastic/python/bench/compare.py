@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 TRAIN = Path(__file__).absolute().with_name("workload.py")
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
@@ -51,6 +52,12 @@ while os.getppid() == parent:
 """
 
 
+class Stamp(NamedTuple):
+    time: float
+    # workload.py prints its peak RSS in MiB, and the scripts above print the world size.
+    value: float
+
+
 class Run(ExitStack):
     """Processes in a temporary folder, and the `@ TIME VALUE` lines that they print."""
 
@@ -67,11 +74,11 @@ class Run(ExitStack):
         self.callback(child.kill)
         return child
 
-    def stamps(self, count: int, timeout: float = 300) -> list[list[float]]:
+    def stamps(self, count: int, timeout: float = 300) -> list[Stamp]:
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
             lines = [line.split() for line in self.log.read_text().split("\n")[:-1]]
-            found = [[float(word) for word in line[1:]] for line in lines if line[:1] == ["@"]]
+            found = [Stamp(*map(float, line[1:])) for line in lines if line[:1] == ["@"]]
             if len(found) >= count:
                 return found
             time.sleep(0.1)
@@ -88,9 +95,9 @@ class Figures:
         print(f"{name}: {value:.2f}", file=sys.stderr)
         self.values.setdefault(name, []).append(value)
 
-    def add_steps(self, name: str, stamps: list[list[float]]) -> None:
+    def add_steps(self, name: str, stamps: list[Stamp]) -> None:
         self.add(f"{name}: step, ms", median(gaps(stamps)))
-        self.add(f"{name}: peak RSS, MiB", stamps[-1][1])
+        self.add(f"{name}: peak RSS, MiB", stamps[-1].value)
 
     def show(self) -> None:
         print(f"{'median':>10}{'min':>10}{'max':>10}  runs")
@@ -99,8 +106,8 @@ class Figures:
             print(f"{cells}{len(values):6}  {name}")
 
 
-def gaps(stamps: list[list[float]]) -> list[float]:
-    return [1000 * (after[0] - before[0]) for before, after in pairwise(stamps)]
+def gaps(stamps: list[Stamp]) -> list[float]:
+    return [1000 * (after.time - before.time) for before, after in pairwise(stamps)]
 
 
 def free_port() -> int:
@@ -108,7 +115,7 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def pytorch(mode: str, ranks: int, width: int, count: int) -> list[list[float]]:
+def pytorch(mode: str, ranks: int, width: int, count: int) -> list[Stamp]:
     with Run() as run:
         flags = ["--standalone", f"--nproc-per-node={ranks}"]
         run.start(*TORCHRUN, *flags, TRAIN, mode, ranks, width, count).wait()
@@ -116,7 +123,7 @@ def pytorch(mode: str, ranks: int, width: int, count: int) -> list[list[float]]:
 
 
 def fit(
-    figures: Figures, elastic: str, mode: str, copies: bool, ranks: int, width: int, count: int
+    figures: Figures, elastic: str, mode: str, ranks: int, width: int, count: int, copies: bool
 ) -> None:
     name = mode if mode == "fit" else f"sharded fit {'with' if copies else 'without'} peer copies"
     with Run() as run:
@@ -127,7 +134,8 @@ def fit(
         run.start(elastic, "run", *flags, TRAIN, "--", mode, ranks, width, 10**9)
         pids: dict[int, int] = {}
         while ranks - 1 not in pids:
-            seen = len(run.stamps(len(run.stamps(1)) + 5))
+            so_far = len(run.stamps(1))
+            seen = len(run.stamps(so_far + 5))
             status = subprocess.check_output([elastic, "status", "--json"], cwd=run.folder)
             pids = {worker["rank"]: worker["pid"] for worker in json.loads(status)["workers"]}
         before = run.stamps(seen + count)
@@ -142,12 +150,12 @@ def fit(
 def steps(figures: Figures, elastic: str, buckets: list[int], size: tuple[int, int, int]) -> None:
     """`size` is the ranks, the width and the number of steps."""
     figures.add_steps("DDP", pytorch("ddp", *size))
-    fit(figures, elastic, "fit", True, *size)
+    fit(figures, elastic, "fit", *size, copies=True)
     for mib in buckets:
         figures.add_steps(f"DDP, tuned, buckets of {mib} MiB", pytorch(f"ddp:{mib}", *size))
     figures.add_steps("FSDP2", pytorch("fsdp2", *size))
     for copies in (False, True):
-        fit(figures, elastic, "shard", copies, *size)
+        fit(figures, elastic, "shard", *size, copies=copies)
     figures.add_steps("FSDP2, unsharded within a step", pytorch("unsharded", *size))
     figures.add_steps("FSDP2, unsharded, as one unit", pytorch("one-unit", *size))
 
@@ -173,7 +181,7 @@ def launch(command: list[str]) -> float:
     with Run() as run:
         began = time.monotonic()
         run.start(*command, "--no-python", sys.executable, "-Sc", STAMP)
-        return run.stamps(1)[0][0] - began
+        return run.stamps(1)[0].time - began
 
 
 def restart(command: list[str], own_store: bool, victim: str, timeout: float) -> float:
@@ -201,7 +209,7 @@ def restart(command: list[str], own_store: bool, victim: str, timeout: float) ->
         began = time.monotonic()
         (first if victim == "first" else last).kill()
         try:
-            return run.stamps(seen + 2, timeout)[-1][0] - began
+            return run.stamps(seen + 2, timeout)[-1].time - began
         except TimeoutError:
             return math.inf
 
@@ -221,7 +229,8 @@ if __name__ == "__main__":
     args = parser.parse_args()
     os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
     program = os.path.abspath(args.elastic)
-    gradient_mib = 32 * args.width * (args.width + 1) / 2**20
+    # The workload has 8 linear layers of 4-byte parameters.
+    gradient_mib = 8 * 4 * args.width * (args.width + 1) / 2**20
     print(f"{args.ranks} ranks; one gradient has {gradient_mib:.0f} MiB")
     figures = Figures()
     for _ in range(args.runs):

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from compare import TORCHRUN, TRAIN, Figures, Run
+from compare import TORCHRUN, TRAIN, Figures, Run, Stamp
 
 SPACES = [f"elastic-bench-{os.getpid()}-{host}" for host in (1, 2)]
 FIRST = "10.78.0.1"
@@ -39,7 +39,7 @@ def link(mbit: int) -> Iterator[None]:
             shell(f"ip netns del {space} || true")
 
 
-def measure(commands: list[list[object]], steps: int) -> list[list[float]]:
+def measure(commands: list[list[object]], steps: int) -> list[Stamp]:
     with Run() as run:
         nodes = zip(SPACES, commands, strict=True)
         children = [run.start("ip", "netns", "exec", space, *command) for space, command in nodes]
@@ -49,10 +49,10 @@ def measure(commands: list[list[object]], steps: int) -> list[list[float]]:
     return stamps
 
 
-def ours(elastic: str, size: int, workload: list[int]) -> list[list[object]]:
+def ours(elastic: str, round_size: int, workload: list[int]) -> list[list[object]]:
     flags = ["--min-nodes=2", f"--join={FIRST}:29400", "--token=a-token-for-this-benchmark"]
     flags += ["--checkpoint.enable=false", "--elastic.tensor_transport=tcp"]
-    flags.append(f"--parallelism.fsdp_max_micro_batches={size}")
+    flags.append(f"--parallelism.fsdp_max_micro_batches={round_size}")
     own = [[f"--node-id=h{host}", f"--listen=10.78.0.{host}:29400"] for host in (1, 2)]
     return [[elastic, "run", *flags, *node, TRAIN, "--", "shard", *workload] for node in own]
 
@@ -73,7 +73,8 @@ if __name__ == "__main__":
     args = parser.parse_args()
     os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="", GLOO_SOCKET_IFNAME="eth0")
     program = os.path.abspath(args.elastic)
-    workload = [2, args.width, args.steps, args.micro_batches]
+    ranks = len(SPACES)
+    workload = [ranks, args.width, args.steps, args.micro_batches]
     sides = {
         "rounds": ours(program, args.micro_batches, workload),
         "FSDP2": pytorch("fsdp2", workload),

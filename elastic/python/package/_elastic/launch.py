@@ -13,7 +13,7 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
@@ -111,12 +111,7 @@ class Launch:
     def local_files(self) -> list[str]:
         """Of the modules beside the script, or in folders below it, that it has imported."""
         root = os.path.join(os.path.dirname(os.path.realpath(self.path)), "")
-        paths = (
-            object.__getattribute__(module, "__dict__").get("__file__")
-            for name, module in list(sys.modules.items())
-            if isinstance(module, ModuleType)
-            and name.partition(".")[0] not in ("__main__", "elastic", "_elastic")
-        )
+        paths = (names.get("__file__") for names in imported_namespaces())
         installed = (sys.prefix + os.sep, sys.base_prefix + os.sep)
         return sorted(
             path
@@ -142,9 +137,8 @@ class Launch:
 
     def line_of(self, frame: FrameType) -> int:
         """The line of the script that leads to this frame."""
-        lines = (
-            line for at, line in traceback.walk_stack(frame) if at.f_code.co_filename == self.path
-        )
+        stack = traceback.walk_stack(frame)
+        lines = (line for at, line in stack if at.f_code.co_filename == self.path)
         return next(lines, 1)
 
 
@@ -286,3 +280,11 @@ def conclude(launch: Launch, failure: str | None) -> None:
     os.dup2(launch.log, 2)
     launch.failure = failure
     launch.worker.serve(launch.replica)
+
+
+def imported_namespaces() -> Iterator[dict[str, Any]]:
+    """The globals of each module but the script's and elastic's, without loading a lazy module."""
+    for name, module in list(sys.modules.items()):
+        is_other = name.partition(".")[0] not in ("__main__", "elastic", "_elastic")
+        if is_other and isinstance(module, ModuleType):
+            yield object.__getattribute__(module, "__dict__")

@@ -3,9 +3,7 @@
 import re
 import sys
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from types import ModuleType
 
 from _elastic import launch
 from _elastic.imports import when_imported
@@ -46,17 +44,11 @@ def mentions_elastic(run: launch.Launch) -> bool:
     for path in (*run.local_files(), *(f"{stem}{end}" for stem in later for end in ends)):
         with suppress(OSError):
             sources.append(Path(path).read_bytes())
-    libraries = (
-        module
-        for name, module in list(sys.modules.items())
-        if name.partition(".")[0] not in ("__main__", "elastic", "_elastic")
-    )
-    imports_it = partial(refers_to, sys.modules.get("elastic"))
-    return any(map(CALLS_ELASTIC.search, sources)) or any(map(imports_it, libraries))
+    return any(map(CALLS_ELASTIC.search, sources)) or is_imported_by_module()
 
 
-def refers_to(package: ModuleType | None, module: object) -> bool:
-    if package is None or not isinstance(module, ModuleType):
+def is_imported_by_module() -> bool:
+    if (package := sys.modules.get("elastic")) is None:
         return False
     own = {id(package), *(id(getattr(package, name)) for name in ("fit", "steps", "hf"))}
-    return not own.isdisjoint(map(id, object.__getattribute__(module, "__dict__").values()))
+    return any(own.intersection(map(id, names.values())) for names in launch.imported_namespaces())

@@ -61,9 +61,8 @@ def steps(
     for name in options:
         if "validation" in name or name.startswith("on_"):
             raise TypeError(f"steps has no argument {name}: do that in the body of the loop")
-    return Steps(
-        [Job(model, optimizer, data, loss, **options)], step_zero, site_of(sys._getframe(1))
-    )
+    site = site_of(sys._getframe(1))
+    return Steps([Job(model, optimizer, data, loss, **options)], step_zero, site)
 
 
 @dataclass(frozen=True)
@@ -199,7 +198,7 @@ class Stepping:
     def run(self, job: Job, step_zero: bool) -> Generator[Step, None, None]:
         script, keys = job.build()
         self.loop = loop = script.add_loop()
-        script.tracker.reports.body = "in the body of the loop"
+        script.tracker.reports.where_to_change = "in the body of the loop"
         script.tracker.add_variables(consumer())
         with closing(train(script, keys)) as turns:
             for turn in turns:

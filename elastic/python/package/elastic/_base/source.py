@@ -68,7 +68,7 @@ def statements(node: ast.AST) -> Iterator[ast.stmt]:
             yield from child.body
 
 
-def spans(node: ast.stmt, line: int) -> bool:
+def spans(node: ast.stmt | ast.expr, line: int) -> bool:
     return node.lineno <= line <= (node.end_lineno or node.lineno)
 
 

@@ -70,9 +70,7 @@ def sample(tensors: Iterable[torch.Tensor]) -> bytes:
     for tensor in tensors:
         if type(tensor.data) is torch.Tensor and tensor.layout == torch.strided:
             values = tensor.data.reshape(-1)[:SAMPLED]
-            values = torch.empty(len(values), dtype=values.dtype, device=values.device).copy_(
-                values
-            )
-            by_device.setdefault(tensor.device, []).append(values.view(torch.uint8))
+            copy = torch.empty(len(values), dtype=values.dtype, device=values.device).copy_(values)
+            by_device.setdefault(tensor.device, []).append(copy.view(torch.uint8))
     by_device.pop(torch.device("meta"), None)
     return b"".join(torch.cat(parts).cpu().numpy().tobytes() for parts in by_device.values())

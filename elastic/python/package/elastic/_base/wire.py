@@ -19,9 +19,8 @@ class Encoder(pickle.Pickler):
     def persistent_id(self, value: Any) -> object:
         if type(value) in PLAIN:
             return None
-        if self.is_exact and (
-            isinstance(value, Mapping | tuple) or getattr(value, "is_cuda", False)
-        ):
+        is_container = isinstance(value, Mapping | tuple)
+        if self.is_exact and (is_container or getattr(value, "is_cuda", False)):
             raise TypeError(
                 f"step.state cannot restore this {type(value).__name__} as it is: use plain dicts "
                 "and tuples, and tensors on the CPU"

@@ -138,9 +138,8 @@ class Batches:
         keys = [(step, index, tuple(samples)) for step, index, samples in upcoming if samples]
         for key in self.loading.keys() - set(keys):
             self.loading.pop(key).cancel()
-        self.upcoming = deque(
-            key for key in keys if key not in self.loading and key not in self.held
-        )
+        missing = (key for key in keys if key not in self.loading and key not in self.held)
+        self.upcoming = deque(missing)
         self.refill()
 
     def bypass_workers(self) -> None:

@@ -1,6 +1,7 @@
 """Micro-batches in the order of the script's own data loader."""
 
 from array import array
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -11,6 +12,17 @@ from .batches import Batches, Order, loading
 
 # Their order follows from the epoch alone, so it is the stock loop's.
 STOCK_ORDER = ("SeedableRandomSampler", "SequentialSampler")
+
+
+@dataclass
+class Listing:
+    """An epoch's sample indices, and where each batch starts. The last start is the end."""
+
+    indices: "array[int]"
+    starts: "array[int]"
+
+    def batch(self, number: int) -> list[int]:
+        return self.indices[self.starts[number] : self.starts[number + 1]].tolist()
 
 
 def is_indexed(loader: Any) -> bool:
@@ -34,13 +46,12 @@ def seed_sampler(loader: Any, *purpose: object) -> None:
 
 
 @loading()
-def list_batches(loader: Any) -> tuple["array[int]", "array[int]"]:
-    """All indices, and where each batch starts, followed by their count."""
-    indices, starts = array("q"), array("q", [0])
+def list_batches(loader: Any) -> Listing:
+    listing = Listing(array("q"), array("q", [0]))
     for batch in loader.batch_sampler:
-        indices.extend(iter(batch))
-        starts.append(len(indices))
-    return indices, starts
+        listing.indices.extend(iter(batch))
+        listing.starts.append(len(listing.indices))
+    return listing
 
 
 class Sampled(Batches):
@@ -75,16 +86,16 @@ class Sampled(Batches):
             return
         if hasattr(self.loader, "set_epoch"):
             self.loader.set_epoch(epoch)
-        self.indices, self.starts = self.list_epoch(epoch)
+        self.listing = self.list_epoch(epoch)
         # A sampler's `len()` may be an estimate. The stock trainer drops the batches beyond it.
-        self.given = min(len(self.starts) - 1, self.batches)
+        self.given = min(len(self.listing.starts) - 1, self.batches)
         if not self.given:
             name = type(sampler_of(self.loader)).__name__
             raise ValueError(f"{name} gives no batch in epoch {epoch}")
         self.epoch = epoch
         self.shared_epoch.fill_(epoch)
 
-    def list_epoch(self, epoch: int) -> tuple["array[int]", "array[int]"]:
+    def list_epoch(self, epoch: int) -> Listing:
         seed_sampler(self.loader, epoch)
         return list_batches(self.loader)
 
@@ -104,9 +115,9 @@ class Sampled(Batches):
 
     def check(self) -> None:
         self.set_epoch(0)
-        first, self.epoch = self.indices, None
+        first, self.epoch = self.listing.indices, None
         self.set_epoch(0)
-        if first != self.indices:
+        if first != self.listing.indices:
             raise ValueError(
                 f"{type(sampler_of(self.loader)).__name__} gives two orders for one epoch, so "
                 "ranks would disagree: use the global generator, or seed its own in set_epoch"
@@ -117,9 +128,7 @@ class Sampled(Batches):
         epoch, step = divmod(batch + self.skipped, self.steps)
         self.set_epoch(epoch)
         at = (step + later) * self.micro_batches + index
-        return (
-            self.indices[self.starts[at] : self.starts[at + 1]].tolist() if at < self.given else []
-        )
+        return self.listing.batch(at) if at < self.given else []
 
     @loading()
     def load(self, step: int, index: int, samples: tuple[int, ...]) -> tuple[Any, Any]:

@@ -279,7 +279,5 @@ class Streams:
                 f"but now has {self.layout()}: its positions do not carry over"
             )
         saved = state_dict["positions"]
-        self.move(
-            state_dict["epoch"],
-            [Position(n, ended, bytes.fromhex(state)) for n, ended, state in saved],
-        )
+        positions = [Position(n, ended, bytes.fromhex(state)) for n, ended, state in saved]
+        self.move(state_dict["epoch"], positions)

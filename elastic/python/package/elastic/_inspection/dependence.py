@@ -143,9 +143,8 @@ class Tape:
         autocast = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
         # The script may change a list of tensors later.
         arguments = tree_map_only(Tensor, lambda tensor: tensor, (args, kwargs))
-        self.entries.append(
-            Operation(function, arguments, results, torch.is_grad_enabled(), autocast)
-        )
+        operation = Operation(function, arguments, results, torch.is_grad_enabled(), autocast)
+        self.entries.append(operation)
         for tensor in results:
             self.mark(tensor, sites[0])
 

@@ -155,9 +155,8 @@ def is_generator(frame: FrameType) -> bool:
 def consumer() -> FrameType:
     """The frame whose loop takes the items, through any iterators that wrap this one."""
     frame = sys._getframe(1)
-    while frame.f_back and (
-        is_generator(frame) or frame.f_code.co_name in ("__init__", "__iter__", "__next__")
-    ):
+    iterator_methods = ("__init__", "__iter__", "__next__")
+    while frame.f_back and (is_generator(frame) or frame.f_code.co_name in iterator_methods):
         frame = frame.f_back
     return frame
 
@@ -218,9 +217,8 @@ def exit_at(frame: FrameType) -> range:
 
 def may_yield(error: TracebackType) -> bool:
     _, *chain = enclosing(error.tb_frame.f_code, error.tb_lineno)
-    return not chain or any(
-        isinstance(one, ast.Yield | ast.YieldFrom) for one in ast.walk(chain[-1])
-    )
+    yields = ast.Yield | ast.YieldFrom
+    return not chain or any(isinstance(one, yields) for one in ast.walk(chain[-1]))
 
 
 def is_control_flow(error: TracebackType, frame: FrameType) -> bool:

@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .._base.source import enclosing, expects_error, in_scope, is_library
+from .._base.source import enclosing, expects_error, in_scope, is_library, spans
 
 # The models that DDP would have wrapped, each with the attributes that it lacks.
 wrapped: Any = WeakIdKeyDictionary()
@@ -41,23 +41,17 @@ def is_question(caller: FrameType) -> bool:
         return True
     line = caller.f_lineno
     nodes = list(in_scope(enclosing(caller.f_code, line)[0]))
-    here = [
-        one
-        for one in nodes
-        if isinstance(one, ast.expr) and one.lineno <= line <= (one.end_lineno or one.lineno)
-    ]
+    here = [one for one in nodes if isinstance(one, ast.expr) and spans(one, line)]
     if is_call:
-        calls = {
-            (ast.unparse(one.func), len(one.args)) for one in here if isinstance(one, ast.Call)
-        }
+        call_nodes = (one for one in here if isinstance(one, ast.Call))
+        calls = {(ast.unparse(one.func), len(one.args)) for one in call_nodes}
         if ("getattr", 2) not in calls or calls & {("hasattr", 2), ("getattr", 3)}:
             return True
     if not expects_error(caller, AttributeError):
         return False
     # A script that has already decided by something else does not ask.
-    tests = [
-        ast.unparse(one.test) for one in nodes if isinstance(one, ast.If) and one.lineno < line
-    ]
+    earlier_ifs = (one for one in nodes if isinstance(one, ast.If) and one.lineno < line)
+    tests = [ast.unparse(one.test) for one in earlier_ifs]
     has_tested_size = any("world_size" in test or "num_processes" in test for test in tests)
     return not has_tested_size and not any(isinstance(one, ast.IfExp) for one in here)
 

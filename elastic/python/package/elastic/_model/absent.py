@@ -51,9 +51,8 @@ unguarded: Any = torch._C.DisableTorchFunctionSubclass
 def hole(dtype: torch.dtype, device: torch.device) -> Tensor:
     """The memory of every stand-in, for C++ code that does not call `__torch_function__`."""
     with torch.inference_mode(False):
-        value = torch.full(
-            (), math.nan if dtype.is_floating_point else 0, dtype=dtype, device=device
-        )
+        fill = math.nan if dtype.is_floating_point else 0
+        value = torch.full((), fill, dtype=dtype, device=device)
     # Only the CUDA builds of PyTorch have it. Elsewhere, such code reads NaN.
     if forbid := getattr(torch._C, "_set_storage_data_ptr_access_error_msg", None):
         forbid(storage_id(value), ABSENT)

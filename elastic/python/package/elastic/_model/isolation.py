@@ -52,9 +52,6 @@ class Copies:
             and all(map(is_, self.current_values(), self.values))
         )
 
-    def refreshed(self) -> "Copies":
-        return self if self.is_current() else Copies(self.tables)
-
     def restore(self) -> bool:
         """Returns whether any had changed."""
         return not self.is_current() and restore(self.tables, self.saved)
@@ -96,7 +93,7 @@ class Isolation:
         return [getattr(module, name).data for module, name in self.owners]
 
     def take_copies(self) -> list[Copies]:
-        self.copies = [copies.refreshed() for copies in self.copies]
+        self.copies = [old if old.is_current() else Copies(old.tables) for old in self.copies]
         return list(self.copies)
 
     @contextmanager

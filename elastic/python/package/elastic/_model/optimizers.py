@@ -57,9 +57,8 @@ class Optimizers(Optimizer):
         for member in self.members:
             own = [next(groups) for _ in member.param_groups]
             indices = {index for group in own for index in group["params"]}
-            state = {
-                index: value for index, value in state_dict["state"].items() if index in indices
-            }
+            saved = state_dict["state"]
+            state = {index: value for index, value in saved.items() if index in indices}
             member.load_state_dict({"state": state, "param_groups": own})
 
 

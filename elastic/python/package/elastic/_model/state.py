@@ -52,6 +52,13 @@ def is_quantized(model: nn.Module) -> bool:
     return any(hasattr(parameter, "quant_state") for parameter in model.parameters())
 
 
+def fast_forward(scheduler: Scheduler, steps: int) -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        for _ in range(steps):
+            scheduler.step()
+
+
 def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any:
     if isinstance(value, dict):
         # Keeps the type, and the version numbers that a module's state dict has as an attribute.
@@ -100,9 +107,8 @@ class State:
         self.needs_copies: Callable[[int], bool] | None = None
 
     def snapshot(self, copies: bool = False) -> Snapshot:
-        versions = [
-            (name, p, p._version) for name, p in zip(self.names, self.parameters, strict=True)
-        ]
+        named = zip(self.names, self.parameters, strict=True)
+        versions = [(name, parameter, parameter._version) for name, parameter in named]
 
         def note(name: str, value: Any) -> Any:
             if isinstance(value, Tensor) and copies:
@@ -235,7 +241,4 @@ class State:
                 if isinstance(state[key], Tensor) and loaded[key].dtype != state[key].dtype:
                     loaded[key] = state[key]
         if reconfigured and self.scheduler:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                for _ in range(self.first_step + step):
-                    self.scheduler.step()
+            fast_forward(self.scheduler, self.first_step + step)

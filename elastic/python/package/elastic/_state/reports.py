@@ -1,4 +1,4 @@
-"""Names each slot that is not kept, once."""
+"""Warns once of each variable or attribute of the script whose changes elastic does not keep."""
 
 from collections import defaultdict
 from enum import Enum
@@ -30,7 +30,7 @@ class Reason(Enum):
     UNSHARED = (
         "{names} changes in code that only some ranks run, such as a micro-batch, a reward "
         "function or the data loader, so it depends on the number of nodes and on failures. Unless "
-        "it is only for logging, change it {body}"
+        "it is only for logging, change it {where}"
     )
     MAIN_LOST = (
         "the main rank was lost, so {names} may lack a change, unless that code is repeated. Only "
@@ -38,33 +38,35 @@ class Reason(Enum):
     )
     UNDONE = (
         "elastic undoes the change of {names}, because only some ranks make it. To keep it, use a "
-        "buffer (register_buffer), or set it {body}"
+        "buffer (register_buffer), or set it {where}"
     )
 
 
 class Reports:
     def __init__(self) -> None:
-        # How the script registers an object, and where all of its ranks run the same code.
+        # The warnings' advice for `fit`. `steps`, `hf` and `Accelerator` put in their own.
         self.advice = f'{STATEFUL}, and pass state={{"name": that_object}}'
-        self.body = "in after_update"
+        self.where_to_change = "in after_update"
         run = launch.current
+        # Each node's first worker prints, until `Loop.set_rank` chooses the main rank instead.
         self.is_main = not (run and run.worker and run.worker.slot)
         self.named: set[str] = set()
-        # Those that were said to depend on the rank, which a script may accept for its logs.
-        self.of_one_rank: set[str] = set()
+        # The names that depend on the rank, as a log may. `Tracker.digests` leaves them out.
+        self.rank_dependent: set[str] = set()
         self.pending = defaultdict[Reason, list[str]](list)
 
     def add(self, reason: Reason, walk: Walk, path: Path) -> None:
         name = walk.label(path)
         if name not in self.named and len(self.named) < nodes.MAX_ITEMS:
             self.named.add(name)
-            self.of_one_rank |= {name} if reason is Reason.UNSHARED else set()
+            self.rank_dependent |= {name} if reason is Reason.UNSHARED else set()
             self.pending[reason].append(name)
 
     def flush(self) -> None:
-        """Under plain Python no rank joins or restarts."""
+        """Prints the pending warnings. Plain Python has no restarts, so only UNDONE applies."""
         advice = f"If that matters, {self.advice}"
         while self.pending and self.is_main:
             reason, names = self.pending.popitem()
             if launch.current or reason is Reason.UNDONE:
-                warn(reason.value.format(names=", ".join(names), advice=advice, body=self.body))
+                listed = ", ".join(names)
+                warn(reason.value.format(names=listed, advice=advice, where=self.where_to_change))

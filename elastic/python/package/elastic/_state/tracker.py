@@ -359,9 +359,8 @@ class Tracker:
             if path not in self.originals and not is_pending:
                 old = entries.get(self.walk, path)
                 is_replaced = entry.is_replaced or not entry.into
-                self.originals[path] = entries.entry_of(
-                    self.walk, Change(path, old, old), is_replaced
-                )
+                unchanged = Change(path, old, old)
+                self.originals[path] = entries.entry_of(self.walk, unchanged, is_replaced)
         for path, entry in sorted(chosen, key=lambda item: (bool(item[1].alias), len(item[0]))):
             entries.apply(self.walk, path, entry)
         self.look()
@@ -373,5 +372,5 @@ class Tracker:
         return {
             self.walk.label(path): repr(self.walk.checksum(value))
             for path, value in values.items()
-            if not (self.is_temporary(path) or self.walk.label(path) in self.reports.of_one_rank)
+            if not (self.is_temporary(path) or self.walk.label(path) in self.reports.rank_dependent)
         }

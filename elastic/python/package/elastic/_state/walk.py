@@ -203,9 +203,8 @@ class Walk:
             return nodes.SharedValue
         if issubclass(kind, nodes.View):
             return nodes.Viewed
-        if issubclass(kind, Enum | PurePath | frozenset | np.generic) or (
-            is_handle(value) and not is_root
-        ):
+        is_immutable = issubclass(kind, Enum | PurePath | frozenset | np.generic)
+        if is_immutable or (is_handle(value) and not is_root):
             return None
         if is_root or is_own(kind.__module__) or issubclass(kind, HOLDERS):
             return nodes.Attributes

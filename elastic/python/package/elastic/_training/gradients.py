@@ -15,11 +15,11 @@ ALIGNMENT = 16
 class Sum:
     """One slot for each parameter's gradient and each buffer's change, then usage counts.
 
-    The first `narrow` slots are in bfloat16, and the rest in float32.
+    The first `num_bf16` slots are in bfloat16, and the rest in float32.
     """
 
-    def __init__(self, tensors: list[Tensor], sizes: list[int], narrow: int) -> None:
-        groups = [(sizes[:narrow], torch.bfloat16), (sizes[narrow:], torch.float32)]
+    def __init__(self, tensors: list[Tensor], sizes: list[int], num_bf16: int) -> None:
+        groups = [(sizes[:num_bf16], torch.bfloat16), (sizes[num_bf16:], torch.float32)]
         self.flats: list[Tensor] = []
         parts: list[Tensor] = []
         for lengths, dtype in groups:
@@ -43,17 +43,17 @@ def move_gradient(slot: Tensor, parameter: Tensor) -> None:
 class Sums:
     """A stack of partial sums. Rust's tree decides when the top two are merged."""
 
-    def __init__(self, tensors: list[Tensor], narrow: int = 0) -> None:
-        self.tensors, self.narrow = tensors, narrow
+    def __init__(self, tensors: list[Tensor], num_bf16: int = 0) -> None:
+        self.tensors, self.num_bf16 = tensors, num_bf16
         self.sizes = [-(-t.numel() // ALIGNMENT) * ALIGNMENT for t in tensors] + [len(tensors)]
         self.stack: list[Sum] = []
         self.free: list[Sum] = []
 
     def spare(self) -> Sum:
-        return self.free.pop() if self.free else Sum(self.tensors, self.sizes, self.narrow)
+        return self.free.pop() if self.free else Sum(self.tensors, self.sizes, self.num_bf16)
 
     @contextmanager
-    def taking(self, parameters: list[Tensor]) -> Iterator[None]:
+    def moving_gradients(self, parameters: list[Tensor]) -> Iterator[None]:
         """Moves gradients into the sum that the next `push` begins, while they are in the cache."""
         with ExitStack() as hooks:
             if parameters:

@@ -38,7 +38,7 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
     tensors: list[object] = [entry for entry in script.state.export()[1] if entry.in_model]
     tensors += [outline] if (outline := script.outline()) else []
     optimizer = "-".join(type(one).__name__ for one in members(script.state.optimizer))
-    keys = script.keys() | {
+    keys = script.config_keys() | {
         "model.name": "python",
         "model.flavor": f"{type(model).__name__}-{digest(tensors)[:8]}-{optimizer}",
         "job.script_fingerprint": script.fingerprint(),

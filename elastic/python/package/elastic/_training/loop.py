@@ -40,8 +40,9 @@ class Turn(NamedTuple):
     is_due: bool = False
     # The state came from another rank or from a checkpoint.
     is_loaded: bool = False
-    # Global batches consumed, and the same including those that the next step skips.
-    batches: tuple[int, int] = (0, 0)
+    # The global batches so far, and the next step's batch, which is later if the job skips some.
+    consumed: int = 0
+    next_batch: int = 0
     is_last: bool = False
     is_validated: bool = False
     # The body has ended, and this turn makes the samples of the next step.
@@ -102,7 +103,8 @@ class Loop:
 
     def resume(self, turn: TurnFields) -> bool:
         if not self.is_closed:
-            self.offered.append(Turn(**turn))
+            consumed, next_batch = turn.pop("batches")
+            self.offered.append(Turn(consumed=consumed, next_batch=next_batch, **turn))
         return not self.is_closed
 
     def pause(self) -> Pause:

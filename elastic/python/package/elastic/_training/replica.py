@@ -1,4 +1,8 @@
-"""A replica that holds the whole model: its gradients and its state."""
+"""The Python side of the unsharded trainer: each rank holds the whole model.
+
+In a step, Rust calls `backward` for each micro-batch, all-reduces the buffers of `partial_sums`,
+and calls `update`. A pass with `step=0` is a trial, whose gradient is only compared.
+"""
 
 import sys
 from typing import Any
@@ -23,19 +27,19 @@ class Replica(Script):
                 attributes["support_avx512bf16_for_cpu"] = False
         self.drop_gradients()
 
-    def keys(self) -> dict[str, str]:
+    def config_keys(self) -> dict[str, str]:
         weights = sum(p.nbytes for p in self.model.parameters())
         quantized = (getattr(p, "quant_state", None) for p in self.model.parameters())
         weights += sum(state.absmax.nbytes for state in quantized if state)
         gradients = sum(p.nbytes for p in self.parameters)
         # An optimizer's state appears at its first step. Most have as much as Adam.
         moments = sum(
-            p.nbytes * (2 if "betas" in group else bool(group.get("momentum", True)))
+            p.nbytes * (2 if "betas" in group else 1 if group.get("momentum", True) else 0)
             for group in self.state.optimizer.param_groups
             for p in group["params"]
             if p.requires_grad
         )
-        return self.report_sizes(weights + moments, [weights, gradients], [])
+        return self.report_sizes(state=weights + moments, whole=[weights, gradients], units=[])
 
     def probe(self, index: int) -> str:
         if not self.canary_runs_model():
@@ -44,7 +48,8 @@ class Replica(Script):
             return digest((values @ values).softmax(1))
         samples = self.data.trial_samples(index)
         try:
-            return digest((self.backward(0, index, samples, 0), *self.sums.stack[0].flats))
+            loss = self.backward(step=0, index=index, samples=samples, merges=0)
+            return digest((loss, *self.sums.stack[0].flats))
         except Exception:
             print(f"Exception in a trial pass with samples {samples}:", file=sys.stderr)
             raise
@@ -52,22 +57,25 @@ class Replica(Script):
             self.sums.clear()
 
     def checksum(self) -> tuple[float, int] | None:
+        """A trial's loss and gradient checksum, which an integrity check compares between ranks."""
         if not self.can_run():
             return None
         self.sums.clear()
-        mean, _ = self.backward(0, 0, self.data.trial_samples(0), 0)
+        mean, _ = self.backward(step=0, index=0, samples=self.data.trial_samples(0), merges=0)
         total = sum(int(word_sum(flat)) for flat in self.sums.stack[0].flats)
         self.sums.clear()
         return mean, total % 2**64
 
     def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
-        def backward(loss: Tensor, /, **options: Any) -> None:
-            with self.sums.taking([] if merges else self.parameters):
+        """Pushes a gradient, merges the top two sums `merges` times, returns loss and weight."""
+
+        def run_autograd(loss: Tensor, /, **options: Any) -> None:
+            with self.sums.moving_gradients([] if merges else self.parameters):
                 torch.autograd.backward(loss, **options)
 
         try:
             with self.isolation.restoring() as before:
-                mean, weight = self.forward_backward(step, index, samples, backward)
+                mean, weight = self.forward_backward(step, index, samples, run_autograd)
                 gradients = [p.grad for p in self.parameters]
                 self.sums.push([*gradients, *self.isolation.changes(before, index)], merges)
         finally:
@@ -78,7 +86,7 @@ class Replica(Script):
         return sum(self.sums.sizes)
 
     def sum_in_bfloat16(self) -> None:
-        self.sums = Sums(self.sums.tensors, len(self.parameters))
+        self.sums = Sums(self.sums.tensors, num_bf16=len(self.parameters))
 
     def partial_sums(self) -> list[tuple[bool, list[Memory]]]:
         """For each dtype, whether it is bfloat16, and its buffer of each partial sum.
@@ -87,7 +95,7 @@ class Replica(Script):
         """
         self.sums.stack = self.sums.stack or [self.sums.spare()]
         by_dtype = zip(*(part.flats for part in self.sums.stack), strict=True)
-        return [(of[0].dtype == torch.bfloat16, [*map(memory_of, of)]) for of in by_dtype]
+        return [(flats[0].dtype == torch.bfloat16, [*map(memory_of, flats)]) for flats in by_dtype]
 
     def keep_first_sum(self) -> None:
         self.sums.free += self.sums.stack[1:]
@@ -109,13 +117,14 @@ class Replica(Script):
     def update(
         self, step: int, scale: float | None, micro_batches: int
     ) -> tuple[float, int, tuple[int, int] | None]:
-        """Applies the sum, unless `scale` is None. Returns learning rate, data time and memory."""
+        """Applies the sum unless `scale` is None. Returns lr, loading time and `gpu_memory()`."""
         self.check_micro_batches()
         reseed(step, "update")
-        optimizer, total = self.state.optimizer, self.sums.stack[0]
+        optimizer = self.state.optimizer
         lr = float(optimizer.param_groups[0].get("lr") or 0.0)
         if scale is not None:
-            self.isolation.apply(total.slots[len(self.parameters) :], micro_batches)
+            self.isolation.apply(self.sums.stack[0].slots[len(self.parameters) :], micro_batches)
+            # An `Accelerator`'s loop has called `optimizer.step()` itself.
             if not self.steps_optimizer():
                 for parameter, gradient in self.take_gradients(scale).items():
                     parameter.grad = gradient
@@ -126,5 +135,5 @@ class Replica(Script):
 
     def release(self) -> None:
         """Frees all gradient buffers. NCCL allocates outside of PyTorch's cache."""
-        self.sums = Sums(self.sums.tensors, self.sums.narrow)
+        self.sums = Sums(self.sums.tensors, self.sums.num_bf16)
         torch.cuda.empty_cache()

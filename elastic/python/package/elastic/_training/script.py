@@ -235,11 +235,7 @@ class Script:
         """Otherwise `probe` only tests the arithmetic, and an integrity check precedes step 1."""
         return self.has_model_canary
 
-    def checksum(self) -> tuple[float, int] | None:
-        """The loss of a micro-batch that every rank can make, and a checksum of its gradient."""
-        raise NotImplementedError
-
-    def keys(self) -> dict[str, str]:
+    def config_keys(self) -> dict[str, str]:
         """The configuration's keys that follow from how the model is held."""
         raise NotImplementedError
 
@@ -334,13 +330,11 @@ class Script:
         check_experiment(self, launch.current)
         source = ast.dump(ast.parse(launch.current.source))
         packages = {type(module).__module__.partition(".")[0] for module in self.model.modules()}
-        versions = {
-            name: getattr(sys.modules.get(name), "__version__", "") for name in packages | {"torch"}
-        }
+        packages.add("torch")
+        versions = {name: getattr(sys.modules.get(name), "__version__", "") for name in packages}
         kernels = sorted(choices.in_effect)
-        return digest(
-            (source, versions, torch.get_num_threads(), self.probe(0), *kernels, *self.also_equal)
-        )
+        threads = torch.get_num_threads()
+        return digest((source, versions, threads, self.probe(0), *kernels, *self.also_equal))
 
     def order(self) -> Order:
         return self.data.order()
