@@ -92,6 +92,7 @@ fn unpack(
     Ok(ranges)
 }
 
+/// Reads token IDs, each with its flags.
 fn decode(file: &TokenFile, first: u64, count: u64) -> Result<Vec<(i64, u32)>, datasets::Error> {
     let mut stored = Vec::new();
     file.decode(first, &file.read_bytes(first, count as usize)?, &mut stored)?;

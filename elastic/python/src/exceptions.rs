@@ -209,6 +209,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(())
     }
 
+    /// Each rank's node and exception.
     fn gather_failures(
         &self,
         mesh: &mut dyn Communicator,

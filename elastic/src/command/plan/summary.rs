@@ -162,7 +162,7 @@ pub(super) fn assumed_link(planned: &Planned) -> String {
     format!("an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT)
 }
 
-/// Stops the workers of the `node` folder, after waiting up to one `step` for a transfer.
+/// The job's steps. `None` if they follow from epochs of data that has not been read.
 pub(super) fn steps(config: &Config) -> Option<u64> {
     let training = &config.training;
     Some(training.steps).filter(|steps| training.epochs.is_none() || *steps != u64::from(u32::MAX))

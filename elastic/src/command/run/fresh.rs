@@ -54,7 +54,7 @@ pub(crate) fn start_anew(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Applies `--fresh` on one node, before it opens any file or port. `founds`: it creates the job.
+/// Applies `--fresh` on one node, before it opens any file or port.
 pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
     let (folder, own) = (folder(config)?, super::node_folder(config, &options.node));
     if options.founds && folder.is_bucket() && !restart::is_in_use(&own) {

@@ -74,7 +74,8 @@ impl<'a> UpProjections<'a> {
         self.factors.get(&name).ok_or(convert::Error::Missing(name))
     }
 
-    /// Reads `region` of a larger float32 matrix that contains `factor` at the offsets `at`.
+    /// Copies the part of `factor` within `region` of a larger float32 matrix, which contains it at
+    /// the offsets `at`. The rest of `into` is unchanged.
     fn place(
         &self,
         factor: &Tensor,

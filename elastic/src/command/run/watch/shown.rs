@@ -1,7 +1,8 @@
 //! Remembers the latest point of an MLflow or W&B run, so that steps redone after a rollback are
 //! not logged again: neither tracker can delete a point.
 //!
-//! The server's answer takes precedence. A file in the dump folder is the fallback, as offline.
+//! The server's answer takes precedence. Without one, as when offline, a file in the dump folder is
+//! the fallback.
 
 use std::{fs, path::PathBuf};
 
