@@ -1,5 +1,6 @@
 //! Runs of `elastic run --standalone N` under faults: real processes, real
-//! signals, files as users have them. Start with [`Run::start`].
+//! signals, files as users have them. Start with [`Run::start`]. A run is a [`Fleet`] with a
+//! launcher. Tests that start and restart each node themselves use a fleet directly.
 //!
 //! These are test fixtures around the [`chaos`] library, and panic with what they saw. A run's
 //! folder stays when its test fails, and its processes never do. The `limit` of a wait is a period
@@ -7,6 +8,7 @@
 
 mod cache;
 mod fault;
+mod fleet;
 mod pacer;
 mod patience;
 mod programs;
@@ -14,13 +16,11 @@ mod programs;
 use std::{
     collections::BTreeMap,
     fs,
+    ops::Deref,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, ExitStatus},
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -36,11 +36,12 @@ pub use chaos::{
     shared_memory, wall_clock,
 };
 pub use fault::Fault;
+pub use fleet::{Fleet, PACE_FILE};
 pub use pacer::Pacer;
 pub use patience::Patience;
 #[expect(deprecated, reason = "kept for existing callers")]
 pub use programs::release;
-pub use programs::{dataset, elastic, program, programs};
+pub use programs::{code_and_output, dataset, elastic, elastic_behind, program, programs};
 
 /// What is trained, and with what.
 #[derive(Clone, Debug)]
@@ -80,6 +81,8 @@ pub struct Run {
     places: Vec<Place>,
     began: Instant,
     pacer: Option<Pacer>,
+    // Dropped after the group, which would restart the nodes.
+    fleet: Fleet,
     // One at a time under `cargo test`; nextest schedules by `.config/nextest.toml`.
     _alone: Option<MutexGuard<'static, ()>>,
 }
@@ -111,10 +114,6 @@ pub struct Digests {
 }
 
 static ALONE: Mutex<()> = Mutex::new(());
-static RUNS: AtomicU32 = AtomicU32::new(0);
-
-/// File of a run with the time of its micro-batches.
-const PACE: &str = "pace";
 
 /// The shortest step of a paced run, and the same while a test waits for its steps. A wait
 /// polls at least every 50 ms, so it overshoots by two steps at most.
@@ -188,13 +187,17 @@ impl Run {
     }
 
     fn new(setup: Setup, alone: Option<MutexGuard<'static, ()>>) -> Self {
-        let number = RUNS.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir()
-            .join(format!("elastic-chaos-{}", std::process::id()))
-            .join(format!("{number}-{}", setup.name));
-        fs::create_dir_all(&folder).expect("a folder for the run");
-        let group = Group::new(Cluster::new(folder));
-        Self { setup, group, places: Vec::new(), began: Instant::now(), pacer: None, _alone: alone }
+        let fleet = Fleet::new(setup.name);
+        let group = Group::new(fleet.cluster().clone());
+        Self {
+            setup,
+            group,
+            places: Vec::new(),
+            began: Instant::now(),
+            pacer: None,
+            fleet,
+            _alone: alone,
+        }
     }
 
     /// Gives the same command again, after the group ended.
@@ -227,23 +230,6 @@ impl Run {
         }
     }
 
-    /// What is left of the steps takes no time (the fake trainer's).
-    pub fn hurry(&self) {
-        self.pace(Duration::ZERO);
-    }
-
-    /// Sets the time of the fake trainer's next micro-batches.
-    pub fn pace(&self, micro_batch: Duration) {
-        let micros = micro_batch.as_micros().to_string();
-        fs::write(self.folder().join(PACE), micros).expect("the run's folder can be written");
-    }
-
-    /// The dump folder.
-    #[must_use]
-    pub fn folder(&self) -> &Path {
-        self.group.cluster().folder()
-    }
-
     /// Every process of this run.
     #[must_use]
     pub fn processes(&self) -> Vec<Process> {
@@ -256,26 +242,10 @@ impl Run {
         self.group.cluster().zombies()
     }
 
-    /// The agent of a node, when it runs.
-    #[must_use]
-    pub fn agent(&self, node: &str) -> Option<Process> {
-        self.group.cluster().agent(node)
-    }
-
-    /// A worker of a node, when one runs.
-    #[must_use]
-    pub fn worker(&self, node: &str) -> Option<Process> {
-        self.group.cluster().workers(node).into_iter().next()
-    }
-
     /// What `elastic status --json` prints, if a node answers.
     #[must_use]
     pub fn status(&self) -> Option<Value> {
-        let output = Command::new(elastic())
-            .args(["status", "--json", "--dump-folder"])
-            .arg(self.folder())
-            .output()
-            .expect("elastic status starts");
+        let output = self.client(&["status", "--json"]).output().expect("elastic status starts");
         output.status.success().then(|| serde_json::from_slice(&output.stdout).ok())?
     }
 
@@ -287,12 +257,6 @@ impl Run {
         let mut agents = status["agents"].as_array()?.iter();
         let itself = agents.find(|agent| agent["node"] == *leader)?;
         (itself["leader"] == *leader).then(|| leader.as_str().map(str::to_owned))?
-    }
-
-    /// The committed events and the steps of all ranks so far.
-    #[must_use]
-    pub fn history(&self) -> History {
-        History::read(self.folder())
     }
 
     /// The newest step that any rank applied.
@@ -442,24 +406,23 @@ impl Run {
 
 /// `elastic run` without what says which nodes there are.
 fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
-    let mut command = match prefix {
-        [program, arguments @ ..] => {
-            let mut command = Command::new(program);
-            command.args(arguments).arg(elastic());
-            command
-        }
-        [] => Command::new(elastic()),
-    };
+    let mut command = run_command(setup, folder, prefix);
+    command.arg(format!("--job.dump_folder={}", folder.display())).process_group(0);
+    command
+}
+
+/// `elastic run` with the keys of a setup, but no dump folder. `folder` is that of the [`Fleet`].
+#[must_use]
+pub fn run_command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
+    let mut command = elastic_behind(prefix);
     command
         .args(["run", "--min-nodes", &setup.min_nodes.to_string(), "--max-failures", "200"])
-        .arg(format!("--job.dump_folder={}", folder.display()))
         .arg("--training.local_batch_size=1")
         .arg(format!("--training.steps={}", setup.steps))
         .arg(format!("--training.seed={}", setup.seed))
         .arg(format!("--checkpoint.interval={}", setup.checkpoint_interval))
         .args(&setup.arguments)
-        .envs(setup.environment.iter().map(|(key, value)| (key, value)))
-        .process_group(0);
+        .envs(setup.environment.iter().map(|(key, value)| (key, value)));
     let is_given = |key| setup.arguments.iter().any(|argument| argument.starts_with(key));
     if !is_given("--training.global_batch_size=") {
         command.arg(format!("--training.global_batch_size={}", setup.micro_batches));
@@ -474,7 +437,7 @@ fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
     if let Some((program, _)) = &setup.fake {
         command
             .arg(format!("--elastic.worker_bin={}", program.display()))
-            .env(crate::fake::PACE, folder.join(PACE));
+            .env(crate::fake::PACE, folder.join(PACE_FILE));
     } else if !setup.arguments.iter().any(|argument| chooses_model(argument)) {
         command.args(["--model.dim=32", "--model.hidden_dim=64"]);
     }
@@ -497,14 +460,10 @@ fn summary(index: usize) -> String {
 /// The join secret of nodes that are started one by one.
 const TOKEN: &str = "E1.00112233445566778899aabbccddeeff";
 
-impl Drop for Run {
-    fn drop(&mut self) {
-        let failing = std::thread::panicking();
-        self.group.kill_all();
-        if failing {
-            eprintln!("the run's folder is kept: {}", self.folder().display());
-        } else {
-            let _ = fs::remove_dir_all(self.folder());
-        }
+impl Deref for Run {
+    type Target = Fleet;
+
+    fn deref(&self) -> &Fleet {
+        &self.fleet
     }
 }

@@ -68,6 +68,22 @@ pub fn elastic() -> PathBuf {
     CHECKED.get_or_init(|| ["elastic", "elastic-worker"].map(program))[0].clone()
 }
 
+/// The command `elastic` behind a prefix, such as one that enters a network namespace.
+#[must_use]
+pub fn elastic_behind(prefix: &[String]) -> Command {
+    let Some((program, arguments)) = prefix.split_first() else { return Command::new(elastic()) };
+    let mut command = Command::new(program);
+    command.args(arguments).arg(elastic());
+    command
+}
+
+/// Runs a command, and returns its exit code and the text of both of its streams.
+pub fn code_and_output(command: &mut Command) -> (Option<i32>, String) {
+    let output = command.output().expect("the command starts");
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8_lossy(&text).into_owned())
+}
+
 /// A small dataset, prepared once: 300 KiB of text that repeats
 /// nowhere and is the same on every machine.
 ///

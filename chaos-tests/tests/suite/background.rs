@@ -18,14 +18,14 @@ fn join(nodes: &mut Nodes, node: &str) {
 
 /// How many of its generations the first node connected in the background.
 fn adopted(nodes: &Nodes) -> usize {
-    let log = fs::read_to_string(nodes.folder.join("nodes/n1/agent.log")).unwrap();
+    let log = fs::read_to_string(nodes.path("nodes/n1/agent.log")).unwrap();
     log.matches("communicators were created in the background").count()
 }
 
 #[test]
 fn gn_6_a_join_connects_beside_the_steps_and_may_fail_or_be_overtaken() {
     let mut nodes = Nodes::new("background");
-    let gate = nodes.folder.join("gate");
+    let gate = nodes.path("gate");
     nodes.environment = vec![(CONNECT_GATE, gate.display().to_string())];
     nodes.pace(Duration::from_millis(100));
     join(&mut nodes, "n1");
@@ -44,7 +44,7 @@ fn gn_6_a_join_connects_beside_the_steps_and_may_fail_or_be_overtaken() {
 
     fs::write(&gate, "").unwrap();
     join(&mut nodes, "n3");
-    nodes.kill("n3");
+    nodes.kill_and_wait("n3");
     // The mesh that has lost only a joiner trains on, while it connects anew.
     nodes.wait("a plan without n3", |nodes| {
         (nodes.history().of("planned").last()?["failure"] == true).then_some(())

@@ -19,7 +19,7 @@ fn excluded(nodes: &mut Nodes, number: usize) -> Value {
 #[test]
 fn a_bad_node_stays_out_until_it_is_readmitted() {
     let mut nodes = Nodes::new("bad-host");
-    let (traps, fault) = (nodes.folder.join("traps"), nodes.folder.join("fault"));
+    let (traps, fault) = (nodes.path("traps"), nodes.path("fault"));
     fs::create_dir(&traps).unwrap();
     nodes.environment.push(("FAULT", fault.display().to_string()));
     nodes.start_with(
@@ -87,7 +87,7 @@ fn a_health_command_that_cannot_be_run_is_an_error_before_training() {
 fn an_exclusion_outlasts_a_container_but_not_its_machine() {
     let mut nodes = Nodes::new("replaced-host");
     nodes.steps = 1_000_000;
-    let traps = nodes.folder.join("traps");
+    let traps = nodes.path("traps");
     fs::create_dir(&traps).unwrap();
     nodes.start_with("n1", &["--elastic.max_node_failures=1".into()]);
     nodes.settle(&["n1"]);
@@ -98,7 +98,7 @@ fn an_exclusion_outlasts_a_container_but_not_its_machine() {
     for (machine, mesh) in [("", &["n1"][..]), ("another", &["n1", "n2"])] {
         assert_eq!(nodes.history().of("node_readmitted").count(), 0);
         let evictions = nodes.history().of("node_evicted").count();
-        nodes.kill("n2");
+        nodes.kill_and_wait("n2");
         nodes.wait("eviction", |nodes| nodes.history().of("node_evicted").nth(evictions).map(drop));
         nodes.lose_store("n2");
         nodes.start("n2", &[("ELASTIC_MACHINE_ID", machine)]);

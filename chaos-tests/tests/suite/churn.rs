@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use chaos::{Cluster, Resources, proxy::Wires};
+use chaos::{Resources, proxy::Wires};
 
 use crate::{LIMIT, membership::Nodes};
 
@@ -20,8 +20,7 @@ const SPARE_ADDRESSES: usize = 16;
 
 /// What the agents and workers of the staying nodes hold.
 fn resources(nodes: &Nodes) -> Vec<Resources> {
-    let cluster = Cluster::new(nodes.folder.clone());
-    let processes = |node| [cluster.agent(node).unwrap(), cluster.workers(node).remove(0)];
+    let processes = |node| [nodes.agent(node).unwrap(), nodes.worker(node).unwrap()];
     STAYING.into_iter().flat_map(processes).map(|process| process.resources().unwrap()).collect()
 }
 
@@ -34,7 +33,7 @@ fn growth(nodes: &Nodes, before: &[Resources]) -> Vec<String> {
             grown.push(format!("KiB: {} -> {}", before.kib, after.kib));
         }
     }
-    let files = fs::read_dir(nodes.folder.join("checkpoint/ledger")).unwrap().flatten();
+    let files = fs::read_dir(nodes.path("checkpoint/ledger")).unwrap().flatten();
     let addresses =
         files.filter(|it| it.file_name().to_string_lossy().starts_with(".node-")).count();
     if addresses > STAYING.len() + SPARE_ADDRESSES {
@@ -62,7 +61,7 @@ fn campaign_vanished_nodes_leave_no_sockets_threads_memory_or_files() {
         wave.iter().for_each(|index| start(&mut nodes, *index));
         nodes.wait_for_ranks((STAYING.len() + WAVE) as u32);
         wires.plug(wave, false);
-        wave.iter().for_each(|index| nodes.kill(&name(*index)));
+        wave.iter().for_each(|index| nodes.kill_and_wait(&name(*index)));
         nodes.wait_for_ranks(STAYING.len() as u32);
     }
 
@@ -76,6 +75,6 @@ fn campaign_vanished_nodes_leave_no_sockets_threads_memory_or_files() {
         eprintln!("descriptors, threads and KiB: {before:?} -> {after:?}");
     }
     for node in STAYING {
-        assert!(nodes.folder.join(format!("checkpoint/ledger/.node-{node}")).exists());
+        assert!(nodes.path(&format!("checkpoint/ledger/.node-{node}")).exists());
     }
 }

@@ -19,7 +19,7 @@ fn applied(nodes: &Nodes) -> u64 {
 #[track_caller]
 fn check(name: &str, jumps: &str) {
     let mut nodes = Nodes::new(name);
-    let clock = Clock::new(&nodes.folder).expect("a clock");
+    let clock = Clock::new(nodes.folder()).expect("a clock");
     let environment = clock.environment();
     let environment = environment.each_ref().map(|(key, value)| (*key, value.as_str()));
     for node in ["n1", "n2", "n3"] {

@@ -5,31 +5,24 @@ use std::{
     collections::BTreeMap,
     fs,
     net::SocketAddr,
-    path::PathBuf,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    ops::Deref,
+    process::{Command, Stdio},
 };
 
 use chaos_tests::{
     fake,
-    harness::{History, Patience, dataset, elastic, program},
+    harness::{Fleet, PACE_FILE, code_and_output, dataset, elastic, program},
 };
 use dcp::{Dir, Folder, folder::live};
-use nix::{
-    sys::signal::{Signal::SIGTERM, kill},
-    unistd::Pid,
-};
+use nix::sys::signal::Signal::SIGTERM;
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::{LIMIT, STEPS, membership::addresses};
+use crate::{STEPS, membership::addresses};
 
 pub(crate) const TOKEN: &str = "a-token-that-the-user-chose";
-const POLL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Job {
-    folder: TempDir,
-    nodes: BTreeMap<String, Child>,
+    fleet: Fleet,
     addresses: BTreeMap<String, SocketAddr>,
 }
 
@@ -55,23 +48,11 @@ impl Job {
     }
 
     pub(crate) fn new(keys: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let job = Self { folder, nodes: BTreeMap::new(), addresses: BTreeMap::new() };
+        let fleet = Fleet::new("job").with_dump_folder("outputs");
+        let job = Self { fleet, addresses: BTreeMap::new() };
         let common = "training.local_batch_size = 1\ntraining.seq_len = 64";
         job.write("job.toml", format!("{keys}\n{common}\ntraining.dataset_path = {:?}", dataset()));
         job
-    }
-
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
-    }
-
-    pub(crate) fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap_or_default()
-    }
-
-    pub(crate) fn write(&self, name: &str, contents: impl AsRef<[u8]>) {
-        fs::write(self.path(name), contents).expect("a writable folder");
     }
 
     /// Makes the dataset `name` of a text.
@@ -83,16 +64,15 @@ impl Job {
 
     pub(crate) fn elastic(&self, arguments: &str) -> Command {
         let mut command = Command::new(elastic());
-        command.args(arguments.split_whitespace()).current_dir(&self.folder).stdin(Stdio::null());
+        command.args(arguments.split_whitespace()).current_dir(self.folder()).stdin(Stdio::null());
         command
     }
 
     /// Runs a command until it exits with `code`, and returns its output.
     #[track_caller]
     pub(crate) fn output(&self, arguments: &str, code: i32) -> String {
-        let output = self.elastic(arguments).output().expect("elastic starts");
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{arguments}:\n{text}");
+        let (found, text) = code_and_output(&mut self.elastic(arguments));
+        assert_eq!(found, Some(code), "{arguments}:\n{text}");
         text
     }
 
@@ -107,14 +87,13 @@ impl Job {
             "run job.toml --node-id {node} --listen {listen} --join {join} --summary {node}.json \
              {flags}"
         ));
-        let log = fs::File::create(self.path(&format!("{node}.out"))).expect("a log");
-        command.env(fake::PACE, self.path("pace")).env("ELASTIC_TOKEN", TOKEN);
-        command.stdout(log.try_clone().expect("a second handle")).stderr(log);
+        command.env(fake::PACE, self.path(PACE_FILE)).env("ELASTIC_TOKEN", TOKEN);
+        self.capture(node, &mut command);
         command
     }
 
     pub(crate) fn spawn(&mut self, node: &str, command: &mut Command) {
-        self.nodes.insert(node.into(), command.spawn().expect("elastic starts"));
+        self.fleet.spawn(node, command);
     }
 
     /// Starts nodes that join through `first`.
@@ -128,44 +107,13 @@ impl Job {
     /// Runs nodes until they exit with `code`, and returns their output.
     #[track_caller]
     pub(crate) fn run(&mut self, nodes: &[&str], flags: &str, code: i32) -> String {
-        self.write("pace", "0");
+        self.hurry();
         self.start(nodes, nodes[0], flags);
         self.exit(nodes, code)
     }
 
-    /// Waits until nodes exit with `code`, and returns their output.
-    #[track_caller]
-    pub(crate) fn exit(&mut self, nodes: &[&str], code: i32) -> String {
-        self.exit_with_any(nodes, &[code])
-    }
-
-    #[track_caller]
-    pub(crate) fn exit_with_any(&mut self, nodes: &[&str], codes: &[i32]) -> String {
-        for node in nodes {
-            let status = self.wait("exit", |job| job.nodes.get_mut(*node)?.try_wait().ok()?);
-            let expected = status.code().is_some_and(|code| codes.contains(&code));
-            assert!(expected, "{node}: {status}, not {codes:?}\n{}", self.report());
-        }
-        nodes.iter().map(|node| self.read(&format!("{node}.out"))).collect()
-    }
-
     pub(crate) fn terminate(&self, node: &str) {
         self.signal(node, SIGTERM);
-    }
-
-    pub(crate) fn signal(&self, node: &str, signal: nix::sys::signal::Signal) {
-        kill(Pid::from_raw(self.nodes[node].id().cast_signed()), signal).expect("it runs");
-    }
-
-    pub(crate) fn kill(&mut self, node: &str) {
-        self.nodes.get_mut(node).expect("a node").kill().expect("it runs");
-    }
-
-    pub(crate) fn kill_all(&mut self) {
-        for child in self.nodes.values_mut() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 
     /// Stops the job once these nodes train, and returns the step that it saved.
@@ -188,17 +136,8 @@ impl Job {
     }
 
     #[track_caller]
-    pub(crate) fn wait<T>(&mut self, what: &str, seen: impl Fn(&mut Self) -> Option<T>) -> T {
-        let mut patience = Patience::new(self.folder.path(), LIMIT);
-        loop {
-            let polled = Instant::now();
-            if let Some(found) = seen(self) {
-                return found;
-            }
-            assert!(!patience.is_over(), "no {what}\n{}", self.report());
-            // A poll that reads whole logs must leave the CPU to the job.
-            std::thread::sleep((polled.elapsed() * 10).clamp(POLL, POLL * 10));
-        }
+    pub(crate) fn wait<T>(&self, what: &str, seen: impl Fn(&Self) -> Option<T>) -> T {
+        self.wait_for(what, || seen(self))
     }
 
     /// The lines of a node's `metrics.jsonl`.
@@ -208,8 +147,7 @@ impl Job {
 
     /// The samples that were read, by era, step and micro-batch.
     pub(crate) fn samples(&self) -> BTreeMap<[u64; 3], u64> {
-        let ledgers =
-            self.nodes.keys().map(|node| self.path(&format!("outputs/nodes/{node}/ledger")));
+        let ledgers = self.names().map(|node| self.path(&format!("outputs/nodes/{node}/ledger")));
         let files = ledgers.flat_map(fs::read_dir).flatten().flatten();
         let text: String = files.flat_map(|file| fs::read_to_string(file.path())).collect();
         let number = |value: &Value| value.as_u64().expect("a number");
@@ -230,34 +168,19 @@ impl Job {
         live(&self.ledger().records().expect("a ledger")).into_keys().collect()
     }
 
-    pub(crate) fn history(&self) -> History {
-        History::read(&self.path("outputs"))
-    }
-
     /// The digest of the state with which a node finished.
     pub(crate) fn digest(&self, node: &str) -> String {
         let summary: Value =
             serde_json::from_str(&self.read(&format!("{node}.json"))).expect("JSON");
         summary["state_sha256"].as_str().expect("a finished job").into()
     }
-
-    fn report(&self) -> String {
-        let tail = |node: &String| {
-            let text = self.read(&format!("{node}.out"));
-            let lines: Vec<&str> = text.lines().collect();
-            format!("{node}:\n  {}\n", lines[lines.len().saturating_sub(12)..].join("\n  "))
-        };
-        self.nodes.keys().map(tail).collect()
-    }
 }
 
-impl Drop for Job {
-    fn drop(&mut self) {
-        self.kill_all();
-        if std::thread::panicking() {
-            self.folder.disable_cleanup(true);
-            eprintln!("the job's folder is kept: {}", self.folder.path().display());
-        }
+impl Deref for Job {
+    type Target = Fleet;
+
+    fn deref(&self) -> &Fleet {
+        &self.fleet
     }
 }
 

@@ -2,32 +2,31 @@
 
 use std::{
     fs,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use actors::breakpoint;
 use chaos_tests::{
-    harness::{Pacer, elastic},
+    harness::{Fleet, Pacer, elastic},
     proxy::{Condition, Network, Plane},
 };
 use job::activity::Phase;
 use serde_json::Value;
-use tempfile::TempDir;
 
 const TOKEN: &str = "a-secret-of-the-cluster";
 
 /// Three nodes with dump folders of their own and a shared checkpoint folder.
 struct Cluster {
-    folder: TempDir,
+    fleet: Fleet,
     network: Network,
 }
 
 impl Cluster {
     fn new() -> Self {
-        let folder = TempDir::new().expect("a folder");
-        let network = Network::start(3, folder.path()).expect("loopback addresses");
-        Self { folder, network }
+        let fleet = new_fleet();
+        let network = Network::start(3, fleet.folder()).expect("loopback addresses");
+        Self { fleet, network }
     }
 
     fn cut(&self, plane: Plane, a: usize, b: usize) {
@@ -35,49 +34,55 @@ impl Cluster {
         self.network.set(plane, b - 1, a - 1, Condition::CUT);
     }
 
-    fn start(&self, node: usize, arguments: &[&str]) -> Child {
+    fn start(&mut self, node: usize, arguments: &[&str]) {
         let (places, name) = (self.network.places(), format!("n{node}"));
         let address = |index: usize| places[index].advertise.expect("a proxy address");
-        Command::new(elastic())
+        let mut command = Command::new(elastic());
+        command
             .args(["doctor", "--cluster", "--min-nodes=3", "--token", TOKEN, "--node-id", &name])
             .args(["--job.dump_folder", &name, "--elastic.tensor_transport=tcp"])
-            .arg(format!("--checkpoint.folder={}/shared", self.folder.path().display()))
+            .arg(format!("--checkpoint.folder={}/shared", self.fleet.folder().display()))
             .arg(format!("--join={}", address(0)))
             .arg(format!("--listen={}", places[node - 1].listen))
             .arg(format!("--advertise={}", address(node - 1)))
             .arg(format!("--tensor-port={}", places[node - 1].tensor_port))
             .args(arguments)
-            .current_dir(&self.folder)
-            .env(breakpoint::VARIABLE, self.folder.path())
-            // By this the proxy knows the nodes' processes.
-            .env("ELASTIC_CHAOS_RUN", self.folder.path())
-            .envs([("NCCL_DEBUG", "WARN"), ("NCCL_PLUGIN_SECRET", "hunter2"), ("NCCL_X", TOKEN)])
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("elastic starts")
+            .envs([("NCCL_DEBUG", "WARN"), ("NCCL_PLUGIN_SECRET", "hunter2"), ("NCCL_X", TOKEN)]);
+        spawn(&mut self.fleet, &name, &mut command);
     }
 
-    /// The output of each node, which must exit with `code`.
+    /// Runs the first `count` nodes, which must exit with `code`. Returns the output of each.
     #[track_caller]
-    fn finish(nodes: impl IntoIterator<Item = Child>, code: i32) -> Vec<String> {
-        let nodes: Vec<_> = nodes.into_iter().collect();
-        let outputs: Vec<_> = nodes.into_iter().flat_map(Child::wait_with_output).collect();
-        let texts: Vec<String> =
-            outputs.iter().map(|output| String::from_utf8_lossy(&output.stdout).into()).collect();
-        eprintln!("{}", texts.join("\n"));
-        assert!(outputs.iter().all(|output| output.status.code() == Some(code)));
-        texts
-    }
-
-    #[track_caller]
-    fn run(&self, arguments: &[&str], code: i32) -> Vec<String> {
-        Self::finish([1, 2, 3].map(|node| self.start(node, arguments)), code)
+    fn run(&mut self, count: usize, arguments: &[&str], code: i32) -> Vec<String> {
+        (1..=count).for_each(|node| self.start(node, arguments));
+        (1..=count).map(|node| finish(&self.fleet, &format!("n{node}"), code)).collect()
     }
 }
 
+fn new_fleet() -> Fleet {
+    let mut fleet = Fleet::new("doctor");
+    // Most of doctor's checks log no step, so a wait sees no progress.
+    fleet.limit = Duration::from_secs(1200);
+    fleet
+}
+
+/// Starts doctor in the fleet's folder, and captures only its standard output.
+fn spawn(fleet: &mut Fleet, node: &str, command: &mut Command) {
+    command.current_dir(fleet.folder()).env(breakpoint::VARIABLE, fleet.folder());
+    fleet.capture(node, command);
+    fleet.spawn(node, command.stderr(Stdio::inherit()));
+}
+
+#[track_caller]
+fn finish(fleet: &Fleet, node: &str, code: i32) -> String {
+    let output = fleet.exit(&[node], code);
+    eprintln!("{output}");
+    output
+}
+
 /// Keeps a short job from ending before doctor has injected its fault.
-fn pace(folder: &TempDir) -> Pacer {
-    Pacer::start(folder.path().join(breakpoint::name(Phase::Computing)), Duration::from_millis(100))
+fn pace(fleet: &Fleet) -> Pacer {
+    Pacer::start(fleet.path(&breakpoint::name(Phase::Computing)), Duration::from_millis(100))
 }
 
 /// The texts of the lines with this mark and check.
@@ -88,9 +93,9 @@ fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
 
 #[test]
 fn three_nodes_pass_and_write_one_report() {
-    let cluster = Cluster::new();
-    let _pacer = pace(&cluster.folder);
-    for output in cluster.run(&["--training.steps=20", "--model.n_layers=1"], 0) {
+    let mut cluster = Cluster::new();
+    let _pacer = pace(&cluster.fleet);
+    for output in cluster.run(3, &["--training.steps=20", "--model.n_layers=1"], 0) {
         // A busy machine may make a link look slow.
         let links = [lines(&output, "ok", "links"), lines(&output, "note", "links")].concat();
         assert!(links[0].starts_with("3 links, from"));
@@ -99,7 +104,7 @@ fn three_nodes_pass_and_write_one_report() {
         assert!(lines(&output, "ok", "digests")[0].contains("bit-identical"));
         assert!(lines(&output, "ok", "freeze")[0].contains("froze, and the others trained again"));
     }
-    let folder = cluster.folder.path();
+    let folder = cluster.fleet.folder();
     let text = fs::read_to_string(folder.join("n2/doctor-report.json")).expect("a report");
     assert!(!text.contains(TOKEN) && !text.contains("hunter2"));
     let report: Value = serde_json::from_str(&text).expect("JSON");
@@ -117,9 +122,9 @@ fn three_nodes_pass_and_write_one_report() {
 #[test]
 #[ignore = "campaign: another cluster of three nodes"]
 fn campaign_every_node_names_a_broken_tensor_link() {
-    let cluster = Cluster::new();
+    let mut cluster = Cluster::new();
     cluster.cut(Plane::Tensors, 2, 3);
-    for output in cluster.run(&[], 1) {
+    for output in cluster.run(3, &[], 1) {
         let [link] = lines(&output, "FAIL", "links")[..] else { panic!("not one link") };
         assert!(link.starts_with("n2 to n3 is broken"));
     }
@@ -128,29 +133,30 @@ fn campaign_every_node_names_a_broken_tensor_link() {
 #[test]
 #[ignore = "campaign: starts six nodes"]
 fn campaign_a_missing_node_or_a_failed_check_fails_all_nodes() {
-    let cluster = Cluster::new();
+    let mut cluster = Cluster::new();
     // The file that a killed node leaves behind must not count.
-    let mut killed = cluster.start(3, &[]);
-    while !cluster.folder.path().join("shared/doctor/n3.json").exists() {
-        assert!(killed.try_wait().expect("a child").is_none());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    killed.kill().and_then(|()| killed.wait()).expect("it ends");
-    for output in Cluster::finish([1, 2].map(|node| cluster.start(node, &["--timeout=1"])), 1) {
+    cluster.start(3, &[]);
+    cluster.fleet.wait_for("the file of n3", || {
+        assert!(cluster.fleet.exit_status("n3").is_none());
+        cluster.fleet.path("shared/doctor/n3.json").exists().then_some(())
+    });
+    cluster.fleet.kill_and_wait("n3");
+    for output in cluster.run(2, &["--timeout=1"], 1) {
         let line = lines(&output, "FAIL", "cluster")[0];
         assert!(line.starts_with("expected 3 nodes") && !line.contains("n3"));
     }
-    let unfit = cluster.start(3, &["--elastic.worker_bin=./missing"]);
-    let outputs = Cluster::finish([cluster.start(1, &[]), cluster.start(2, &[]), unfit], 1);
+    cluster.start(3, &["--elastic.worker_bin=./missing"]);
+    let outputs = cluster.run(2, &[], 1);
+    finish(&cluster.fleet, "n3", 1);
     assert!(lines(&outputs[0], "FAIL", "libtorch")[0].starts_with("node n3: "));
 }
 
 #[test]
 #[ignore = "campaign: waits for a join to time out"]
 fn campaign_a_node_that_cannot_join_is_named() {
-    let cluster = Cluster::new();
+    let mut cluster = Cluster::new();
     cluster.cut(Plane::Control, 1, 3);
-    for output in cluster.run(&["--timeout=15"], 1) {
+    for output in cluster.run(3, &["--timeout=15"], 1) {
         assert!(lines(&output, "FAIL", "links")[0].starts_with("n3 did not reach n1"));
     }
 }
@@ -158,26 +164,24 @@ fn campaign_a_node_that_cannot_join_is_named() {
 #[test]
 #[ignore = "campaign: two more jobs"]
 fn campaign_one_node_reports_that_the_kill_lost_its_state() {
-    let folder = TempDir::new().expect("a folder");
-    let _pacer = pace(&folder);
-    let doctor = Command::new(elastic())
-        .args(["doctor", "--cluster", "--standalone=1", "--training.steps=20"])
-        .env(breakpoint::VARIABLE, folder.path())
-        .current_dir(&folder)
-        .stdout(Stdio::piped())
-        .spawn();
-    let output = Cluster::finish([doctor.expect("elastic starts")], 0).remove(0);
+    let mut fleet = new_fleet();
+    let _pacer = pace(&fleet);
+    let mut doctor = Command::new(elastic());
+    doctor.args(["doctor", "--cluster", "--standalone=1", "--training.steps=20"]);
+    spawn(&mut fleet, "launcher", &mut doctor);
+    let output = finish(&fleet, "launcher", 0);
     assert!(lines(&output, "note", "recovery")[0].starts_with("the state was lost"));
 }
 
 /// Runs on the real NCCL over the null CUDA runtime. `fault` is a file as in `run.sh`.
 fn on_null_gpus(gpus: &str, nodes: u32, fault: Option<&str>) -> String {
-    let folder = TempDir::new().expect("a folder");
+    let mut fleet = new_fleet();
     for name in fault.into_iter().chain(["log"]) {
-        fs::write(folder.path().join(name), "").expect("a file");
+        fleet.write(name, "");
     }
-    let _pacer = pace(&folder);
-    let doctor = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/gpu/null/run.sh"))
+    let _pacer = pace(&fleet);
+    let mut doctor = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/gpu/null/run.sh"));
+    doctor
         .arg("--real-nccl")
         .arg(elastic())
         .args(["doctor", "--cluster", &format!("--standalone={nodes}"), "--training.steps=12"])
@@ -187,12 +191,9 @@ fn on_null_gpus(gpus: &str, nodes: u32, fault: Option<&str>) -> String {
         .args(["--model.dim=256", "--model.n_heads=2", "--model.n_kv_heads=2"])
         .args(["--model.hidden_dim=256", "--model.n_layers=1"])
         .env("CUDA_VISIBLE_DEVICES", gpus)
-        .env("NULL_CUDA_DIR", folder.path())
-        .env(breakpoint::VARIABLE, folder.path())
-        .current_dir(&folder)
-        .stdout(Stdio::piped())
-        .spawn();
-    Cluster::finish([doctor.expect("run.sh starts")], i32::from(fault.is_some())).remove(0)
+        .env("NULL_CUDA_DIR", fleet.folder());
+    spawn(&mut fleet, "launcher", &mut doctor);
+    finish(&fleet, "launcher", i32::from(fault.is_some()))
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn the_report_shows_validations_and_an_outage_that_is_over() {
     job.wait("an error", |job| status(job)?["storage"]["error"].is_string().then_some(()));
     limit_files(&agent, "unlimited");
     says(&mut job, "outputs/nodes/a/events.jsonl", "storage_recovered");
-    job.kill_all();
+    job.kill_nodes();
     let (_, data) = crate::page::report(&job.path("outputs"));
     let loss = data["series"]["validation_loss"][2].as_f64().expect("a loss");
     assert_says(&job.read("a.out"), &format!("validate step 3  loss {loss:.5}"));

@@ -32,7 +32,7 @@ fn obs_1_all_reports_have_the_crashes_of_hosts_that_are_gone() {
             let known = history["incidents"]["list"].as_array()?.len() == crashes;
             (known && history["incidents"]["doing"] == "Training").then_some(())
         });
-        job.kill_all();
+        job.kill_nodes();
         let killed = Instant::now();
         std::thread::sleep(std::time::Duration::from_secs(1));
         if next == "b" {

@@ -1,11 +1,9 @@
 //! LIVE-2: repeated deaths leave no process, descriptor, socket, thread, shared
 //! memory or growth behind.
 
-use std::{collections::BTreeSet, process::Command, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
-use chaos_tests::harness::{
-    Process, Random, Resources, Run, Setup, Sockets, elastic, send, shared_memory,
-};
+use chaos_tests::harness::{Process, Random, Resources, Run, Setup, Sockets, send, shared_memory};
 use nix::sys::signal::Signal::SIGKILL;
 
 use crate::{LIMIT, fake};
@@ -81,7 +79,7 @@ fn live_2_many_deaths_leave_nothing_behind() {
     assert!(zombies.is_empty(), "nobody waited for {zombies:?}");
     ports.extend(processes.iter().flat_map(Process::ports));
 
-    let stop = Command::new(elastic()).arg("stop").arg("--dump-folder").arg(run.folder()).output();
+    let stop = run.client(&["stop"]).output();
     assert!(stop.expect("elastic starts").status.success());
     run.end(LIMIT);
     assert!(run.processes().is_empty(), "{:?}", run.processes());

@@ -1,14 +1,11 @@
 //! Leaving, stopping and going on: nothing is lost, and nothing shows (LIVE-2,
 //! TRAJ-1).
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use chaos_tests::{
     fake::{LOAD_MICROS, PROCESSOR},
-    harness::{Patience, Run, Setup, elastic, send},
+    harness::{Patience, Run, Setup, send},
 };
 use nix::sys::signal::{
     Signal::{SIGINT, SIGKILL, SIGTERM},
@@ -18,12 +15,7 @@ use nix::sys::signal::{
 use crate::{LIMIT, fake, quiet};
 
 fn ask(run: &Run, arguments: &[&str]) {
-    let output = Command::new(elastic())
-        .args(arguments)
-        .arg("--dump-folder")
-        .arg(run.folder())
-        .output()
-        .expect("elastic starts");
+    let output = run.client(arguments).output().expect("elastic starts");
     eprint!("elastic {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -46,8 +46,7 @@ fn check(count: u32, workers: u32, open_files: &'static str) {
     };
     let mut nodes = job("many");
     (nodes.limits, nodes.open_files) = ([count - 1, count, 200], Some(open_files));
-    let folder = nodes.folder.display().to_string();
-    nodes.environment = vec![(fake::SPARSE, "1".into()), ("ELASTIC_CHAOS_RUN", folder)];
+    nodes.environment = vec![(fake::SPARSE, "1".into())];
     nodes.pace(Duration::from_secs(2));
     let arguments = [format!("--elastic.nproc_per_node={workers}")];
     let names: Vec<_> = (1..=count + 1).map(|number| format!("n{number}")).collect();
@@ -56,14 +55,14 @@ fn check(count: u32, workers: u32, open_files: &'static str) {
     names.iter().for_each(|node| nodes.start_with(node, &arguments));
     nodes.wait_for_ranks(count * workers);
 
-    nodes.kill(names.remove(1));
+    nodes.kill_and_wait(names.remove(1));
     let ranks = (count - 1) * workers;
     nodes.wait_for_ranks(ranks);
     // The hypercube, an attached rank and the port. Old connections linger briefly.
     let most = ranks.ilog2() as usize + 2;
     let printed = RefCell::new(Vec::new());
     nodes.wait("workers with few sockets", |nodes| {
-        let sockets = tcp_sockets(&nodes.folder);
+        let sockets = tcp_sockets(nodes.folder());
         if printed.replace(sockets.clone()) != sockets {
             println!("the workers' sockets: {sockets:?}");
         }

@@ -31,7 +31,7 @@ fn lg_3_two_of_three_voters_lost_for_good() {
         (voters == 3 && automatic && nodes.checkpoints() >= 1).then_some(())
     });
     for node in ["n1", "n2"] {
-        nodes.kill(node);
+        nodes.kill_and_wait(node);
         nodes.lose_store(node);
     }
     let lost = Instant::now();
@@ -56,7 +56,7 @@ fn lg_3_the_founder_is_gone_for_good_and_a_node_joins() {
         let status = nodes.status("n2")?;
         (status["status"]["voters"].as_array()?.len() == 3).then_some(())
     });
-    nodes.kill("n1");
+    nodes.kill_and_wait("n1");
     nodes.lose_store("n1");
     nodes.wait("a leader among the others", |nodes| {
         let status = nodes.status("n2")?;
@@ -93,7 +93,7 @@ fn lg_3_everything_is_killed_and_half_comes_back() {
     let lost: Vec<&str> = all.iter().filter(votes).take(2).copied().collect();
     let back: Vec<&str> = all.iter().filter(|node| !lost.contains(node)).copied().collect();
     std::thread::sleep(FACTS);
-    all.iter().for_each(|node| nodes.kill(node));
+    all.iter().for_each(|node| nodes.kill_and_wait(node));
     lost.iter().for_each(|node| nodes.lose_store(node));
     back.iter().for_each(|node| nodes.start_with(node, &[SHORT_STEP_TIMEOUT.into()]));
     let started = Instant::now();
@@ -155,7 +155,7 @@ fn lg_3_a_person_begins_an_era_and_the_batch_stays() {
         |nodes: &Nodes| nodes.history().of("planned").last().map(|line| line["shares"].clone());
     assert_eq!(shares(&nodes), Some(serde_json::json!([1, 1])));
     for node in ["n1", "n2"] {
-        nodes.kill(node);
+        nodes.kill_and_wait(node);
         nodes.lose_store(node);
     }
     nodes.limits[0] = 1;
@@ -190,7 +190,7 @@ fn founders_start_in_any_order() {
 fn a_script_says_where_the_others_are() {
     let mut nodes = Nodes::new("script");
     let addresses = addresses(2);
-    let script = nodes.folder.join("hosts");
+    let script = nodes.path("hosts");
     let names = |count: usize| {
         let lines: Vec<String> = addresses[..count].iter().map(ToString::to_string).collect();
         let text = format!("#!/bin/sh\nprintf '{}\\n'\n", lines.join("\\n"));
@@ -234,7 +234,7 @@ fn heal_1_a_standby_replaces_a_lost_node_at_once() {
         (ready && votes).then_some(())
     });
     let before = nodes.history().of("planned").count();
-    nodes.kill("n2");
+    nodes.kill_and_wait("n2");
     let lost = Instant::now();
     let mesh = nodes.wait("a plan without the lost node", |nodes| {
         nodes.history().of("planned").nth(before).map(|line| line["mesh"].clone())
@@ -264,7 +264,7 @@ fn ls_2_a_node_that_comes_and_goes_is_held_back() {
     for stay in 1..=5 {
         nodes.start("n3", &[]);
         nodes.wait("a mesh with n3", |nodes| (stays(nodes) >= stay).then_some(()));
-        nodes.kill("n3");
+        nodes.kill_and_wait("n3");
     }
     nodes.start("n3", &[]);
     let held =
@@ -280,14 +280,14 @@ fn ls_2_a_node_that_comes_and_goes_is_held_back() {
 fn a_crash_loop_is_not_to_be_requeued() {
     let mut nodes = Nodes::new("crashes");
     nodes.limits[2] = 2;
-    let traps = nodes.folder.join("traps");
+    let traps = nodes.path("traps");
     fs::create_dir(&traps).expect("a folder");
     nodes.start("n1", &[(fake::TRAPS, &traps.display().to_string())]);
     let name = fake::Point::Open.name();
     nodes.wait("an end", |nodes| {
         // Every worker that comes finds one.
         fs::write(traps.join(&name), "").expect("a trap");
-        nodes.has_ended("n1").then_some(())
+        nodes.exit_status("n1")
     });
     let (code, said) = nodes.ended("n1");
     eprintln!("crashes: exit {code:?}: {}", said.trim());
@@ -402,7 +402,7 @@ fn nodes_find_each_other_by_world_size_and_under_slurm_without_the_dns() {
 
 /// What there is of a newcomer when it dies.
 fn stage(nodes: &Nodes, node: &str) -> &'static str {
-    let folder = nodes.folder.join("nodes").join(node);
+    let folder = nodes.path("nodes").join(node);
     let history = nodes.history();
     let admitted = history.of("node_admitted").filter(|line| line["node"] == node).count();
     let evicted = history.of("node_evicted").filter(|line| line["node"] == node).count();
@@ -436,9 +436,9 @@ fn cg_a_newcomer_may_die_at_any_moment() {
         nodes.start("n3", &[]);
         std::thread::sleep(Duration::from_millis(millis));
         *stages.entry(stage(&nodes, "n3")).or_insert(0) += 1;
-        nodes.kill("n3");
+        nodes.kill_and_wait("n3");
         // Half of them come with nothing, the others with what there is.
-        if millis % 2 == 0 && nodes.folder.join("nodes/n3").exists() {
+        if millis % 2 == 0 && nodes.path("nodes/n3").exists() {
             nodes.lose_store("n3");
         }
     }
@@ -459,7 +459,7 @@ fn live_2_a_node_that_comes_back_after_the_end_ends() {
     let mut nodes = Nodes::new("late");
     ["n1", "n2", "n3"].iter().for_each(|node| nodes.start(node, &[]));
     nodes.settle(&["n1", "n2", "n3"]);
-    nodes.kill("n3");
+    nodes.kill_and_wait("n3");
     let digests = nodes.finish(&["n1", "n2"]);
     nodes.start("n3", &[]);
     let started = Instant::now();

@@ -1,8 +1,6 @@
 //! Runs of the real engine that last as long as a test needs them.
 
-use std::process::Command;
-
-use chaos_tests::harness::{Run, Setup, elastic};
+use chaos_tests::harness::{Run, Setup};
 
 use crate::{LIMIT, ONE_LAYER, real};
 
@@ -21,8 +19,7 @@ pub(crate) fn setup(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup
 
 /// The output of a command for this run.
 pub(crate) fn ask(run: &Run, command: &[&str]) -> String {
-    let output =
-        Command::new(elastic()).args(command).arg("--dump-folder").arg(run.folder()).output();
+    let output = run.client(command).output();
     String::from_utf8(output.expect("elastic starts").stdout).expect("UTF-8")
 }
 

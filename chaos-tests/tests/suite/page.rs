@@ -204,7 +204,7 @@ fn the_dashboard_follows_a_job_and_serves_nothing_else() {
     let mut run = Run::start(fake("dashboard", 2, 100));
     run.wait_step(1, LIMIT);
     let mut command = Command::new(elastic());
-    chaos::Cluster::new(run.folder().into()).adopt(&mut command);
+    run.cluster().adopt(&mut command);
     command.args(["dashboard", "--listen=127.0.0.1:0", "--dump-folder"]).arg(run.folder());
     let mut server = command.stdout(Stdio::piped()).spawn().unwrap();
     let line = BufReader::new(server.stdout.take().unwrap()).lines().next().unwrap().unwrap();

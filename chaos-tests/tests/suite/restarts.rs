@@ -31,7 +31,7 @@ fn res_1_new_hosts_resume_after_a_stop_and_after_a_crash() {
     job.start(&["d", "c"], "c", "--min-nodes 2");
     job.trains(&["c", "d"]);
     assert_eq!(job.steps("d")[0]["step"], saved + 1);
-    job.kill_all();
+    job.kill_nodes();
     job.run(&["e", "f"], "--min-nodes 2", 0);
     assert!(job.steps("f")[0]["step"].as_u64() > Some(saved));
     assert_eq!(job.digest("e"), quiet().state);

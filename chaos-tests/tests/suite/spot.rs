@@ -5,14 +5,13 @@ use actors::{
     agent::{Response, Status},
     unstable::admin::{Request, request_blocking},
 };
-use chaos::Cluster;
 use nix::sys::signal::Signal;
 
 use crate::membership::{Nodes, addresses};
 
 /// `elastic status` would also wait for the stopped agents on this machine.
 fn status_of_n1(nodes: &Nodes) -> Option<Box<Status>> {
-    match request_blocking(&nodes.folder.join("nodes/n1"), &Request::Status) {
+    match request_blocking(&nodes.path("nodes/n1"), &Request::Status) {
         Ok(Response::Status(status)) => Some(status),
         _ => None,
     }
@@ -20,14 +19,12 @@ fn status_of_n1(nodes: &Nodes) -> Option<Box<Status>> {
 
 /// Stops the processes of these nodes, once they hold two of three votes.
 fn vanish(nodes: &mut Nodes, names: [&str; 2]) {
-    let cluster = Cluster::new(nodes.folder.clone());
     nodes.wait("three voters", |nodes| {
         let status = status_of_n1(nodes)?;
         let vote = names.iter().all(|name| status.voters.iter().any(|voter| voter == name));
         (vote && status.voters.len() == 3 && status.job.reforming.automatic).then_some(())
     });
-    let processes =
-        names.map(|name| [cluster.agent(name).unwrap(), cluster.workers(name).remove(0)]);
+    let processes = names.map(|name| [nodes.agent(name).unwrap(), nodes.worker(name).unwrap()]);
     for process in processes.as_flattened() {
         assert!(process.signal(Signal::SIGSTOP));
     }
@@ -59,10 +56,10 @@ fn stop_2_survivors_take_a_replacement_and_save_without_a_quorum() {
     assert_eq!(nodes.ask(&["stop"]).0, Some(0));
     let (_, said) = nodes.ended("n1");
     let step = status.workers[0].step.unwrap();
-    assert!(nodes.folder.join(format!("checkpoint/step-{step}/.metadata")).exists(), "{said}");
+    assert!(nodes.path(&format!("checkpoint/step-{step}/.metadata")).exists(), "{said}");
 
     // Nodes that were only paused do not undo the stop, although they have a quorum of their own.
-    let paused = Cluster::new(nodes.folder.clone()).processes();
+    let paused = nodes.cluster().processes();
     paused.iter().for_each(|process| _ = process.signal(Signal::SIGCONT));
     for node in ["n2", "n3", "n4", "n5"] {
         let (code, said) = nodes.ended(node);

@@ -83,8 +83,7 @@ fn res_1_an_automatic_restart_does_not_undo_a_stop() {
         let mut command = job.elastic(&format!("run job.toml {NO_SAVES} {launcher}"));
         command.env(breakpoint::VARIABLE, job.path(""));
         command.env(fake::PACE, job.path("pace"));
-        let log = fs::File::create(job.path("n1.out")).unwrap();
-        command.stdout(log.try_clone().unwrap()).stderr(log);
+        job.capture("n1", &mut command);
         job.spawn("n1", &mut command);
         job.trains(&["n1"]);
         let node = agent(&job, "n1");

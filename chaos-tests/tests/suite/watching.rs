@@ -215,7 +215,7 @@ fn trackers_show_a_redone_step_once() {
     start(&mut job, "a", &flags, &server.address, WANDB_DOUBLE);
     job.wait("a point", |job| logged(job).iter().all(|steps| !steps.is_empty()).then_some(()));
     job.trains(&["a"]);
-    job.kill_all();
+    job.kill_nodes();
     // A new host has only the server's word.
     let _ = fs::remove_file(job.path("outputs/.mlflow-step"));
     job.write("pace", "0");
@@ -296,7 +296,7 @@ fn the_command_gets_each_checkpoint_once_and_permanent_ones_stay() {
     job.trains(&["a"]);
     job.wait("a deletion", |job| (exists(job, 300) && !exists(job, 220)).then_some(()));
     assert_eq!([80, 100, 120, 200].map(|step| exists(&job, step)), [false, true, false, true]);
-    job.kill_all();
+    job.kill_nodes();
     let steps = noted_steps(&job);
     assert_eq!(steps[..7], [20, 40, 60, 80, 100, 110, 120]);
     assert!(steps.is_sorted_by(|a, b| a < b), "{steps:?}");
@@ -343,8 +343,7 @@ fn start_in_container(job: &mut Job, server: &Server, flags: &str) {
     command.arg(node.get_program()).args(node.get_args()).current_dir(job.path(""));
     command.envs(node.get_envs().filter_map(|(key, value)| Some((key, value?))));
     server.receive(&mut command);
-    let log = || fs::File::options().append(true).open(job.path("a.out")).unwrap();
-    command.stdin(Stdio::null()).stdout(log()).stderr(log());
+    job.capture("a", command.stdin(Stdio::null()));
     job.spawn("a", &mut command);
 }
 

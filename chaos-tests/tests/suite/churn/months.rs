@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use chaos::{Cluster, Resources};
+use chaos::Resources;
 use job::{NodeId, StoreId};
 use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP};
 use serde_json::Value;
@@ -65,14 +65,14 @@ impl Job {
             checkpoints: 0,
         };
         job.start_node();
-        let events = job.nodes.folder.join("nodes/n1/events.jsonl");
+        let events = job.nodes.path("nodes/n1/events.jsonl");
         job.events = Some(BufReader::new(job.nodes.wait("events", |_| File::open(&events).ok())));
         job.wait_for_mesh(1);
         job
     }
 
     fn address(&self) -> Option<SocketAddr> {
-        fs::read_to_string(self.nodes.folder.join("nodes/n1/address")).ok()?.trim().parse().ok()
+        fs::read_to_string(self.nodes.path("nodes/n1/address")).ok()?.trim().parse().ok()
     }
 
     fn start_node(&mut self) -> String {
@@ -91,7 +91,7 @@ impl Job {
         let began = Instant::now();
         let mut line = String::new();
         while self.mesh != nodes || !self.trains {
-            assert!(began.elapsed() < LIMIT, "no mesh of {nodes} in {:?}", self.nodes.folder);
+            assert!(began.elapsed() < LIMIT, "no mesh of {nodes} in {:?}", self.nodes.folder());
             self.events.as_mut().unwrap().read_line(&mut line).unwrap();
             if !line.ends_with('\n') {
                 sleep(Duration::from_millis(3));
@@ -131,13 +131,13 @@ impl Job {
             // A new worker changes the mesh far more cheaply than a new node. After a third crash,
             // its agent would wait before the next start.
             for _ in 0..2 {
-                let workers = Cluster::new(self.nodes.folder.clone()).workers(&visitors[0]);
+                let workers = self.nodes.cluster().workers(&visitors[0]);
                 workers.iter().for_each(|worker| _ = worker.signal(SIGKILL));
                 self.trains = false;
                 self.wait_for_mesh(2);
             }
         }
-        visitors.iter().for_each(|name| self.nodes.kill(name));
+        visitors.iter().for_each(|name| self.nodes.kill_and_wait(name));
         self.wait_for_mesh(1);
         visitors.iter().for_each(|name| self.nodes.lose_store(name));
     }
@@ -156,7 +156,7 @@ impl Job {
     }
 
     fn footprint(&mut self) -> Footprint {
-        let folder = self.nodes.folder.clone();
+        let folder = self.nodes.folder();
         // The leader prunes the addresses of departed nodes every ten seconds.
         let names = self.nodes.wait("pruned addresses", |_| {
             let names =
@@ -170,7 +170,7 @@ impl Job {
         let ledger_records = names.iter().filter(is_record).count();
         let stores = files(&folder.join("nodes/n1")).into_iter().filter(|it| it.0.contains("redb"));
         let footprint = Footprint {
-            agent: Cluster::new(folder).agent("n1").unwrap().resources().unwrap(),
+            agent: self.nodes.agent("n1").unwrap().resources().unwrap(),
             store_bytes: stores.map(|(_, bytes)| bytes).sum(),
             welcome_bytes: self.welcome_bytes(),
             ledger_records,
@@ -204,11 +204,11 @@ fn links_between_non_voters_close_when_the_quorum_is_back() {
     let joiners = Vec::from_iter((0..6).map(|_| job.start_node()));
     job.wait_for_mesh(7);
     let voters = job.wait_for_voters(5);
-    let cluster = Cluster::new(job.nodes.folder.clone());
+    let cluster = job.nodes.cluster();
     let learner =
         cluster.agent(joiners.iter().find(|name| !voters.contains(name)).unwrap()).unwrap();
     // Each link has two TCP connections.
-    let mut wait_for_links = |count: usize| {
+    let wait_for_links = |count: usize| {
         job.nodes.wait(&format!("{count} links"), |_| {
             (learner.resources()?.descriptors.get("tcp") == Some(&(2 * count))).then_some(())
         });

@@ -1,33 +1,33 @@
 //! Nodes that nobody starts again: `elastic run` of each, in one dump folder.
 
 use std::{
-    collections::BTreeMap,
     fs,
     net::{SocketAddr, TcpListener, UdpSocket},
+    ops::Deref,
     os::unix::process::CommandExt,
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    path::PathBuf,
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use chaos_tests::{
     fake,
-    harness::{Digests, History, Patience, Place, dataset, elastic, program},
+    harness::{
+        Digests, Fleet, PACE_FILE, Place, code_and_output, dataset, elastic_behind, program,
+    },
 };
 use serde_json::Value;
 
-use crate::{LIMIT, STEPS};
+use crate::STEPS;
 
 const TOKEN: &str = "a token of these tests alone";
-const POLL: Duration = Duration::from_millis(10);
+const POLL: Duration = Duration::from_millis(50);
 /// Of the fake trainer: a run lasts some ten seconds.
 const MICRO_BATCH: Duration = Duration::from_millis(20);
-/// File with the time of a micro-batch.
-const PACE: &str = "pace";
 
 /// Dropping it ends every process.
 pub(crate) struct Nodes {
-    pub(crate) folder: PathBuf,
+    fleet: Fleet,
     /// `elastic.min_nodes`, `elastic.max_nodes` and `elastic.max_failures`.
     pub(crate) limits: [u32; 3],
     /// `training.global_batch_size`.
@@ -38,42 +38,36 @@ pub(crate) struct Nodes {
     pub(crate) open_files: Option<&'static str>,
     /// Of every node.
     pub(crate) environment: Vec<(&'static str, String)>,
-    children: BTreeMap<String, Child>,
     taken: Vec<(UdpSocket, TcpListener)>,
 }
 
 impl Nodes {
     pub(crate) fn new(name: &str) -> Self {
-        let folder = std::env::temp_dir()
-            .join(format!("elastic-chaos-{}", std::process::id()))
-            .join("membership")
-            .join(name);
-        let _ = fs::remove_dir_all(&folder);
-        fs::create_dir_all(&folder).expect("a folder for the nodes");
-        let (children, taken) = (BTreeMap::new(), Vec::new());
-        let (limits, steps, open_files, environment) = ([1, 16, 200], STEPS, None, Vec::new());
-        let nodes =
-            Self { folder, limits, batch: 8, steps, open_files, environment, children, taken };
-        nodes.pace(MICRO_BATCH);
-        nodes
-    }
-
-    pub(crate) fn pace(&self, micro_batch: Duration) {
-        let micros = micro_batch.as_micros().to_string();
-        fs::write(self.folder.join(PACE), micros).expect("the folder can be written");
+        let mut fleet = Fleet::new(name);
+        fleet.poll = POLL..=POLL;
+        fleet.pace(MICRO_BATCH);
+        Self {
+            fleet,
+            limits: [1, 16, 200],
+            batch: 8,
+            steps: STEPS,
+            open_files: None,
+            environment: Vec::new(),
+            taken: Vec::new(),
+        }
     }
 
     /// Starts a node that founds the job if it is the first, or joins the others.
     pub(crate) fn start(&mut self, node: &str, environment: &[(&str, &str)]) {
         let mut command = self.command(node);
         command.envs(environment.iter().copied());
-        self.spawn(node, command);
+        self.join(node, command);
     }
 
     /// The same with another join token.
     pub(crate) fn start_as(&mut self, node: &str, token: &str) {
-        let command = self.command_as(node, token);
-        self.spawn(node, command);
+        let command = self.command_as(node, token, &[]);
+        self.join(node, command);
     }
 
     /// Starts a node that listens here and is told in its own way where others are.
@@ -97,9 +91,7 @@ impl Nodes {
 
     /// Starts a node in the network namespace of `place`.
     pub(crate) fn start_wired(&mut self, node: &str, place: &Place, join: SocketAddr) {
-        let (inner, mut command) = (self.command(node), Command::new(&place.prefix[0]));
-        command.args(&place.prefix[1..]).arg(inner.get_program()).args(inner.get_args());
-        command.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let mut command = self.command_as(node, TOKEN, &place.prefix);
         command.args([format!("--listen={}", place.listen), format!("--join={join}")]);
         command.arg("--elastic.tensor_transport=tcp");
         self.launch(node, command);
@@ -107,54 +99,47 @@ impl Nodes {
 
     /// What a command says about the job, and its exit code.
     pub(crate) fn ask(&self, arguments: &[&str]) -> (Option<i32>, String) {
-        let output = Command::new(elastic())
-            .args(arguments)
-            .arg("--dump-folder")
-            .arg(&self.folder)
-            .output()
-            .expect("elastic starts");
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.code(), String::from_utf8_lossy(&said).into_owned())
+        code_and_output(&mut self.client(arguments))
     }
 
     /// The same with further arguments.
     pub(crate) fn start_with(&mut self, node: &str, arguments: &[String]) {
         let mut command = self.command(node);
         command.args(arguments);
-        self.spawn(node, command);
+        self.join(node, command);
     }
 
     fn command(&self, node: &str) -> Command {
-        self.command_as(node, TOKEN)
+        self.command_as(node, TOKEN, &[])
     }
 
-    fn command_as(&self, node: &str, token: &str) -> Command {
-        let mut command = Command::new(elastic());
+    fn command_as(&self, node: &str, token: &str, prefix: &[String]) -> Command {
+        let mut prefix = prefix.to_vec();
         if let Some(limits) = self.open_files {
-            command = Command::new("prlimit");
-            command.arg(format!("--nofile={limits}")).arg(elastic());
+            prefix.extend(["prlimit".into(), format!("--nofile={limits}")]);
         }
+        let mut command = elastic_behind(&prefix);
         command
             .envs(self.environment.clone())
             .args(["run", "--node-id", node, "--token", token])
             .arg(format!("--nodes={}:{}", self.limits[0], self.limits[1]))
             .arg(format!("--max-failures={}", self.limits[2]))
             .arg("--summary")
-            .arg(self.folder.join(format!("summary.{node}.json")))
-            .arg(format!("--job.dump_folder={}", self.folder.display()))
+            .arg(self.path(&format!("summary.{node}.json")))
+            .arg(format!("--job.dump_folder={}", self.folder().display()))
             .arg(format!("--elastic.worker_bin={}", program("fake-worker").display()))
             .arg("--training.local_batch_size=1")
             .arg(format!("--training.global_batch_size={}", self.batch))
             .args(["--training.seq_len=64", "--training.seed=42", "--checkpoint.interval=20"])
             .arg(format!("--training.steps={}", self.steps))
             .args(["--model.name=llama3", "--model.flavor=byte-1M"])
-            .env(fake::PACE, self.folder.join(PACE));
+            .env(fake::PACE, self.path(PACE_FILE));
         command
     }
 
-    fn spawn(&mut self, node: &str, mut command: Command) {
+    fn join(&mut self, node: &str, mut command: Command) {
         command.args(["--listen", "127.0.0.1:0"]);
-        let nodes = self.folder.join("nodes");
+        let nodes = self.path("nodes");
         let addresses = || {
             let entries = fs::read_dir(&nodes).into_iter().flatten().flatten();
             let others = entries.filter(|entry| entry.file_name() != *node);
@@ -166,54 +151,31 @@ impl Nodes {
                 .map(|text| text.trim().to_owned())
                 .collect::<Vec<_>>()
         };
-        if !self.children.is_empty() || nodes.exists() {
-            let mut patience = Patience::new(&self.folder, LIMIT);
-            let mut found = addresses();
-            while found.is_empty() && !patience.is_over() {
-                std::thread::sleep(POLL);
-                found = addresses();
-            }
+        if self.names().next().is_some() || nodes.exists() {
+            let found =
+                self.wait_for("an address", || Some(addresses()).filter(|all| !all.is_empty()));
             command.args(["--join", &found.join(",")]);
         }
         self.launch(node, command);
     }
 
     fn launch(&mut self, node: &str, mut command: Command) {
-        chaos::Cluster::new(self.folder.clone()).adopt(&mut command);
         let given = command
             .get_args()
             .any(|arg| arg.to_string_lossy().starts_with("--training.dataset_path"));
         if !given {
             command.arg(format!("--training.dataset_path={}", dataset().display()));
         }
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.log(node));
-        let log = log.expect("a log for the node");
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle"))
-            .stderr(log)
-            .process_group(0);
-        self.children.insert(node.to_owned(), command.spawn().expect("elastic starts"));
+        self.capture_appending(node, &mut command);
+        self.fleet.spawn(node, command.stdin(Stdio::null()).process_group(0));
     }
 
-    fn log(&self, node: &str) -> PathBuf {
-        self.folder.join(format!("{node}.log"))
-    }
-
-    /// SIGKILL, which takes its workers along.
-    #[track_caller]
-    pub(crate) fn kill(&mut self, node: &str) {
-        let mut child = self.children.remove(node).expect("the node runs");
-        child.kill().expect("it takes a signal");
-        child.wait().expect("it is a child");
-    }
-
-    /// The same, and somebody else has its port from then on.
+    /// Kills a node, and somebody else has its port from then on.
     #[track_caller]
     pub(crate) fn kill_and_take_address(&mut self, node: &str) {
-        let file = self.folder.join("nodes").join(node).join("address");
+        let file = self.path("nodes").join(node).join("address");
         let address = fs::read_to_string(file).expect("it wrote its address");
-        self.kill(node);
+        self.kill_and_wait(node);
         let address: SocketAddr = address.trim().parse().expect("an address");
         let udp = UdpSocket::bind(address).expect("the port is free");
         self.taken.push((udp, TcpListener::bind(address).expect("the port is free")));
@@ -221,12 +183,12 @@ impl Nodes {
 
     /// The node's disk is gone.
     pub(crate) fn lose_store(&self, node: &str) {
-        fs::remove_dir_all(self.folder.join("nodes").join(node)).expect("it had a store");
+        fs::remove_dir_all(self.path("nodes").join(node)).expect("it had a store");
     }
 
     /// A copy of the dataset with other tokens.
     pub(crate) fn other_dataset(&self) -> PathBuf {
-        let copy = self.folder.join("other-data");
+        let copy = self.path("other-data");
         fs::create_dir_all(&copy).expect("a folder");
         for entry in fs::read_dir(dataset()).expect("the dataset").flatten() {
             fs::copy(entry.path(), copy.join(entry.file_name())).expect("a copy");
@@ -241,18 +203,10 @@ impl Nodes {
 
     /// What `elastic status --json` prints.
     pub(crate) fn status(&self, node: &str) -> Option<Value> {
-        let output = Command::new(elastic())
-            .args(["status", "--json", "--dump-folder"])
-            .arg(&self.folder)
-            .output()
-            .expect("elastic status starts");
+        let output = self.client(&["status", "--json"]).output().expect("elastic status starts");
         let value: Value = serde_json::from_slice(&output.stdout).ok()?;
         let known = value["agents"].as_array()?.iter().find(|agent| agent["node"] == node)?;
         Some(serde_json::json!({ "status": known }))
-    }
-
-    pub(crate) fn history(&self) -> History {
-        History::read(&self.folder)
     }
 
     pub(crate) fn checkpoints(&self) -> usize {
@@ -260,37 +214,8 @@ impl Nodes {
     }
 
     #[track_caller]
-    pub(crate) fn wait<T>(&mut self, what: &str, seen: impl Fn(&Self) -> Option<T>) -> T {
-        let mut patience = Patience::new(&self.folder, LIMIT);
-        loop {
-            if let Some(found) = seen(self) {
-                return found;
-            }
-            assert!(!patience.is_over(), "no {what}\n{}", self.report());
-            std::thread::sleep(POLL * 5);
-        }
-    }
-
-    /// Whether a node's process is over: nobody waits for it before [`Self::ended`].
-    pub(crate) fn has_ended(&self, node: &str) -> bool {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.children[node].id()));
-        stat.map_or(true, |stat| stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" Z")))
-    }
-
-    /// Waits for a node's end: its exit code and what it said.
-    #[track_caller]
-    pub(crate) fn ended(&mut self, node: &str) -> (Option<i32>, String) {
-        let mut patience = Patience::new(&self.folder, LIMIT);
-        loop {
-            let child = self.children.get_mut(node).expect("the node was started");
-            if let Some(status) = child.try_wait().expect("it is a child") {
-                self.children.remove(node);
-                let said = fs::read_to_string(self.log(node)).unwrap_or_default();
-                return (status.code(), said);
-            }
-            assert!(!patience.is_over(), "{node} does not end\n{}", self.report());
-            std::thread::sleep(POLL);
-        }
+    pub(crate) fn wait<T>(&self, what: &str, seen: impl Fn(&Self) -> Option<T>) -> T {
+        self.wait_for(what, || seen(self))
     }
 
     /// Waits until these nodes, and no others, train together.
@@ -330,34 +255,10 @@ impl Nodes {
     /// [`Self::finish`], whoever trains now.
     #[track_caller]
     pub(crate) fn hurry_to_end(&mut self, nodes: &[&str]) -> Digests {
-        self.pace(Duration::ZERO);
-        let mut found = None;
-        for node in nodes {
-            let (code, _) = self.ended(node);
-            assert_eq!(code, Some(0), "{node}\n{}", self.report());
-            let text = fs::read(self.folder.join(format!("summary.{node}.json")));
-            let summary: Value = serde_json::from_slice(&text.expect("a summary")).expect("JSON");
-            let digest = |name: &str| summary[name].as_str().expect("a digest").to_owned();
-            found = Some(Digests {
-                weights: digest("weights_sha256"),
-                state: digest("state_sha256"),
-                losses: digest("loss_sha256"),
-            });
-        }
-        found.expect("some nodes")
-    }
-
-    fn report(&self) -> String {
-        let logs = ["n1", "n2", "n3", "n4"].map(|node| {
-            let tail = |path: &Path| {
-                let text = fs::read_to_string(path).unwrap_or_default();
-                let lines: Vec<&str> = text.lines().collect();
-                lines[lines.len().saturating_sub(12)..].join("\n  ")
-            };
-            let agent = self.folder.join("nodes").join(node).join("agent.log");
-            format!("{node}:\n  {}\n  -- agent.log\n  {}", tail(&self.log(node)), tail(&agent))
-        });
-        format!("folder {}\n{}", self.folder.display(), logs.join("\n"))
+        self.hurry();
+        self.exit(nodes, 0);
+        let digests = nodes.iter().map(|node| self.digests(&format!("summary.{node}.json")));
+        Vec::from_iter(digests).pop().expect("some nodes")
     }
 }
 
@@ -366,14 +267,10 @@ pub(crate) fn addresses(count: usize) -> Vec<SocketAddr> {
     (0..count).map(|_| ([127, 0, 0, 1], chaos_tests::ports::reserve()).into()).collect()
 }
 
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        for child in self.children.values_mut() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        if !std::thread::panicking() {
-            let _ = fs::remove_dir_all(&self.folder);
-        }
+impl Deref for Nodes {
+    type Target = Fleet;
+
+    fn deref(&self) -> &Fleet {
+        &self.fleet
     }
 }

@@ -54,7 +54,7 @@ fn a_finished_job_runs_the_commands_that_its_last_node_did_not() {
     let command = nix::unistd::Pid::from_raw(pid.trim().parse().unwrap());
     nix::sys::signal::kill(command, nix::sys::signal::SIGTERM).unwrap();
     job.wait("another attempt", |job| (job.read("pid") != pid).then_some(()));
-    job.kill_all();
+    job.kill_nodes();
     job.write("go", "");
     for _ in 0..2 {
         job.run(&["a"], flags, 0);

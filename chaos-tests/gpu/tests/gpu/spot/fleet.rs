@@ -7,17 +7,16 @@ use std::{
     ops::Range,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::{Child, Command},
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
 
 use actors::breakpoint;
-use chaos::{Cluster, History, Place, Process, proxy::Wires};
-use chaos_tests::harness::{dataset, elastic};
+use chaos::{History, Place, Process, proxy::Wires};
+use chaos_tests::harness::{self, dataset, elastic_behind};
 use gpu_tests::real_nccl::Nccl;
 use nix::sys::signal::Signal;
-use tempfile::TempDir;
 
 use super::scenario::{Job, MIN_NODES, NOTICE, Trainer};
 use crate::support::python_environment;
@@ -50,6 +49,8 @@ pub(super) enum Network {
 
 /// Dropping it ends every process. Its folder stays if the test fails.
 pub(super) struct Fleet {
+    // Dropped first, because its processes use the network and NCCL's folder.
+    nodes: harness::Fleet,
     pub(super) job: Job,
     pub(super) nccl: Nccl,
     /// The node and the code of each exit that no signal of the test forced.
@@ -57,9 +58,7 @@ pub(super) struct Fleet {
     machines: Vec<Machine>,
     places: Vec<Place>,
     environment: Vec<(&'static str, String)>,
-    cluster: Cluster,
     wires: Option<Wires>,
-    folder: TempDir,
 }
 
 /// Its index in the fleet is also that of its place in the network.
@@ -73,9 +72,7 @@ struct Machine {
 
 enum State {
     StartsAt(Instant),
-    Running(Child),
-    /// Its link is down. Its agent is still to be waited for.
-    Vanished(Child),
+    Running,
     Ended,
 }
 
@@ -83,12 +80,12 @@ impl Fleet {
     /// The first machines start with the first [`Self::wait`].
     pub(super) fn new(job: Job, network: Network) -> Self {
         eprintln!("{job:?}");
-        let folder = TempDir::with_prefix("spot-").expect("a folder");
+        let nodes = harness::Fleet::new("spot").with_dump_folder("run");
         let nccl = Nccl::default();
         let mut environment = nccl.environment(job.gpus_per_node);
         // The tutorial sets none of NCCL's variables.
         environment.retain(|(name, _)| !name.starts_with("NCCL_") || KERNEL_LIMITS.contains(name));
-        environment.extend(python_environment(&folder.path().join("site")));
+        environment.extend(python_environment(&nodes.path("site")));
         environment.push(("NULL_CUDA_GPU", "A100".into()));
         environment.push(("NULL_CUDA_TIME", KERNEL_TIME.into()));
         environment.push(("REAL_NCCL_CLOUD", job.cloud.into()));
@@ -105,11 +102,10 @@ impl Fleet {
             machines: Vec::new(),
             places: wires.as_ref().map_or_else(loopback_places, Wires::places),
             environment,
-            cluster: Cluster::new(folder.path().join("run")),
             wires,
-            folder,
+            nodes,
         };
-        fs::create_dir(fleet.cluster.folder()).expect("a folder");
+        fs::create_dir(fleet.nodes.cluster().folder()).expect("a folder");
         for _ in 0..job.nodes {
             fleet.add_machine();
         }
@@ -132,7 +128,7 @@ impl Fleet {
     /// The machines that run, or are about to.
     pub(super) fn live(&self) -> Vec<usize> {
         let is_live = |node: &usize| {
-            matches!(self.machines[*node].state, State::StartsAt(_) | State::Running(_))
+            matches!(self.machines[*node].state, State::StartsAt(_) | State::Running)
         };
         (0..self.machines.len()).filter(is_live).collect()
     }
@@ -143,21 +139,17 @@ impl Fleet {
 
     /// The folder of a node's breakpoints.
     pub(super) fn breakpoints(&self, node: usize) -> PathBuf {
-        self.folder.path().join("breakpoints").join(name(node))
-    }
-
-    pub(super) fn agent(&self, node: usize) -> Option<Process> {
-        self.cluster.agent(&name(node))
+        self.nodes.path("breakpoints").join(name(node))
     }
 
     pub(super) fn workers(&self, node: usize) -> Vec<Process> {
-        self.cluster.workers(&name(node))
+        self.nodes.cluster().workers(&name(node))
     }
 
     /// Sends a signal to a node's agent and workers.
     pub(super) fn signal(&self, node: usize, signal: Signal) {
         let workers = self.workers(node);
-        for process in self.agent(node).into_iter().chain(workers) {
+        for process in self.nodes.agent(&name(node)).into_iter().chain(workers) {
             // It may have exited since.
             let _ = process.signal(signal);
         }
@@ -171,10 +163,7 @@ impl Fleet {
             None => assert_eq!(signal, Signal::SIGSTOP, "loopback would deliver the reset"),
         }
         self.signal(node, signal);
-        let state = &mut self.machines[node].state;
-        if let State::Running(agent) = std::mem::replace(state, State::Ended) {
-            *state = State::Vanished(agent);
-        }
+        self.machines[node].state = State::Ended;
     }
 
     /// Gives a machine a preemption notice. If it still runs at the deadline, it vanishes.
@@ -187,16 +176,16 @@ impl Fleet {
     }
 
     fn notice_file(&self, node: usize) -> PathBuf {
-        self.folder.path().join(format!("notice-{}", name(node)))
+        self.nodes.path(&format!("notice-{}", name(node)))
     }
 
     /// The newest step that any rank has applied.
     pub(super) fn step(&self) -> u64 {
-        self.cluster.step()
+        self.nodes.cluster().step()
     }
 
     pub(super) fn history(&self) -> History {
-        History::read(self.cluster.folder())
+        self.nodes.history()
     }
 
     /// Keeps the machines running until `seen` gives something, for at most `limit`.
@@ -224,14 +213,15 @@ impl Fleet {
     }
 
     fn tend(&mut self, node: usize) {
-        match &mut self.machines[node].state {
-            State::StartsAt(at) if *at <= Instant::now() => {
-                let agent = self.command(node).spawn().expect("elastic starts");
-                self.machines[node].state = State::Running(agent);
+        match self.machines[node].state {
+            State::StartsAt(at) if at <= Instant::now() => {
+                let mut command = self.command(node);
+                self.nodes.spawn(&name(node), &mut command);
+                self.machines[node].state = State::Running;
                 self.machines[node].starts += 1;
             }
-            State::Running(agent) => {
-                if let Some(status) = agent.try_wait().expect("a child") {
+            State::Running => {
+                if let Some(status) = self.nodes.exit_status(&name(node)) {
                     self.on_exit(node, status.code().unwrap_or(-1));
                 }
             }
@@ -262,45 +252,30 @@ impl Fleet {
     }
 
     fn command(&self, node: usize) -> Command {
-        let mut command = match self.places[node].prefix.split_first() {
-            Some((program, arguments)) => {
-                let mut command = Command::new(program);
-                command.args(arguments).arg(elastic());
-                command
-            }
-            None => Command::new(elastic()),
-        };
+        let mut command = elastic_behind(&self.places[node].prefix);
         let known = &self.places[..self.machines.len()];
         let gpus: Vec<_> = self.gpus(node).map(|gpu| gpu.to_string()).collect();
         command
             .args(["run", "--node-id", &name(node)])
             .args(Place::arguments(known, node))
             .arg(format!("--elastic.preemption_notice=file:{}", self.notice_file(node).display()))
-            .args(arguments(&self.job, self.cluster.folder()))
+            .args(arguments(&self.job, self.nodes.cluster().folder()))
             .envs(self.environment.iter().cloned())
             .env("CUDA_VISIBLE_DEVICES", gpus.join(","))
             .env("ELASTIC_TOKEN", "a-token-for-this-test-only")
             .env("ELASTIC_MACHINE_ID", name(node))
             .env(breakpoint::VARIABLE, self.breakpoints(node))
             .process_group(0);
-        self.cluster.adopt(&mut command);
+        self.nodes.cluster().adopt(&mut command);
         command
     }
 }
 
 impl Drop for Fleet {
     fn drop(&mut self) {
-        self.cluster.kill_everything();
-        for machine in &mut self.machines {
-            if let State::Running(agent) | State::Vanished(agent) = &mut machine.state {
-                let _ = agent.wait();
-            }
-        }
         if thread::panicking() {
-            self.folder.disable_cleanup(true);
-            let _ = fs::write(self.folder.path().join("nccl.log"), self.nccl.log());
-            eprintln!("run.log:\n  {}", self.cluster.last_output(30));
-            eprintln!("the run's folder is kept: {}", self.folder.path().display());
+            let _ = fs::write(self.nodes.path("nccl.log"), self.nccl.log());
+            eprintln!("run.log:\n  {}", self.nodes.cluster().last_output(30));
         }
     }
 }
