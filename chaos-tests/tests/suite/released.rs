@@ -199,8 +199,7 @@ fn python_examples_of_each_release_run() {
 }
 
 #[test]
-#[ignore = "campaign: the examples use the same functions"]
-fn campaign_documented_python_programs_of_each_release_run() {
+fn documented_python_programs_of_each_release_run() {
     stdout(check("programs").arg("docs"));
 }
 
@@ -217,13 +216,7 @@ fn campaign_lightning_and_torchtitan_examples_of_each_release_run() {
 }
 
 #[test]
-fn promises_to_python_scripts_hold() {
-    stdout(check("promises").args(["fit longer", "fit callback", "hf best-model"]));
-}
-
-#[test]
-#[ignore = "campaign: all eleven scripts"]
-fn campaign_all_promises_to_python_scripts_hold() {
+fn all_promises_to_python_scripts_hold() {
     stdout(&mut check("promises"));
 }
 

@@ -2,7 +2,7 @@
 
 use chaos_tests::harness::{Digests, Fault, Random, Run, Setup};
 
-use crate::{LIMIT, STEPS, brief, fake, pytorch, quiet, quiet_real, quietly, real};
+use crate::{LIMIT, STEPS, brief, fake, pytorch, quiet, quiet_real, quietly, real, slow::failures};
 
 #[test]
 #[ignore = "campaign: the tests with kills change the number of nodes"]
@@ -165,6 +165,36 @@ fn campaign_traj_1_bfloat16_sums_have_one_digest_through_kills_under_auto() {
 
 const TP: &str = "tensor_parallel_degree=2";
 const CP: &str = "context_parallel_degree=2";
+
+/// Kills a worker in one of two replicas of two ranks, and compares with a quiet replica.
+#[track_caller]
+fn survives_a_kill(degree: &str) {
+    // The job trains only while it has all nodes, so a few steps outlast the kill.
+    let short =
+        |name, nodes| Setup { steps: 16, min_nodes: nodes, ..split(name, nodes, &[degree]) };
+    let expected = quietly(short("real-replica-quiet", 2));
+    let mut run = Run::start_paced(short("real-replica-kill", 4));
+    run.wait_step(1, LIMIT);
+    run.inject(Fault::Worker, &mut Random::seeded());
+    assert_eq!(run.finish(LIMIT), expected);
+    assert!(!failures(&run).is_empty(), "nobody noticed the kill\n{}", run.report());
+    assert_eq!(run.history().tiers().last(), Some(&"live"), "the other replica has the state");
+}
+
+#[test]
+fn traj_1_a_kill_under_tensor_parallelism_does_not_show_in_the_engine() {
+    survives_a_kill(TP);
+}
+
+#[test]
+fn traj_1_a_kill_under_context_parallelism_does_not_show_in_the_engine() {
+    survives_a_kill(CP);
+}
+
+#[test]
+fn traj_1_a_kill_under_pipeline_parallelism_does_not_show_in_the_engine() {
+    survives_a_kill("pipeline_parallel_degree=2");
+}
 
 #[test]
 #[ignore = "campaign: the engine's `sync` moves parts of matrices"]
