@@ -28,7 +28,6 @@ mod real_nccl {
     mod job;
     mod links;
     mod network;
-    mod recovery;
 }
 
 /// Tests that need the counters or the fault injection of the doubles.

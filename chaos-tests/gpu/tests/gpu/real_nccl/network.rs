@@ -45,7 +45,7 @@ fn build_plugin(setup: &Setup, to: &Path) {
 }
 
 #[test]
-fn a_named_plugin_stays_in_use_after_a_failure() {
+fn a_job_continues_from_memory_with_its_named_plugin_after_a_kill_inside_nccl() {
     let nccl = Nccl::default();
     nccl.fault(1, LAUNCH, 60, Action::Kill);
     let folder = TempDir::new().expect("a folder");
