@@ -46,16 +46,21 @@ fn families() -> [Config; 3] {
 }
 
 #[test]
-fn one_gpu_has_the_losses_of_a_cpu() {
+fn one_gpu_has_the_losses_of_a_cpu_also_with_lora_windows_and_sinks() {
     let mut ranks = Ranks::spawn(1);
     for config in families().into_iter().chain([with_documents()]) {
         check(&mut ranks, config, DEFAULTS, &[Mesh::SOLO]);
     }
-}
 
-#[test]
-fn windows_and_sinks_have_the_losses_of_a_cpu() {
-    let mut ranks = Ranks::spawn(1);
+    for dropout in [0.0, 0.1] {
+        let mut lora = Lora::default();
+        (lora.r, lora.alpha, lora.dropout) = (4, 64.0, dropout);
+        lora.target_modules = ["wq", "wv", "w2", "output"].map(String::from).into();
+        ranks.extensions.lora = Some(lora);
+        check(&mut ranks, config(), DEFAULTS, &[Mesh::SOLO]);
+    }
+
+    ranks.extensions.lora = None;
     ranks.extensions.attention.local = Some((Local::Window(2), [0].into()));
     ranks.extensions.attention.sinks = true;
     check(&mut ranks, with_documents(), DEFAULTS, &[Mesh::SOLO]);
@@ -79,28 +84,12 @@ fn campaign_gpus_local_attention_under_context_parallelism_has_the_losses_of_a_c
 }
 
 #[test]
-fn lora_has_the_losses_of_a_cpu() {
-    let mut ranks = Ranks::spawn(1);
-    for dropout in [0.0, 0.1] {
-        let mut lora = Lora::default();
-        (lora.r, lora.alpha, lora.dropout) = (4, 64.0, dropout);
-        lora.target_modules = ["wq", "wv", "w2", "output"].map(String::from).into();
-        ranks.extensions.lora = Some(lora);
-        check(&mut ranks, config(), DEFAULTS, &[Mesh::SOLO]);
-    }
-}
-
-#[test]
-fn tensor_parallelism_has_the_losses_of_a_cpu() {
+fn plain_and_async_tensor_parallelism_has_the_losses_of_a_cpu() {
     let mut ranks = Ranks::spawn(2);
     for config in families() {
         check(&mut ranks, config, DEFAULTS, &[Mesh::TP]);
     }
-}
 
-#[test]
-fn async_tensor_parallelism_has_the_losses_of_a_cpu() {
-    let mut ranks = Ranks::spawn(2);
     ranks.run(&Request::AsyncTensorParallel(true));
     ranks.extensions.attention.bias = true;
     check(&mut ranks, config(), DEFAULTS, &[Mesh::TP]);
