@@ -477,7 +477,7 @@ fn check_damage(name: &'static str, damage: fn(&mut Vec<u8>)) {
 
     let history = run.history();
     let distrusted: Vec<_> = history.of("checkpoint_distrusted").collect();
-    assert!(distrusted.iter().any(|line| line["step"] == newest), "{distrusted:?}");
+    assert!(distrusted.first().is_some_and(|line| line["step"] == newest), "{distrusted:?}");
     let restored = history.of("sealed").find(|line| line["tier"] == "checkpoint");
     assert_eq!(restored.expect("a restore")["restore"], older, "{restored:?}");
     let log = fs::read_to_string(run.folder().join("run.log")).expect("a log");
@@ -493,9 +493,9 @@ fn check_damage(name: &'static str, damage: fn(&mut Vec<u8>)) {
 
 #[test]
 fn ckpt_1_a_damaged_checkpoint_is_kept_aside() {
-    check_damage("flipped-byte", |bytes| {
+    check_damage("flipped-bit", |bytes| {
         let middle = bytes.len() / 2;
-        bytes[middle] ^= 0x55;
+        bytes[middle] ^= 1;
     });
     check_damage("cut-shard", |bytes| bytes.truncate(bytes.len() - 1));
 }

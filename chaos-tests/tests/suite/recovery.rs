@@ -32,30 +32,31 @@ fn killed_after(run: &mut Run, checkpoints: usize) -> Vec<u64> {
     run.history().checkpoints()
 }
 
-#[track_caller]
-fn check_restart(name: &'static str, nodes_after: u32) {
-    let expected = quiet();
-    let arguments = vec![SHORT_STEP_TIMEOUT.into()];
-    let mut run = Run::start(Setup { arguments, ..fake(name, 4, 10) });
-    killed_after(&mut run, 1);
-    let (at, seals) = (run.step(), run.history().tiers().len());
-    run.setup.nodes = nodes_after;
-    run.launch();
-    run.hurry();
-    let digests = run.finish(LIMIT);
-    let history = run.history();
-    let (tiers, redone) = (history.tiers(), history.redone());
-    eprintln!("{name}: killed at step {at}, {redone} redone, tiers {tiers:?}, {:.1} s", run.age());
-    assert!(redone >= 1, "steps after the checkpoint were lost and redone");
-    assert_eq!(tiers.get(seals), Some(&"checkpoint"), "{tiers:?}");
-    run.check_accounting();
-    assert_eq!(&digests, expected, "{name}");
-}
-
 #[test]
 fn step_1_the_death_of_everything_costs_steps_only() {
-    check_restart("all-4-4", 4);
-    check_restart("all-4-3", 3);
+    let expected = quiet();
+    let arguments = vec![SHORT_STEP_TIMEOUT.into()];
+    let mut run = Run::start(Setup { arguments, ..fake("all", 4, 20) });
+    for nodes_after in [4, 3] {
+        run.settle();
+        let saved = run.history().checkpoints().len();
+        killed_after(&mut run, saved + 1);
+        let killed_at = run.step();
+        let before = run.history();
+        run.setup.nodes = nodes_after;
+        run.launch();
+        run.wait_step(killed_at + 2, LIMIT);
+        let after = run.history();
+        let tiers = after.tiers();
+        assert!(
+            after.redone() > before.redone(),
+            "steps after the checkpoint were lost and redone"
+        );
+        assert_eq!(tiers.get(before.tiers().len()), Some(&"checkpoint"), "{tiers:?}");
+    }
+    run.hurry();
+    assert_eq!(&run.finish(LIMIT), expected);
+    run.check_accounting();
 }
 
 /// Flips a bit in a shard of a checkpoint.
@@ -97,23 +98,6 @@ fn ckpt_1_a_bit_that_flips_after_the_verification_costs_that_checkpoint_only() {
         .of("node_evicted")
         .filter(|line| line["cause"].as_str().is_some_and(|cause| cause.contains("cannot run")));
     assert_eq!(evicted.count(), 0, "damage is nobody's death");
-    assert_eq!(&digests, expected);
-}
-
-#[test]
-fn ckpt_1_a_flipped_bit_is_named_and_the_older_checkpoint_used() {
-    let expected = quiet();
-    let mut run = Run::start(fake("damage", 2, 5));
-    let saved = killed_after(&mut run, 2);
-    let newest = *saved.last().expect("a checkpoint was committed");
-    flip(&run, newest);
-    run.launch();
-    run.hurry();
-    let digests = run.finish(LIMIT);
-    let history = run.history();
-    let distrusted: Vec<_> = history.of("checkpoint_distrusted").cloned().collect();
-    eprintln!("damage: step {newest} of {saved:?}: {distrusted:?}");
-    assert_eq!(distrusted.first().and_then(|line| line["step"].as_u64()), Some(newest));
     assert_eq!(&digests, expected);
 }
 
