@@ -1,7 +1,7 @@
 //! Leaving, stopping and going on: nothing is lost, and nothing shows (LIVE-2,
 //! TRAJ-1).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use chaos_tests::{
     fake::{LOAD_MICROS, PROCESSOR},
@@ -20,49 +20,56 @@ fn ask(run: &Run, arguments: &[&str]) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A node that is told to leave takes no step with it.
+/// A way to tell a node to leave.
+type Leave = fn(&Run, &str);
+
+fn terminate(run: &Run, node: &str) {
+    assert!(send(run.agent(node), SIGTERM), "{node} runs");
+}
+
+fn drain(run: &Run, node: &str) {
+    ask(run, &["drain", node]);
+}
+
+/// Nodes that are told to leave, one after another, take no step with them.
 #[track_caller]
-fn check_leave(name: &'static str, node: &str, leave: fn(&Run, &str)) {
+fn check_leave(name: &'static str, leavers: &[(&str, Leave)]) {
     let expected = quiet();
-    let mut run = Run::start(fake(name, 4, 10));
+    let mut run = Run::start(fake(name, 4, 20));
     run.wait_for_all_nodes();
     run.settle_voters();
     let before = run.history().of("planned").count();
-    leave(&run, node);
-    let told = Instant::now();
-    run.wait("agent's end", LIMIT, |run| run.agent(node).is_none().then_some(()));
-    let (at, gone) = (run.step(), told.elapsed().as_secs_f64() * 1e3);
+    for &(node, leave) in leavers {
+        run.settle_voters();
+        leave(&run, node);
+        run.wait("agent's end", LIMIT, |run| run.agent(node).is_none().then_some(()));
+        assert!(run.step() < run.setup.steps, "{node} stayed until the end");
+    }
     run.hurry();
     let digests = run.finish(LIMIT);
     let history = run.history();
-    let left = history.of("node_leaving").any(|line| line["node"] == node);
+    for &(node, _) in leavers {
+        let left = history.of("node_leaving").any(|line| line["node"] == node);
+        assert!(left, "no node_leaving of {node} in the events");
+    }
     let failures =
         history.of("planned").skip(before).filter(|line| line["failure"] == true).count();
-    eprintln!(
-        "{name}: {node} left by step {at}, {gone:.0} ms after it was told to, \
-         {failures} failures, {} steps redone",
-        history.redone()
-    );
-    assert!(at < run.setup.steps, "it stayed until the end");
-    assert!(left, "no node_leaving in the events");
     assert_eq!((failures, history.redone()), (0, 0), "leaving costs nothing");
     let last = history.of("planned").last().expect("a plan");
-    assert_eq!(last["mesh"].as_array().map(Vec::len), Some(3), "it does not come back: {last}");
+    let ranks = last["mesh"].as_array().map(Vec::len);
+    assert_eq!(ranks, Some(4 - leavers.len()), "none comes back: {last}");
     assert_eq!(&digests, expected, "{name}");
 }
 
 #[test]
 fn traj_1_a_node_that_leaves_does_not_show() {
-    check_leave("sigterm", "n3", |run, node| {
-        assert!(send(run.agent(node), SIGTERM), "{node} runs");
-    });
-    check_leave("drain", "n2", |run, node| ask(run, &["drain", node]));
+    check_leave("leave", &[("n3", terminate), ("n2", drain)]);
 }
 
 #[test]
 #[ignore = "campaign: another test lets a node leave"]
 fn campaign_traj_1_a_drained_leader_does_not_show() {
-    check_leave("drain-founder", "n1", |run, node| ask(run, &["drain", node]));
+    check_leave("drain-founder", &[("n1", drain)]);
 }
 
 #[test]
