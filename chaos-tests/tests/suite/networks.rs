@@ -65,10 +65,21 @@ fn campaign_ls_2_a_slow_and_lossy_network_accuses_nobody() {
     assert_eq!(&digests, quiet(), "TRAJ-1");
 }
 
-/// A node dies, and its connections never end for the others.
 #[test]
-fn ls_2_a_death_that_no_connection_tells_is_noticed_by_its_silence() {
-    let (mut run, network) = start("half-open", 20);
+fn ls_2_live_2_a_silent_death_is_noticed_and_a_leader_that_is_cut_off_can_leave() {
+    let (mut run, network) = start("silence", 60);
+    check_silent_death(&mut run, &network);
+    // The status can be older than the return of the killed node.
+    run.wait_for_all_nodes();
+    run.settle_voters();
+    check_cut_off_leader(&mut run, &network);
+    run.hurry();
+    let digests = run.finish(LIMIT);
+    assert_eq!(&digests, quiet(), "TRAJ-1");
+}
+
+/// A node dies, and its connections never end for the others.
+fn check_silent_death(run: &mut Run, network: &Network) {
     let leader = run.wait("a leader", LIMIT, Run::leader);
     let name = (1..=NODES).map(|n| format!("n{n}")).find(|name| *name != leader).expect("others");
     let index = name[1..].parse::<usize>().expect("a number") - 1;
@@ -85,16 +96,11 @@ fn ls_2_a_death_that_no_connection_tells_is_noticed_by_its_silence() {
     eprintln!("half-open: went on after {:.0} ms", killed.elapsed().as_secs_f64() * 1e3);
     network.heal();
     run.settle();
-    run.hurry();
-    let digests = run.finish(LIMIT);
-    assert_eq!(&digests, quiet(), "TRAJ-1");
 }
 
 /// A leader that nobody hears is told to leave: a drain is refused, for nobody takes it
 /// up, and a signal ends it although nobody takes over from it.
-#[test]
-fn live_2_a_leader_that_is_cut_off_can_leave() {
-    let (mut run, network) = start("leave-alone", 40);
+fn check_cut_off_leader(run: &mut Run, network: &Network) {
     let leader = run.wait("a leader", LIMIT, Run::leader);
     let index = leader[1..].parse::<usize>().expect("a number") - 1;
     let (agent, at) = (run.agent(&leader).expect("it runs"), run.step());
@@ -120,9 +126,6 @@ fn live_2_a_leader_that_is_cut_off_can_leave() {
     run.wait_step(at + 10, LIMIT);
     network.heal();
     run.settle();
-    run.hurry();
-    let digests = run.finish(LIMIT);
-    assert_eq!(&digests, quiet(), "TRAJ-1");
 }
 
 /// The links of a node come and go: shorter than a suspicion, and longer.
