@@ -215,7 +215,7 @@ fn a_script_says_where_the_others_are() {
 }
 
 #[test]
-fn heal_1_a_standby_replaces_a_lost_node_at_once() {
+fn heal_1_live_2_a_standby_replaces_a_lost_node_which_ends_if_it_returns_after_the_end() {
     let mut nodes = Nodes::new("standby");
     nodes.limits[1] = 2;
     nodes.start("n1", &[]);
@@ -243,6 +243,10 @@ fn heal_1_a_standby_replaces_a_lost_node_at_once() {
     assert_eq!(mesh, serde_json::json!(["n1", "n3"]), "in the very next generation");
     let digests = nodes.finish(&["n1", "n3"]);
     assert_eq!(&digests, quiet(), "TRAJ-1");
+
+    // Its scheduler starts it again, and there is nobody any more.
+    nodes.start("n2", &[]);
+    nodes.exit(&["n2"], 0);
 }
 
 #[test]
@@ -296,8 +300,9 @@ fn a_crash_loop_is_not_to_be_requeued() {
 }
 
 #[test]
-fn cg_a_node_that_computes_other_bits_is_refused() {
-    let mut nodes = Nodes::new("processor");
+fn cg_a_node_needs_the_same_bits_and_a_valid_token() {
+    let mut nodes = Nodes::new("admission");
+    nodes.pace(Duration::from_millis(100));
     nodes.start("n1", &[]);
     nodes.start("n2", &[]);
     nodes.wait("a mesh of two", |nodes| {
@@ -326,36 +331,30 @@ fn cg_a_node_that_computes_other_bits_is_refused() {
     assert_eq!(code, Some(77), "{said}");
     assert!(said.contains("dataset") && said.contains("training.dataset_path"), "{said}");
     let _ = fs::remove_dir_all(data);
-    let digests = nodes.finish(&["n1", "n2"]);
+    nodes.settle(&["n1", "n2"]);
+    // Newcomers would otherwise try the addresses of the refused nodes.
+    ["n3", "n4"].iter().for_each(|node| nodes.lose_store(node));
+    check_tokens(&mut nodes);
+    let digests = nodes.finish(&["n1", "n2", "n7"]);
     assert_eq!(&digests, quiet(), "TRAJ-1");
 }
 
-#[test]
-fn cg_a_token_opens_the_gate_until_it_expires_or_is_revoked() {
-    let mut nodes = Nodes::new("tokens");
-    nodes.start("n1", &[]);
-    nodes.wait("a first step", |nodes| nodes.history().of("resumed").next().map(|_| ()));
+/// A token admits nodes until it expires or is revoked. Only n7 gets in.
+fn check_tokens(nodes: &mut Nodes) {
     let (code, token) = nodes.ask(&["token", "create", "--ttl", "1h"]);
     assert_eq!(code, Some(0), "{token}");
     let (_, short) = nodes.ask(&["token", "create", "--ttl", "1s"]);
     std::thread::sleep(Duration::from_millis(1500));
-    nodes.start_as("n2", short.trim());
-    let (code, said) = nodes.ended("n2");
+    nodes.start_as("n5", short.trim());
+    let (code, said) = nodes.ended("n5");
     eprintln!("tokens: expired: exit {code:?}: {}", said.trim());
     assert!(code == Some(2) && said.contains("revoked"), "{said}");
     let (code, said) = nodes.ask(&["token", "revoke", "founding"]);
     assert_eq!(code, Some(0), "{said}");
-    nodes.start("n3", &[]);
-    let (code, said) = nodes.ended("n3");
+    nodes.start("n6", &[]);
+    let (code, said) = nodes.ended("n6");
     assert!(code == Some(2) && said.contains("revoked"), "revoked: {said}");
-    nodes.start_as("n4", token.trim());
-    nodes.wait("a mesh with the newcomer", |nodes| {
-        let history = nodes.history();
-        let two = |line: &&serde_json::Value| line["mesh"].as_array().map(Vec::len) == Some(2);
-        history.of("planned").find(two).map(|_| ())
-    });
-    let digests = nodes.finish(&["n1", "n4"]);
-    assert_eq!(&digests, quiet(), "TRAJ-1");
+    nodes.start_as("n7", token.trim());
 }
 
 /// As `srun --ntasks-per-node=1 elastic run job.toml` starts them.
@@ -450,21 +449,5 @@ fn cg_a_newcomer_may_die_at_any_moment() {
     let digests = nodes.finish(&["n1", "n2", "n3"]);
     eprintln!("newcomer: died {stages:?}");
     assert!(stages.len() > 2, "{stages:?}");
-    assert_eq!(&digests, quiet(), "TRAJ-1");
-}
-
-/// Its scheduler starts it again, and there is nobody any more.
-#[test]
-fn live_2_a_node_that_comes_back_after_the_end_ends() {
-    let mut nodes = Nodes::new("late");
-    ["n1", "n2", "n3"].iter().for_each(|node| nodes.start(node, &[]));
-    nodes.settle(&["n1", "n2", "n3"]);
-    nodes.kill_and_wait("n3");
-    let digests = nodes.finish(&["n1", "n2"]);
-    nodes.start("n3", &[]);
-    let started = Instant::now();
-    let (code, said) = nodes.ended("n3");
-    eprintln!("late: exit {code:?} after {:?}: {}", started.elapsed(), said.trim());
-    assert_eq!(code, Some(0), "{said}");
     assert_eq!(&digests, quiet(), "TRAJ-1");
 }
