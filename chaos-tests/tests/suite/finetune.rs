@@ -188,14 +188,18 @@ fn exports_carry_what_training_knew_and_start_other_jobs() {
 }
 
 #[test]
-fn traj_1_trained_tokens_survive_a_kill_on_another_mesh() {
+fn traj_1_adapters_and_trained_tokens_survive_a_rollback_and_a_kill_on_another_mesh() {
     let user = User::new(8);
     user.oracle(&["model"]);
     let line = "finetune model --data alpaca.json --model.vocab_size 324 --train.max_steps 8 \
                 --lora.trainable_token_indices 0:2,321: --train.global_batch_size 2 \
                 --train.learning_rate 3e-3 --eval.interval 4";
-    user.train(0, line);
+    let saving = format!("{line} --train.save_interval 2 --checkpoint.async_mode disabled");
+    user.train(0, &saving);
     let quiet = user.result();
+    let said = user.train(0, &format!("{saving} --fresh --checkpoint.load_step 6"));
+    assert!(said.contains("at step 6"), "{said}");
+    assert_eq!(user.result(), quiet);
     user.train_through_a_kill(&format!("{line} --standalone 2 --min-nodes 2"));
     assert_eq!(user.result(), quiet);
 }
@@ -366,18 +370,6 @@ fn resume_elsewhere(user: &User, folder: &str, between: impl FnOnce()) {
         fs::read(user.run.folder().join(name).join("adapter_model.safetensors")).unwrap()
     };
     assert!(adapter("adapter") == adapter("direct/checkpoint/adapter-7"));
-}
-
-#[test]
-fn a_lora_job_rolls_back_to_its_own_adapters() {
-    let user = User::with_byte_model();
-    let line = "finetune model --data alpaca.json --train.global_batch_size 1 --train.max_steps 4 \
-                --train.save_interval 2 --checkpoint.async_mode disabled";
-    user.train(0, line);
-    let first = user.result();
-    let said = user.train(0, &format!("{line} --fresh --checkpoint.load_step 2"));
-    assert!(said.contains("at step 2"), "{said}");
-    assert_eq!(user.result(), first);
 }
 
 #[test]
