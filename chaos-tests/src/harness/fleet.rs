@@ -46,7 +46,9 @@ impl Fleet {
     pub fn new(name: &str) -> Self {
         static FLEETS: AtomicU32 = AtomicU32::new(0);
         let number = FLEETS.fetch_add(1, Ordering::Relaxed);
-        let folder = std::env::temp_dir().join(format!("{name}-{}-{number}", std::process::id()));
+        let folder = std::env::temp_dir()
+            .join(format!("elastic-chaos-{}", std::process::id()))
+            .join(format!("{number}-{name}"));
         // A failed test may have had the same process ID.
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).expect("a folder for the fleet");
