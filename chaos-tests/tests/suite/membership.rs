@@ -333,7 +333,9 @@ fn cg_a_node_needs_the_same_bits_and_a_valid_token() {
     let _ = fs::remove_dir_all(data);
     nodes.settle(&["n1", "n2"]);
     // Newcomers would otherwise try the addresses of the refused nodes.
-    ["n3", "n4"].iter().for_each(|node| nodes.lose_store(node));
+    for node in ["n3", "n4"] {
+        let _ = fs::remove_file(nodes.path(&format!("nodes/{node}/address")));
+    }
     check_tokens(&mut nodes);
     let digests = nodes.finish(&["n1", "n2", "n7"]);
     assert_eq!(&digests, quiet(), "TRAJ-1");
