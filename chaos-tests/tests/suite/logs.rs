@@ -7,7 +7,7 @@ use chaos_tests::harness::{Run, Setup, send};
 use nix::sys::signal::Signal::{SIGKILL, SIGSTOP};
 use serde_json::Value;
 
-use crate::{LIMIT, fake, quiet};
+use crate::{LIMIT, fake, membership::addresses, quiet, scrape};
 
 /// The lines of a log; each has to be a JSON object.
 #[track_caller]
@@ -36,16 +36,20 @@ fn check(path: &Path, node: &str, keys: &[&str]) {
 }
 
 #[test]
-fn obs_1_every_line_says_where_its_process_stands() {
+fn obs_1_every_line_says_where_its_process_stands_and_a_scrape_what_the_job_does() {
     let expected = quiet();
     let environment = vec![("ELASTIC_LOG_FORMAT", "json".into()), ("ELASTIC_LOG", "debug".into())];
-    let mut run = Run::start(Setup { environment, ..fake("logs", 3, 5) });
+    let address = addresses(1)[0];
+    let arguments = vec![format!("--metrics.prometheus_listen={address}")];
+    let mut run = Run::start(Setup { arguments, environment, ..fake("logs", 3, 10) });
     run.wait_for_all_nodes();
-    run.wait_step(20, LIMIT);
+    run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().pop());
     // The others shall wait for it in a collective when it dies.
     assert!(send(run.worker("n2"), SIGSTOP), "a worker runs");
     thread::sleep(Duration::from_millis(100));
     assert!(send(run.worker("n2"), SIGKILL), "it stands still");
+    scrape::check(&mut run, address);
+    run.hurry();
     let digests = run.finish(LIMIT);
     for number in 1..=3 {
         let node = format!("n{number}");

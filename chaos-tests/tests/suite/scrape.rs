@@ -7,10 +7,9 @@ use std::{
     time::Duration,
 };
 
-use chaos_tests::harness::{Run, Setup, send};
-use nix::sys::signal::Signal::SIGKILL;
+use chaos_tests::harness::Run;
 
-use crate::{LIMIT, fake, quiet};
+use crate::LIMIT;
 
 /// Status line and body of an answer.
 fn get(address: SocketAddr, path: &str) -> Option<(String, String)> {
@@ -34,14 +33,8 @@ fn samples(body: &str) -> BTreeMap<String, f64> {
         .collect()
 }
 
-#[test]
-fn obs_1_a_scrape_is_what_the_job_does() {
-    let expected = quiet();
-    let address = crate::membership::addresses(1)[0];
-    let arguments = vec![format!("--metrics.prometheus_listen={address}")];
-    let mut run = Run::start(Setup { arguments, ..fake("scrape", 3, 10) });
-    run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
-    assert!(send(run.worker("n2"), SIGKILL), "a worker runs");
+/// Scrapes a job of three nodes that has saved a checkpoint, and then lost a worker.
+pub(crate) fn check(run: &mut Run, address: SocketAddr) {
     run.wait("plan after the loss", LIMIT, |run| {
         run.history().of("planned").any(|line| line["failure"] == true).then_some(())
     });
@@ -75,6 +68,4 @@ fn obs_1_a_scrape_is_what_the_job_does() {
     // All of the time since the founding is accounted for, up to the scrape.
     assert!(seconds > 0.5 * run.age() && seconds < run.age(), "{seconds} of {}", run.age());
     assert!(get(address, "/").expect("an answer").0.contains("404"));
-    run.hurry();
-    assert_eq!(&run.finish(LIMIT), expected);
 }
