@@ -8,13 +8,13 @@ use chaos_tests::{
     harness::{Patience, Run, Setup, send},
 };
 use nix::sys::signal::{
-    Signal::{SIGINT, SIGKILL, SIGTERM},
+    Signal::{SIGKILL, SIGTERM},
     kill,
 };
 
 use crate::{LIMIT, fake, quiet};
 
-fn ask(run: &Run, arguments: &[&str]) {
+pub(crate) fn ask(run: &Run, arguments: &[&str]) {
     let output = run.client(arguments).output().expect("elastic starts");
     eprint!("elastic {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -70,33 +70,6 @@ fn traj_1_a_node_that_leaves_does_not_show() {
 #[ignore = "campaign: another test lets a node leave"]
 fn campaign_traj_1_a_drained_leader_does_not_show() {
     check_leave("drain-founder", &[("n1", drain)]);
-}
-
-#[test]
-fn traj_1_a_stop_and_a_start_do_not_show() {
-    let expected = quiet();
-    let mut run = Run::start(fake("stop", 3, 5));
-    for (round, how) in ["elastic stop", "SIGINT"].iter().enumerate() {
-        run.wait_step(30 * (round as u64 + 1), LIMIT);
-        match *how {
-            "SIGINT" => {
-                let launcher = run.launcher().expect("the launcher runs");
-                kill(launcher, SIGINT).expect("it takes a signal");
-            }
-            _ => ask(&run, &["stop"]),
-        }
-        let status = run.end(LIMIT);
-        let saved = run.history().checkpoints().last().copied();
-        eprintln!("{how}: exit {:?} at step {}, checkpoint {saved:?}", status.code(), run.step());
-        assert_eq!(status.code(), Some(130), "{}", run.report());
-        assert_eq!(saved, Some(run.step()), "a stop saves where it stands");
-        assert!(run.processes().is_empty(), "{:?}", run.processes());
-        run.launch();
-    }
-    run.hurry();
-    let digests = run.finish(LIMIT);
-    assert_eq!(run.history().redone(), 0, "a stop costs no step");
-    assert_eq!(&digests, expected);
 }
 
 #[test]
