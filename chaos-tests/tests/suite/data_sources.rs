@@ -108,13 +108,13 @@ fn data_in_a_bucket_gives_the_same_run_through_throttling_and_an_outage() {
         job
     };
     bucket.dir("raw").replace("part-0", text.as_bytes()).expect("an upload");
-    let mut raw = start(100, &bucket.url("raw"));
+    let raw = start(100, &bucket.url("raw"));
     raw.exit(&["a"], 0);
     let mut prepare = prepare_sharded(&bucket.url("raw"), &bucket.url("data"), "10000");
     succeed(&raw, prepare.envs(bucket.environment()).env("XDG_CACHE_HOME", raw.path("cache")));
 
     bucket.inject(Fault::Throttle(5));
-    let mut streamed = start(100, &format!("{} --training.dataset_cache_gb 0", bucket.url("data")));
+    let streamed = start(100, &format!("{} --training.dataset_cache_gb 0", bucket.url("data")));
     let reads =
         || bucket.requests().iter().filter(|it| it.starts_with("GET /bucket/data/train-")).count();
     streamed.wait("read", |_| (reads() > 0).then_some(()));

@@ -233,7 +233,7 @@ impl Fleet {
     }
 
     fn replace_a_dead_fleet(&mut self) {
-        self.job.wait("a checkpoint", |job| newest_checkpoint(job));
+        self.job.wait("a checkpoint", newest_checkpoint);
         for name in std::mem::take(&mut self.members) {
             self.job.kill(&name);
         }
