@@ -332,8 +332,8 @@ fn cg_a_node_needs_the_same_bits_and_a_valid_token() {
     assert!(said.contains("dataset") && said.contains("training.dataset_path"), "{said}");
     let _ = fs::remove_dir_all(data);
     nodes.settle(&["n1", "n2"]);
-    // Newcomers would otherwise try the addresses of the refused nodes.
-    for node in ["n3", "n4"] {
+    // Newcomers must ask n1: n2 learns of a revocation later, and the refused nodes are gone.
+    for node in ["n2", "n3", "n4"] {
         let _ = fs::remove_file(nodes.path(&format!("nodes/{node}/address")));
     }
     check_tokens(&mut nodes);
