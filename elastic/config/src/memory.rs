@@ -1,4 +1,5 @@
 //! Refuses a job that cannot fit into host or GPU memory, and finds the keys that make it fit.
+//! Throughout, `nodes` counts the job's nodes, and `here` those that run on this machine.
 
 use anyhow::{Result, bail};
 use common::print::{bytes, counted};
@@ -49,9 +50,7 @@ const REMEDIES: [Remedy; 8] = [
 impl Config {
     /// Checks that the workers on this machine fit into its memory when `nodes` nodes train,
     /// `here` of them on this machine. With `elastic.device = "cuda"` it checks the GPUs too.
-    ///
-    /// # Errors
-    /// One line with the sizes and the keys that help.
+    /// The error is one line with the sizes and the keys that help.
     pub fn check_memory(&self, nodes: u32, here: u32) -> Result<()> {
         let workers = here.saturating_mul(self.elastic.nproc_per_node);
         let gpu = if self.uses_gpus() { machine::gpu_memory(workers) } else { None };
@@ -61,10 +60,7 @@ impl Config {
     }
 
     /// Checks that a rank of `mesh` fits into the `usable` bytes that are left of its GPU once NCCL
-    /// is connected.
-    ///
-    /// # Errors
-    /// One line with the sizes and the keys that help.
+    /// is connected. The error is one line with the sizes and the keys that help.
     pub fn check_usable_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<()> {
         self.fits_gpu(mesh, usable, Purpose::Run)
     }
@@ -102,11 +98,12 @@ impl Config {
             return Ok(None);
         };
         let model = self.cost_model(mesh)?;
-        // Only the first copy is required. Shards with a replica on another node have none.
+        // Only a shard's first peer copy is required, and none if it has a replica on another node.
+        // During a resharding, a rank holds that copy of weights and optimizer state twice.
         let has_replicas = mesh.copies() > 1 && mesh.ranks() / mesh.stages > per_node;
         let is_copied = model.requires_copies && mesh.ranks() > per_node && !has_replicas;
-        let first = if is_copied { 2.0 * model.state(mesh) } else { 0.0 };
-        let copies = [("peer copies", first * f64::from(workers.min(mesh.ranks())))];
+        let copy_bytes = if is_copied { 2.0 * model.state(mesh) } else { 0.0 };
+        let copies = [("peer copies", copy_bytes * f64::from(workers.min(mesh.ranks())))];
         let on_host = |needs: &[(&str, f64)]| {
             let size = bytes(capacity.host as u64);
             let needs = excess(&[needs, &copies].concat(), capacity.host, nodes)?;
@@ -190,7 +187,7 @@ impl Config {
     }
 }
 
-/// The parts of `memory` with their names.
+/// The name and the bytes of each part of `memory`.
 pub fn memory_parts(memory: Memory) -> [(&'static str, f64); 4] {
     let Memory { weights, optimizer, gradients, activations } = memory;
     [

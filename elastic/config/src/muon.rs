@@ -5,7 +5,7 @@ use job::{optimizer::ParamGroup, unstable::cost::Muon};
 use super::{Config, schema::Algorithm};
 
 impl Config {
-    /// `None` with another optimizer.
+    /// Each cost is `[sum over all matrices, largest matrix]`. `None` with another optimizer.
     pub(super) fn muon_costs(&self) -> Option<Muon> {
         let elements = self.muon_cost(|m, n| m * n)?;
         // A Newton-Schulz iteration has two matmuls with the matrix, and squares the Gram matrix.
@@ -20,9 +20,10 @@ impl Config {
         let names: Vec<_> = params.iter().map(|param| param.name.as_str()).collect();
         let (mut sum, mut largest) = (0.0, 0.0_f64);
         for (param, group) in params.iter().zip(ParamGroup::assign(&groups, &names).ok()?) {
-            let is_weight = param.name.starts_with("layers.") && !param.name.ends_with("bias");
+            let name = &param.name;
+            let is_block_weight = name.starts_with("layers.") && !name.ends_with("bias");
             if let [ref experts @ .., rows, columns] = param.shape[..]
-                && is_weight
+                && is_block_weight
                 && group.is_none_or(|group| group.muon)
             {
                 let one = cost(rows.min(columns) as f64, rows.max(columns) as f64);

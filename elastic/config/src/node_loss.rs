@@ -1,7 +1,5 @@
 //! Warns when losing one node would cost much more than that node's share of the speed.
 
-use job::mesh::Mesh;
-
 use super::Config;
 
 /// A job is warned if it would lose this fraction of its speed beyond the lost node's share.
@@ -19,21 +17,22 @@ impl Config {
             return None;
         }
         let fit = |ranks, count| self.parallel().fit(self.sharding(), ranks, Some(count));
-        // The loss of speed, the lost ranks' share, and the turns before and after.
+        // For `count` micro-batches: the loss of speed, the lost ranks' share, and the busiest
+        // rank's micro-batches (turns) before and after. A pipeline adds `stages - 1` idle turns.
         let loss = |count: u32| {
             let (before, after) = (fit(ranks, count)?, fit(ranks - ranks.div_ceil(nodes), count)?);
             let turns = [before, after].map(|mesh| count.div_ceil(mesh.degree()));
             let [old, new] = turns.map(|turns| f64::from(turns) + f64::from(before.stages - 1));
             let share = 1.0 - f64::from(after.ranks()) / f64::from(before.ranks());
-            let is_alike = |mesh: Mesh| mesh.stages == before.stages;
-            is_alike(after).then_some((1.0 - old / new, share, turns))
+            (after.stages == before.stages).then_some((1.0 - old / new, share, turns))
         };
         let is_costly =
             |count| loss(count).is_some_and(|(lost, share, _)| lost > share + TOLERATED);
         let (lost, _, [before, after]) =
             loss(micro_batches).filter(|_| is_costly(micro_batches))?;
 
-        // Smaller micro-batches first, and then a larger global batch.
+        // A candidate is a local batch size and a multiplier for the number of micro-batches. Those
+        // that keep the global batch come first, and then those that make it 2 to 16 times larger.
         let local = self.training.local_batch_size;
         let smaller = (1..local).rev().filter(|size| local.is_multiple_of(*size));
         let smaller = smaller.map(|size| (size, local / size));

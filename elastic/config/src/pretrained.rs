@@ -1,5 +1,8 @@
 //! Fills the `[model]` keys from a Hugging Face model. The resolved configuration holds sizes and
 //! a revision, so that neither workers nor the job's identity depend on a path or on the hub.
+//!
+//! `derive(key, value, from)` sets `key` unless it is set already (is in `origins`), and attributes
+//! it to the key `from`. A *foreign* model is one that only a custom worker program knows.
 
 use std::path::{Path, PathBuf};
 
@@ -50,6 +53,7 @@ fn follow_paths(resolved: &mut Resolved) -> Result<()> {
     Ok(())
 }
 
+/// The stored configuration of the job that is resumed or rolled back.
 fn own_job(resolved: &Resolved) -> Option<Config> {
     resolved.start().own_job().cloned()
 }
@@ -78,7 +82,7 @@ pub(super) fn trainer_advice(model: &str, data: Option<&str>, from_scratch: bool
 
 /// Recognizes a Hugging Face model, a LitGPT model or an adapter as what a new job starts from.
 fn start_from_export(resolved: &mut Resolved) -> Result<()> {
-    let (config, yes) = (resolved.config.clone(), Value::Bool(true));
+    let config = resolved.config.clone();
     let Some(start) = initial_path(&config).filter(|it| weights::is_model(it)) else {
         return Ok(());
     };
@@ -87,11 +91,8 @@ fn start_from_export(resolved: &mut Resolved) -> Result<()> {
         let job = resolved.start().resumed_job().cloned();
         let job = job.filter(|job| job.checkpoint.initial_load_path == keys.initial_load_path);
         if job.is_none() {
-            resolved.derive(
-                "checkpoint.initial_load_in_hf",
-                &yes,
-                "checkpoint.initial_load_path",
-            )?;
+            let from = "checkpoint.initial_load_path";
+            resolved.derive("checkpoint.initial_load_in_hf", &Value::Bool(true), from)?;
         }
         if config.uses_lora()
             && let Ok(model) = hub::read(start)
@@ -101,7 +102,7 @@ fn start_from_export(resolved: &mut Resolved) -> Result<()> {
     }
     // Merge when continuing an adapter: no tool could find the base model of the new one.
     if peft::is_adapter(start) && config.uses_lora() && keys.last_save_in_hf {
-        resolved.derive("lora.merge", &yes, "lora.r")?;
+        resolved.derive("lora.merge", &Value::Bool(true), "lora.r")?;
     }
     Ok(())
 }
@@ -126,6 +127,7 @@ fn keep_derived(resolved: &mut Resolved) -> Result<()> {
     if job.lora.merge && lacks_base && resolved.config.checkpoint.last_save_in_hf {
         resolved.derive("lora.merge", &Value::Bool(true), "lora.r")?;
     }
+    // `train_added_rows` derives an open range, such as `32000:`.
     let rows = job.lora.trainable_token_indices.clone().filter(|rows| rows.ends_with(':'));
     rows.map_or(Ok(()), |rows| {
         resolved.derive("lora.trainable_token_indices", &Value::Text(rows), "model.vocab_size")
@@ -168,6 +170,7 @@ impl Config {
     }
 }
 
+/// Derives the keys of the model `name`. An existing job of that model stays on its revision.
 fn apply_model(resolved: &mut Resolved, name: &str) -> Result<()> {
     let asked = resolved.config.model.revision.clone();
     let is_resumed = resolved.start().resumed_job().is_some();

@@ -31,7 +31,7 @@ pub struct ScriptSizes {
     unit: [u64; 2],
     /// The root's largest gradient. Older jobs did not report it.
     head: Option<u64>,
-    /// Whether its micro-batches can share a round. Those of an `Accelerator`'s loop cannot.
+    /// Whether micro-batches can share an all-gather (a round). An `Accelerator`'s cannot.
     #[serde(default)]
     has_rounds: bool,
     /// An estimate for one micro-batch. Only the dry run of an `elastic.Pretrained` reports it.
@@ -49,6 +49,7 @@ impl ScriptSizes {
         let run = |bytes: u64, root: u64, compute_bytes: u32| {
             let [parameters, root] =
                 [bytes, root].map(|of| (of / u64::from(compute_bytes)) as usize);
+            // The root counts as the embedding. Nothing is `divided` among tensor-parallel ranks.
             let [embedding, block, head] = [root, parameters.saturating_sub(root) / layers, 0]
                 .map(|copied| Elements { copied, divided: 0 });
             let (ends, schedule, deal, recompute) = Default::default();
@@ -70,12 +71,12 @@ impl ScriptSizes {
         };
         let element_bytes = (self.gradients / self.trained.max(1)).clamp(1, 8) as u32;
         let frozen = self.weights.saturating_sub(self.gradients);
-        let frozen =
-            (frozen > 0).then(|| run(frozen, self.root[0].saturating_sub(self.root[1]), 4));
-        (
-            run(self.gradients, self.root[1], element_bytes),
-            frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }),
-        )
+        let [root_weights, root_gradients] = self.root;
+        let frozen_root = root_weights.saturating_sub(root_gradients);
+        // Weights without gradients are frozen. They count as 4-byte words, whatever their dtype.
+        let frozen = (frozen > 0).then(|| run(frozen, frozen_root, 4));
+        let trained = run(self.gradients, root_gradients, element_bytes);
+        (trained, frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }))
     }
 
     /// The script's memory without activations, which only a run can measure.

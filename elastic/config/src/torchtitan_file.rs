@@ -103,7 +103,7 @@ fn replace_schedule(given: &mut Assignment) -> Option<String> {
 }
 
 /// torchtitan's global batch is the local batch times the data-parallel degree, and a pipeline
-/// splits the local batch into micro-batches.
+/// splits the local batch into micro-batches. A size or a degree of -1 is automatic.
 fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Result<()> {
     let config = &resolved.config;
     let (keys, local) = (&config.parallelism, config.training.local_batch_size);
@@ -119,6 +119,7 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
         -1 if pipelined => {
             let least = config.elastic.min_nodes * config.elastic.nproc_per_node;
             let ranks = context.ranks.unwrap_or(least);
+            // A team is context × tensor ranks. With expert parallelism, it takes several batches.
             let degree = (ranks / keys.pipeline_parallel_degree / config.parallel().team()).max(1)
                 * config.expert_batches();
             // DATA-2: a job that continues on other nodes keeps the batch.

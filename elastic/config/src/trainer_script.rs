@@ -129,6 +129,7 @@ impl Resolved {
             refused.join("\n  ")
         );
         self.note_unused_keys();
+        // Only the checks of the LoRA and SFT keys are wanted, so a clone takes the defaults.
         self.clone().complete_extensions()?;
         let file = self.print_set_keys();
         self.pin_inputs(folder, model);
@@ -166,7 +167,7 @@ impl Resolved {
         }
     }
 
-    /// Adds the keys that replace the user's to [`Self::script_keys`].
+    /// Attributes these keys to the script, so that [`Self::script_keys`] passes them to the nodes.
     pub(super) fn mark_trainer_keys(&mut self) {
         for key in ["job.script", "job.script_args", SHARDING] {
             self.origins.insert(key.into(), Origin::File(SCRIPT.into(), 1));

@@ -48,7 +48,7 @@ const NO_EFFECT: [NoEffect; 10] = [
     (&["dataset_text_key"], |it| it.sft.enable, "on examples: name their fields with sft.columns"),
     (
         &["attn_mask_type"],
-        |it| it.sft.enable && !it.masks_by_flavor(),
+        |it| it.sft.enable && !it.is_block_causal_by_default(),
         "on examples, which never attend to each other",
     ),
     (
@@ -89,7 +89,7 @@ impl Config {
         })
     }
 
-    fn masks_by_flavor(&self) -> bool {
+    fn is_block_causal_by_default(&self) -> bool {
         let masks = |shape: Shape| {
             Family::named(&shape.name).is_ok_and(|it| it.block_causal.contains(&&*shape.flavor))
         };

@@ -123,7 +123,7 @@ fn scope() -> Option<String> {
     Some(format!("{:08x}", crc32c::crc32c(text.as_bytes())))
 }
 
-/// Whether the process in the file's name has exited, or the file has long been unchanged.
+/// Whether the writer of `BLOB.SCOPE-PID-START_UUID.partial` has exited, or has long been idle.
 fn is_abandoned(path: &Path) -> bool {
     let has_ended = || {
         let recorded = path.to_str()?.rsplit('.').nth(1)?.split_once('_')?.0;

@@ -1,4 +1,5 @@
-//! Downloads from the Hugging Face hub into the cache that its Python client also uses.
+//! Downloads from the Hugging Face hub into the cache that its Python client also uses. There,
+//! `snapshots/COMMIT/NAME` links to `blobs/ETAG`, and `refs/BRANCH` holds a commit.
 
 use std::{
     env,
@@ -37,6 +38,7 @@ const MAX_HTTP_SIZE: u64 = 50_000_000_000;
 const RELIABLE_SIBLINGS: usize = 1000;
 /// Pages of a repository's tree, which have 1,000 entries each.
 const MAX_PAGES: usize = 10_000;
+const NO_PROGRESS: fn() -> u64 = || 0;
 
 static UNAVAILABLE: AtomicBool = AtomicBool::new(false);
 
@@ -144,7 +146,7 @@ pub(super) fn dataset<T: Send>(
     let cache = cache_folder().map_err(Failure::from)?;
     let fetch = || {
         let hub = Hub::new(Repo { cache, kind: Kind::Dataset, name })?;
-        let info = retry(|| 0, || hub.info(revision))?;
+        let info = retry(NO_PROGRESS, || hub.info(revision))?;
         read(&Dataset { hub, info })
     };
     std::thread::scope(|scope| joined(scope.spawn(fetch)))
@@ -155,7 +157,6 @@ impl Dataset<'_> {
         &self.info.commit
     }
 
-    /// All its files.
     pub(super) fn files(&self) -> Result<Listing, Failure> {
         self.hub.files(&self.info)
     }
@@ -165,7 +166,6 @@ impl Dataset<'_> {
         self.info.siblings.clone()
     }
 
-    /// The content of a small file.
     pub(super) fn read(&self, name: &str) -> Result<Vec<u8>, Failure> {
         Ok(read_file(&self.download(&[name.to_owned()])?.join(name))?)
     }
@@ -243,7 +243,7 @@ impl Repo<'_> {
     }
 }
 
-/// The description of a revision.
+/// The hub's description of a revision. `siblings` is its term for the paths of the files.
 struct Info {
     commit: String,
     siblings: Vec<String>,
@@ -280,7 +280,7 @@ impl<'a> Hub<'a> {
     fn fetch(&self, revision: &str, files: Files) -> Result<PathBuf, Failure> {
         let is_complete = |folder: &PathBuf| files != Files::All || weights::are_complete(folder);
         let info = match self.repo.cached(revision).filter(is_complete) {
-            None => retry(|| 0, || self.info(revision))?,
+            None => retry(NO_PROGRESS, || self.info(revision))?,
             Some(folder) => match self.info(revision) {
                 Ok(info) => info,
                 Err(failure) => {
@@ -318,9 +318,9 @@ impl<'a> Hub<'a> {
             let _ = create_parent(&file).and_then(|()| fs::write(&file, commit));
         }
         if files == Files::All {
-            let entry = weights::entry(has)?;
-            self.download_all(commit, &[entry.to_owned()])?;
-            self.download_all(commit, &weights::shards(&folder, entry)?)?;
+            let file_or_index = weights::entry(has)?;
+            self.download_all(commit, &[file_or_index.to_owned()])?;
+            self.download_all(commit, &weights::shards(&folder, file_or_index)?)?;
         }
         Ok(folder)
     }
@@ -369,7 +369,7 @@ impl<'a> Hub<'a> {
         let tree = format!("{}/api/{}/tree/{commit}", self.endpoint, self.repo.api_path());
         let mut query = "recursive=true".to_owned();
         for _ in 0..MAX_PAGES {
-            let (entries, next) = retry(|| 0, || self.page(&format!("{tree}?{query}")))?;
+            let (entries, next) = retry(NO_PROGRESS, || self.page(&format!("{tree}?{query}")))?;
             files.extend(paths(entries.iter().filter(|entry| entry["type"] == "file"), "path"));
             match next {
                 Some(next) => query = next,
@@ -412,7 +412,7 @@ impl<'a> Hub<'a> {
             return Ok(());
         }
         let url = format!("{}/resolve/{commit}/{}", self.url(), percent_encoded(name));
-        let (etag, size) = retry(|| 0, || self.head(&url))?;
+        let (etag, size) = retry(NO_PROGRESS, || self.head(&url))?;
         let blob = self.repo.path("blobs", &etag);
         let lock = self.repo.cache.join(format!(".locks/{}/{etag}.lock", self.repo.folder_name()));
         [&link, &blob, &lock].into_iter().try_for_each(|path| create_parent(path))?;

@@ -165,10 +165,7 @@ pub fn pretty(config: &Value) -> Vec<u8> {
     format!("{config:#}\n").into_bytes()
 }
 
-/// Our name for the model family that a `config.json` describes.
-///
-/// # Errors
-/// If the architecture is not supported.
+/// Our name for the model family that a `config.json` describes. Fails if it is not supported.
 pub fn name(config: &Value) -> Result<&'static str, String> {
     format::family(config).map(|family| family.name)
 }

@@ -1,11 +1,12 @@
 //! A model's weights with a job's LoRA adapters merged in, or with a larger vocabulary.
+//! `A` is `[rank, columns]` and `B` is `[rows, rank]`. A `[u8; 4]` is a little-endian float32.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use dcp::{
     Checkpoint, Dtype, Region, TensorInfo,
     convert::{Error, Reader, Source, Tensor, cast},
-    load::convert::{convert, is_possible},
+    load::convert::{convert, is_possible as can_convert},
 };
 use rayon::prelude::*;
 
@@ -72,8 +73,8 @@ impl Changes {
         let mut all = BTreeMap::from_iter(all.map(|it| (it.fqn.clone(), it)));
         if self.is_tied {
             all.remove(head);
-            let copy = self.head_rows().and(all.get(embedding)).cloned();
-            all.extend(copy.map(|it| (head.into(), it)));
+            let untied_head = self.head_rows().and(all.get(embedding)).cloned();
+            all.extend(untied_head.map(|it| (head.into(), it)));
         }
         let (mut weights, mut used) = (Weights::new(), Vec::new());
         for (fqn, stored) in all {
@@ -94,7 +95,7 @@ impl Changes {
             }
             // The export of a job is float32 throughout.
             if !mean.is_empty() || self.adapters.is_some() {
-                check(is_possible(stored.dtype, Dtype::F32), &fqn, "is not real-valued")?;
+                check(can_convert(stored.dtype, Dtype::F32), &fqn, "is not real-valued")?;
                 tensor.fqn = fqn.clone();
                 tensor.path = vec![(*fqn).into()];
                 tensor.dtype = Dtype::F32;
@@ -117,7 +118,7 @@ impl Changes {
             TOKENS => weight.replace(".weight", ".lora_tokens.weight"),
             _ => factor(weight, which),
         };
-        self.adapters.as_ref()?.tensor(&name).filter(|it| is_possible(it.dtype, Dtype::F32))
+        self.adapters.as_ref()?.tensor(&name).filter(|it| can_convert(it.dtype, Dtype::F32))
     }
 
     /// Reads the part of a factor that affects `region` of `weight`. Empty without an adapter.
@@ -134,6 +135,7 @@ impl Changes {
         Ok(wide.into_iter().map(f32::from_le_bytes).collect())
     }
 
+    /// Reads `region` of a merged tensor: base or mean rows, plus token deltas, plus `scale · B A`.
     fn merge(
         &self,
         all: &Weights,
@@ -221,7 +223,7 @@ pub fn each_row(
     rows: Range<u64>,
     mut visit: impl FnMut(&[f32]),
 ) -> Result<(), Error> {
-    check(is_possible(matrix.dtype, Dtype::F32), &matrix.fqn, "is not real-valued")?;
+    check(can_convert(matrix.dtype, Dtype::F32), &matrix.fqn, "is not real-valued")?;
     let model = cast(model, Some(Dtype::F32));
     let wide = Tensor { dtype: Dtype::F32, ..matrix.clone() };
     rows.clone().step_by(1024).try_for_each(|first| {

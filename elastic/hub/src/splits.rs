@@ -59,8 +59,8 @@ fn is_held_out(names: &[Vec<String>]) -> bool {
     let has =
         |words: &[String], keywords: &[&str]| words.iter().any(|it| keywords.contains(&&**it));
     let last = names.iter().rfind(|words| has(words, &HELD_OUT) || has(words, &TRAIN));
-    let alone = names.iter().filter(|words| words.len() == 1);
-    alone.chain(last).any(|words| has(words, &HELD_OUT))
+    let one_word_names = names.iter().filter(|words| words.len() == 1);
+    one_word_names.chain(last).any(|words| has(words, &HELD_OUT))
 }
 
 /// The lowercase words of a name in snake, kebab or camel case.

@@ -68,7 +68,7 @@ pub fn split<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> 
     let all = by_name(source);
     let mut new = Repacked::empty(source);
     let parts = |fqn: &str| {
-        let found = rules.iter().find_map(|rule| Some((rule, around(fqn, rule.0)?)));
+        let found = rules.iter().find_map(|rule| Some((rule, split_around(fqn, rule.0)?)));
         let Some((&(_, parts, packing), (before, after))) = found else {
             return (vec![canonical(fqn).into_owned()], Packing::Renamed);
         };
@@ -93,8 +93,8 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> {
     let rules = rules(names)?;
     let all = by_name(source);
     let mut new = Repacked::empty(source);
-    let whole = |fqn: &str| {
-        let find = |rule: &Rule| rule.1.iter().find_map(|part| around(fqn, part));
+    let fused_name_and_parts = |fqn: &str| {
+        let find = |(_, parts, _): &Rule| parts.iter().find_map(|part| split_around(fqn, part));
         let found = rules.iter().find_map(|rule| Some((rule, find(rule)?)));
         let Some(((fused, parts, packing), (before, after))) = found else {
             return (fqn.to_owned(), vec![fqn.to_owned()], Packing::Renamed);
@@ -109,7 +109,7 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> {
         new.add("lm_head.weight".into(), View::same(&embedding))?;
     }
     for (fqn, tensor) in &all {
-        let (name, keys, packing) = whole(fqn);
+        let (name, keys, packing) = fused_name_and_parts(fqn);
         let parts = keys.iter().map(|key| get(key)).collect::<Result<Vec<_>, _>>()?;
         if *fqn == keys[0] {
             let view =
@@ -118,7 +118,7 @@ pub fn fuse<'a>(source: &'a dyn Source, names: &Names) -> Result<Repacked<'a>> {
         }
     }
     for object in source.objects() {
-        new.objects.entry(whole(&canonical(&object.fqn)).0).or_insert(object);
+        new.objects.entry(fused_name_and_parts(&canonical(&object.fqn)).0).or_insert(object);
     }
     Ok(new)
 }
@@ -127,7 +127,7 @@ fn rules(names: &Names) -> Result<Vec<Rule>> {
     match names.family.name {
         "gpt_oss" => Ok([&GPT_OSS[..], &RULES].concat()),
         // Latent attention has a `wq` that stays apart.
-        "deepseek_v3" => Ok(RULES.into_iter().filter(|rule| rule.2 != Packing::Heads).collect()),
+        "deepseek_v3" => Ok(RULES.into_iter().filter(|(.., how)| *how != Packing::Heads).collect()),
         name if FAMILIES.contains(&name) => Ok(RULES.into()),
         name => bail!(
             "torchtitan 0.4.0 has no {name} model: the model's name must be one of {}",
@@ -141,7 +141,7 @@ fn by_name(source: &dyn Source) -> BTreeMap<String, Tensor> {
 }
 
 /// What a key has before and after the dotted words `name`.
-fn around<'a>(fqn: &'a str, name: &str) -> Option<(&'a str, &'a str)> {
+fn split_around<'a>(fqn: &'a str, name: &str) -> Option<(&'a str, &'a str)> {
     fqn.split_once(name).filter(|(before, after)| {
         (before.is_empty() || before.ends_with('.')) && (after.is_empty() || after.starts_with('.'))
     })
@@ -229,6 +229,7 @@ impl View {
         Self { shape: source.shape.clone(), sources: vec![source.clone()], order: None }
     }
 
+    /// Views one `part` of a fused tensor, such as 1 for the keys. `None` if the shape is wrong.
     fn part(
         fused: &Tensor,
         part: usize,
@@ -295,12 +296,13 @@ impl View {
         let Some((order, dim)) = self.order.as_ref().zip(row_dim(first)) else {
             return read(first, region, into);
         };
+        // The `leading` dimensions are all but the columns. Flatten them to list the region's rows.
         let leading = self.shape.len() + dim + 1 - first.shape.len();
         let rows = (0..leading).fold(vec![0_u64], |outer, d| {
             let starts = outer.iter().map(|outer| outer * self.shape[d] + region.offsets[d]);
             starts.flat_map(|start| start..start + region.sizes[d]).collect::<Vec<u64>>()
         });
-        let width = into.len() / rows.len().max(1);
+        let row_bytes = into.len() / rows.len().max(1);
         // Each entry is `((source, row in the source), row in the output)`.
         let mut rows: Vec<_> =
             rows.into_iter().map(|row| order.locate(row)).zip(0_usize..).collect();
@@ -310,15 +312,16 @@ impl View {
         for run in rows.chunk_by(|(a, _), (b, _)| matrix(*a) == matrix(*b) && b.1 - a.1 <= 2) {
             let ((part, start), (_, last)) = (run[0].0, run[run.len() - 1].0);
             let (source, count) = (&self.sources[part], last + 1 - start);
+            // Turn the flat row `start` back into an index in each of the source's dimensions.
             let stride = |d: usize| source.shape[d + 1..=dim].iter().product::<u64>();
             let index: Vec<_> = (0..=dim).map(|d| start / stride(d) % source.shape[d]).collect();
             let offsets = [&index[..], &region.offsets[leading..]].concat();
             let sizes = [&vec![1; dim][..], &[count], &region.sizes[leading..]].concat();
-            let mut bytes = vec![0; count as usize * width];
+            let mut bytes = vec![0; count as usize * row_bytes];
             read(source, &Region { offsets, sizes }, &mut bytes)?;
             for &((_, row), to) in run {
-                let from = &bytes[(row - start) as usize * width..][..width];
-                into[to * width..][..width].copy_from_slice(from);
+                let from = &bytes[(row - start) as usize * row_bytes..][..row_bytes];
+                into[to * row_bytes..][..row_bytes].copy_from_slice(from);
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 
 use super::{CONFIG_FILE, Files, download, left_out, litgpt, peft, read_json};
 
-/// The files that hold or list the weights, in transformers' order of preference.
+/// An *entry* file holds or lists the weights. These are in transformers' order of preference.
 const ENTRIES: [&str; 4] = [
     "model.safetensors",
     "model.safetensors.index.json",
@@ -30,7 +30,8 @@ pub(super) const LOCAL: &str = "local-";
 /// A local model's revision hashes this many bytes from the end of each weight file.
 const TAIL_BYTES: u64 = 1 << 20;
 
-/// Translates between our tensor names and those of transformers.
+/// Translates between our tensor names and those of transformers. Each row of the family's
+/// `layer_tensors` has transformers' name, our tensors that it joins, and whether it is transposed.
 pub struct Names {
     /// The architecture.
     pub family: &'static Family,
@@ -54,7 +55,7 @@ impl Names {
     /// The parameters that form one tensor with `weight` in transformers, in their order there.
     pub fn fused_with(&self, weight: &str) -> Vec<String> {
         let rows = self.family.hugging_face.layer_tensors.iter();
-        let parts = rows.map(|row| row.1).find_map(|parts| {
+        let parts = rows.map(|(_, our_names, _)| *our_names).find_map(|parts| {
             let layer = parts.iter().find_map(|part| weight.strip_suffix(part))?;
             Some(parts.iter().map(|part| format!("{layer}{part}")).collect())
         });
@@ -141,9 +142,9 @@ pub fn are_local(folder: &Path) -> bool {
 /// Opens the language model in a folder, as [`stacked`]. Formats with checksums are verified.
 pub fn open(folder: &Path) -> Result<Box<dyn Source>> {
     if litgpt::is_model(folder) {
-        let groups = super::read(folder)?.shape.n_kv_heads as u64;
+        let kv_heads = super::read(folder)?.shape.n_kv_heads as u64;
         let file = WeightFiles::open(&[folder.join(litgpt::WEIGHTS_FILE)])?;
-        return stacked(from_litgpt(file, groups)?);
+        return stacked(from_litgpt(file, kv_heads)?);
     }
     if peft::is_adapter(folder) {
         return peft::Adapter::read(folder, Files::All)?.merge();

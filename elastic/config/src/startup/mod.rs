@@ -2,7 +2,8 @@
 //!
 //! `--fresh`, `checkpoint.load_step` and the folders decide it here, and nowhere else. Whatever a
 //! job keeps from an earlier one, such as its batch or the commits of its datasets, is read from
-//! the resulting [`Start`].
+//! the resulting [`Start`]. A negative `load_step` is unset. On a file system, `--fresh` moves the
+//! old checkpoint folder *aside*, to `.old-N`. In a bucket, the old checkpoints stay in place.
 
 mod batch;
 mod contents;
@@ -207,9 +208,7 @@ impl Start {
     }
 
     /// The configuration and the source of the first start of `job`, before any rollback.
-    ///
-    /// # Errors
-    /// When they do not tell which weights the job started from.
+    /// Fails if they do not tell which weights the job started from.
     pub fn first_of(job: &Config, folder: &Folder) -> Result<(Config, PathBuf)> {
         let mut job = job.clone();
         let keys = &mut job.checkpoint;
@@ -344,6 +343,7 @@ fn rollback_target(
                 "checkpoint.load_step = {step} may mean this job or \
                      checkpoint.initial_load_path: to roll back, leave that path out{hint}"
             ),
+            // The path is left over from the first start, so another step means a rollback.
             Some(origin) if origin.path == asked.path && origin != asked => {}
             // Another source, or the command that created the job.
             _ => return Ok(None),
@@ -432,9 +432,9 @@ impl Config {
     pub fn loads_part(&self, part: &str) -> bool {
         let keys = &self.checkpoint;
         // The job's own state is taken whole.
-        let is_foreign = keys.initial_load_path.is_some() || keys.initial_load_in_hf;
+        let is_external = keys.initial_load_path.is_some() || keys.initial_load_in_hf;
         let is_excluded = keys.exclude_from_loading.0.iter().any(|excluded| excluded == part);
-        !(is_excluded || is_foreign && keys.initial_load_model_only)
+        !(is_excluded || is_external && keys.initial_load_model_only)
     }
 
     /// The configuration under which a rollback loads the job's own state: the keys for its first

@@ -52,6 +52,7 @@ impl Skipped {
     }
 }
 
+/// The `checkpoint.initial_load_path` and `checkpoint.load_step` of a start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Origin {
     pub(super) path: Option<String>,
@@ -92,6 +93,7 @@ impl Note {
         }
         let skipped = last.as_ref().map(|note| note.skipped).unwrap_or_default();
         let origin = match last {
+            // The previous `--fresh` never created its job, so its note stands in for the folder.
             Some(last) if job.is_none() && steps.is_empty() => {
                 job = last.replaced_job();
                 steps = last.steps;

@@ -23,13 +23,12 @@ impl Config {
     #[must_use]
     pub fn compaction(&self) -> Option<Compaction> {
         (self.revision() > FIRST).then(|| {
-            Compaction::new(
-                self.training.seq_len as usize,
-                self.micro_batch_size() as usize,
-                self.expert_batches() as usize,
-                self.parallel().team() as usize,
-                self.parallelism.context_parallel_degree as usize,
-            )
+            let seq_len = self.training.seq_len as usize;
+            let sequences = self.micro_batch_size() as usize;
+            let expert_groups = self.expert_batches() as usize;
+            let ranks_per_stage = self.parallel().team() as usize;
+            let context_degree = self.parallelism.context_parallel_degree as usize;
+            Compaction::new(seq_len, sequences, expert_groups, ranks_per_stage, context_degree)
         })
     }
 

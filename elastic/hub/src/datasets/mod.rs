@@ -57,7 +57,7 @@ impl<'a> Wanted<'a> {
             |text: &'a str, at| text.split_once(at).map_or((text, None), |it| (it.0, Some(it.1)));
         let (path, fragment) = cut(text, '#');
         let (config, split) = cut(fragment.unwrap_or_default(), '/');
-        // The hub's own refs have slashes.
+        // `OWNER/NAME@REVISION` has one slash, or three with a revision such as `refs/pr/1`.
         let is_ref =
             |at| ["@refs/convert/", "@refs/pr/"].iter().any(|start| path[at..].starts_with(start));
         let slashes = if path.find('@').is_some_and(is_ref) { 3 } else { 1 };

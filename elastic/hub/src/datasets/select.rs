@@ -29,7 +29,7 @@ pub(super) struct Selection {
     pub(super) lost: Vec<String>,
 }
 
-/// Selects among the `files` of a repository. `readme` and `standalone` hold its dataset card.
+/// Selects among the `files` of a repository. Its card is `readme`, or a `standalone` YAML file.
 pub(super) fn select(
     wanted: &Wanted,
     files: &[String],
@@ -115,6 +115,7 @@ impl Selection {
         let readable = self.readable(&matched, |_| true)?;
         let is_requested = |path: &&str| *path == pattern || names_held_out(pattern, path);
         let is_suspect = |path: &&str| looks_held_out(path) && !is_requested(path);
+        // If the pattern matches nothing but test files, they are trained on, with a warning.
         if readable.iter().all(is_suspect) {
             ensure!(self.lost.is_empty(), unreadable(&self.lost));
             self.trained = readable.iter().map(|path| (*path).to_owned()).collect();
@@ -178,7 +179,7 @@ impl Selection {
         };
         let mut held_out = match wanted.split {
             Some(_) => BTreeSet::new(),
-            None if has_splits => in_splits(&readable, &folder, &splits, true),
+            None if has_splits => in_splits(&readable, &folder, &splits, is_named_held_out),
             None => held_out_by_name(&readable),
         };
         // Do not hold out a file whose name also says train, like `code_test_gen_train.jsonl`.
@@ -390,27 +391,28 @@ fn held_out_by_name<'a>(files: &[&'a str]) -> BTreeSet<&'a str> {
 
 /// The files that the card has in held-out splits only.
 fn held_out_by_card<'a>(files: &[&'a str], card: &Card) -> BTreeSet<&'a str> {
-    let of_all_configurations = |files: &[&'a str], is_held_out| {
+    let of_all_configurations = |files: &[&'a str], is_chosen: fn(&str) -> bool| {
         let mut found = BTreeSet::new();
         for config in card.configurations() {
             if let DataFiles::Splits(splits) = &config.files {
-                found.extend(in_splits(files, &config.folder, splits, is_held_out));
+                found.extend(in_splits(files, &config.folder, splits, is_chosen));
             }
         }
         found
     };
-    let held_out = of_all_configurations(files, true);
-    &held_out - &of_all_configurations(&Vec::from_iter(held_out.iter().copied()), false)
+    let held_out = of_all_configurations(files, is_named_held_out);
+    let candidates = Vec::from_iter(held_out.iter().copied());
+    &held_out - &of_all_configurations(&candidates, |split| !is_named_held_out(split))
 }
 
-/// The files of the held-out splits if `is_held_out`, and otherwise those of the other splits.
+/// The files of the splits whose names `is_chosen` accepts.
 fn in_splits<'a>(
     files: &[&'a str],
     folder: &str,
     splits: &Splits,
-    is_held_out: bool,
+    is_chosen: fn(&str) -> bool,
 ) -> BTreeSet<&'a str> {
-    let chosen = splits.iter().filter(|(name, _)| is_named_held_out(name) == is_held_out);
+    let chosen = splits.iter().filter(|(name, _)| is_chosen(name));
     chosen.flat_map(|(_, patterns)| resolve(files, folder, patterns).unwrap_or_default()).collect()
 }
 

@@ -1,5 +1,6 @@
 //! Matches the tensors of a PEFT adapter (LoRA factors `A` and `B`, and rows of trained tokens) to
 //! the weights of its base model, and checks their shapes. `update.rs` does the arithmetic.
+//! `A` is `[rank, inputs]`, `B` is `[outputs, rank]`, and `experts.*` stacks a layer's experts.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -8,7 +9,7 @@ use common::error::describe;
 use dcp::{
     Dtype, Region,
     convert::{Error, Reader, Source, Tensor},
-    load::convert::is_possible,
+    load::convert::is_possible as can_convert,
 };
 
 use super::{
@@ -55,7 +56,7 @@ impl Adapted {
 
 impl Changes {
     fn add(&mut self, module: &str, parts: &Parts, settings: &Settings) -> Result<()> {
-        if parts.values().any(|tensor| !is_possible(tensor.dtype, Dtype::F32)) {
+        if parts.values().any(|tensor| !can_convert(tensor.dtype, Dtype::F32)) {
             bail!("is not real-valued");
         }
         if let Some(rows) = parts.get(&Part::Tokens) {
@@ -107,7 +108,7 @@ impl Changes {
             experts: Experts::One(expert.unwrap_or(0)),
             is_transposed,
             first_row: 0,
-            dora: magnitude.cloned().map(|magnitude| Dora { magnitude, factors: None.into() }),
+            dora: magnitude.cloned().map(|magnitude| Dora { magnitude, scales: None.into() }),
         })));
         if let Some(bias) = parts.get(&Part::Bias) {
             let found = self.find(&format!("{module}.bias")).ok();
@@ -135,9 +136,10 @@ impl Changes {
         let kinds = [("down_proj", [dim, hidden]), ("gate_up_proj", [2 * hidden, dim])];
         let fitting = |is_transposed: bool| {
             let shape = if is_transposed { [product[1], product[0]] } else { product };
-            kinds.iter().find(|kind| kind.1 == shape).map(|kind| (kind.0, is_transposed))
+            let (parameter, _) = kinds.iter().find(|(_, expected)| *expected == shape)?;
+            Some((*parameter, is_transposed))
         };
-        // PEFT swaps the input and output dimensions of Llama 4's experts.
+        // Either orientation may fit. PEFT transposes Llama 4's experts, so they try that first.
         let is_llama4 = module.ends_with(".feed_forward.experts");
         let found = fitting(is_llama4).or_else(|| fitting(!is_llama4));
         let Some((parameter, is_transposed)) = found.filter(|_| a.shape[0].is_multiple_of(count))
@@ -150,12 +152,14 @@ impl Changes {
             );
         };
         let scale = settings.scale(&format!("{module}.{parameter}"), a.shape[0] / count);
+        // The base model may store `gate_up_proj` as two halves, each with its first row in `B A`.
         let targets = match self.find(&weight(parameter)) {
             Ok(_) => vec![(parameter, 0)],
             Err(_) => vec![("gate_proj", 0), ("up_proj", hidden)],
         };
         let rows = if parameter == "down_proj" { dim } else { 2 * hidden / targets.len() as u64 };
-        let expected = [count, rows, product[usize::from(!is_transposed)]];
+        let columns = if is_transposed { product[0] } else { product[1] };
+        let expected = [count, rows, columns];
         for (projection, first_row) in targets {
             let (stored, updates) = self.find(&weight(projection))?;
             ensure!(stored.shape == expected, shape_mismatch(&expected, &stored.shape));
@@ -173,7 +177,7 @@ impl Changes {
     }
 
     fn add_tokens(&mut self, module: &str, rows: &Tensor, settings: &Settings) -> Result<()> {
-        let ids = settings.tokens(module, keys::is_embedding(module));
+        let ids = settings.tokens(module);
         let ids = ids.context("has trained tokens, which trainable_token_indices does not list")?;
         let (stored, updates) = self.find(&format!("{module}.weight"))?;
         if !matches!(stored.shape[..], [_, dim] if rows.shape == [ids.len() as u64, dim]) {
@@ -193,7 +197,7 @@ impl Changes {
         let stored =
             keys::stored_names(name).into_iter().find(|name| self.tensors.contains_key(name));
         let found = stored.and_then(|stored| self.tensors.get_mut(&stored));
-        found.filter(|(tensor, _)| is_possible(tensor.dtype, Dtype::F32)).with_context(|| {
+        found.filter(|(tensor, _)| can_convert(tensor.dtype, Dtype::F32)).with_context(|| {
             format!("has no place in the base model, which lacks {}", name.escape_debug())
         })
     }

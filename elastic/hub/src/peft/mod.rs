@@ -159,6 +159,7 @@ fn is_vocabulary(name: &str) -> bool {
 
 /// Decides whether the adapter unties an output head that the base model ties to its embedding. A
 /// head that only shares the embedding's trained tokens stays tied, and is removed from `modules`.
+/// `has_copy` means that `modules_to_save` has saved a copy of the embedding or of the head.
 fn tied_head(
     settings: &mut Settings,
     has_copy: bool,
@@ -168,8 +169,8 @@ fn tied_head(
         is_vocabulary(name) && !parts.contains_key(&Part::Tokens)
     };
     let embedding = modules.keys().find(|name| keys::is_embedding(name));
-    let embedding_tokens = embedding.and_then(|name| settings.tokens(name, true));
-    let head_tokens = settings.tokens(keys::HEAD, false);
+    let embedding_tokens = embedding.and_then(|name| settings.tokens(name));
+    let head_tokens = settings.tokens(keys::HEAD);
     let has_own_tokens = head_tokens.is_some_and(|tokens| Some(tokens) != embedding_tokens);
     if has_copy && !settings.ties("modules_to_save") {
         Head::BaseEmbedding

@@ -76,7 +76,6 @@ impl Settings {
         is_true(&self.config[key])
     }
 
-    /// Formats an error message with the key and its value.
     pub(super) fn refusal(&self, key: &str, reason: &str) -> String {
         refusal(&self.config, key, reason)
     }
@@ -122,10 +121,10 @@ impl Settings {
         (find(&self.alphas).unwrap_or(self.alpha) / divisor) as f32
     }
 
-    /// The trained tokens of a module.
-    pub(super) fn tokens(&self, module: &str, is_embedding: bool) -> Option<&[u32]> {
+    /// The IDs of the tokens whose rows in `module` are trained.
+    pub(super) fn tokens(&self, module: &str) -> Option<&[u32]> {
         let is_own = |suffix: &Option<String>| {
-            suffix.as_ref().map_or(is_embedding, |suffix| is_selected(module, suffix))
+            suffix.as_ref().map_or(keys::is_embedding(module), |suffix| is_selected(module, suffix))
         };
         self.tokens.iter().find(|(suffix, _)| is_own(suffix)).map(|(_, ids)| ids.as_slice())
     }

@@ -55,7 +55,7 @@ pub(super) enum Experts {
 pub(super) struct Dora {
     pub(super) magnitude: Tensor,
     /// Caches `magnitude / norm` for each output, which takes a pass over the whole matrix.
-    pub(super) factors: Mutex<Option<Arc<[f32]>>>,
+    pub(super) scales: Mutex<Option<Arc<[f32]>>>,
 }
 
 /// Where an update reads from.
@@ -99,11 +99,12 @@ impl Update {
                 }
             }
             Self::LowRank(update) => {
-                let dim = region.sizes.len() - 2;
-                let experts = if dim == 0 { 0..1 } else { range(0) };
-                let elements = (region.sizes[dim] * region.sizes[dim + 1]) as usize;
+                // The tensor is `[rows, columns]` or `[experts, rows, columns]`.
+                let row_dim = region.sizes.len() - 2;
+                let experts = if row_dim == 0 { 0..1 } else { range(0) };
+                let elements = (region.sizes[row_dim] * region.sizes[row_dim + 1]) as usize;
                 for (expert, values) in experts.zip(values.chunks_mut(elements)) {
-                    let block = Block { expert, rows: range(dim), columns: range(dim + 1) };
+                    let block = Block { expert, rows: range(row_dim), columns: range(row_dim + 1) };
                     update.apply(inputs, &block, values)?;
                 }
             }
@@ -119,9 +120,9 @@ impl LowRank {
         }
         self.add(inputs, block, values)?;
         if let Some(dora) = &self.dora {
-            let factors = self.dora_factors(dora, inputs, block.expert)?;
+            let scales = self.dora_scales(dora, inputs, block.expert)?;
             for (value, output) in values.iter_mut().zip(self.outputs(block)) {
-                *value = (f32::from_le_bytes(*value) * factors[output]).to_le_bytes();
+                *value = (f32::from_le_bytes(*value) * scales[output]).to_le_bytes();
             }
         }
         Ok(())
@@ -161,31 +162,32 @@ impl LowRank {
         })
     }
 
-    fn dora_factors(&self, dora: &Dora, inputs: &Inputs, expert: u64) -> Result<Arc<[f32]>, Error> {
+    fn dora_scales(&self, dora: &Dora, inputs: &Inputs, expert: u64) -> Result<Arc<[f32]>, Error> {
         // Do not hold the lock during the pass: rayon may run another read on this thread.
-        let cache = || dora.factors.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(factors) = cache().clone() {
-            return Ok(factors);
+        let cache = || dora.scales.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(scales) = cache().clone() {
+            return Ok(scales);
         }
         let shape = &inputs.stored.shape;
-        let dim = shape.len() - 2;
+        let row_dim = shape.len() - 2;
         let outputs = 0..dora.magnitude.shape[0];
         let magnitudes = inputs.floats(&dora.magnitude, &[outputs])?;
         let mut squares = vec![0.0_f64; magnitudes.len()];
-        for first in (0..shape[dim]).step_by(ROWS_PER_READ as usize) {
-            let rows = first..shape[dim].min(first + ROWS_PER_READ);
-            let block = Block { expert, rows: rows.clone(), columns: 0..shape[dim + 1] };
+        for first in (0..shape[row_dim]).step_by(ROWS_PER_READ as usize) {
+            let rows = first..shape[row_dim].min(first + ROWS_PER_READ);
+            let block = Block { expert, rows: rows.clone(), columns: 0..shape[row_dim + 1] };
             let ranges = [expert..expert + 1, rows, block.columns.clone()];
-            let mut values = floats(inputs.read_base, inputs.stored, &region(&ranges[1 - dim..]))?;
+            let ranges = &ranges[ranges.len() - shape.len()..];
+            let mut values = floats(inputs.read_base, inputs.stored, &region(ranges))?;
             self.add(inputs, &block, &mut values)?;
             for (value, output) in values.into_iter().zip(self.outputs(&block)) {
                 squares[output] += f64::from(f32::from_le_bytes(value)).powi(2);
             }
         }
-        let factor = |(magnitude, square): (f32, f64)| magnitude / square.sqrt() as f32;
-        let factors: Arc<[f32]> = magnitudes.into_iter().zip(squares).map(factor).collect();
-        *cache() = Some(factors.clone());
-        Ok(factors)
+        let scale = |(magnitude, square): (f32, f64)| magnitude / square.sqrt() as f32;
+        let scales: Arc<[f32]> = magnitudes.into_iter().zip(squares).map(scale).collect();
+        *cache() = Some(scales.clone());
+        Ok(scales)
     }
 }
 

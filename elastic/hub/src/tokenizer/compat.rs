@@ -10,10 +10,7 @@ impl Tokenizer {
         verbatim::prefix(self)
     }
 
-    /// The text of tokens, including the special ones.
-    ///
-    /// # Errors
-    /// [`Error::Refused`].
+    /// The text of tokens, including the special ones. It may fail with [`Error::Refused`].
     #[deprecated(note = "internal to the preparation of examples")]
     pub fn decode_all(&self, ids: &[u32]) -> Result<String, Error> {
         verbatim::decode(self, ids)

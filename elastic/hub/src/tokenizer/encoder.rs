@@ -77,6 +77,7 @@ impl<'a> Encoder<'a> {
     }
 }
 
+/// Whether this is one of the tokenizers that give the same tokens word by word.
 fn splits_at_words(tokenizer: &tokenizers::Tokenizer) -> bool {
     let normalizer = json!(tokenizer.get_normalizer());
     let pre = json!(tokenizer.get_pre_tokenizer());

@@ -6,13 +6,10 @@ use super::{Error, Tokenizer, refused};
 #[must_use]
 pub fn prefix(tokenizer: &Tokenizer) -> Option<u32> {
     let Tokenizer::File(file) = tokenizer else { return None };
-    file.around().ok()?.0
+    file.around().ok().and_then(|(before_text, _after_text)| before_text)
 }
 
-/// The text of tokens, including the special ones.
-///
-/// # Errors
-/// [`Error::Refused`].
+/// The text of tokens, including the special ones. It may fail with [`Error::Refused`].
 pub fn decode(tokenizer: &Tokenizer, ids: &[u32]) -> Result<String, Error> {
     match tokenizer {
         Tokenizer::Byte => tokenizer.decode(&Vec::from_iter(ids.iter().copied().map(i64::from))),
