@@ -1,75 +1,95 @@
 //! Leaving, stopping and going on: nothing is lost, and nothing shows (LIVE-2,
 //! TRAJ-1).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chaos_tests::{
     fake::{LOAD_MICROS, PROCESSOR},
     harness::{Patience, Run, Setup, send},
 };
 use nix::sys::signal::{
-    Signal::{SIGKILL, SIGTERM},
+    Signal::{SIGINT, SIGKILL, SIGTERM},
     kill,
 };
 
 use crate::{LIMIT, fake, quiet};
 
-pub(crate) fn ask(run: &Run, arguments: &[&str]) {
+fn ask(run: &Run, arguments: &[&str]) {
     let output = run.client(arguments).output().expect("elastic starts");
     eprint!("elastic {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A way to tell a node to leave.
-type Leave = fn(&Run, &str);
-
-fn terminate(run: &Run, node: &str) {
-    assert!(send(run.agent(node), SIGTERM), "{node} runs");
-}
-
-fn drain(run: &Run, node: &str) {
-    ask(run, &["drain", node]);
-}
-
-/// Nodes that are told to leave, one after another, take no step with them.
+/// A node that is told to leave takes no step with it.
 #[track_caller]
-fn check_leave(name: &'static str, leavers: &[(&str, Leave)]) {
+fn check_leave(name: &'static str, node: &str, leave: fn(&Run, &str)) {
     let expected = quiet();
-    let mut run = Run::start(fake(name, 4, 20));
+    let mut run = Run::start(fake(name, 4, 10));
     run.wait_for_all_nodes();
     run.settle_voters();
     let before = run.history().of("planned").count();
-    for &(node, leave) in leavers {
-        run.settle_voters();
-        leave(&run, node);
-        run.wait("agent's end", LIMIT, |run| run.agent(node).is_none().then_some(()));
-        assert!(run.step() < run.setup.steps, "{node} stayed until the end");
-    }
+    leave(&run, node);
+    let told = Instant::now();
+    run.wait("agent's end", LIMIT, |run| run.agent(node).is_none().then_some(()));
+    let (at, gone) = (run.step(), told.elapsed().as_secs_f64() * 1e3);
     run.hurry();
     let digests = run.finish(LIMIT);
     let history = run.history();
-    for &(node, _) in leavers {
-        let left = history.of("node_leaving").any(|line| line["node"] == node);
-        assert!(left, "no node_leaving of {node} in the events");
-    }
+    let left = history.of("node_leaving").any(|line| line["node"] == node);
     let failures =
         history.of("planned").skip(before).filter(|line| line["failure"] == true).count();
+    eprintln!(
+        "{name}: {node} left by step {at}, {gone:.0} ms after it was told to, \
+         {failures} failures, {} steps redone",
+        history.redone()
+    );
+    assert!(at < run.setup.steps, "it stayed until the end");
+    assert!(left, "no node_leaving in the events");
     assert_eq!((failures, history.redone()), (0, 0), "leaving costs nothing");
     let last = history.of("planned").last().expect("a plan");
-    let ranks = last["mesh"].as_array().map(Vec::len);
-    assert_eq!(ranks, Some(4 - leavers.len()), "none comes back: {last}");
+    assert_eq!(last["mesh"].as_array().map(Vec::len), Some(3), "it does not come back: {last}");
     assert_eq!(&digests, expected, "{name}");
 }
 
 #[test]
 fn traj_1_a_node_that_leaves_does_not_show() {
-    check_leave("leave", &[("n3", terminate), ("n2", drain)]);
+    check_leave("sigterm", "n3", |run, node| {
+        assert!(send(run.agent(node), SIGTERM), "{node} runs");
+    });
+    check_leave("drain", "n2", |run, node| ask(run, &["drain", node]));
 }
 
 #[test]
 #[ignore = "campaign: another test lets a node leave"]
 fn campaign_traj_1_a_drained_leader_does_not_show() {
-    check_leave("drain-founder", &[("n1", drain)]);
+    check_leave("drain-founder", "n1", |run, node| ask(run, &["drain", node]));
+}
+
+#[test]
+fn traj_1_a_stop_and_a_start_do_not_show() {
+    let expected = quiet();
+    let mut run = Run::start(fake("stop", 3, 5));
+    for (round, how) in ["elastic stop", "SIGINT"].iter().enumerate() {
+        run.wait_step(30 * (round as u64 + 1), LIMIT);
+        match *how {
+            "SIGINT" => {
+                let launcher = run.launcher().expect("the launcher runs");
+                kill(launcher, SIGINT).expect("it takes a signal");
+            }
+            _ => ask(&run, &["stop"]),
+        }
+        let status = run.end(LIMIT);
+        let saved = run.history().checkpoints().last().copied();
+        eprintln!("{how}: exit {:?} at step {}, checkpoint {saved:?}", status.code(), run.step());
+        assert_eq!(status.code(), Some(130), "{}", run.report());
+        assert_eq!(saved, Some(run.step()), "a stop saves where it stands");
+        assert!(run.processes().is_empty(), "{:?}", run.processes());
+        run.launch();
+    }
+    run.hurry();
+    let digests = run.finish(LIMIT);
+    assert_eq!(run.history().redone(), 0, "a stop costs no step");
+    assert_eq!(&digests, expected);
 }
 
 #[test]

@@ -23,16 +23,11 @@ fn evictions(run: &Run) -> usize {
     run.history().of("node_evicted").count()
 }
 
-/// Two nodes that train. In the first step, each had four micro-batches of `millis`.
-fn with_traps(name: &'static str, millis: u64) -> Run {
-    // One node may run into every trap, and must not be excluded for that.
-    let arguments = vec![STEP_TIMEOUT.into(), "--elastic.max_node_failures=0".into()];
-    let setup = Setup { min_nodes: 2, arguments, ..fake(name, 2, millis) };
+fn with_traps(name: &'static str) -> Run {
+    let setup = Setup { min_nodes: 2, arguments: vec![STEP_TIMEOUT.into()], ..fake(name, 2, 20) };
     let mut run = Run::prepare(setup);
     run.setup.environment.push((TRAPS, run.folder().display().to_string()));
     run.launch();
-    run.wait_step(1, LIMIT);
-    run.pace(Duration::from_millis(20));
     run.wait_step(3, LIMIT);
     run
 }
@@ -41,6 +36,18 @@ fn set_trap(run: &Run, point: Point, kind: &str) {
     let draft = run.folder().join("trap");
     fs::write(&draft, kind).expect("a trap");
     fs::rename(draft, run.folder().join(point.name())).expect("a trap");
+}
+
+#[test]
+fn live_3_a_step_may_outlast_the_step_timeout_while_it_makes_progress() {
+    // Each rank has four micro-batches.
+    let setup =
+        Setup { min_nodes: 2, arguments: vec![STEP_TIMEOUT.into()], ..fake("long-step", 2, 1_500) };
+    let mut run = Run::start(setup);
+    run.wait_step(1, LIMIT);
+    run.hurry();
+    assert_eq!(&run.finish(LIMIT), quiet());
+    assert_eq!((failures(&run), evictions(&run)), (vec![], 0));
 }
 
 #[test]
@@ -71,9 +78,8 @@ fn live_3_a_death_evicts_no_survivor_that_is_in_a_long_save() {
 }
 
 #[test]
-fn live_3_a_slow_step_is_no_failure_but_a_hung_rank_is_restarted_and_its_stage_named() {
-    let mut run = with_traps("hang", 1_500);
-    assert_eq!((failures(&run), evictions(&run)), (vec![], 0), "the slow step made progress");
+fn live_3_only_the_hung_rank_is_restarted_and_its_stage_is_named() {
+    let mut run = with_traps("hang");
     set_trap(&run, Point::Open, HANG);
     run.hurry();
     assert_eq!(&run.finish(LIMIT), quiet());
@@ -88,8 +94,19 @@ fn live_3_a_slow_step_is_no_failure_but_a_hung_rank_is_restarted_and_its_stage_n
 }
 
 #[test]
-fn live_3_a_panic_names_its_stage_and_a_hang_of_all_ranks_is_noticed() {
-    let mut run = with_traps("panic", 20);
+fn live_3_a_hang_of_all_ranks_is_noticed() {
+    let mut run = with_traps("all-hang");
+    run.pace(Duration::from_secs(3_600));
+    let reason = run.wait("failure", LIMIT, |run| failures(run).into_iter().next());
+    assert!(reason.contains("has made no progress"), "{reason}");
+    run.hurry();
+    assert_eq!(&run.finish(LIMIT), quiet());
+    assert_eq!(evictions(&run), 0);
+}
+
+#[test]
+fn live_3_a_panic_reaches_the_supervisor_and_names_the_stage() {
+    let mut run = with_traps("panic");
     for (point, expected) in
         [(Point::Open, "panic in stage 0, forward of"), (Point::Applying, "panic: injected")]
     {
@@ -99,12 +116,6 @@ fn live_3_a_panic_names_its_stage_and_a_hang_of_all_ranks_is_noticed() {
         assert!(reason.contains(expected), "{reason}");
         run.wait_step(run.step() + 3, LIMIT);
     }
-
-    let before = failures(&run).len();
-    run.pace(Duration::from_secs(3_600));
-    let reason = run.wait("failure", LIMIT, |run| failures(run).get(before).cloned());
-    assert!(reason.contains("has made no progress"), "{reason}");
     run.hurry();
     assert_eq!(&run.finish(LIMIT), quiet());
-    assert_eq!(evictions(&run), 0);
 }

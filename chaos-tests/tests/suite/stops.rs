@@ -13,7 +13,7 @@ use nix::sys::signal::{
     kill,
 };
 
-use crate::{LIMIT, fake, lifecycle::ask, quiet, real, slow::failures};
+use crate::{LIMIT, fake, quiet, real, slow::failures};
 
 /// No periodic checkpoint can hide a loss.
 const NEVER: u64 = 1_000_000;
@@ -26,7 +26,7 @@ fn expect_saved(run: &mut Run) {
 }
 
 #[test]
-fn stop_1_traj_1_each_signal_and_elastic_stop_save_the_last_step() {
+fn stop_1_each_signal_to_every_process_saves_the_last_step() {
     let environment = vec![(SAVE_MICROS, "500000".into())];
     let mut run = Run::start(Setup {
         checkpoint_interval: NEVER,
@@ -43,15 +43,6 @@ fn stop_1_traj_1_each_signal_and_elastic_stop_save_the_last_step() {
             std::thread::sleep(Duration::from_millis(100));
         }
         expect_saved(&mut run);
-        run.launch();
-    }
-    let stops: [fn(&Run); 2] =
-        [|run| ask(run, &["stop"]), |run| kill(run.launcher().unwrap(), SIGINT).unwrap()];
-    for stop in stops {
-        run.wait_step(run.step() + 3, LIMIT);
-        stop(&run);
-        expect_saved(&mut run);
-        assert!(run.processes().is_empty(), "{:?}", run.processes());
         run.launch();
     }
     run.hurry();
