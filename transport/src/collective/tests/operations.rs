@@ -92,16 +92,18 @@ fn close(got: &[f64], expected: &[f64], dtype: Dtype, what: &str) {
 #[track_caller]
 fn check(way: Way, ranks: usize, dtype: Dtype, elements: usize, root: usize) {
     let hows = [Reduce::Sum, Reduce::Max, Reduce::Min, Reduce::Mean];
+    let hows = hows.into_iter().filter(|how| dtype.is_float() || *how != Reduce::Mean);
+    let references: Vec<_> = hows.map(|how| (how, reduced(how, dtype, ranks, elements))).collect();
+    let inputs: Vec<_> = (0..ranks).map(|of| wide(values(dtype, of, elements).view())).collect();
     let splits = uneven(ranks, elements);
     way.with_ranks(ranks, |mut mesh| {
         let rank = mesh.rank();
         let own = values(dtype, rank, elements);
         let what = |op: &str| format!("{op} of {elements} {dtype} over {ranks}, {way:?}");
-        for how in hows.into_iter().filter(|how| dtype.is_float() || *how != Reduce::Mean) {
-            let expected = reduced(how, dtype, ranks, elements);
+        for &(how, ref expected) in &references {
             let mut buffer = values(dtype, rank, elements);
             mesh.all_reduce(how, buffer.view_mut(), soon()).unwrap();
-            close(&wide(buffer.view()), &expected, dtype, &what("all_reduce"));
+            close(&wide(buffer.view()), expected, dtype, &what("all_reduce"));
 
             // The same bits from buffers that all ranks have mapped.
             let mut shared = mesh.allocate(dtype, elements, soon()).unwrap();
@@ -118,10 +120,10 @@ fn check(way: Way, ranks: usize, dtype: Dtype, elements: usize, root: usize) {
             let mut buffer = values(dtype, rank, elements);
             mesh.reduce(how, root, buffer.view_mut(), soon()).unwrap();
             let kept = wide(own.view());
-            let at_root = if rank == root { &expected } else { &kept };
+            let at_root = if rank == root { expected } else { &kept };
             close(&wide(buffer.view()), at_root, dtype, &what("reduce"));
         }
-        let theirs = |of: usize| wide(values(dtype, of, elements).view());
+        let theirs = |of: usize| &inputs[of];
 
         let mut buffer = values(dtype, rank, elements);
         mesh.all_gather(buffer.view_mut(), &splits, soon()).unwrap();
@@ -132,7 +134,7 @@ fn check(way: Way, ranks: usize, dtype: Dtype, elements: usize, root: usize) {
 
         let mut buffer = values(dtype, rank, elements);
         mesh.broadcast(root, buffer.view_mut(), soon()).unwrap();
-        close(&wide(buffer.view()), &theirs(root), dtype, &what("broadcast"));
+        close(&wide(buffer.view()), theirs(root), dtype, &what("broadcast"));
 
         // Rank r gets the whole of r's split from everybody, one after the other.
         let length = splits[rank].len();
@@ -163,7 +165,7 @@ fn check(way: Way, ranks: usize, dtype: Dtype, elements: usize, root: usize) {
             mesh.send(next, own.view().slice(0..elements / 2), soon()).unwrap();
             mesh.barrier(soon()).unwrap();
             mesh.receive(before, buffer.view_mut(), soon()).unwrap();
-            close(&wide(buffer.view()), &theirs(before), dtype, &what("send"));
+            close(&wide(buffer.view()), theirs(before), dtype, &what("send"));
             let half = buffer.view_mut().slice(0..elements / 2);
             mesh.receive(before, half, soon()).unwrap();
         }
