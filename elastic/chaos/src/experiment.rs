@@ -96,9 +96,6 @@ pub struct Outcome {
 /// Runs the job in `run` and `reference` below `folder`, which must be absolute and have neither.
 /// Also writes `scenario.toml` there. No process is left behind. With the URL of an unused prefix
 /// as `bucket`, the checkpoints go to `run` and `reference` below it.
-///
-/// # Errors
-/// If there is no verdict.
 pub fn run(
     experiment: &Experiment,
     scenario: &Scenario,
@@ -110,6 +107,7 @@ pub fn run(
     let nodes = (scenario.nodes, scenario.capacity());
     let mut job = LocalJob::new(experiment, folder.join("run"), nodes, proxied)?;
     job.bucket = bucket.map(|url| format!("{url}/run"));
+    // In a rehearsal, a script also records its files and variables for comparison.
     job.is_rehearsal = experiment.exact && kinds().any(|kind| kind == Kind::Stop);
     if kinds().any(|kind| kind.is_disk()) {
         job.intercept_disk()?;
@@ -229,6 +227,7 @@ impl Experiment {
         Ok((checks, has_gaps))
     }
 
+    /// Runs the job without faults for `steps` steps, in the subfolder `name`.
     fn reference(
         &self,
         folder: &Path,
@@ -239,7 +238,8 @@ impl Experiment {
     ) -> Result<LocalJob<'_>, Error> {
         (self.log)(&format!("running the {} to step {steps}", name.replace('-', " ")));
         let nodes = self.reference_nodes;
-        let mut job = LocalJob::new(self, folder.join(name), (nodes, nodes), false)?;
+        let proxied = false;
+        let mut job = LocalJob::new(self, folder.join(name), (nodes, nodes), proxied)?;
         job.bucket = bucket.map(|url| format!("{url}/{name}"));
         job.is_rehearsal = is_rehearsal;
         job.launch(vec![

@@ -26,6 +26,7 @@ pub(crate) fn useful(
     // Step times by (undisturbed, number of nodes), so the last entry is the best sample.
     let mut times = BTreeMap::<(bool, usize), Vec<u64>>::new();
     for (nodes, line) in kept.values().flat_map(|all| all.values().map(|line| (all.len(), line))) {
+        // A step ends at the time `seen`, and began `micros` earlier.
         let overlaps = |&(from, to): &(u64, u64)| from < line.seen && line.seen < to + line.micros;
         let is_disturbed = saves.contains(&(line.step - 1)) || faults.iter().any(overlaps);
         times.entry((!is_disturbed, nodes)).or_default().push(line.micros);

@@ -67,9 +67,6 @@ impl Group {
     }
 
     /// Runs `command`, which is an `elastic run`, with `--standalone`.
-    ///
-    /// # Errors
-    /// If it cannot be spawned.
     pub fn launch(&mut self, mut command: Command, nodes: u32) -> io::Result<()> {
         self.cluster.adopt(command.args(["--standalone", &nodes.to_string()]));
         self.launcher = Some(Launcher::Standalone(command.spawn()?.into()));
@@ -88,10 +85,7 @@ impl Group {
         Some(Pid::from_raw(lock(child).id().cast_signed()))
     }
 
-    /// Polls until `seen` returns something.
-    ///
-    /// # Errors
-    /// After `limit`, or if the job ends first.
+    /// Polls until `seen` returns something. Fails after `limit`, or if the job ends first.
     pub fn wait<T>(
         &self,
         what: &str,
@@ -114,19 +108,13 @@ impl Group {
         }
     }
 
-    /// Waits until some rank has applied `step`.
-    ///
-    /// # Errors
-    /// As [`Self::wait`].
+    /// Waits until some rank has applied `step`. Fails as [`Self::wait`] does.
     pub fn wait_step(&self, step: u64, limit: Duration) -> Result<(), String> {
         self.wait(&format!("step {step}"), limit, || (self.cluster.step() >= step).then_some(()))
     }
 
     /// Waits until all `nodes` have applied several steps in the same generation, which must be
-    /// greater than `after`. Returns that generation.
-    ///
-    /// # Errors
-    /// As [`Self::wait`].
+    /// greater than `after`. Returns that generation. Fails as [`Self::wait`] does.
     pub fn settle(&self, nodes: usize, after: u64, limit: Duration) -> Result<u64, String> {
         let common = || {
             let newest = |node| newest_line(&self.cluster.node_folder(&node_name(node)));
@@ -146,9 +134,7 @@ impl Group {
     }
 
     /// Waits for two or more nodes with a worker, and lists them, victim first. `turn` rotates it.
-    ///
-    /// # Errors
-    /// As [`Self::wait`].
+    /// Fails as [`Self::wait`] does.
     pub fn choose(
         &self,
         victim: Victim,
@@ -168,10 +154,8 @@ impl Group {
         })
     }
 
-    /// Sends SIGKILL, and returns when, in microseconds since the Unix epoch as in the logs.
-    ///
-    /// # Errors
-    /// If the target was not running.
+    /// Sends SIGKILL, and returns when, in microseconds since the Unix epoch as in the logs. Fails
+    /// if the target was not running.
     pub fn kill(&self, node: &str, target: Target) -> Result<u64, String> {
         match self.cluster.kill(&[node], target) {
             (0, _) => Err(format!("{target:?} of {node} was not running")),
@@ -180,9 +164,7 @@ impl Group {
     }
 
     /// Kills a node and deletes its folder, before the `--standalone` launcher can restart it.
-    ///
-    /// # Errors
-    /// If the node or the launcher was not running, or the folder stays.
+    /// Fails if the node or the launcher was not running, or the folder stays.
     pub fn lose_disk(&self, node: &str, limit: Duration) -> Result<u64, String> {
         let launcher = self.launcher().filter(|pid| kill(*pid, SIGSTOP).is_ok());
         let (launcher, folder) = (launcher.ok_or("no launcher")?, self.cluster.node_folder(node));
@@ -193,10 +175,7 @@ impl Group {
         emptied.and(killed)
     }
 
-    /// Waits for the job's exit status.
-    ///
-    /// # Errors
-    /// After `limit`.
+    /// Waits for the job's exit status. Fails after `limit`.
     pub fn end(&mut self, limit: Duration) -> Result<ExitStatus, String> {
         let status = self.wait("end", limit, || self.ended())?;
         self.launcher = None;
@@ -235,9 +214,7 @@ pub fn voters(group: &Group, node: &str) -> Option<Vec<String>> {
 }
 
 /// Sends SIGSTOP to these nodes, whose connections stay open. Returns Unix time in microseconds.
-///
-/// # Errors
-/// If a node was not running.
+/// Fails if a node was not running.
 pub fn freeze(group: &Group, nodes: &[String]) -> Result<u64, String> {
     let found: Vec<_> = nodes.iter().map(|node| group.cluster.node(node)).collect();
     let at = actors::clock::timestamp().0;

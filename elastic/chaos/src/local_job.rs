@@ -189,7 +189,8 @@ impl<'a> LocalJob<'a> {
             command
         };
         let count = self.machines.len();
-        let start = move || Nodes::start(count, 0, Box::new(command));
+        let initially_running = 0;
+        let start = move || Nodes::start(count, initially_running, Box::new(command));
         self.nodes = Some(match &self.disk {
             None => start(),
             Some(disk) => disk.attach(start).map_err(|error| {
@@ -226,7 +227,7 @@ impl<'a> LocalJob<'a> {
                 self.waiting_since = Instant::now();
             })?;
         }
-        self.follow_timeouts();
+        self.record_timeout_factor();
         for event in &events {
             match event {
                 Event::JobFinished { report, .. } => self.result = Some(report.clone()),
@@ -257,7 +258,7 @@ impl<'a> LocalJob<'a> {
         Ok(events)
     }
 
-    fn follow_timeouts(&mut self) {
+    fn record_timeout_factor(&mut self) {
         for node in self.all() {
             let is_running = self.is_running(node);
             let Machine { log, timeout_factor: factor, .. } = &mut self.machines[node];
@@ -268,7 +269,7 @@ impl<'a> LocalJob<'a> {
         }
         let factor = self.machines.iter().map(|machine| machine.timeout_factor).fold(1, u32::max);
         let factors = &mut self.conditions.timeout_factors;
-        if factors.last().is_none_or(|last| last.1 != factor) {
+        if factors.last().is_none_or(|(_, last)| *last != factor) {
             factors.push((actors::clock::timestamp().0, factor));
         }
     }
@@ -320,7 +321,7 @@ impl<'a> LocalJob<'a> {
         if self.result.is_some() {
             return Ok(());
         }
-        self.nodes = None;
+        self.nodes = None; // Dropping the supervisor kills the remaining agents.
         self.poll()?;
         self.all().for_each(|node| self.allow_start(node));
         // A full disk may have kept the last steps out of the metrics.

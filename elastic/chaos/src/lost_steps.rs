@@ -35,7 +35,7 @@ pub(crate) fn check<'a>(
                 let applied = steps.iter().filter(in_generation).map(|line| line.step).max();
                 recovered_at = applied.map_or(recovered_at, |_| sealed);
                 let reached = applied.unwrap_or(start);
-                // A rank that is left out may have applied one step more than the others.
+                // In a restore from memory (`live`), a rank that is left out may be one step ahead.
                 if reached <= restore.0 + u64::from(tier == "live") {
                     continue;
                 }

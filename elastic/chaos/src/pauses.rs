@@ -105,8 +105,10 @@ impl Run<'_> {
         }
         let arrivals = self.conditions.arrivals.iter().copied().filter(|at| *at < sealed);
         let began = arrivals.fold(last_fault.max(step.seen), u64::max);
-        let short_of_nodes = period.plans.windows(2).filter(|pair| pair[0].1);
-        let idle = short_of_nodes.map(|pair| pair[1].0.saturating_sub(pair[0].0.max(began))).sum();
+        // The time from a plan that lacks nodes to the next plan does not count.
+        let spans = period.plans.iter().zip(period.plans.iter().skip(1));
+        let waits = spans.filter(|((_, lacks_nodes), _)| *lacks_nodes);
+        let idle = waits.map(|((from, _), (to, _))| to.saturating_sub(began.max(*from))).sum();
         let length = Duration::from_micros((sealed - began).saturating_sub(idle));
 
         // The events do not show a quorum that was lost and came back, as after a partition.

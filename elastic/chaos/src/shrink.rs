@@ -5,10 +5,8 @@ use crate::unstable::Scenario;
 /// Each attempt trains the job twice.
 const MAX_ATTEMPTS: usize = 64;
 
-/// Removes ever smaller groups of faults for as long as the scenario `fails`.
-///
-/// # Errors
-/// The first error of `fails`.
+/// Removes ever smaller groups of faults for as long as the scenario `fails`. If `fails` returns an
+/// error, the search ends with that error.
 pub fn shrink<E>(
     mut scenario: Scenario,
     mut fails: impl FnMut(&Scenario) -> Result<bool, E>,

@@ -41,10 +41,7 @@ struct Row {
 }
 
 impl Trace {
-    /// Reads a trace.
-    ///
-    /// # Errors
-    /// Names the line and the cause.
+    /// Reads a trace. An error names the line and the cause.
     pub fn read(path: &Path) -> Result<Self, String> {
         Self::parse(&crate::text::read(path)?).map_err(|why| format!("{}, {why}", path.display()))
     }
@@ -97,6 +94,7 @@ impl Scenario {
             let millis = u128::from(row.millis.abs_diff(trace.rows[0].millis));
             let millis = millis * duration.as_millis() / trace.length.as_millis();
             let at = Duration::from_millis(millis as u64);
+            // Round the scaled count to the nearest, but keep one node while the trace has any.
             let count = ((row.count * nodes + trace.peak / 2) / trace.peak).max(row.count.min(1));
             let fault = |kind, node, at| Fault {
                 node: Some(Node(node)),
@@ -104,7 +102,8 @@ impl Scenario {
                 ..Fault::new(kind, None)
             };
             while live.len() > count {
-                let named = live.iter().position(|node| row.name.is_some() && *node.1 == row.name);
+                let named =
+                    live.iter().position(|(_, name, _)| name.is_some() && **name == row.name);
                 let (node, _, since) =
                     live.remove(named.unwrap_or_else(|| random.below(live.len())));
                 let notice = notice.map(|notice| notice.min(Time(at - since)));

@@ -10,10 +10,8 @@ pub const THIS_PROGRAM: &str = "/proc/self/exe";
 /// File name of the worker program.
 pub const WORKER: &str = "elastic-worker";
 
-/// The default path of the worker program: in the folder of this executable.
-///
-/// # Errors
-/// When the path of this program is unknown, which needs a broken `/proc`.
+/// The default path of the worker program: in the folder of this executable. Fails if the path of
+/// this program is unknown, which needs a broken `/proc`.
 pub fn beside() -> std::io::Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(WORKER))
 }

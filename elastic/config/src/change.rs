@@ -42,8 +42,8 @@ impl Config {
     pub fn over(&self, job: &Self, applies: impl Fn(&Key) -> bool) -> Self {
         let (mut wanted, default) = (self.clone(), Self::default());
         for key in KEYS.iter().filter(|key| key.scope == Scope::Job) {
-            let is_kept = key.rule() == Rule::Initial || key.full_name() == "job.revision";
-            let left_out = is_kept && (key.get)(self) == (key.get)(&default);
+            let may_omit = key.rule() == Rule::Initial || key.full_name() == "job.revision";
+            let left_out = may_omit && (key.get)(self) == (key.get)(&default);
             if left_out || !applies(key) {
                 (key.set)(&mut wanted, &(key.get)(job));
             }
@@ -87,11 +87,12 @@ impl Config {
 
     /// Checks that `job` can continue with this configuration from the checkpoint of `step`.
     pub fn check_changes(&self, job: &Self, step: u64) -> Result<()> {
-        let extends = self.training.steps != job.training.steps
+        // A schedule that ends with the last step may follow a change of `training.steps`.
+        let moves_end = self.training.steps != job.training.steps
             && self.schedule_steps() == self.training.steps
             && job.schedule_steps() == job.training.steps;
         let mut changes = self.changes(job);
-        changes.retain(|change| !(extends && change.key == "lr_scheduler.total_steps"));
+        changes.retain(|change| !(moves_end && change.key == "lr_scheduler.total_steps"));
         // A seed checkpoint holds the model and the optimizer, but has read no data.
         let is_seed = job.checkpoint.create_seed_checkpoint;
         changes.retain(|change| !(is_seed && change.key == "training.seq_len"));

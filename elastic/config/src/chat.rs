@@ -90,10 +90,7 @@ pub fn use_job_assets(config: &mut Config, checkpoint_folder: &Path) -> Result<t
 }
 
 impl<'a> Prompter<'a> {
-    /// Reads the chat template.
-    ///
-    /// # Errors
-    /// When it is invalid, or required and missing.
+    /// Reads the chat template. Fails if it is invalid, or required and missing.
     pub fn new(config: &Config, tokenizer: &'a Tokenizer) -> Result<Self> {
         let style = config.sft.prompt_style;
         let mut files = Assets::new();

@@ -78,12 +78,11 @@ impl Config {
     }
 
     /// Converts the `built_in` cost model to that of a sharded script that computes equally fast.
-    ///
-    /// # Errors
-    /// When a script could not train it that way.
+    /// Fails if a script could not train it that way.
     pub fn as_script(&self, built_in: &Model) -> Result<Model> {
         let parallel = self.parallel();
-        let is_plain = parallel.stages() * parallel.team() == 1 && built_in.frozen.is_none();
+        let model_parallel_ranks = parallel.stages() * parallel.team();
+        let is_plain = model_parallel_ranks == 1 && built_in.frozen.is_none();
         if self.sharding() != Sharding::Zero3 || !is_plain {
             bail!(
                 "--as-script needs parallelism.sharding = \"fsdp\", \"hsdp\" or \"auto\", \
@@ -92,8 +91,8 @@ impl Config {
         }
         let memory = ScriptMemory::like(&built_in.run);
         let footprint = &built_in.run.model;
-        let sizes =
-            ScriptSizes::of(&memory, footprint.parameters as u64, footprint.layers as u32 + 1);
+        let fsdp_units = footprint.layers as u32 + 1;
+        let sizes = ScriptSizes::of(&memory, footprint.parameters as u64, fsdp_units);
         Ok(Model { script: Some(memory), turn: built_in.turn, ..self.script_model(&sizes) })
     }
 
@@ -101,7 +100,7 @@ impl Config {
     pub fn costs(&self, mesh: Mesh, machine: Machine) -> Result<Costs> {
         let mut model = self.cost_model(mesh)?;
         let parallel = self.parallel();
-        model.turn = model.turn_at(&parallel, &machine.rates);
+        model.turn = model.turn_at(&parallel, &machine.rates); // Seconds per micro-batch.
         let micro_batches = Some(model.run.micro_batches);
         Ok(Costs::new(model, machine, parallel, micro_batches))
     }
@@ -119,7 +118,7 @@ impl Config {
         })
     }
 
-    /// The share of the matmuls' weights that are multiplied in float8.
+    /// The share of the weights that are multiplied in float8, without the embedding (unit 0).
     fn float8_share(&self) -> Option<f64> {
         let float8 = self.extensions().ok()?.float8.filter(|float8| !float8.emulate)?;
         let params: Vec<_> = self.outline().ok()?.units().skip(1).flatten().collect();

@@ -105,10 +105,8 @@ impl Config {
     }
 
     /// Checks that the backend can encrypt tensors if the job asks for it. Workers call this
-    /// too, because a joining node takes the setting from the job.
-    ///
-    /// # Errors
-    /// If `elastic.encrypt_tensors` is set and the device is `cuda`.
+    /// too, because a joining node takes the setting from the job. Fails if
+    /// `elastic.encrypt_tensors` is set and the device is `cuda`.
     pub fn check_encryption(&self) -> Result<()> {
         if self.elastic.encrypt_tensors && self.uses_gpus() {
             bail!(

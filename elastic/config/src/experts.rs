@@ -43,8 +43,8 @@ impl Config {
         }
         let batches = i64::from(self.expert_batches());
         let context = i64::from(keys.context_parallel_degree);
-        let shards =
-            if self.sharding().cuts_gradients() { keys.data_parallel_shard_degree } else { -1 };
+        let shards_gradients = self.sharding().cuts_gradients();
+        let shards = if shards_gradients { keys.data_parallel_shard_degree } else { -1 };
         let multiples = [
             ("model.num_experts", moe.num_experts as i64, i64::from(degree)),
             ("parallelism.data_parallel_shard_degree", shards, batches),
@@ -75,9 +75,10 @@ impl Config {
             let params = units.iter().flatten();
             let dense = params.filter(|of| of.split != Split::Copied && !Moe::is_expert(&of.name));
             let dense: usize = dense.map(|param| param.shape.iter().product::<usize>()).sum();
+            // This solves: copied + (dense - copied) / ranks = dense / TP degree, for one unit.
             let copied = dense / units.len().max(1) * (batches - 1) / (ranks - 1);
-            (elements.copied, elements.divided) =
-                (elements.copied + copied, elements.divided - copied);
+            elements.copied += copied;
+            elements.divided -= copied;
         };
         spread(&mut model.embedding, std::slice::from_ref(&outline.embedding));
         spread(&mut model.block, &outline.blocks);
@@ -109,6 +110,7 @@ impl Config {
         let dense = model.flops_per_token(0);
         let attention = model.flops_per_token(context) - dense;
         let unused = self.inactive_parameters() as f64 + (1.0 - labelled) * model.head.part(1);
+        // A weight costs 2 FLOPs each for the output, the input gradient and its own gradient.
         let matmuls = dense - 6.0 * unused;
         let trained = if self.uses_lora() { 2.0 / 3.0 } else { 1.0 };
         trained * matmuls + attention - 6.0 * (model.layers * narrower * context) as f64

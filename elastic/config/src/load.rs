@@ -82,7 +82,7 @@ impl Resolved {
         // A printed configuration identifies a script's weights, so only a plan skips loading them.
         let is_plan = context.is_dry_run && context.ranks.is_some();
         resolved.apply_script(is_plan, &mut on_script_failure).map_err(conflict)?;
-        resolved.complete().map_err(conflict)?;
+        resolved.derive_keys().map_err(conflict)?;
         if let Some(Fallback { reason, .. }) = resolved.fallback.clone() {
             resolved.apply_script(context.is_dry_run, on_script_failure).map_err(|error| {
                 Problem::Conflict(format!(
@@ -94,21 +94,21 @@ impl Resolved {
             resolved.mark_trainer_keys();
         }
         let mut resolved = resolve::checked(resolved)?;
+        // A custom worker program reports its model's size, so the checks run again afterwards.
         resolved.config.ask_worker(context).map_err(conflict)?;
         resolve::checked(resolved)
     }
 
-    fn complete(&mut self) -> Result<()> {
-        let degrees = [
-            "parallelism.data_parallel_shard_degree",
-            "parallelism.data_parallel_replicate_degree",
-        ];
+    fn derive_keys(&mut self) -> Result<()> {
+        let replicate_key = "parallelism.data_parallel_replicate_degree";
+        let degrees = ["parallelism.data_parallel_shard_degree", replicate_key];
+        // A degree that the user wrote implies a sharding strategy. -1 takes the remaining ranks.
         if let Some(written) = degrees.into_iter().find(|key| self.origins.contains_key(*key)) {
             let keys = &self.config.parallelism;
             let sharding =
                 match (keys.data_parallel_replicate_degree, keys.data_parallel_shard_degree) {
                     (_, 1) => "none",
-                    (-1, _) if written == degrees[1] => "none",
+                    (-1, _) if written == replicate_key => "none",
                     _ => "zero3",
                 };
             self.derive("parallelism.sharding", &Value::Text(sharding.into()), written)?;

@@ -63,7 +63,7 @@ impl Config {
         }
     }
 
-    /// Says what this job's GPU lacks, or that the planner does not know it. The GPU is the `chosen`
+    /// Says what this job's GPU lacks, or that the planner does not know it. It is the `chosen`
     /// one, or else this machine's.
     pub fn gpu_note(&self, chosen: Option<GpuModel>) -> Option<String> {
         if !self.uses_gpus() {
@@ -115,16 +115,13 @@ impl Config {
         gpu: Option<u64>,
         peak_flops: Option<f64>,
     ) -> Option<Profile> {
-        let parallel = self.parallel();
-        let smallest = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
-        let mut model = self.cost_model(smallest).ok()?;
+        let mut model = self.cost_model(self.smallest_mesh()).ok()?;
         let rates = gpu.and_then(|_| planned_gpu()).map_or(Rates::H100, |gpu| gpu.rates());
         let rated = PEAK_OVER_SUSTAINED
             * if model.run.compute_bytes == 4 { rates.float32 } else { rates.matmul };
-        model.turn = model
-            .turn_at(&parallel, &rates)
-            .zip(peak_flops)
-            .map(|(turn, own)| turn * rated / own.max(1.0));
+        // Scale the seconds per micro-batch (a turn) from the rated speed to the measured one.
+        let rated_turn = model.turn_at(&self.parallel(), &rates);
+        model.turn = rated_turn.zip(peak_flops).map(|(turn, own)| turn * rated / own.max(1.0));
         Some(Profile {
             model,
             node: self.worker_node(name, gpu.map(|free| self.beside_nccl(free))),
@@ -133,12 +130,17 @@ impl Config {
         })
     }
 
+    /// The mesh of one data-parallel rank, with all its pipeline, context and tensor ranks.
+    fn smallest_mesh(&self) -> Mesh {
+        let parallel = self.parallel();
+        parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1)
+    }
+
     /// The part of a GPU's `free` bytes that remains after NCCL's buffers, in the worst mesh.
     pub fn beside_nccl(&self, free: u64) -> u64 {
-        let parallel = self.parallel();
-        let smallest = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
         // Replicas of whole nodes need the most buffers.
-        let mesh = Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..smallest };
+        let mesh =
+            Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..self.smallest_mesh() };
         free.saturating_sub(self.nccl_bytes(mesh) as u64)
     }
 
@@ -156,7 +158,8 @@ impl Config {
             Costs::new(self.cost_model(mesh)?, machine, self.parallel(), Some(micro_batches));
         let found = costs.evaluate_in_order(mesh, &nodes);
         let capacity = nodes.iter().zip(&found.capacities).find(|(node, _)| node.name == own.name);
-        let host = machine.host_bytes as f64 - found.copy_memory()[0];
+        let [peer_copy_bytes, _while_resharding] = found.copy_memory();
+        let host = machine.host_bytes as f64 - peer_copy_bytes;
         let available = own.gpu_bytes.map_or(host, |bytes| bytes as f64);
         Ok(RankPlan {
             host: own.host(capacity.map_or(0, |(_, capacity)| *capacity)),
@@ -189,9 +192,10 @@ impl Config {
         let (base, ring, peer) = (196_u64, 288, 384_u64);
         let local_peers =
             |size: u32, stride: u32| size.min(self.elastic.nproc_per_node / stride).max(1) - 1;
-        let group = |size: u32, stride, ring: u64, most: u32| {
+        // The MiB of a communicator of `size` ranks that are `stride` apart.
+        let group = |size: u32, stride, ring: u64, max_peers: u32| {
             if size > 1 {
-                base + ring + peer * u64::from(local_peers(size, stride).min(most))
+                base + ring + peer * u64::from(local_peers(size, stride).min(max_peers))
             } else {
                 0
             }
@@ -200,11 +204,13 @@ impl Config {
         let (reduce_ring, reduce_peers) =
             if self.gpu_options().fast_reduction { (ring, 2) } else { (0, u32::MAX) };
         let Mesh { stages, replicas, shards, context, tensor, .. } = mesh;
+        let shard_ranks = mesh.cuts();
         let data = match self.sharding().cuts_gradients() {
+            // FSDP has communicators to all-gather, to reduce-scatter, and to sum over replicas.
             true => {
-                group(mesh.cuts(), tensor, ring, 2)
-                    + group(mesh.cuts(), tensor, reduce_ring, reduce_peers)
-                    + group(replicas, mesh.cuts() * tensor, ring, reduce_peers)
+                group(shard_ranks, tensor, ring, 2)
+                    + group(shard_ranks, tensor, reduce_ring, reduce_peers)
+                    + group(replicas, shard_ranks * tensor, ring, reduce_peers)
             }
             false => group(replicas * shards, context * tensor, ring, reduce_peers),
         };

@@ -17,7 +17,7 @@ use rustix::{
     process::{Signal, pidfd_send_signal},
 };
 
-use super::{Injected, create, hits, starvation::Starvation};
+use super::{Injected, create, hit_count, starvation::Starvation};
 use crate::{
     Process, Target,
     disk::{Answer, Outage},
@@ -45,9 +45,9 @@ pub(super) struct Effect {
 
 enum State {
     Down(Vec<usize>),
-    Warned {
+    UnderNotice {
         node: usize,
-        down: Duration,
+        downtime: Duration,
         silent: bool,
     },
     /// The processes run for `share` of the time: while `credit`, in seconds, is positive.
@@ -62,7 +62,7 @@ enum State {
         nodes: Range<usize>,
         way: Way,
         condition: Condition,
-        count_before: u64,
+        packets_before: u64,
     },
     /// The files that switch the storage fault on, one for each node.
     Storage(Vec<PathBuf>),
@@ -81,14 +81,15 @@ enum State {
         node: usize,
         deadline: Instant,
     },
-    /// After `elastic stop`, the nodes exit and then stay down for the time `down`.
+    /// After `elastic stop`, the nodes exit and then stay down for `downtime`.
     Stopping {
         asked: Option<Instant>,
-        down: Duration,
+        downtime: Duration,
     },
 }
 
 impl Effect {
+    /// Starts `fault`. Each `result.set(took_effect, detail)` holds until a later one replaces it.
     pub(super) fn begin(
         job: &mut LocalJob,
         fault: &Fault,
@@ -96,22 +97,22 @@ impl Effect {
         result: &mut Injected,
     ) -> Result<Self, String> {
         let now = Instant::now();
-        let or = |time: Option<Time>, default| time.map_or(default, |time| time.0);
+        let time_or = |time: Option<Time>, default| time.map_or(default, |time| time.0);
         let timed = |time, state| Self { until: Some(now + time), state };
         let already_over = timed(Duration::ZERO, State::Down(Vec::new()));
         // By default, long enough for an eviction.
-        let lasts = or(fault.lasts, job.experiment.timeouts.budget * 2);
-        let down = or(fault.lasts, Duration::ZERO);
+        let lasts = time_or(fault.lasts, job.experiment.timeouts.budget * 2);
+        let downtime = time_or(fault.lasts, Duration::ZERO);
         result.set(false, "its target was not running");
         let kind = fault.kind;
         Ok(match (kind, node) {
             (Kind::Stop, _) => {
                 result.set(false, "the job ended first");
-                Self { until: None, state: State::Stopping { asked: None, down } }
+                Self { until: None, state: State::Stopping { asked: None, downtime } }
             }
-            (Kind::KillAll, _) => timed(down, State::Down(kill(job, job.all(), result))),
+            (Kind::KillAll, _) => timed(downtime, State::Down(kill(job, job.all(), result))),
             (Kind::DamageShard, _) => {
-                let restart = now + down;
+                let restart = now + downtime;
                 let down = kill(job, job.all(), result);
                 result.damaged = latest_shard(job)
                     .filter(|(_, path)| flip_bit(path).is_ok())
@@ -170,14 +171,14 @@ impl Effect {
                 }
                 if (kind == Kind::Preempt || fault.notice.is_some()) && job.is_running(node) {
                     job.keep_down(node);
-                    let notice = or(fault.notice, DEFAULT_NOTICE);
+                    let notice = time_or(fault.notice, DEFAULT_NOTICE);
                     send_notice(job, node, notice)?;
-                    timed(notice, State::Warned { node, down, silent: fault.silent })
+                    timed(notice, State::UnderNotice { node, downtime, silent: fault.silent })
                 } else {
                     if fault.silent {
                         job.silence(node);
                     }
-                    timed(down, State::Down(kill(job, node..node + 1, result)))
+                    timed(downtime, State::Down(kill(job, node..node + 1, result)))
                 }
             }
             (Kind::Pause | Kind::Slow, Some(node)) => {
@@ -194,8 +195,8 @@ impl Effect {
             (Kind::FlipGradient, Some(node)) => {
                 create(&job.fault_file(node, FLIP))?;
                 result.set(false, "the node computed no gradient, or its worker cannot flip bits");
-                let checks = job.experiment.sdc_check_interval.saturating_mul(4);
-                let last_step = job.max_step.saturating_add(checks.max(3));
+                let steps_to_detect = job.experiment.sdc_check_interval.saturating_mul(4);
+                let last_step = job.max_step.saturating_add(steps_to_detect.max(3));
                 let until = fault.lasts.map(|lasts| now + lasts.0);
                 Self { until, state: State::Flipping { node, last_step } }
             }
@@ -227,10 +228,10 @@ impl Effect {
         let names = |name: &job::NodeId, node: usize| node_index(name.as_str()) == Some(node);
         match self.state {
             State::Down(_) | State::Impaired { .. } => {}
-            State::Warned { node, down, silent } => {
+            State::UnderNotice { node, downtime, silent } => {
                 if expired || !job.is_running(node) {
                     reclaim(job, node, silent, result);
-                    *self = Self { until: Some(now + down), state: State::Down(vec![node]) };
+                    *self = Self { until: Some(now + downtime), state: State::Down(vec![node]) };
                 }
                 return false;
             }
@@ -243,14 +244,14 @@ impl Effect {
             State::Storage(ref paths) => {
                 // An overlapping fault may have removed the files.
                 paths.iter().filter(|path| !path.exists()).for_each(|path| _ = create(path));
-                count_failures(paths.iter().map(|path| hits(path)).sum(), result);
+                count_failures(paths.iter().map(|path| hit_count(path)).sum(), result);
             }
             State::Disk(ref outage) if outage.hangs() && outage.affected() > 0 => {
                 result.set(true, format!("blocked operations: {}", outage.affected()));
             }
             State::Disk(ref outage) => count_failures(outage.affected(), result),
             State::Flipping { node, last_step } => {
-                if hits(&job.fault_file(node, FLIP)) > 0 {
+                if hit_count(&job.fault_file(node, FLIP)) > 0 {
                     result.set(true, "flipped bits, and the job kept the node");
                     result.is_undetected = true;
                 }
@@ -295,7 +296,7 @@ impl Effect {
                 }
                 return result.took_effect || !job.is_present(node) || now > deadline;
             }
-            State::Stopping { ref mut asked, down } => {
+            State::Stopping { ref mut asked, downtime } => {
                 let timeout = job.experiment.timeouts.join;
                 let has_stopped = events.iter().any(|e| matches!(e, Event::JobStopped { .. }));
                 if has_stopped && !result.took_effect {
@@ -305,6 +306,7 @@ impl Effect {
                     job.all().for_each(|node| job.keep_down(node));
                     *asked = Some(now);
                 }
+                // Ask until the job stops. Then wait for the nodes to exit, and kill late ones.
                 let is_overdue = asked.is_none_or(|asked| now > asked + timeout);
                 if !result.took_effect && is_overdue && job.have_all_joined() {
                     job.ask_to_stop();
@@ -312,7 +314,7 @@ impl Effect {
                 } else if result.took_effect && !job.any_running() {
                     job.requeue_all();
                     let state = State::Down(job.all().collect());
-                    *self = Self { until: Some(now + down), state };
+                    *self = Self { until: Some(now + downtime), state };
                 } else if result.took_effect && is_overdue {
                     job.all().for_each(|node| _ = job.cluster.kill_node(&job.name(node)));
                 }
@@ -327,18 +329,18 @@ impl Effect {
             State::Down(down) | State::Damaged { down, .. } => {
                 down.into_iter().for_each(|node| job.allow_start(node));
             }
-            State::Warned { node, silent, .. } => {
+            State::UnderNotice { node, silent, .. } => {
                 reclaim(job, node, silent, result);
                 job.allow_start(node);
             }
             State::Throttled { processes, .. } => _ = signal(&processes, Signal::CONT),
             State::Starved(starvation) => starvation.end(),
-            State::Impaired { nodes, way, condition, count_before } => {
+            State::Impaired { nodes, way, condition, packets_before } => {
                 let Some(network) = job.network() else { return };
                 for node in nodes.clone() {
                     network.between(&BOTH, &[node], way, Condition::FINE);
                 }
-                let count = affected_packets(job, nodes) - count_before;
+                let count = affected_packets(job, nodes) - packets_before;
                 let verb = match condition {
                     Condition { open: false, .. } => "dropped",
                     Condition { lost_per_mille: 0, .. } => "delayed",
@@ -439,7 +441,7 @@ fn degrade(
 }
 
 fn impaired(job: &LocalJob, nodes: Range<usize>, way: Way, condition: Condition) -> State {
-    State::Impaired { count_before: affected_packets(job, nodes.clone()), nodes, way, condition }
+    State::Impaired { packets_before: affected_packets(job, nodes.clone()), nodes, way, condition }
 }
 
 /// Among several nodes, the proxy counts each packet at both ends.

@@ -1,5 +1,6 @@
 //! Decides when each fault of a scenario fires, and on which node. A fault, given by its index in
 //! the scenario, goes from `pending` to `armed` to `active`. An outage is a disk or bucket fault.
+//! It is one-off if its phase does not recur. A paced scenario awaits progress between faults.
 
 mod effect;
 mod injected;
@@ -99,9 +100,9 @@ impl<'a> Injector<'a> {
         }
         // The job need not make progress (LIVE-1) during a fault, or while it lacks nodes.
         let fault_times = self.pending.iter().filter_map(|index| self.scenario.faults[*index].at);
-        let withheld = job.wanted().count() < job.experiment.min_nodes
+        let awaits_nodes = job.wanted().count() < job.experiment.min_nodes
             && fault_times.chain(self.scenario.duration).any(|time| self.elapsed() < time.0);
-        if withheld || self.active.iter().any(|(_, effect)| effect.is_timed()) {
+        if awaits_nodes || self.active.iter().any(|(_, effect)| effect.is_timed()) {
             job.waiting_since = Instant::now();
         }
         if self.has_outage() {
@@ -182,8 +183,8 @@ impl<'a> Injector<'a> {
     /// Whether a paced scenario may fire its next fault. Faults may overlap, except with one that
     /// waits for an event, or with an outage: overlapping outages would never let storage recover.
     fn may_continue(&self, job: &LocalJob) -> bool {
-        let is_short = job.all().filter(|n| job.is_present(*n)).count() < job.experiment.min_nodes;
-        (job.max_step >= self.recovery_step || is_short)
+        let too_few = job.all().filter(|n| job.is_present(*n)).count() < job.experiment.min_nodes;
+        (job.max_step >= self.recovery_step || too_few)
             && self.active.iter().all(|(_, effect)| effect.is_timed())
             && !self.has_outage()
     }
@@ -233,6 +234,7 @@ impl<'a> Injector<'a> {
             };
             node = if joins || fault.kind.hits_all() { node } else { Some(reached) };
         }
+        // Unless the node is already chosen, take a random one, preferably a healthy one.
         let mut order: Vec<usize> = job.all().collect();
         Random::from(self.scenario.seed.rotate_left(32) ^ index as u64).shuffle(&mut order);
         order.sort_by_key(|node| (!self.is_healthy(job, *node), !job.is_wanted(*node)));
@@ -293,7 +295,8 @@ impl Armed {
                 self.breakpoints = paths;
             }
         }
-        let reached: Vec<_> = self.breakpoints.iter().filter(|(_, path)| hits(path) > 0).collect();
+        let reached: Vec<_> =
+            self.breakpoints.iter().filter(|(_, path)| hit_count(path) > 0).collect();
         Ok(Random::from(self.index as u64).pick(&reached).map(|(node, _)| *node))
     }
 }
@@ -311,6 +314,6 @@ fn create(path: &Path) -> Result<(), String> {
 }
 
 /// Processes append to a fault's file when they act on it.
-fn hits(path: &Path) -> u64 {
+fn hit_count(path: &Path) -> u64 {
     path.metadata().map_or(0, |file| file.len())
 }

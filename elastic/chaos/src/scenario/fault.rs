@@ -65,10 +65,8 @@ impl Fault {
         self.kind.is_outage() && self.phase.is_some_and(|phase| !phase.recurs())
     }
 
-    /// Checks the keys of a fault for a run with `capacity` nodes.
-    ///
-    /// # Errors
-    /// Names the key to change.
+    /// Checks the keys of a fault for a run with `capacity` nodes. An error names the key to
+    /// change.
     pub fn check(&self, capacity: usize) -> Result<(), String> {
         use Kind::{AddNode, Delay, KillLeader, KillNode, KillWorker, Preempt, RemoveNode, Slow};
         let kind = self.kind;

@@ -38,10 +38,8 @@ struct ScenarioFile {
 }
 
 impl Scenario {
-    /// Reads a scenario. `nodes` replaces its number of nodes.
-    ///
-    /// # Errors
-    /// Names the line and the cause.
+    /// Reads a scenario. `nodes` replaces its number of nodes. An error names the line and the
+    /// cause.
     pub fn read(path: &Path, nodes: Option<usize>) -> Result<Self, String> {
         Self::parse(&crate::text::read(path)?, nodes)
             .map_err(|(line, why)| format!("{}, line {line}: {why}", path.display()))
@@ -110,9 +108,6 @@ impl Scenario {
     }
 
     /// Writes the file that [`Self::read`] takes.
-    ///
-    /// # Errors
-    /// Names the file.
     pub fn write(&self, path: &Path) -> Result<(), String> {
         let text = toml::to_string(self).map_err(std::io::Error::other);
         text.and_then(|text| std::fs::write(path, text))

@@ -6,10 +6,8 @@ use minijinja::Value;
 use super::{Prompter, Rendered};
 
 impl Prompter<'_> {
-    /// Renders like transformers' `apply_chat_template`, with a map of further `variables`.
-    ///
-    /// # Errors
-    /// When there is no chat template, or it refuses the conversation.
+    /// Renders like transformers' `apply_chat_template`, with a map of further `variables`. Fails
+    /// if there is no chat template, or it refuses the conversation.
     pub fn render(
         &self,
         messages: &[Value],

@@ -45,19 +45,19 @@ impl Prompter<'_> {
     }
 
     /// The tokens that end an answer if the template prints nothing after it, as GLM's does. The
-    /// first is the token that begins a user's message, or else EOS. The last begins a tool's result.
+    /// first begins a user's message, or else is EOS. The last begins a tool's result.
     pub fn implied_stops(&self) -> Option<Vec<u32>> {
         if !self.last_ending()?.trim().is_empty() {
             return None;
         }
-        let marker = |role| {
+        let opening_token = |role| {
             let text = self.probe(&[message("assistant", ANSWER), message(role, QUESTION)])?;
             let gap = text.rsplit_once(ANSWER)?.1.trim_start();
             let id = self.tokenizer.control_token(gap.split(QUESTION).next()?)?;
             gap.starts_with(&self.tokenizer.token(id)?).then_some(id)
         };
-        let mut stops = Vec::from_iter(marker("user").or(self.tokenizer.eos()));
-        stops.extend(marker("tool").or_else(|| marker("observation")));
+        let mut stops = Vec::from_iter(opening_token("user").or(self.tokenizer.eos()));
+        stops.extend(opening_token("tool").or_else(|| opening_token("observation")));
         stops.dedup();
         Some(stops)
     }
@@ -75,13 +75,13 @@ impl Prompter<'_> {
         between(&text, THOUGHT, ANSWER).is_some_and(|gap| gap.contains(ending))
     }
 
-    /// Renders a dummy question, followed by these messages.
+    /// Renders a dummy question and then these messages, without tools or a generation prompt.
     fn probe(&self, further: &[Value]) -> Option<String> {
         let messages = [&[message("user", "?")], further].concat();
         Some(self.template.as_ref()?.render(&messages, None, false).ok()?.text)
     }
 
-    /// The start of `text`, with its first control token and the whitespace after that.
+    /// The start of `text`, through its first special (or else added) token and any whitespace.
     fn through_control_token<'t>(&self, text: &'t str) -> Option<&'t str> {
         let token = self.tokenizer.token(self.tokenizer.control_token(text)?)?;
         let rest = text.split_once(&token)?.1.trim_start();

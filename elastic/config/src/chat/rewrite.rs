@@ -42,7 +42,7 @@ pub(super) fn rewrite(source: &str, syntax: SyntaxConfig) -> Result<String, Erro
 }
 
 impl Insertions {
-    fn apply(&mut self, filter: &str, expression: &Tokens) {
+    fn add_filter(&mut self, filter: &str, expression: &Tokens) {
         if let Some(((_, first), (_, last))) = expression.first().zip(expression.last()) {
             self.0.push((first.start_offset, "(".into()));
             self.0.push((last.end_offset, format!(")|{filter} ")));
@@ -53,22 +53,20 @@ impl Insertions {
     fn statement(&mut self, keyword: &str, tokens: &Tokens) {
         let (start, end) = (tokens[0].1.start_offset, tokens[tokens.len() - 1].1.end_offset);
         let find = |is: fn(&Token) -> bool| {
-            nested(tokens, 0).find(|at| is(&tokens[*at].0) && !is_name(tokens, *at))
+            at_depth(tokens, 0).find(|at| is(&tokens[*at].0) && !is_name(tokens, *at))
         };
         match keyword {
             "for" => {
                 let Some(start) = find(|it| matches!(it, Token::Ident("in"))) else { return };
                 let end = find(|it| matches!(it, Token::Ident("if" | "recursive")));
                 let items = tokens.get(start + 1..end.unwrap_or(tokens.len()));
-                self.apply("iterable", items.unwrap_or_default());
+                self.add_filter("iterable", items.unwrap_or_default());
             }
             "set" => {
                 let Some(at) = find(|it| matches!(it, Token::Assign)) else { return };
                 let in_namespace = tokens[..at].iter().any(|it| matches!(it.0, Token::Dot));
-                self.apply(
-                    if in_namespace { "bounded(true)" } else { "bounded" },
-                    &tokens[at + 1..],
-                );
+                let filter = if in_namespace { "bounded(true)" } else { "bounded" };
+                self.add_filter(filter, &tokens[at + 1..]);
             }
             // In Jinja, filter and generation blocks are scopes.
             "filter" => self.0.push((end, " %}{% with ".into())),
@@ -77,17 +75,18 @@ impl Insertions {
         }
     }
 
-    /// Passes the operands of `~` through the `string` filter, and those that minijinja may read
-    /// whole through `bounded`. Subscripts get [`limits::subscripted`].
+    /// Passes the operands of `~` (concatenation) through `string`, and those that minijinja may
+    /// read whole through `bounded`. Subscripts get [`limits::subscripted`].
     fn operands(&mut self, tokens: &Tokens, keyword: &str) {
         // The targets of an assignment, or the parameters of a macro, end here.
-        let targets_end = nested(tokens, 0).find(|at| match (keyword, &tokens[*at].0) {
+        let targets_end = at_depth(tokens, 0).find(|at| match (keyword, &tokens[*at].0) {
             ("macro", token) => closes(token),
             ("call", token) => closes(token) && opens(&tokens[0].0),
             ("for", Token::Ident("in")) | (_, Token::Assign) => true,
             _ => false,
         });
         let mut operand = Operand { start: 0, follows_tilde: false };
+        // An opening bracket suspends the current operand here, and the closing one resumes it.
         let mut outer = Vec::new();
         for at in 0..=tokens.len() {
             let token = tokens.get(at).map(|(token, _)| token);
@@ -107,13 +106,12 @@ impl Insertions {
                 let from =
                     targets_end.filter(|_| matches!(keyword, "for" | "set")).map_or(0, |at| at + 1);
                 let before = tokens.get(from..operand.start).unwrap_or_default();
-                if (Some(at) > targets_end || is_default)
-                    && is_read(before, inner, token, outer.len())
-                {
-                    self.apply("bounded", inner);
+                let is_after_targets = targets_end.is_none_or(|end| at > end);
+                if (is_after_targets || is_default) && is_read(before, inner, token, outer.len()) {
+                    self.add_filter("bounded", inner);
                 }
                 if is_tilde || operand.follows_tilde {
-                    self.apply("string", inner);
+                    self.add_filter("string", inner);
                 }
                 let resumed = token.filter(|token| closes(token)).and_then(|_| outer.pop());
                 operand = resumed.unwrap_or(Operand { start: at + 1, follows_tilde: is_tilde });
@@ -130,7 +128,7 @@ fn is_read(before: &Tokens, operand: &Tokens, next: Option<&Token>, depth: usize
     let is_read = depth > 0
         || matches!(before, [.., (Assign | Eq | Ne | Gt | Gte | Lt | Lte | Plus | Ident("in"), _)])
         || matches!(next, Some(Plus | Ident("in" | "not")))
-        || nested(operand, 0).any(|at| matches!(operand[at].0, Mul));
+        || at_depth(operand, 0).any(|at| matches!(operand[at].0, Mul));
     is_read && !matches!(next, Some(Assign)) && !is_short
 }
 
@@ -144,8 +142,8 @@ fn subscript(tokens: &Tokens, at: usize) -> Option<&'static str> {
         [.., (last, _)] => closes(last) || matches!(last, Str(_) | String(_) | Int(_)),
     };
     let rest = Some(&tokens[at..]).filter(|_| is_postfix)?;
-    let inner = &rest[..nested(rest, 0).next()?];
-    let is_slice = nested(inner, 1).any(|at| matches!(inner[at].0, Colon));
+    let inner = &rest[..at_depth(rest, 0).next()?];
+    let is_slice = at_depth(inner, 1).any(|at| matches!(inner[at].0, Colon));
     match rest {
         [(BracketOpen, _), (Str(_), _), (BracketClose, _), ..] => None,
         [(BracketOpen, _), ..] if is_slice => Some(" .__sliced__()"),
@@ -180,7 +178,7 @@ fn is_name(tokens: &Tokens, at: usize) -> bool {
 }
 
 /// The positions of the tokens within exactly `depth` brackets.
-fn nested(tokens: &Tokens, depth: i32) -> impl Iterator<Item = usize> {
+fn at_depth(tokens: &Tokens, depth: i32) -> impl Iterator<Item = usize> {
     let mut open = 0;
     (0..tokens.len()).filter(move |at| {
         open += i32::from(opens(&tokens[*at].0)) - i32::from(closes(&tokens[*at].0));

@@ -77,21 +77,18 @@ impl Prompter<'_> {
 }
 
 /// Gives the `files` of a job's export the template that it was trained with, and makes the end of
-/// a turn an EOS token.
-///
-/// # Errors
-/// A note for the user, if transformers will not stop there. The export is usable nevertheless.
+/// a turn an EOS token. Fails with a note for the user if transformers will not stop there. The
+/// export is usable nevertheless.
 pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
     if !job.sft.enable {
         return Ok(());
     }
-    if job.sft.prompt_style == PromptStyle::Plain {
+    let style = job.sft.prompt_style;
+    if style == PromptStyle::Plain {
         // The model may be the export of an earlier job.
         files.retain(|_, file| file != ALPACA.as_bytes());
-    } else if Prompter::with_files(job.sft.prompt_style, files, &Tokenizer::Byte)?
-        .template
-        .is_none()
-    {
+    } else if Prompter::with_files(style, files, &Tokenizer::Byte)?.template.is_none() {
+        // Without a template, the job used Alpaca's prompt. Any tokenizer serves for this check.
         files.retain(|name, _| !name.contains("chat_template"));
         files.insert(TEMPLATE_FILE.into(), ALPACA.into());
     }
@@ -100,7 +97,7 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
     }
     let note = "the export may not stop at the end of its turn";
     let tokenizer = tokenizer(files).context(note)?;
-    let prompter = Prompter::with_files(job.sft.prompt_style, files, &tokenizer).context(note)?;
+    let prompter = Prompter::with_files(style, files, &tokenizer).context(note)?;
     let Stop { tokens, text } = prompter.end_of_turn();
     let Some(&id) = tokens.first() else {
         let Some(text) = text else { bail!("{note}: no token follows a response") };
@@ -133,7 +130,7 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
     Ok(())
 }
 
-/// [`add_prompt_format`] for LitGPT, which has styles instead of templates and drops BOS by default.
+/// [`add_prompt_format`] for LitGPT, which has styles, not templates, and drops BOS by default.
 pub fn add_litgpt_style(job: &Config, files: &mut Assets) -> Result<()> {
     let Some(mut config) = object(files, SPECIAL_FILE) else { return Ok(()) };
     let tokenizer = tokenizer(files)?;

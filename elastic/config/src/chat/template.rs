@@ -84,6 +84,7 @@ impl Template {
         ensure!(!sources[DEFAULT].trim().is_empty(), "the chat template is empty");
         let extra = keys.remove("extra_special_tokens");
         keys.retain(|key, _| key.ends_with("_token"));
+        // Legacy rendering gets only `keys`, without the extra special tokens.
         let mut tokens = keys.clone();
         tokens.extend(extra.as_ref().and_then(Json::as_object).cloned().unwrap_or_default());
         let stamp = serde_json::json!([sources, tokens]).to_string();
@@ -102,7 +103,8 @@ impl Template {
         })?;
         let template = Self { environment, legacy, is_legacy: false, stamp };
         // Refuse a template that is too costly now, instead of once for every record.
-        match template.text(&[message("user", "?"), message("assistant", "!")], None, None, false) {
+        let probe = [message("user", "?"), message("assistant", "!")];
+        match template.marked_text(&probe, None, None, false) {
             Err(error) if error.kind() == ErrorKind::OutOfFuel => Err(failure(&error)),
             _ => Ok(Some(template)),
         }
@@ -140,7 +142,7 @@ impl Template {
         more: Option<&Value>,
         add_generation_prompt: bool,
     ) -> Result<Rendered> {
-        let marked = self.text(messages, tools, more, add_generation_prompt);
+        let marked = self.marked_text(messages, tools, more, add_generation_prompt);
         let marked = marked.map_err(|error| failure(&error))?;
         let mut rendered = Rendered::default();
         for (part, is_response) in marked.split(MARKER).zip([false, true].into_iter().cycle()) {
@@ -151,7 +153,7 @@ impl Template {
         Ok(rendered)
     }
 
-    fn text(
+    fn marked_text(
         &self,
         messages: &[Value],
         tools: Option<&Value>,
@@ -306,10 +308,11 @@ fn with_aliases(message: &Value) -> Value {
     let Some(reasoning) = REASONING.iter().find_map(field) else { return message.clone() };
     let [last, first] = [0, 1].map(|index| (Value::from(REASONING[index]), reasoning.clone()));
     let fields = message.as_object().and_then(|it| it.try_iter_pairs()).into_iter().flatten();
+    // Later pairs win: the message keeps its own `thinking`, but not its `reasoning_content`.
     Value::from_pairs([first].into_iter().chain(fields).chain([last]))
 }
 
-/// Turns transformers' `generation` blocks into filter blocks, and normalizes newlines as Jinja does.
+/// Turns transformers' `generation` blocks into filter blocks, and normalizes newlines like Jinja.
 fn translate(source: &str) -> String {
     let tags = source.split("{%").map(|part| {
         let tag = part.split_once("%}").unwrap_or_default().0;

@@ -52,24 +52,25 @@ impl Config {
     pub(super) fn lora_targets(&self) -> Result<Targets> {
         let layers = self.layers()?;
         let mut targets = Targets::default();
-        let mut expected = BTreeSet::new();
+        let mut in_peft = BTreeSet::new();
         for name in &self.lora.target_modules.0 {
-            let named = Vec::from_iter(layers.iter().filter(|layer| layer.is_named(name)));
+            let selected = Vec::from_iter(layers.iter().filter(|layer| layer.peft_selects(name)));
             let usual = self.usual_modules(name);
             let exists = |suffix: &String| layers.iter().any(|layer| layer.is_adapted_by(suffix));
+            // Prefer the usual translation. If the model lacks those layers, select as PEFT does.
             if usual.iter().all(exists) {
                 // torchtitan's names mean nothing to PEFT.
                 if usual_name(name).is_none() {
                     let own = layers.iter().filter(|layer| layer.is_adapted_by(name));
-                    expected.extend(own.map(Layer::title));
+                    in_peft.extend(own.map(Layer::title));
                 }
                 targets.modules.extend(usual);
-            } else if named.is_empty() {
+            } else if selected.is_empty() {
                 bail!("lora.target_modules has {name:?}: {}", choices(&layers));
             } else {
-                targets.modules.extend(named.iter().filter_map(|layer| layer.ours.clone()));
+                targets.modules.extend(selected.iter().filter_map(|layer| layer.ours.clone()));
             }
-            expected.extend(named.into_iter().map(Layer::title));
+            in_peft.extend(selected.into_iter().map(Layer::title));
         }
         let is_adapted =
             |layer: &&Layer| targets.modules.iter().any(|suffix| layer.is_adapted_by(suffix));
@@ -78,8 +79,8 @@ impl Config {
             let names = &self.lora.target_modules.0;
             bail!("lora.target_modules = {names:?}: {}", choices(&layers));
         }
-        targets.left_out = &expected - &adapted;
-        targets.added = &adapted - &expected;
+        targets.left_out = &in_peft - &adapted;
+        targets.added = &adapted - &in_peft;
         Ok(targets)
     }
 
@@ -150,14 +151,12 @@ impl Targets {
 }
 
 impl Layer {
-    /// Whether `target` selects this layer in PEFT.
-    fn is_named(&self, target: &str) -> bool {
+    fn peft_selects(&self, target: &str) -> bool {
         if target == ALL_LINEAR {
             return self.is_in_block;
         }
-        let mut names = self.theirs.iter();
-        names
-            .any(|name| is_selected(name, target) || is_selected(&name.replace(".*.", "."), target))
+        let selects = |name: &str| is_selected(name, target);
+        self.theirs.iter().any(|name| selects(name) || selects(&name.replace(".*.", ".")))
     }
 
     fn is_adapted_by(&self, suffix: &str) -> bool {

@@ -86,6 +86,7 @@ pub(super) fn convert(import: &mut Import) -> Result<()> {
         import.default_to("train.epochs", "5");
     }
     import.rename("", &[("quantize", "quantize.base"), ("train.epochs", "training.epochs")])?;
+    // These values are what we do anyway, so they are dropped without a note.
     import.take_if("data", "JSON");
     import.take_if("data.class_path", "litgpt.data.JSON");
     import.take_if("data.init_args.ignore_index", "-100");
@@ -113,15 +114,14 @@ pub fn finetune_keys(
     given: &[String],
 ) -> Result<(Vec<String>, Vec<String>)> {
     let flags = Flags::new(flags, given)?;
-    let mut import = flags.read(
-        "data.json_path",
-        &[
-            ("lora_r", "lora.r"),
-            ("train.max_steps", "training.steps"),
-            ("data.init_args.json_path", "training.dataset_path"),
-            ("data.init_args.val_split_fraction", "sft.val_split_fraction"),
-        ],
-    )?;
+    // If the user gave our key (right), its value replaces LitGPT's setting (left).
+    let overrides = [
+        ("lora_r", "lora.r"),
+        ("train.max_steps", "training.steps"),
+        ("data.init_args.json_path", "training.dataset_path"),
+        ("data.init_args.val_split_fraction", "sft.val_split_fraction"),
+    ];
+    let mut import = flags.read("data.json_path", &overrides)?;
     let model = import
         .peek("checkpoint_dir")
         .context("name the model: elastic finetune MODEL --data FILE")?;
@@ -145,14 +145,15 @@ pub fn finetune_keys(
     }
     import.default_to("lora_r", "8");
     let is_full = import.peek("lora_r").as_deref() == Some("0");
-    let mut in_litgpt = flags.config_files().next().is_some().then(|| import.clone());
+    let mut with_litgpt_defaults = flags.config_files().next().is_some().then(|| import.clone());
     import.default_to("train.learning_rate", if is_full { "2e-5" } else { "2e-4" });
     import.default_to("out_dir", if is_full { "out/finetune/full" } else { "out/finetune/lora" });
     import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
     import.default_to("logger_name", "tensorboard");
     let names_targets = TARGETS.iter().any(|(switch, ..)| import.peek(switch).is_some());
     litgpt::convert(&mut import)?;
-    if let Some(theirs) = &mut in_litgpt {
+    // Convert a `--config` file again with LitGPT's defaults, only to report the differences.
+    if let Some(theirs) = &mut with_litgpt_defaults {
         theirs.skipped.clear();
         use_litgpt_defaults(theirs)?;
         let mut notes =

@@ -36,8 +36,8 @@ impl<'a> Flags<'a> {
     }
 
     /// Reads the `--config` files and then the flags. `--data PATH` sets the flag `data_path`.
-    /// `inputs` pairs LitGPT's settings that others depend on with our keys that override them.
-    pub(super) fn read(&self, data_path: &str, inputs: &[(&str, &str)]) -> Result<Import> {
+    /// In each pair of `overrides`, the user's value for our key replaces LitGPT's setting.
+    pub(super) fn read(&self, data_path: &str, overrides: &[(&str, &str)]) -> Result<Import> {
         let mut import = Import::default();
         for file in self.config_files() {
             import.read(&source::text(Path::new(file))?).with_context(|| file.clone())?;
@@ -82,13 +82,13 @@ impl<'a> Flags<'a> {
                 value => drop(import.theirs.insert(key, value)),
             }
         }
-        for (theirs, ours) in inputs {
+        for (theirs, ours) in overrides {
             import.theirs.extend(self.given(ours).map(|value| (theirs.to_string(), value)));
         }
         self.resume(&mut import).map(|()| import)
     }
 
-    /// For `--resume PATH`, sets `out_dir` to the job folder that is or contains PATH.
+    /// For `--resume PATH`, sets `out_dir` to the job of PATH: `JOB[/checkpoint[/step-N]]`.
     fn resume(&self, import: &mut Import) -> Result<()> {
         // With a checkpoint folder of its own, a node may start without the job's dump folder.
         let own = self.given("checkpoint.folder").as_ref().map(plain);
@@ -98,9 +98,9 @@ impl<'a> Flags<'a> {
             .filter(|it| !own.iter().any(|own| Path::new(it).starts_with(own)));
         let Some(path) = path.filter(is_path) else { return Ok(()) };
         let given = self.given("job.dump_folder").as_ref().map(plain).or(import.peek("out_dir"));
-        let real = |job: &Path| job.canonicalize().ok().filter(|it| it.join("nodes").is_dir());
-        let mut jobs = Path::new(&path).ancestors().take(3).filter(|it| real(it).is_some());
-        let Some(job) = jobs.find(|job| given.iter().all(|it| real(it.as_ref()) == real(job)))
+        let as_job = |job: &Path| job.canonicalize().ok().filter(|it| it.join("nodes").is_dir());
+        let mut jobs = Path::new(&path).ancestors().take(3).filter(|it| as_job(it).is_some());
+        let Some(job) = jobs.find(|job| given.iter().all(|it| as_job(it.as_ref()) == as_job(job)))
         else {
             let place = given.map(|it| format!(" in {it}")).unwrap_or_default();
             bail!(

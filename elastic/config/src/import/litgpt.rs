@@ -1,4 +1,5 @@
 //! Converts the settings that `litgpt pretrain` and `litgpt finetune` share to our keys.
+//! `peek`, `take`, `default_to` and `skip` act on LitGPT's settings, `get` and `set` on our keys.
 
 use anyhow::{Result, bail};
 

@@ -64,7 +64,7 @@ pub(super) fn on_hub(given: &str) -> Option<OnHub> {
     )
 }
 
-fn named(name: &str) -> Option<Settings> {
+fn settings_of(name: &str) -> Option<Settings> {
     let (row, _) = rows().find(|(_, names)| names.split(' ').any(|known| known == name))?;
     let mut settings = Settings::from([
         ("norm_class_name".into(), json!("RMSNorm")),
@@ -88,7 +88,7 @@ pub(super) fn convert(import: &mut Import) -> Result<Option<String>> {
     let name = import.take("model_config.name")?.or(name).unwrap_or_else(|| "unnamed".into());
     let (short, known) = (name.rsplit('/').next().unwrap_or_default(), on_hub(&name));
     // Only a bare name is respelled. `OWNER/NAME` may be a different model on the hub.
-    let respelled = known.as_ref().filter(|_| !name.contains('/') && named(short).is_none());
+    let respelled = known.as_ref().filter(|_| !name.contains('/') && settings_of(short).is_none());
     let short = respelled.map_or(short, |known| known.name);
     let mut custom = Settings::new();
     import.theirs.retain(|key, value| {
@@ -97,7 +97,7 @@ pub(super) fn convert(import: &mut Import) -> Result<Option<String>> {
         field.is_none()
     });
     let is_custom = !custom.is_empty();
-    let config = if is_custom { Some(custom) } else { named(short) }.map(to_hugging_face);
+    let config = if is_custom { Some(custom) } else { settings_of(short) }.map(to_hugging_face);
     if let Some(Ok(config)) = &config {
         import.set("training.seq_len", &config["max_position_embeddings"])?;
     }
@@ -112,13 +112,14 @@ pub(super) fn convert(import: &mut Import) -> Result<Option<String>> {
     if let Some(Ok(config)) = &config {
         import.set("model.context_length", &config["max_position_embeddings"])?;
     }
-    let flavor = FLAVORS.iter().find(|known| known.0 == short && !is_custom);
+    let flavor = FLAVORS.iter().find(|(litgpt_name, ..)| *litgpt_name == short && !is_custom);
     match (flavor, config) {
         (Some((_, name, flavor)), _) => {
             import.set("model.name", name)?;
             import.set("model.flavor", flavor)?;
         }
         (None, Some(Ok(config))) => set_model_keys(import, &config)?,
+        // These two arms take only the architecture from the hub, without its weights.
         (None, None) if name.contains('/') => {
             import.set("model.pretrained", &name)?;
             import.set("checkpoint.initial_load_in_hf", false)?;

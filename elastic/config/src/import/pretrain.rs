@@ -23,16 +23,15 @@ pub fn pretrain_keys(
     given: &[String],
 ) -> Result<(Vec<String>, Vec<String>)> {
     let flags = Flags::new(flags, given)?;
-    let mut import = flags.read(
-        "data.train_data_path",
-        &[
-            ("train.max_seq_length", "training.seq_len"),
-            ("train.global_batch_size", "training.global_batch_size"),
-            ("train.max_steps", "training.steps"),
-            ("optimizer.init_args.lr", "optimizer.lr"),
-            (DATA, "training.dataset_path"),
-        ],
-    )?;
+    // If the user gave our key (right), its value replaces LitGPT's setting (left).
+    let overrides = [
+        ("train.max_seq_length", "training.seq_len"),
+        ("train.global_batch_size", "training.global_batch_size"),
+        ("train.max_steps", "training.steps"),
+        ("optimizer.init_args.lr", "optimizer.lr"),
+        (DATA, "training.dataset_path"),
+    ];
+    let mut import = flags.read("data.train_data_path", &overrides)?;
     ensure!(
         import.peek("checkpoint_dir").is_none(),
         "checkpoint_dir is a setting of `elastic finetune`: to continue pretraining, \
@@ -55,29 +54,31 @@ pub fn pretrain_keys(
         import.theirs.insert("devices".into(), Value::Integer(count as i64));
     }
     import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
-    let initial = import.peek("initial_checkpoint_dir").and_then(|folder| local(&folder));
+    let initial = import.peek("initial_checkpoint_dir").and_then(|folder| local_folder(&folder));
     let mut tokenizer: Option<String> = import.take("tokenizer_dir")?;
     let name = import.peek("model_config.name").or(import.peek("model_name"));
     let repository = name.and_then(|name| match name.contains('/') {
         true => Some(hub_name(&name).to_owned()),
         false => litgpt_models::on_hub(&name).map(|it| it.repository),
     });
-    if let Some(why) = litgpt_models::convert(&mut import)? {
-        let advice =
-            repository.map(|it| format!(", and {}", trainer_advice(&it, Some(&data), true)));
-        let advice = advice.unwrap_or_default();
-        bail!("{why}; `elastic pretrain list` names the supported models{advice}");
+    if let Some(unsupported) = litgpt_models::convert(&mut import)? {
+        let from_scratch = true;
+        let advice = repository.map(|it| trainer_advice(&it, Some(&data), from_scratch));
+        let advice = advice.map(|advice| format!(", and {advice}")).unwrap_or_default();
+        bail!("{unsupported}; `elastic pretrain list` names the supported models{advice}");
     }
     let has_tokenizer = tokenizer.is_some()
         || import.get::<String>("model.pretrained").is_some()
         || flags.given("model.hf_assets_path").or(flags.given("model.pretrained")).is_some();
     let vocabulary =
         flags.given("model.vocab_size").or(import.ours.get("model.vocab_size").cloned());
-    let is_implied = !has_tokenizer && vocabulary != Some(Value::Integer(256)) && has_text(&data);
-    if is_implied {
+    let is_byte_level = vocabulary == Some(Value::Integer(256));
+    let needs_hub_tokenizer = !has_tokenizer && !is_byte_level && has_text(&data);
+    if needs_hub_tokenizer {
         tokenizer = repository;
     }
-    litgpt::convert_training(&mut import, false)?;
+    let finetunes = false;
+    litgpt::convert_training(&mut import, finetunes)?;
     import.skip("compiler", "the engine has its own kernels, and compiles nothing");
     for (strategy, sharding) in [("fsdp", "zero3"), ("ddp", "none")] {
         if import.take_if("strategy", strategy) {
@@ -85,15 +86,15 @@ pub fn pretrain_keys(
         }
     }
     if let Some(flag) = flags.unsupported(&import) {
-        bail!("--{flag} is not supported: {}", super::flag_advice(flag, false, &[]));
+        bail!("--{flag} is not supported: {}", super::flag_advice(flag, finetunes, &[]));
     }
     if let Some(folder) = initial {
         import.set("model.pretrained", folder)?;
     }
     if let Some(name) = tokenizer {
         let download = || hub::assets_folder(hub_name(&name)).map(|it| it.display().to_string());
-        let folder = local(&name).map_or_else(download, Ok);
-        let folder = folder.map_err(|error| match is_implied {
+        let folder = local_folder(&name).map_or_else(download, Ok);
+        let folder = folder.map_err(|error| match needs_hub_tokenizer {
             true => anyhow!(
                 "the model's tokenizer, {name}: {}; or name another with --tokenizer_dir",
                 describe(error)
@@ -102,7 +103,8 @@ pub fn pretrain_keys(
         })?;
         import.set("model.hf_assets_path", folder)?;
     }
-    // Export a `lit_model.pth`, as LitGPT does, unless the architecture is yet to be downloaded.
+    // Export a `lit_model.pth`, as LitGPT does, unless the architecture is yet to be downloaded,
+    // which is when the model's conversion has turned `initial_load_in_hf` off.
     let exports = flags.given("checkpoint.enable") != Some(Value::Bool(false))
         && ["last_save_in_hf", "last_save_model_only"]
             .iter()
@@ -131,7 +133,7 @@ fn has_text(data: &str) -> bool {
 }
 
 /// The folder that LitGPT would take for a name, if it exists.
-fn local(name: &str) -> Option<String> {
+fn local_folder(name: &str) -> Option<String> {
     [name.to_owned(), format!("checkpoints/{name}")].into_iter().find(|it| Path::new(it).exists())
 }
 
