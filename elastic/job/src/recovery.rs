@@ -27,10 +27,10 @@ impl JobState {
         let rollbacks = kept.iter().rev().filter(|incident| incident.steps_redone > 0);
         let rollbacks: Vec<_> = rollbacks.take(RECENT).map(|incident| incident.noticed).collect();
         let (failures, others) = self.incidents.counts();
-        let is_complete = failures + others == kept.len() as u64;
+        let keeps_all_incidents = failures + others == kept.len() as u64;
         let since = match (rollbacks.get(RECENT - 1), kept.first()) {
             (Some(oldest), _) => *oldest,
-            (None, Some(first)) if !is_complete => first.noticed,
+            (None, Some(first)) if !keeps_all_incidents => first.noticed,
             _ => self.founded,
         };
         let observed = Duration::from_micros(now.0.saturating_sub(since.0));

@@ -27,7 +27,7 @@ pub fn is_raw(path: &Path) -> Result<bool, Error> {
     if TokenFile::open_split(path, Split::Train).is_ok() {
         return Ok(false);
     }
-    let paths = input::expand(path)?.1;
+    let (_, paths) = input::expand(path)?;
     match input::inspect(&paths[0]) {
         Ok(Entry::Folder(names)) if paths[0] == path => {
             Ok(!input::is_dataset(&names) && names.iter().any(|name| !name.starts_with('.')))

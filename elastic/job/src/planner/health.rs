@@ -1,5 +1,6 @@
 //! Responds to a failed integrity check, in which ranks compare checksums (SDC-1). It quarantines
 //! the nodes that a majority has *outvoted*, marks them as suspects, or fails the job.
+//! A mismatch causes a rollback: no state after the `trusted` step, the last to pass, may be used.
 
 use std::collections::BTreeSet;
 
@@ -50,8 +51,8 @@ pub(super) fn quarantine(state: &JobState, view: &View) -> Vec<Command> {
     let respond = |name: &NodeId| {
         let node = name.clone();
         let incarnation = state.nodes.get(name)?.incarnation;
-        let followed_node = is_before_plan && is_suspect(state, name) && !has_rank_0(state, name);
-        if names_culprits && (!is_script || followed_node) {
+        let failed_again = is_before_plan && is_suspect(state, name) && !has_rank_0(state, name);
+        if names_culprits && (!is_script || failed_again) {
             let cause = format!(
                 "{QUARANTINED} after {found}. Replace the machine, or repair it and run \
                  `elastic readmit {name}`"

@@ -21,12 +21,12 @@ pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &View) 
     if next.is_going() {
         update_records(decision, next, view);
     }
-    let commands = machines(next, view);
+    let commands = track_machines(next, view);
     decision.add(next, commands.into());
 }
 
-/// Ties new records to their machine, and ends those of a machine that was replaced.
-fn machines(state: &JobState, view: &View) -> Vec<Command> {
+/// Records the machine behind each node ID, so that a replacement does not inherit its failures.
+fn track_machines(state: &JobState, view: &View) -> Vec<Command> {
     let runs_on = |name: NodeId| {
         let heartbeat = view.heartbeat(&name)?;
         let report = &heartbeat.report;
@@ -39,6 +39,7 @@ fn machines(state: &JobState, view: &View) -> Vec<Command> {
     state.tracked_nodes().into_iter().filter_map(runs_on).collect()
 }
 
+/// Counts new failures, excludes nodes, and lifts temporary exclusions after a passed health check.
 fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
     let limit = view.settings.max_node_failures;
     let at = view.clock;

@@ -29,8 +29,8 @@ pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool 
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.members.is_empty()) else {
         return false;
     };
-    let before = state.origin.as_ref().map(|origin| origin.waited).unwrap_or_default();
-    let waited = before + view.now.saturating_sub(view.planned_since);
+    let before_era = state.origin.as_ref().map(|origin| origin.waited).unwrap_or_default();
+    let waited = before_era + view.now.saturating_sub(view.planned_since);
     // Any other empty plan follows a save, which is repeated if it has failed.
     let delay = if plan.failure { PlannerDeadline::SaveWhileIdle.of(limits) } else { limits.step };
     if waited < delay || !mesh::can_save(state, view) {
@@ -41,12 +41,11 @@ pub(super) fn must_save(state: &JobState, view: &View, limits: &Limits) -> bool 
         && has_room(state, view, &savers)
 }
 
-/// Whether the state fits on the devices of these ranks.
+/// Whether the state fits on the devices of these ranks. One that holds such a shard proves it.
 pub(super) fn has_room(state: &JobState, view: &View, savers: &[Member]) -> bool {
     let Some(mesh) = layout::of(state, view, savers.len()) else { return false };
-    let mut answers =
-        savers.iter().filter_map(|of| view.worker(state, &of.worker)?.sealed.as_ref());
-    answers.any(|of| of.lineage.is_some() && of.shard.layout() == mesh.shard(0).layout())
+    let mut held = savers.iter().filter_map(|of| view.worker(state, &of.worker)?.sealed.as_ref());
+    held.any(|of| of.lineage.is_some() && of.shard.layout() == mesh.shard(0).layout())
         || writers::is_no_larger(state, mesh)
         || view.pricing.holds_state(mesh)
 }

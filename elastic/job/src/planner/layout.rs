@@ -39,9 +39,9 @@ pub(super) fn planned(
     state: &JobState,
     view: &View,
     members: &[Member],
-    saves: bool,
+    only_saves: bool,
 ) -> Option<Mesh> {
-    let hurries = saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
+    let hurries = only_saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
     let is_same = members.iter().map(|member| &member.worker).eq(&state.sealed_members);
     let kept = if hurries && is_same { state.sealed_mesh() } else { None };
     kept.or_else(|| of(state, view, members.len()))
@@ -59,11 +59,12 @@ pub(super) fn prioritize(state: &JobState, view: &View, candidates: &mut Vec<Mem
         nodes[place].push(member);
     }
     let trains = among(workers_of_plan(state));
-    let mut zones = BTreeMap::<_, usize>::new();
+    let mut nodes_per_zone = BTreeMap::<_, usize>::new();
     let mut keyed = Vec::from_iter(nodes.into_iter().map(|node| {
-        let in_zone = zones.entry(view.pricing.zone(&node[0].worker.node)).or_default();
+        let in_zone = nodes_per_zone.entry(view.pricing.zone(&node[0].worker.node)).or_default();
         *in_zone += 1;
-        ((node.len() < costs.machine.ranks as usize, !trains(&node[0].worker), *in_zone), node)
+        let lacks_worker = node.len() < costs.machine.ranks as usize;
+        ((lacks_worker, !trains(&node[0].worker), *in_zone), node)
     }));
     keyed.sort_by_key(|(key, _)| *key);
     let mut nodes = keyed.into_iter().map(|(_, node)| node).collect();
@@ -82,16 +83,16 @@ pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usiz
         return most;
     }
     // A second node keeps the state alive.
-    let enough = state.spec.min_nodes.max(2) as usize;
+    let min_nodes = state.spec.min_nodes.max(2) as usize;
     let mut nodes = BTreeSet::new();
-    let fewest = candidates.iter().position(|member| {
+    let ranks_of_min_nodes = candidates.iter().position(|member| {
         nodes.insert(&member.worker.node);
-        nodes.len() > enough
+        nodes.len() > min_nodes
     });
     let fastest = |least: usize| {
         // The cost model ignores RL rollouts, which need a rank for each of their batches.
         let least = least.max(most.min(view.settings.rollout_batches as usize));
-        let ranks = least.max(fewest.unwrap_or(most)) as u32..=most as u32;
+        let ranks = least.max(ranks_of_min_nodes.unwrap_or(most)) as u32..=most as u32;
         costs.choose(ranks, given).map_or(most, |mesh| mesh.ranks() as usize)
     };
     let holds = among(state.holders().chain(workers_of_plan(state)));
@@ -103,6 +104,7 @@ pub(super) fn size(state: &JobState, view: &View, candidates: &[Member]) -> usiz
     };
     match fastest(0) {
         size if loses_state(&size) => {
+            // Bisect, in whole nodes, for the fewest ranks that still hold every shard.
             let sizes = Vec::from_iter((size..holders).step_by(costs.machine.ranks as usize));
             fastest(sizes.get(sizes.partition_point(loses_state)).copied().unwrap_or(holders))
         }

@@ -13,8 +13,8 @@ use crate::{
     },
 };
 
-/// Changes of the mesh from which the time to the next one is estimated.
-const RECENT: usize = 8;
+/// The number of recent changes of the mesh from which a mesh's `lifetime` is estimated.
+const RECENT_CHANGES: usize = 8;
 /// A standby is not probed, so after so many microseconds a slow link gets another try.
 const SLOW_LINK_LIFETIME: u64 = 3600 * 1_000_000;
 
@@ -58,6 +58,7 @@ impl Pricing {
         let costs = old.map(|(costs, _)| costs).filter(is_current);
         let mut costs =
             costs.unwrap_or_else(|| Costs::new(model.clone(), machine, state.spec.parallel, total));
+        // The estimates for large meshes are left to a separate search, which is polled here.
         costs.defers = true;
         costs.poll_search();
         let mut given = Conditions::new(costs.assumed_speeds());
@@ -71,9 +72,10 @@ impl Pricing {
             let slowest = trained.filter_map(|node| node.slow_link).min();
             self.timed = Some((timing.generation, timing.step as f64 / 1e6));
             if let Some(link) = link.or_else(|| median(all().filter_map(|node| node.link))) {
-                let seconds = [timing.step.max(1), timing.busy].map(|micros| micros as f64 / 1e6);
+                let step_and_busy =
+                    [timing.step.max(1), timing.busy].map(|micros| micros as f64 / 1e6);
                 given.speeds =
-                    costs.calibrate(timing.mesh, seconds, slowest.unwrap_or(link) as f64);
+                    costs.calibrate(timing.mesh, step_and_busy, slowest.unwrap_or(link) as f64);
                 // `step_time` prices the slow nodes that the job can do without.
                 if slowest.is_some() && self.can_drop_slow_links(state) {
                     given.speeds.link = link as f64;
@@ -81,14 +83,15 @@ impl Pricing {
                 self.is_calibrated = true;
             }
         }
+        // A script's activations are whatever its measured peak memory exceeds the estimate by.
         let peaks = all().filter_map(|node| node.peak).filter(|_| model.is_script);
         let excess =
             peaks.map(|(mesh, peak)| (peak as f64 - costs.price(mesh).peak.total()).max(0.0));
         given.activations = excess.reduce(f64::max);
         given.current = state.sealed_mesh();
-        if let Some(oldest) = state.incidents().iter().rev().nth(RECENT - 1) {
+        if let Some(oldest) = state.incidents().iter().rev().nth(RECENT_CHANGES - 1) {
             let seconds = now.0.saturating_sub(oldest.noticed.0) as f64 / 1e6;
-            given.lifetime = (seconds / RECENT as f64).max(60.0);
+            given.lifetime = (seconds / RECENT_CHANGES as f64).max(60.0);
         }
         self.known = Some((costs, given));
     }

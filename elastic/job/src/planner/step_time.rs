@@ -25,6 +25,7 @@ pub(super) fn step_time(state: &JobState, view: &View, ranks: &[Member]) -> Opti
     let slowdowns: Vec<u32> = ranks.iter().map(|rank| slowdown(rank).unwrap_or(NORMAL)).collect();
     let (_, compute) =
         Workload::balanced(mesh, state.spec.sharding, state.micro_batches?, &slowdowns);
+    // A pipeline with fewer stages than configured has more layers in each.
     let depth = f64::from(state.spec.parallel.stages()) / f64::from(mesh.stages);
     Some(compute as f64 * depth * network_factor(view, mesh, ranks).unwrap_or(1.0))
 }
@@ -45,6 +46,6 @@ fn network_factor(view: &View, mesh: Mesh, ranks: &[Member]) -> Option<f64> {
     let nodes = ranks.chunk_by(|a, b| a.worker.node == b.worker.node);
     let price = costs.price_on(mesh, nodes.map(|node| node.len() as u32).collect());
     let real = price.seconds(Speeds { link, ..given.speeds });
-    let instant = price.seconds(Speeds { link: f64::MAX, ..given.speeds });
-    saves(real, instant, 0.0).then_some(real / instant)
+    let without_network = price.seconds(Speeds { link: f64::MAX, ..given.speeds });
+    saves(real, without_network, 0.0).then_some(real / without_network)
 }

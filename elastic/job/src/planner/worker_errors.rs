@@ -6,6 +6,7 @@
 //!
 //! Only a job that has yet to make its first step ends at once. For any other, a restart may cure an
 //! error that all nodes share, so errors count against `elastic.max_failures`, as crashes do.
+//! A node's *excess* is how many more times than any other node it has failed at one step.
 
 use std::collections::BTreeSet;
 
@@ -96,10 +97,10 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
     let has_working_node = view.live(state).any(|(_, _, heard)| heard.is_some_and(has_started));
     // A job that has trained can start, so its failed starts are never held against it.
     let can_start = has_working_node || state.has_advanced();
-    let (unfit, unexplained): (Vec<_>, Vec<_>) =
+    let (failed_starts, unexplained): (Vec<_>, Vec<_>) =
         errors.iter().partition(|error| !error.was_ready && can_start);
     let mut commands =
-        Vec::from_iter(unfit.into_iter().map(|error| remove_unfit(state, view, error)));
+        Vec::from_iter(failed_starts.into_iter().map(|error| remove_unfit(state, view, error)));
     let Some(first) = unexplained.first() else { return commands.into() };
 
     let mut record = state.worker_errors.clone();
@@ -137,6 +138,7 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &View, limits: &Limits)
                 && (!state.has_advanced() || record.has_fatal_error_at(error.step))
         }
     };
+    // A rank that accuses a peer of a broken connection has already given up the step.
     let is_running = |report: &WorkerReport| {
         report.state == WorkerState::Ready
             && report.accuses.is_none_or(|(generation, _)| generation != state.generation())

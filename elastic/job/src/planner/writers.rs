@@ -218,7 +218,8 @@ pub(super) fn is_intact_handover(state: &JobState, view: &View) -> bool {
 pub(super) fn all_writers(state: &JobState, view: &View) -> Vec<Member> {
     let mut ready = mesh::ready(state, view);
     ready.retain(|member| state.is_writer(&member.worker.node));
-    mesh::best(state, view, ready, true)
+    let with_leavers = true;
+    mesh::best(state, view, ready, with_leavers)
 }
 
 /// Whether these ranks have the memory for what the job has to do next. A trainer that describes no
@@ -241,7 +242,7 @@ fn only_saves(state: &JobState, view: &View) -> bool {
     trained >= ending::last_step(state, view) && mesh::can_save(state, view)
 }
 
-/// Whether the ranks of `mesh` hold no more state than those of the newest plan.
+/// Whether `mesh` has the newest plan's stages in at least as many shards, so no rank holds more.
 pub(super) fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
     let has_mesh = state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
     let new = mesh.shard(0);

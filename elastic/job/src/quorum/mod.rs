@@ -3,6 +3,7 @@
 //! The agent passes in what happens, and performs the [`Action`]s that result. This file has the
 //! lease and the changes of era. `outage` decides what a node without a quorum does, `folder` keeps
 //! what it has read in the checkpoint folder, and `heartbeat` decides when it writes there.
+//! A [`Pulse`] is the *storage heartbeat*, which a group with a quorum keeps writing to the folder.
 
 pub(crate) mod folder;
 pub(crate) mod heartbeat;

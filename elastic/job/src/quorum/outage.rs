@@ -271,13 +271,15 @@ impl Quorum {
             && waited < Deadline::StayForEra { latency: host.prober.latency() }.of(&self.timeouts)
     }
 
+    /// Claims an era once no leader has shown for long enough, the voters have had time to elect
+    /// one, and the `turn` survivors that precede this node have had their chance.
     fn claim_era_if_due(&mut self, host: &Host<'_>, verdict: &Verdict, changed_at: Duration) {
         let Verdict { claim: Some(claim), turn, unsaved, .. } = *verdict else { return };
         let timeouts = &host.stretched;
         let wait = Deadline::Claim { claim, turn, unsaved }.of(timeouts);
         let latency = host.prober.latency();
-        let on_storage = Deadline::ClaimOnStorage { wait, is_bucket: host.is_bucket, latency };
-        let is_due = self.silence(host.now) > on_storage.of(timeouts)
+        let min_silence = Deadline::ClaimOnStorage { wait, is_bucket: host.is_bucket, latency };
+        let is_due = self.silence(host.now) > min_silence.of(timeouts)
             && host.since(self.met_voter_at) >= Deadline::Election.of(timeouts)
             && host.since(changed_at) >= Deadline::Turn { turn }.of(timeouts)
             && self.have_writes_worked(host);

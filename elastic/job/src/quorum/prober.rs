@@ -35,7 +35,7 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// The current run of results, with ages in place of times, for a heartbeat.
+    /// The current streak of successes or failures, with ages in place of times, for a heartbeat.
     pub fn report(&self, now: Duration) -> Option<Access> {
         self.latest.as_ref().map(|access| access.relative_to(now))
     }
@@ -129,8 +129,8 @@ impl Prober {
             self.fastest = Some(took.min(self.fastest.unwrap_or(took)));
         }
         self.is_other_folder = is_other;
-        let same = self.latest.as_ref().filter(|latest| latest.error.is_some() == error.is_some());
-        let since = same.map_or(now, |latest| latest.since);
+        let streak = self.latest.as_ref().filter(|last| last.error.is_some() == error.is_some());
+        let since = streak.map_or(now, |latest| latest.since);
         self.latest = Some(Access { error: error.map(String::from), since, began });
     }
 }

@@ -31,14 +31,14 @@ impl JobState {
         let lost_nothing = self.incidents().last().is_some_and(|incident| {
             incident.failure && incident.to == self.generation() && step > incident.committed
         });
-        let churn = &mut self.incidents.totals.churn;
-        churn.meshes = 0;
+        let lost_machines = &mut self.incidents.totals.churn;
+        lost_machines.meshes = 0;
         if step > self.furthest {
             self.failures_in_a_row = 0;
         } else if in_memory && lost_nothing {
             self.failures_in_a_row = self.failures_in_a_row.saturating_sub(1);
             if self.plan_cause == Some(PlanCause::LostMachine) {
-                churn.failures = churn.failures.saturating_sub(1);
+                lost_machines.failures = lost_machines.failures.saturating_sub(1);
             }
         }
         self.trim_excused();

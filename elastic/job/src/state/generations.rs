@@ -67,7 +67,7 @@ impl JobState {
     }
 
     /// The ranks of a new plan whose shards get a copy on the other ranks.
-    fn giving_ranks(&self, plan: &Plan) -> Vec<u32> {
+    fn ranks_handing_over(&self, plan: &Plan) -> Vec<u32> {
         let ranks_of = |selects: &dyn Fn(&NodeId) -> bool| {
             let ranks = (0..).zip(&plan.members);
             Vec::from_iter(ranks.filter(|(_, of)| selects(&of.worker.node)).map(|(rank, _)| rank))
@@ -97,14 +97,14 @@ impl JobState {
         }
     }
 
-    /// Resets the fields that describe the newest plan, and ends the hold on its members.
+    /// Resets the fields that describe the newest plan, and stops holding back its members.
     fn reset_for_plan(&mut self, plan: &Plan) {
         for member in &plan.members {
             if let Some(node) = self.nodes.get_mut(&member.worker.node) {
                 node.held_back = false;
             }
         }
-        self.leavers = self.giving_ranks(plan);
+        self.leavers = self.ranks_handing_over(plan);
         self.non_writers.on_plan(plan);
         self.shards = None;
         self.plan_cause = None;
@@ -165,6 +165,7 @@ impl JobState {
         Some(vec![event])
     }
 
+    /// Records a generation's first step, which ends the recovery. Returns `None` if it is stale.
     pub(super) fn resume(
         &mut self,
         generation: Generation,

@@ -100,7 +100,7 @@ impl JobState {
         let step = if self.chain.is_empty() { Step(0) } else { self.committed.max(brought) };
         // A later seal of the offer's own era may have discarded its state on purpose (SDC-1).
         let mut later = self.chain.iter().filter(|link| (link.era, link.generation) > seal);
-        let is_idle = later.all(|link| link.era > era && link.restore >= step);
+        let made_no_step = later.all(|link| link.era > era && link.restore >= step);
         let mut saves = self.checkpoints.values();
         let is_outdated = saves.any(|save| save.era == era && save.generation > generation)
             || offer.sealed_members.iter().any(|worker| self.is_quarantined(&worker.node));
@@ -112,7 +112,7 @@ impl JobState {
             offer.chain.contains(link) && offer.step.0 + u64::from(link.era == era) >= step.0
         });
         let is_newer = (is_ahead || continues) && offer.step > self.saved_step();
-        self.is_going() && newest_seal(self) != seal && is_idle && !is_outdated && is_newer
+        self.is_going() && newest_seal(self) != seal && made_no_step && !is_outdated && is_newer
     }
 
     /// Replaces the history with `offer` if [`Self::gives_way_to`] it. Own ranks count as left out.
@@ -122,6 +122,7 @@ impl JobState {
             let idle = self.chain.iter().filter(|link| !offer.chain.contains(link));
             self.idle_seals.extend(idle.filter(|link| link.restore == self.committed).cloned());
             let mut own_ranks = std::mem::take(&mut self.sealed_members);
+            // Keep only this era's ranks: `former` is the name of a worker of an earlier era.
             own_ranks.retain(|worker| *worker != former(worker));
             // GRAY-1: the other holders get their time, unless this era has waited for them before.
             let has_waited = offer.chain.last().is_some_and(|link| self.chain.contains(link));

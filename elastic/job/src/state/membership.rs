@@ -77,6 +77,7 @@ impl JobState {
         Some(vec![Event::NodeRefused { node, incarnation, cause, at }])
     }
 
+    /// Keeps a node whose results differ from the others', and records that they do.
     pub(super) fn tolerate(
         &mut self,
         node: NodeId,

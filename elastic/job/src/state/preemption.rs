@@ -97,7 +97,7 @@ impl JobState {
             || self.stop_cause() == Some(StopCause::Preemption);
         let cause = if !all_left {
             StopCause::Request
-        } else if was_preempted || self.live_nodes().any(|(name, _)| self.is_preempted(name)) {
+        } else if was_preempted || self.has_notice() {
             StopCause::Preemption
         } else {
             StopCause::Departure

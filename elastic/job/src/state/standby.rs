@@ -20,17 +20,18 @@ pub struct Standby {
 }
 
 impl JobState {
-    /// Whether these nodes, with so many workers each, are enough to train (LIVE-1). A node counts
+    /// Whether these nodes, each with its worker count, can form a mesh (LIVE-1). A node counts
     /// towards `min_nodes` if it could take part in a mesh, even if it stands by.
     pub(crate) fn is_enough<'a>(&self, nodes: impl Iterator<Item = (&'a Node, u32)>) -> bool {
+        // A team is the smallest part of a mesh: context-parallel times tensor-parallel ranks.
         let team_size = self.spec.parallel.team();
-        let mut counted = 0;
+        let mut usable_nodes = 0;
         let mut ranks = 0;
         for (node, workers) in nodes {
-            counted += u32::from(workers >= node.slots.min(team_size));
+            usable_nodes += u32::from(workers >= node.slots.min(team_size));
             ranks += workers;
         }
-        counted >= self.spec.min_nodes.max(1)
+        usable_nodes >= self.spec.min_nodes.max(1)
             && self.spec.parallel.fit(self.spec.sharding, ranks, self.micro_batches).is_some()
     }
 

@@ -77,9 +77,9 @@ impl JobState {
 
     /// Whether nothing proves that a worker's agent has exited.
     pub(crate) fn may_be_alive(&self, worker: &WorkerRef) -> bool {
-        let is_former = *worker == former(worker);
-        self.nodes.get(&worker.node).map_or(is_former, |node| {
-            (is_former || node.incarnation == worker.incarnation)
+        let is_of_previous_era = *worker == former(worker);
+        self.nodes.get(&worker.node).map_or(is_of_previous_era, |node| {
+            (is_of_previous_era || node.incarnation == worker.incarnation)
                 && (node.is_live() || self.may_return(&worker.node))
         })
     }

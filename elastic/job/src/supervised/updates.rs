@@ -30,15 +30,15 @@ pub fn catch_up(worker: &mut Supervised, state: &JobState, name: &WorkerRef) -> 
     let is_affected = rank.is_some() || worker.told_plan > Generation(0);
     if is_affected && worker.told_plan < plan.generation {
         // A rank that has missed a failure would wait for a step boundary that never comes.
-        let is_replaced = state
+        let missed_seal = state
             .chain
             .last()
             .is_some_and(|link| link.era == state.era && link.generation > worker.told_plan);
-        let aborts = worker.rank_in(worker.told_plan).is_some()
+        let missed_failure = worker.rank_in(worker.told_plan).is_some()
             && worker.told_plan.next() < plan.generation
-            && (is_replaced || state.is_recovering());
+            && (missed_seal || state.is_recovering());
         // Send a stand-in for the missed plan: the newest must be the same for all ranks.
-        if aborts {
+        if missed_failure {
             let generation = worker.told_plan.next();
             let missed = Plan {
                 generation,

@@ -126,10 +126,7 @@ pub trait Frame: Sized {
 
     fn encode(self) -> Vec<Vec<u8>>;
 
-    /// Returns the message that this frame completes, if any.
-    ///
-    /// # Errors
-    /// When the bytes are no such frame.
+    /// Returns the message that this frame completes, if any. Fails if the frame is malformed.
     fn decode(frame: &[u8], partial: &mut Self::Partial) -> Result<Option<Self>, DecodeError>;
 }
 

@@ -114,8 +114,8 @@ impl Encoder<'_> {
         })?;
         remarks.extend(stop_remark);
         if sequences.len() > 1 {
-            let is_by_reader = endings.is_none() && self.endings.is_some();
-            remarks.insert(if is_by_reader { Remark::SplitByReader } else { Remark::Split });
+            let is_old_reader = endings.is_none() && self.endings.is_some();
+            remarks.insert(if is_old_reader { Remark::SplitByReader } else { Remark::Split });
         }
         let has_excluded = conversation.turns.iter().any(|turn| turn.is_excluded);
         Ok(Encoded { sequences, is_cut, has_excluded, is_plain: false })
@@ -123,11 +123,13 @@ impl Encoder<'_> {
 
     /// Encodes the first `max_len + 1` tokens. The extra one shows that the text is too long.
     fn head(&self, text: &str) -> Result<Tokens> {
+        // The reader has replaced each value that JSON cannot hold by its type, between two marks.
         if let Some((_, rest)) = text.split_once(UNSUPPORTED)
             && let Some((kind, _)) = rest.split_once(UNSUPPORTED)
         {
             bail!("it has a value of type {kind:.60}: store that as a string");
         }
+        // To avoid tokenizing all of a huge text, guess 6 bytes per token, and double as needed.
         let mut bytes = 6 * (self.max_len + MARGIN);
         loop {
             let head = prefix(text, bytes);

@@ -152,7 +152,7 @@ pub fn prepared(
         litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
         skips_padding: config.compaction().is_some(),
     };
-    let stamp = |inputs: &[Input]| {
+    let cache_key = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
         let tokenizer = tokenizer.description();
         let template = prompter.stamp();
@@ -166,7 +166,7 @@ pub fn prepared(
         }
         hex::encode(&Sha256::digest(all.to_string())[..16])
     };
-    cache::get_or_build(path, config, reader, stamp, |listing, staging, out| {
+    cache::get_or_build(path, config, reader, cache_key, |listing, staging, out| {
         mark_reported(out);
         let style = match style {
             PromptStyle::Plain => "no prompt format",
@@ -232,6 +232,7 @@ struct Builder<'a> {
     encoder: Encoder<'a>,
     /// Set for [`Reader::Legacy`].
     legacy: Option<Prompter<'a>>,
+    /// The tokenized examples, indexed by [`Split`].
     spools: [Spool; 2],
     staging: Staging,
     notes: Notes,
@@ -249,12 +250,13 @@ enum Record {
 impl Builder<'_> {
     /// Reads all inputs. Returns their names and hashes, and notes for the user.
     fn read_all(&mut self, listing: &Listing) -> Result<(Vec<Source>, Vec<String>), Error> {
-        let (inputs, is_held_out) = (&listing.inputs, legacy::is_held_out);
+        let inputs = &listing.inputs;
+        // The legacy reader holds out whole files by their names: their fraction is 1 or 0.
         let is_split = self.legacy.is_some()
-            && inputs.iter().any(is_held_out)
-            && !inputs.iter().all(is_held_out);
+            && inputs.iter().any(legacy::is_held_out)
+            && !inputs.iter().all(legacy::is_held_out);
         let read = |input: &Input| match is_split {
-            true => self.read(input, f64::from(is_held_out(input))),
+            true => self.read(input, f64::from(legacy::is_held_out(input))),
             false => self.read(input, input.fraction(self.recipe.validation_fraction)),
         };
         let sources = inputs.iter().map(read).collect::<Result<_, _>>()?;
@@ -338,6 +340,7 @@ impl Builder<'_> {
             let (Encoded { mut sequences, is_cut, has_excluded, is_plain }, mut remarks) = outcome?;
             let is_long = is_cut || sequences.iter().any(|tokens| tokens.len() > *max_len);
             sequences.iter_mut().for_each(|tokens| tokens.truncate(*max_len));
+            // The first token is never predicted, so it does not count as a response.
             sequences.retain(|tokens| tokens.iter().skip(1).any(|(_, is_response)| *is_response));
             remarks.extend(match (sequences.is_empty(), is_long) {
                 _ if matches!(remarks.first(), Some(Remark::Rejected(_))) => None,
@@ -395,6 +398,7 @@ impl Builder<'_> {
         Err(Error::input(path, format!("has no example to train on: {why}")))
     }
 
+    /// Chooses the sequence length, packs both splits into token files, and publishes the dataset.
     fn publish(
         mut self,
         tokenizer: &Tokenizer,

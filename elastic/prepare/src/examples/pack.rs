@@ -15,11 +15,13 @@ use sha2::{Digest, Sha256};
 
 const TOKEN_BYTES: usize = 4;
 
+/// The offset and the length of an example in a [`Spool`], in tokens.
+type Extent = (usize, usize);
+
 /// Buffers the tokenized examples of one split in a temporary file until they are packed.
 pub(super) struct Spool {
     file: BufWriter<File>,
-    /// The offset and the length of each example, in tokens.
-    examples: Vec<(usize, usize)>,
+    examples: Vec<Extent>,
     pub(super) highest_id: u32,
 }
 
@@ -62,7 +64,7 @@ impl Spool {
 
     /// The length of the longest sequence that `Packing::Even(sequences)` would give.
     pub(super) fn longest_of(&self, sequences: usize) -> usize {
-        let tokens = |examples: Vec<(usize, usize)>| examples.iter().map(|it| it.1).sum();
+        let tokens = |examples: Vec<Extent>| examples.iter().map(|(_, length)| *length).sum();
         even(self.examples.clone(), sequences).into_iter().map(tokens).max().unwrap_or(0)
     }
 
@@ -93,13 +95,14 @@ impl Spool {
         file.sync_all().map(|()| header)
     }
 
-    fn padded(&self, examples: &[(usize, usize)], length: usize) -> io::Result<Vec<u8>> {
+    fn padded(&self, examples: &[Extent], length: usize) -> io::Result<Vec<u8>> {
         let (mut bytes, mut at) = (MASKED.to_le_bytes().repeat(length), 0);
         for (start, tokens) in examples {
             let into = &mut bytes[at..][..tokens * TOKEN_BYTES];
             self.file.get_ref().read_exact_at(into, (start * TOKEN_BYTES) as u64)?;
             at += into.len();
         }
+        // The padding starts an example of its own, so that it attends to no real one.
         if let Some(padding) = bytes[at..].first_chunk_mut() {
             *padding = (STARTS | MASKED).to_le_bytes();
         }
@@ -108,7 +111,7 @@ impl Spool {
 }
 
 /// Best-fit decreasing: each example goes into the fullest sequence that has room for it.
-fn best_fit(mut examples: Vec<(usize, usize)>, seq_len: usize) -> Vec<Vec<(usize, usize)>> {
+fn best_fit(mut examples: Vec<Extent>, seq_len: usize) -> Vec<Vec<Extent>> {
     examples.sort_by_key(|(_, length)| Reverse(*length));
     let (mut sequences, mut rooms) = (Vec::new(), BTreeSet::<(usize, usize)>::new());
     for (start, length) in examples {
@@ -124,7 +127,7 @@ fn best_fit(mut examples: Vec<(usize, usize)>, seq_len: usize) -> Vec<Vec<(usize
 }
 
 /// The longest example goes first, each into the emptiest of `count` sequences.
-fn even(mut examples: Vec<(usize, usize)>, count: usize) -> Vec<Vec<(usize, usize)>> {
+fn even(mut examples: Vec<Extent>, count: usize) -> Vec<Vec<Extent>> {
     examples.sort_by_key(|(_, length)| Reverse(*length));
     let mut sequences = vec![Vec::new(); count];
     let mut loads = BinaryHeap::from_iter((0..count).map(|index| Reverse((0, index))));

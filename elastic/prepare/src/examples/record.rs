@@ -82,6 +82,7 @@ const RESPONSE: [&str; 3] = ["output", "response", "completion"];
 
 impl Record<'_> {
     fn example(&mut self, remarks: &mut Remarks) -> Result<Example> {
+        // KTO's preference data labels an undesirable response as false.
         for name in ["label", "kto_tag"] {
             let Some((_, at)) = self.find(&[name]) else { continue };
             // Compare as text, because CSV has no booleans.
@@ -108,16 +109,17 @@ impl Record<'_> {
         let found = |names: &[&'static str]| self.find(names).map(|(name, _)| name);
         let is_plain = found(&PROMPT) == Some("prompt") && found(&RESPONSE) == Some("completion");
         let Some(response) = self.take(&RESPONSE) else { return self.without_response() };
+        // The two sides are the prompt and the response, each as its field's name and value.
         let mut sides = [self.take(&PROMPT), Some(response)];
         if sides[0].is_none() && !self.has(&PROMPT) && self.find(&INPUT).is_none() {
             bail!(self.error());
         }
         // CSV stores messages as JSON strings. Decode them if both prompt and response are such.
-        if sides.iter().all(|side| side.as_ref().is_some_and(|side| holds_messages(&side.1))) {
+        if sides.iter().all(|side| side.as_ref().is_some_and(|side| is_json_messages(&side.1))) {
             sides.iter_mut().flatten().for_each(|side| side.1 = decoded(side.1.clone()));
         }
         let is_chat = self.side_of_pair(REJECTED).is_some()
-            || sides[0].as_ref().is_some_and(|prompt| holds_messages(&prompt.1));
+            || sides[0].as_ref().is_some_and(|prompt| is_json_messages(&prompt.1));
         if is_chat && self.forms.reader > Reader::Fourth {
             for (_, value) in sides.iter_mut().flatten() {
                 if let Some(messages) = written_messages(value) {
@@ -131,9 +133,9 @@ impl Record<'_> {
         let has_messages = sides.iter().flatten().any(|side| as_messages(&side.1).is_some());
         let [prompt, response] = sides;
         if has_messages {
-            let mut turns = self.side(prompt, "user")?;
+            let mut turns = self.side_as_turns(prompt, "user")?;
             turns.iter_mut().for_each(|turn| turn.is_trained = false);
-            turns.extend(self.side(response, "assistant")?);
+            turns.extend(self.side_as_turns(response, "assistant")?);
             return self.conversation(turns);
         }
         let (instruction, output) = (text(prompt)?, text(response)?);
@@ -277,7 +279,7 @@ impl Record<'_> {
     }
 
     /// The prompt or the completion, as messages. A text is one message of `role`.
-    fn side(&self, side: Option<(String, Value)>, role: &str) -> Result<Vec<Turn>> {
+    fn side_as_turns(&self, side: Option<(String, Value)>, role: &str) -> Result<Vec<Turn>> {
         let Some((name, value)) = side else { return Ok(Vec::new()) };
         match as_messages(&value) {
             Some(messages) => self.turns(&format!("its {name:?} message"), messages),
@@ -342,7 +344,7 @@ fn written_messages(value: &Value) -> Option<Vec<Value>> {
 }
 
 /// Whether this is a string with a JSON list of messages.
-fn holds_messages(value: &Value) -> bool {
+fn is_json_messages(value: &Value) -> bool {
     let list = value.as_str().and_then(|_| items(&decoded(value.clone())));
     list.is_some_and(|list| list.first().is_some_and(has_role))
 }

@@ -17,6 +17,9 @@ use super::{
 
 /// Bounds the searches of the rendered text in each check, so that the time stays linear.
 const MAX_SEARCHES: usize = 32;
+/// Values of `add_generation_prompt`, which appends the opening of the assistant's next message.
+const ADD_PROMPT: bool = true;
+const NO_PROMPT: bool = false;
 
 /// The index of an assistant message, and its bytes in a text.
 type Span = (usize, Range<usize>);
@@ -43,20 +46,21 @@ impl<'a> Chat<'a> {
         conversation: &'a Conversation,
     ) -> Result<Self> {
         let turns = &conversation.turns;
-        let spelled = |spelling| {
+        let render_as = |spelling| {
             let messages = turns.iter().map(|turn| turn.message(spelling, &[])).collect();
             let whole = Rendered::default();
             let chat = Self { prompter, endings, conversation, spelling, messages, whole };
-            anyhow::Ok(Self { whole: chat.render(&chat.messages, false)?, ..chat })
+            anyhow::Ok(Self { whole: chat.render(&chat.messages, NO_PROMPT)?, ..chat })
         };
         let functions: Vec<_> = turns.iter().flat_map(Turn::functions).collect();
         let lacks_content = turns.iter().any(|turn| turn.get("content").is_none());
-        let mut chat = spelled(Spelling::default());
+        let mut chat = render_as(Spelling::default());
         for (quoted_arguments, empty_content) in [(false, true), (true, false), (true, true)] {
             let differs =
                 (!quoted_arguments || !functions.is_empty()) && (!empty_content || lacks_content);
             if chat.is_err() && differs {
-                chat = spelled(Spelling { parts: false, quoted_arguments, empty_content }).or(chat);
+                chat =
+                    render_as(Spelling { parts: false, quoted_arguments, empty_content }).or(chat);
             }
         }
         // A template that expects a string would print an object as Python does.
@@ -64,7 +68,7 @@ impl<'a> Chat<'a> {
         if let Ok(first) = &chat
             && let Some(printed) = functions.iter().find_map(key).map(|key| format!("{{'{key}': "))
             && first.whole.text.contains(&printed)
-            && let Ok(quoted) = spelled(Spelling { quoted_arguments: true, ..first.spelling })
+            && let Ok(quoted) = render_as(Spelling { quoted_arguments: true, ..first.spelling })
             && !quoted.whole.text.contains(&printed)
         {
             chat = Ok(quoted);
@@ -76,7 +80,7 @@ impl<'a> Chat<'a> {
             let keys =
                 |text: &str| text.matches("'text'").count() + text.matches("\"text\"").count();
             let letters = |text: &str| text.chars().filter(|it| !it.is_whitespace()).count();
-            if let Ok(listed) = spelled(Spelling { parts: true, ..spelling })
+            if let Ok(listed) = render_as(Spelling { parts: true, ..spelling })
                 && keys(&listed.whole.text) <= keys(joined)
                 && letters(&listed.whole.text) >= letters(joined)
             {
@@ -123,7 +127,9 @@ impl<'a> Chat<'a> {
         let blocks_before = |response: Option<&usize>| match response {
             None => Ok(blocks.len()),
             Some(0) => Ok(0),
-            Some(index) => self.render(&self.messages[..*index], true).map(|it| it.responses.len()),
+            Some(index) => {
+                self.render(&self.messages[..*index], ADD_PROMPT).map(|it| it.responses.len())
+            }
         };
         for at in (0..responses.len()).filter(|at| !turns[responses[*at]].is_trained) {
             let from = blocks_before(responses.get(at))?;
@@ -163,7 +169,7 @@ impl<'a> Chat<'a> {
         let others = turns.iter().filter(|turn| turn.has_other_role());
         remarks.extend(others.map(|turn| Remark::OtherRole(turn.role().into())));
         let is_same = |messages: &[Value], tools| {
-            let other = self.prompter.render(messages, tools, variables.as_ref(), false);
+            let other = self.prompter.render(messages, tools, variables.as_ref(), NO_PROMPT);
             other.is_ok_and(|other| other.text == self.whole.text)
         };
         if tools.is_some() && is_same(&self.messages, None) {
@@ -190,9 +196,9 @@ impl<'a> Chat<'a> {
             }
             remarks.insert(Remark::Ignored(name));
         }
-        let source = self.prompter.stamp().unwrap_or_default();
+        let template = self.prompter.stamp().unwrap_or_default();
         for (name, _) in variables.iter().filter_map(entries).flatten().take(MAX_SEARCHES) {
-            if !source.contains(&name) {
+            if !template.contains(&name) {
                 remarks.insert(Remark::Ignored(format!("chat_template_kwargs.{name}")));
             }
         }
@@ -207,13 +213,13 @@ impl<'a> Chat<'a> {
     /// the generation prompt.
     fn last_response(&self, messages: &[Value]) -> Result<(String, usize)> {
         let before = &messages[..messages.len() - 1];
-        let mut prompt = self.render(before, true)?.text;
-        let text = self.render(messages, false)?.text;
+        let mut prompt = self.render(before, ADD_PROMPT)?.text;
+        let text = self.render(messages, NO_PROMPT)?.text;
         if !text.starts_with(&prompt) {
             // The template renders a final question differently. Render a placeholder response
             // instead, and find where the two texts diverge.
-            prompt =
-                self.render(&[before, &[message("assistant", "\u{fdd1}")]].concat(), false)?.text;
+            let placeholder = message("assistant", "\u{fdd1}");
+            prompt = self.render(&[before, &[placeholder]].concat(), NO_PROMPT)?.text;
         }
         let start = shared_bytes(&prompt, &text);
         Ok((text, start))
@@ -260,7 +266,7 @@ impl<'a> Chat<'a> {
                 break;
             }
             let window = [&self.messages[..first], &self.messages[pair[0]..=pair[1]]].concat();
-            let before = self.render(&window[..=first], false).ok()?.text;
+            let before = self.render(&window[..=first], NO_PROMPT).ok()?.text;
             let before = self.adjust_ending(before, pair[0]);
             let (text, start) = self.last_response(&window).ok()?;
             let text = self.adjust_ending(text, pair[1]);

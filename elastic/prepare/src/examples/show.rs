@@ -15,9 +15,7 @@ use super::NOTES_FILE;
 const CONTEXT_TOKENS: usize = 8;
 
 /// Prints `count` evenly spaced training examples of a prepared dataset, and then its notes.
-///
-/// # Errors
-/// When the dataset cannot be read.
+/// Fails if the dataset cannot be read.
 pub fn show(folder: &Path, count: usize) -> Result<(), Box<dyn std::error::Error>> {
     let file = TokenFile::open_split(folder, Split::Train)?;
     let tokenizer = Tokenizer::of_dataset(folder)?.ok_or("the dataset has no tokenizer")?;

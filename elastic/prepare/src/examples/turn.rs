@@ -291,9 +291,9 @@ impl Turn {
     /// Applies the [`MARKS`]. A mark that asks to train on a prompt is kept, to be reported later.
     pub(super) fn read_marks(&mut self) -> Result<()> {
         let parts = self.parts.as_ref().and_then(items).filter(|_| self.role() == "assistant");
-        for (key, excluding) in MARKS.into_iter().chain([("weight", false)]) {
+        for (key, excluding_value) in MARKS.into_iter().chain([("weight", false)]) {
             let excludes = |mark: Value| {
-                !mark.is_undefined() && flag(&mark).unwrap_or(mark.is_true()) == excluding
+                !mark.is_undefined() && flag(&mark).unwrap_or(mark.is_true()) == excluding_value
             };
             if parts.iter().flatten().any(|part| excludes(field(part, key))) {
                 bail!(
@@ -301,9 +301,9 @@ impl Turn {
                 );
             }
         }
-        for (key, excluding) in MARKS {
+        for (key, excluding_value) in MARKS {
             let Some(mark) = self.get(key) else { continue };
-            let Some(excludes) = flag(mark).map(|mark| mark == excluding) else {
+            let Some(excludes) = flag(mark).map(|mark| mark == excluding_value) else {
                 bail!("has the {key:?} {:.40}: it must be true or false", mark.to_string());
             };
             if self.role() == "assistant" && excludes {
@@ -332,6 +332,7 @@ impl Turn {
 }
 
 /// Drops the null fields of a tool call, and converts its arguments with the given function.
+/// `is_outer` is true for the call itself, and false for the `function` object inside it.
 fn call(value: Value, arguments: fn(Value) -> Value, is_outer: bool) -> Option<Value> {
     let mut fields = entries(&decoded(value))?;
     for (key, value) in &mut fields {
