@@ -45,10 +45,7 @@ pub mod admin {
     use crate::agent::{Response, remote::Client};
     pub use crate::compat::status::Status;
 
-    /// Like [`request`], for an agent on another machine.
-    ///
-    /// # Errors
-    /// When the agent does not answer.
+    /// Like [`request`], for an agent on another machine. Fails if the agent does not answer.
     pub async fn request_remote(client: &Client, request: &Request) -> Result<Response, String> {
         client.ask(request).await
     }

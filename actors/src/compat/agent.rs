@@ -50,9 +50,6 @@ impl From<Request> for LiveRequest {
 }
 
 /// Asks the agent of the node whose folder this is.
-///
-/// # Errors
-/// [`AdminError`].
 pub async fn request(folder: &Path, request: &Request) -> Result<Response, AdminError> {
     unstable::admin::request(folder, &request.clone().into()).await
 }
@@ -190,10 +187,7 @@ pub(super) fn released(notice: LiveNotice) -> Option<Notice> {
 }
 
 impl Client {
-    /// Like [`request`].
-    ///
-    /// # Errors
-    /// When the agent does not answer.
+    /// Like [`request`]. Fails if the agent does not answer.
     pub async fn request(&self, request: &Request) -> Result<Response, String> {
         self.ask(&request.clone().into()).await
     }
@@ -260,9 +254,7 @@ impl Policy for Released<'_> {
 
 /// Runs an agent to its end. `wishes` carries stop requests, such as signals. `notices` carries
 /// messages for the user, which are dropped if the receiver does not keep up.
-///
-/// # Errors
-/// When the agent could not start; each is one line that says what to do.
+/// Fails if the agent cannot start, with one line that says what to do.
 pub async fn run(
     options: Options,
     wishes: tokio::sync::mpsc::Receiver<Wish>,
@@ -273,9 +265,6 @@ pub async fn run(
 }
 
 /// [`run`], with a policy for the settings of a job that is restarted.
-///
-/// # Errors
-/// As [`run`].
 pub async fn run_with(
     options: Options,
     policy: &dyn Policy,
@@ -286,9 +275,6 @@ pub async fn run_with(
 }
 
 /// [`run_with`], which also returns the kind of a failure.
-///
-/// # Errors
-/// As [`run`].
 pub async fn serve(
     options: Options,
     policy: &dyn Policy,

@@ -100,9 +100,7 @@ impl Task {
 
 /// Durably merges the shards' indexes into the checkpoint's index, and returns the Raft command
 /// that commits the checkpoint. Returns `None` if the ledger shows a newer era (LG-3).
-///
-/// # Errors
-/// When the shards do not make a checkpoint, or the folder cannot be written.
+/// Fails if the shards do not make a checkpoint, or the folder cannot be written.
 pub fn assemble(
     folder: &Folder,
     era: Era,

@@ -28,9 +28,7 @@ impl LogReader {
     }
 
     /// Visits each line that was completed since the previous call, without its newline.
-    ///
-    /// # Errors
-    /// Names the log that cannot be read.
+    /// The error names the log that cannot be read.
     pub fn read(&mut self, mut visit: impl FnMut(&str)) -> io::Result<()> {
         self.catch_up(&mut visit).map_err(|error| {
             io::Error::new(error.kind(), format!("cannot read {}: {error}", self.path.display()))
@@ -94,7 +92,7 @@ impl LogWriter {
 
 impl Write for LogWriter {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        // A file that cannot be renamed keeps growing.
+        // `open` returns the file's length. A file that cannot be renamed keeps growing.
         if self.file.open()? >= self.max_bytes && self.rotate().is_ok() {
             self.file = LogFile::text(&self.path);
         }

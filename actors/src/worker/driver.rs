@@ -9,7 +9,7 @@ use std::{
 };
 
 use job::{plan::Plan, unstable::FromWorker};
-use job_types::place;
+use job_types::place as log_context;
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 use transport::collective::{AbortHandle, Recorder, State, unstable::PeerWatch};
@@ -47,9 +47,11 @@ pub(super) struct Mesh {
     aborts: Vec<AbortHandle>,
     pub(super) recorder: Recorder,
     pub(super) peers: Option<PeerWatch>,
+    /// The backend connects peers on first use and takes long to abort, as NCCL does.
     pub(super) lazy_backend: bool,
 }
 
+/// Creates the next generation's communicators while the current one still trains.
 #[derive(Default)]
 pub(super) struct Background {
     pub(super) dialer: Option<Dialer>,
@@ -93,7 +95,7 @@ impl Driver {
         }
     }
 
-    fn connect(&self, plan: Arc<Plan>, rank: u32, timeout: Duration) {
+    fn connect_next(&self, plan: Arc<Plan>, rank: u32, timeout: Duration) {
         let (actor, era, generation) = (self.rank.clone(), plan.era, plan.generation);
         let report = move |succeeded| {
             let _ = actor.send_message(rank::Message::Connected(era, generation, succeeded));
@@ -113,6 +115,7 @@ impl Driver {
     fn perform(&self, effect: Effect) {
         match effect {
             Effect::Report(FromWorker::Activity(activity)) => {
+                // `Rank` lets the active pipeline stage add its position, and then it is reported.
                 self.tell_rank(rank::Message::Sampled(activity));
             }
             Effect::Report(report) => self.report(report),
@@ -133,7 +136,7 @@ impl Driver {
             Effect::ProbeLinks(era, generation) => *self.to_probe() = Some((era, generation)),
             Effect::CancelWrite(save) => dcp::unstable::cancel_write(save.staging_name()),
             Effect::Leavers(ranks) => *self.leavers() = ranks,
-            Effect::Connect { plan, rank, timeout } => self.connect(plan, rank, timeout),
+            Effect::Connect { plan, rank, timeout } => self.connect_next(plan, rank, timeout),
             Effect::CancelConnect => {
                 if let Some(connecting) = &self.background().connecting {
                     connecting.abort.abort("the background connect was cancelled");
@@ -147,9 +150,11 @@ impl Driver {
         let _ = self.rank.send_message(message);
     }
 
+    /// Queues a report for the agent. Under congestion, it drops those that a later one supersedes.
+    /// No other report may be lost, so the worker exits if the queue is full.
     pub(super) fn report(&self, report: FromWorker) {
         match &report {
-            FromWorker::Step(progress) => place::change(|place| place.step = Some(progress.step)),
+            FromWorker::Step(progress) => log_context::change(|log| log.step = Some(progress.step)),
             FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. }
                 if self.is_congested() =>
             {
@@ -208,6 +213,7 @@ impl Driver {
         let records = mesh.recorder.records();
         let finished = records.iter().filter(|record| record.state == State::Done);
         Sample {
+            // Only a change matters. `number` is a recent collective's sequence number, from 0.
             compute: self.monitor.count() + finished.map(|record| record.number + 1).sum::<u64>(),
             storage: dcp::storage::bytes_transferred(),
             in_collective: records

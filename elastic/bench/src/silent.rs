@@ -100,7 +100,7 @@ fn row(args: &RecoveryArgs, case: Case) -> Result<Row, Failure> {
 
 fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros> {
     let history = || History::read(group.cluster().folder());
-    group.settle(nodes, 0, PATIENCE).map_err(Error::msg)?;
+    group.settle(nodes, /* after generation */ 0, PATIENCE).map_err(Error::msg)?;
     let is_automatic =
         || (history().of("reforming_set").last()?["automatic"] == true).then_some(());
     group

@@ -156,12 +156,12 @@ impl Reads {
         let mut kept_from = BTreeMap::new();
         for event in job.events.iter() {
             match event {
-                Event::Sealed { era, generation, restore, .. } => {
-                    kept_from.retain(|step, _| *step < restore.0);
-                    kept_from.insert(restore.0, (era.0, generation.0));
+                Event::Sealed { era, generation, restore: resumed_at, .. } => {
+                    kept_from.retain(|step, _| *step < resumed_at.0);
+                    kept_from.insert(resumed_at.0, (era.0, generation.0));
                 }
-                Event::Planned { shares, .. } => {
-                    reads.micro_batches = reads.micro_batches.max(shares.iter().sum());
+                Event::Planned { shares: per_rank, .. } => {
+                    reads.micro_batches = reads.micro_batches.max(per_rank.iter().sum());
                 }
                 _ => {}
             }
@@ -220,6 +220,7 @@ pub(crate) fn checkpoints(job: &LocalJob, reference: &LocalJob, faults: &[Inject
         )
     };
     let verify = || -> Result<usize, Box<dyn std::error::Error>> {
+        // `damaged` is cleared if the job rejects the checkpoint, so this one was loaded.
         let loaded = faults.iter().find(|fault| fault.took_effect && fault.damaged.is_some());
         if let Some(fault) = loaded {
             return Err(fault.detail.as_str().into());
@@ -327,7 +328,8 @@ fn rollback<'a>(
 }
 
 /// Checks that each kind of fault took effect in each of its phases, and that the job outlasted the
-/// scenario. A scenario with a fixed duration may end before its last faults fire.
+/// scenario. A scenario with a fixed duration may end before its last faults fire (`CutOff`).
+/// A `Pending` fault never reached its time or step, and a `Due` one did.
 pub(crate) fn coverage(faults: &[Injected], has_duration: bool) -> Finding {
     let effective = || faults.iter().filter(|fault| fault.took_effect);
     let tested: BTreeSet<_> = effective().map(Injected::name).collect();

@@ -18,7 +18,7 @@ use transport::control::{Authority, Identity, JoinToken};
 
 use super::{
     admission::Admission,
-    founder_lock::{FounderLock, WAITING},
+    founder_lock::{FounderLock, WAITING, folder_error},
     policy::{Policy, Revision},
 };
 use crate::{
@@ -62,13 +62,12 @@ pub(super) async fn prepare(
     let Some(lock) = FounderLock::acquire(folder, Era(0), &options.timeouts, on_wait).await? else {
         return Ok(None);
     };
-    let failed = |error: FolderError| Error::Checkpoints(error.to_string());
     // Adopt checkpoints that the ledger lacks. A lone `step-N` on a file system may be another
     // program's, so it is left to the stricter checks of `options.initial`.
     if options.proposal.checkpoints
-        && folder.unrecorded().map_err(failed)?.len() > usize::from(!folder.is_bucket())
+        && folder.unrecorded().map_err(folder_error)?.len() > usize::from(!folder.is_bucket())
     {
-        folder.salvage().map_err(failed)?;
+        folder.salvage().map_err(folder_error)?;
     }
     let initial = (options.initial)(&options.proposal.config, folder).map_err(Error::Refused)?;
     Ok(Some(Prepared { lock, initial }))
@@ -87,14 +86,14 @@ impl Founder<'_> {
     /// Returns `None` if another node was faster.
     pub(super) fn create(&self, initial: Option<Commit>) -> Result<Option<Admission>, Error> {
         let (proposal, folder) = (&self.options.proposal, self.folder);
-        let failed = |error: FolderError| Error::Checkpoints(error.to_string());
-        let records = folder.history().map_err(failed)?;
+        let records = folder.history().map_err(folder_error)?;
         if ledger::genesis(&records).is_some() {
             return Ok(None);
         }
-        let (job, era) = (JobId(uuid::Uuid::new_v4()), Era(folder.next_era().map_err(failed)?));
+        let job = JobId(uuid::Uuid::new_v4());
+        let era = Era(folder.next_era().map_err(folder_error)?);
         let authority = Authority::generate(job).map_err(Error::control)?;
-        let state = self.state(proposal, job, era, &authority)?;
+        let state = self.first_state(proposal, job, era, &authority)?;
         let revision = Revision { proposal: proposal.clone(), changes: Vec::new() };
         let mut commits = ledger::committed(&records);
         let step = Step(initial.as_ref().or(commits.last()).map_or(0, |commit| commit.step));
@@ -113,11 +112,11 @@ impl Founder<'_> {
         for (seq, record) in (first..).zip(reform.iter().chain([&genesis])) {
             match folder.append_with_note(seq, record, &settings) {
                 Err(FolderError::Taken { .. }) => return Ok(None),
-                appended => appended.map_err(failed)?,
+                appended => appended.map_err(folder_error)?,
             }
         }
         commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
-        self.admit(state, commits, &authority).map(Some)
+        self.admit_self(state, commits, &authority).map(Some)
     }
 
     /// Begins the next era of the job `found` in the folder. `None` if another node was faster.
@@ -132,7 +131,7 @@ impl Founder<'_> {
         let Some(job) = job else { return Ok(None) };
         let era = Era(found.era.0 + 1);
         let authority = Authority::generate(job).map_err(Error::control)?;
-        let mut state = self.state(&revision.proposal, job, era, &authority)?;
+        let mut state = self.first_state(&revision.proposal, job, era, &authority)?;
         if let Some(stored) = stored {
             self.inherit_tokens(&mut state, stored);
         }
@@ -153,7 +152,7 @@ impl Founder<'_> {
             checkpoints.into_iter().partition(|commit| found.is_usable(commit));
         for commit in diverged {
             let moved = folder.set_aside(&commit, &format!("diverged-{}", commit.stage));
-            moved.map_err(|error| Error::Checkpoints(error.to_string()))?;
+            moved.map_err(folder_error)?;
         }
         commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
         state.checkpoints = checkpoints::recorded(commits.clone());
@@ -161,7 +160,7 @@ impl Founder<'_> {
         let at = state.founded;
         let shared = history::Shared::read(folder);
         history::inherit(&mut state, stored, (shared, &node_folder), history::LOST_ALL_NODES, at);
-        self.admit(state, commits, &authority).map(Some)
+        self.admit_self(state, commits, &authority).map(Some)
     }
 
     fn ledger_entry(&self, authority: &Authority) -> ledger::Founder {
@@ -172,7 +171,7 @@ impl Founder<'_> {
         }
     }
 
-    fn state(
+    fn first_state(
         &self,
         proposal: &Proposal,
         job: JobId,
@@ -193,7 +192,8 @@ impl Founder<'_> {
         Ok(state)
     }
 
-    /// Keeps the stored job's join tokens and revocations. A new `--token` replaces the first.
+    /// Keeps the stored job's join tokens and revocations. A new `--token` replaces the founding
+    /// one. The `MEMBERS` token lets in the nodes of the previous era.
     fn inherit_tokens(&self, state: &mut JobState, stored: &JobState) {
         let given = state.tokens.remove(FOUNDING).filter(|token| {
             self.options.founds
@@ -208,13 +208,14 @@ impl Founder<'_> {
         }
     }
 
-    fn admit(
+    fn admit_self(
         &self,
         state: JobState,
         commits: Vec<Commit>,
         authority: &Authority,
     ) -> Result<Admission, Error> {
         let mut state = state.going_on(checkpoints::recorded(commits));
+        // The marks say which checkpoints were saved only to shorten a rollback.
         ledger::load_marks(self.folder, &mut state);
         let identity = Identity::found(authority, self.options.node.clone(), self.store);
         let (job, founder) = (state.spec.job, self.store.raft_id());

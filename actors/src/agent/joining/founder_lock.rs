@@ -20,6 +20,7 @@ use crate::agent::{
 /// What a node says while another one holds the lock.
 pub(super) const WAITING: &str = "waiting for another node, which is preparing the job";
 
+/// The holder's heartbeat thread, and a sender whose drop makes it remove the lock file and end.
 pub(super) struct FounderLock(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
 impl FounderLock {
@@ -41,7 +42,8 @@ impl FounderLock {
         while !has_begun()? {
             let name = format!(".founder-{era}-{number}");
             let holder = sidecar::read(folder, &name);
-            // A heartbeat without a lock holder comes from a running job that has lost its ledger.
+            // A heartbeat without a lock holder comes from a running job that has lost its ledger,
+            // unless `--fresh` has ended that job. `changes` waits, so look for a holder again.
             if era == Era(0)
                 && holder.is_none()
                 && pulse::read(folder).is_some()
@@ -95,14 +97,12 @@ impl Drop for FounderLock {
     }
 }
 
-fn folder_error(error: impl std::fmt::Display) -> Error {
+pub(super) fn folder_error(error: impl std::fmt::Display) -> Error {
     Error::Checkpoints(error.to_string())
 }
 
 /// Runs `work` on the folder of a job that has ended, while no other node does.
-///
-/// # Errors
-/// When the folder cannot be read or written.
+/// Fails if the folder cannot be read or written.
 pub async fn exclusively<T>(
     folder: &Folder,
     timeouts: &Timeouts,

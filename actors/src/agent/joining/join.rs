@@ -32,6 +32,7 @@ pub(super) struct Joiner<'a> {
     pub(super) options: &'a Options,
     pub(super) endpoint: &'a Control,
     pub(super) folder: &'a Folder,
+    /// Keeps the latest reason why this node is not admitted yet, to tell the user.
     pub(super) knocking: &'a Knocking,
     pub(super) store: StoreId,
     pub(super) tokens: &'a [JoinToken],
@@ -49,9 +50,10 @@ impl Joiner<'_> {
         let mut requests = JoinSet::new();
         let mut refused_since = None;
         // The folder may be a copy, whose addresses belong to the original's job. A changing
-        // heartbeat proves that it is not. Until then, requests to those addresses are conditional.
+        // heartbeat proves that it is not. Until then, requests there carry `ONLY_IF_STRANDED`.
+        // Heartbeats are `pulse`, from the leader, and `survivors`, from nodes without a quorum.
         let mut is_original = false;
-        let first_pulse = pulse::read(self.folder);
+        let first_heartbeat = pulse::read(self.folder);
         let first_survivors = survivors::read(self.folder);
         let (mut next_round, mut known_pins) = (Duration::ZERO, Vec::new());
         let mut ticks = tokio::time::interval(STAGGER);
@@ -69,8 +71,8 @@ impl Joiner<'_> {
                 if queue.is_empty() && clock::now() >= next_round {
                     is_original = self.folder.is_bucket()
                         || survivors::read(self.folder) != first_survivors
-                        || (!self.only_survivors && pulse::read(self.folder) != first_pulse);
-                    queue = self.round(&listed).await;
+                        || (!self.only_survivors && pulse::read(self.folder) != first_heartbeat);
+                    queue = self.targets(&listed).await;
                     known_pins = ledger::pins(self.folder);
                     next_round = clock::now() + pulse::paced(self.folder, Duration::ZERO);
                 }
@@ -80,10 +82,10 @@ impl Joiner<'_> {
                     let token = self.token(token_index, is_listed, &known_pins);
                     let (endpoint, node) = (self.endpoint.clone(), options.node.clone());
                     let (limit, sent) = (options.timeouts.join, clock::now());
-                    let condition = if is_listed || is_original { &[] } else { ONLY_IF_STRANDED };
+                    let payload = if is_listed || is_original { &[] } else { ONLY_IF_STRANDED };
                     requests.spawn(async move {
                         let answer =
-                            endpoint.join(address, &token, node, store, condition.to_vec(), limit);
+                            endpoint.join(address, &token, node, store, payload.to_vec(), limit);
                         (request, is_listed, sent, answer.await)
                     });
                 }
@@ -100,19 +102,19 @@ impl Joiner<'_> {
                 Err(_) if !is_listed && !is_original => continue,
                 Err(error) => error,
             };
-            let is_absent = matches!(
+            let is_unavailable = matches!(
                 error,
                 JoinError::Unreachable { .. } | JoinError::Busy { .. } | JoinError::Timeout { .. }
             );
             // A refusal may be temporary: this node's previous process still holds its name, or a
             // member that has just started knows no token yet.
             if is_listed
-                && !is_absent
+                && !is_unavailable
                 && clock::now() >= *refused_since.get_or_insert(sent) + options.timeouts.reform
             {
                 return Err(Error::Refused(error.to_string()));
             }
-            if is_listed || !is_absent || listed.is_empty() && !knocking.has_answer() {
+            if is_listed || !is_unavailable || listed.is_empty() && !knocking.has_answer() {
                 knocking.not_yet(error.to_string());
             }
         }
@@ -129,7 +131,7 @@ impl Joiner<'_> {
 
     /// Each pair of an address and a token index, and whether the user listed the address. The
     /// checkpoint folder supplies further addresses, because the listed nodes may have left.
-    async fn round(&self, listed: &[String]) -> VecDeque<((SocketAddr, usize), bool)> {
+    async fn targets(&self, listed: &[String]) -> VecDeque<((SocketAddr, usize), bool)> {
         let mut addresses = Vec::new();
         for name in listed {
             let found = resolve(name).await;

@@ -85,6 +85,7 @@ pub(crate) async fn enter(
             None => return Ok(ControlFlow::Break(Outcome::Left)),
         },
     };
+    // Checkpoints that were verified earlier may be damaged by now, so forget those results.
     checkpoints.forget();
 
     let mut home = Home::open(&node_folder, &options.node)?;

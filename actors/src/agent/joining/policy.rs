@@ -16,10 +16,7 @@ pub trait Policy: Send + Sync {
     /// Whether this node asks for other settings than the job has.
     fn differs(&self, job: &Previous) -> bool;
 
-    /// The settings with which the job continues.
-    ///
-    /// # Errors
-    /// Names the settings that cannot change.
+    /// The settings with which the job continues. The error names those that cannot change.
     fn revise(&self, job: &Previous) -> Result<Revision, String>;
 
     /// Whether a job that has just ended like this restarts without a new command.
@@ -52,9 +49,6 @@ pub trait EntryPolicy: Policy {
     }
 
     /// Refuses a node whose settings are outdated by the time that it enters the job.
-    ///
-    /// # Errors
-    /// Says what is outdated.
     fn check_entry(&self) -> Result<(), String> {
         Ok(())
     }

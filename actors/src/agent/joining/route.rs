@@ -93,7 +93,7 @@ impl Arrival<'_> {
             return Ok(route);
         }
         let same_settings = json(&found.job.config) == json(&stored.spec.config);
-        let resumes = match stored.phase {
+        let keeps_era = match stored.phase {
             Phase::Finished(_) => found.era == stored.era,
             _ if found.era > stored.era && found.has_ended => false,
             // RES-1: if no node outlived the stop, the old group would only complete it and exit,
@@ -103,29 +103,29 @@ impl Arrival<'_> {
             _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
         };
         // Publishing is the leader's task, but a finished job's nodes exit before they elect one.
-        if resumes && matches!(stored.phase, Phase::Finished(_)) {
+        if keeps_era && matches!(stored.phase, Phase::Finished(_)) {
             match storage::publish(self.folder, stored) {
                 Ok(()) => {}
                 Err(WriteError::Other(why)) => self.tell(why),
                 Err(WriteError::Unrecorded(why)) => {
-                    return Ok(Route::Ended(Outcome::Failed(why, false)));
+                    return Ok(Route::Ended(Outcome::Failed(why, /* is_final */ false)));
                 }
             }
         }
-        if resumes && !self.policy.differs(&found.job) {
+        if keeps_era && !self.policy.differs(&found.job) {
             if matches!(stored.phase, Phase::Stopped) && found.has_ended {
                 restart::check_not_purged(self.folder).map_err(Error::Refused)?;
             }
             return Ok(Route::Stored);
         }
-        let home = home::of_era(node_folder, Era(stored.era.0 + 1));
+        let next_folder = home::of_era(node_folder, Era(stored.era.0 + 1));
         // An interrupted start may have left this folder behind.
-        let _ = fs::remove_dir_all(&home);
-        let next = home::open_store(&home)?;
+        let _ = fs::remove_dir_all(&next_folder);
+        let next = home::open_store(&next_folder)?;
         let route = self.join_or_restart(next.id()).await;
         match route {
             Ok(Route::Joined(_) | Route::Founded(_)) => *store = next,
-            _ => drop(fs::remove_dir_all(&home)),
+            _ => drop(fs::remove_dir_all(&next_folder)),
         }
         route
     }
@@ -247,6 +247,8 @@ impl Arrival<'_> {
         }
     }
 
+    /// Begins the next era once the job's heartbeat (`pulse`) has been missing for long enough.
+    /// Starts over whenever another node was faster, or the storage may explain the silence.
     async fn restart_when_idle(&self, store: StoreId) -> Result<Route, Error> {
         let Self { options, folder, .. } = *self;
         let timeouts = &options.timeouts;
@@ -405,6 +407,7 @@ impl Arrival<'_> {
     }
 }
 
+/// Whether the job runs, is stopping, has stopped, or has failed in a way that allows a restart.
 fn is_resumable(job: &JobState) -> bool {
     job.is_going() || job.can_start()
 }

@@ -76,7 +76,7 @@ pub fn add_python(with_gil: WithGil) {
 pub fn record_exception(summary: &str, frames: &str) {
     if let Some(output) = output() {
         let _ = writeln!(&output.memory, "@error {summary}\nCurrent thread\n{frames}");
-        output.publish();
+        output.raise_dump_count();
     }
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn install(memory: OwnedFd) -> io::Result<()> {
         previous(panic);
     }));
     thread::Builder::new().name("stacks".into()).spawn(|| output.serve())?;
-    output.publish();
+    output.raise_dump_count();
     Ok(())
 }
 
@@ -136,7 +136,7 @@ impl Output {
                     write_python(request);
                     self.trace_threads(request);
                     self.write_maps();
-                    self.publish();
+                    self.raise_dump_count();
                 }
             }
         }
@@ -187,7 +187,7 @@ impl Output {
         }
     }
 
-    fn publish(&self) {
+    fn raise_dump_count(&self) {
         self.page.dumps().fetch_add(1, SeqCst);
     }
 }
@@ -197,12 +197,13 @@ impl Output {
 fn write_python(request: u32) {
     let Some(&(dump, with_gil)) = PYTHON.get() else { return };
     let (claimed, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let shared = (Arc::clone(&claimed), Arc::clone(&written));
+    let thread_claimed = Arc::clone(&claimed);
+    let thread_written = Arc::clone(&written);
     let _ = thread::Builder::new().name("stacks".into()).spawn(move || {
         with_gil(&|| {
-            if !shared.0.swap(true, SeqCst) {
+            if !thread_claimed.swap(true, SeqCst) {
                 dump(TRACE as c_int);
-                shared.1.store(true, SeqCst);
+                thread_written.store(true, SeqCst);
             }
         });
     });
@@ -225,7 +226,7 @@ fn dump_error(error: std::fmt::Arguments) {
     output.write_thread();
     output.write_maps();
     PYTHON.get().into_iter().for_each(|(dump, _)| dump(TRACE as c_int));
-    output.publish();
+    output.raise_dump_count();
 }
 
 extern "C" fn on_trace(_: c_int) {
@@ -244,6 +245,7 @@ extern "C" fn on_crash(number: c_int, info: *mut libc::siginfo_t, context: *mut 
     static FIRST: AtomicU64 = AtomicU64::new(0);
     let (thread, signal) = (thread_id() as u64, Signal::try_from(number).unwrap_or(FATAL[0]));
     if let Err(first) = FIRST.compare_exchange(0, thread << 8 | number as u64, SeqCst, SeqCst) {
+        // A second thread waits for the dump. A fault in the dump, or its alarm, ends it.
         if first >> 8 != thread && signal != Signal::SIGALRM {
             loop {
                 nix::unistd::pause();

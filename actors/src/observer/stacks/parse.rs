@@ -100,6 +100,7 @@ impl<'a> Mapping<'a> {
         let first = offset(*wanted.first()?.0);
         let data = ReadCache::new(File::open(self.path).ok()?);
         let elf = object::File::parse(&data).ok()?;
+        // Adding `shift` turns a file offset into an address as the ELF symbol table has it.
         let shift = elf.segments().find_map(|segment| {
             let (start, size) = segment.file_range();
             (first.wrapping_sub(start) < size).then(|| segment.address().wrapping_sub(start))

@@ -2,7 +2,8 @@
 //!
 //! NCCL does not say which peer a collective waited for. So the generation after such a failure
 //! first *probes*: pairs of nodes exchange data. If that finds a culprit, the generation ends for
-//! the leader to leave the node out. Probes between steps only measure the bandwidth.
+//! the leader to leave the node out. Probes between steps only measure the bandwidth. A *link* is a
+//! pair of nodes, and `(node, node)` stands for that node itself or the links between its GPUs.
 
 mod pace;
 mod probe;
@@ -99,6 +100,7 @@ impl Links {
         let settings = JobSettings::parse(&start.config);
         let peer_timeout = MIN_PEER_TIMEOUT.max(step_timeout * 10);
         let mode = match start.spec.total_steps {
+            // This value marks a script under `elastic torchrun`, which runs its own loop.
             SELF_MANAGED => Mode::Off,
             _ => settings.probe_links,
         };
@@ -156,7 +158,8 @@ impl Links {
         Some(Diagnosis { generation: self.plan.as_ref()?.generation, why, broken: Vec::new() })
     }
 
-    /// Probes if there is a reason to, and fails on all ranks if that finds a culprit.
+    /// Probes the links that were broken before, and every node after an unexplained failure or
+    /// with `Mode::Always`. Fails on all ranks if that finds a culprit.
     pub(super) fn before_backend(&mut self, cx: &mut Context) -> Result<(), Error> {
         let Some(plan) = self.plan.clone() else { return Ok(()) };
         let on_gpus = cx.trainer.topology() == Topology::Sparse;
@@ -167,7 +170,7 @@ impl Links {
         let unexplained = *cx.driver.to_probe() == Some((plan.era, plan.generation));
         let own = self.hints(&nodes, cx.mesh.rank(), unexplained);
         let hints = gather(cx.mesh, &own, Instant::now() + self.peer_timeout)?;
-        let (count, first) = (nodes.names.len(), plan.generation.0 as usize);
+        let count = nodes.names.len();
         let error_of = |node: usize| {
             let errors = nodes.ranks[node].iter().filter_map(|rank| hints[*rank].error.as_ref());
             Some((node, errors.max_by_key(|(_, repeated)| *repeated)?))
@@ -181,11 +184,12 @@ impl Links {
         let suspects = hints.iter().flat_map(|hints| hints.suspects.iter().copied());
         let suspects = BTreeSet::from_iter(suspects.filter(|(a, b)| a <= b && *b < count));
         let thorough = self.mode == Mode::Always || hints.iter().any(|hints| hints.missed);
-        let surveys = unexplained || self.mode == Mode::Always;
+        let tests_all_nodes = unexplained || self.mode == Mode::Always;
         let mut rounds = rounds_for(suspects);
-        if surveys {
+        if tests_all_nodes {
             let max_rounds = if thorough { THOROUGH_ROUNDS } else { ROUNDS };
-            rounds.extend(tournament(count, first, max_rounds));
+            let first_round = plan.generation.0 as usize;
+            rounds.extend(tournament(count, first_round, max_rounds));
             rounds.extend((thorough && on_gpus).then(|| (0..count).map(|at| (at, at)).collect()));
         }
         if rounds.is_empty() {
@@ -200,7 +204,7 @@ impl Links {
         self.suspects.retain(|link| !is_tested(link));
         // If no link works, the cause is the network or the probe, and no node is to blame.
         let works = |((a, b), result): (&Pair, &Result<_, _>)| a != b && result.is_ok();
-        let all_fail = surveys && count != 2 && !survey.links.iter().any(works);
+        let all_fail = tests_all_nodes && count != 2 && !survey.links.iter().any(works);
         let Some(why) = probe.failures().filter(|_| !all_fail && count > 1) else {
             self.missed = unexplained;
             return Ok(());
@@ -254,9 +258,9 @@ impl Links {
             let (rounds, min_nodes) =
                 if compares { (ROUNDS, 3) } else { (1 + nodes.names.len() % 2, 2) };
             if nodes.names.len() >= min_nodes {
-                let first = cx.trainer.position().unwrap_or_default().0 as usize;
-                let rounds = tournament(nodes.names.len(), first, rounds);
-                probed = self.probe(cx, &nodes, &rounds, true).map(drop);
+                let first_round = cx.trainer.position().unwrap_or_default().0 as usize;
+                let rounds = tournament(nodes.names.len(), first_round, rounds);
+                probed = self.probe(cx, &nodes, &rounds, /* reports_rates */ true).map(drop);
             }
             self.uploads.end_wait();
             if compares {

@@ -115,7 +115,8 @@ impl Prober<'_> {
                 all?
             }
             None => {
-                let rate = own.map(|[a, b]| self.between_hosts(a + b - rank)).transpose()?;
+                let peer = own.map(|[a, b]| if a == rank { b } else { a });
+                let rate = peer.map(|peer| self.between_hosts(peer)).transpose()?;
                 gather(self.mesh, &rate.map(Ok), Instant::now() + self.peer_timeout)?
             }
         };
@@ -151,12 +152,13 @@ impl Prober<'_> {
             Error::Deadline { .. } => "timed out".into(),
             error => shortened(&error),
         };
+        // Only the first rank offers an ID. Without an offer, a GPU is unpaired or short of memory.
         let offer = own.and_then(|[first, _]| {
             let id = |pair: &GpuPair| if rank == first { pair.id() } else { Ok(Vec::new()) };
             let created = GpuPair::new(gpu).transpose()?;
             Some(created.and_then(|pair| id(communicator.insert(pair))).map_err(describe))
         });
-        check_context(offer.as_ref())?;
+        check_cuda_context(offer.as_ref())?;
         let offers = gather(self.mesh, &offer, Instant::now() + self.peer_timeout)?;
         let measured = own.and_then(|[first, second]| {
             Some(match (offers[first].as_ref()?, offers[second].as_ref()?) {
@@ -168,7 +170,7 @@ impl Prober<'_> {
                 _ => Err(offer.clone()?.err()?),
             })
         });
-        check_context(measured.as_ref())?;
+        check_cuda_context(measured.as_ref())?;
         gather(self.mesh, &measured, Instant::now() + self.peer_timeout)
     }
 
@@ -188,9 +190,10 @@ impl Prober<'_> {
                 fastest = fastest.min(exchange(&sent, &mut received)?);
             }
             rate = bytes as f64 / fastest.as_secs_f64();
-            let (own, mut other) = ([u8::from(fastest >= LONG_ENOUGH)], [0]);
-            exchange(&own, &mut other)?;
-            if own.max(other) == [1] {
+            let is_done = [u8::from(fastest >= LONG_ENOUGH)];
+            let mut peer_is_done = [0];
+            exchange(&is_done, &mut peer_is_done)?;
+            if is_done.max(peer_is_done) == [1] {
                 break;
             }
         }
@@ -199,7 +202,7 @@ impl Prober<'_> {
 }
 
 /// Ends the probe if this rank's error comes from a dead CUDA context, which is no fault of a link.
-fn check_context<T>(result: Option<&Result<T, String>>) -> Result<(), Error> {
+fn check_cuda_context<T>(result: Option<&Result<T, String>>) -> Result<(), Error> {
     if let Some(Err(_)) = result
         && let Some(fault) = GpuFault::find()
     {

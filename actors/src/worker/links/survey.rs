@@ -8,7 +8,7 @@ pub(super) type Pair = (usize, usize);
 /// A link is slow below this fraction of a typical node's fastest link.
 const SLOW_FRACTION: f64 = 0.25;
 
-const EXTRA_ROUNDS: usize = 4;
+const MAX_RETEST_ROUNDS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Rate {
@@ -27,6 +27,7 @@ pub(super) struct Survey {
 /// Up to `count` rounds of a round-robin tournament, from round `first` on. A node has at most one
 /// partner in a round, and all rounds together have each pair once.
 pub(super) fn tournament(nodes: usize, first: usize, count: usize) -> Vec<Vec<Pair>> {
+    // The circle method: node `rounds` is the hub, and is a dummy if the number of nodes is odd.
     let rounds = nodes.next_multiple_of(2).saturating_sub(1);
     let round = |round: usize| {
         let mirrored = |by| ((round + by) % rounds, (round + rounds - by) % rounds);
@@ -38,7 +39,7 @@ pub(super) fn tournament(nodes: usize, first: usize, count: usize) -> Vec<Vec<Pa
 
 /// Packs links into rounds in which each node has one partner at most. Drops links that do not fit.
 pub(super) fn rounds_for(links: impl IntoIterator<Item = Pair>) -> Vec<Vec<Pair>> {
-    let mut rounds = vec![(BTreeSet::new(), Vec::new()); EXTRA_ROUNDS];
+    let mut rounds = vec![(BTreeSet::new(), Vec::new()); MAX_RETEST_ROUNDS];
     for (a, b) in links {
         if let Some((busy, round)) =
             rounds.iter_mut().find(|(busy, _)| !busy.contains(&a) && !busy.contains(&b))

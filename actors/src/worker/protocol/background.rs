@@ -37,9 +37,9 @@ impl Background {
         self.enabled && (plan.stop, plan.purpose) == (Stop::AtStepBoundary, Purpose::Train)
     }
 
-    pub(super) fn on_end(&mut self, of: (Era, Generation), succeeded: bool, now: Duration) {
+    pub(super) fn on_end(&mut self, attempt_id: (Era, Generation), succeeded: bool, now: Duration) {
         if let Some(attempt) = &mut self.attempt
-            && (attempt.plan.era, attempt.plan.generation) == of
+            && (attempt.plan.era, attempt.plan.generation) == attempt_id
         {
             attempt.succeeded = Some(succeeded);
             attempt.took = now.saturating_sub(attempt.began);
@@ -124,11 +124,11 @@ impl Protocol {
         }
     }
 
-    pub(super) fn on_backend_agreed(&mut self, all: bool) {
+    pub(super) fn on_backend_agreed(&mut self, all_succeeded: bool) {
         if self.is_over() {
             return self.leave();
         }
-        match self.background.attempt.take_if(|_| all) {
+        match self.background.attempt.take_if(|_| all_succeeded) {
             Some(Attempt { took, .. }) => self.report(FromWorker::ConnectedInBackground(took)),
             None => self.cancel_background(),
         }

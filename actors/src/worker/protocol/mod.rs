@@ -115,7 +115,7 @@ pub struct Protocol {
     settings: Option<Settings>,
     state: State,
     member: Option<Membership>,
-    /// The newest plan and this worker's rank in it, until it is answered.
+    /// The newest plan and this worker's rank in it, until the worker has stopped for it.
     unanswered: Option<(Box<Plan>, Option<u32>)>,
     lease_until: Duration,
     held: Held,
@@ -487,6 +487,7 @@ impl Protocol {
         });
     }
 
+    /// The report for the agent's watchdog, which takes any change of `counter` as progress.
     fn activity(&self, sample: Sample) -> Activity {
         let phase = match &self.state {
             State::Starting => Phase::Starting,

@@ -18,7 +18,7 @@ use crate::{clock::micros, worker::Applied};
 pub enum Operation {
     /// Asks which step and shard the trainer holds. Yields [`Output::Holding`].
     Inspect,
-    /// Connects the generation's host mesh.
+    /// Connects the generation's *host mesh*: the ranks' connections for data in host memory.
     Connect { plan: Arc<Plan>, rank: u32, timeout: Duration },
     /// Applies the verdict that an earlier generation has reached. Yields [`Output::Applied`].
     CatchUp(Vec<u8>),
@@ -26,7 +26,7 @@ pub enum Operation {
     Enter { plan: Arc<Plan>, rank: u32, discard: bool },
     /// Whether the flag is set on all ranks. Yields [`Output::Agreed`].
     Agree(bool),
-    /// Starts the communicator for tensors.
+    /// Starts the *backend*: the communicator for tensors, such as NCCL's.
     StartBackend,
     /// Initializes, loads or transfers the state. Yields [`Output::Restored`].
     Restore(Arc<Restore>),

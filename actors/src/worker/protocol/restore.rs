@@ -88,6 +88,7 @@ impl Protocol {
                 }
                 return self.begin();
             }
+            // Every shard is in place, so nothing is transferred.
             Purpose::SaveAndStop if all => return self.on_restored(Some(self.held.step), false),
             Purpose::SaveAndStop => {}
             Purpose::Train => member.revalidates = all,
@@ -140,6 +141,7 @@ impl Protocol {
         }
         let ranks = member.plan.members.len() as u32;
         let new_is_faster = match self.replaceable_save() {
+            // Whether the unwritten part of 1/`save.ranks` of the state exceeds 1/`ranks` of it.
             Some(save) => self.unwritten_percent * ranks > 100 * save.ranks,
             None => self.upload.is_none() || !widens,
         };

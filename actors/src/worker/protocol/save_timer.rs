@@ -108,15 +108,15 @@ impl SaveTimer {
     /// for no recovery checkpoint shortly before the next scheduled save, which is `steps` away.
     pub(super) fn vote(&self, writing: bool, steps: u64, now: Duration) -> u64 {
         let age = self.own_age(now);
-        let failed = self.retry.filter(|retry| now >= retry.due);
-        let failed = failed.map(|_| self.latest.as_ref().map_or(Kind::Regular, |save| save.1));
+        let retry = self.retry.filter(|retry| now >= retry.due);
+        let failed = retry.map(|_| self.latest.as_ref().map_or(Kind::Regular, |save| save.1));
         let by_user = self.interval.filter(|interval| age >= *interval).map(|_| Kind::Regular);
         let timed = self.recovery_interval().filter(|time| age >= *time).map(|_| Kind::Recovery);
-        let time_left = self.step_time.saturating_mul(steps.try_into().unwrap_or(u32::MAX));
+        let to_next_save = self.step_time.saturating_mul(steps.try_into().unwrap_or(u32::MAX));
         match self.outstanding.max(failed).max(by_user).max(timed) {
             _ if writing => WRITING,
             Some(Kind::Regular) => REGULAR,
-            Some(Kind::Recovery) if Some(time_left) >= self.recovery_interval() => RECOVERY,
+            Some(Kind::Recovery) if Some(to_next_save) >= self.recovery_interval() => RECOVERY,
             _ => crate::clock::micros(age),
         }
     }
@@ -142,22 +142,23 @@ impl SaveTimer {
         };
         // The vote itself takes time, so a rank's own count may be ahead of the result.
         let age = Duration::from_micros(max_age);
-        if max_age < RECOVERY && (self.last.is_none() || age > self.own_age(now)) {
+        let is_sentinel = max_age >= RECOVERY;
+        if !is_sentinel && (self.last.is_none() || age > self.own_age(now)) {
             self.last = Some((age, now));
         }
     }
 
     /// The kind of save for the step just voted on. `scheduled` is set if one is due by step count.
-    pub(super) fn saves(&mut self, scheduled: bool, step_time: Duration) -> Option<Kind> {
+    pub(super) fn due_save(&mut self, scheduled: bool, step_time: Duration) -> Option<Kind> {
         self.step_time = step_time;
-        if scheduled && self.postpones() {
+        if scheduled && self.try_postpone() {
             return None;
         }
         self.due.max(scheduled.then_some(Kind::Regular))
     }
 
-    /// Whether a save that is due at the step of the latest vote is left to a later one.
-    pub(super) fn postpones(&mut self) -> bool {
+    /// Leaves a due save to a later step if a rank still uploads. Returns whether it did.
+    pub(super) fn try_postpone(&mut self) -> bool {
         let postpones = self.may_postpone && self.writing;
         if postpones {
             tracing::warn!("a checkpoint is postponed: the previous one is still being uploaded");

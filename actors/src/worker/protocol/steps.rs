@@ -92,7 +92,7 @@ impl Protocol {
         let scheduled = (settings.checkpoint_first && step == Step(1))
             || (interval > 0 && self.held.step.0.is_multiple_of(interval));
         let step_time = Duration::from_micros(time.total);
-        match self.save_timer.saves(scheduled, step_time) {
+        match self.save_timer.due_save(scheduled, step_time) {
             _ if step == self.spec.total_steps => self.save(Kind::Regular),
             Some(kind) => self.save(kind),
             None => self.after_save(),
@@ -164,6 +164,7 @@ impl Protocol {
         if self.save_kind == Kind::Recovery {
             self.report(FromWorker::RecoverySave(save.generation, save.step));
         }
+        // The agent's answers name the newest checkpoint, and so update `self.committed`.
         self.report(FromWorker::AskOutlook);
         self.run(Operation::Snapshot { save, waited: self.now.saturating_sub(waiting_since) });
     }
@@ -188,19 +189,19 @@ impl Protocol {
         self.writing = false;
         let was_cancelled = self.upload.take().is_none();
         let FromWorker::SaveFailed(failed) = &report else {
-            self.save_timer.on_written(false, self.now);
+            self.save_timer.on_written(/* failed */ false, self.now);
             return self.report(report);
         };
         if was_cancelled {
             return;
         }
-        self.save_timer.on_written(true, self.now);
+        self.save_timer.on_written(/* failed */ true, self.now);
         // The write's result may arrive before the snapshot's.
-        let waits =
+        let awaits_write =
             matches!(self.state, State::Flushing | State::Running(Operation::Snapshot { .. }));
         let (is_last, max_pause) = (self.is_last_save(), self.max_retry_pause());
         let member = self.member.as_mut().filter(|member| !member.saved_before_stop);
-        if let Some(member) = member.filter(|_| waits && is_last) {
+        if let Some(member) = member.filter(|_| awaits_write && is_last) {
             let retry = *member.retry.insert(Retry::after(member.retry, self.now, max_pause));
             if self.now.saturating_sub(retry.since) < self.job.storage_timeout {
                 self.interrupted = true;
@@ -243,7 +244,7 @@ impl Protocol {
     pub(super) fn after_validation(&mut self) {
         let Some(member) = &mut self.member else { return };
         let is_wanted = member.wanted.take() > member.saved;
-        match is_wanted && !(member.has_stepped && self.save_timer.postpones()) {
+        match is_wanted && !(member.has_stepped && self.save_timer.try_postpone()) {
             true => self.save(Kind::Regular),
             false => self.next_step(),
         }

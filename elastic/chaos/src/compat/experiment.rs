@@ -40,18 +40,13 @@ pub struct Outcome {
 impl Experiment {
     /// Runs the job in `run` and `reference` below `folder`, which must be absolute and have
     /// neither. Also writes `scenario.toml` there. No process is left behind.
-    ///
-    /// # Errors
-    /// If there is no verdict.
+    /// Fails if there is no verdict.
     pub fn run(&self, scenario: &Scenario, folder: &Path) -> Result<Outcome, Error> {
         self.run_ext(&scenario.into(), folder, None)
     }
 
     /// [`Self::run`] for a scenario with any faults. With the URL of an unused prefix as `bucket`,
-    /// the checkpoints go to `run` and `reference` below it.
-    ///
-    /// # Errors
-    /// If there is no verdict.
+    /// the checkpoints go to `run` and `reference` below it. Fails if there is no verdict.
     pub fn run_ext(
         &self,
         scenario: &ScenarioExt,
@@ -155,9 +150,7 @@ impl fmt::Display for Injected {
 }
 
 /// Removes ever smaller groups of faults for as long as the scenario `fails`.
-///
-/// # Errors
-/// The first error of `fails`.
+/// Stops at the first error of `fails`.
 pub fn shrink<E>(
     scenario: Scenario,
     mut fails: impl FnMut(&Scenario) -> Result<bool, E>,
@@ -165,10 +158,7 @@ pub fn shrink<E>(
     Ok(shrink_ext((&scenario).into(), |smaller| fails(&smaller.base()))?.base())
 }
 
-/// [`shrink`] for a scenario with any faults.
-///
-/// # Errors
-/// The first error of `fails`.
+/// [`shrink`] for a scenario with any faults. Stops at the first error of `fails`.
 pub fn shrink_ext<E>(
     scenario: ScenarioExt,
     mut fails: impl FnMut(&ScenarioExt) -> Result<bool, E>,

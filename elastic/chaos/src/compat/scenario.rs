@@ -115,9 +115,7 @@ pub enum Phase {
 
 impl Scenario {
     /// Reads a scenario, as [`ScenarioExt::read`] does. `nodes` replaces its number of nodes.
-    ///
-    /// # Errors
-    /// Names the line and the cause, or a fault that needs [`ScenarioExt`].
+    /// The error names the line and the cause, or a fault that needs [`ScenarioExt`].
     pub fn read(path: &Path, nodes: Option<usize>) -> Result<Self, String> {
         let scenario = ScenarioExt::read(path, nodes)?;
         match scenario.faults.iter().position(|fault| !fault.to_live().has_released_form()) {
@@ -141,10 +139,7 @@ impl Scenario {
         ScenarioExt::from(self).capacity()
     }
 
-    /// Writes the file that [`Self::read`] takes.
-    ///
-    /// # Errors
-    /// Names the file.
+    /// Writes the file that [`Self::read`] takes. The error names the file.
     pub fn write(&self, path: &Path) -> Result<(), String> {
         ScenarioExt::from(self).write(path)
     }

@@ -110,9 +110,7 @@ pub enum PhaseExt {
 impl ScenarioExt {
     /// Reads a scenario. `nodes` replaces its number of nodes. A `stop`, which `elastic chaos` adds
     /// to the faults of a script, becomes [`Kind::KillAll`]: that also restarts every node.
-    ///
-    /// # Errors
-    /// Names the line and the cause, or a kind that [`KindExt`] lacks.
+    /// The error names the line and the cause, or a kind that [`KindExt`] lacks.
     pub fn read(path: &Path, nodes: Option<usize>) -> Result<Self, String> {
         let mut scenario = live::Scenario::read(path, nodes)?;
         for fault in &mut scenario.faults {
@@ -144,10 +142,7 @@ impl ScenarioExt {
         self.to_live().capacity()
     }
 
-    /// Writes the file that [`Self::read`] takes.
-    ///
-    /// # Errors
-    /// Names the file.
+    /// Writes the file that [`Self::read`] takes. The error names the file.
     pub fn write(&self, path: &Path) -> Result<(), String> {
         self.to_live().write(path)
     }

@@ -36,13 +36,10 @@ pub(super) async fn run(text: &str, node: &NodeId, limit: Duration) -> Result<()
         Ok(None) => Problem::Unchecked(reason(format!("timed out after {limit:?}"))),
         Err(error) => {
             let reason = reason(format!("cannot be run: {error}"));
-            let is_misconfigured =
-                matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
-                    || error.raw_os_error() == Some(libc::ENOEXEC);
-            if is_misconfigured {
-                Problem::Misconfigured(reason)
-            } else {
-                Problem::Unchecked(reason)
+            match error.kind() {
+                ErrorKind::NotFound | ErrorKind::PermissionDenied => Problem::Misconfigured(reason),
+                _ if error.raw_os_error() == Some(libc::ENOEXEC) => Problem::Misconfigured(reason),
+                _ => Problem::Unchecked(reason),
             }
         }
     })

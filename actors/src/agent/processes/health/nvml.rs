@@ -115,9 +115,8 @@ impl Gpus {
     pub(super) fn check(&mut self) -> Result<(), Problem> {
         let next = self.next_xid();
         self.xid = self.xid.take().or(next);
-        let xid = self.xid.clone();
         let found: Vec<_> = self.gpus.iter_mut().filter_map(|gpu| gpu.check(&self.nvml)).collect();
-        let worst = xid.into_iter().chain(found).min_by_key(|problem| match problem {
+        let worst = self.xid.clone().into_iter().chain(found).min_by_key(|problem| match problem {
             Problem::GpuFault(_) => 0,
             Problem::Unhealthy(_) => 1,
             Problem::Unchecked(_) | Problem::Misconfigured(_) => 2,
@@ -177,7 +176,8 @@ impl Gpu {
         let is_known = status == Some(SUCCESS) && field.nvml_return == SUCCESS;
         let returned = |code| [ecc, status, Some(field.nvml_return)].contains(&Some(code));
         let gpu = |what: &str| format!("GPU {} {what}", self.bus_id);
-        Some(Problem::Unhealthy(match if is_known { field.value[0] } else { 0 } {
+        let recovery_action = if is_known { field.value[0] } else { 0 };
+        Some(Problem::Unhealthy(match recovery_action {
             _ if returned(ERROR_GPU_IS_LOST) => gpu("is lost"),
             _ if returned(ERROR_RESET_REQUIRED) => gpu("needs a reset"),
             1 | 4 | 6 => gpu("needs a reset"),

@@ -90,13 +90,13 @@ pub(super) fn spawn(
 }
 
 fn request_dump(lifeline: &Lifeline, request: u32) {
-    let (before, deadline) = (lifeline.dumps(), clock::now() + DEADLINE);
+    let (dump_count, deadline) = (lifeline.dumps(), clock::now() + DEADLINE);
     lifeline.request(request);
     // A worker that can answer raises the count at its start, so do not wait if the count is 0.
-    while before > 0 && lifeline.dumps() == before && clock::now() < deadline {
+    while dump_count > 0 && lifeline.dumps() == dump_count && clock::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }
-    lifeline.request(0);
+    lifeline.request(0); // Withdraws the request.
 }
 
 /// Each thread's name, state and wait channel from `/proc`, even if the thread cannot run.
