@@ -64,11 +64,10 @@ struct Line {
 }
 
 impl Line {
-    fn new(check: &str, required: bool, finding: Finding) -> Self {
+    fn new(check: &str, on_error: Mark, finding: Finding) -> Self {
         match finding {
             Ok(text) => Self { mark: Mark::Ok, check: check.into(), text },
-            Err(error) if required => Self::fail(check, describe(error)),
-            Err(error) => Self::note(check, describe(error)),
+            Err(error) => Self { mark: on_error, check: check.into(), text: describe(error) },
         }
     }
 
@@ -107,7 +106,7 @@ fn exit(lines: &[Line]) -> Exit {
 fn check_machine(config: &Config, is_script: bool, listen: Option<SocketAddr>) -> Vec<Line> {
     let mut lines = Vec::new();
     let mut report = |name: &str, required: bool, finding: Finding| {
-        let line = Line::new(name, required, finding);
+        let line = Line::new(name, if required { Mark::Fail } else { Mark::Note }, finding);
         line.print();
         lines.push(line);
     };

@@ -145,7 +145,7 @@ fn run_as(
     model: &str,
     translate: Translate,
 ) -> Status {
-    let mut rest = vec!["elastic".into(), "run".into()];
+    let mut run_line = vec!["elastic".into(), "run".into()];
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
         let (flag, inline) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
@@ -155,12 +155,12 @@ fn run_as(
             let value =
                 value.or_else(|| arguments.next_if(|it| it.to_lowercase().parse::<bool>().is_ok()));
             let enabled = value.as_deref().unwrap_or("true").to_lowercase();
-            rest.push(format!("--profiling.enable_profiling={enabled}").into());
+            run_line.push(format!("--profiling.enable_profiling={enabled}").into());
             continue;
         }
         let is_common = NAMES.contains(&&*name) || PREFIXES.iter().any(|it| name.starts_with(it));
         if !is_common && !is_extra_flag(&name) {
-            rest.push(argument.into());
+            run_line.push(argument.into());
             continue;
         }
         let value = inline.strip_prefix('=').map(str::to_owned);
@@ -170,7 +170,7 @@ fn run_as(
         }
     }
     let command = if model == "model_name" { "pretrain" } else { "finetune" };
-    let (mut cli, added) = match parse_as(rest, &|flag| Some(unknown_flag(command, flag))) {
+    let (mut cli, added) = match parse_as(run_line, &|flag| Some(unknown_flag(command, flag))) {
         Ok(parsed) => parsed,
         Err(exit) => return exit,
     };
@@ -184,7 +184,8 @@ fn run_as(
             let exit = if hub::was_unavailable() { Exit::Left } else { Exit::Usage };
             return fail(exit, &describe(error)).into();
         }
-        // Other machines need the folder that --resume has named, but may not have it yet.
+        // The join line is the command that the job prints for other machines. They need the
+        // folder that --resume has named, but may not have it yet.
         let folder = run.overrides.iter().find_map(|it| it.strip_prefix("--job.dump_folder="));
         let typed = typed.iter().filter_map(|(flag, value)| match flag.as_str() {
             "resume" => folder.map(|folder| format!("--out_dir={folder}")),
@@ -236,16 +237,17 @@ fn unknown_flag(command: &str, flag: &str) -> String {
     format!("`elastic {command}` has no flag {flag}: {}", flag_advice(flag, finetunes, &others))
 }
 
+/// Adds the translated `flags` to `run`, and makes it standalone if nothing suggests other nodes.
 fn add_keys(run: &mut RunArgs, flags: &[(String, String)], translate: Translate) -> Result<()> {
     let (keys, notes) = translate(flags, &run.keys())?;
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     // Check before the translated keys are added, so that LitGPT's `num_nodes: 1` does not count.
     let has_min_nodes = run.keys().iter().any(|key| key.starts_with("--elastic.min_nodes"));
     run.overrides.extend(keys);
-    let counts_nodes = |key: &String| {
+    let sets_several_nodes = |key: &String| {
         key.starts_with("--elastic.m") && key.contains("_nodes") && !key.ends_with("=1")
     };
-    let has_peers = run.keys().iter().any(counts_nodes)
+    let has_peers = run.keys().iter().any(sets_several_nodes)
         || !run.join.is_empty()
         || run.host_discovery_script.is_some()
         || run.listen.is_some()

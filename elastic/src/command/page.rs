@@ -80,7 +80,7 @@ pub(super) fn write(dump: &Path, out: &Path, chaos: Option<serde_json::Value>) -
 }
 
 fn save(view: &report::View<'_>, out: &Path) -> Result<()> {
-    std::fs::write(out, report::html(view, false))
+    std::fs::write(out, report::html(view, /* live */ false))
         .with_context(|| format!("cannot write {}", out.display()))?;
     print_line(&format!("report: {}", out.display()));
     Ok(())
@@ -156,7 +156,7 @@ struct Polled {
     began: Instant,
     /// When a node last answered or wrote a heartbeat.
     last_heard: Option<Instant>,
-    storage: Option<String>,
+    storage_warning: Option<String>,
     doing: Option<String>,
     live: Option<Overview>,
     /// The latest record, and whether the checkpoint folder showed a sign of life with it.
@@ -170,7 +170,7 @@ impl Polled {
         Self {
             began: Instant::now(),
             last_heard: None,
-            storage: None,
+            storage_warning: None,
             doing: None,
             live: None,
             record: None,
@@ -221,7 +221,7 @@ fn follow_nodes(dump: &Path, sender: watch::Sender<Polled>) -> io::Result<()> {
             status_sender.send_modify(|polled| {
                 polled.last_heard = polled.last_heard.max(status.is_some().then(Instant::now));
                 polled.live = status.as_ref().map(|status| Overview::of(&status.job));
-                polled.storage = status.as_deref().and_then(storage_warning);
+                polled.storage_warning = status.as_deref().and_then(storage_warning);
             });
             std::thread::sleep(POLL);
         }
@@ -232,7 +232,8 @@ fn follow_nodes(dump: &Path, sender: watch::Sender<Polled>) -> io::Result<()> {
         while !sender.is_closed() {
             std::thread::sleep(POLL);
             if let Some(new) = heartbeat::read(&folder).filter(|new| last.as_ref() != Some(new)) {
-                let doing = Some(last.insert(new).1.clone()).filter(|line| !line.is_empty());
+                let (_timestamp, doing) = last.insert(new);
+                let doing = Some(doing.clone()).filter(|line| !line.is_empty());
                 changed = Instant::now();
                 sender.send_modify(|it| (it.last_heard, it.doing) = (Some(changed), doing));
             } else if changed.elapsed() > MAX_SILENCE {
@@ -276,10 +277,10 @@ fn respond(journal: &mut Journal, polled: Polled, request: &Request<Incoming>) -
         journal.set_record(record);
     }
     let mut view = journal.view();
-    view.storage = polled.storage;
+    view.storage = polled.storage_warning;
     set_liveness(&mut view, (silence > MAX_SILENCE).then_some(silence), polled.doing);
     match path {
-        "/" => http::ok("text/html; charset=utf-8", report::html(&view, true)),
+        "/" => http::ok("text/html; charset=utf-8", report::html(&view, /* live */ true)),
         _ => http::ok("application/json", report::json(&view)),
     }
 }

@@ -63,6 +63,7 @@ pub(super) fn dry_run(
     Ok((resolved.config, lengths))
 }
 
+/// Returns the configured mesh on as many of `ranks` as the batch and the parallelism can use.
 pub(super) fn mesh(config: &Config, ranks: u32) -> Result<Mesh> {
     let parallel = config.parallel();
     parallel.fit(config.sharding(), ranks, config.micro_batches()).with_context(|| {

@@ -166,6 +166,7 @@ impl RemoteArgs {
         if !folder.is_bucket() && !has_heartbeat(&folder).await {
             return Err(Absence::NotRunning);
         }
+        // `pinned` ties the token to this job, because another one may have the addresses by now.
         let client = match self.token(dump) {
             Ok(token) => Client::connect(&addresses, &remote::pinned(token, &folder))
                 .await

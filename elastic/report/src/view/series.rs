@@ -1,4 +1,5 @@
 //! Downsamples a job's steps for the page's charts. Each point summarizes consecutive steps.
+//! A step's `seen` is the time at which it ended, and `micros` is how long it took.
 
 use serde::Serialize;
 

@@ -109,32 +109,33 @@ impl<'a> WallTime<'a> {
             Event::NodeAdmitted { at, .. } | Event::JobStarted { at }
                 if matches!(self.doing, Doing::Starting | Doing::Stopped) =>
             {
-                self.continue_to(at.0);
+                self.spend_current_kind(at.0);
                 self.doing = Doing::Starting;
             }
             Event::Planned { mesh, reason, failure, noticed, generation, at, .. } => {
                 let mut failure = *failure;
+                let starts_era = generation.0 == 1;
                 if let Doing::Training { logged } = self.doing {
                     if !logged {
-                        self.continue_to(noticed.0);
+                        self.spend_current_kind(noticed.0);
                     }
                     // A new era without a recorded end: the quorum was lost.
-                    failure |= generation.0 == 1;
+                    failure |= starts_era;
                     let (start, ranks, step) = (self.end, (self.ranks, 0), self.step);
                     self.incidents.push(Incident { start, ranks, step, ..Incident::default() });
                     self.doing = Doing::Recovering("agree");
                     match failure {
-                        true if generation.0 == 1 || (noticed.0 <= start && noticed < at) => {
+                        true if starts_era || (noticed.0 <= start && noticed < at) => {
                             self.spend("wait_for_nodes", at.0);
                         }
                         true => self.spend("detect", noticed.0),
                         false => self.spend("abort", noticed.0),
                     }
                 }
-                self.continue_to(at.0);
+                self.spend_current_kind(at.0);
                 self.ranks = mesh.len();
                 if let Some(incident) = self.open_incident() {
-                    if generation.0 == 1 {
+                    if starts_era {
                         incident.is_cause_assumed |= incident.causes.is_empty();
                         incident.causes.push(LOST_QUORUM.to_owned());
                     }
@@ -146,7 +147,7 @@ impl<'a> WallTime<'a> {
                 }
             }
             Event::Sealed { restore, tier, at, .. } => {
-                self.continue_to(at.0);
+                self.spend_current_kind(at.0);
                 if let Some(incident) = self.open_incident() {
                     incident.tier = tier;
                     incident.steps_redone = incident.step.saturating_sub(restore.0);
@@ -160,13 +161,13 @@ impl<'a> WallTime<'a> {
                     self.measured.insert(incident.noticed.0, measured);
                 }
                 if !matches!(self.doing, Doing::Training { .. }) {
-                    self.continue_to(at.0.saturating_sub(timing.step_micros));
+                    self.spend_current_kind(at.0.saturating_sub(timing.step_micros));
                     (self.doing, self.step) = (Doing::Training { logged: false }, step.0);
                 }
                 // Only now is it known how much of the restore went into connecting.
-                if let Some(last) = self.incidents.last_mut().filter(|_| incident.is_some()) {
+                if let (Some(last), Some(incident)) = (self.incidents.last_mut(), incident) {
                     // The logs cannot tell a lost quorum from a crash of all nodes.
-                    if let (Some(cause), Some(incident)) = (last.causes.first_mut(), incident)
+                    if let Some(cause) = last.causes.first_mut()
                         && std::mem::take(&mut last.is_cause_assumed)
                     {
                         *cause = without_layout(&incident.cause);
@@ -182,7 +183,7 @@ impl<'a> WallTime<'a> {
             Event::JobStopped { at }
             | Event::JobFinished { at, .. }
             | Event::JobFailed { at, .. } => {
-                self.continue_to(at.0);
+                self.spend_current_kind(at.0);
                 self.doing = Doing::Stopped;
             }
             Event::NodeAdmitted { .. }
@@ -210,9 +211,10 @@ impl<'a> WallTime<'a> {
     }
 
     /// Accounts for the steps of the latest generation. Steps after `kept` were rolled back.
+    /// If a step follows a `saved` one, its time beyond the median counts as a checkpoint stall.
     pub(super) fn steps(&mut self, steps: &[Step], kept: u64, saved: &BTreeSet<u64>) {
         let Some(first) = steps.first() else { return };
-        self.continue_to(first.seen.saturating_sub(first.micros));
+        self.spend_current_kind(first.seen.saturating_sub(first.micros));
         self.doing = Doing::Training { logged: true };
         let mut times: Vec<u64> = steps.iter().map(|step| step.micros).collect();
         let median = *times.select_nth_unstable((steps.len() - 1) / 2).1;
@@ -257,6 +259,7 @@ impl<'a> WallTime<'a> {
                 measured.entry(incident.noticed.0).or_insert(row);
             }
         }
+        // Drop each estimate from the logs that overlaps a measured incident.
         self.incidents.retain(|logged| {
             let latest = measured.range(..=logged.end).next_back();
             latest.is_none_or(|(_, known)| known.end < logged.start)
@@ -272,7 +275,7 @@ impl<'a> WallTime<'a> {
         later
     }
 
-    fn continue_to(&mut self, to: u64) {
+    fn spend_current_kind(&mut self, to: u64) {
         let kind = match self.doing {
             Doing::Starting => "startup",
             Doing::Training { .. } => "productive",

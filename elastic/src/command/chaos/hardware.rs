@@ -7,24 +7,24 @@ use world::unstable::Hardware;
 
 use crate::{cli::ChaosArgs, command::preflight};
 
-/// The keys that every simulation uses, and the keys and sections that `--gbit` adds.
-const USED: [&str; 2] = [
-    "parallelism.sharding elastic.min_nodes elastic.max_nodes elastic.max_failures \
+/// The keys that every simulation uses. The next list may also name whole sections.
+const ALWAYS_USED: &str = "\
+     parallelism.sharding elastic.min_nodes elastic.max_nodes elastic.max_failures \
      elastic.failure_budget_ms elastic.step_timeout_s elastic.peer_copies elastic.max_peer_copies \
      elastic.background_connect checkpoint.interval checkpoint.recovery checkpoint.async_mode \
-     checkpoint.keep_latest_k",
-    "model parallelism activation_checkpoint lora quantize elastic.nproc_per_node \
+     checkpoint.keep_latest_k";
+const USED_WITH_GBIT: &str = "\
+     model parallelism activation_checkpoint lora quantize elastic.nproc_per_node \
      elastic.reduction training.seq_len training.local_batch_size training.global_batch_size \
      training.mixed_precision_param training.mixed_precision_reduce training.enable_cpu_offload \
-     optimizer.name",
-];
+     optimizer.name";
 const DEFAULT_HOST_GB: f64 = 768.0;
 
 /// Names the keys that were set and have no effect.
 pub(super) fn unused(args: &ChaosArgs, resolved: &Resolved) -> Option<String> {
-    let lists = &USED[..1 + usize::from(args.simulation.gbit.is_some())];
+    let lists = [Some(ALWAYS_USED), args.simulation.gbit.and(Some(USED_WITH_GBIT))];
     let is_used = |key: &str| {
-        let mut names = lists.iter().flat_map(|list| list.split(' '));
+        let mut names = lists.iter().flatten().flat_map(|list| list.split(' '));
         names.any(|name| name == key || key.split('.').next() == Some(name))
     };
     let set = resolved.origins.iter().filter(|(_, origin)| !matches!(origin, Origin::Default));

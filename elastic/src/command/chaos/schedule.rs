@@ -41,7 +41,7 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario> {
         config.is_script() && !names_faults && args.count.is_none() && args.duration.is_none();
     if rehearses && nodes.is_none() {
         let nodes = config.elastic.min_nodes as usize + 1;
-        let mut scenario = Scenario::random(nodes, seed, &[], args.every.0, 0);
+        let mut scenario = Scenario::random(nodes, seed, &[], args.every.0, /* count */ 0);
         scenario.faults = rehearsal(config, nodes);
         return Ok(scenario);
     }
@@ -121,10 +121,11 @@ fn asks_for_bucket(args: &ChaosArgs, config: &Config) -> bool {
 
 /// The faults that can affect this job, and that it is meant to survive.
 fn defaults(config: &Config, nodes: usize, in_bucket: bool) -> Vec<Fault> {
-    let checks =
+    let finds_flips =
         config.elastic.sdc_check_interval > 0 && config.elastic.reduction == Reduction::Ordered;
     let ranks = config.elastic.max_nodes.min(nodes as u32) * config.elastic.nproc_per_node;
     let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches());
+    let has_majority = || nodes > 2 && mesh.is_some_and(|mesh| mesh.degree() > 2);
     let groups: [(bool, &[Kind]); 6] = [
         (true, &[Kind::KillWorker, Kind::KillNode, Kind::KillLeader, Kind::KillAll]),
         (true, &[Kind::Preempt, Kind::Pause, Kind::Slow]),
@@ -134,7 +135,7 @@ fn defaults(config: &Config, nodes: usize, in_bucket: bool) -> Vec<Fault> {
             &[Kind::StorageFull, Kind::StorageError, Kind::DamageShard],
         ),
         // It takes a majority to tell which node is wrong.
-        (checks && nodes > 2 && mesh.is_some_and(|mesh| mesh.degree() > 2), &[Kind::FlipGradient]),
+        (finds_flips && has_majority(), &[Kind::FlipGradient]),
         // An added node might find no free GPU.
         (!config.uses_gpus(), &[Kind::AddNode]),
     ];

@@ -167,7 +167,7 @@ impl<'a> Simulation<'a> {
     fn cases(&self) -> Vec<(Tier, u64)> {
         let mut intervals = self.args.simulation.intervals.clone();
         if intervals.is_empty() {
-            intervals.extend([1, 5, 25].map(|part| self.config.checkpoint.interval.div_ceil(part)));
+            intervals.extend([1, 5, 25].map(|by| self.config.checkpoint.interval.div_ceil(by)));
             intervals.dedup();
         }
         let asked = &self.args.simulation.tiers;
@@ -332,7 +332,7 @@ fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Repl
         min_nodes,
         max_nodes,
         micro_batches: Some(times.micro_batches * max_nodes),
-        steps: u64::MAX >> 1,
+        steps: u64::MAX >> 1, // The job must outlast the trace.
         save_every: config.checkpoint.interval,
         keep_latest_k: config.checkpoint.keep_latest_k,
         sharding: config.sharding(),

@@ -63,8 +63,8 @@ pub(super) fn run(args: &AverageArgs, progress: Progress<'_>) -> Result<Report, 
     // The tokenizer and `config.json` let the result be used outside of its job's folder.
     let files = models.last().map(|model| model.portable_assets(args.export_dtype));
     let files = Vec::from_iter(files.unwrap_or_default());
-    let ranks = mean.tensors().iter().map(Tensor::bytes).sum::<u64>().div_ceil(FILE_BYTES);
-    Ok(to_dcp_with(&mean, &args.out, ranks as u32, &files, progress)?)
+    let file_count = mean.tensors().iter().map(Tensor::bytes).sum::<u64>().div_ceil(FILE_BYTES);
+    Ok(to_dcp_with(&mean, &args.out, file_count as u32, &files, progress)?)
 }
 
 fn sources(args: &AverageArgs) -> Result<Vec<PathBuf>, Error> {

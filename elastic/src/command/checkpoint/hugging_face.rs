@@ -1,5 +1,6 @@
 //! `elastic ckpt to-hf`, `to-litgpt` and `from-hf`. Checkpoints have torchtitan's tensor names,
 //! which `Names` maps to Hugging Face's. `Assets` are `config.json` and the tokenizer's files.
+//! `HfModel` holds the user's flags about the model, and `about(path)` adds a path to an error.
 
 use std::path::{Path, PathBuf};
 
@@ -23,13 +24,16 @@ use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
 use super::{
     Error, Selected,
     convert::{chosen, dtype, opened},
-    is_model, newest, whole,
+    is_model, newest, whole as absolute_path,
 };
 use crate::{
     cli::{ExportDtype, FromHfArgs, HfModel, ToHfArgs},
     console,
     tokenizer::Tokenizer,
 };
+
+const NO_FLAGS: HfModel =
+    HfModel { heads: None, hf_assets_path: None, model_name: None, model_flavor: None };
 
 /// The model in a checkpoint, with any adapters merged in.
 pub(super) struct Model {
@@ -49,7 +53,7 @@ impl Model {
         }
         let path = chosen(path)?;
         let source = opened(&path)?;
-        let absolute = whole(&path).unwrap_or_else(|_| path.clone());
+        let absolute = absolute_path(&path).unwrap_or_else(|_| path.clone());
         let mut job = absolute.parent().and_then(Config::recorded);
         let weights = super::lora::merged(source, &absolute, job.as_mut())?;
         let mut files = assets::of_checkpoint(&absolute).map_err(about(&path))?;
@@ -64,11 +68,9 @@ impl Model {
 
     /// A Hugging Face model, a LitGPT model, or an adapter with its base model.
     fn of_folder(path: PathBuf) -> Result<Self, Error> {
-        let no_flags =
-            HfModel { heads: None, hf_assets_path: None, model_name: None, model_flavor: None };
         let stored = weights::open(&path).map_err(about(&path))?;
         let mut files = assets::read(&path).map_err(about(&path))?;
-        let names = names(&shape(&no_flags, &mut files, &path)?, &no_flags)?;
+        let names = names(&shape(&NO_FLAGS, &mut files, &path)?, &NO_FLAGS)?;
         names.check_head(&*stored).map_err(about(&path))?;
         // The import borrows the files, which stay open until the command ends.
         let weights = Box::new(names.import(Box::leak(stored))?);
@@ -157,7 +159,8 @@ pub(super) fn with_hf_names<T>(
     write: impl FnOnce(&dyn Source) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let mut kept = Views::of(model);
-    if weights::lost_bias_warning(names.family).is_some() {
+    let format_lacks_bias = weights::lost_bias_warning(names.family).is_some();
+    if format_lacks_bias {
         kept.retain(|fqn| !Moe::is_balance_bias(fqn));
     }
     let renamed = names.export(&kept)?;
@@ -200,7 +203,7 @@ pub(in crate::command) struct ToLitgptArgs {
 pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<Report, Error> {
     let hf_assets_path = args.hf_assets_path.clone();
     let model = Model::open(&args.source)?;
-    let given = HfModel { heads: None, hf_assets_path, model_name: None, model_flavor: None };
+    let given = HfModel { hf_assets_path, ..NO_FLAGS };
     let exported = model.export(&given, args.export_dtype, |weights, mut files| {
         let config = hub::parse(files.get(CONFIG_FILE).ok_or(Error::Model)?);
         let yaml = config.and_then(|config| {
@@ -233,11 +236,11 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
     let failed = about(&args.source);
     let (name, source) = (args.source.to_string_lossy(), &args.source);
     let is_direct = dcp::storage::is_url(source) || source.is_file();
-    let behind = hub::model_behind(&name).ok().flatten().filter(|_| !dcp::storage::is_url(source));
-    if behind.is_none() && !is_direct && has_torchtitan_names(&newest(source)?) {
+    let local = hub::model_behind(&name).ok().flatten().filter(|_| !dcp::storage::is_url(source));
+    if local.is_none() && !is_direct && has_torchtitan_names(&newest(source)?) {
         return Err(failed(anyhow!("it has torchtitan's tensor names, and needs no conversion")));
     }
-    let locate = |files| match &behind {
+    let locate = |files| match &local {
         Some(folder) => Ok(folder.clone()),
         None if is_direct => Ok(source.clone()),
         None => hub::locate(&name, None, files).map_err(&failed),

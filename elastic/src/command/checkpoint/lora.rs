@@ -12,14 +12,14 @@ use dcp::{
     convert::{self, Progress, Report, Source, Tensor, cast, to_safetensors, write_files},
 };
 use hub::{CONFIG_FILE, assets, is_commit, merged::Changes};
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub(super) use self::names::with_peft_names;
 use super::{
     Error,
     convert::{chosen, dtype, opened, verified},
     hugging_face::about,
-    whole,
+    whole as absolute_path,
 };
 use crate::cli::ExportDtype;
 
@@ -47,7 +47,7 @@ pub(super) fn merged(
         return Ok(Box::new(checkpoint));
     }
     let job = job.context(NO_JOB).map_err(about(path))?;
-    job.check_lora_export(true).map_err(about(path))?;
+    job.check_lora_export(/* merged */ true).map_err(about(path))?;
     // Verify the small adapters now: the merge reads them without the conversion's checks.
     checkpoint.verify()?;
     let changes = Changes {
@@ -77,7 +77,7 @@ pub(super) fn to_peft(
     }
     let path = chosen(source)?;
     let adapters = verified(&path)?;
-    let path = whole(&path).unwrap_or_else(|_| path.clone());
+    let path = absolute_path(&path).unwrap_or_else(|_| path.clone());
     let refused = about(&path);
     if !has_adapters(&adapters) {
         return Err(refused(anyhow!(
@@ -85,7 +85,7 @@ pub(super) fn to_peft(
         )));
     }
     let job = path.parent().and_then(Config::recorded).context(NO_JOB).map_err(&refused)?;
-    job.check_lora_export(false).map_err(&refused)?;
+    job.check_lora_export(/* merged */ false).map_err(&refused)?;
     if let Some(base) = base_model(&job).filter(|base| hub::peft::is_adapter(Path::new(base))) {
         crate::console::err(&format!(
             "elastic: warning: the job trained on top of the adapter {base}: load the result onto \
@@ -114,11 +114,12 @@ pub(super) fn to_peft(
     }
     let mut files = Vec::from_iter(files);
     let ids = tokens::trained(&job);
+    // PEFT stores the embeddings of trained tokens whole, so they are read from the merged model.
     let merge = || merged(opened(&path)?, &path, Some(&mut job.clone()));
     let model = (!ids.is_empty()).then(merge).transpose()?;
     let report = with_peft_names(&job, &adapters, &path, |adapters, modules, rank| {
         let all = tokens::WithTokens { adapters, model, ids };
-        let config = adapter_config(&job, (modules, rank), all.indices());
+        let config = adapter_config(&job, modules, rank, all.indices());
         files.push((ADAPTER_CONFIG.into(), config.into_bytes()));
         let weights = cast(&all, export_dtype.map(dtype));
         Ok(to_safetensors(&weights, &target.join("adapter_model.safetensors"), progress)?)
@@ -134,16 +135,13 @@ fn base_model(job: &Config) -> Option<&String> {
     path.or(model.pretrained.as_ref()).or(model.hf_assets_path.as_ref())
 }
 
-fn adapter_config(
-    job: &Config,
-    (modules, rank): (&[String], u64),
-    tokens: serde_json::Value,
-) -> String {
+fn adapter_config(job: &Config, modules: &[String], rank: u64, tokens: Value) -> String {
     // A short name would match the layers of routed experts too.
     let is_dense = job.extensions().is_ok_and(|model| model.moe.is_none());
     let modules =
         modules.iter().map(|name| name.rsplit('.').next().filter(|_| is_dense).unwrap_or(name));
     let model = &job.model;
+    // PEFT scales by alpha / rank, so alpha must grow with the rank of fused adapters.
     let alpha = job.lora.alpha * (rank / u64::from(job.lora.r)) as f64;
     let mut config = json!({
         "peft_type": "LORA",

@@ -20,7 +20,7 @@ pub(in crate::command) fn rehearse_export(config: &Config) -> Result<()> {
 
 fn rehearse(config: &Config, format: Format) -> Result<()> {
     if config.uses_lora() && format != Format::Dcp {
-        config.check_lora_export(format != Format::Peft)?;
+        config.check_lora_export(/* merged */ format != Format::Peft)?;
     }
     let converted = match format {
         Format::Dcp | Format::MergedDcp => return Ok(()),

@@ -1,6 +1,7 @@
 //! `elastic doctor --cluster`: checks every node, then trains the same model without faults, with a
 //! killed worker and with a frozen node. All nodes judge the same outcomes, so they reach the same
-//! verdict.
+//! verdict. They exchange results through files, as a [`Rendezvous`]. A [`Line`] is the result of
+//! one check: `Line::new` marks it as ok, or with the given [`Mark`] if the check found a problem.
 
 use std::{
     collections::BTreeMap,
@@ -129,7 +130,7 @@ pub(super) fn run(args: &DoctorArgs) -> Result<Exit, ExitError> {
         std::process::exit(1);
     });
     if let Err(error) = doctor.check() {
-        doctor.add([Line::new("cluster", true, Err(error))]);
+        doctor.add([Line::new("cluster", Mark::Fail, Err(error))]);
     }
     let written =
         doctor.write_report(&path).with_context(|| format!("cannot write {}", path.display()));
@@ -222,13 +223,13 @@ impl<'a> Doctor<'a> {
 
         let outcomes = self.train(&group, &folder, "training", None)?;
         let baseline = Verdict::new(&outcomes);
-        self.add(baseline.bandwidth().map(|found| Line::new("links", false, found)));
+        self.add(baseline.bandwidth().map(|found| Line::new("links", Mark::Note, found)));
         self.add(baseline.problems("training"));
         if !self.has_failed() {
-            self.add([Line::new("training", true, baseline.training(ranks))]);
+            self.add([Line::new("training", Mark::Fail, baseline.training(ranks))]);
         }
         if outcomes.values().any(|outcome| !outcome.step_micros.is_empty()) {
-            self.add([Line::new("speed", false, baseline.speed(self.estimate(ranks)))]);
+            self.add([Line::new("speed", Mark::Note, baseline.speed(self.estimate(ranks)))]);
         }
         if self.has_failed() {
             return Ok(());
@@ -238,9 +239,9 @@ impl<'a> Doctor<'a> {
         let killed = Verdict::new(&outcomes);
         self.add(killed.problems("recovery"));
         if !self.has_failed() {
-            self.add([Line::new("recovery", true, killed.recovery())]);
+            self.add([Line::new("recovery", Mark::Fail, killed.recovery())]);
             self.add(killed.lost_state().map(|text| Line::note("recovery", text)));
-            self.add([Line::new("digests", true, killed.digests(&baseline))]);
+            self.add([Line::new("digests", Mark::Fail, killed.digests(&baseline))]);
         }
         if self.has_failed() {
             return Ok(());
@@ -264,13 +265,13 @@ impl<'a> Doctor<'a> {
     fn freeze(&mut self, group: &Rendezvous, folder: &Path, baseline: &Verdict) -> Vec<Line> {
         let outcomes = match self.train(group, folder, "freeze", Some(Fault::Freeze)) {
             Ok(outcomes) => outcomes,
-            Err(error) => return vec![Line::new("freeze", false, Err(error))],
+            Err(error) => return vec![Line::new("freeze", Mark::Note, Err(error))],
         };
         let frozen = Verdict::new(&outcomes);
         let problems = frozen.problems("freeze");
         if problems.is_empty() {
             let found = frozen.freeze().and_then(|found| frozen.digests(baseline).map(|_| found));
-            return vec![Line::new("freeze", false, found)];
+            return vec![Line::new("freeze", Mark::Note, found)];
         }
         problems.into_iter().map(|line| Line { mark: Mark::Note, ..line }).collect()
     }
@@ -389,7 +390,7 @@ impl<'a> Doctor<'a> {
         let job = self.job_arguments();
         let words =
             ["plan", "--json"].into_iter().chain(sizes.iter().chain(&job).map(String::as_str));
-        let [plan, _] = ask(program()?, &words.collect::<Vec<_>>())?;
+        let [plan, _stderr] = ask(program()?, &words.collect::<Vec<_>>())?;
         let plan: Value = serde_json::from_str(&plan).unwrap_or_default();
         plan["estimated_step"]["seconds"].as_f64().context("`elastic plan` has no estimate")
     }
@@ -446,7 +447,7 @@ fn program() -> Result<PathBuf> {
     env::current_exe().context("cannot find this program")
 }
 
-/// Writes the test job and its data. Timeouts and peer copies keep their defaults.
+/// Writes the test job, with `sums()` as its text. Timeouts and peer copies keep their defaults.
 fn write_job(
     folder: &Path,
     ranks: u32,

@@ -101,9 +101,9 @@ pub(super) fn run(
             let events = events(dump);
             let is_evicted = of_kind(&events, "node_evicted").next().is_some();
             if first_recovery(&events).is_some() {
-                frozen = None;
+                frozen = None; // Dropping it lets the stopped workers continue.
             }
-            let planned = match fault {
+            let injected = match fault {
                 None => 0,
                 Some(Fault::Kill) => 1,
                 Some(Fault::Freeze) => MAX_FREEZE_PLANS,
@@ -111,7 +111,7 @@ pub(super) fn run(
             // Check this first, because nodes that have stopped look like failures.
             if is_stopped() {
                 break None;
-            } else if is_evicted || failures(&events).len() >= MAX_FAILURES + planned {
+            } else if is_evicted || failures(&events).len() >= MAX_FAILURES + injected {
                 break Some(format!("stopped at step {} after failures", outcome.step));
             }
             next_check = Instant::now() + STOP_POLL;
@@ -157,7 +157,7 @@ fn is_due(fault: Fault, step: &Step, events: &[Value]) -> bool {
 impl Outcome {
     /// Returns the step that rank 0 has just completed on this machine, from [`FAULT_STEP`] on.
     fn read_steps(&mut self, dump: &Path, logs: &mut BTreeMap<PathBuf, LogReader>) -> Option<Step> {
-        let mut victim = None;
+        let mut latest = None;
         for node in node_folders(dump) {
             let open = || LogReader::new(node.join("metrics.jsonl"));
             let _ = logs.entry(node.clone()).or_insert_with(open).read(|line| {
@@ -167,14 +167,14 @@ impl Outcome {
                 if line["rank"] == 0 && step >= FAULT_STEP {
                     let generation = line["generation"].clone();
                     let time = Duration::from_micros(line["micros"].as_u64().unwrap_or_default());
-                    victim = Some(Step { node: node.clone(), generation, time });
+                    latest = Some(Step { node: node.clone(), generation, time });
                 }
                 if line["rank"] == 0 && step > FAULT_STEP {
                     self.step_micros.extend(line["micros"].as_u64());
                 }
             });
         }
-        victim
+        latest
     }
 }
 

@@ -1,5 +1,6 @@
 //! Turns all nodes' outcomes of a `doctor --cluster` test job into findings. A `planned` event
 //! announces a new mesh, whereas a planned fault is the kill or freeze that doctor injects.
+//! An incident's `tier` is the source of the restored state, and `to` the generation that resumed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,12 +53,12 @@ impl<'a> Verdict<'a> {
             }
         }
         // After an error, doctor itself ends the agents.
-        let is_planned = |event: &Value| {
+        let is_expected = |event: &Value| {
             self.follows_kill(event)
                 || self.follows_freeze(event)
                 || !errors.is_empty() && self.follows_exit(event)
         };
-        let unplanned = Vec::from_iter(self.events.iter().filter(|it| !is_planned(it)).cloned());
+        let unplanned = Vec::from_iter(self.events.iter().filter(|it| !is_expected(it)).cloned());
         let failures = failures(&unplanned);
         let mut broken = self.probed(|link| link["error"].as_str().map(String::from));
         if broken.is_empty() && unplanned.iter().any(|it| has_kind(it, FailureKind::BrokenLinks)) {
@@ -108,11 +109,10 @@ impl<'a> Verdict<'a> {
 
     pub(super) fn recovery(&self) -> Finding {
         let incident = self.incident().context("the job ended before a worker was killed")?;
-        let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
         Ok(format!(
             "{}, and trained again after {:.2} s from step {} of {} state",
             text(&incident["cause"]),
-            (micros("resumed") - micros("noticed")) / 1e6,
+            seconds_between(incident, "noticed", "resumed"),
             incident["restore"],
             text(&incident["tier"]),
         ))
@@ -123,14 +123,10 @@ impl<'a> Verdict<'a> {
         let node = self.frozen().context("the job ended before a node was frozen")?;
         let incident = first_recovery(&self.events)
             .with_context(|| format!("the job did not continue without the frozen node {node}"))?;
-        let seconds = |from: &str, to: &str| {
-            let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
-            (micros(to) - micros(from)) / 1e6
-        };
         if incident["tier"] == "initial" {
             bail!("the state was lost when {node} froze, although it survived a kill");
         }
-        let abort = seconds("planned", "sealed");
+        let abort = seconds_between(incident, "planned", "sealed");
         if abort > MAX_ABORT_SECONDS {
             bail!(
                 "the other nodes took {abort:.0} s to abort their transfers when {node} froze, and \
@@ -140,7 +136,7 @@ impl<'a> Verdict<'a> {
         }
         Ok(format!(
             "{node} froze, and the others trained again after {:.2} s from step {} of {} state",
-            seconds("noticed", "resumed"),
+            seconds_between(incident, "noticed", "resumed"),
             incident["restore"],
             text(&incident["tier"]),
         ))
@@ -192,8 +188,8 @@ impl<'a> Verdict<'a> {
                 Some((it["generation"].as_u64()?, has_kind(it, FailureKind::BrokenLinks)))
             })
             .min();
-        let Some((first, is_vague)) = first.filter(|_| self.has_killed()) else { return false };
-        let is_second = is_vague
+        let Some((first, blames_link)) = first.filter(|_| self.has_killed()) else { return false };
+        let is_second = blames_link
             && event["generation"] == first + 1
             && !has_kind(event, FailureKind::BrokenLinks);
         event["kind"] == "planned" && (event["generation"] == first || is_second)
@@ -228,6 +224,7 @@ impl<'a> Verdict<'a> {
         plans.filter_map(|it| Some((it["generation"].as_u64(), it["mesh"].as_array()?))).collect()
     }
 
+    /// Returns what `pick` finds in each link that the workers have measured, by the link's name.
     fn probed<T>(&self, pick: impl Fn(&Value) -> Option<T>) -> BTreeMap<String, T> {
         let probes = of_kind(&self.events, job::unstable::links::PROBED);
         let links = probes.filter_map(|probe| probe["links"].as_array()).flatten();
@@ -266,6 +263,11 @@ pub(super) fn first_recovery(events: &[Value]) -> Option<&Value> {
 /// Each failure of a worker, a node or a link.
 pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
     events.iter().filter_map(failure_text).collect()
+}
+
+fn seconds_between(incident: &Value, from: &str, to: &str) -> f64 {
+    let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
+    (micros(to) - micros(from)) / 1e6
 }
 
 fn failure_text(event: &Value) -> Option<String> {

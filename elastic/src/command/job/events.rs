@@ -38,13 +38,13 @@ pub(in crate::command) fn run(
         return raw_events(&records(job.dump), &no_job(job.dump));
     }
     let answer = job.status();
-    let records = job.records().map_err(ExitError::no_job)?;
+    let log_lines = job.records().map_err(ExitError::no_job)?;
     let known = match answer {
-        Ok(_) if args.json => return raw_events(&records, "the node has recorded no event yet"),
+        Ok(_) if args.json => return raw_events(&log_lines, "the node has recorded no event yet"),
         Ok(status) => Some(status.job.incidents),
         Err(unanswered) => {
             let recorded = job.look_up(unanswered);
-            if records.is_empty() && recorded.record.is_none() {
+            if log_lines.is_empty() && recorded.record.is_none() {
                 return Err(ExitError::msg(Exit::NoJob, recorded.why));
             }
             eprintln!("elastic: {}", recorded.why);
@@ -55,7 +55,7 @@ pub(in crate::command) fn run(
             newest.map(|history| Timeline::of(&history.incidents).clone())
         }
     };
-    let incidents = merge_incidents(&records, known.as_ref());
+    let incidents = merge_incidents(&log_lines, known.as_ref());
     if args.json {
         // The folder holds no event log.
         for (incident, pause) in &incidents {
@@ -66,7 +66,7 @@ pub(in crate::command) fn run(
         // As with `status`, the exit code says that no node has answered.
         return Ok(Exit::NoJob);
     }
-    if records.iter().any(|line| line.starts_with(&format!("{{\"kind\":\"{}\"", appender::GAP))) {
+    if log_lines.iter().any(|line| line.starts_with(&format!("{{\"kind\":\"{}\"", appender::GAP))) {
         eprintln!(
             "elastic: an event log lost lines to a failing disk: old incidents may be missing"
         );
@@ -82,23 +82,24 @@ pub(in crate::command) fn run(
         }
     }
     if details.verbose {
-        for Broken { rank, generation, reason, operations } in of_kind(&records, COLLECTIVE_BROKE) {
+        for Broken { rank, generation, reason, operations } in of_kind(&log_lines, COLLECTIVE_BROKE)
+        {
             print_line(&format!("generation {generation}, rank {rank} saw: {reason}"));
             operations.iter().for_each(|line| print_line(&format!("    {line}")));
         }
     }
-    let stacks = of_kind(&records, actors::unstable::stacks::KIND);
+    let stacks = of_kind(&log_lines, actors::unstable::stacks::KIND);
     let incidents = Vec::from_iter(incidents.into_iter().map(|(incident, _)| incident));
     stacks::lines(&stacks, &incidents).iter().for_each(|line| print_line(line));
     Ok(Exit::Finished)
 }
 
 /// The job's state has only the latest incidents, and a log only those since its node joined.
-fn merge_incidents(records: &[String], known: Option<&Timeline>) -> Vec<(Arc<Incident>, Pause)> {
+fn merge_incidents(log_lines: &[String], known: Option<&Timeline>) -> Vec<(Arc<Incident>, Pause)> {
     let known = known.into_iter().flat_map(Timeline::with_pauses);
     let known = known.map(|(incident, pause)| (Arc::clone(incident), pause));
     // Logged incidents win: they have ended, while an old history may still show them as open.
-    let all = known.chain(records.iter().filter_map(|line| logged_incident(line)));
+    let all = known.chain(log_lines.iter().filter_map(|line| logged_incident(line)));
     let keyed = all.map(|(incident, pause)| ((incident.noticed, incident.from), (incident, pause)));
     BTreeMap::from_iter(keyed).into_values().collect()
 }
@@ -113,9 +114,9 @@ fn logged_incident(line: &str) -> Option<(Arc<Incident>, Pause)> {
     }
 }
 
-fn of_kind<T: serde::de::DeserializeOwned>(records: &[String], kind: &str) -> Vec<T> {
+fn of_kind<T: serde::de::DeserializeOwned>(log_lines: &[String], kind: &str) -> Vec<T> {
     let ours = |value: &serde_json::Value| value["kind"] == kind;
-    let values = records.iter().filter_map(|line| serde_json::from_str(line).ok()).filter(ours);
+    let values = log_lines.iter().filter_map(|line| serde_json::from_str(line).ok()).filter(ours);
     values.filter_map(|value| serde_json::from_value(value).ok()).collect()
 }
 

@@ -1,5 +1,5 @@
 //! Formats workers' stack traces for `elastic events`. Within an incident, workers with the same
-//! stack form a group. Crashed and hung groups come first, then the smallest.
+//! stack form a group. Crashed and hung groups come first, as `Cause` sorts, then the smallest.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -48,7 +48,7 @@ pub(super) fn lines(all: &[Stacks], incidents: &[Arc<Incident>]) -> Vec<String> 
 }
 
 /// What ranks must share to be shown together. A waiting rank polls, so its frames inside the
-/// collective differ from one sample to the next.
+/// collective, which come first, differ from one sample to the next.
 fn location(stacks: &Stacks) -> Vec<String> {
     let mut stacks = stacks.clone();
     if stacks.cause >= Cause::TimedOut {

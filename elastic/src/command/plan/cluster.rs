@@ -62,7 +62,7 @@ fn gpu_help() -> String {
 }
 
 impl ClusterArgs {
-    /// Prices the job on this cluster. Automatic sharding may replace the configured `mesh`.
+    /// Estimates memory, traffic and time. Automatic sharding may replace the configured `mesh`.
     pub(super) fn plan(
         &self,
         args: &PlanArgs,
@@ -83,28 +83,30 @@ impl ClusterArgs {
             bail!("--zones {} exceeds --nodes {}: lower it", machine.zones, args.nodes);
         }
         let mut costs = config.costs(mesh, machine)?;
+        // Shorter examples lower `turn`, the estimated seconds of compute for one micro-batch.
         if let Some((lengths, kernels)) = lengths.as_ref().zip(costs.model.kernels.as_mut()) {
             kernels.fill = Some(lengths.fill(costs.model.run.turns(mesh), mesh.degree()));
             costs.model.turn = costs.model.turn_at(&costs.parallel, &machine.rates);
         }
         let speeds = Speeds { link: machine.rates.network * on_node, ..costs.assumed_speeds() };
-        let given = Conditions::new(speeds);
+        let conditions = Conditions::new(speeds);
         // As in a job, no node stands by unless the speeds are known.
-        let is_timed = costs.model.turn.is_some();
+        let has_step_time = costs.model.turn.is_some();
         let most = mesh.ranks();
         let fewest = config.elastic.min_nodes.max(2).saturating_mul(ranks);
-        let ranks = if is_timed { fewest } else { most }..=most;
-        let chosen = costs.model.auto.then(|| costs.choose(ranks.clone(), &given)).flatten();
+        let rank_range = if has_step_time { fewest } else { most }..=most;
+        let chosen =
+            costs.model.auto.then(|| costs.choose(rank_range.clone(), &conditions)).flatten();
         let mesh = chosen.unwrap_or(mesh);
         let hints = if !prints_notes {
             Vec::new()
-        } else if is_timed {
-            costs.hints(mesh, ranks, &given)
+        } else if has_step_time {
+            costs.hints(mesh, rank_range, &conditions)
         } else {
-            costs.script_hints(mesh, &given)
+            costs.script_hints(mesh, &conditions)
         };
         hints.iter().for_each(|hint| eprintln!("elastic: note: {hint}"));
-        if prints_notes && !is_timed && self.gbit.is_some() {
+        if prints_notes && !has_step_time && self.gbit.is_some() {
             eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
         }
         Ok(Planned {
@@ -112,7 +114,7 @@ impl ClusterArgs {
             gpu: config.uses_gpus().then(|| self.gpu.or_else(planned_gpu).unwrap_or(GPUS[0])),
             speeds,
             assumes_link: self.gbit.is_none(),
-            reason: chosen.map(|mesh| costs.explain(mesh, most, &given, is_timed)),
+            reason: chosen.map(|mesh| costs.explain(mesh, most, &conditions, has_step_time)),
             costs,
             lengths,
         })

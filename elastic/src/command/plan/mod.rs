@@ -47,7 +47,7 @@ pub(super) struct FormatArgs {
     max_nodes: Option<u32>,
     /// Whether `--nodes` and `--gpus-per-node` were left out.
     #[arg(skip)]
-    defaults: [bool; 2],
+    omitted: [bool; 2],
 }
 
 impl FormatArgs {
@@ -67,11 +67,11 @@ impl FormatArgs {
 
     pub(super) fn of(matches: &ArgMatches) -> Self {
         let Some(plan) = matches.subcommand_matches("plan") else { return Self::default() };
-        let defaults = ["nodes", "gpus_per_node"]
+        let omitted = ["nodes", "gpus_per_node"]
             .map(|id| plan.value_source(id) == Some(ValueSource::DefaultValue));
         let nodes = plan.get_raw("nodes").and_then(|mut values| values.next()?.to_str());
         let max_nodes = nodes.and_then(|text| text.split_once(':')?.1.parse().ok());
-        Self { defaults, max_nodes, ..Self::from_arg_matches(plan).unwrap_or_default() }
+        Self { omitted, max_nodes, ..Self::from_arg_matches(plan).unwrap_or_default() }
     }
 
     /// Checks the rules that clap cannot express.
@@ -110,7 +110,7 @@ pub(super) fn for_arguments(arguments: &[String]) -> Result<String> {
 fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     format.check(args)?;
     let mut args = args.clone();
-    let (mut resolved, size_origin) = load(&mut args, format.defaults)?;
+    let (mut resolved, size_origin) = load(&mut args, format.omitted)?;
     resolved.config.elastic.nproc_per_node = args.gpus_per_node;
     if let Some(gpu) = format.cluster.gpu {
         if resolved.config.elastic.device == Device::Cpu {
@@ -133,7 +133,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
         }
         checked => checked?,
     }
-    let (config, lengths) = preflight::dry_run(&resolved, None)?;
+    let (config, lengths) = preflight::dry_run(&resolved, /* standalone */ None)?;
     let precision = config.precision_note(ranks, format.cluster.gpu);
     let gpu = config.gpu_note(format.cluster.gpu);
     for note in [config.schedule_note(), precision, gpu].into_iter().flatten() {
@@ -146,16 +146,17 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     if format.max_nodes.is_some() {
         return sizes::text(&args, largest, format, &config, lengths.as_ref());
     }
-    let whole = preflight::mesh(&config, args.nodes.min(max_nodes) * args.gpus_per_node)?;
-    let planned = format.cluster.plan(&args, &config, whole, lengths, true)?;
+    let largest_mesh = preflight::mesh(&config, args.nodes.min(max_nodes) * args.gpus_per_node)?;
+    let planned =
+        format.cluster.plan(&args, &config, largest_mesh, lengths, /* prints_notes */ true)?;
     if config.is_script() && args.svg {
         bail!("--svg needs a built-in model, not a script");
     }
     let (run, mesh) = (&planned.costs.model.run, planned.layout.mesh);
-    let has_spare = mesh.ranks() + args.gpus_per_node <= whole.ranks();
+    let has_spare_node = mesh.ranks() + args.gpus_per_node <= largest_mesh.ranks();
     let warning = config.node_loss_warning(args.nodes, ranks, run.micro_batches);
     if let Some(warning) = warning
-        && !has_spare
+        && !has_spare_node
         && !config.is_script()
     {
         eprintln!("elastic: warning: {warning}");
@@ -192,7 +193,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
 }
 
 /// Loads the job, and fills omitted size flags from its keys. Also returns a note that names them.
-fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String)> {
+fn load(args: &mut PlanArgs, omitted: [bool; 2]) -> Result<(Resolved, String)> {
     let load = |args: &PlanArgs| {
         let context = Context {
             ranks: args.nodes.checked_mul(args.gpus_per_node),
@@ -207,7 +208,7 @@ fn load(args: &mut PlanArgs, defaults: [bool; 2]) -> Result<(Resolved, String)> 
         ("elastic.min_nodes", keys.min_nodes, &mut args.nodes),
         ("elastic.nproc_per_node", keys.nproc_per_node, &mut args.gpus_per_node),
     ];
-    for ((key, value, flag), is_default) in sizes.into_iter().zip(defaults) {
+    for ((key, value, flag), is_default) in sizes.into_iter().zip(omitted) {
         let is_set = resolved.origins.get(key).is_some_and(|origin| *origin != Origin::Default);
         if is_default && is_set && *flag != value {
             *flag = value;

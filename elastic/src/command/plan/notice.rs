@@ -59,17 +59,20 @@ impl NoticeEstimate {
 /// The flag or key that keeps some choice of `taken` nodes from handing over in `usable` seconds.
 fn limit(planned: &Planned, taken: u32, usable: f64) -> Option<&'static str> {
     let layout = &planned.layout;
-    let leaving = taken * layout.on_node;
-    // A node that stays holds its own shards and its peer copies. `mesh.copies()` counts replicas.
+    let leaving_ranks = taken * layout.on_node;
+    let replicas = layout.mesh.copies();
+    // A node that stays has `on_node` ranks, each with its own shard and `copies` peer copies.
+    // Any other shard goes missing if all its replicas leave, and the remaining ranks divide those.
     let held = layout.on_node * (1 + layout.copies);
-    let others = (layout.mesh.ranks() / layout.mesh.copies()).saturating_sub(held);
-    let missing = (leaving / layout.mesh.copies()).min(others).max(1);
-    let per_rank = missing.div_ceil(layout.mesh.ranks() - leaving);
-    let per_shard = layout.transfer_seconds(planned.speeds.link) / f64::from(1 + layout.copies);
-    match layout.capacities[0] / layout.on_node {
+    let others = (layout.mesh.ranks() / replicas).saturating_sub(held);
+    let missing = (leaving_ranks / replicas).min(others).max(1);
+    let per_rank = missing.div_ceil(layout.mesh.ranks() - leaving_ranks);
+    let shard_seconds = layout.transfer_seconds(planned.speeds.link) / f64::from(1 + layout.copies);
+    let copies_that_fit = layout.capacities[0] / layout.on_node;
+    match copies_that_fit {
         _ if taken <= layout.tolerance.nodes => None,
         _ if planned.costs.model.max_copies == 0 => Some("elastic.peer_copies"),
         room if room < layout.copies + per_rank => Some("--host-memory"),
-        _ => (f64::from(per_rank) * per_shard > usable).then_some("--gbit"),
+        _ => (f64::from(per_rank) * shard_seconds > usable).then_some("--gbit"),
     }
 }

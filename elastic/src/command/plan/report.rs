@@ -115,7 +115,8 @@ fn batch_rows(table: &mut Table, planned: &Planned) {
             ),
         );
     }
-    if run.sharding.cuts_gradients() && mesh.cuts() > 1 && run.turns(mesh) > 1 {
+    let shards_gradients = run.sharding.cuts_gradients() && mesh.cuts() > 1;
+    if shards_gradients && run.turns(mesh) > 1 {
         let text = format!("up to {} (parallelism.fsdp_max_micro_batches)", layout.round);
         table.row("  run together", text);
     }
@@ -210,8 +211,8 @@ fn goodput_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &P
     let mtbf = 3600.0 / (args.failures_per_node_hour * f64::from(args.nodes)).max(1e-12);
     let recovery = args.recovery_seconds.unwrap_or(config.elastic.failure_budget_ms as f64 / 1e3);
     let interval = step * config.checkpoint.interval as f64;
-    let from_memory =
-        layout.tolerance.nodes > 0 || (layout.order.len() == 1 && run.survives_live(layout.mesh));
+    let nodes = layout.order.len();
+    let from_memory = layout.tolerance.nodes > 0 || (nodes == 1 && run.survives_live(layout.mesh));
     let redo = if from_memory { step } else { interval };
     let share = goodput(mtbf, recovery, redo, args.save_seconds, interval);
     table.row(

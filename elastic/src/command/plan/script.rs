@@ -65,7 +65,7 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Resul
         ("gathered units", layout.memory.weights),
     ];
     let memory = layout.memory.total();
-    let [copy_memory, _] = layout.copy_memory();
+    let [copy_memory, _while_resharding] = layout.copy_memory();
     let copies = f64::from(layout.copies);
     let sent = sent_bytes(planned);
     let mut table = Table::default();

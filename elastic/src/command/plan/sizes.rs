@@ -81,8 +81,9 @@ pub(super) fn text(
         let mesh =
             preflight::mesh(config, nodes.min(config.elastic.max_nodes) * args.gpus_per_node);
         let refused = |why| Row { nodes, fits: Some(false), reason: Some(why), ..Row::default() };
+        let prints_notes = false;
         let planned = match config.check_pipelines(nodes).and(mesh) {
-            Ok(mesh) => format.cluster.plan(&args, config, mesh, lengths.cloned(), false)?,
+            Ok(mesh) => format.cluster.plan(&args, config, mesh, lengths.cloned(), prints_notes)?,
             Err(error) => {
                 rows.push(refused(describe(error)));
                 continue;
@@ -96,6 +97,7 @@ pub(super) fn text(
         let estimate = planned.step().map(|step| step.total());
         let mesh = planned.layout.mesh;
         let turns = f64::from(planned.costs.model.run.turns(mesh));
+        // Without an estimate, time is taken to grow with a rank's micro-batches (turns) per stage.
         let work = estimate.unwrap_or(turns / f64::from(mesh.stages));
         // `--step-seconds` refers to the smallest size that fits, and is scaled for the others.
         let (measured_work, _) =

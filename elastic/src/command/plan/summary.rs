@@ -49,6 +49,7 @@ impl Verdict {
             let mesh = preflight::mesh(config, nodes * layout.on_node);
             mesh.is_ok_and(|it| planned.costs.model.least_gpu_memory(it).total() <= usable as f64)
         };
+        // Shrink the layout's nodes (`order`) by a sixteenth at a time, while the model still fits.
         let smaller = |nodes: &u32| Some(nodes - nodes.div_ceil(16)).filter(|it| *it > 0);
         let sizes = std::iter::successors(Some(layout.order.len() as u32), smaller);
         verdict.fewest = sizes.take_while(holds).last();
@@ -162,7 +163,8 @@ pub(super) fn assumed_link(planned: &Planned) -> String {
     format!("an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT)
 }
 
-/// The job's steps. `None` if they follow from epochs of data that has not been read.
+/// The job's steps. `None` if they follow from epochs of data that has not been read, in which
+/// case `training.steps` is `u32::MAX`.
 pub(super) fn steps(config: &Config) -> Option<u64> {
     let training = &config.training;
     Some(training.steps).filter(|steps| training.epochs.is_none() || *steps != u64::from(u32::MAX))
@@ -183,6 +185,7 @@ fn survives(planned: &Planned) -> String {
         Some(zones) => text += &format!(", or of any {}", counted(zones as usize, "zone")),
         None => {}
     }
+    // Host memory limits a rank's peer copies, which matters if the mesh has only one replica.
     let room = planned.layout.capacities[0] / planned.layout.on_node;
     let wanted = model.max_copies.min(planned.layout.order.len() as u32 - 1);
     if tolerance.nodes < wanted && room < wanted && planned.layout.mesh.copies() == 1 {

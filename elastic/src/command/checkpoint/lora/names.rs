@@ -12,10 +12,12 @@ use dcp::{
     Dtype, Region,
     convert::{self, Source, Tensor},
 };
-use hub::{merged::factor, weights::Names};
+use hub::{merged::factor as factor_name, weights::Names};
 
 use super::{Error, tensor};
 use crate::command::checkpoint::hugging_face::{about, with_hf_names};
+
+const F32_BYTES: usize = 4;
 
 /// Calls `write` with the `adapters` from `path` under PEFT's names, their modules and their rank.
 pub(in crate::command::checkpoint) fn with_peft_names<T>(
@@ -43,7 +45,7 @@ struct UpProjections<'a> {
     /// The rank of the exported adapters: `job_rank` times the size of the largest group.
     rank: u64,
     tensors: Vec<Tensor>,
-    /// The weight that was read last.
+    /// The weight that was read last, by which [`Peft::new`] maps an exported name back to ours.
     last: RefCell<String>,
 }
 
@@ -54,7 +56,7 @@ impl<'a> UpProjections<'a> {
         let (params, job_rank) = (job.outline()?.parameters(), u64::from(job.lora.r));
         let groups = BTreeMap::from_iter(params.iter().map(|param| {
             let mut group = names.fused_with(&param.name);
-            group.retain(|weight| factors.contains_key(&factor(weight, 'B')));
+            group.retain(|weight| factors.contains_key(&factor_name(weight, 'B')));
             (param.name.clone(), group)
         }));
         let rank = job_rank * groups.values().map(Vec::len).max().unwrap_or(1) as u64;
@@ -70,7 +72,7 @@ impl<'a> UpProjections<'a> {
     }
 
     fn factor(&self, weight: &str, which: char) -> Result<&Tensor, convert::Error> {
-        let name = factor(weight, which);
+        let name = factor_name(weight, which);
         self.factors.get(&name).ok_or(convert::Error::Missing(name))
     }
 
@@ -91,13 +93,13 @@ impl<'a> UpProjections<'a> {
         if part.is_empty() {
             return Ok(());
         }
-        let mut bytes = vec![0; 4 * part.elements() as usize];
-        let width = 4 * part.sizes[1] as usize;
+        let mut bytes = vec![0; F32_BYTES * part.elements() as usize];
+        let width = F32_BYTES * part.sizes[1] as usize;
         self.adapters.read(factor, &part, &mut bytes)?;
         let [row, column] = [0, 1].map(|dim| (start[dim] - region.offsets[dim]) as usize);
-        let rows = into.chunks_exact_mut(4 * region.sizes[1] as usize).skip(row);
+        let rows = into.chunks_exact_mut(F32_BYTES * region.sizes[1] as usize).skip(row);
         rows.zip(bytes.chunks_exact(width))
-            .for_each(|(to, from)| to[4 * column..][..width].copy_from_slice(from));
+            .for_each(|(to, from)| to[F32_BYTES * column..][..width].copy_from_slice(from));
         Ok(())
     }
 }
@@ -125,6 +127,7 @@ impl Source for UpProjections<'_> {
     }
 }
 
+/// The adapters as PEFT stores them. `renamed` is `model` under transformers' names.
 struct Peft<'a> {
     model: &'a UpProjections<'a>,
     renamed: &'a dyn Source,
@@ -143,10 +146,10 @@ impl<'a> Peft<'a> {
         let mut peft = Self { model, renamed, tensors: BTreeMap::new(), modules: Vec::new() };
         for b in renamed.tensors().into_iter().filter(|tensor| tensor.dtype == Dtype::F32) {
             // Reading one element sets `model.last`, which reveals the weight's original name.
-            renamed.read(&b, &Region::whole(&[1, 1]), &mut [0; 4])?;
+            renamed.read(&b, &Region::whole(&[1, 1]), &mut [0; F32_BYTES])?;
             let group = &model.groups[&model.last.take()];
             let inputs = model.factor(&group[0], 'A')?.shape[1];
-            let name = |which| format!("base_model.model.{}", factor(&b.fqn, which));
+            let name = |which| format!("base_model.model.{}", factor_name(&b.fqn, which));
             peft.modules.push(b.fqn.trim_end_matches(".weight").into());
             let [a, up] = [('A', &[model.rank, inputs][..]), ('B', &b.shape)]
                 .map(|(which, shape)| tensor(&name(which), Dtype::F32, shape));

@@ -53,7 +53,7 @@ impl Source for WithTokens<'_> {
         let Some((_, model, matrix)) = found else {
             return self.adapters.read(wanted, region, into);
         };
-        let rows = into.chunks_mut(4 * region.sizes[1].max(1) as usize);
+        let rows = into.chunks_mut(size_of::<f32>() * region.sizes[1].max(1) as usize);
         self.ids[region.offsets[0] as usize..].iter().zip(rows).try_for_each(|(id, into)| {
             let mut row = region.clone();
             (row.offsets[0], row.sizes[0]) = (*id as u64, 1);
