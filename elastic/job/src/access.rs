@@ -75,8 +75,8 @@ pub(crate) struct Probes {
 }
 
 impl Probes {
-    /// Takes the `ages` in a heartbeat, and advances the job's `latest_success`. `margin` covers
-    /// the delay of heartbeats.
+    /// Takes the `ages` in a heartbeat, and advances `latest_success`, the start of any node's
+    /// newest successful probe. `margin` covers the delay of heartbeats.
     pub(crate) fn new(
         ages: &Access,
         before: Option<&Self>,
@@ -123,8 +123,8 @@ impl View {
     /// whatever order the nodes notice its start and its end.
     pub(crate) fn failing_alone(&self, time: Duration) -> impl Iterator<Item = (&NodeId, &String)> {
         self.probes().filter_map(move |(name, Probes { access, other_success })| {
-            let is_alone =
-                other_success.as_ref()?.heard <= access.began && access.duration() >= time;
+            let failed_after_success = other_success.as_ref()?.heard <= access.began;
+            let is_alone = failed_after_success && access.duration() >= time;
             is_alone.then_some((name, access.error.as_ref()?))
         })
     }
@@ -135,7 +135,7 @@ impl View {
         !matches!(time, Some(ProbeTime::Pending(_))) && self.has_written_for(name, Duration::ZERO)
     }
 
-    /// STOP-3: the nodes whose storage would hold up a save that has only seconds.
+    /// STOP-3: the nodes whose probes lag so far behind the fastest that they would delay a save.
     pub(crate) fn much_slower_to_write<'a>(&self, state: &'a JobState) -> Vec<&'a NodeId> {
         let times = || {
             state

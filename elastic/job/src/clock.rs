@@ -111,7 +111,7 @@ impl JobClock {
         if !self.is_synced {
             let mut target = offset(theirs.time, now);
             if theirs.is_synced {
-                self.on_answer();
+                self.on_answer(); // A synced peer is as good as a leader.
             } else {
                 if self.peers.len() < MAX_PEERS || self.peers.contains_key(&from) {
                     self.peers.insert(from, target);
@@ -134,7 +134,8 @@ impl JobClock {
             || self.node_time.is_ahead_of(theirs.node_micros)
     }
 
-    /// Takes the leader's reading, made after a heartbeat that this node sent at `sent`.
+    /// Takes the leader's reading, which it made between `sent` (this node's heartbeat) and `now`.
+    /// The clock moves only as far as it must to have shown the leader's time in that interval.
     pub fn on_leader(&mut self, leader: Reading, sent: Duration, now: Duration) {
         self.offset = self.offset.min(offset(leader.time, sent));
         self.reach(leader.time, now);

@@ -88,7 +88,8 @@ impl Curve {
 
     /// Adds a step, unless it is known. It replaces the steps that it redoes.
     pub fn push(&mut self, point: Point) {
-        if self.points.last().is_some_and(|last| last.step >= point.step) && self.is_new(&point) {
+        let repeats_step = self.points.last().is_some_and(|last| last.step >= point.step);
+        if repeats_step && self.is_new(&point) {
             self.validations.retain(|(step, _)| *step < point.step);
         }
         self.append(point);
@@ -162,6 +163,7 @@ fn thin<T>(items: &mut Vec<T>, step: impl Fn(&T) -> Step, absorb: impl Fn(&mut T
         items.dedup_by(|later, earlier| {
             let is_same_range = step(later).0.div_ceil(width) == step(earlier).0.div_ceil(width);
             if is_same_range {
+                // `dedup_by` drops its first argument, so the later item moves into the second.
                 std::mem::swap(later, earlier);
                 absorb(earlier, later);
             }

@@ -1,5 +1,6 @@
 //! Names each wait of an agent or of the planner, and derives its length from [`Timeouts`]. A
 //! *survivor* is a node without a quorum, and a *storage heartbeat* a leader's write to the folder.
+//! `suspect` is the silence that evicts a node, and `reform` the one after which an era may start.
 
 use std::time::Duration;
 

@@ -82,8 +82,9 @@ impl Survivor {
         let is_rank = among(&job.sealed_members);
         let incarnation = job.nodes.get(node).map_or(Incarnation(0), |node| node.incarnation);
         let unsaved = job.origin.as_ref().map(|origin| origin.unsaved).unwrap_or_default();
+        let (era, generation) = newest;
         // A leader may name a seal that a newer plan then prevents.
-        let is_up_to_date = newest <= seal || (newest.0 == job.era && newest.1 < job.generation());
+        let is_up_to_date = newest <= seal || (era == job.era && generation < job.generation());
         let mut me = Self { unsaved, seal, is_up_to_date, ..Self::default() };
         for (report, shards) in workers {
             let name = WorkerRef { node: node.clone(), incarnation, worker: report.worker };
@@ -93,19 +94,23 @@ impl Survivor {
             if !is_holder(&name) {
                 continue;
             }
+            // A worker that has stopped for a plan answers with the state that it holds, if any.
             let answer = report.sealed.as_ref().filter(|answer| answer.position.step().is_some());
             let has_restored = report.resumed.is_some_and(|of| of.generation == job.generation());
-            let own = rank.filter(|_| has_restored).map(|rank| job.mesh().shard(rank as u32));
-            me.shards
-                .extend(shards.iter().copied().chain(own.or(answer.map(|answer| answer.shard))));
-            let stepped = report
+            let own_shard = match rank {
+                Some(rank) if has_restored => Some(job.mesh().shard(rank as u32)),
+                _ => answer.map(|answer| answer.shard),
+            };
+            me.shards.extend(shards.iter().copied().chain(own_shard));
+            let is_unsaved = |made_in: Option<SealId>, step: Option<Step>| {
+                made_in == Some(seal) && step > Some(job.saved_step())
+            };
+            let has_unsaved_step = report
                 .progress
-                .is_some_and(|of| (job.era, of.generation) == seal && of.step > job.saved_step())
-                || answer.is_some_and(|answer| {
-                    answer.lineage == Some(seal) && answer.position.step() > Some(job.saved_step())
-                });
+                .is_some_and(|last| is_unsaved(Some((job.era, last.generation)), Some(last.step)))
+                || answer.is_some_and(|answer| is_unsaved(answer.lineage, answer.position.step()));
             let redo = report.progress.map(|progress| time_to_redo(job, progress));
-            // A rank that has only received its state knows no step time.
+            // A rank that has only received an unsaved state knows no step time, and claims 1 s.
             let least = Duration::from_secs((restored > job.saved_step()).into());
             me.unsaved = me.unsaved.max(redo.unwrap_or_default()).max(least);
             // A new worker may have the name of one from the previous era, but then it has no state.
@@ -114,7 +119,7 @@ impl Survivor {
             } else {
                 incarnation.0 > 0 && job.sealed_members.contains(&name)
             };
-            me.is_saved |= is_rank && restored <= job.saved_step() && !stepped;
+            me.is_saved |= is_rank && restored <= job.saved_step() && !has_unsaved_step;
         }
         me
     }
@@ -195,8 +200,9 @@ pub(crate) const EVICT_ADVICE: &str = " (`elastic evict NODE` declares a node de
 pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>) -> Verdict {
     let hears =
         survivors.iter().map(|(name, peer)| (name.clone(), peer.reaches.iter().cloned().collect()));
-    let members =
-        reforming::muster(me, &hears.collect(), 0).map(|of| of.members).unwrap_or_default();
+    let min_nodes = 0; // Even a group that is too small to train may have to save.
+    let all_connected = reforming::muster(me, &hears.collect(), min_nodes);
+    let members = all_connected.map(|group| group.members).unwrap_or_default();
     let group = || survivors.iter().filter(|(name, _)| members.contains(name));
     let current =
         || group().map(|(_, peer)| peer).filter(|peer| peer.is_up_to_date && job.is_going());
@@ -224,6 +230,7 @@ pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>
     let claim = match (can_go_on, can_save) {
         (true, _) if loses_nothing => Some(Claim::Continue),
         (true, _) => Some(Claim::RollBack),
+        // A member is leaving, so the save cannot wait for a larger group.
         (false, true) if staying < members.len() => Some(Claim::Continue),
         (false, true) => Some(Claim::Save),
         (false, false) => None,

@@ -55,6 +55,7 @@ pub(crate) fn update(state: &JobState, view: &View) -> Option<Command> {
     let plan = state.plan.as_ref()?;
     let reached = plan.members.iter().filter_map(|member| {
         let report = view.worker(state, &member.worker)?;
+        // Ranks compare by (is in the newest generation, step), since a rollback lowers the step.
         let stepped = report.progress.map(|last| (last.generation == plan.generation, last.step));
         let finished = report.finished.as_ref().map(|report| (true, report.step));
         Some((stepped.max(finished)?, &member.worker))

@@ -149,12 +149,12 @@ impl JobState {
     /// cannot be told for a quarantine from an earlier era, since each era has new stores.
     pub(crate) fn replaces_quarantined(&self, report: &NodeReport, machine: MachineId) -> bool {
         let name = &report.node;
+        let Some(node) = self.nodes.get(name) else { return false };
+        let is_of_this_era = node.incarnation.0 > 0;
         self.recorded_machine(name).is_some_and(|known| known != machine)
             && self.is_quarantined(name)
-            && self
-                .nodes
-                .get(name)
-                .is_some_and(|node| node.incarnation.0 > 0 && node.store != report.store)
+            && is_of_this_era
+            && node.store != report.store
             && report.incarnation.is_none()
     }
 
@@ -279,7 +279,7 @@ impl JobState {
         if self.exclusions().get(&node).is_some_and(|known| known.cause >= new.cause) {
             return None;
         }
-        let mut excluded = std::mem::take(&mut self.hosts.excluded);
+        let excluded = &mut self.hosts.excluded;
         if excluded.len() >= MAX_RECORDS {
             let is_gone = |name: &NodeId| !self.nodes.get(name).is_some_and(|node| node.is_live());
             let gone = excluded.iter().filter(|(name, _)| is_gone(name));
@@ -288,7 +288,6 @@ impl JobState {
             }
         }
         excluded.insert(node.clone(), new.clone());
-        self.hosts.excluded = excluded;
         let Exclusion { cause, reason, at } = new;
         Some(vec![Event::NodeExcluded { node, cause, reason, at }])
     }
@@ -309,6 +308,7 @@ impl Hosts {
                 return None;
             }
             if latest.node != new.node {
+                // Take back the earlier node's failure, and the exclusion that it has led to.
                 *is_shared = true;
                 let Failure { node, step, at, .. } = latest.clone();
                 self.failures.retain(|failure| (&failure.node, failure.step) != (&node, step));

@@ -161,7 +161,8 @@ impl Meter {
         // The oldest may be a generation's first step, which warms up.
         let typical = |time: fn(&Progress) -> u64| median(self.steps.iter().skip(1).map(time));
         let busy = typical(|step| step.micros.saturating_sub(step.communication_micros));
-        if let (3.., Some(step), Some(busy)) = (self.steps.len(), typical(|step| step.micros), busy)
+        if let Some((step, busy)) = typical(|step| step.micros).zip(busy)
+            && self.steps.len() >= 3
         {
             known.timing = Some(Timing { generation, mesh, step, busy });
         }

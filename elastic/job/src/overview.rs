@@ -413,6 +413,7 @@ fn stop_reason(cause: Option<StopCause>) -> &'static str {
 fn current_step(job: &JobState, last: Option<LastStep>) -> Step {
     let open = job.incidents().last().filter(|last| last.resumed.is_none());
     let restored = job.seal.as_ref().map(|seal| seal.at).or(open.and_then(|open| open.sealed));
+    // A step from before the latest seal may have been rolled back.
     let is_held = |last: &LastStep| !job.sealed_members.is_empty() && Some(last.at) > restored;
     let trained = last.filter(is_held).map_or(Step(0), |last| last.step);
     trained.max(job.committed).max(job.saved_step())
@@ -425,6 +426,7 @@ fn rolls_back(job: &JobState) -> bool {
     }
     let config: serde_json::Value = serde_json::from_str(&job.spec.config).unwrap_or_default();
     let training = &config["training"];
+    // Each rollback adds one entry to `skip_batches`.
     let skips = training["skip_batches"].as_str().unwrap_or_default().split_terminator(',');
     (skips.count() as u64) < training["max_rollbacks"].as_u64().unwrap_or(0)
 }
@@ -434,13 +436,14 @@ fn usable_nodes(job: &JobState, active: u32) -> u32 {
     let spec = &job.spec;
     let slots = typical_slots(job);
     let limit = if spec.max_nodes == DEFAULT_MAX_NODES {
+        // The user has set no limit, so the job wants as many nodes as it has ever had.
         let sizes = job.incidents().iter().map(|past| BTreeSet::from_iter(&past.mesh_before).len());
         (sizes.max().unwrap_or(0) as u32).max(active)
     } else {
         spec.max_nodes
     };
     let workers = limit.max(1).saturating_mul(slots);
-    // Without a batch, the first mesh fixes it.
+    // There is no global batch to limit the mesh until the first plan has fixed one.
     let mesh =
         job.micro_batches.and_then(|batch| spec.parallel.fit(spec.sharding, workers, Some(batch)));
     let usable = mesh.map_or(active.min(limit), |mesh| mesh.ranks().div_ceil(slots));
@@ -453,8 +456,8 @@ fn usable_nodes(job: &JobState, active: u32) -> u32 {
 /// `min_nodes`, and with one more node a loss costs neither a wait nor the unfinished hash.
 fn nodes_to_finish(job: &JobState) -> Option<u32> {
     let spec = &job.spec;
-    let ranks = spec.parallel.stages().saturating_mul(spec.parallel.team());
-    let fewest = ranks.div_ceil(typical_slots(job)).max(spec.min_nodes);
+    let ranks_per_pipeline = spec.parallel.stages().saturating_mul(spec.parallel.team());
+    let fewest = ranks_per_pipeline.div_ceil(typical_slots(job)).max(spec.min_nodes);
     job.checkpoints.contains_key(&spec.total_steps).then_some(fewest.saturating_add(1))
 }
 

@@ -191,6 +191,7 @@ mirror! {
     }
 }
 
+/// Builds the other type of heartbeat with `$new`, and moves the fields that both have into it.
 macro_rules! copy_heartbeat {
     ($from:expr => $new:path) => {
         copy_heartbeat!(

@@ -40,11 +40,12 @@ impl Frame for LiveFromWorker {
 
 enum ToWorkerFrame {
     Released(AnyToWorker),
+    /// The `shards` of the next [`Assignment`].
     Layout(u32),
     ProbeLinks(Era, Generation),
 }
 
-/// The variant indexes that begin the frames in the second envelope.
+/// A newer frame begins with the `Ext` index of both envelopes, and then its own frozen index.
 const LAYOUT: [u32; 3] = [EXT, EXT, 9];
 const PROBE_LINKS: [u32; 3] = [EXT, EXT, 10];
 

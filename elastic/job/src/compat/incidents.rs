@@ -168,19 +168,18 @@ impl Serialize for Incidents {
             return self.timeline.serialize(serializer);
         }
         let Self { timeline, ext } = self.clone();
-        let StateExt {
-            totals,
-            saved,
-            recovery,
-            storage_error,
-            rise,
-            hosts,
-            standbys,
-            overview,
-            ..
-        } = ext;
-        Json { timeline, totals, saved, recovery, storage_error, rise, hosts, standbys, overview }
-            .serialize(serializer)
+        let json = Json {
+            timeline,
+            totals: ext.totals,
+            saved: ext.saved,
+            recovery: ext.recovery,
+            storage_error: ext.storage_error,
+            rise: ext.rise,
+            hosts: ext.hosts,
+            standbys: ext.standbys,
+            overview: ext.overview,
+        };
+        json.serialize(serializer)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Commands as the Raft log stores them.
 //!
-//! The log has a plan and each of its details as separate commands, which follow each other in one
-//! entry. Fields that a command gained after its first release are stored beside it.
+//! A plan's *details* (`ChooseLayout`, `Excuse`, `ExplainPlan`) follow it in the same entry as
+//! separate commands. Fields that a command gained after its first release are in [`Annotated`].
 
 use std::{collections::BTreeMap, net::SocketAddr};
 

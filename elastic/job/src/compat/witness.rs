@@ -170,6 +170,7 @@ impl Witness {
             state.nodes.is_empty() && state.spec.checkpoints && self.last_seen().is_some();
         let head_start = if state.reforming.automatic { Duration::ZERO } else { timeouts.join };
         let may_begin = (state.reforming.automatic || is_newcomer) && !self.moving;
+        // The muster is this node and the peers that all hear each other, if they are enough.
         let muster =
             may_begin.then(|| reforming::muster(me, &orphans, state.spec.min_nodes)).flatten();
         // The nodes need a moment to find each other, and then try in turn.

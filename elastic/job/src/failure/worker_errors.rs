@@ -43,7 +43,7 @@ impl WorkerErrors {
         self.nodes.is_empty()
     }
 
-    /// Returns whether the failure is new. One at another step starts a new record.
+    /// Returns false for a repeat, or if the record is full. Another step starts a new record.
     pub(crate) fn add(&mut self, failure: &WorkerFailure) -> bool {
         let id = Some((failure.incarnation, failure.generation, failure.is_fatal));
         if self.nodes.get(&failure.node).is_some_and(|counts| counts.latest == id) {
@@ -106,8 +106,8 @@ impl JobState {
         nodes.iter().map(|(node, counts)| (node, counts.all)).max_by_key(|(_, count)| *count)
     }
 
-    /// Forgets the failures that a node was refused for, so that they count against neither its
-    /// next machine nor the job. An excess within the limit stays: the job may have caused it.
+    /// Forgets a node's failures when it is readmitted, or another machine takes its ID. An excess
+    /// of at most `max_failures` stays, because the job and not the node may have caused it.
     pub(crate) fn forget_worker_failures(&mut self, node: &NodeId) {
         let excess = self.worker_errors.excess(node);
         if excess <= self.spec.max_failures {
@@ -115,7 +115,7 @@ impl JobState {
         }
         self.worker_errors.nodes.remove(node);
         self.failures_in_a_row = self.failures_in_a_row.saturating_sub(excess);
-        self.trim_excused();
+        self.trim_excused(); // Counts that are part of `failures_in_a_row` must not exceed it.
     }
 
     /// Counts a failure, unless it is stale or already counted. Returns whether it did.

@@ -61,6 +61,7 @@ impl JobState {
     /// that dies on a machine that still answers does not count: the job may have killed it.
     pub(crate) fn lost_machine(&self, next: &Plan) -> Option<&Node> {
         let plan = self.plan.as_ref()?;
+        // While a plan waits for the step boundary, the previous mesh can still lose a rank.
         let is_in_step = next.failure && plan.stop == Stop::AtStepBoundary && !self.is_sealed();
         let outgoing = if is_in_step { &self.sealed_members[..] } else { &[] };
         let stays = among(next.members.iter().map(|member| &member.worker));

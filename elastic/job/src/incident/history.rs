@@ -224,7 +224,7 @@ impl Timeline {
         let doing = self.doing;
         if doing != Doing::Ended {
             self.doing = if has_quorum { doing } else { Doing::Waiting };
-            self.end(now);
+            self.end(now); // It charges the time to `doing`. The next line undoes the end.
             self.doing = doing;
         }
     }
@@ -247,6 +247,7 @@ impl Timeline {
     fn end_era(&mut self, era: Era) {
         let forgotten = self.forgotten;
         let begun = forgotten + self.list.len() as u64;
+        // An open incident goes on in the next era, which counts generations from 0.
         let open = self.open_incident().map(|open| open.to = Generation(0));
         let ended = begun - u64::from(open.is_some());
         let eras = &mut self.totals.eras;

@@ -57,6 +57,7 @@ impl Timeline {
     pub fn with_pauses(&self) -> impl Iterator<Item = (&Arc<Incident>, Pause)> {
         let is_open = self.list.last().is_some_and(|last| last.resumed.is_none());
         let closed = self.list.len() - usize::from(is_open);
+        // Only the latest closed incidents have stored pauses, so the lists align at their ends.
         let pauses = &self.totals.pauses;
         self.list.iter().enumerate().map(move |(index, incident)| {
             let known = match closed - index {

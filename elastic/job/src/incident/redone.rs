@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl JobState {
-    /// Decides whether the count is only a lower bound. Call it before `members` are sealed.
+    /// Notes if `steps_redone` is only a lower bound. `sealed_members` must still be the old ranks.
     pub(crate) fn judge_redone_steps(&mut self, members: &[WorkerRef], restore: &Restore) {
         let holders = (0..).zip(members).filter(|(rank, _)| match restore {
             Restore::Live { receivers, .. } => !receivers.contains(rank),
@@ -21,13 +21,11 @@ impl JobState {
         let holds = among(holders.map(|(_, member)| member));
         let has_old_rank = self.sealed_members.iter().any(&holds);
         // Ranks of the previous era that are not known to be dead may have trained on in it.
-        let misses_rank =
-            self.sealed_members.iter().any(|rank| *rank == former(rank) && !holds(rank));
+        let mut of_previous_era = self.sealed_members.iter().filter(|rank| **rank == former(rank));
+        let misses_rank = of_previous_era.any(|rank| !holds(rank));
         let is_behind = self.origin.as_ref().is_some_and(|origin| origin.is_behind);
-        let may_lose = self
-            .incidents
-            .open_incident()
-            .is_some_and(|open| open.failure || open.steps_redone > 0);
+        let incident = self.incidents.open_incident();
+        let may_lose = incident.is_some_and(|open| open.failure || open.steps_redone > 0);
         let totals = &mut self.incidents.totals;
         let is_unknown = misses_rank || is_behind || (totals.may_have_trained && !has_old_rank);
         totals.steps_redone_is_lower_bound |= may_lose && is_unknown;

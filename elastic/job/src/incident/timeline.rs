@@ -18,6 +18,8 @@ pub(super) const LIMIT: usize = 1000;
 /// The most node names in the kept incidents: a large job's state must fit into one message.
 const MAX_NAMES: usize = 1 << 17;
 
+/// A job is `Stopping` its old mesh from a plan to the seal, and then `Restoring` up to the first
+/// step. It is `Waiting` while it has too few nodes for a mesh.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) enum Doing {
     #[default]
@@ -99,28 +101,22 @@ impl Timeline {
         let mesh: Vec<NodeId> = plan.members.iter().map(|m| m.worker.node.clone()).collect();
         // A leader backdates `noticed` to the last step if all nodes were down since.
         let was_down = plan.failure && plan.noticed <= plan.last_step && plan.noticed < plan.at;
-        if self.doing == Doing::Training {
-            self.totals.before_incident = Some(self.accounting);
-        }
         match self.doing {
-            Doing::Training if was_down => {
+            Doing::Training => {
+                self.totals.before_incident = Some(self.accounting);
                 self.accounting.productive += self.advance(plan.last_step);
-                self.accounting.wait_for_nodes += self.advance(plan.at);
+                if was_down {
+                    self.accounting.wait_for_nodes += self.advance(plan.at);
+                } else if plan.failure {
+                    self.accounting.detect += self.advance(plan.noticed);
+                } else {
+                    self.accounting.productive += self.advance(plan.noticed);
+                }
+                self.accounting.agree += self.advance(plan.at);
                 self.open(plan, &mesh, committed);
             }
             Doing::Stopping | Doing::Restoring if was_down => {
                 self.accounting.wait_for_nodes += self.advance(plan.at);
-            }
-            Doing::Training => {
-                self.accounting.productive += self.advance(plan.last_step);
-                let silent = self.advance(plan.noticed);
-                if plan.failure {
-                    self.accounting.detect += silent;
-                } else {
-                    self.accounting.productive += silent;
-                }
-                self.accounting.agree += self.advance(plan.at);
-                self.open(plan, &mesh, committed);
             }
             Doing::Startup => self.accounting.startup += self.advance(plan.at),
             Doing::Waiting => self.accounting.wait_for_nodes += self.advance(plan.at),
@@ -200,6 +196,7 @@ impl Timeline {
             self.accounting.startup += spent;
             self.close_pause(timing.step_micros.min(spent));
         } else {
+            // The workers' timings divide the time since the seal. The rest counts as agreement.
             let mut take = |micros: u64| {
                 let taken = micros.min(spent);
                 spent -= taken;

@@ -9,7 +9,7 @@ impl Leader {
     /// Drops the effects that the agent has already been given: the planner keeps repeating them.
     pub(super) fn retain_new(&mut self, effects: &mut Vec<Effect>) {
         // Only saves that are still reported as failed need to be remembered.
-        let discarded = std::mem::take(&mut self.discarded);
+        let discarded_before = std::mem::take(&mut self.discarded);
         effects.retain(|effect| match effect {
             Effect::Assemble { step, era, generation, .. } => {
                 self.assembled.insert((*step, *era, *generation))
@@ -17,12 +17,12 @@ impl Leader {
             Effect::Verify(step) => self.view.verifying.insert(*step),
             Effect::Discard { era, generation, step } => {
                 let save = (*step, *era, *generation);
-                self.discarded.insert(save) && !discarded.contains(&save)
+                self.discarded.insert(save) && !discarded_before.contains(&save)
             }
         });
     }
 
-    /// Gives the shards of an [`Effect::Assemble`] their indexes.
+    /// Gives the shards of an [`Effect::Assemble`] the indexes of their files, from heartbeats.
     pub fn attach_indexes(&self, shards: &mut [ShardSaved]) {
         let indexes: BTreeMap<_, _> =
             self.view.heard.values().flat_map(|heard| &heard.indexes).collect();
@@ -33,7 +33,7 @@ impl Leader {
 
     /// Reports that an [`Effect::Assemble`] has failed. It is repeated if it is still needed.
     pub fn reassemble(&mut self, step: Step, generation: Generation) {
-        self.assembled.retain(|save| (save.0, save.2) != (step, generation));
+        self.assembled.retain(|&(saved, _, saved_in)| (saved, saved_in) != (step, generation));
     }
 
     /// The folder lacks shards of this save. If the job waits for it, a new generation repeats it.

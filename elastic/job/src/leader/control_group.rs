@@ -71,8 +71,8 @@ impl Leader {
         (self.answering(state, voters, may_vote), others)
     }
 
-    /// The `chosen` Raft members that answer, best suited to vote first: the leader,
-    /// then by failure domain and name.
+    /// The Raft IDs of the `chosen` nodes that send heartbeats, best suited to vote first. Failure
+    /// domains take turns. Within one, current voters come first, then the leader, then by name.
     fn answering(
         &self,
         state: &JobState,

@@ -29,11 +29,12 @@ impl Leader {
         self.view.pricing.refresh(state, at.clock);
         self.view.trust = self.reputation.trust(self.newest_step, at.now, limits.settle_max);
         if state.is_sealed() && state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()) {
+            // The job has a mesh, so it is in no hurry to retry nodes with proven broken links.
             self.view.trust.extend(self.reputation.not_worth_trying(at.now, limits.step));
         }
         self.view.absences.durations = absence::advance(state, &self.view, elapsed);
         self.view.absences.waited = self.view.absences.waited.after(state, &self.view, elapsed);
-        // DIV-2: retention and the end of the job must already know of a rise.
+        // DIV-2: the planner must already see a rise of the loss, so it gets an updated copy.
         let rise = explosion::update(state, &self.view);
         let mut next = Cow::Borrowed(state);
         if let Some(rise) = &rise {
@@ -49,7 +50,8 @@ impl Leader {
 
     /// Takes the cost model's pending search for a layout. The agent runs it on another thread.
     pub fn take_search(&mut self) -> Option<Search> {
-        self.view.pricing.known()?.0.take_search()
+        let (costs, _) = self.view.pricing.known()?;
+        costs.take_search()
     }
 
     /// Calls `ask`. Returns `None` if the cost model awaits a search, before or after the call.
@@ -126,8 +128,9 @@ impl Leader {
             self.view.warned_at = Some(at.now);
         }
         let generation = state.generation();
-        if has_new_notice || state.plan.as_ref().is_some_and(|plan| plan.purpose == Purpose::Train)
-        {
+        let trains = state.plan.as_ref().is_some_and(|plan| plan.purpose == Purpose::Train);
+        if has_new_notice || trains {
+            // STOP-3: only later generations count as attempts to rescue the leavers' state.
             self.view.evacuates_after = generation;
         }
         if generation != self.planned {
@@ -138,13 +141,9 @@ impl Leader {
             self.view.accused_since = None;
         }
         let reports = self.view.heard.values().flat_map(|heard| heard.workers());
-        let accused = reports
-            .filter_map(|worker| worker.accuses)
-            .any(|(accused_in, _)| accused_in == generation);
-        match (accused, self.view.accused_since) {
-            (true, None) => self.view.accused_since = Some(at.now),
-            (false, Some(_)) => self.view.accused_since = None,
-            _ => {}
-        }
+        // A worker *accuses* a peer when their tensor connection breaks.
+        let mut accusations = reports.filter_map(|worker| worker.accuses);
+        let is_accused = accusations.any(|(accused_in, _)| accused_in == generation);
+        self.view.accused_since = is_accused.then_some(self.view.accused_since.unwrap_or(at.now));
     }
 }

@@ -19,12 +19,14 @@ impl Leader {
             }
             Event::Planned { generation, mesh, failure, .. } => {
                 let before = std::mem::replace(&mut self.mesh, mesh.clone());
+                // Await each rank's answer to the plan. Some answers may have arrived already.
                 self.awaited = Awaited::new(*generation, mesh);
                 self.view.heard.values().for_each(|heard| self.awaited.hear(heard.report()));
                 if *failure {
                     self.record_losses(before, at);
                 }
             }
+            // The mesh has made a step, which clears its nodes' records of broken links.
             Event::Resumed { step, .. } => self.reputation.hold(&self.mesh, *step),
             Event::CheckpointCommitted { step, .. } => {
                 self.assembled.retain(|(saved, ..)| saved > step);

@@ -80,7 +80,7 @@ impl Leader {
         let ends_silence =
             is_current && known.is_none() && state.removal(&name) == Some(FailureKind::Silent);
         let deaf_at = if is_current && state.may_return(&name) {
-            Duration::ZERO
+            Duration::ZERO // It was evicted on a suspicion, and so gets no lease.
         } else {
             self.deaf_at(known, &heartbeat, arrival)
         };
@@ -137,7 +137,7 @@ impl Leader {
         self.view.heard.insert(name, heard);
         match news {
             News::None => false,
-            News::Answer => self.awaited.is_over(),
+            News::Answer => self.awaited.is_over(), // Only the last answer to a plan matters.
             News::Other => true,
         }
     }
@@ -172,6 +172,7 @@ impl Leader {
             if deaf_at > known.arrived {
                 deaf_at += now.saturating_sub(known.arrived).saturating_sub(arrival.limits.suspect);
             }
+            // While the leader has no lease either, the node's grace period starts anew.
             if deaf_at <= now || !self.lease_expired {
                 return deaf_at;
             }
@@ -179,7 +180,7 @@ impl Leader {
         now + arrival.lease_grace
     }
 
-    /// Moves the indexes of the report's shards out of it, or out of the node's last record.
+    /// Takes the index of each saved shard's file out of the report, or the node's last record.
     /// A shard counts as saved once the leader has its index and those of the worker's earlier
     /// saves. Drops the other shards from the report, and returns whether there were any.
     fn take_indexes(&mut self, report: &mut NodeReport) -> (Indexes, bool) {

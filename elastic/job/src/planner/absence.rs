@@ -54,7 +54,7 @@ pub(crate) fn advance(
     durations.retain(|worker, _| view.trust.get(&worker.node) == Some(&Trust::OnProbation));
     for worker in absent(state, view) {
         let so_far = view.absences.durations.get(worker);
-        // LIVE-4: the wait for a quorum counts too.
+        // LIVE-4: if the node has not entered this era, the wait before the era counts too.
         let origin = state.origin.as_ref().filter(|origin| {
             !origin.members.contains(&worker.node) && !state.nodes.contains_key(&worker.node)
         });
@@ -93,6 +93,7 @@ fn absent<'a>(state: &'a JobState, view: &View) -> Vec<&'a WorkerRef> {
             match report.state {
                 // It has yet to leave the previous era.
                 WorkerState::Starting => **worker == former(worker),
+                // Its node is kept out of the mesh because its tensor links broke.
                 WorkerState::Ready if view.trust.get(&worker.node) == Some(&Trust::Apart) => true,
                 // The worker is back, but has not yet reported its state for the newest plan.
                 WorkerState::Ready => report.sealed.as_ref().is_some_and(|answer| {
@@ -148,7 +149,8 @@ pub(super) fn is_suspected(state: &JobState, view: &View, worker: &WorkerRef) ->
 }
 
 /// If the mesh is kept although it has `lost` members, returns the reason for the user. The
-/// generation continues when they answer, or the next one includes their replacements.
+/// generation continues when they answer, or the next one includes their replacements. `enough` is
+/// whether the job can train without them.
 pub(super) fn postpones_plan(
     state: &JobState,
     view: &View,
@@ -222,8 +224,8 @@ pub(crate) fn unneeded(state: &JobState, view: &View, limits: &Limits) -> Vec<(N
     let needed = LazyCell::new(|| {
         let is_idle = state.plan.as_ref().is_none_or(|plan| plan.members.is_empty());
         let ready = || mesh::ready(state, view);
-        let is_held = is_idle && sealing::hold_newest(state, view, &ready()) == Some(true);
-        let awaited = awaited(state, view, limits).into_iter().filter(|_| !is_held);
+        let others_suffice = is_idle && sealing::hold_newest(state, view, &ready()) == Some(true);
+        let awaited = awaited(state, view, limits).into_iter().filter(|_| !others_suffice);
         awaited.map(|worker| (worker.node.clone(), worker.worker)).collect::<BTreeSet<_>>()
     });
     let workers = view

@@ -20,7 +20,7 @@ use crate::{
         view::View,
         writers,
     },
-    report::{WorkerReport, WorkerState},
+    report::WorkerState,
     state::{Phase, Standing, preemption::StopCause, suspicion::among},
     unstable::{JobState, PlanCause, links::UNEXPLAINED},
 };
@@ -210,7 +210,7 @@ fn unloadable_checkpoint(&Situation { state, view, plan, .. }: &Situation) -> Op
     })
 }
 
-/// A collective has failed, although all members are alive.
+/// A rank has reported (*accused*) a broken connection, and no member has turned out to be dead.
 fn broken_collective(&Situation { state, view, limits, plan, .. }: &Situation) -> Option<Cause> {
     if view.now.saturating_sub(view.accused_since?) < limits.accusation || !state.is_sealed() {
         return None;
@@ -254,7 +254,8 @@ fn evacuation(situation: &Situation) -> Option<Cause> {
     })
 }
 
-/// STORE-2: members that cannot write stand by, once the others hold their shards.
+/// STORE-2: members that cannot write checkpoints leave the mesh in up to two plans. The first
+/// copies their shards to the other ranks (the handover), and the second drops them.
 fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
     let nodes = writers::non_writers(state, &plan.members);
@@ -265,6 +266,7 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     if last_save.is_some_and(|save| (save.era, save.generation) == (plan.era, plan.generation)) {
         return None;
     }
+    // A notice may leave time for only one resharding, so skip one that is needless or premature.
     let is_urgent = situation.save == Some(Save::Pending) && state.has_notice();
     if is_urgent
         && (writers::have_saved(state, view, plan)
@@ -289,10 +291,8 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     if remaining == 0 || (has_handed_over && next.can_train() && remaining < nodes.len()) {
         // A node that cannot read the checkpoint would never reach a step boundary.
         let stop = if writers::is_loading(state, view) { Stop::Now } else { Stop::AtStepBoundary };
-        return Some(Cause::Plan(Because::change(
-            stop,
-            format!("{names} cannot write checkpoints"),
-        )));
+        let reason = format!("{names} cannot write checkpoints");
+        return Some(Cause::Plan(Because::change(stop, reason)));
     }
     (next.purpose == Purpose::Train && !has_handed_over)
         .then(|| after_step(format!("handing over, because {names} cannot write checkpoints")))
@@ -406,6 +406,7 @@ fn graceful_change(situation: &Situation) -> Option<Cause> {
 /// Skips the later rules until the mesh has made a step, and after the job's last step, when a new
 /// mesh would only repeat the final digests.
 fn nothing_to_gain(&Situation { state, view, plan, next, .. }: &Situation) -> Option<Cause> {
+    // With `sharding = "auto"`, even the same ranks may have a faster layout.
     let is_same = next.ranks == plan.members && view.pricing.auto().is_none();
     let stays =
         is_same || !is_training(state, view) || reached(state, view) >= state.spec.total_steps;
@@ -450,7 +451,8 @@ fn joiners(situation: &Situation) -> Option<Cause> {
     if !settled(state, view, limits) {
         return Some(Cause::Settling);
     }
-    grows(state, view, plan, &next.ranks, joiners.len()).then(|| {
+    let is_worth_a_pause = grows(state, view, plan, &next.ranks, joiners.len());
+    is_worth_a_pause.then(|| {
         let is_one = joiners.iter().all(|member| member.worker.node == joiners[0].worker.node);
         after_step(node_names(joiners) + if is_one { " joins" } else { " join" })
     })
@@ -503,13 +505,10 @@ pub(super) fn node_names(mut members: Vec<&Member>) -> String {
 /// GN-6: whether the mesh that still trains has lost nobody, so that it need not abort its step.
 fn only_joiners(state: &JobState, plan: &Plan, lost: &[&Member]) -> bool {
     let lost: BTreeSet<&WorkerRef> = lost.iter().map(|member| &member.worker).collect();
-    (plan.stop, plan.purpose, &state.phase)
-        == (Stop::AtStepBoundary, Purpose::Train, &Phase::Running)
-        && !state.is_sealed()
-        && state
-            .sealed_members
-            .iter()
-            .all(|worker| !lost.contains(worker) && !is_leaving(state, &worker.node))
+    let stays = |worker: &WorkerRef| !lost.contains(worker) && !is_leaving(state, &worker.node);
+    let awaits_step = plan.stop == Stop::AtStepBoundary && !state.is_sealed();
+    let trains = plan.purpose == Purpose::Train && state.phase == Phase::Running;
+    awaits_step && trains && state.sealed_members.iter().all(stays)
 }
 
 fn counted(ranks: &[Member], one: &str, many: &str) -> String {
@@ -541,29 +540,20 @@ fn stages_of(state: &JobState, plan: &Plan, members: &[&Member]) -> String {
 
 fn why_lost(state: &JobState, view: &View, worker: &WorkerRef) -> String {
     let name = &worker.node;
-    match state.nodes.get(name) {
-        Some(node) if node.incarnation != worker.incarnation => {
-            format!("node {name} (its agent restarted)")
+    let Some(node) = state.nodes.get(name) else { return format!("node {name}") };
+    if node.incarnation != worker.incarnation {
+        return format!("node {name} (its agent restarted)");
+    }
+    match (&node.standing, view.worker(state, worker).map(|report| (report.pid, &report.state))) {
+        (Standing::Gone(cause), _) if state.is_preempted(name) => {
+            format!("node {name} (preempted: {cause})")
         }
-        Some(node) => match (&node.standing, view.worker(state, worker)) {
-            (Standing::Gone(cause), _) if state.is_preempted(name) => {
-                format!("node {name} (preempted: {cause})")
-            }
-            (Standing::Gone(cause) | Standing::Refused(cause), _) => {
-                format!("node {name} ({cause})")
-            }
-            (
-                _,
-                Some(WorkerReport {
-                    state: WorkerState::Dying(why) | WorkerState::Lost(why),
-                    pid,
-                    ..
-                }),
-            ) => {
-                format!("worker {pid} of node {name} ({why})")
-            }
-            _ => format!("a worker of node {name} (its process was replaced)"),
-        },
-        None => format!("node {name}"),
+        (Standing::Gone(cause) | Standing::Refused(cause), _) => {
+            format!("node {name} ({cause})")
+        }
+        (_, Some((pid, WorkerState::Dying(why) | WorkerState::Lost(why)))) => {
+            format!("worker {pid} of node {name} ({why})")
+        }
+        _ => format!("a worker of node {name} (its process was replaced)"),
     }
 }

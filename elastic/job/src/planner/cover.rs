@@ -34,13 +34,14 @@ fn smallest_cover(
     groups: &[Vec<Member>],
     trained: &BTreeSet<&WorkerRef>,
 ) -> Option<BTreeSet<usize>> {
-    let link = state.chain.last()?;
-    // A standby that joined the generation may still hold the shards of an old step.
+    let seal = state.chain.last()?;
+    // A standby that joined the generation may still hold the shards of an old step. A worker
+    // counts once it has restored, or if its state was at most one step behind the seal.
     let is_current = |worker: &&WorkerRef| {
-        let restored = view.health(state, worker).and_then(|of| of.tolerance_in(link.generation));
+        let restored = view.health(state, worker).and_then(|of| of.tolerance_in(seal.generation));
         let brought = view.worker(state, worker).and_then(|of| of.sealed.as_ref()?.position.step());
         (trained.contains(worker) || trained.contains(&former(worker)))
-            && (restored.is_some() || brought.is_none_or(|step| step.next() >= link.restore))
+            && (restored.is_some() || brought.is_none_or(|step| step.next() >= seal.restore))
     };
     let shards = |group: &Vec<Member>| -> Vec<Shard> {
         let workers = group.iter().map(|member| &member.worker).filter(is_current);
@@ -75,6 +76,7 @@ fn cover(held: &[Vec<Shard>], layout: (u32, u32)) -> Option<BTreeSet<usize>> {
     if missing.len() < shard_count as usize {
         return None;
     }
+    // The shard with the fewest holders is a chain's end, and is popped first.
     let mut stack: Vec<Shard> = missing.keys().copied().collect();
     stack.sort_by_key(|shard| Reverse(missing[shard].len()));
     let mut chosen = BTreeSet::new();

@@ -41,7 +41,7 @@ pub(super) enum Move {
 
 /// The ranks that save the state. There are none if it is safer in the memory of those that stay.
 pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
-    let usual = mesh::savers(state, view);
+    let usual = mesh::savers(state, view); // Normally the current mesh, leavers included.
     let heirs = staying(state, &mesh::ready(state, view));
     let may_wait = state.phase != Phase::Stopping || state.stopped_by_departures();
     if !may_wait || !handover::report_every_shard(state, view, &heirs) {
@@ -51,7 +51,8 @@ pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
     let moves_shards = usual.iter().map(|member| &member.worker).ne(&state.sealed_members)
         || (has_handed_over && writers::hand_over_first(state, view, &usual));
     let is_mixed = handover::has_notice(state, &usual) && !staying(state, &usual).is_empty();
-    if !(moves_shards && is_mixed) && idle::has_room(state, view, &usual) {
+    let gives_shards_back = moves_shards && is_mixed;
+    if !gives_shards_back && idle::has_room(state, view, &usual) {
         return usual;
     }
     staying_savers(state, view)
@@ -64,7 +65,8 @@ fn staying_savers(state: &JobState, view: &View) -> Vec<Member> {
     if !writers::non_writers(state, &meshes[0]).is_empty() {
         let mut ready = staying(state, &mesh::ready(state, view));
         ready.retain(|member| state.is_writer(&member.worker.node));
-        meshes.insert(0, mesh::best(state, view, ready, true));
+        let with_leavers = true;
+        meshes.insert(0, mesh::best(state, view, ready, with_leavers));
     }
     let can_save = |ranks: &Vec<Member>| {
         writers::has_writer(state, ranks)
@@ -87,10 +89,8 @@ pub(super) fn next_move(
         return None;
     }
     let ready = mesh::ready(state, view);
-    let (members, others): (Vec<_>, Vec<_>) = {
-        let planned = BTreeSet::from_iter(&plan.members);
-        ready.iter().partition(|member| planned.contains(member))
-    };
+    let planned = BTreeSet::from_iter(&plan.members);
+    let (members, standbys): (Vec<_>, Vec<_>) = ready.iter().partition(|of| planned.contains(of));
     if members.len() < plan.members.len() {
         return None;
     }
@@ -103,7 +103,7 @@ pub(super) fn next_move(
     if !handover::have_all_restored(state, view, plan) {
         return (!state.leavers().is_empty()).then(|| (Move::Wait, plan.members.clone()));
     }
-    // Another leader may have written the seal, with a clock that is ahead.
+    // The save gets a head start. Another leader may have sealed it, with a clock that is ahead.
     let waited = u128::from(view.clock.0.abs_diff(seal.at.0));
     let reports_shards =
         members.iter().all(|member| !view.shards(state, &member.worker).is_empty());
@@ -114,15 +114,17 @@ pub(super) fn next_move(
         let answer = view.worker(state, &member.worker).and_then(|report| report.sealed.as_ref());
         answer.and_then(|answer| answer.position.step()) == Some(seal.restore.step())
     };
-    let holders = others.iter().copied().filter(has_step);
+    let holders = standbys.iter().copied().filter(has_step);
     let holders = members.into_iter().chain(holders).filter(|member| stays(member));
     if handover::is_complete(holders.flat_map(|of| view.shards(state, &of.worker)).copied()) {
         return None;
     }
+    // The nodes that stay lack a shard. Try the same mesh, then one with standbys that stay, and
+    // then a faster save by all nodes that can write.
     if plan.members.iter().any(stays) && handover::has_new_leavers(state, plan) {
         return Some((Move::HandOver, plan.members.clone()));
     }
-    let newcomers = others.into_iter().filter(|of| stays(of) && !took_part(state, view, of));
+    let newcomers = standbys.into_iter().filter(|of| stays(of) && !took_part(state, view, of));
     let newcomers = BTreeSet::from_iter(newcomers.map(|member| &member.worker.node));
     let adds_heirs =
         |ranks: &Vec<Member>| staying(state, ranks).len() > staying(state, &plan.members).len();
@@ -164,10 +166,10 @@ fn gives_shards_away(state: &JobState, view: &View, plan: &Plan) -> bool {
 /// Whether a standby has been a rank of this evacuation, and so has received what it could.
 fn took_part(state: &JobState, view: &View, standby: &Member) -> bool {
     let answer = view.worker(state, &standby.worker).and_then(|report| report.sealed.as_ref());
-    let links = state.chain.iter().rev().take_while(|link| link.restore == state.committed);
-    let first_save = links.last().map(|link| (link.era, link.generation));
-    answer.and_then(|answer| answer.lineage)
-        > first_save.max(Some((state.era, view.evacuates_after)))
+    let seals_at_step = state.chain.iter().rev().take_while(|seal| seal.restore == state.committed);
+    let first_save = seals_at_step.last().map(|seal| (seal.era, seal.generation));
+    let got_state_in = answer.and_then(|answer| answer.lineage);
+    got_state_in > first_save.max(Some((state.era, view.evacuates_after)))
 }
 
 /// A mesh of the `members` and the `newcomers`. If it has no room for all of them, the newcomers
@@ -187,7 +189,8 @@ pub(super) fn with_newcomers(
     let mesh_with = |old: &[Member]| {
         let mut workers = Vec::from_iter(old.iter().chain(ready.iter().filter(is_new)).cloned());
         workers.sort();
-        mesh::best(state, view, workers, true)
+        let with_leavers = true;
+        mesh::best(state, view, workers, with_leavers)
     };
     let planned = BTreeSet::from_iter(members);
     let hold_state = |ranks: &[Member]| {
@@ -195,18 +198,17 @@ pub(super) fn with_newcomers(
         handover::is_complete(old.flat_map(|of| view.shards(state, &of.worker)).copied())
     };
     let all = mesh_with(members);
-    let mut places = newcomers
-        .len()
-        .saturating_sub(mesh::distinct_nodes(&all).saturating_sub(mesh::distinct_nodes(members)));
+    let added_nodes = mesh::distinct_nodes(&all).saturating_sub(mesh::distinct_nodes(members));
+    let mut unplaced = newcomers.len().saturating_sub(added_nodes);
     let mut kept = members.to_vec();
     for node in BTreeSet::from_iter(members.iter().map(|member| &member.worker.node)) {
-        if places == 0 || !is_leaving(state, node) {
+        if unplaced == 0 || !is_leaving(state, node) {
             continue;
         }
         let rest = Vec::from_iter(kept.iter().filter(|rank| rank.worker.node != *node).cloned());
         if hold_state(&rest) {
             kept = rest;
-            places -= 1;
+            unplaced -= 1;
         }
     }
     let helps = |ranks: &Vec<Member>| hold_state(ranks) && ranks.iter().any(|rank| is_new(&rank));

@@ -106,7 +106,8 @@ pub(super) fn fastest(state: &JobState, view: &View) -> Pool {
 impl Pool {
     /// The ranks of the best mesh, in rank order.
     pub(super) fn ranks(&self, state: &JobState, view: &View) -> &[Member] {
-        self.ranks.get_or_init(|| mesh::best(state, view, self.workers.clone(), false))
+        let with_leavers = false;
+        self.ranks.get_or_init(|| mesh::best(state, view, self.workers.clone(), with_leavers))
     }
 
     /// The reason why a node was taken out of the pool.
@@ -122,6 +123,7 @@ impl Pool {
         if found.is_empty() {
             return self;
         }
+        // If only one node can write, a non-writer may stay to hold its peer copies.
         let partner = writers::partner(state, view, &self.workers);
         found.retain(|exclusion| Some(&exclusion.node) != partner.as_ref());
         let mut pool = self.exclude(state, view, found.clone());
@@ -208,8 +210,8 @@ impl Pool {
         if with == without {
             return true;
         }
-        // Unlike a straggler, a healthy node has no backoff that would keep a wrong estimate from
-        // moving it in and out.
+        // Dropping a healthy node from an intact mesh must save a margin. Unlike a straggler, it
+        // has no backoff that would keep a wrong estimate from moving it in and out.
         let is_ready = among(self.workers.iter().map(|member| &member.worker));
         let breaks_up_mesh = mesh::workers_of_plan(state).all(is_ready)
             && found.iter().any(|new| new.reason.is_healthy() && trains(state, &new.node));

@@ -89,7 +89,7 @@ pub(super) fn givers(state: &JobState, view: &View, heirs: &[Member]) -> Option<
     if is_safe || saves_first {
         return None;
     }
-    let givers = savers(state, view);
+    let givers = savers(state, view); // Normally the current mesh, leavers included.
     let has_tried =
         givers == plan.members && !has_new_leavers(state, plan) && has_settled(state, view, plan);
     let helps = givers.iter().any(leaves)
@@ -195,15 +195,16 @@ fn has_copies_in(state: &JobState, view: &View, worker: &WorkerRef, of: Generati
 
 /// Whether these workers now hold the newest state between them, in any layout.
 pub(super) fn report_every_shard(state: &JobState, view: &View, members: &[Member]) -> bool {
-    let Some(link) = state.chain.last() else { return false };
+    let Some(seal) = state.chain.last() else { return false };
     let mut reports = state.sealed_members.iter().filter_map(|worker| view.worker(state, worker));
     let has_trained =
-        reports.any(|report| report.progress.is_some_and(|of| of.generation == link.generation));
+        reports.any(|report| report.progress.is_some_and(|of| of.generation == seal.generation));
+    // Until the generation makes a step, a state at most one step behind its seal counts too.
     let is_current = |worker: &&WorkerRef| {
         let held_step =
             view.worker(state, worker).and_then(|of| of.sealed.as_ref()?.position.step());
-        has_copies_in(state, view, worker, link.generation)
-            || (!has_trained && held_step.is_none_or(|step| step.next() >= link.restore))
+        has_copies_in(state, view, worker, seal.generation)
+            || (!has_trained && held_step.is_none_or(|step| step.next() >= seal.restore))
     };
     let workers = members.iter().map(|member| &member.worker).filter(is_current);
     is_complete(workers.flat_map(|worker| view.shards(state, worker)).copied())
@@ -212,7 +213,7 @@ pub(super) fn report_every_shard(state: &JobState, view: &View, members: &[Membe
 /// Whether a node may hold unsaved steps of a job that waits for nodes.
 pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> bool {
     let saved = state.saved_step();
-    // After a failed save, the empty plan is no failure. Only a notice justifies another attempt.
+    // An empty plan that is no failure may follow a failed save. Only a notice justifies a retry.
     let is_urgent = state.is_preempted(name) && state.committed > saved;
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.failure || is_urgent) else {
         return false;
@@ -241,9 +242,9 @@ pub(super) fn hold_every_shard(
     let heirs: BTreeSet<&WorkerRef> = heirs.iter().map(|heir| &heir.worker).collect();
     if !state.is_sealed() {
         // The shards are still where the last sealed generation put them.
-        let Some(link) = state.chain.last() else { return false };
+        let Some(seal) = state.chain.last() else { return false };
         let holders = state.sealed_members.iter().filter(|worker| {
-            heirs.contains(worker) && has_copies_in(state, view, worker, link.generation)
+            heirs.contains(worker) && has_copies_in(state, view, worker, seal.generation)
         });
         return is_complete(holders.flat_map(|worker| view.shards(state, worker)).copied());
     }
@@ -253,9 +254,9 @@ pub(super) fn hold_every_shard(
     let health = staying.clone().filter_map(|(_, member)| view.health(state, &member.worker));
     // A generation that only saves makes no step, so the copies that it has kept are current.
     let only_saves = plan.purpose == Purpose::SaveAndStop && have_all_restored(state, view, plan);
-    let protecting =
+    let with_current_copies =
         health.filter(|health| only_saves || health.tolerance_in(plan.generation).is_some());
-    let copies = protecting.flat_map(|health| health.shards.iter().copied());
+    let copies = with_current_copies.flat_map(|health| health.shards.iter().copied());
     old_layout != Some(false)
         && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
 }
@@ -283,5 +284,5 @@ pub(crate) fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {
     for Shard { index, of, stages } in shards {
         layouts.entry((of, stages)).or_default().insert(index);
     }
-    layouts.iter().any(|((of, _), indexes)| indexes.len() == *of as usize)
+    layouts.iter().any(|((shard_count, _), indexes)| indexes.len() == *shard_count as usize)
 }

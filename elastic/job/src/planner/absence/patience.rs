@@ -93,7 +93,8 @@ pub(super) fn waits(
         return (!restarting.is_empty()).then(|| postponed_for(restart_limit, &whom()));
     }
 
-    // Any new mesh restarts the script of `elastic torchrun`.
+    // In these cases `cost` is too low, so a grace period applies. For example, any new mesh
+    // restarts the script of `elastic torchrun` (`SELF_MANAGED`).
     let costs_more = step.is_none()
         || !enough
         || state.spec.total_steps == SELF_MANAGED
@@ -111,7 +112,7 @@ pub(super) fn waits(
             Some(_) if view.has_crashed(&member.worker) => (0.0, Duration::ZERO),
             Some(_) => (WORKER_SHARE, limits.step),
         };
-        let allowed = cost.mul_f64(share);
+        let allowed = cost.mul_f64(share); // For all waits in this step. `cap` is for this absence.
         // A joiner holds no state, so its absence is not timed.
         let absence = view.absences.durations.get(&member.worker).copied().unwrap_or(waited);
         if absence >= grace && (waited >= allowed || absence >= cap) {
