@@ -94,10 +94,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Picks the first of these agents that accepts the token.
-    ///
-    /// # Errors
-    /// Says why no agent accepted it.
+    /// Picks the first of these agents that accepts the token. Fails if none does, and then reports
+    /// an agent's refusal rather than an unreachable address.
     pub async fn connect(addresses: &[SocketAddr], token: &JoinToken) -> Result<Self, String> {
         let mut attempts = JoinSet::new();
         for (turn, &address) in (0..).zip(addresses.iter().take(MAX_ADDRESSES)) {
@@ -130,10 +128,7 @@ impl Client {
             .map_err(|_| format!("the agent at {} runs another version of elastic", self.address))
     }
 
-    /// The agent's `events.jsonl`.
-    ///
-    /// # Errors
-    /// When the agent does not answer.
+    /// The agent's `events.jsonl`. Fails if the agent does not answer, or the log exceeds 1 GiB.
     pub async fn events(&self) -> Result<String, String> {
         let mut log = Vec::new();
         while log.len() < MAX_LOG_BYTES {
@@ -146,6 +141,7 @@ impl Client {
         Err(format!("the event log at {} is larger than 1 GiB: read it there", self.address))
     }
 
+    /// Sends the query as the join request of a made-up node. The `welcome` carries the answer.
     async fn send(&self, query: &Query) -> Result<Vec<u8>, JoinError> {
         let addr = self.address;
         let local = match addr {

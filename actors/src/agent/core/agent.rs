@@ -127,6 +127,7 @@ impl AgentCore {
         }
         self.stall = previous.stall;
         self.workers = previous.workers;
+        // The new era wants the offer if the offered state is newer than the era's own.
         let is_wanted = self.offer.as_ref().is_some_and(|offer| self.cx.job.gives_way_to(offer));
         self.workers.enter_era(&mut self.cx, old, is_wanted);
         self.shutdown = previous.shutdown.into_next_era();

@@ -1,8 +1,9 @@
 //! Decides when `checkpoint.command` runs, and which checkpoints retention keeps for it (CMD-1).
 //!
 //! The leader scans the folder for the next checkpoint that is due, runs the command, and scans
-//! again, which stores the new position. One [`Task`] runs at a time. A [`Backlog`] outlives eras:
-//! after the last era, the driver polls the backlog until it [is drained](Backlog::is_drained).
+//! again, which stores that checkpoint's [`Position`] in the order of saves. [`due`] lists the
+//! checkpoints that get a command, including those that are done. One [`Task`] runs at a time. A
+//! [`Backlog`] outlives eras: after the last one, the driver polls it until it is drained.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -76,7 +77,7 @@ pub struct Backlog {
     /// The position that this node wrote last, and when.
     stored: Option<(Position, Duration)>,
     /// Consecutive attempts that ran no command, and the earliest time of the next.
-    misses: u32,
+    empty_attempts: u32,
     retry_at: Duration,
     has_error: bool,
     /// How many more errors are tolerated. `None` until [`Self::close`].
@@ -139,7 +140,7 @@ impl Backlog {
                 self.on_scan(found, is_final, now)
             }
             (TaskResult::Exited(exit), State::Running { checkpoint, is_retry }) => {
-                self.misses = 0;
+                self.empty_attempts = 0;
                 self.has_error = false;
                 let position = checkpoint.position;
                 match exit {
@@ -159,7 +160,7 @@ impl Backlog {
     /// Notes the agent's final exit. The node that led at the job's end runs the commands left.
     pub fn close(&mut self, ended: &Ended) {
         self.leads = match ended.outcome {
-            // A job that had finished before this node started elects no leader.
+            // A job that had already finished has no leader. The node that prints its summary acts.
             Outcome::Finished if self.job.is_none() => ended.speaks,
             Outcome::Finished | Outcome::Stopped | Outcome::Failed(..) => self.leads,
             Outcome::Left | Outcome::Interrupted | Outcome::Fenced(_) | Outcome::Refused(_) => {
@@ -196,7 +197,7 @@ impl Backlog {
     pub(super) fn retained(&self, job: &JobState) -> BTreeSet<Step> {
         let mut waiting = due(job).filter(|position| *position > self.done);
         // A new leader does not know yet which checkpoint is the oldest that waits.
-        let is_unknown = !self.knows_position && self.misses == 0;
+        let is_unknown = !self.knows_position && self.empty_attempts == 0;
         let limit = if is_unknown { usize::MAX } else { MAX_WAITING as usize };
         let in_use = match &self.state {
             State::Running { checkpoint, .. } => Some(checkpoint.position),
@@ -210,7 +211,7 @@ impl Backlog {
         self.leads = leads;
         if !leads {
             self.knows_position = false;
-            self.misses = 0;
+            self.empty_attempts = 0;
             self.retry_at = Duration::ZERO;
         }
     }
@@ -283,7 +284,7 @@ impl Backlog {
         } else if self.has_work(now) {
             self.back_off(now);
         } else {
-            self.misses = 0;
+            self.empty_attempts = 0;
         }
     }
 
@@ -296,8 +297,8 @@ impl Backlog {
     }
 
     fn back_off(&mut self, now: Duration) {
-        self.retry_at = now + backoff(FIRST_PAUSE, MAX_PAUSE, self.misses);
-        self.misses = self.misses.saturating_add(1);
+        self.retry_at = now + backoff(FIRST_PAUSE, MAX_PAUSE, self.empty_attempts);
+        self.empty_attempts = self.empty_attempts.saturating_add(1);
     }
 
     fn has_work(&self, now: Duration) -> bool {

@@ -42,7 +42,8 @@ pub struct Identity {
 
 pub(super) struct Context {
     pub(super) me: Identity,
-    /// The configured timeouts. `reform` is the silence after which quorum recovery may begin.
+    /// The configured timeouts, most of which derive from the failure `budget`. `reform` is the
+    /// silence after which quorum recovery may begin, and `long_phase()` is ten step timeouts.
     pub(super) timeouts: Timeouts,
     pub(super) timeout_scale: super::timeout_scale::TimeoutScale,
     pub(super) declared_dead: super::declared_dead::DeclaredDead,

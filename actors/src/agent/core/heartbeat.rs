@@ -18,9 +18,9 @@ impl AgentCore {
     pub(super) fn heartbeat(&mut self) {
         let Identity { node, store, boot, address, slots, pid } = self.cx.me.clone();
         // Once removed from the group, a member learns of no new leader.
-        let is_stale =
+        let doubts_leader =
             !self.leads() && self.quorum.unanswered_for(self.cx.now()) > self.cx.timeouts.reform;
-        let leader = if is_stale { None } else { self.cx.leader() };
+        let leader = if doubts_leader { None } else { self.cx.leader() };
         let report = NodeReport {
             node,
             store,
@@ -68,7 +68,7 @@ impl AgentCore {
         match leader {
             Some(leader) if leader == store => self.on_message(store, beat.into()),
             Some(leader) => self.cx.send(leader, beat),
-            None if is_stale || self.cx.raft.leader.is_none() => self.cx.broadcast(beat),
+            None if doubts_leader || self.cx.raft.leader.is_none() => self.cx.broadcast(beat),
             None => {}
         }
     }
@@ -81,6 +81,7 @@ impl AgentCore {
         self.offer.clone()
     }
 
+    /// Reports how far this node got in an earlier era, so that the leader can announce a rollback.
     fn report_reached(&mut self) -> Option<(Era, Step)> {
         if self.offer.is_some() {
             return None;

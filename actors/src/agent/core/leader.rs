@@ -90,6 +90,7 @@ impl Leadership {
         self.ending_since.is_some()
     }
 
+    /// `late` means that this process was paused, so the others' silence proves nothing (LS-2).
     pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
         self.planner.ticked(late);
         self.planner.set_declared_dead(cx.declared_dead.nodes().cloned().collect());
@@ -378,11 +379,12 @@ impl Leadership {
         if let Some(backlog) = &cx.backlog {
             self.planner.retain_checkpoints(backlog.retained(&cx.job));
         }
-        let decision = self.planner.decide(&cx.job, &limits, cx.at, entropy);
-        let Some(mut decision) = decision else {
+        // The planner decides nothing during a search for a layout, or until `proposal_ended`.
+        let Some(mut decision) = self.planner.decide(&cx.job, &limits, cx.at, entropy) else {
             return cx.effects.extend(self.planner.take_search().map(Effect::Search));
         };
         self.decisions += 1;
+        // A seal that must wait for a storage heartbeat (see `write_ahead`) is decided again later.
         let seal = decision.commands.iter().position(|command| matches!(command, Command::Seal(_)));
         if let Some(index) = seal
             && !cx.may_seal()
@@ -394,8 +396,8 @@ impl Leadership {
         }
         self.await_ledger(cx, &mut decision.commands);
         self.record_checksums(&mut decision.commands);
-        let last = self.final_step(cx, &decision.commands);
-        decision.commands.splice(..0, last.map(Command::RecordLastStep));
+        let final_step = self.final_step(cx, &decision.commands);
+        decision.commands.splice(..0, final_step.map(Command::RecordLastStep));
         cx.timestamp_plans(&mut decision.commands);
         if decision.commands.iter().any(|command| matches!(command, Command::Distrust { .. })) {
             decision.commands.extend(self.fallback.clone());
@@ -419,12 +421,13 @@ impl Leadership {
         match effect {
             planner::Effect::Verify(step) => {
                 // CKPT-1: if this node sees the wrong folder, every checkpoint seems to be gone.
+                // `unread` makes the planner ask again.
                 let others_write = self.planner.view().has_writer_besides(&cx.me.node);
                 if others_write && !cx.prober.works() {
                     self.planner.unread(step);
                 } else {
-                    let taint = self.planner.taint(&cx.job, step);
-                    self.verifications.start(cx, step, taint, others_write);
+                    let corruption = self.planner.taint(&cx.job, step);
+                    self.verifications.start(cx, step, corruption, others_write);
                 }
             }
             planner::Effect::Discard { era, generation, step } => {

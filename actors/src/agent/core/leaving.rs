@@ -120,14 +120,15 @@ impl LeaveDeadline {
         {
             return cx.now().saturating_add(save).min(self.last_moment.saturating_sub(save));
         }
-        let takes_part = plan.members.iter().any(|member| member.worker.node == cx.me.node);
+        let has_rank_in_plan = plan.members.iter().any(|member| member.worker.node == cx.me.node);
         let limit = match plan.purpose {
-            Purpose::Train if !takes_part => self.last_moment,
+            Purpose::Train if !has_rank_in_plan => self.last_moment,
+            // Other nodes have copies of all shards, so only a transfer must fit after the step.
             Purpose::Train if workers.are_protected() => {
                 self.last_moment.saturating_sub(pace.transfer)
             }
             _ => {
-                // One save may be in progress, and another has to follow it.
+                // Leave time for a save in progress, for a seal, and for the save that follows.
                 let spare = pace.save.map_or(cx.timeouts.seal, |save| {
                     left.saturating_sub(save.saturating_mul(2)).saturating_sub(cx.timeouts.seal)
                 });

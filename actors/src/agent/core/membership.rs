@@ -30,7 +30,7 @@ impl AgentCore {
                 let outcome = Outcome::Failed(why.clone(), *final_);
                 self.end_as(job.failure().unwrap_or_default(), Some(outcome));
             }
-            // GRAY-1: this node's heartbeats get the node admitted again.
+            // GRAY-1: this node was evicted on a mere suspicion, and its heartbeats get it back in.
             (_, Some(_)) if job.may_return(&self.cx.me.node) => {}
             (_, Some(me)) => {
                 if let Some((cause, refused)) = me.fenced()
@@ -41,7 +41,8 @@ impl AgentCore {
             }
             (_, None) if self.was_admitted => {
                 let cause = "another process joined with this node's id";
-                self.end(Some(self.shutdown.evicted(FailureKind::Other, cause, false)));
+                let refused = false;
+                self.end(Some(self.shutdown.evicted(FailureKind::Other, cause, refused)));
             }
             // A node that is not a member has nothing to hand over, except from an earlier era.
             (_, None) if is_leaving && self.workers.holdings().next().is_none() => {
@@ -94,7 +95,8 @@ impl AgentCore {
         self.leadership = None;
         // This node's fault is not the job's while other nodes live.
         if self.cx.job.live_nodes().all(|(name, _)| *name == self.cx.me.node) {
-            return self.end(Some(Outcome::Failed(why, false)));
+            let is_final = false;
+            return self.end(Some(Outcome::Failed(why, is_final)));
         }
         self.cx.warn(why);
         self.end(Some(Outcome::Fenced("its Raft member failed".into())));

@@ -37,6 +37,7 @@ impl AgentCore {
         }
     }
 
+    /// How long this node's probes take, which the leader is told while the job waits for a save.
     pub(super) fn report_probe_time(&mut self) -> Option<ProbeTime> {
         let job = &self.cx.job;
         // A handover from non-writers is a part of the save.
@@ -62,8 +63,8 @@ impl AgentCore {
         }
         let is_copy = self.quorum.has_copy_of_folder(self.cx.now());
         let folder = "its folder, in which the leader's heartbeats never appear,";
-        let copy = is_copy.then(|| ProbeError::of_other_folder(folder));
-        self.record_probe(began, result.err().or(copy));
+        let wrong_folder = is_copy.then(|| ProbeError::of_other_folder(folder));
+        self.record_probe(began, result.err().or(wrong_folder));
     }
 
     /// Counts a stalled probe as failed, although it may still succeed. The failure is dated
@@ -89,8 +90,8 @@ impl AgentCore {
     fn probe_interval(&self) -> Option<Duration> {
         let cx = &self.cx;
         let timeouts = &cx.timeouts;
-        let is_saving = cx.job.spec.checkpoints;
-        if !is_saving && !cx.job.reforming.automatic {
+        let has_checkpoints = cx.job.spec.checkpoints;
+        if !has_checkpoints && !cx.job.reforming.automatic {
             return None;
         }
         let is_urgent =
@@ -99,7 +100,7 @@ impl AgentCore {
             timeouts.lease
         } else if cx.is_non_writer() {
             timeouts.reform
-        } else if is_saving && is_urgent {
+        } else if has_checkpoints && is_urgent {
             timeouts.lease
         } else if cx.is_bucket() {
             BUCKET_INTERVAL

@@ -2,6 +2,7 @@
 //!
 //! Nodes that no leader answers are *survivors*. They tell each other what they hold, and one
 //! claims a new era in the ledger. A node is *overtaken* once it knows of a newer era than its own.
+//! A [`Pulse`] is the *storage heartbeat*, which a leader keeps writing to the checkpoint folder.
 
 use std::sync::Arc;
 
@@ -47,10 +48,11 @@ impl AgentCore {
     /// Runs in each tick. Without a quorum, reports to the other survivors and tries to recover.
     pub(super) fn recover_quorum(&mut self) {
         let cx = &mut self.cx;
-        cx.declared_dead
-            .prune(&cx.job, self.quorum.lease_until().saturating_sub(cx.timeouts.fence));
+        let eviction_cutoff = self.quorum.lease_until().saturating_sub(cx.timeouts.fence);
+        cx.declared_dead.prune(&cx.job, eviction_cutoff);
         let leads = self.leads();
-        if !self.with_quorum(|quorum, host| quorum.check_contact(host, leads)) {
+        let must_recover = self.with_quorum(|quorum, host| quorum.check_contact(host, leads));
+        if !must_recover {
             return;
         }
         let cx = &mut self.cx;
@@ -75,11 +77,11 @@ impl AgentCore {
         cx.broadcast(AgentMessage::Survivor(Box::new(me.clone())));
         survivors.insert(cx.me.node.clone(), me);
         let has_died = |node: &Node| self.dead_peers.contains(&(node.store, node.boot));
-        let reset = cx.job.nodes.iter().filter(|(_, node)| has_died(node));
+        let dead_members = cx.job.nodes.iter().filter(|(_, node)| has_died(node));
         let unanswered = self.quorum.unanswered_for(cx.now());
         let known = Circumstances {
             survivors,
-            reset: reset.map(|(name, _)| name.clone()).collect(),
+            reset: dead_members.map(|(name, _)| name.clone()).collect(),
             declared_dead: cx.declared_dead.nodes().cloned().collect(),
             is_restarted: !self.may_resume && !self.was_admitted,
             wants_to_exit: self.shutdown.leaves_without_quorum(cx, unanswered),

@@ -2,6 +2,7 @@
 //!
 //! The heartbeat passes a request on to the leader. The exit starts with `begin`, and `poll` then
 //! waits for the workers, the ledger writes, and the peers that must learn of the job's end.
+//! `Outcome::Failed(_, false)` is a failure after which a restart may succeed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -181,6 +182,7 @@ impl Shutdown {
             outcome = Outcome::Failed(why, false);
         }
         report_lost_steps(cx, workers, &mut outcome);
+        // A node that has left because of its own fault must not exit as if all were well.
         match (&outcome, &self.fault) {
             (Outcome::Left | Outcome::Stopped, Some(why)) => {
                 outcome = Outcome::Fenced(why.clone());
@@ -211,7 +213,8 @@ fn report_lost_steps(cx: &mut Context, workers: &Workers, outcome: &mut Outcome)
         Outcome::Left if handed_over => {
             let restore = job.seal.as_ref().map(|seal| seal.restore.step());
             let has_rank = job.sealed_members.iter().any(|member| member.node == cx.me.node);
-            if restore.is_some_and(|restore| restore.0 == saved) && !has_rank {
+            let has_rolled_back = restore.is_some_and(|restore| restore.0 == saved);
+            if has_rolled_back && !has_rank {
                 cx.emit(Effect::Notice(Notice::Unsaved(lost)));
             }
         }

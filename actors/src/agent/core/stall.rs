@@ -83,16 +83,17 @@ struct Sample {
 
 impl Detector {
     fn tick(&mut self, timeouts: &Timeouts, sample: &Sample) -> Option<Change> {
-        let since = self.ticked_at.replace(sample.now).unwrap_or(sample.now);
+        let previous_tick = self.ticked_at.replace(sample.now).unwrap_or(sample.now);
         let longest = MAX_TICK.max(Deadline::SampleGap { beats: 1 }.of(timeouts));
-        let elapsed = sample.now.saturating_sub(since).min(longest);
+        let elapsed = sample.now.saturating_sub(previous_tick).min(longest);
         self.since_step += elapsed;
-        // Each rank's node stamps the same step with its own time, so only a seal shows a repeat.
-        let is_repeated = |old: LastStep, new: LastStep| {
+        // A step that is redone after a rollback is progress. Each node stamps a step with its own
+        // time, so only a seal between the two reports shows that the step was redone.
+        let is_redone = |old: LastStep, new: LastStep| {
             sample.seal.is_some_and(|(from, at)| from < new.step && (old.at..new.at).contains(&at))
         };
         if let Some((step, age)) = sample.step
-            && self.last_step.is_none_or(|old| step.step != old.step || is_repeated(old, step))
+            && self.last_step.is_none_or(|old| step.step != old.step || is_redone(old, step))
         {
             self.last_step = Some(step);
             let previous = self.last_generation.replace(sample.generation);
@@ -126,6 +127,7 @@ impl Detector {
         is_comparable: bool,
     ) -> Option<Change> {
         if is_comparable && self.halted.is_zero() {
+            // A gap that was a stall is capped, so that it does not hide all later stalls.
             let was_stalled = self.report.is_some() || self.is_overdue(timeouts, sample.leader);
             let limit =
                 if was_stalled { Deadline::BusyStall.of(timeouts) } else { self.since_step };
@@ -179,8 +181,8 @@ impl AgentCore {
 
     /// Notes that another node alerted `age` ago, unless the job has trained since.
     pub(super) fn on_alerted(&mut self, age: Duration) {
-        let least = age + Deadline::Stall.of(&self.cx.timeouts) / 2;
-        if latest_step(&self.cx).is_none_or(|(_, silent)| silent > least) {
+        let min_step_age = age + Deadline::Stall.of(&self.cx.timeouts) / 2;
+        if latest_step(&self.cx).is_none_or(|(_, step_age)| step_age > min_step_age) {
             let at = self.cx.now().saturating_sub(age);
             self.stall.report.get_or_insert(Report { at, is_own: false });
         }
@@ -210,8 +212,8 @@ impl AgentCore {
             _ => cx.job.live_nodes().take_while(|(name, _)| *name < me).count(),
         };
         // The node that should alert gets one failure budget, and each node ahead a third of one.
-        let budget = cx.timeouts.budget.div_duration_f32(cx.timeouts.beat) as u32;
-        Some(budget + budget * ahead as u32 / 3)
+        let budget_ticks = cx.timeouts.budget.div_duration_f32(cx.timeouts.beat) as u32;
+        Some(budget_ticks + budget_ticks * ahead as u32 / 3)
     }
 
     fn describe_stall(&self) -> String {

@@ -44,7 +44,8 @@ impl StorageErrors {
 impl Context {
     /// Writing a part of the checkpoint of `step` failed.
     pub(super) fn on_save_error(&mut self, step: Step, line: String) {
-        if self.job.checkpoints.range(step.next()..).next().is_none() {
+        let is_superseded = self.job.checkpoints.range(step.next()..).next().is_some();
+        if !is_superseded {
             let named = format!("node {}: {line}", self.me.node);
             StorageError::record(&mut self.errors.save, &named, self.at.clock);
             self.errors.unsaved = step;
@@ -52,7 +53,7 @@ impl Context {
         self.warn_rarely(line);
     }
 
-    /// Takes the result of a storage heartbeat, or a bucket's outage. Saves may be hours apart.
+    /// Takes a storage heartbeat's result, or a bucket's outage. Warns of the first error in a row.
     pub(super) fn on_folder_result(&mut self, error: Option<String>) {
         let Some(why) = error else {
             self.errors.folder = None;
@@ -65,7 +66,6 @@ impl Context {
         }
     }
 
-    /// Takes the result of a probe.
     pub(super) fn on_probe_result(&mut self, error: Option<&str>) {
         let Some(why) = error else {
             self.errors.probe = None;

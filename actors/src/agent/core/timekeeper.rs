@@ -54,6 +54,7 @@ impl Timekeeper {
 }
 
 impl Context {
+    /// Sets the current input's time. The job's clock never stays behind the committed history.
     pub(super) fn set_time(&mut self, now: Duration) {
         let clock = &mut self.time.clock;
         let incidents = &self.job.incidents;
@@ -112,6 +113,7 @@ impl Context {
         for command in commands {
             let Command::Plan(NewPlan { plan, .. }) = command else { continue };
             plan.last_step = last.at.max(self.job.incidents.until()).min(plan.at);
+            // Training stopped before this process started. Equal times mark the job as down since.
             if plan.failure && self.time.clock.is_before_start(plan.last_step) {
                 plan.noticed = plan.last_step;
             }
@@ -202,6 +204,7 @@ impl AgentCore {
         job
     }
 
+    /// A copy of the replicated state, with its training time counted up to `step`.
     pub(super) fn job_at(&self, step: Option<LastStep>) -> JobState {
         let mut job = JobState::clone(&self.cx.job);
         job.incidents.observe(step);

@@ -18,6 +18,7 @@ pub(super) struct TimeoutScale {
 
 impl TimeoutScale {
     /// This agent was paused, or a suspect has come back. A burst of such alarms counts once.
+    /// `suspect`, the silence after which a node is evicted, grows no further than `fence`.
     pub(super) fn on_false_alarm(&mut self, base: &Timeouts, now: Duration) {
         let is_new = self.doublings == 0 || now >= self.doubled_at + base.suspect;
         if is_new && self.stretch(base).suspect * 2 <= base.fence {

@@ -65,17 +65,17 @@ impl Verifications {
         Self { checks: BTreeMap::new(), last_id: term << 40 }
     }
 
-    /// A checkpoint with a `taint` is quarantined without being read (SDC-1).
+    /// A checkpoint saved after a silent data `corruption` is quarantined unread (SDC-1).
     pub(super) fn start(
         &mut self,
         cx: &mut Context,
         step: Step,
-        taint: Option<String>,
+        corruption: Option<String>,
         folder_exists: bool,
     ) {
         let Some(record) = cx.job.checkpoints.get(&step).cloned() else { return };
         let job = Arc::clone(&cx.job);
-        let (task, state) = match taint {
+        let (task, state) = match corruption {
             Some(why) => (Task::Quarantine(job, step, record.clone(), why), State::Examining),
             None => (Task::EnsurePublished(job, step, record.clone()), State::Publishing),
         };
@@ -84,15 +84,16 @@ impl Verifications {
             .insert(step, Check { generation: cx.job.generation(), record, folder_exists, state });
     }
 
-    /// Drops outdated checks. After a new plan, readers may be gone and their answers may be stale.
+    /// Drops outdated checks: after a new plan, readers may be gone and their answers may be stale.
+    /// `unread` makes the planner ask for the verification again.
     pub(super) fn discard_stale(&mut self, cx: &Context, planner: &mut Leader) {
-        let oldest = self.checks.keys().nth_back(MAX_PENDING).copied();
+        let newest_over_limit = self.checks.keys().nth_back(MAX_PENDING).copied();
         self.checks.retain(|step, check| {
             let keep = match check.state {
                 State::Publishing | State::Examining | State::Confirming { .. } => true,
                 State::Reading { .. } => {
                     check.generation == cx.job.generation()
-                        && Some(*step) > oldest
+                        && Some(*step) > newest_over_limit
                         && cx.job.checkpoints.contains_key(step)
                 }
                 State::Unreadable { retry_at } => cx.now() < retry_at,
@@ -128,7 +129,7 @@ impl Verifications {
         if files.is_empty() {
             return check.examine(cx, step);
         }
-        // The files are listed in rank order.
+        // Files and members are both in rank order. The mesh may have shrunk, so members repeat.
         let members = cx.job.plan.iter().flat_map(|plan| &plan.members);
         let mut readers =
             members.filter_map(|member| cx.job.nodes.get(&member.worker.node)).cycle();

@@ -125,12 +125,10 @@ impl Workers {
 
     /// The latest step that a worker has made in the newest sealed generation.
     pub(super) fn latest_step(&self, job: &job::unstable::JobState) -> Option<Step> {
-        let link = job.chain.last().filter(|link| link.era == job.era)?;
+        let seal = job.chain.last().filter(|seal| seal.era == job.era)?;
         let progress = self.running.values().filter_map(|worker| worker.supervised.report.progress);
-        progress
-            .filter(|progress| progress.generation == link.generation)
-            .map(|progress| progress.step)
-            .max()
+        let current = progress.filter(|progress| progress.generation == seal.generation);
+        current.map(|progress| progress.step).max()
     }
 
     pub(super) fn ranks(
@@ -146,10 +144,8 @@ impl Workers {
     pub(super) fn describe_slowest(&self, cx: &Context) -> Option<String> {
         for worker in self.running.values() {
             if let Some(why) = &worker.suspicion.why {
-                return Some(format!(
-                    "worker {} is unresponsive: {why}",
-                    worker.supervised.report.pid
-                ));
+                let pid = worker.supervised.report.pid;
+                return Some(format!("worker {pid} is unresponsive: {why}"));
             }
         }
         let watchdogs = self.running.values().map(|worker| &worker.watchdog);
@@ -178,7 +174,8 @@ impl Workers {
 
     /// The workers' part of a heartbeat. Drops the indexes of saves that no worker reports now.
     pub(super) fn reports(&mut self, to_leader: bool) -> Vec<WorkerReport> {
-        let running = self.ranks(Generation(0)).map(|(report, _)| report);
+        let any_generation = Generation(0);
+        let running = self.ranks(any_generation).map(|(report, _rank)| report);
         let mut reports: Vec<WorkerReport> = running.chain(self.lost.reports()).cloned().collect();
         reports.extend(self.faults.report().cloned());
         let mut indexes = std::mem::take(&mut self.indexes);
@@ -255,7 +252,8 @@ impl Workers {
         }
     }
 
-    /// Relays the committed plan and seal, and forgets what the job no longer needs.
+    /// Sends each worker the plan and the seal that it lacks, without the features that it has not
+    /// announced. Forgets the failures and the lost workers that the job no longer needs.
     pub(super) fn reconcile(&mut self, cx: &mut Context) {
         for (id, worker) in self.running.iter_mut().filter(|(_, worker)| worker.suspicion.listens())
         {
@@ -492,7 +490,7 @@ impl Backoff {
     const LONG_LIFE: Duration = Duration::from_secs(10);
     const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-    /// How long to wait before the next start.
+    /// The pause after a worker has lived for `life`. The first two short lives cause none.
     fn after(&mut self, life: Duration) -> Duration {
         self.short_lives = if life < Self::LONG_LIFE { self.short_lives + 1 } else { 0 };
         let Some(retry) = self.short_lives.checked_sub(3) else { return Duration::ZERO };

@@ -55,11 +55,10 @@ enum Request {
 #[must_use]
 pub fn queue() -> (Client, Server) {
     // At most one task is in flight, and one `Drain` follows it.
-    let (requests, results) = (mpsc::channel(2), mpsc::channel(1));
-    (
-        Client { backlog: Some(Backlog::default()), requests: requests.0, results: results.1 },
-        Server { requests: requests.1, results: results.0 },
-    )
+    let (request_sender, requests) = mpsc::channel(2);
+    let (result_sender, results) = mpsc::channel(1);
+    let client = Client { backlog: Some(Backlog::default()), requests: request_sender, results };
+    (client, Server { requests, results: result_sender })
 }
 
 impl Client {

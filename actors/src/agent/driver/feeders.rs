@@ -23,17 +23,18 @@ use crate::{
 
 type Mailbox = ActorRef<Message>;
 
+/// `stop_requests` is behind a mutex because it outlives the era, and the next era reads it too.
 pub(super) fn spawn(
     agent: &Mailbox,
     sources: Sources,
     stop_requests: Arc<Mutex<mpsc::Receiver<Wish>>>,
 ) -> JoinSet<()> {
-    let Sources { links, group, applied, beat, node_folder } = sources;
+    let Sources { links, group, applied, beat: tick_interval, node_folder } = sources;
     let mut tasks = JoinSet::new();
     tasks.spawn(forward_links(agent.clone(), links, group.clone()));
     tasks.spawn(forward_applied(agent.clone(), applied));
     tasks.spawn(forward_status(agent.clone(), group.status()));
-    tasks.spawn(tick(agent.clone(), beat));
+    tasks.spawn(tick(agent.clone(), tick_interval));
     tasks.spawn(forward_stop_requests(agent.clone(), stop_requests));
     let agent = agent.clone();
     tasks.spawn(admin::serve(node_folder, move |request, reply| {
@@ -44,7 +45,7 @@ pub(super) fn spawn(
 
 async fn forward_links(agent: Mailbox, mut links: LinkEvents, group: Group<ReplicatedJob>) {
     while let Some(event) = links.recv().await {
-        // Raft's messages bypass the actor.
+        // Both of these lanes carry Raft's messages, which bypass the actor.
         if let LinkEvent::Frame { lane: Lane::Raft | Lane::Bulk, bytes, .. } = &event {
             if let Err(error) = group.step(bytes) {
                 tracing::debug!(%error, "raft message dropped");
@@ -59,6 +60,7 @@ async fn forward_applied(agent: Mailbox, mut applied: broadcast::Receiver<Arc<Ap
     loop {
         let entry = match applied.recv().await {
             Ok(entry) => entry,
+            // The skipped entries' events are lost. The actor reads the job's state separately.
             Err(RecvError::Lagged(_)) => continue,
             Err(RecvError::Closed) => return,
         };

@@ -56,9 +56,10 @@ pub(super) struct HistoryWriter {
     next_check: Duration,
 }
 
+/// The version of a history. The timestamp is the end of the time that the history accounts for.
 type Version = (Era, Generation, Timestamp);
 
-/// The part of an overview that readers should see without delay.
+/// The part of an overview that readers should see without delay. The step is the checkpoint's.
 type Headline = (Condition, Capacity, Option<Step>);
 
 /// One node's term as the status writer. Its first write reads what earlier writers have `stored`.
@@ -100,7 +101,8 @@ impl HistoryWriter {
         if self.local.is_due(version, if leads { Duration::ZERO } else { FOLLOWER_INTERVAL }) {
             self.local.start(version, self.write_local(agent));
         }
-        if leads && self.shared.is_due(version, pulse::paced(&self.folder, Duration::ZERO)) {
+        let min_write_interval = pulse::paced(&self.folder, Duration::ZERO);
+        if leads && self.shared.is_due(version, min_write_interval) {
             self.shared.start(version, self.write_shared(agent));
         }
         if agent.keeps_record() {
@@ -125,7 +127,7 @@ impl HistoryWriter {
         let overview = agent.overview();
         let headline = (overview.condition, overview.capacity, overview.checkpoint);
         let interval = match self.latest.written {
-            Some(((written, _), _)) if written == headline => LAST_STEP_INTERVAL,
+            Some(((written, _step), _time)) if written == headline => LAST_STEP_INTERVAL,
             _ => pulse::paced(&self.folder, Duration::ZERO),
         };
         let version = (headline, agent.last_step());
@@ -243,7 +245,8 @@ impl<V: Copy + PartialEq> File<V> {
         let failed = Arc::clone(&self.failed);
         tokio::task::spawn_blocking(move || {
             let result = write();
-            if let (false, Err(error)) = (failed.swap(result.is_err(), Relaxed), result) {
+            let had_failed = failed.swap(result.is_err(), Relaxed);
+            if !had_failed && let Err(error) = result {
                 tracing::warn!(%error, "cannot write the job's history; retrying");
             }
         })

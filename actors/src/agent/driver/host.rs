@@ -36,7 +36,7 @@ impl Host {
         &mut self,
         options: Options,
         entered: Entered,
-        wishes: Arc<Mutex<mpsc::Receiver<Wish>>>,
+        stop_requests: Arc<Mutex<mpsc::Receiver<Wish>>>,
         notices: mpsc::Sender<Notice>,
     ) -> Result<Option<Ending>, Error> {
         let group = entered.member.group.clone();
@@ -54,7 +54,7 @@ impl Host {
 
         let (reply, exited) = oneshot::channel();
         let _ = actor.0.send_message(Message::Begin(Box::new(era), reply));
-        let mut feeders = feeders::spawn(&actor.0, sources, wishes);
+        let mut feeders = feeders::spawn(&actor.0, sources, stop_requests);
         let ending = match exited.await {
             Ok(mut era) => {
                 let ending = era.take_ending().await;

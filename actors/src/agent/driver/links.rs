@@ -138,9 +138,8 @@ impl Links {
             self.dialed.insert(name.clone(), now + pause);
             let (control, own) = (control.clone(), me.address);
             tokio::spawn(async move {
-                for address in
-                    discovery::resolve(&name).await.into_iter().filter(|found| *found != own)
-                {
+                let addresses = discovery::resolve(&name).await;
+                for address in addresses.into_iter().filter(|found| *found != own) {
                     match control.connect(address, store).await {
                         Ok(_) => return,
                         Err(error) => tracing::debug!(%address, %error, "no link"),

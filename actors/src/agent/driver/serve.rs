@@ -2,7 +2,7 @@
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
-use job_types::place;
+use job_types::place as log_context;
 use tokio::sync::mpsc;
 
 use super::{command_queue::Client, host::Host};
@@ -14,15 +14,12 @@ use crate::{
         joining::{self, Entered, Occasion, policy::EntryPolicy},
         options::Options,
     },
-    breakpoint::Point,
-    clock,
+    breakpoint, clock,
 };
 
 /// Runs an agent to its end. `wishes` carries stop requests. A slow receiver of `notices` misses
-/// some. `commands` runs `checkpoint.command`, and may go on after this returns.
-///
-/// # Errors
-/// When the agent could not start.
+/// some. `commands` runs `checkpoint.command`, and may go on after this returns. Fails if the agent
+/// cannot start.
 pub async fn serve(
     options: Options,
     policy: &dyn EntryPolicy,
@@ -43,7 +40,7 @@ async fn serve_eras(
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
 ) -> Result<Ending, Error> {
-    place::change(|place| place.node = Some(options.node.clone()));
+    log_context::change(|context| context.node = Some(options.node.clone()));
     crate::open_files::raise_limit();
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
     let mut occasion = Occasion::Start;
@@ -87,8 +84,9 @@ async fn serve_eras(
         let Some(state) = ended.state.clone() else { return Ok(ending) };
         let retries =
             matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state.to_released());
+        // One node, the one that prints the job's summary, records the end in the folder.
         if ended.speaks {
-            Point::Ending.pass();
+            breakpoint::Point::Ending.pass();
             let record = move || restart::record_end(&*folder, &state, boot);
             let recorded = tokio::task::spawn_blocking(record);
             let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;

@@ -71,14 +71,11 @@ impl StorageQueue {
         let now = clock::now();
         let due = self.tasks.iter().position(|task| self.is_due(task, agent, now))?;
         let (task, folder) = (self.tasks.remove(due)?, Arc::clone(&self.folder));
-        match task {
-            Task::Pulse(_) if agent.leads() => return Some(self.write_heartbeat(task, agent, now)),
-            Task::Look { from, .. } if folder.is_bucket() => {
-                return Some(self.read_ledger(from, agent, now));
-            }
-            _ => {}
-        }
-        Some(Box::new(move || Input::Storage(task.run(&*folder))))
+        Some(match task {
+            Task::Pulse(_) if agent.leads() => self.write_heartbeat(task, agent, now),
+            Task::Look { from, .. } if folder.is_bucket() => self.read_ledger(from, agent, now),
+            _ => Box::new(move || Input::Storage(task.run(&*folder))),
+        })
     }
 
     fn is_due(&self, task: &Task, agent: &AgentCore, now: Duration) -> bool {
@@ -133,7 +130,8 @@ impl StorageQueue {
     /// Renews the listing on its own thread, so that no ledger read waits for its three requests.
     fn list_peers(&self, node: NodeId, now: Duration) {
         let mut listing = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        if now < listing.1 {
+        let (_, expires_at) = &mut *listing;
+        if now < *expires_at {
             return;
         }
         let folder = Arc::clone(&self.folder);
@@ -144,7 +142,7 @@ impl StorageQueue {
                 (peers, clock::now() + PEERS_INTERVAL);
         };
         if thread::Builder::new().name("list peers".into()).spawn(list).is_ok() {
-            listing.1 = Duration::MAX;
+            *expires_at = Duration::MAX;
         }
     }
 }

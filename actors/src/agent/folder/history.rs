@@ -96,10 +96,10 @@ pub(crate) fn inherit(
     let Some(mut past) = copies.filter(|past| past.job == job).max_by_key(History::version) else {
         return;
     };
-    let shared = shared.latest.filter(|(owner, _)| *owner == job);
-    let shared = shared.and_then(|(_, latest)| latest.last_step);
-    let own =
+    let status = shared.latest.filter(|(owner, _)| *owner == job);
+    let leaders_step = status.and_then(|(_, latest)| latest.last_step);
+    let own_step =
         known.and_then(|known| known.incidents.last_step().max(observer::last_step(node_folder)));
-    past.incidents.observe(shared.max(own));
+    past.incidents.observe(leaders_step.max(own_step));
     state.continue_history(past, cause, at);
 }

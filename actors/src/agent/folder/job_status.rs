@@ -36,12 +36,13 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     if let Some(why) = why_replaced(folder, &records, job) {
         return Fate::Replaced(why);
     }
-    let newest = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
-    let Some(end) = End::read(shared, newest) else { return Fate::Unknown };
+    let newest_era = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
+    let Some(end) = End::read(shared, newest_era) else { return Fate::Unknown };
     let Some(heartbeat) = shared.read_pulse() else { return Fate::Unknown };
     if end.is_undone_by(heartbeat) {
         return Fate::Unknown;
     }
+    // `last` is the generation in which `elastic stop` ended the job. A later one undoes the stop.
     let is_last_seal = |last| StorageHeartbeat::from(heartbeat).seal <= (end.era, last);
     let was_member = job.era < end.era || end.boots.contains(&boot);
     // A job that is resumed in the same era may not have written a heartbeat yet.
@@ -51,7 +52,7 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     };
     let is_stopped = end.stopped_in.is_some_and(|last| is_last_seal(last) && !has_gone_on(last));
     match (is_stopped, was_member) {
-        (true, true) if job.era < end.era => Fate::Stopped(end.overview.map(|last| last.step)),
+        (true, true) if job.era < end.era => Fate::Stopped(end.overview.map(|status| status.step)),
         (true, true) => Fate::Stopped(None),
         (true, false) => Fate::StoppedEarlier,
         (false, _) => Fate::Ended,

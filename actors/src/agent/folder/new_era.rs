@@ -64,9 +64,7 @@ impl NewEra {
 }
 
 /// Claims `era` for a restart with the configuration of `spec`. Only the simulator calls this.
-///
-/// # Errors
-/// As [`ledger::reform`].
+/// Fails if the folder cannot be read or written.
 pub fn restart_as(
     folder: &dcp::Folder,
     era: Era,

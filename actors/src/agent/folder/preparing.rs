@@ -27,7 +27,8 @@ pub fn announced<T>(
     let (done, ended) = mpsc::channel::<()>();
     let announce = move || {
         let still_works_after = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-        let folder = Folder::open(&still_works_after(DELAY).then(folder)??).ok()?;
+        let path = if still_works_after(DELAY) { folder()? } else { return None };
+        let folder = Folder::open(&path).ok()?;
         loop {
             let line = format!("{} {doing}", uuid::Uuid::new_v4());
             let _ = sidecar::write(&folder, NAME, line.as_bytes());
@@ -39,7 +40,7 @@ pub fn announced<T>(
     thread::scope(|scope| {
         // If the thread cannot start, the other nodes merely give up sooner.
         let _ = thread::Builder::new().name("preparing".into()).spawn_scoped(scope, announce);
-        let _done = done;
+        let _stops_thread_on_drop = done;
         work()
     })
 }
@@ -62,6 +63,7 @@ impl<'a> Preparations<'a> {
     pub fn progress(&mut self) -> Option<String> {
         let before = std::mem::replace(&mut self.seen, sidecar::read(self.folder, NAME));
         let line = str::from_utf8(self.seen.as_ref().filter(|_| self.seen != before)?).ok()?;
-        Some(format!("{:.80}", line.split_once(' ')?.1.replace(char::is_control, " ")))
+        let (_random_id, doing) = line.split_once(' ')?;
+        Some(format!("{:.80}", doing.replace(char::is_control, " ")))
     }
 }

@@ -36,23 +36,20 @@ pub struct JobRecord {
 }
 
 impl JobRecord {
-    /// Returns `None` if the folder has no job.
-    ///
-    /// # Errors
-    /// When the ledger or a file of the record cannot be read.
+    /// Returns `None` if the folder has no job. Fails if the ledger or the record is unreadable.
     pub fn read(folder: &Folder) -> Result<Option<Self>, String> {
-        let Some(found) = restart::find(folder, None)? else { return Ok(None) };
+        let Some(in_ledger) = restart::find(folder, None)? else { return Ok(None) };
         let Some(job) = ledger::owner(folder)? else { return Ok(None) };
-        let config = serde_json::from_str(&found.job.config).unwrap_or_default();
+        let config = serde_json::from_str(&in_ledger.job.config).unwrap_or_default();
         // A file that cannot be read may be the one that says that the job runs, or has ended.
         let unreadable = |error: std::io::Error| {
             format!("cannot read the job's record in {}: {error}", folder.root().display())
         };
-        let mut end = End::try_read(folder, found.era).map_err(unreadable)?;
+        let mut end = End::try_read(folder, in_ledger.era).map_err(unreadable)?;
         if end.is_some()
-            && let Some(last) = pulse::try_read(folder).map_err(unreadable)?
+            && let Some(heartbeat) = pulse::try_read(folder).map_err(unreadable)?
         {
-            end.take_if(|end| end.is_undone_by(last));
+            end.take_if(|end| end.is_undone_by(heartbeat));
         }
         // After `--fresh`, a bucket still has the files of the previous job.
         let shared = Shared::try_read(folder).map_err(unreadable)?;
@@ -80,26 +77,27 @@ impl JobRecord {
                 overview.since = history.as_ref().map(|history| history.incidents.until());
             }
             // A node has begun the next era, and has not led it yet.
-            None if overview.era < found.era => {
+            None if overview.era < in_ledger.era => {
                 overview.mark_restarted();
                 let steps = config["training"]["steps"].as_u64();
                 overview.total_steps = steps.map_or(overview.total_steps, Step);
             }
             None => {}
         }
+        // A job that was to be restarted has failed if the restart is overdue.
         overview.expire_restart(clock::timestamp());
-        overview.era = found.era;
+        overview.era = in_ledger.era;
         // A new leader may write the other files before it has read the earlier node time.
         let recorded = latest.overview.as_ref().and_then(|latest| latest.node_micros);
         overview.node_micros = overview.node_micros.max(recorded);
-        if overview.checkpoint != found.job.checkpoint {
-            overview.checkpoint = found.job.checkpoint;
+        if overview.checkpoint != in_ledger.job.checkpoint {
+            overview.checkpoint = in_ledger.job.checkpoint;
             overview.saved_at = None;
         }
         if overview.condition != Condition::Failed {
-            overview.step = overview.step.max(found.job.checkpoint.unwrap_or_default());
+            overview.step = overview.step.max(in_ledger.job.checkpoint.unwrap_or_default());
         }
-        if let Some(step) = found.job.finished {
+        if let Some(step) = in_ledger.job.finished {
             if overview.condition != Condition::Finished {
                 overview.since = None;
             }
@@ -110,10 +108,10 @@ impl JobRecord {
         if let Some(history) = &mut history {
             // The history is written only when something happens, so it lacks a wait in progress.
             history.incidents.observe(latest.last_step);
-            if Overview::recorded_in(history)
-                .is_some_and(|then| then.condition != Condition::Training)
-            {
-                history.incidents.pass_time(overview.at, true);
+            let at_last_write = Overview::recorded_in(history);
+            if at_last_write.is_some_and(|then| then.condition != Condition::Training) {
+                let has_quorum = true;
+                history.incidents.pass_time(overview.at, has_quorum);
             }
         }
         Ok(Some(Self { job, overview, history, curve: latest.curve, config }))

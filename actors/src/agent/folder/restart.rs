@@ -70,7 +70,7 @@ pub const FRESH_MARKER: &str = "ledger/.fresh";
 pub fn fresh_note(folder: &Folder) -> Option<serde_json::Value> {
     match ledger::beginning(&folder.history().ok()?) {
         Some((seq, Record::Genesis(_))) => folder.note::<Settings>(*seq).ok()??.fresh,
-        Some((seq, _)) => folder.note(*seq).ok()?,
+        Some((seq, _start_over)) => folder.note(*seq).ok()?,
         None => serde_json::from_slice(&folder.dir().read(FRESH_MARKER, 64 << 20).ok()?).ok(),
     }
 }
@@ -225,9 +225,10 @@ pub async fn is_running(folder: &Folder, timeouts: &Timeouts) -> bool {
     let era = || Some(ledger::begun(&folder.history().ok()?)?.era);
     let signs_of_life = || (era(), pulse::read(folder), survivors::read(folder));
     let first = signs_of_life();
+    let (first_era, heartbeat, _) = first;
     let is_alive = || {
-        let end = End::read(folder, first.0.unwrap_or(Era(0)));
-        if end.is_some_and(|end| first.1.is_none_or(|pulse| end.boots.contains(&pulse.boot))) {
+        let end = End::read(folder, first_era.unwrap_or(Era(0)));
+        if end.is_some_and(|end| heartbeat.is_none_or(|pulse| end.boots.contains(&pulse.boot))) {
             return Some(false);
         }
         (signs_of_life() != first).then_some(true)
@@ -235,17 +236,15 @@ pub async fn is_running(folder: &Folder, timeouts: &Timeouts) -> bool {
     pulse::watch(folder, timeouts, is_alive).await
 }
 
-/// What became of the job of a checkpoint folder, given that it is not running.
-///
-/// # Errors
-/// When the ledger cannot be read, or names no job.
+/// What became of the job of a checkpoint folder, given that it is not running. Fails if the ledger
+/// cannot be read, or names no job.
 pub fn outcome(folder: &Folder) -> Result<String, String> {
     let no_job = || format!("no job in {}", folder.root().display());
     let found = find(folder, None)?.ok_or_else(no_job)?;
-    Ok(match (found.job.finished, End::read(folder, found.era).map(|end| end.failure)) {
+    Ok(match (found.job.finished, End::read(folder, found.era)) {
         (Some(step), _) => format!("the job finished at step {step}"),
-        (None, Some(Some(why))) => format!("the job failed: {why}"),
-        (None, Some(None)) => "the job was stopped; the same command resumes it".into(),
+        (None, Some(End { failure: Some(why), .. })) => format!("the job failed: {why}"),
+        (None, Some(_)) => "the job was stopped; the same command resumes it".into(),
         (None, None) => "the job has no leader: its nodes have exited or lost their quorum".into(),
     })
 }

@@ -20,7 +20,8 @@ pub(crate) fn write(folder: &Folder, name: &str, bytes: &[u8]) -> io::Result<()>
     let draft = dir.path_of(&format!(".draft-{}", uuid::Uuid::new_v4()));
     let write = || fs::write(&draft, bytes).and_then(|()| fs::rename(&draft, dir.path_of(name)));
     let written = write().or_else(|error| {
-        // Recreate a purged directory, but not on an empty mount point, which has no history.
+        // Recreate a purged directory, but not on an empty mount point. Only after a purge is there
+        // still a history, because the ledger's snapshots are in another directory.
         let is_purged = error.kind() == io::ErrorKind::NotFound
             && folder.history().is_ok_and(|records| !records.is_empty());
         if is_purged { fs::create_dir_all(dir.path()).and_then(|()| write()) } else { Err(error) }
@@ -33,12 +34,12 @@ pub(crate) fn read(folder: &Folder, name: &str) -> Option<Vec<u8>> {
     try_read(folder, name).ok()
 }
 
-/// `None` if the file is missing or too large. A read that may work later is an error.
+/// `None` if the file is missing or, in a bucket, too large. Any other failed read is an error.
 pub(super) fn read_if_present(folder: &Folder, name: &str) -> io::Result<Option<Vec<u8>>> {
     if_present(|| try_read(folder, name))
 }
 
-/// Like [`read_if_present`], for a file of up to `limit` bytes.
+/// Like [`read_if_present`], but with `Dir`'s retries and a size `limit` on file systems too.
 pub(super) fn read_large(folder: &Folder, name: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
     if_present(|| dir(folder).read(name, limit).map_err(into_io))
 }
@@ -51,11 +52,8 @@ fn if_present(read: impl Fn() -> io::Result<Vec<u8>>) -> io::Result<Option<Vec<u
     };
     match result {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(error)
-            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::FileTooLarge) =>
-        {
-            Ok(None)
-        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -53,7 +53,7 @@ impl SharedFolder for Folder {
     }
 
     fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr> {
-        let survivor = super::survivors::read(self).and_then(|of| of.address());
+        let survivor = super::survivors::read(self).and_then(|heartbeat| heartbeat.address());
         survivor.into_iter().chain(meeting::read(self, node)).collect()
     }
 }
@@ -170,15 +170,12 @@ impl Task {
             }
             Self::CheckFiles(step, record) => {
                 let checked = checkpoints::check_files(folder, step, &record);
+                let checkpoint = step.0;
                 match &checked {
-                    Ok(files) => {
-                        tracing::debug!(checkpoint = step.0, files, "verified checkpoint files")
+                    Ok(files) => tracing::debug!(checkpoint, files, "verified checkpoint files"),
+                    Err(why) => {
+                        tracing::warn!(checkpoint, why, "a checkpoint file failed verification")
                     }
-                    Err(why) => tracing::warn!(
-                        checkpoint = step.0,
-                        why,
-                        "a checkpoint file failed verification"
-                    ),
                 }
                 TaskResult::FilesChecked { intact: checked.is_ok() }
             }
@@ -211,6 +208,7 @@ impl Write {
         match self {
             Self::Publish(job) => {
                 publish(folder, &job)?;
+                // Delete the checkpoints that the job has retired between those that it keeps.
                 checkpoints::rotate(folder, &job).map_err(WriteError::Other)
             }
             Self::Retire { era, through, verified } => {
@@ -224,6 +222,8 @@ impl Write {
     }
 }
 
+/// Brings the ledger up to date with `job`: its lost records, its checkpoints, and its end. An
+/// error is `Unrecorded` only if a checkpoint may be missing and no newer era has taken over.
 pub(crate) fn publish(folder: &Folder, job: &JobState) -> Result<(), WriteError> {
     let restored = ledger::restore(folder, job).map_err(|error| error.to_string());
     let published = restored.and_then(|()| checkpoints::roll_job_forward(folder, job));

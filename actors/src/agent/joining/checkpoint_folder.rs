@@ -32,6 +32,7 @@ pub(super) fn open(
         }
         Err(error) => return Err(Error::Checkpoints(error.to_string())),
     };
+    // The configuration works, so from now on this process retries a bucket's requests for longer.
     dcp::storage::outlast_outages();
     check_layout(&checkpoints)?;
     Ok(Some(checkpoints))

@@ -18,7 +18,8 @@ use crate::{
 
 /// The file in the node's folder that holds the address of its last start.
 const ADDRESS_FILE: &str = "address";
-
+/// How long to wait for the previous endpoint's sockets to close. They need far less.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) struct Endpoint {
@@ -84,7 +85,8 @@ async fn bind(
     loop {
         let listen = listen_address(options, folder);
         let waits = is_reopening && clock::now() < until;
-        if !(waits && listen.port() == 0) {
+        let awaits_previous_port = waits && listen.port() == 0;
+        if !awaits_previous_port {
             let control_options =
                 ControlOptions { advertise: options.advertise, ..ControlOptions::default() };
             match Control::bind(listen, None, control_options) {
@@ -95,9 +97,6 @@ async fn bind(
         tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     }
 }
-
-/// How long to wait for the previous endpoint's sockets to close. They need far less.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The configured address. Port 0 becomes the last start's port if that is free: others know it.
 fn listen_address(options: &Options, folder: &Path) -> SocketAddr {

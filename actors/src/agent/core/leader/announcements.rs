@@ -38,9 +38,9 @@ impl Announcements {
         let mut incidents = cx.job.incidents().iter().rev();
         let incident = incidents.find(|incident| incident.restore == Some(restored));
         let known_redone = incident.map_or(0, |incident| incident.steps_redone);
-        let known = self.reached.0.max(restored.0 + known_redone);
+        let highest_reported = self.reached.0.max(restored.0 + known_redone);
         // A rank may be one step ahead of its mesh.
-        if reached.0 > known + 1 {
+        if reached.0 > highest_reported + 1 {
             self.reached = reached;
             let redone = reached.0 - restored.0;
             let message = format!(
@@ -54,5 +54,5 @@ impl Announcements {
 
 /// The step from which the job went on after `era`, once a later era has a seal.
 pub(in crate::agent::core) fn restored_after(cx: &Context, era: Era) -> Option<Step> {
-    cx.job.chain.iter().find(|link| link.era > era).map(|link| link.restore)
+    cx.job.chain.iter().find(|seal| seal.era > era).map(|seal| seal.restore)
 }

@@ -104,7 +104,7 @@ impl Leadership {
             return Some(Command::Fail { why, final_: false, at: cx.at.clock, kind });
         }
         cx.on_save_error(step, format!("checkpoint of step {step} was not completed: {why}"));
-        // A stop or a handover may be waiting for this checkpoint.
+        // A stop or a handover may wait for this checkpoint, so the planner is told that it is bad.
         if !cx.job.checkpoints.contains_key(&step) {
             self.planner.verified(step, Err(why));
         }

@@ -54,7 +54,7 @@ impl Commits {
             match oldest.get_mut() {
                 Save::Assembling { since } if cx.since(*since) < cx.timeouts.step => return,
                 Save::Assembled { propose_at, .. } if cx.now() < *propose_at => return,
-                Save::Assembled { command, propose_at } if applies(cx, command) => {
+                Save::Assembled { command, propose_at } if job_would_accept(cx, command) => {
                     *propose_at = cx.now() + cx.timeouts.budget;
                     return cx.propose(Command::clone(command));
                 }
@@ -64,6 +64,6 @@ impl Commits {
     }
 }
 
-fn applies(cx: &Context, command: &Command) -> bool {
+fn job_would_accept(cx: &Context, command: &Command) -> bool {
     (*cx.job).clone().execute(command.clone()).is_some()
 }

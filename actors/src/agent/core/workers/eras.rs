@@ -58,7 +58,7 @@ impl Workers {
             worker.supervised = Supervised::new(*id, slot, pid);
             worker.pending_plan = None;
             worker.timed_out = Generation(0);
-            worker.check_silence(cx, true);
+            worker.check_silence(cx, true); // As after a late tick, the silence counts anew.
             if !was_alive || id.0 <= self.last_obsolete {
                 worker.kill(cx, OBSOLETE.into());
             } else if let Some((address, digests)) = address.zip(digests) {

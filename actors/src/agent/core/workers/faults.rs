@@ -47,9 +47,10 @@ impl Faults {
                 self.crashed.truncate(MAX_CRASHES);
             }
             (None, WorkerEvent::Message(FromWorker::Failed(kind, why))) => {
-                let mut report = Supervised::new(id, slot, 0).report;
+                let no_pid = 0;
+                let mut report = Supervised::new(id, slot, no_pid).report;
                 report.state = match Cause::of_check(*kind) {
-                    Some(_) => WorkerState::Lost(why.clone()),
+                    Some(_exclusion_cause) => WorkerState::Lost(why.clone()),
                     None => WorkerState::Fatal(why.clone()),
                 };
                 // All slots that start together share one check.
@@ -64,7 +65,7 @@ impl Faults {
         }
     }
 
-    /// Forgets a failed check that the job has recorded.
+    /// Forgets a failed check once the job has excluded this node for that cause or a graver one.
     pub(super) fn reconcile(&mut self, cx: &Context) {
         let recorded = cx.job.exclusions().get(&cx.me.node).map(|exclusion| exclusion.cause);
         self.blocked

@@ -27,12 +27,12 @@ pub(super) struct Findings {
 impl Findings {
     /// Tells the user when this worker becomes slow, or recovers.
     pub(super) fn update(&mut self, cx: &mut Context, rank: Option<u32>, health: Health) {
-        let own = |health: &Health| {
+        let own_slowdown = |health: &Health| {
             health.stragglers.iter().copied().find(|(slow, _)| Some(*slow) == rank)
         };
         let before = self.health.as_ref().filter(|before| before.protection == health.protection);
         let node = &cx.me.node;
-        match (before.and_then(own), own(&health)) {
+        match (before.and_then(own_slowdown), own_slowdown(&health)) {
             (None, Some((rank, percent))) => cx.warn(format!(
                 "rank {rank} on {node} is slow: {percent} % of the median compute time"
             )),

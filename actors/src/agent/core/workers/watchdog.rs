@@ -56,14 +56,15 @@ impl Watchdog {
     ) -> Verdict {
         let before = self.without_progress;
         if self.activity.as_ref() == Some(&activity) {
-            let longest = Deadline::SampleGap { beats: BEATS_PER_SAMPLE }.of(timeouts);
-            self.without_progress += now.saturating_sub(self.activity_at).min(longest);
+            let max_gap = Deadline::SampleGap { beats: BEATS_PER_SAMPLE }.of(timeouts);
+            self.without_progress += now.saturating_sub(self.activity_at).min(max_gap);
         } else {
             self.without_progress = Duration::ZERO;
         }
         self.activity_at = now;
         let activity = self.activity.insert(activity);
         let idle = self.without_progress;
+        // A busy backend is connecting or aborting, which shows no progress and may take long.
         let awaits_peers = activity.in_collective && !activity.backend_busy;
         let in_step =
             matches!(activity.phase, Phase::Computing | Phase::Voting | Phase::Validating);

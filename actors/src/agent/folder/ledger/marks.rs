@@ -45,7 +45,8 @@ pub(crate) fn load_marks(folder: &Folder, job: &mut JobState) {
     }
 }
 
-/// A recovery checkpoint becomes regular if the job ends with it. Repeats its commit, unmarked.
+/// A recovery checkpoint becomes regular if the job ends with it. This appends its commit again,
+/// unmarked, if it is the ledger's latest, has not been deleted, and is still marked there.
 pub(crate) fn record_promotion(folder: &Folder, job: &JobState) -> Result<(), String> {
     let newest = job.checkpoints.last_key_value();
     let Some((&step, saved)) = newest.filter(|_| !job.is_going()) else { return Ok(()) };

@@ -10,7 +10,8 @@ use transport::control::Authority;
 use super::{genesis, started_over};
 use crate::agent::folder::{checkpoints::commit_of, settings::Settings};
 
-/// Appends the job's `Genesis` record, and then its era's `Reform` record, if they are missing.
+/// Appends the records that begin the job (`Genesis`) and its era (`Reform`), if they are missing.
+/// Leaves the folder alone if it is another job's, or if `--fresh` has started it over.
 pub(crate) fn restore(folder: &Folder, job: &JobState) -> Result<(), Error> {
     loop {
         let records = folder.history()?;
@@ -27,6 +28,7 @@ pub(crate) fn restore(folder: &Folder, job: &JobState) -> Result<(), Error> {
             _ => return Ok(()),
         };
         if records.is_empty() {
+            // The whole ledger is lost, so its commits are first rebuilt from the checkpoints.
             folder.salvage()?;
             if !folder.history()?.is_empty() {
                 continue;
