@@ -84,8 +84,7 @@ impl Verifications {
             .insert(step, Check { generation: cx.job.generation(), record, folder_exists, state });
     }
 
-    /// Drops outdated checks: after a new plan, readers may be gone and their answers may be stale.
-    /// `unread` makes the planner ask for the verification again.
+    /// Drops outdated checks, which the planner then repeats. A new plan may have removed readers.
     pub(super) fn discard_stale(&mut self, cx: &Context, planner: &mut Leader) {
         let newest_over_limit = self.checks.keys().nth_back(MAX_PENDING).copied();
         self.checks.retain(|step, check| {
