@@ -145,10 +145,8 @@ impl Planned {
 
     /// The bytes per hour between zones and to the checkpoint folder, at `step` seconds per step.
     pub(super) fn per_hour(&self, config: &Config, step: f64) -> [f64; 2] {
-        let keys = &config.checkpoint;
-        let by_time = keys.interval_minutes.map_or(f64::INFINITY, |minutes| 60.0 * minutes);
-        let interval = by_time.min(step * keys.interval as f64).max(step);
-        let saved = if keys.enable { self.checkpoint_bytes() / interval } else { 0.0 };
+        let interval = seconds_between_saves(config, step);
+        let saved = if config.checkpoint.enable { self.checkpoint_bytes() / interval } else { 0.0 };
         [3600.0 * self.layout.bytes_between_zones() / step, 3600.0 * saved]
     }
 
@@ -176,4 +174,10 @@ impl Planned {
 
 fn shortest_recovery_interval() -> f64 {
     job::recovery::interval(Default::default(), Default::default()).as_secs_f64()
+}
+
+pub(super) fn seconds_between_saves(config: &Config, step_seconds: f64) -> f64 {
+    let keys = &config.checkpoint;
+    let by_time = keys.interval_minutes.map_or(f64::INFINITY, |minutes| 60.0 * minutes);
+    by_time.min(step_seconds * keys.interval as f64).max(step_seconds)
 }

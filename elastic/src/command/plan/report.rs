@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::{
     Planned, Table,
+    cluster::seconds_between_saves,
     notice::NoticeEstimate,
     size,
     summary::{Verdict, steps},
@@ -210,7 +211,7 @@ fn goodput_rows(table: &mut Table, args: &PlanArgs, config: &Config, planned: &P
     let layout = &planned.layout;
     let mtbf = 3600.0 / (args.failures_per_node_hour * f64::from(args.nodes)).max(1e-12);
     let recovery = args.recovery_seconds.unwrap_or(config.elastic.failure_budget_ms as f64 / 1e3);
-    let interval = step * config.checkpoint.interval as f64;
+    let interval = seconds_between_saves(config, step);
     let nodes = layout.order.len();
     let from_memory = layout.tolerance.nodes > 0 || (nodes == 1 && run.survives_live(layout.mesh));
     let redo = if from_memory { step } else { interval };

@@ -471,3 +471,12 @@ fn a_range_is_bounded_and_bad_flags_are_refused() {
         assert!(error.contains(expected), "{arguments}: {error}");
     }
 }
+
+#[test]
+fn the_goodput_counts_checkpoints_by_time_like_those_by_steps() {
+    let goodput = |interval| {
+        let text = plan_of(&["--step-seconds=60", "--save-seconds=30", interval]).unwrap();
+        text.lines().find(|line| line.contains("with a failure every")).unwrap().to_owned()
+    };
+    assert_eq!(goodput("--checkpoint.interval_minutes=2"), goodput("--checkpoint.interval=2"));
+}
