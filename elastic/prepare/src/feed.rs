@@ -14,8 +14,7 @@ use super::{
     text::{self, Document, Piece},
 };
 
-/// Input bytes per batch.
-const BATCH_BYTES: usize = 128 << 10;
+const INPUT_BYTES_PER_BATCH: usize = 128 << 10;
 
 /// What one thread tokenizes at a time.
 pub(super) type Batch = Vec<(Split, Item)>;
@@ -39,8 +38,7 @@ pub(super) struct Counts {
 /// Collects the items of one input.
 pub(super) struct Feed<'a> {
     pub(super) recipe: &'a Recipe,
-    /// The fraction of the input that goes to validation.
-    fraction: f64,
+    validation_fraction: f64,
     submit: &'a mut dyn FnMut(Batch) -> Result<(), Error>,
     batch: Batch,
     bytes: usize,
@@ -52,12 +50,12 @@ impl<'a> Feed<'a> {
         fraction: f64,
         submit: &'a mut dyn FnMut(Batch) -> Result<(), Error>,
     ) -> Self {
-        Self { recipe, fraction, submit, batch: Batch::new(), bytes: 0 }
+        Self { recipe, validation_fraction: fraction, submit, batch: Batch::new(), bytes: 0 }
     }
 
     /// How many of `count` documents, bytes or tokens go to validation.
     pub(super) fn held_out(&self, count: u64) -> u64 {
-        (count as f64 * self.fraction) as u64
+        (count as f64 * self.validation_fraction) as u64
     }
 
     pub(super) fn read(
@@ -85,14 +83,14 @@ impl<'a> Feed<'a> {
                 Item::Tokens(ids) => ids.len(),
             };
         self.batch.push((split, item));
-        if self.bytes < BATCH_BYTES {
+        if self.bytes < INPUT_BYTES_PER_BATCH {
             return Ok(());
         }
         self.bytes = 0;
         (self.submit)(std::mem::take(&mut self.batch))
     }
 
-    /// Evenly spaced documents go to validation.
+    /// Evenly spaced documents go to validation: those at which [`Self::held_out`] rises by one.
     fn read_records(
         &mut self,
         table: Table,

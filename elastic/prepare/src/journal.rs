@@ -23,7 +23,7 @@ pub(super) struct Journal {
     complete: Position,
     /// The position within the next input.
     partial: Option<Position>,
-    /// Set once shards may have left the staging folder.
+    /// Set once shards may have left the staging folder. No input can be added after that.
     pub(super) manifest: Option<Manifest>,
 }
 
@@ -47,9 +47,10 @@ impl Journal {
         };
         let done = journal.sources.len();
         journal.partial.take_if(|mark| stamps.get(done + 1) != Some(&mark.stamp));
-        let matches =
+        let is_unchanged =
             journal.partial.is_some() || stamps.get(done) == Some(&journal.complete.stamp);
-        if !matches || journal.manifest.is_some() && stamps.len() > done + 1 {
+        let has_more_inputs = stamps.len() > done + 1;
+        if !is_unchanged || journal.manifest.is_some() && has_more_inputs {
             note("the inputs or options have changed since the interrupted run: starting over");
             fs::remove_file(&path).map_err(Error::write(&path))?;
             return Ok(Self::default());

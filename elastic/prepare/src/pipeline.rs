@@ -34,7 +34,8 @@ enum Message {
     EndOfInput(Source, Counts),
 }
 
-/// Writes the shards into `staging`, from where the journal ends.
+/// Writes the shards into `staging`, from where the journal ends. `stamps[n]` is a hash of the
+/// settings and the first `n` inputs.
 pub(super) fn run(
     recipe: &Recipe,
     inputs: &[Input],

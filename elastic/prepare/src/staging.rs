@@ -94,8 +94,8 @@ impl Staging {
                 storage.sync("")?;
             }
             if is_sharded {
-                storage
-                    .replace(MANIFEST_FILE, (serde_json::to_string(manifest)? + "\n").as_bytes())?;
+                let json = serde_json::to_string(manifest)? + "\n";
+                storage.replace(MANIFEST_FILE, json.as_bytes())?;
                 storage.sync("")?;
             }
             fs::remove_file(self.path.join(JOURNAL_FILE))
@@ -161,6 +161,7 @@ fn acquire(folder: &Path, out: &Path) -> io::Result<Option<File>> {
             Err(TryLockError::Error(error)) if is_gone(&error) => return Err(error),
             Err(TryLockError::Error(_)) => return Ok(None),
         }
+        // The previous holder may have deleted the file while this process waited for its lock.
         let is_current = file.metadata()?.ino() == path.metadata()?.ino();
         if is_current { Ok(Some(file)) } else { Err(ErrorKind::NotFound.into()) }
     };

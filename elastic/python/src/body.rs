@@ -48,6 +48,7 @@ pub(crate) enum Stage {
 enum Request {
     /// The body can continue as soon as there is a mesh.
     Continue,
+    /// The body has a value to exchange with the bodies of the other ranks.
     Gather,
     /// The body needs these tensors of a sharded model: see [`Strategy::export_tensors`].
     Export(Vec<(usize, usize)>),
@@ -55,19 +56,20 @@ enum Request {
     Raised(Raised),
 }
 
-/// The fields of Python's `Turn`.
+/// The fields of Python's `Turn`: what the body is told each time that it may run.
 #[derive(IntoPyObject)]
 pub(crate) struct TurnFields {
     rank: usize,
     is_due: bool,
     is_loaded: bool,
+    /// The global batches so far, and the next step's batch, which is later if some are skipped.
     batches: (u64, u64),
     is_last: bool,
     is_validated: bool,
     is_rollout: bool,
 }
 
-/// Python's `Pause`.
+/// Python's `Pause`: the body has ended, or has a `value` to gather, or needs `tensors`, or raised.
 #[derive(FromPyObject)]
 pub(crate) struct Pause {
     ended: bool,
@@ -123,12 +125,13 @@ pub(crate) struct Body {
     /// A checksum of the names of the script's variables that this step's body has changed.
     changed_slots: Option<u32>,
     rollout: Rollout,
-    /// If the body has settled and some rank needs a rollout, the count of gathers to begin it with.
+    /// If the body has settled and some rank needs a rollout, the gather count to begin it with.
     next_rollout: Option<u64>,
     /// The signature and time of the last exception for which a worker was restarted.
     suspect: Option<(String, Instant)>,
 }
 
+/// What a rank tells the others. [`Body`] and [`crate::trainer::Progress`] explain the fields.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Status {
     stage: Stage,
@@ -160,6 +163,7 @@ enum Action {
     Resend(Vec<usize>, usize),
     Gather(Vec<usize>),
     Blame,
+    /// These ranks missed the body, and receive the state that it has left.
     Copy(Vec<usize>),
     End,
 }
@@ -170,6 +174,8 @@ impl Status {
     }
 }
 
+/// Chooses the first action that applies. A rank's lag is how many gathers it is behind. Only the
+/// last gather's result is kept, so a rank can make up for a lag of one, but no more.
 fn next_action(all: &[Status]) -> Action {
     let ranks = |wanted: &dyn Fn(&Status) -> bool| {
         let found: Vec<_> = (0..all.len()).filter(|rank| wanted(&all[*rank])).collect();
@@ -177,7 +183,7 @@ fn next_action(all: &[Status]) -> Action {
     };
     let ahead = (0..all.len()).max_by_key(|rank| all[*rank].gathers).unwrap_or(0);
     let lag = |of: &Status| all[ahead].gathers - of.gathers;
-    let gathers = |of: &Status| matches!(of.request, Some(Request::Gather));
+    let awaits_gather = |of: &Status| matches!(of.request, Some(Request::Gather));
     let is_due = |of: &Status| of.stage == Stage::Due && !of.ran;
     let all_missed = all.iter().all(|of| of.stage == Stage::Missed);
     let export = all.iter().enumerate().find_map(|(rank, of)| match &of.request {
@@ -190,7 +196,7 @@ fn next_action(all: &[Status]) -> Action {
     let is_behind = |of: &Status| {
         // The rank missed a generation: others took over its work, and its last gather may differ.
         let left_rollout = of.rollout.has_begun() && !of.has_raised() && of.acted_in < latest;
-        is_due(of) && lag(of) > 0 || gathers(of) && lag(of) > 1 || left_rollout
+        is_due(of) && lag(of) > 0 || awaits_gather(of) && lag(of) > 1 || left_rollout
     };
     let joins_rollout = |of: &Status| {
         let is_idle = of.stage == Stage::Done && of.request.is_none() && !of.loaded;
@@ -201,8 +207,8 @@ fn next_action(all: &[Status]) -> Action {
         .or(ranks(&joins_rollout).map(|ranks| Action::BeginRollout(ranks, all[ahead].gathers)))
         .or(ranks(&runs).map(Action::Run))
         .or(export)
-        .or(ranks(&|of| gathers(of) && lag(of) == 1).map(|to| Action::Resend(to, ahead)))
-        .or(ranks(&gathers).map(Action::Gather))
+        .or(ranks(&|of| awaits_gather(of) && lag(of) == 1).map(|to| Action::Resend(to, ahead)))
+        .or(ranks(&awaits_gather).map(Action::Gather))
         .or(ranks(&Status::has_raised).map(|_| Action::Blame))
         .or(ranks(&|of| of.stage == Stage::Missed).map(Action::Copy))
         .or(ranks(&|of| of.loaded).map(Action::Run))
@@ -340,6 +346,7 @@ impl<S: Strategy> ScriptTrainer<S> {
                 let takes_part = |at: &usize| {
                     is_done || ranks.contains(at) || all[*at].ran && !all[*at].has_raised()
                 };
+                // The script sees the ranks that take part numbered by seniority, 0 being the main.
                 let order = |at: usize| (Reverse(all[at].seniority), at);
                 let index =
                     (0..all.len()).filter(|at| takes_part(at) && order(*at) < order(rank)).count();
@@ -440,7 +447,8 @@ impl<S: Strategy> ScriptTrainer<S> {
             is_validated,
             is_rollout,
         };
-        if !self.replica.resume(turn)? {
+        let is_in_loop = self.replica.resume(turn)?;
+        if !is_in_loop {
             if is_due || is_rollout {
                 restart("the script has left its loop");
             }
@@ -518,7 +526,8 @@ impl<S: Strategy> ScriptTrainer<S> {
             });
         let Some((node, raised)) = failures.next() else { return Ok(TrainerError::Aborted) };
         let step = self.progress().step;
-        // At the end of training, no later step could show that the exception recurs.
+        // The script is at fault if two nodes raised, the exception recurs, or no rank completed
+        // the body. It is also blamed at the end, when no later step could show a recurrence.
         if failures.any(|(other, _)| other != node)
             || known.iter().any(|(_, seen)| seen.as_ref() == Some(&raised.signature))
             || all.iter().all(|of| of.has_raised() || of.stage != Stage::Done)

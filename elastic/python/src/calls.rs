@@ -1,7 +1,7 @@
 //! Every call from Rust into Python, with its types.
 //!
-//! Each list matches the `Protocol` of its name in Python's `_calls.py`, which documents the calls.
-//! A test compares the two, and mypy checks the classes that implement them.
+//! Each list matches the `Protocol` of its name in Python's `_calls.py`. A test compares the two,
+//! and mypy checks the classes that implement them, whose methods say what the calls do.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -25,6 +25,7 @@ pub(crate) type Muon = Py<PyAny>;
 /// A call's protocol, its name, the names and types of its arguments, and its result type.
 type Signature = (&'static str, &'static str, Vec<(&'static str, &'static str)>, &'static str);
 
+/// Turns each `fn` into a method of `$proxy` that calls the Python method of the same name.
 macro_rules! calls {
     ($(
         $protocol:ident: impl $proxy:ty, on $target:expr, fails with $error:ty {
@@ -172,7 +173,6 @@ calls! {
     }
 }
 
-/// The object on which a call is made.
 pub(crate) fn receiver<'py>(
     script: &Bound<'py, PyAny>,
     target: Target,

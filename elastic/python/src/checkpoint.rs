@@ -50,6 +50,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.replica.before_save()?;
         }
         let (skeleton, mut entries): (Vec<u8>, Vec<Entry>) = self.replica.list_state()?;
+        // Every rank deals the tensors alike: largest first, each to the rank with the least bytes.
         let mut loads = vec![0; self.shares.ranks()];
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.nbytes));
         entries.retain(|entry| {
@@ -58,15 +59,14 @@ impl<S: Strategy> ScriptTrainer<S> {
             writer == self.rank
         });
         let mut pieces = Vec::new();
-        for (Entry { name, dtype, shape, .. }, source) in
-            entries.iter().zip(self.replica.open(&entries)?)
-        {
+        let sources = self.replica.open(&entries)?;
+        for (Entry { name, dtype, shape, .. }, source) in entries.iter().zip(sources) {
             let dtype = stored_dtype(name, dtype)?;
             pieces.push(Piece::new(name, dtype, shape.clone(), Region::whole(shape), source));
         }
         let pieces = self.strategy.checkpoint_pieces(pieces)?;
         self.checked.note_save(Some(step));
-        let trusted = self.checked.trusted;
+        let last_checked = self.checked.trusted;
         let mut objects = Vec::new();
         if self.rank == 0 {
             let counts = [step.0, samples, non_finite].map(|count| Value::Int(count.cast_signed()));
@@ -81,19 +81,17 @@ impl<S: Strategy> ScriptTrainer<S> {
                 stop.map(|_| (STOPPED, planned)),
                 (stop == Some(Stop::Exit)).then_some((EXITED, Value::Int(1))),
                 (body != Stage::Done).then_some((BODY_DUE, Value::Int(1))),
-                (self.protection.check_interval > 0 && trusted != step)
-                    .then(|| (CHECKED_STEP, Value::Int(trusted.0.cast_signed()))),
+                (self.protection.check_interval > 0 && last_checked != step)
+                    .then(|| (CHECKED_STEP, Value::Int(last_checked.0.cast_signed()))),
             ];
             let required = KEYS.into_iter().zip(counts.into_iter().chain(rest));
             objects.extend(required.chain(optional.into_iter().flatten()));
         }
-        let staged = save::stage(pieces, 0, &mut self.staging, (self.sizes.gpu, false), |copy| {
+        let device = (self.sizes.gpu, /* must_pin */ false);
+        let staged = save::stage(pieces, 0, &mut self.staging, device, |copy| {
             for (key, value) in objects {
-                copy.object(
-                    &format!("train_state.{key}"),
-                    &["train_state".into(), key.into()],
-                    value,
-                );
+                let name = format!("train_state.{key}");
+                copy.object(&name, &["train_state".into(), key.into()], value);
             }
             Ok(())
         });
@@ -120,6 +118,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         if self.body.exists && optional(BODY_DUE)?.is_some() {
             progress.body = Stage::Due;
         }
+        // An early stop still holds, unless the script has asked to continue from this very step.
         if optional(STOPPED)?.and_then(count) == Some(self.config.training.steps)
             && progress.step.0 != self.config.job.script_resumed_at
         {
@@ -156,7 +155,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             }
             Ok(())
         })?;
-        self.checked = Checked::new(trusted.min(progress.step), true);
+        self.checked = Checked::new(trusted.min(progress.step), /* overdue */ true);
         Ok(progress.step)
     }
 }

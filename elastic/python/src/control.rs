@@ -98,6 +98,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let own = if self.failed.is_none() { self.progress } else { None };
         let all = gather(&own.map(|own| (own.stop, own.validated)), MAX_BYTES, mesh, deadline)?;
         let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else {
+            // A rank's script has raised an exception, and the ranks now assign the blame for it.
             return self.settle(mesh, deadline);
         };
         let (step, validation) = (self.progress().step.0, &self.config.validation);
@@ -129,6 +130,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             return Ok(loss);
         };
         let step = own.step.0;
+        // This callback may change the state, so a rank on which it raises has none left.
         let result = self.replica.after_validation(step, loss);
         self.progress = self.note(Task::Update { step }, result).map(|()| own);
         self.progress.iter_mut().for_each(|progress| progress.validated = Some(loss));
@@ -139,7 +141,6 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(loss)
     }
 
-    /// Runs the validation, and then handles any exception that its callbacks raised.
     pub(crate) fn validate_and_settle(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -195,6 +196,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.control.ended = Some(report.clone());
         }
         if main != 0 {
+            // This barrier keeps rank 0 from reporting before the main rank has ended the script.
             gather(&true, MAX_BYTES, mesh, deadline)?;
         }
         Ok(report_of(self.rank, report))

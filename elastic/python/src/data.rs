@@ -16,7 +16,7 @@ use crate::{
 /// The most bytes of stream positions or metrics that one rank may send in a step.
 const MAX_SHARED_BYTES: usize = 16 << 20;
 
-/// A stream's position as Python has it: `(stream number, (samples read, has ended, source state))`.
+/// A stream's position in Python: `(stream number, (samples read, has ended, source state))`.
 pub(crate) type Position = (u32, (u64, bool, Vec<u8>));
 
 /// Python's `Order`.
@@ -40,7 +40,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         u64::from(self.shares.total()) * u64::from(self.config.training.local_batch_size)
     }
 
-    /// The position of the next step's first sample, after the batches that are skipped at this step.
+    /// The position of the next step's first sample, after the batches that this step skips.
     pub(crate) fn cursor(&self) -> u64 {
         let Progress { step, samples, .. } = self.progress();
         let skips = self.config.training.skip_batches.0.iter().filter(|(at, _)| *at == step.0);
@@ -62,6 +62,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.samples_after(0, micro_batch)
     }
 
+    /// Like [`Self::samples`], for the step that comes `steps` after the next one.
     fn samples_after(&self, steps: u64, micro_batch: u32) -> Result<Vec<u64>> {
         if self.order.has_sampler {
             let batch = self.cursor() / self.global_batch();
@@ -102,8 +103,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(self.replica.prefetch(upcoming)?)
     }
 
-    /// Counts the items of the next step on all ranks, if the loss `accumulates`: such a loss divides
-    /// by that count itself, as transformers' does by `num_items_in_batch`.
+    /// Counts the items of the next step on all ranks, if the loss `accumulates`: such a loss
+    /// divides by that count itself, as transformers' does by `num_items_in_batch`.
     pub(crate) fn count_items(
         &mut self,
         mesh: &mut dyn Communicator,

@@ -8,11 +8,12 @@
 use std::{fmt, time::Instant};
 
 use actors::worker::TrainerError;
-use job::{codec, failure::FailureKind, report::SCRIPT_FAILED};
+use job::{failure::FailureKind, report::SCRIPT_FAILED};
 use serde::{Deserialize, Serialize};
 use transport::collective::{Communicator, unstable::GpuFault};
 
 use crate::{
+    control::gather,
     replica::Raised,
     strategy::Strategy,
     trainer::{Result, ScriptTrainer, fatal, restart},
@@ -26,6 +27,9 @@ pub(crate) const OUT_OF_MEMORY: &str = "out of memory";
 /// Whether a wave is sent in the dtype of sums, and this rank's micro-batches with their samples.
 pub(crate) type Wave = (bool, Vec<(u32, Vec<u64>)>);
 
+/// A rank's node and exception.
+type Report = (String, Option<Failed>);
+
 /// A call that runs the user's code.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
@@ -33,6 +37,7 @@ pub(crate) enum Task {
         step: u64,
         index: u32,
         samples: Vec<u64>,
+        /// How often Python then adds the top two of its stack of partial gradient sums.
         merges: u32,
     },
     /// Several micro-batches of a sharded model together.
@@ -123,6 +128,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         S::run_together(self, deadline, |trainer| task.and_then(|task| trainer.attempt(task)))
     }
 
+    /// Returns the task's value, or stores its exception for [`Self::settle`].
     pub(crate) fn note<T>(&mut self, task: Task, result: Result<T, Raised>) -> Option<T> {
         result.map_err(|raised| self.failed = Some(Failed { task, raised })).ok()
     }
@@ -145,7 +151,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         if let Some(failed) = &self.failed {
             failed.raised.check_gpu()?;
         }
-        let ranks = self.gather_failures(mesh, deadline)?;
+        let ranks = self.all_reports(mesh, deadline)?;
         let mut failures = ranks.iter().enumerate();
         let Some((first, node, Failed { mut task, raised })) =
             failures.find_map(|(rank, (node, failed))| Some((rank, node, failed.clone()?)))
@@ -161,6 +167,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.failed = None;
         }
         if self.rank == second {
+            // The repetition starts with freed gradients, so it has no partial sums to merge.
             if let Task::Backward { merges, .. } = &mut task {
                 *merges = 0;
             }
@@ -184,7 +191,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         if let Some(failed) = &self.failed {
             failed.raised.check_gpu()?;
         }
-        let (other, repeated) = self.gather_failures(mesh, deadline)?.swap_remove(second);
+        let (other, repeated) = self.all_reports(mesh, deadline)?.swap_remove(second);
         if repeated.is_some_and(|repeated| repeated.raised.signature == raised.signature) {
             let nodes = match other == *node {
                 true => format!("node {node}"),
@@ -209,20 +216,13 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(())
     }
 
-    /// Each rank's node and exception.
-    fn gather_failures(
-        &self,
-        mesh: &mut dyn Communicator,
-        deadline: Instant,
-    ) -> Result<Vec<(String, Option<Failed>)>> {
-        let own = codec::encode(&(&self.node, &self.failed));
-        let all = mesh.all_gather_bytes(&own, REPORT_LIMIT, deadline)?;
-        all.iter().map(|bytes| codec::decode(bytes).map_err(fatal)).collect()
+    fn all_reports(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<Vec<Report>> {
+        gather(&(self.node.clone(), self.failed.clone()), REPORT_LIMIT, mesh, deadline)
     }
 }
 
 /// The rank that repeats the task of `first`, unless it has an exception of its own to compare.
-fn second_opinion(ranks: &[(String, Option<Failed>)], first: usize) -> usize {
+fn second_opinion(ranks: &[Report], first: usize) -> usize {
     let is_out_of_memory = |rank: usize| {
         ranks[rank].1.as_ref().is_some_and(|failed| failed.raised.signature == OUT_OF_MEMORY)
     };

@@ -32,12 +32,9 @@ use crate::{
 
 pub(crate) fn configure(config: &Config) -> Protection {
     let keys = &config.elastic;
+    let is_reproducible = keys.reduction == Reduction::Ordered;
     Protection {
-        check_interval: if keys.reduction == Reduction::Ordered {
-            keys.sdc_check_interval
-        } else {
-            0
-        },
+        check_interval: if is_reproducible { keys.sdc_check_interval } else { 0 },
         rebalances: matches!(keys.stragglers, Stragglers::Rebalance | Stragglers::Replace),
         replace_after: (keys.stragglers == Stragglers::Replace)
             .then(|| Duration::from_secs_f64(keys.step_timeout_s)),
@@ -87,9 +84,9 @@ impl<S: Strategy> Rank for ScriptTrainer<S> {
     }
 
     fn can_rebalance(&mut self, cx: &mut Context) -> Result<bool> {
-        let length = S::gradient_length(self)?;
+        let sum_bytes = (S::gradient_length(self)? * size_of::<f32>()) as u64;
         // Unequal shares need more partial sums, at most two on each level of the tree.
-        let needed = 2 * u64::from(self.shares.total().ilog2()) * 4 * length as u64;
+        let needed = 2 * u64::from(self.shares.total().ilog2()) * sum_bytes;
         let fits = all_gather(cx.comm, &(needed <= self.spare_memory), cx.deadline);
         Ok(!fits.map_err(failed)?.contains(&false))
     }
@@ -100,6 +97,7 @@ impl<S: Strategy> Rank for ScriptTrainer<S> {
 }
 
 impl<S: Strategy> ScriptTrainer<S> {
+    /// Exchanges the ranks' nodes and memory, places the peer copies, and connects the strategy.
     pub(crate) fn meet(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         let gpu_bytes = self.free_gpu_memory.map(|free| self.config.beside_nccl(free));
         let own =
@@ -115,7 +113,7 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     pub(crate) fn record_compute_time(&mut self, busy: Duration) {
         if let Some(timer) = self.protection.cluster.as_mut().and_then(Cluster::timer) {
-            timer.record(busy, true);
+            timer.record(busy, /* sampled */ true);
         }
     }
 

@@ -29,7 +29,7 @@ use transport::collective::{Communicator, Dtype, Reduce};
 use crate::{
     block::Block,
     exceptions::Task,
-    step::Loss,
+    step::{Loss, SEQUENCE_PARTS},
     strategy::Strategy,
     trainer::{Result, ScriptTrainer, failed, fatal},
 };
@@ -127,7 +127,8 @@ impl ScriptTrainer<Replicated> {
         self.count_items(mesh, deadline)?;
         let (own, total) = (self.shares.of(self.rank), self.shares.total());
         let (mut losses, mut consumed) = (Vec::<Loss>::new(), Vec::new());
-        // Mirrors the replica's stack of partial sums.
+        // Python adds the gradients in a fixed binary tree, on a stack of partial sums. This
+        // mirrors that stack without values, to count the additions after each micro-batch.
         let mut sums = Counter::new(total);
         self.prefetch()?;
         for index in own.clone() {
@@ -165,24 +166,25 @@ impl ScriptTrainer<Replicated> {
             tokens: losses.iter().map(|(_, weight)| weight).sum(),
             consumed,
         };
-        cast(&ballot, (total, 1), parameters, mesh, deadline).map_err(failed)
+        cast(&ballot, (total, SEQUENCE_PARTS), parameters, mesh, deadline).map_err(failed)
     }
 
-    /// Replaces the first partial sum by the sum of all ranks. Going piece by piece saves the memory
-    /// of a whole gradient.
+    /// Replaces the first partial sum by the sum of all ranks. Going piece by piece saves the
+    /// memory of a whole gradient.
     fn all_reduce(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         let routes =
             self.strategy.routes.as_ref().ok_or_else(|| fatal("the ranks have not met"))?;
-        let count = self.shares.pieces(self.rank).len();
-        let buffers = self.replica.partial_sums()?;
-        for (is_bfloat16, sums) in buffers {
+        // A rank without micro-batches contributes no sum, but has one to receive the result.
+        let own_sums = self.shares.pieces(self.rank).len();
+        for (is_bfloat16, sums) in self.replica.partial_sums()? {
             let kind = if is_bfloat16 { Dtype::Bf16 } else { Dtype::F32 };
             let sums = sums.into_iter().map(|sum| sum.block(kind).pieces());
             let sums = sums.collect::<Result<Vec<_>, _>>().map_err(failed)?;
             for (at, mut total) in sums[0].iter().cloned().enumerate() {
-                let partials = sums[..count].iter().map(|pieces| pieces[at].clone()).collect();
-                let buffer = (BufferSpec::new(total.len(), total.device(), false), kind);
-                let started = AllReduce::start(partials, buffer, (routes, None), mesh, deadline);
+                let partials = sums[..own_sums].iter().map(|pieces| pieces[at].clone()).collect();
+                let spec = BufferSpec::new(total.len(), total.device(), /* padded */ false);
+                let started =
+                    AllReduce::start(partials, (spec, kind), (routes, None), mesh, deadline);
                 let sum = started.and_then(|started| started.finish(mesh, deadline));
                 sum.and_then(|sum| total.copy_from(&sum)).map_err(failed)?;
             }

@@ -64,14 +64,14 @@ impl<S: Strategy> ScriptTrainer<S> {
         let header = progress.filter(|_| is_first).map(|own| (own, self.losses.clone(), skeleton));
         let own: Offer = (self.checked, Sha256::digest(codec::encode(&list)).into(), header);
         let all = gather(&(!receives).then_some(own), HEADER_LIMIT, mesh, deadline)?;
-        self.checked = all.iter().flatten().map(|offer| offer.0).max().unwrap_or_default();
-        let Some((_, list, Some((progress, losses, skeleton)))) = all.iter().flatten().next()
+        self.checked = all.iter().flatten().map(|(checked, ..)| *checked).max().unwrap_or_default();
+        let Some((_, digest, Some((progress, losses, skeleton)))) = all.iter().flatten().next()
         else {
             return Ok(());
         };
         self.losses.clone_from(losses);
-        // An object in `state` may have grown on some ranks only, such as a log.
-        let holds = |rank: &usize| all[*rank].as_ref().is_some_and(|offer| offer.1 == *list);
+        // Only ranks with the same tensors send: an object, such as a log, may have grown on some.
+        let holds = |rank: &usize| all[*rank].as_ref().is_some_and(|(_, its, _)| its == digest);
         let (holders, device) = ((0..all.len()).filter(holds).collect(), self.sizes.gpu);
         let fill = |_: &[Entry], blocks: Vec<Block>| {
             let mut transfer = Transfer::<Block>::new(mesh, device, deadline).in_kind(Dtype::U8);
@@ -108,9 +108,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         let [weights, state] = self.hash_replica(cx.abort, progress)?;
         let all = cx.comm.all_gather_bytes(&weights, weights.len(), cx.deadline)?;
         if let Some(rank) = all.iter().position(|other| *other != all[0]) {
-            return Err(
-                self.ranks_differ(&format!("ranks 0 and {rank} ended with different weights"))
-            );
+            let how = format!("ranks 0 and {rank} ended with different weights");
+            return Err(self.ranks_differ(&how));
         }
         Ok([weights, state])
     }
@@ -131,10 +130,14 @@ impl<S: Strategy> ScriptTrainer<S> {
     ) -> Result<[[u8; 32]; 2]> {
         let (_, entries): (Vec<u8>, Vec<Entry>) = self.replica.list_state()?;
         let (mut done, total) = (0, entries.iter().map(|entry| entry.nbytes as u64).sum());
-        let mut hashes = [Sha256::new(), Sha256::new()];
+        let mut model_hash = Sha256::new();
+        let mut state_hash = Sha256::new();
         for (entry, block) in entries.iter().zip(self.replica.open(&entries)?) {
             let mut update = |bytes: &[u8]| {
-                hashes[usize::from(!entry.in_model)..].iter_mut().for_each(|of| of.update(bytes));
+                if entry.in_model {
+                    model_hash.update(bytes);
+                }
+                state_hash.update(bytes);
             };
             update(entry.name.as_bytes());
             entry.shape.iter().for_each(|size| update(&size.to_le_bytes()));
@@ -147,6 +150,6 @@ impl<S: Strategy> ScriptTrainer<S> {
                 }
             }
         }
-        Ok(hashes.map(|hash| hash.finalize().into()))
+        Ok([model_hash, state_hash].map(|hash| hash.finalize().into()))
     }
 }

@@ -15,6 +15,9 @@ use crate::{
     trainer::{Progress, Result, ScriptTrainer, fatal},
 };
 
+/// A script's sequences are not split between ranks, so each micro-batch has one loss in the vote.
+pub(crate) const SEQUENCE_PARTS: u32 = 1;
+
 /// A mean loss and its weight.
 pub(crate) type Loss = (f64, u64);
 
@@ -73,18 +76,19 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.losses.observe(self.spikes(), verdict, self.data_identity);
         let updates = verdict.updates() && !self.skipped_spike;
         let scale = verdict.scale(self.scaling.divisor);
-        let mut planned = Ok(());
+        let mut outcome = Ok(());
         if self.steps_optimizer {
             match self.replica.before_update(step.0, loss, grad_norm, scale, updates, max_norm) {
                 Ok(chosen) => clip = chosen.unwrap_or(clip),
-                Err(raised) => planned = Err(raised),
+                Err(raised) => outcome = Err(raised),
             }
         }
-        let scale = if updates && planned.is_ok() { scale } else { None };
-        let planned = planned.and(S::update(self, step, scale.map(|scale| [scale, clip]))?);
+        // The strategy updates its shards, then Python the rest. A `None` scale drops the gradient.
+        let scale = if updates && outcome.is_ok() { scale } else { None };
+        let outcome = outcome.and(S::update(self, step, scale.map(|scale| [scale, clip]))?);
         let scale = scale.map(|scale| scale * clip);
         let updated =
-            planned.and_then(|()| self.replica.update(step.0, scale, self.shares.total()));
+            outcome.and_then(|()| self.replica.update(step.0, scale, self.shares.total()));
         let updated = self.note(Task::Update { step: step.0 }, updated);
         let progress = Progress {
             step,

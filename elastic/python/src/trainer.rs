@@ -51,7 +51,7 @@ use crate::{
     exceptions::Failed,
     protection,
     replica::{Raised, Replica},
-    step::Scaling,
+    step::{SEQUENCE_PARTS, Scaling},
     strategy::Strategy,
 };
 
@@ -107,6 +107,7 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) node: String,
     pub(crate) rank: usize,
     pub(crate) shares: Shares,
+    /// `None` while this rank has no complete state.
     pub(crate) progress: Option<Progress>,
     /// The recent losses. They are saved and transferred with `progress`.
     pub(crate) losses: LossMonitor,
@@ -129,8 +130,7 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) mesh: Mesh,
     pub(crate) protection: Protection,
     pub(crate) checked: Checked,
-    /// See [`Trainer::final_checksums`].
-    checksums: Option<[String; 2]>,
+    final_checksums: Option<[String; 2]>,
     pub(crate) partial_hash: PartialHash,
     pub(crate) peers: peers::Policy,
     /// The bytes of this rank's device that it has never used.
@@ -179,7 +179,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             strategy,
             protection: protection::configure(&config),
             checked: Checked::default(),
-            checksums: None,
+            final_checksums: None,
             partial_hash: PartialHash::default(),
             peers: config.peer_policy(),
             spare_memory: 0,
@@ -219,6 +219,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         log: &Path,
     ) -> Result<Settings, String> {
         let explain = |raised: Raised| format!("{} (see {})", raised.summary, log.display());
+        // The canary is a text that must be equal on all workers, if they compute alike.
         let canary = self.replica.canary().map_err(explain)?;
         self.data_identity = self.replica.data_identity().map_err(explain)?;
         // The configuration identifies the dataset, by its fingerprint.
@@ -267,6 +268,7 @@ impl<S: Strategy> ScriptTrainer<S> {
     }
 }
 
+/// Exits the process, so that the agent starts a new worker, which runs the script from its top.
 pub(crate) fn restart(why: &str) -> ! {
     eprintln!("elastic: restarting this worker: {why}");
     crate::record_exit_reason(why);
@@ -311,8 +313,8 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             return Err(self.fail_job(FailureKind::Script, why));
         }
         S::initialize(self)?;
-        let has_run = self.replica.canary_runs_model()?;
-        self.checked = Checked::new(Step(0), !has_run);
+        let is_check_due = !self.replica.canary_runs_model()?;
+        self.checked = Checked::new(Step(0), is_check_due);
         let body = self.body.reset();
         self.progress = Some(Progress { tokens: Some(0), body, ..Progress::default() });
         Ok(())
@@ -429,15 +431,16 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             self.copy_initial_state(mesh, deadline)?;
         }
         self.run_body(mesh, abort, deadline)?;
+        let limit = self.config.training.max_non_finite_steps;
         // A run that has diverged ends below, and may be unable to sample.
-        if self.progress().non_finite < self.config.training.max_non_finite_steps.into() {
+        if self.progress().non_finite < limit.into() {
             self.run_rollout(mesh, abort, deadline)?;
         }
         self.is_new_mesh = false;
+        // With `steps_optimizer`, no trial pass fits between the last step and its save.
         if self.steps_optimizer && self.progress().step.next().0 == self.config.training.steps {
             policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })?;
         }
-        let limit = self.config.training.max_non_finite_steps;
         let may_roll_back = self.config.may_roll_back();
         let cx = &mut Context { comm: mesh, abort, deadline };
         policy::before_step(self, limit, may_roll_back, cx)?
@@ -482,7 +485,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
     }
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>> {
-        let (step, leaves) = (self.progress().step, (self.shares.total(), 1));
+        let (step, leaves) = (self.progress().step, (self.shares.total(), SEQUENCE_PARTS));
         let blocks = S::norm_blocks(self);
         let verdict = Verdict::of(ballots, step, leaves, self.scaling.divisor, blocks);
         Ok(job::codec::encode(&verdict.map_err(fatal)?))
@@ -554,11 +557,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         let (loss, cx) = (self.progress().loss, &mut Context { comm: mesh, abort, deadline });
         let (report, checksums) = policy::finish(self, loss, validate, S::final_digests, cx)?
             .map_err(|diverged| self.diverged(diverged))?;
-        self.checksums = checksums;
+        self.final_checksums = checksums;
         self.end_script(report, mesh, deadline)
     }
 
     fn final_checksums(&self) -> Option<[String; 2]> {
-        self.checksums.clone()
+        self.final_checksums.clone()
     }
 }

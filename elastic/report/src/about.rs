@@ -27,10 +27,7 @@ pub struct About {
 }
 
 impl About {
-    /// Records the job that the node of `folder` has entered.
-    ///
-    /// # Errors
-    /// If the folder cannot be written.
+    /// Records the job that the node of `folder` has entered. Fails if it cannot write there.
     pub fn write(folder: &Path, spec: &JobSpec) -> io::Result<()> {
         let config: Value = serde_json::from_str(&spec.config)?;
         let about = Self {
@@ -48,10 +45,8 @@ impl About {
     fn new(job: JobId, config: &Value, total_steps: Step) -> Self {
         let text = |section: &str, key: &str| config[section][key].as_str();
         let name = text("model", "name").unwrap_or_default();
-        let model = match (
-            text("job", "script").or(text("model", "pretrained")),
-            text("model", "flavor"),
-        ) {
+        let given = text("job", "script").or(text("model", "pretrained"));
+        let model = match (given, text("model", "flavor")) {
             (Some(given), _) => given.to_owned(),
             (None, Some(PRETRAINED) | None) => name.to_owned(),
             (None, Some(flavor)) => format!("{name} {flavor}"),

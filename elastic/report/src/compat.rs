@@ -14,10 +14,7 @@ pub struct Events {
 
 impl Events {
     /// Reads the new lines of the log in a node's folder, and returns the events not seen before.
-    /// Torn lines and unknown kinds are skipped.
-    ///
-    /// # Errors
-    /// Names the file that cannot be read.
+    /// Torn lines and unknown kinds are skipped. Fails if a file cannot be read, and names it.
     pub fn read(&mut self, node: &Path) -> io::Result<Vec<Event>> {
         let new = self.live.read(node);
         // Rebuild the list: new events may belong in its middle, and a failed read may add some.

@@ -62,10 +62,7 @@ struct Position {
 
 impl Events {
     /// Reads the new lines of the log in a node's folder, and returns the events not seen before.
-    /// Torn lines and unknown kinds are skipped.
-    ///
-    /// # Errors
-    /// Names the file that cannot be read.
+    /// Torn lines and unknown kinds are skipped. Fails if a file cannot be read, and names it.
     pub fn read(&mut self, node: &Path) -> io::Result<Vec<Event>> {
         let mut new = Vec::new();
         let reader = self.readers.entry(node.to_owned());
@@ -94,7 +91,7 @@ impl Events {
         self.entries.iter().flat_map(|(at, events)| events.iter().map(|event| (at.log, event)))
     }
 
-    /// Whether no era or generation is missing.
+    /// Whether no era or generation is missing. Eras count from 0, and their generations from 1.
     fn is_complete(&self) -> bool {
         let mut last = (0, 0);
         for (era, event) in self.with_eras() {
@@ -179,10 +176,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Reads the logs in a dump folder.
-    ///
-    /// # Errors
-    /// Names the file that cannot be read.
+    /// Reads the logs in a dump folder. Fails if a file cannot be read, and names it.
     pub fn read(dump: &Path) -> io::Result<Self> {
         let full = dump.canonicalize().unwrap_or_default();
         let mut journal = Self { dump: Some(dump.to_owned()), ..Self::without_logs(&full) };
@@ -190,10 +184,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Reads what was logged since the last read.
-    ///
-    /// # Errors
-    /// Names the file that cannot be read.
+    /// Reads what was logged since the last read. Fails if a file cannot be read, and names it.
     pub fn refresh(&mut self) -> io::Result<()> {
         let Some(dump) = self.dump.clone() else { return Ok(()) };
         let mut nodes = node_folders(&dump);
@@ -212,6 +203,7 @@ impl Journal {
         if let Some(record) = self.record.take() {
             self.set_record(record);
         }
+        // After the most recent logs, the longest ones are the likeliest to fill a gap.
         if let Some(others) = nodes.get_mut(READERS..) {
             others.sort_by_cached_key(|node| Reverse(log(node).map_or(0, |log| log.len())));
         }
@@ -232,7 +224,7 @@ impl Journal {
         for node in nodes.iter().filter(|node| rank_0_nodes.contains(*node)) {
             self.events.read(node)?;
         }
-        self.follow_one_node_per_mesh(&dump, &nodes);
+        self.open_metrics_of_one_node_per_mesh(&dump, &nodes);
         self.metrics.values_mut().try_for_each(|Metrics { reader, by_generation }| {
             reader.read(|line| {
                 let Ok(mut step) = serde_json::from_str::<Step>(line) else { return };
@@ -245,7 +237,7 @@ impl Journal {
         })
     }
 
-    fn follow_one_node_per_mesh(&mut self, dump: &Path, folders: &[PathBuf]) {
+    fn open_metrics_of_one_node_per_mesh(&mut self, dump: &Path, folders: &[PathBuf]) {
         let local: BTreeSet<&str> =
             folders.iter().filter_map(|folder| folder.file_name()?.to_str()).collect();
         for event in self.events.iter() {

@@ -17,7 +17,7 @@ pub(super) const SYSTEM_NAMES: &str = "system system_prompt";
 const PROMPT_NAMES: &str = "article choices context conversation conversations history input \
                             inputs instruction messages prompt query question";
 pub(super) const ANSWER_NAMES: &str = "answer completion corrected explanation generation output \
-                                       reflection response revision solution summary target targets";
+    reflection response revision solution summary target targets";
 const MEDIA_NAMES: &str = "audio audios image image_path image_url images video videos";
 const MEDIA_EXTENSIONS: &str = "flac gif jpeg jpg mp3 mp4 png wav webp";
 
@@ -32,8 +32,8 @@ impl<'a> Search<'a> {
         Self { texts, searches: 0 }
     }
 
-    /// Whether the field has text that matters and is not in the example. Token ids have no text
-    /// to compare with.
+    /// Whether the field has text that matters and is not in the example. A string of JSON is
+    /// parsed first. An example of token ids has no text to compare with, and so lacks nothing.
     pub(super) fn lacks(&mut self, name: &str, value: &Value) -> bool {
         let is_part =
             [SYSTEM_NAMES, PROMPT_NAMES, ANSWER_NAMES].iter().any(|it| is_among(name, it));
@@ -50,17 +50,17 @@ impl<'a> Search<'a> {
         }
         // Alpaca's `text` column is the whole example in another format.
         let mut paragraphs = self.texts.iter().flat_map(|own| own.split("\n\n")).take(MAX_SEARCHES);
-        self.texts.iter().any(|own| own.contains(text) || letters(own).eq(letters(text)))
+        self.texts.iter().any(|own| own.contains(text) || normalized(own).eq(normalized(text)))
             || is_among(name, "text prompt") && paragraphs.all(|own| text.contains(own.trim()))
     }
 }
 
 /// Whether `name` is one of the space-separated `names`, in any letter case and with any separator.
 pub(super) fn is_among(name: &str, names: &str) -> bool {
-    names.split(' ').any(|known| letters(known).eq(letters(name)))
+    names.split(' ').any(|known| normalized(known).eq(normalized(name)))
 }
 
-fn letters(text: &str) -> impl Iterator<Item = u8> {
+fn normalized(text: &str) -> impl Iterator<Item = u8> {
     text.bytes().filter(|it| !b" \t\r\n_-".contains(it)).map(|it| it.to_ascii_lowercase())
 }
 

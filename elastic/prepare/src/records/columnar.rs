@@ -30,7 +30,7 @@ pub(super) fn read(
     sink: Sink,
 ) -> Result<(), Error> {
     let path = content.path;
-    let Opened { batches, .. } = open(table, content, fields, false)?;
+    let Opened { batches, .. } = open(table, content, fields, /* with_texts */ false)?;
     let columns = columns(&batches.schema(), fields, path)?;
     for_each_row(batches, path, |place, batch, row| {
         let cell = |column: &Option<usize>| {
@@ -58,6 +58,7 @@ pub(super) fn read_objects(
         let is_decoded = is_wanted || with_texts && is_text(field);
         let column = if is_decoded { position(&decoded, field.name()) } else { None };
         sources.push((field, column, is_json, is_wanted));
+        // The next field's flags follow those of this one's leaves (its primitive columns).
         is_json = is_json.get(nested::count_leaves(field)..).unwrap_or_default();
     }
     for_each_row(batches, path, |place, batch, row| {

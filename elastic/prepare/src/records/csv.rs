@@ -20,7 +20,7 @@ const SENTINEL: &[u8] = b"\n\0\xff";
 
 pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
     let path = content.path;
-    for_each_row(content, fields, false, |place, layout, row| {
+    for_each_row(content, fields, /* skips_spaces */ false, |place, layout, row| {
         let value = |column: &Option<usize>| match column.and_then(|column| row.get(column)) {
             Some(cell) => std::str::from_utf8(cell).map(Value::from),
             None => Ok(Value::Null),
@@ -88,6 +88,7 @@ fn for_each_row(
     let mut row = ByteRecord::new();
     for number in 1u64.. {
         let place = Place::Row(number);
+        // Each row gets a new allowance of bytes, so that an unclosed quote cannot fill the memory.
         reader.get_mut().set_limit(MAX_RECORD_BYTES as u64);
         let has_row =
             reader.read_byte_record(&mut row).map_err(|error| Error::read(path)(error.into()))?;
@@ -151,6 +152,7 @@ impl Layout {
         self.names.iter().skip(1).all(|name| name.starts_with(' ')) && self.names.len() > 1
     }
 
+    /// Finds the earliest row that names one of `fields`, preferring the delimiter with most cells.
     fn detect(head: &[u8], fields: &[&str]) -> Result<Self> {
         let mut candidates = Vec::new();
         for delimiter in DELIMITERS {

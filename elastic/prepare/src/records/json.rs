@@ -150,12 +150,12 @@ fn standardized(mut rest: &[u8]) -> Vec<u8> {
     const NON_FINITE: [&[u8]; 3] = [b"NaN", b"Infinity", b"-Infinity"];
     let (mut json, mut in_string) = (Vec::with_capacity(rest.len()), false);
     while let Some(&byte) = rest.first() {
-        let escape = |at: usize| {
+        let escaped_code_unit = |at: usize| {
             let digits = rest.get(at..at + 6)?.strip_prefix(b"\\u")?;
             u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
         };
         let (count, replacement) = if byte == b'\\' {
-            match (escape(0), escape(6)) {
+            match (escaped_code_unit(0), escaped_code_unit(6)) {
                 (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => (12, None),
                 (Some(0xd800..=0xdfff), _) => (6, Some("\\ufffd")),
                 _ => (rest.len().min(2), None),

@@ -83,6 +83,7 @@ impl Nesting {
             }
             match (bytes[at], self.in_string, self.depth) {
                 (b'\\', true, _) => self.is_escaped = true,
+                // The value is complete, or malformed by a newline in a string or a stray brace.
                 (b'\n', true, _) | (b'"', true, 0) | (b'}' | b']', _, 1) | (b'}', _, 0) => {
                     return Some(at + 1);
                 }

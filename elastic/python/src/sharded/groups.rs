@@ -44,7 +44,7 @@ pub(super) fn partitions(mesh: Mesh) -> Vec<Partition> {
 }
 
 /// The groups of this rank's replica, and the ranks that hold the same shard in all replicas. All
-/// ranks call it together.
+/// ranks call it together. `control` and `teams` are `None` if a replica has only one rank.
 pub(super) fn connect(
     world: &mut dyn Communicator,
     (mesh, device): (Mesh, Device),
@@ -57,8 +57,9 @@ pub(super) fn connect(
     let mut comms = world.split(&partitions(mesh), deadline)?;
     let mut replicas = comms.pop_if(|_| mesh.replicas > 1);
     if let Some(comm) = replicas.as_mut().filter(|_| world.is_stream_ordered()) {
-        let mut contact = Block::empty(comm.size(), Dtype::F32, device)?.zeroed()?;
-        comm.all_reduce(Reduce::Sum, contact.view_mut()?, deadline)?;
+        // This all-reduce only makes NCCL allocate its buffers, as `warm_up` does.
+        let mut zeros = Block::empty(comm.size(), Dtype::F32, device)?.zeroed()?;
+        comm.all_reduce(Reduce::Sum, zeros.view_mut()?, deadline)?;
         comm.synchronize(deadline)?;
     }
     let Some(teams) = teams else { return Ok((None, replicas)) };
@@ -69,6 +70,7 @@ pub(super) fn connect(
     if world.is_stream_ordered() {
         warm_up([&mut *gather, &mut *reduce], teams, device, deadline)?;
     } else {
+        // Host collectives block, so each communicator gets a thread to overlap with compute.
         (gather, reduce) = (Box::new(Overlapped::new(gather)?), Box::new(Overlapped::new(reduce)?));
     }
     Ok((Some(Groups { control, gather, reduce }), replicas))
@@ -88,12 +90,11 @@ fn warm_up(
     // Unequal shards are evened out between neighbors.
     let (next, previous) = ((rank + 1 < size).then_some(rank + 1), rank.checked_sub(1));
     for (to, from) in [(next, previous), (previous, next)] {
-        gather.send_receive(
-            to.zip(Some(sent.view()?)),
-            from.zip(Some(received.view_mut()?)),
-            deadline,
-        )?;
+        let send = to.zip(Some(sent.view()?));
+        let receive = from.zip(Some(received.view_mut()?));
+        gather.send_receive(send, receive, deadline)?;
     }
+    // Gives each rank a range of the buffer, with one element for each transfer to or from it.
     let one_each = |peers: &[Transfer]| {
         slots((0..size as u32).map(|rank| peers.iter().filter(|of| of.peer == rank).count()))
     };

@@ -5,7 +5,9 @@
 //! unit that it wants, and those whose gradient it has finished. All then gather the earliest
 //! wanted unit, and reduce those that everyone has finished. Ranks that run alike negotiate once
 //! for each unit, and a GPU works through its queue meanwhile.
-
+//!
+//! A unit is a part of the model that is gathered at once, such as a layer. A wave is the
+//! micro-batches of a [`Round`] that share a reduce-scatter. Kept weights stay gathered after use.
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
@@ -25,7 +27,7 @@ use shards::{
 };
 use transport::collective::{Dtype, Pending, Reduction};
 
-use super::groups::Groups;
+use super::{TRAINED, groups::Groups};
 use crate::{
     block::{Block, Device, Memory},
     replica::DeviceThread,
@@ -56,6 +58,7 @@ pub(super) enum Sink {
 
 /// One rank's side of a generation's negotiations.
 pub(super) struct Lockstep {
+    /// `None` if this rank holds a whole replica, and so has nobody to negotiate with.
     groups: Option<Groups>,
     units: Vec<Both<UnitShards>>,
     /// The dtype in which trained weights are gathered, and their gradients computed.
@@ -69,7 +72,7 @@ pub(super) struct Lockstep {
     scattering: VecDeque<(usize, ReduceScatter<Block>)>,
     /// Set if the script's own loop runs the passes, since an exception would end that loop.
     pub(super) always_confirms: bool,
-    /// The units that were gathered since the last negotiation.
+    /// The units that were gathered since the last negotiation: see [`Self::confirms`].
     unconfirmed: BTreeSet<usize>,
     round: Option<Round>,
 }
@@ -129,11 +132,8 @@ impl Collectives {
             let mut into = Some([trained, frozen.map(|memory| memory.block(Dtype::F32))]);
             while into.is_some() {
                 let finished = Some(round.finished.keys().copied().collect());
-                lockstep.negotiate(
-                    round,
-                    &Message { wanted: Some((backward, unit)), parts, finished },
-                    &mut into,
-                )?;
+                let message = Message { wanted: Some((backward, unit)), parts, finished };
+                lockstep.negotiate(round, &message, &mut into)?;
             }
             Ok(())
         })
@@ -215,6 +215,7 @@ impl Collectives {
         })
     }
 
+    /// Runs `work` if a round is under way and has not failed. Returns whether it succeeded.
     fn with_round(&self, work: impl FnOnce(&mut Lockstep, &mut Round) -> Result<()>) -> bool {
         let mut guard = self.lock();
         let Some(lockstep) = guard.as_mut() else { return false };
@@ -289,7 +290,7 @@ impl Lockstep {
     pub(super) fn begin_step(&mut self, own: Range<u32>, total: u32) {
         let sum = |[trained, _]: &Both<UnitShards>| {
             let length = trained.splits[self.rank()].len();
-            let buffer = BufferSpec::new(length, self.device, false);
+            let buffer = BufferSpec::new(length, self.device, /* padded */ false);
             Accumulator::new(own.clone(), total, buffer, Reduction::Ordered)
                 .summing_in(self.sum_kind)
         };
@@ -319,8 +320,8 @@ impl Lockstep {
         let own = |[trained, frozen]: &Both<UnitShards>| {
             Ok([part(trained, &tensors.weights)?, part(frozen, &tensors.base)?])
         };
-        let is_reduced =
-            |unit: &usize| !matches!(sink, Sink::Nowhere) && !self.units[*unit][0].range.is_empty();
+        let has_sink = !matches!(sink, Sink::Nowhere);
+        let is_reduced = |unit: &usize| has_sink && !self.units[*unit][TRAINED].range.is_empty();
         self.round = Some(Round {
             own: self.units.iter().map(own).collect::<Result<_>>()?,
             unreduced: (0..self.units.len()).filter(is_reduced).collect(),
@@ -372,12 +373,11 @@ impl Lockstep {
         let pass_order = |&(backward, unit): &(bool, usize)| {
             (backward, if backward { usize::MAX - unit } else { unit })
         };
-        if let Some((_, unit)) =
-            all.iter().filter_map(|message| message.wanted).min_by_key(pass_order)
-        {
+        let earliest = all.iter().filter_map(|message| message.wanted).min_by_key(pass_order);
+        if let Some((_, unit)) = earliest {
             let wants = |message: &Message| message.wanted.is_some_and(|(_, of)| of == unit);
-            let parts = [0, 1].map(|at| all.iter().any(|one| wants(one) && one.parts[at]));
-            self.gather(round, unit, parts, into.take_if(|_| wants(own)))?;
+            let lacked = [0, 1].map(|part| all.iter().any(|rank| wants(rank) && rank.parts[part]));
+            self.gather(round, unit, lacked, into.take_if(|_| wants(own)))?;
             // The last round's final sums are large. Their hops end during this forward pass, so
             // that they are freed before the loss needs the most memory.
             round.gathers += 1;
@@ -386,6 +386,7 @@ impl Lockstep {
                 self.advance_scatters(round.deadline)?;
             }
         }
+        // A rank whose pass is over holds back no unit: what it has not finished counts as zeros.
         let running: Vec<_> = all.iter().filter_map(|message| message.finished.as_ref()).collect();
         let is_ready = |unit: &usize| running.iter().all(|finished| finished.contains(unit));
         for unit in round.unreduced.iter().copied().rev().filter(is_ready).collect::<Vec<_>>() {
@@ -447,7 +448,7 @@ impl Lockstep {
         round.unreduced.remove(&unit);
         let mut sums = round.finished.remove(&unit).unwrap_or_default().into_iter();
         let Sink::Scatter(routes) = &round.sink else {
-            let gradient = self.block_of(unit, sums.next().flatten(), self.kind)?;
+            let gradient = self.sum_or_zeros(unit, sums.next().flatten(), self.kind)?;
             return self.sums[unit].push_whole(gradient);
         };
         for (wave, route) in routes.iter().enumerate() {
@@ -460,10 +461,11 @@ impl Lockstep {
         Ok(())
     }
 
-    fn block_of(&self, unit: usize, sum: Option<Memory>, kind: Dtype) -> Result<Block> {
+    fn sum_or_zeros(&self, unit: usize, sum: Option<Memory>, kind: Dtype) -> Result<Block> {
+        let length = self.units[unit][TRAINED].range.len();
         match sum {
             Some(memory) => Ok(memory.block(kind)),
-            None => Block::empty(self.units[unit][0].range.len(), kind, self.device)?.zeroed(),
+            None => Block::empty(length, kind, self.device)?.zeroed(),
         }
     }
 
@@ -475,15 +477,15 @@ impl Lockstep {
         sum: Option<Memory>,
         deadline: Instant,
     ) -> Result<()> {
-        let UnitShards { range, splits } = &self.units[unit][0];
+        let UnitShards { range, splits } = &self.units[unit][TRAINED];
         let given = if route.is_summed { self.sum_kind } else { self.kind };
         let sent = if self.sum_kind == Dtype::Bf16 { Dtype::Bf16 } else { given };
         // Python has added this rank's subtree, so it counts as one gradient.
         let count = u32::from(!route.own.is_empty());
-        let buffer = BufferSpec::new(range.len(), self.device, false);
+        let buffer = BufferSpec::new(range.len(), self.device, /* padded */ false);
         let mut own = Accumulator::new(0..count, 1, buffer, Reduction::Ordered).in_kind(sent);
         if count > 0 {
-            own.push_whole(self.block_of(unit, sum, given)?)?;
+            own.push_whole(self.sum_or_zeros(unit, sum, given)?)?;
         }
         let groups = self.groups.as_mut().ok_or_else(|| Error::device("the rank has no group"))?;
         let started =
@@ -492,7 +494,7 @@ impl Lockstep {
         Ok(())
     }
 
-    /// Moves each reduce-scatter on by one hop. All have equally many, so they end in order.
+    /// Moves each reduce-scatter on by one hop of its route. All have as many, and so end in order.
     fn advance_scatters(&mut self, deadline: Instant) -> Result<()> {
         let Some(groups) = &mut self.groups else { return Ok(()) };
         for _ in 0..self.scattering.len() {

@@ -46,6 +46,10 @@ use crate::{
     trainer::{Result, fatal},
 };
 
+/// The indexes into a [`Both`], and into [`state::parts_of`].
+const TRAINED: usize = 0;
+const FROZEN: usize = 1;
+
 /// Python's `Declared`: a parameter, in the dtype in which the model computes with it.
 #[derive(FromPyObject)]
 struct Declared {
@@ -62,12 +66,14 @@ pub(crate) struct Outline {
     trained: Vec<Declared>,
     frozen: Vec<Declared>,
     units: usize,
+    /// The names of the optimizer's state tensors.
     slots: Vec<String>,
 }
 
 pub(crate) struct Shards {
     store: Store<Block, Step>,
     frozen: Vec<Declared>,
+    /// Each unit's range of elements in `layouts`.
     units: Both<Vec<Range<usize>>>,
     layouts: Both<Arc<Layout>>,
     /// The dtype in which the trained weights are gathered.
@@ -168,26 +174,23 @@ impl Shards {
             lay_out(&trained, units, |of| of.shape.clone())?,
             lay_out(&frozen, units, Declared::packed)?,
         ];
+        // With a minimum bucket size of 0 and one pipeline chunk, each unit is sharded on its own.
         let [placement, base] = both
             .clone()
             .map(|(layout, units)| Placement::new(layout, units, 0, (1, Deal::default())));
+        // Python needs each parameter's offset within its unit, and each unit's length.
         let places = [(&trained, &both[0]), (&frozen, &both[1])].map(|(all, (layout, units))| {
-            let offsets = all
-                .iter()
-                .zip(layout.params())
-                .map(|(of, param)| param.offset - units[of.unit].start);
+            let params = all.iter().zip(layout.params());
+            let offsets = params.map(|(of, param)| param.offset - units[of.unit].start);
             (offsets.collect::<Vec<_>>(), units.iter().map(Range::len).collect::<Vec<_>>())
         });
         let collectives = Collectives::new(replica.device_thread.clone());
         replica.bind(collectives.clone(), places.into())?;
         let slots: Vec<_> = slots.iter().map(String::as_str).collect();
+        let is_bfloat16 = trained.iter().all(|of| of.dtype == "bfloat16");
         let mut shards = Self {
             store: Store::fresh(placement.with_base(Some(base)), &slots, [device; 2]),
-            kind: if trained.iter().all(|of| of.dtype == "bfloat16") {
-                Dtype::Bf16
-            } else {
-                Dtype::F32
-            },
+            kind: if is_bfloat16 { Dtype::Bf16 } else { Dtype::F32 },
             sum_kind,
             frozen,
             layouts: both.clone().map(|(layout, _)| layout),
@@ -227,11 +230,8 @@ impl Shards {
         let (groups, replicas) = groups::connect(world, place, own, deadline)?;
         self.copy_threads = cluster.copy_threads();
         self.replicas = replicas.map(|comm| {
-            let teams = Teams::new(
-                job::unstable::all_reduce_groups(self.mesh, Sharding::Zero3),
-                self.rank as u32,
-                node,
-            );
+            let across_replicas = job::unstable::all_reduce_groups(self.mesh, Sharding::Zero3);
+            let teams = Teams::new(across_replicas, self.rank as u32, node);
             let even = Workload::even(self.mesh, Sharding::Zero3, self.workload.shares.total());
             Replicas { comm, routes: Routes::new(&teams, &even.shares), teams }
         });
@@ -240,14 +240,15 @@ impl Shards {
         plan.map_or(Ok(()), |plan| plan.connect_peers(world, deadline))
     }
 
+    /// Sets up the [`Lockstep`], Muon's exchanges and an even workload for the current mesh.
     fn start(&mut self, groups: Option<Groups>, monitor: Option<Monitor>) {
         let shards = |part: usize, unit: usize| {
             let range = self.units[part][unit].clone();
             let splits = cuts_within(&self.layouts[part], &range, self.mesh.shards as usize);
             UnitShards { range, splits: splits.into() }
         };
-        let units =
-            (0..self.units[0].len()).map(|unit| [shards(0, unit), shards(1, unit)]).collect();
+        let both_parts = |unit| [shards(TRAINED, unit), shards(FROZEN, unit)];
+        let units = (0..self.units[TRAINED].len()).map(both_parts).collect();
         let mut lockstep =
             Lockstep::new(groups, units, [self.kind, self.sum_kind], self.store.device());
         lockstep.monitor = monitor;
@@ -276,9 +277,9 @@ impl Shards {
             self.rounds = self.replica_share().map(alone).collect();
             return;
         };
-        let first = self.rank as u32 / size * size;
+        let first_rank = self.rank as u32 / size * size;
         let active: Vec<_> =
-            (0..size).filter(|at| !self.workload.idle.contains(&(first + at))).collect();
+            (0..size).filter(|at| !self.workload.idle.contains(&(first_rank + at))).collect();
         let round = |waves: &Vec<Wave>| {
             let routes: Vec<_> =
                 waves.iter().map(|wave| Arc::new(teams.route(wave, &active, total))).collect();

@@ -29,6 +29,7 @@ impl ScriptTrainer<Shards> {
         if self.strategy.matrices.is_none() {
             return Ok(());
         }
+        // Muon's input is the clipped gradient, so the ranks compute its norm ahead of the vote.
         let ballots = cx.comm.all_gather_bytes(ballot, BALLOT_LIMIT, cx.deadline)?;
         let verdict = Verdict::decode(&self.tally(&ballots)?).map_err(fatal)?;
         // The factors that `update` will derive from the vote.
@@ -37,7 +38,7 @@ impl ScriptTrainer<Shards> {
         };
         let clip = trajectory::clip_coefficient(verdict.grad_norm, self.config.training.max_norm);
         let rules: Rules = self.replica.plan_muon()?;
-        let partners =
+        let copy_partners =
             self.protection.cluster.as_ref().map(Cluster::rounds).unwrap_or_default().to_vec();
         let shards = &mut self.strategy;
         let (Some(plan), Some((gradient, directions))) = (&shards.matrices, &mut shards.gradient)
@@ -46,7 +47,7 @@ impl ScriptTrainer<Shards> {
         };
         let found = plan.directions(
             (&mut shards.store, gradient),
-            &partners,
+            &copy_partners,
             |piece, state, gradient, to| {
                 let momentum = state.slots[0].at(&piece.elements)?;
                 let parts = vec![to.clone(), momentum, gradient];

@@ -1,8 +1,9 @@
 //! Chooses how many micro-batches share each all-gather and reduce-scatter.
 //!
 //! A round interleaves the script's code for several micro-batches, which changes the result if the
-//! script has state that Python's `lanes` cannot switch. So a trial precedes the first round, and
-//! follows each integrity check. A step that fails in larger rounds is repeated in smaller ones.
+//! script has state that Python's `lanes` cannot switch. So a trial, which compares two
+//! micro-batches alone and interleaved, precedes the first round and follows each integrity check.
+//! A step that fails in larger rounds is repeated in smaller ones.
 //!
 //! A rank that has room to keep all units gathered needs no interleaving, and so no trial.
 
@@ -123,8 +124,8 @@ impl Sizing {
             let size = model.kept_round(mesh, workload, limit);
             return Some(Choice { size, wanted: size, bytes, keeps: true });
         }
-        let budget = machine.round_budget(model.memory(mesh, 1).total());
-        let size = model.round_size(mesh, workload, budget);
+        let bytes_without_rounds = model.memory(mesh, 1).total();
+        let size = model.round_size(mesh, workload, machine.round_budget(bytes_without_rounds));
         let wanted = model.round_size(mesh, workload, u64::MAX);
         Some(Choice { size, wanted, bytes: model.memory(mesh, size).total(), keeps: false })
     }
@@ -254,6 +255,7 @@ impl ScriptTrainer<Shards> {
             );
             return Err(self.fail_job(FailureKind::Script, why));
         }
+        // If a rank could not run the trial now, the trial stays due.
         let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
 
         let step = self.progress().step;

@@ -1,5 +1,5 @@
 //! Initializes, transfers, saves and loads a script's shards. Frozen weights of any dtype are
-//! stored as 32-bit words. In `layouts` and `units`, index 0 is trained and index 1 is frozen.
+//! stored as 32-bit words. The store calls them `base`, and the optimizer's tensors `slots`.
 
 use std::{ops::Range, path::Path, time::Instant};
 
@@ -20,27 +20,24 @@ use shards::{
 };
 use transport::collective::Communicator;
 
-use super::{Declared, Shards};
+use super::{Declared, FROZEN, Shards, TRAINED};
 use crate::{
     block::Block,
     checkpoint::stored_dtype,
     trainer::{Result, ScriptTrainer, failed},
 };
 
-/// The index of the frozen weights in [`parts_of`].
-pub(super) const FROZEN: usize = 1;
-
 impl Shards {
-    fn target(&self) -> Shard {
+    fn own_shard(&self) -> Shard {
         self.mesh.shard(self.rank as u32)
     }
 
     /// The regions of a checkpoint's tensors that [`Self::read`] needs.
     pub(super) fn saved_regions(&self) -> Needs {
-        let [trained, words] = self.store.placement().portions(self.target());
-        let mut needs = Needs::new(&self.layouts[0], &trained, self.store.slots());
+        let [trained, words] = self.store.placement().portions(self.own_shard());
+        let mut needs = Needs::new(&self.layouts[TRAINED], &trained, self.store.slots());
         self.frozen.iter().for_each(|of| needs.add(&of.name, None));
-        for (of, region, _) in frozen_regions(&self.frozen, &self.layouts[1], &words) {
+        for (of, region, _) in frozen_regions(&self.frozen, &self.layouts[FROZEN], &words) {
             needs.add(&of.name, Some(region));
         }
         needs
@@ -49,15 +46,15 @@ impl Shards {
     /// Drops the elements outside this rank's shard in the current mesh. Fails if it has no state.
     pub(super) fn trim_to_shard(&mut self) -> Result<()> {
         self.store.progress().ok_or(shards::Error::Fresh).map_err(failed)?;
-        self.store.narrow(self.target()).map_err(failed)
+        self.store.narrow(self.own_shard()).map_err(failed)
     }
 
     /// This rank's share of a checkpoint. Replicas split the work.
     pub(super) fn pieces(&mut self) -> Result<Vec<Piece<Block>>> {
         self.trim_to_shard()?;
-        let mut pieces =
-            self.store.pieces(&self.store.spoken_for(self.mesh, self.rank)).map_err(failed)?;
-        let chunks = frozen_chunks(&self.frozen, &self.layouts[1], &self.store.tensors.base);
+        let own_share = self.store.spoken_for(self.mesh, self.rank);
+        let mut pieces = self.store.pieces(&own_share).map_err(failed)?;
+        let chunks = frozen_chunks(&self.frozen, &self.layouts[FROZEN], &self.store.tensors.base);
         let (copy, copies) = (self.mesh.copy(self.rank as u32), self.mesh.copies());
         let chunks =
             chunks.map_err(failed)?.into_iter().skip(copy as usize).step_by(copies as usize);
@@ -74,19 +71,15 @@ impl Shards {
         abort: &dyn Fn() -> bool,
     ) -> Result<()> {
         let (saved, slots) = (Saved::new(checkpoint, path, abort), self.store.slots().to_vec());
-        saved.check(&self.layouts[0], &slots).map_err(failed)?;
+        saved.check(&self.layouts[TRAINED], &slots).map_err(failed)?;
         for Declared { name, shape, dtype, .. } in &self.frozen {
             saved.check_tensor(name, stored_dtype(name, dtype)?, &sizes(shape)).map_err(failed)?;
         }
-        let loaded = self.store.rebuild(self.target(), (step, step), |tensors| {
-            saved.read(&self.layouts[0], &slots, tensors)?;
-            let chunks = frozen_chunks(&self.frozen, &self.layouts[1], &tensors.base)?;
-            saved.fill(
-                chunks
-                    .into_iter()
-                    .map(|(of, region, place)| (of.name.clone(), region, place))
-                    .collect(),
-            )
+        let loaded = self.store.rebuild(self.own_shard(), (step, step), |tensors| {
+            saved.read(&self.layouts[TRAINED], &slots, tensors)?;
+            let chunks = frozen_chunks(&self.frozen, &self.layouts[FROZEN], &tensors.base)?;
+            let reads = chunks.into_iter().map(|(of, region, to)| (of.name.clone(), region, to));
+            saved.fill(reads.collect())
         });
         loaded.map_err(failed)
     }
@@ -128,6 +121,7 @@ fn frozen_regions<'a>(
             continue;
         }
         for (elements, mut region) in regions(param, slice.rows) {
+            // The layout counts a row in words, but the checkpoint counts it in elements.
             let last = of.shape.len() - 1;
             region.sizes[last] = of.shape[last] as u64;
             chunks.push((of, region, elements));
@@ -154,11 +148,11 @@ impl ScriptTrainer<Shards> {
         let shards = &mut self.strategy;
         let abort = self.replica.abort_poll();
         let write = |tensors: &mut Tensors<Block>| {
-            for unit in 0..shards.units[0].len() {
+            for unit in 0..shards.units[TRAINED].len() {
                 shards::Error::poll(&abort)?;
                 let mut parts = Vec::new();
                 for (part, all) in parts_of(tensors).enumerate() {
-                    let kind = usize::from(part == FROZEN);
+                    let kind = if part == FROZEN { FROZEN } else { TRAINED };
                     let own = Portion::new(all.portion().within(shards.units[kind][unit].clone()));
                     for (param, slice) in own.slices(&shards.layouts[kind]) {
                         let start = slice.elements.start - param.offset;
@@ -170,8 +164,7 @@ impl ScriptTrainer<Shards> {
             }
             Ok(())
         };
-        let target = shards.mesh.shard(shards.rank as u32);
-        match shards.store.rebuild(target, (Step(0), Step(0)), write) {
+        match shards.store.rebuild(shards.own_shard(), (Step(0), Step(0)), write) {
             Ok(()) => self.modified = true,
             Err(Failed::Shards(error)) => return Err(failed(error)),
             Err(Failed::Script(why)) => {
@@ -182,7 +175,7 @@ impl ScriptTrainer<Shards> {
         Ok(self.replica.forget_sources()?)
     }
 
-    /// See [`shards::Store::stage_sync`].
+    /// Receives this rank's new shards beside its old ones: see [`shards::Store::stage_sync`].
     pub(super) fn stage_shards(
         &mut self,
         mesh: &mut dyn Communicator,

@@ -15,14 +15,14 @@ use trajectory::vote::Ballot;
 use transport::collective::Communicator;
 
 use super::{
-    Replicas, Round, Shards,
+    Replicas, Round, Shards, TRAINED,
     lockstep::{Lockstep, Sink},
 };
 use crate::{
     block::{self, Block},
     control::gather,
     exceptions::Task,
-    step::Loss,
+    step::{Loss, SEQUENCE_PARTS},
     strategy::Strategy,
     trainer::{Result, ScriptTrainer, failed, fatal},
 };
@@ -42,6 +42,7 @@ struct Trained {
 }
 
 impl Shards {
+    /// Runs `work` on the [`Lockstep`]. If memory runs out, a retry uses less where it can.
     pub(super) fn lockstep<T>(
         &mut self,
         work: impl FnOnce(&mut Lockstep) -> shards::Result<T>,
@@ -93,14 +94,15 @@ impl Shards {
     ) -> shards::Result<Vec<(TreeNode, f64)>> {
         let sums = sums.into_iter().map(|own| self.all_reduce(own, deadline));
         let sums = sums.collect::<shards::Result<_>>()?;
-        let spoken_for = self.store.spoken_for(self.mesh, self.rank);
-        let (layout, device) = (&*self.layouts[0], self.store.device());
+        let own_share = self.store.spoken_for(self.mesh, self.rank);
+        let (layout, device) = (&*self.layouts[TRAINED], self.store.device());
         let gradient = Sharded::new(self.store.held().clone(), sums);
         let (held, spares) = (gradient.portion(), &mut self.store.spares);
         let partners = cluster.map(Cluster::rounds).unwrap_or_default();
-        Exchange::new(partners, (layout, held), spares, (self.mesh, device), false, deadline)?
+        let overlaps = false;
+        Exchange::new(partners, (layout, held), spares, (self.mesh, device), overlaps, deadline)?
             .finish(&gradient, spares, world)?;
-        let (nodes, sums) = norm::partials(layout, &gradient, &spoken_for, device)?;
+        let (nodes, sums) = norm::partials(layout, &gradient, &own_share, device)?;
         // ST-2: the gradient is complete only if every queued collective has succeeded. PEER-1:
         // compute waits for the download of the partners' gradients.
         world.synchronize(deadline)?;
@@ -126,6 +128,7 @@ impl ScriptTrainer<Shards> {
         self.strategy.begin_round(round.sink.clone(), deadline)?;
         let losses = match (&waves[..], &micro_batches[..]) {
             (_, []) => Vec::new(),
+            // One micro-batch that is sent in its own dtype needs only a plain backward pass.
             ([(false, _)], [(index, samples)]) => {
                 let task =
                     Task::Backward { step, index: *index, samples: samples.clone(), merges: 0 };
@@ -199,9 +202,9 @@ impl ScriptTrainer<Shards> {
             tokens: losses.iter().map(|(_, (_, weight))| weight).sum(),
             consumed,
         };
-        let total = self.shares.total();
+        let leaves = (self.shares.total(), SEQUENCE_PARTS);
         let blocks = Shards::norm_blocks(self);
-        let ballot = cast(&ballot, (total, 1), blocks, mesh, deadline).map_err(failed)?;
+        let ballot = cast(&ballot, leaves, blocks, mesh, deadline).map_err(failed)?;
         self.orthogonalize(&ballot, Context { comm: mesh, abort, deadline })?;
         Ok(ballot)
     }

@@ -30,9 +30,9 @@ use shards::{
 use transport::collective::{self, Communicator, HostMesh};
 
 use super::{
-    Round, Shards, groups,
+    FROZEN, Round, Shards, TRAINED, groups,
     lockstep::{Lockstep, Sink},
-    state::{FROZEN, parts_of},
+    state::parts_of,
 };
 use crate::{
     block::Block,
@@ -145,7 +145,7 @@ impl Strategy for Shards {
     }
 
     fn norm_blocks(trainer: &ScriptTrainer<Self>) -> u32 {
-        trainer.strategy.layouts[0].blocks()
+        trainer.strategy.layouts[TRAINED].blocks()
     }
 
     fn gradient_length(trainer: &ScriptTrainer<Self>) -> Result<usize> {
@@ -186,6 +186,7 @@ impl Strategy for Shards {
         receivers: &[u32],
         deadline: Instant,
     ) -> Result<()> {
+        // A receiver that is also a source already has this step's state in Python.
         let donors: BTreeSet<_> = sources.iter().map(|source| source.rank).collect();
         let lacking: Vec<_> =
             receivers.iter().copied().filter(|rank| !donors.contains(rank)).collect();
@@ -201,9 +202,8 @@ impl Strategy for Shards {
 
     fn commit_sync(trainer: &mut ScriptTrainer<Self>) -> Result<()> {
         let shards = &mut trainer.strategy;
-        let committed = shards
-            .store
-            .commit_sync((trainer.mesh, trainer.protection.cluster.as_mut()), trainer.rank);
+        let cluster = trainer.protection.cluster.as_mut();
+        let committed = shards.store.commit_sync((trainer.mesh, cluster), trainer.rank);
         trainer.progress = trainer.progress.filter(|_| shards.store.progress().is_some());
         committed.map_err(failed)
     }
@@ -282,7 +282,7 @@ impl Strategy for Shards {
         let shards = &trainer.strategy;
         let of_part =
             |part: usize| (0..shards.layouts[part].params().len()).map(move |at| (part, at));
-        let all: Vec<_> = of_part(0).chain(of_part(FROZEN)).collect();
+        let all: Vec<_> = of_part(TRAINED).chain(of_part(FROZEN)).collect();
         let begun = if trainer.rank == to { trainer.replica.begin_export() } else { Ok(()) };
         let written =
             trainer.strategy.export_tensors(&trainer.replica, &all, to, mesh, deadline)?;
@@ -305,7 +305,8 @@ impl Strategy for Shards {
         for (part, own) in parts_of(&self.store.tensors).enumerate() {
             let mut gather = self.store.start_gather(mesh, self.mesh, part == FROZEN, deadline);
             for &(_, index) in wanted.iter().filter(|(of, _)| *of == part) {
-                let param = &self.layouts[usize::from(part == FROZEN)].params()[index];
+                let param =
+                    &self.layouts[if part == FROZEN { FROZEN } else { TRAINED }].params()[index];
                 shards::Error::poll(&abort).map_err(failed)?;
                 let wanted = Portion::new([param.range()]);
                 let whole = match self.mesh.ranks() {

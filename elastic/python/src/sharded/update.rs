@@ -15,7 +15,7 @@ use shards::{
     },
 };
 
-use super::{Shards, muon};
+use super::{Shards, TRAINED, muon};
 use crate::block::{Block, Blocks};
 
 /// Python's `Settings`, of one parameter group in one step.
@@ -50,13 +50,14 @@ impl Shards {
         let Some(((plan, factors), (gradient, directions))) = plan.zip(self.gradient.take()) else {
             return self.store.advance(step, |_| Ok(()));
         };
-        let (Directions { own, copies }, layout) = (directions, Arc::clone(&self.layouts[0]));
+        let (Directions { own, copies }, layout) = (directions, Arc::clone(&self.layouts[TRAINED]));
         self.store.advance(step, |state| plan.apply(factors, &layout, state, &gradient, &[own]))?;
+        // The peer copies that this rank holds (`spares`) take the same step.
         let (plan, copies) = (Arc::new(plan), Arc::new(copies));
         let apply = move |tensors: &mut Tensors<Block>, gradient: &Sharded<Block>| {
             plan.apply(factors, &layout, tensors, gradient, &copies)
         };
-        self.store.spares.update(&self.layouts[0], self.copy_threads, apply)
+        self.store.spares.update(&self.layouts[TRAINED], self.copy_threads, apply)
     }
 }
 
@@ -77,20 +78,19 @@ impl Plan {
             let Settings { optimizer, lr, weight_decay, betas, eps, momentum } = self.groups[group];
             let at = |tensor: &Sharded<Block>| tensor.at(&slice.elements);
             let mut buffers = tensors.all().map(at).collect::<Result<Vec<_>>>()?;
+            // `buffers` has the weights, then the optimizer's state. Only Muon has no `build`.
             let Some(build) = optimizer.build else {
                 let found = directions.iter().find_map(|all| direction(all, &slice.elements));
                 let found = found.ok_or_else(|| Error::device("Muon's direction is missing"))??;
                 let parts = vec![buffers[0].clone(), buffers[1].clone(), at(gradient)?, found];
-                Blocks.muon_apply(
-                    muon::rule(&self.muon, slice.param)?,
-                    vec![scale, clip],
-                    parts,
-                )?;
+                let rule = muon::rule(&self.muon, slice.param)?;
+                Blocks.muon_apply(rule, vec![scale, clip], parts)?;
                 continue;
             };
             let optimizer = build(&Hyperparameters { betas, eps, weight_decay, momentum });
             let update = Update { lr, number, scale, clip, decay: true };
-            optimizer.apply(update, &mut buffers, &at(gradient)?, usize::MAX)?;
+            let elements_per_thread = usize::MAX;
+            optimizer.apply(update, &mut buffers, &at(gradient)?, elements_per_thread)?;
         }
         Ok(())
     }
