@@ -4,6 +4,7 @@
 //! This is the stable view of the internal `config` crate. [`Config`] has the keys of the released
 //! versions, and refuses to load a configuration that sets a newer one.
 
+// `project` drops the newer keys of an internal configuration, and `widen` adds their defaults.
 mod methods;
 pub mod schema;
 
@@ -29,9 +30,7 @@ pub struct Resolved {
 impl Config {
     /// Reads a file, if there is one, and applies arguments (`--section.key value`,
     /// `--section.key=value`) over it.
-    ///
-    /// # Errors
-    /// Everything that is wrong, each with its place.
+    /// Fails with a list of everything that is wrong, each with its place.
     pub fn load(file: Option<&Path>, overrides: &[String]) -> Result<Self, ConfigError> {
         Self::narrow(&config::Config::load(file, overrides)?)
     }
@@ -91,9 +90,7 @@ impl<'de> Deserialize<'de> for Config {
 
 impl Resolved {
     /// Like [`Config::load`], with the origin of each key.
-    ///
-    /// # Errors
-    /// Everything that is wrong, each with its place.
+    /// Fails with a list of everything that is wrong, each with its place.
     pub fn load(file: Option<&Path>, overrides: &[String]) -> Result<Self, ConfigError> {
         Self::narrow(config::Resolved::load(file, overrides)?)
     }

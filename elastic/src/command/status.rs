@@ -184,8 +184,8 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
     let accounting = job.incidents.accounting();
     text += &format!("{}\n", timeline::wall_time(&accounting));
     let leader = agents.iter().filter(|agent| status.leader.as_ref() == Some(&agent.node));
-    if let Some(waiting) =
-        leader.chain([status]).chain(agents).find_map(|agent| agent.waiting.as_ref())
+    let mut leader_first = leader.chain([status]).chain(agents);
+    if let Some(waiting) = leader_first.find_map(|agent| agent.waiting.as_ref())
         && overview.reason.as_ref() != Some(waiting)
     {
         text += &format!("{waiting}\n");

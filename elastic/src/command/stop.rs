@@ -1,4 +1,5 @@
 //! `elastic stop`, whose `--hold` keeps nodes from starting, and `elastic resume`, which ends that.
+//! A job "wants nodes" while its record asks an autoscaler for machines (`capacity.wanted`).
 
 use std::{
     path::Path,
@@ -171,6 +172,7 @@ fn timeout(condition: Condition) -> Duration {
     }
 }
 
+/// A `Silent` job has lost its nodes without recording an end.
 fn is_over(job: &Overview) -> bool {
     job.condition.has_ended() || job.condition == Condition::Silent
 }

@@ -114,8 +114,8 @@ impl<'a> Usage<'a> {
             }
         } else if standbys.is_empty() && (1..usable as usize).contains(&ranks) {
             let waiting = counted(usable as usize - ranks, self.unit());
-            lines
-                .push(format!("standing by: {waiting} (starting, or a step would not get faster)"));
+            let line = format!("standing by: {waiting} (starting, or a step would not get faster)");
+            lines.push(line);
         }
         lines
     }
@@ -142,6 +142,7 @@ impl<'a> Usage<'a> {
                 Some(format!("standing by: {spares}, beyond --max-nodes {}", spec.max_nodes));
         }
         let all: u32 = workers.iter().sum();
+        // Without a batch, only the workers and the degrees of parallelism limit the mesh.
         let fit = |batch| spec.parallel.fit(spec.sharding, all, batch);
         let (Some(widest), Some(mesh)) = (fit(None), fit(self.state.micro_batches)) else {
             return limits;

@@ -77,5 +77,6 @@ pub(super) fn kept_micro_batches(config: &Config) -> Option<u32> {
     if config.micro_batches().is_some() {
         return None;
     }
-    Start::read(config, false).micro_batches(config)
+    let is_fresh = false;
+    Start::read(config, is_fresh).micro_batches(config)
 }

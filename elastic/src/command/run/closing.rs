@@ -30,6 +30,7 @@ use crate::{
 pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     let Some(state) = &ended.state else { return };
     let mut text = String::new();
+    // After a divergence, name only a healthy checkpoint that regular retention keeps.
     let healthy = |step: &&Step| {
         kind.divergence()
             .is_none_or(|found| found.is_healthy(**step) && !state.is_recovery_checkpoint(**step))
@@ -122,6 +123,7 @@ pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
 pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(export) = leave_weights(config) else { return Exit::Failed };
     if config.is_trainer_script() {
+        // The package's own fine-tuning script has saved its model here.
         let folder = config.checkpoint_folder().join("final");
         let files = dcp::Dir::at(&folder).and_then(|dir| dir.list());
         if has_checkpoint && files.is_ok_and(|files| files.is_empty()) {
@@ -132,12 +134,14 @@ pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     } else if let Some(folder) = trainer_model(config) {
         say(&format!("output_dir has a Hugging Face model: {}", folder.display()));
     } else if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
-        say(&format!("to use the result:\n  {}", uses(config, export.as_deref()).join("\n  ")));
+        let examples = usage_examples(config, export.as_deref());
+        say(&format!("to use the result:\n  {}", examples.join("\n  ")));
     }
     Exit::Finished
 }
 
-/// The `output_dir` of a script with `elastic.hf`, if a model is saved there.
+/// The `output_dir` of a script with `elastic.hf`, if a model is saved there. A script's facts are
+/// a list like `key=value; key=value`, in whose values `;` and `%` are percent-encoded.
 fn trainer_model(config: &Config) -> Option<PathBuf> {
     let mut facts = config.job.script_facts.as_ref()?.split("; ");
     let folder = facts.find_map(|fact| fact.strip_prefix("output_dir="))?;
@@ -145,7 +149,7 @@ fn trainer_model(config: &Config) -> Option<PathBuf> {
     hub::weights::is_model(&folder).then_some(folder)
 }
 
-fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
+fn usage_examples(config: &Config, export: Option<&Path>) -> Vec<String> {
     let folder = quoted(&config.checkpoint_folder().to_string_lossy());
     if config.is_script() {
         return vec![format!("elastic ckpt dcp-to-torch {folder} checkpoint.pt")];

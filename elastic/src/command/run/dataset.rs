@@ -127,6 +127,7 @@ pub(in crate::command) fn preview(
             unchecked.push(format!("the data in {}, which is not on this machine", path.display()));
             continue;
         }
+        // Only the errors matter here: a missing tokenizer, or an unusable prompt format.
         match config.sft.enable {
             true => drop(Prompter::new(config, &example_tokenizer(config)?)?),
             false => drop(text_tokenizer(config, &path)?),
@@ -163,7 +164,7 @@ pub(in crate::command) fn preview(
 }
 
 /// Replaces the datasets of the hub in `training.dataset_path` with their local files. A job that
-/// continues another stays on its commits.
+/// continues another stays on its commits, each of which is recorded as a pin: `DATASET=COMMIT`.
 fn download(config: &mut Config, start: &Start) -> Result<(), ExitError> {
     if has_own_reader(config) || !config.training.dataset_path.contains(hub::datasets::PREFIX) {
         return Ok(());
@@ -194,7 +195,8 @@ pub(super) fn other_commit(resolved: &Resolved) -> Option<String> {
     if mine.is_empty() || resolved.origins.contains_key("training.dataset_commits") {
         return None;
     }
-    let start = Start::read(&resolved.config, false);
+    let is_fresh = false;
+    let start = Start::read(&resolved.config, is_fresh);
     let (dataset, commit, theirs) = mine.iter().find_map(|pin| {
         let (dataset, commit) = pin.rsplit_once('=')?;
         let mut recorded = start.dataset_commits().iter().filter_map(|pin| pin.rsplit_once('='));
@@ -217,7 +219,7 @@ fn joined(entries: &[(f64, PathBuf)]) -> String {
     }
 }
 
-/// A worker that does not use the engine may read raw files itself.
+/// A script reads raw files itself. So may a custom worker with no model sizes (`footprint`).
 pub(super) fn has_own_reader(config: &Config) -> bool {
     config.is_script()
         || config.elastic.worker_bin.is_some()
@@ -231,8 +233,8 @@ fn entries(config: &Config) -> Result<Vec<(f64, PathBuf)>> {
 
 /// The tokenizer for raw examples.
 fn example_tokenizer(config: &Config) -> Result<Tokenizer> {
-    let has_bytes = config.footprint().is_ok_and(|model| model.facts.vocab_size == 256);
-    let tokenizer = model_tokenizer(config)?.or(has_bytes.then_some(Tokenizer::Byte));
+    let is_byte_model = config.footprint().is_ok_and(|model| model.facts.vocab_size == 256);
+    let tokenizer = model_tokenizer(config)?.or(is_byte_model.then_some(Tokenizer::Byte));
     tokenizer.with_context(|| {
         format!("fine-tuning needs a {TOKENIZER_FILE} in model.pretrained or model.hf_assets_path")
     })
@@ -322,7 +324,7 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
         }
     }
     let is_plain = |(_, path): &(f64, PathBuf)| path.join(examples::PLAIN_FILE).exists();
-    // The ledger keeps this for exports and `generate`, which may run without the cache.
+    // Record that no example has a prompt format: exports and `generate` may run without the cache.
     let is_unset =
         config.sft.prompt_style == PromptStyle::Auto && config.sft.chat_template.is_none();
     if is_unset && entries.iter().all(is_plain) {
@@ -416,7 +418,8 @@ fn check_fit(config: &Config, corpus: &Corpus) -> Result<()> {
             );
         }
         let (samples, batch) = ((count - 1) / u64::from(seq_len), config.micro_batch_size());
-        if index >= corpus.train.files().len() && samples < u64::from(batch) {
+        let is_held_out = index >= corpus.train.files().len();
+        if is_held_out && samples < u64::from(batch) {
             bail!(
                 "validation.enable needs a micro-batch of {batch} samples, but {name} has \
                  {samples}: hold out more text, or lower training.local_batch_size"
@@ -459,6 +462,6 @@ pub(super) fn open(config: &Config) -> Result<Corpus, datasets::Error> {
     if let Some(corpus) = opened.get(&key) {
         return Ok(corpus.clone());
     }
-    let corpus = Corpus::open(Path::new(&key.0), key.1)?;
+    let corpus = Corpus::open(Path::new(&config.training.dataset_path), config.validation.enable)?;
     Ok(opened.entry(key).or_insert(corpus).clone())
 }

@@ -1,5 +1,6 @@
 //! Chooses a node's last messages and exit code once its agent has ended. `Received` holds the
-//! signals, preemption notice and GPU fault that the node has seen.
+//! signals, preemption notice and GPU fault that the node has seen. `Hold` is the marker of
+//! `elastic stop --hold`. A `Departure` is a stop because all nodes were drained or got a signal.
 
 use actors::{agent::Outcome, unstable::Ended};
 use config::Config;
@@ -31,9 +32,10 @@ pub(super) fn conclude(
     received: &Received,
     success: Exit,
 ) -> Status {
+    let had_notice = || received.preempted.get().is_some();
     // Ask for a replacement if this node's fault has stopped the job, or if its preemption notice
     // came too late for the job to record it.
-    if (is_faulty(&ended.outcome, kind, received) || received.preempted.get().is_some())
+    if (is_faulty(&ended.outcome, kind, received) || had_notice())
         && let Some(state) = &ended.state
         && matches!(state.phase, Phase::Stopped | Phase::Failed { final_: false, .. })
         && state.stop_in_force() == Some(StopCause::Departure)
@@ -74,20 +76,14 @@ pub(super) fn conclude(
     }
     closing::last_line(ended, node).filter(|_| alone).inspect(|line| console::out(line));
     let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);
+    let is_preempted_in = |job: &JobState| is_preempted(job, node, had_notice());
     let exit = match &ended.outcome {
         Outcome::Finished if alone && ended.speaks => match leave_result(config, has_checkpoint) {
             Exit::Finished => success,
             exit => exit,
         },
         Outcome::Finished => success,
-        Outcome::Stopped
-            if ended
-                .state
-                .as_ref()
-                .is_some_and(|job| is_preempted(job, node, received.preempted.get().is_some())) =>
-        {
-            Exit::Left
-        }
+        Outcome::Stopped if ended.state.as_deref().is_some_and(is_preempted_in) => Exit::Left,
         Outcome::Stopped | Outcome::Interrupted => Exit::Interrupted,
         Outcome::Left => Exit::Left,
         Outcome::Fenced(_) if !alone => Exit::Fenced,
@@ -109,7 +105,8 @@ pub(super) fn conclude(
     exit.into()
 }
 
-/// Whether `--restart` must not start this node again, whatever its exit code.
+/// Whether `--restart` must not start this node again, whatever its exit code. That includes a job
+/// that failed while it saved for a stop, unless this node's own fault caused the stop.
 pub(super) fn stays_out(ended: Option<&Ended>, kind: FailureKind, received: &Received) -> bool {
     let job = ended.and_then(|ended| ended.state.as_ref());
     let outcome = ended.map(|ended| &ended.outcome);

@@ -29,8 +29,8 @@ pub(crate) fn has_finished_exploded(config: &Config) -> bool {
     let Ok(root) = Dir::at(&config.checkpoint_folder()) else { return false };
     let records = Folder::look(root).history().unwrap_or_default();
     let records = records.iter().rev().map(|(_, record)| record);
-    let mut era = records.take_while(|record| !matches!(record, Record::Reform { .. }));
-    era.any(|record| matches!(record, Record::Finish { .. }))
+    let mut last_era = records.take_while(|record| !matches!(record, Record::Reform { .. }));
+    last_era.any(|record| matches!(record, Record::Finish { .. }))
         && in_last_checkpoint(config).is_some()
 }
 
@@ -38,6 +38,8 @@ pub(crate) fn has_finished_exploded(config: &Config) -> bool {
 fn in_last_checkpoint(config: &Config) -> Option<Rise> {
     let checkpoint = dcp::Checkpoint::open(&newest(&config.checkpoint_folder()).ok()?).ok()?;
     let saved = checkpoint.object(&format!("train_state.{}", LossMonitor::KEY)).ok()?;
-    let policy = Policy::new(None, 0, config.training.max_high_loss_steps);
+    let spike_sigma = None;
+    let spike_window = 0;
+    let policy = Policy::new(spike_sigma, spike_window, config.training.max_high_loss_steps);
     LossMonitor::from_json(saved.as_str()?)?.rise(policy).filter(|rise| rise.exploded.is_some())
 }

@@ -2,7 +2,8 @@
 //!
 //! Every node may run the same command. On a file system, the first one moves the shared folders
 //! while no job runs in them, and the others wait until it has. A bucket has no rename, so there a
-//! ledger record ends the previous job, and its checkpoints stay where they are.
+//! ledger record ends the previous job, and its checkpoints stay where they are. Either way, a
+//! `Note` tells the new job whether to roll back to one of them (`checkpoint.load_step`).
 
 use std::{
     fs,
@@ -48,17 +49,19 @@ pub(crate) fn start_anew(config: &Config) -> Result<()> {
         return Err(busy_error(config));
     }
     let nodes = nodes(config);
-    if start_over_in_bucket(config, true)? && nodes.exists() {
+    let is_launcher = true;
+    if start_over_in_bucket(config, is_launcher)? && nodes.exists() {
         set_aside("logs", &nodes, unused_number(&[&nodes]))?;
     }
     Ok(())
 }
 
-/// Applies `--fresh` on one node, before it opens any file or port.
+/// Applies `--fresh` on one node, before it opens any file or port. The first node `founds` jobs.
 pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
     let (folder, own) = (folder(config)?, super::node_folder(config, &options.node));
     if options.founds && folder.is_bucket() && !restart::is_in_use(&own) {
-        start_over_in_bucket(config, false)?;
+        let is_launcher = false;
+        start_over_in_bucket(config, is_launcher)?;
     } else if options.founds && !folder.is_bucket() && !is_running(config, &options.join)? {
         return move_aside(config);
     } else {
@@ -81,13 +84,14 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Waits until the new job runs. The timeout, which is that of a join, restarts on each progress.
 fn wait_for_first_node(config: &Config, options: &Options) -> Result<()> {
     let Options { join, timeouts, .. } = options;
     let (shared, timeout) = (folder(config)?, timeouts.join * 6);
     let mut until = Instant::now() + timeout;
-    let mut first = Preparations::new(&shared);
+    let mut first_node = Preparations::new(&shared);
     while !options.founds && !is_alive(config, join)? {
-        if first.progress().is_some() {
+        if first_node.progress().is_some() {
             until = Instant::now() + timeout;
         }
         // The first node also writes heartbeats while it prepares the initial checkpoint.
@@ -111,20 +115,18 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
     let command = command_digest(config);
     loop {
         let records = folder.history()?;
-        let mut ends = records.iter().rev().filter_map(|(_, record)| match record {
-            Record::Finish { .. } => Some(true),
-            Record::Reform { .. } => Some(false),
-            _ => None,
-        });
-        let repeats = is_launcher && ends.next() == Some(true);
-        let is_done = || {
-            !repeats
+        let newest_first = records.iter().rev().map(|(_, record)| record);
+        let mut last_era = newest_first.take_while(|it| !matches!(it, Record::Reform { .. }));
+        let reruns_finished = is_launcher && last_era.any(|it| matches!(it, Record::Finish { .. }));
+        // The digest omits the skipped batches, so a rollback that skips others is a new command.
+        let is_applied = || {
+            !reruns_finished
                 && Note::read(&folder).is_some_and(|note| {
                     note.command == command
                         && (note.has_applied(config) || !Start::needs_rollback(config, &folder))
                 })
         };
-        if is_done() {
+        if is_applied() {
             // The restart would be refused with the advice to run this very command.
             if Start::needs_rollback(config, &folder) && !is_alive(config, &[])? {
                 bail!(OUTDATED);
@@ -138,7 +140,7 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
         }
         if is_alive(config, &[])? {
             // It may be the job that another node with this command has just created.
-            if is_done() {
+            if is_applied() {
                 continue;
             }
             return Err(busy_error(config));
@@ -152,17 +154,18 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
         let mut note = note?;
         note.command.clone_from(&command);
         note.apply(config);
-        let target = note.target(&folder);
-        initial::check_source(config, target.as_deref())?;
-        if target.is_none() {
+        let rollback_to = note.target(&folder);
+        initial::check_source(config, rollback_to.as_deref())?;
+        if rollback_to.is_none() {
             frozen::check_replaceable(config, &folder)?;
         }
         if records.is_empty() && is_used {
+            // The ledger is lost, so first record the checkpoints that the folder holds.
             folder.salvage()?;
             continue;
         }
         let has_assets = folder.dir().exists(assets::FOLDER)?;
-        if has_assets && target.is_none() {
+        if has_assets && rollback_to.is_none() {
             match copy_aside(folder.dir(), assets::FOLDER) {
                 // Another node is copying the assets.
                 Err(dcp::Error::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {
@@ -187,14 +190,14 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool> {
 /// Identifies a `--fresh` command by what decides the results: the settings, the initial weights
 /// and the data. It leaves out what a restart may derive differently.
 fn command_digest(config: &Config) -> String {
-    let mut same = config.clone();
-    same.model.revision = None;
-    if same.training.epochs.is_some() {
-        same.training.steps = 1;
+    let mut normalized = config.clone();
+    normalized.model.revision = None;
+    if normalized.training.epochs.is_some() {
+        normalized.training.steps = 1;
     }
     let keys = &config.checkpoint;
     let parts = serde_json::json!([
-        hex::encode(same.digest()),
+        hex::encode(normalized.digest()),
         dataset::digest(config),
         config.training.epochs,
         config.model.pretrained,
@@ -270,8 +273,8 @@ fn move_aside(config: &Config) -> Result<()> {
     let (nodes, checkpoints) = (nodes(config), config.checkpoint_folder());
     let earlier = Start::replaced_folder(config)?;
     let note = Note::new(config, earlier.as_ref())?;
-    let target = earlier.as_ref().and_then(|earlier| note.target(earlier));
-    initial::check_source(config, target.as_deref())?;
+    let rollback_to = earlier.as_ref().and_then(|earlier| note.target(earlier));
+    initial::check_source(config, rollback_to.as_deref())?;
     let number = unused_number(&[&nodes, &checkpoints]);
     if nodes.exists() {
         set_aside("logs", &nodes, number)?;

@@ -31,7 +31,7 @@ const SAME_ROW: f32 = 0.05;
 
 /// Whether an earlier start, which saved no checkpoint, has stored the weights of this model.
 pub(super) fn is_stored(config: &Config, folder: &Folder) -> Result<bool> {
-    let dir = base(folder)?;
+    let dir = base_dir(folder)?;
     Ok(config.uses_lora()
         && is_complete(&dir)?
         && config.starts_with_new_adapters(folder.root())
@@ -50,7 +50,7 @@ pub(super) fn is_lost(job: &Config, folder: &Folder) -> bool {
 /// Refuses a `--fresh` in a bucket that would replace the frozen weights of the kept adapters.
 pub(super) fn check_replaceable(config: &Config, folder: &Folder) -> Result<()> {
     let Some(path) = config.base_weights(folder.root()) else { return Ok(()) };
-    if !is_complete(&base(folder)?)? || is_stored(config, folder)? {
+    if !is_complete(&base_dir(folder)?)? || is_stored(config, folder)? {
         return Ok(());
     }
     bail!(
@@ -65,7 +65,7 @@ pub(super) fn check_adopted(config: &Config, folder: &Folder) -> Result<()> {
     if !config.uses_lora() {
         return Ok(());
     }
-    match (is_complete(&base(folder)?)?, config.loads_weights()) {
+    match (is_complete(&base_dir(folder)?)?, config.loads_weights()) {
         (true, false) => {
             bail!("its adapters are for a pretrained model, but model.pretrained is unset")
         }
@@ -82,21 +82,22 @@ pub(super) fn store(
     path: &Path,
     folder: &Folder,
 ) -> Result<bool> {
-    if let Some(theirs) = check_source(config, source, path)? {
+    let their_base = check_source(config, source, path)?;
+    let continues = their_base.is_some();
+    if let Some(theirs) = their_base {
         theirs.verify()?;
         // A rollback in a bucket stays in the folder.
         if path.parent() == Some(folder.root()) {
             return Ok(true);
         }
-        for warning in
-            path.parent().and_then(Config::recorded).iter().flat_map(|it| changes(config, it))
-        {
+        let earlier_job = path.parent().and_then(Config::recorded);
+        for warning in earlier_job.iter().flat_map(|job| changes(config, job)) {
             console::err(&format!("elastic: warning: {warning}"));
         }
-        return write(config, &theirs, true, folder).map(|()| true);
+        return write(config, &theirs, continues, folder).map(|()| true);
     }
     let model = Selected { source, keep: &is_model };
-    write(config, &model, false, folder)?;
+    write(config, &model, continues, folder)?;
     if let Some(warning) = untrained_end_of_turn(config, &model) {
         console::err(&format!("elastic: warning: {warning}"));
     }
@@ -120,7 +121,7 @@ fn changes(config: &Config, earlier: &Config) -> impl Iterator<Item = String> {
     rescaled.into_iter().chain(base)
 }
 
-/// Checks that [`store`] can use `source`. If that holds adapters, returns their frozen weights.
+/// Checks that `source` has the job's tensors. If it holds adapters, returns their frozen weights.
 pub(super) fn check_source(
     config: &Config,
     source: &dyn Source,
@@ -156,6 +157,7 @@ fn untrained_end_of_turn(config: &Config, model: &dyn Source) -> Option<String> 
 /// Returns a warning if other tokens share the output row of token `id`.
 fn untrained_token(id: u32, tokenizer: &Tokenizer, model: &dyn Source) -> Option<String> {
     let mut matrices = model.tensors().into_iter().filter(|it| VOCABULARY.contains(&&*it.fqn));
+    // By name, the head comes first. A model with tied weights may have only the embedding.
     let head = matrices.next().filter(|head| u64::from(id) < head.shape[0])?;
     let mut own: Vec<f32> = Vec::new();
     each_row(model, &head, id.into()..u64::from(id) + 1, |row| own.extend(row)).ok()?;
@@ -171,9 +173,10 @@ fn untrained_token(id: u32, tokenizer: &Tokenizer, model: &dyn Source) -> Option
     ))
 }
 
+/// Writes the frozen weights, and marks them if the job `continues` another job's adapters.
 fn write(config: &Config, model: &dyn Source, continues: bool, folder: &Folder) -> Result<()> {
     let (tensors, path) = (model.tensors(), folder.root().join(BASE_FOLDER));
-    let names = base(folder)?.list().unwrap_or_default();
+    let names = base_dir(folder)?.list().unwrap_or_default();
     // An interrupted start or a purge leaves some of the files. A whole checkpoint is the user's.
     let is_partial = is_lost(config, folder);
     let is_ours = |name: &String| {
@@ -220,7 +223,7 @@ fn missing() -> anyhow::Error {
     )
 }
 
-fn base(folder: &Folder) -> Result<Dir> {
+fn base_dir(folder: &Folder) -> Result<Dir> {
     Ok(Dir::at(&folder.root().join(BASE_FOLDER))?)
 }
 

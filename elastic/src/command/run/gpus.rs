@@ -67,6 +67,7 @@ impl DeadGpu {
         let exclusion = state.exclusions().get(node);
         // ECC errors, or a fault that an earlier agent of this machine has seen.
         let is_stored = exclusion.is_some_and(|it| it.cause == Cause::GpuFault);
+        // The grace period runs only while the job can do without the node (`stays_out`).
         self.excluded_since = (is_stored && has_leader && state.stays_out(node))
             .then(|| self.excluded_since.unwrap_or_else(Instant::now));
         let has_lasted = self.excluded_since.is_some_and(|since| since.elapsed() > EXCLUSION_GRACE);
@@ -104,9 +105,9 @@ pub(super) fn assign(
         }
         let is_networked = args.standalone.is_none() && config.elastic.max_nodes > 1;
         let rdma = is_networked.then(transport::collective::Gpu::rdma_warning).flatten();
-        let shared =
+        let shm_error =
             if is_networked || used > 1 { doctor::shared_memory(used).0.err() } else { None };
-        for warning in rdma.into_iter().chain(shared.map(describe)) {
+        for warning in rdma.into_iter().chain(shm_error.map(describe)) {
             console::err(&format!("elastic: warning: {warning}"));
         }
     }

@@ -53,7 +53,7 @@ pub(super) fn command(args: &RunArgs, job: &Config) -> String {
         return join(&mut words.iter().map(String::as_str));
     }
     let config = args.config.as_ref().map(|path| path.display().to_string());
-    // Machines may differ in their number of GPUs.
+    // Machines may differ in their GPUs, so each uses all, unless the user has limited this one.
     let limit = args
         .nproc_per_node
         .filter(|&workers| job.uses_gpus() && (workers as usize) < crate::machine::gpu_count());
@@ -105,10 +105,10 @@ pub(crate) fn printable(folder: &Path) -> Option<String> {
 
 /// The `words` of a command line as a user would type them, without the value of `--token`.
 pub(crate) fn for_shell(words: &[String]) -> String {
-    let own = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    let flags_end = words.iter().position(|word| word == "--").unwrap_or(words.len());
     let word = |index: usize| match words[index].split_once('=') {
-        _ if index < own && words[index - 1] == "--token" => "\"$ELASTIC_TOKEN\"".into(),
-        Some(("--token", _)) if index < own => "--token \"$ELASTIC_TOKEN\"".into(),
+        _ if index < flags_end && words[index - 1] == "--token" => "\"$ELASTIC_TOKEN\"".into(),
+        Some(("--token", _)) if index < flags_end => "--token \"$ELASTIC_TOKEN\"".into(),
         // A quote within a URL would keep its secrets from being recognized.
         Some((flag, value)) if !flag.contains("://") => {
             format!("{}={}", quoted(flag), quoted(value))

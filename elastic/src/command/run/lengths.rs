@@ -50,7 +50,7 @@ impl Lengths {
         let seq_len = u64::from(config.training.seq_len.max(1));
         let batch = config.micro_batch_size().max(1) as usize;
         let count = (MAX_TOKENS / seq_len).clamp(1, MAX_SEQUENCES).next_multiple_of(batch as u64);
-        // Shuffle, because preparation has sorted the sequences by length.
+        // Shuffle, with seed 0 and epoch 0, because preparation has sorted the sequences by length.
         let order = Permutation::new(0, 0, count);
         let compaction = config.compaction();
         let mut lengths = Self { batch, skips_unlabelled: compaction.is_some(), ..Self::default() };
@@ -102,7 +102,7 @@ impl Lengths {
             slowest += shares.max().unwrap_or(0);
         }
         let length = slowest as f64 / (steps * turns * self.batch) as f64;
-        let labelled = if self.skips_unlabelled { self.labelled() } else { 1.0 };
+        let labelled = if self.skips_unlabelled { self.loss_share() } else { 1.0 };
         Fill { length, context: self.context(), labelled }
     }
 
@@ -110,13 +110,14 @@ impl Lengths {
     pub(super) fn flops_per_target(&self, config: &Config) -> f64 {
         // On average, a token attends to half of its example.
         let context = (self.context() / 2.0) as usize;
-        config.flops_per_token(context, self.labelled()) / self.labelled()
+        config.flops_per_token(context, self.loss_share()) / self.loss_share()
     }
 
-    fn labelled(&self) -> f64 {
+    fn loss_share(&self) -> f64 {
         self.targets as f64 / self.tokens as f64
     }
 
+    /// The mean length of the example that a token belongs to.
     fn context(&self) -> f64 {
         self.squares / self.tokens as f64
     }
@@ -131,6 +132,7 @@ fn read(mixture: &Mixture, seq_len: u64, position: u64, count: u64) -> Option<Ve
         return None;
     }
     let share = mixture.counts(count)[dataset];
+    // Cut the file into `share` equal parts, and take the sequence in the middle of this part.
     let first = (2 * index_in_dataset + 1) * sequences / (2 * share) * seq_len;
     let bytes = file.read_bytes(first, seq_len as usize).ok()?;
     let mut tokens = Vec::new();

@@ -67,12 +67,13 @@ pub(super) fn run(args: &RunArgs, resolved: &Resolved, data: String) -> Result<S
 
 /// Whether this machine has the GPUs and the data.
 fn check_machine(args: &RunArgs, config: &Config, options: &Options) -> Result<(), Exit> {
-    gpus::assign(args, config, &options.node, 1, options.slots)?;
+    let nodes_here = 1;
+    gpus::assign(args, config, &options.node, nodes_here, options.slots)?;
     dataset::check(config)
         .map_err(|refusal| unfit::cannot_train(args, config, &options.node, refusal))
 }
 
-/// Applies `--fresh`. The first node also downloads the initial weights.
+/// Applies `--fresh`. The first node also downloads the weights, and tells the waiting nodes so.
 fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<()> {
     if args.fresh {
         fresh::prepare_node(config, options)?;

@@ -61,6 +61,7 @@ pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
         }
         _ => advertise,
     };
+    // A discovery script may give each host a number of workers (`slots`).
     let own = slots.into_iter().zip(&join).find(|(_, at)| names_this_node(at, listen, advertise));
     if let Some((Some(slots), _)) = own
         && !resolved.origins.contains_key("elastic.nproc_per_node")
@@ -72,7 +73,8 @@ pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
         .is_none_or(|first| is_first.unwrap_or_else(|| names_this_node(first, listen, advertise)));
     // The launcher of a local group has checked this for its nodes.
     if founds && std::env::var_os(STANDALONE).is_none() {
-        config.check_start(config.elastic.min_nodes, 1)?;
+        let nodes_here = 1;
+        config.check_start(config.elastic.min_nodes, nodes_here)?;
     }
     let worker = worker_program(&config)?;
     let timeouts = config.timeouts()?;

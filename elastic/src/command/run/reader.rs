@@ -33,9 +33,7 @@ impl Choice<'_> {
         }
         if let Some(job) = self.start.own_job() {
             let reader = chosen.unwrap_or_else(|| Reader::of_job(job));
-            if chosen.is_none() && reader == Reader::Legacy {
-                note_legacy();
-            }
+            note_if_legacy(chosen, reader);
             return prepare(reader, kept);
         }
         // When continuing another job's checkpoint, keep its reader and batch only if they
@@ -49,9 +47,7 @@ impl Choice<'_> {
                     && let Some(dataset) = fingerprint(&folder, config)
                     && position.datasets.contains_key(&dataset)
                 {
-                    if chosen.is_none() && reader == Reader::Legacy {
-                        note_legacy();
-                    }
+                    note_if_legacy(chosen, reader);
                     return Ok(folder);
                 }
             }
@@ -66,9 +62,10 @@ fn fingerprint(folder: &Path, config: &Config) -> Option<u64> {
     Some(file.fingerprint(file.seq_len().unwrap_or(config.training.seq_len).into()))
 }
 
-fn note_legacy() {
+/// Says so if the job keeps the legacy reader, unless the user has `chosen` it.
+fn note_if_legacy(chosen: Option<Reader>, reader: Reader) {
     // Under `--standalone`, the launcher has already printed this.
-    if std::env::var_os(STANDALONE).is_none() {
+    if chosen.is_none() && reader == Reader::Legacy && std::env::var_os(STANDALONE).is_none() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
              jobs have 5, which honors more fields of records and more names of held-out files; to \

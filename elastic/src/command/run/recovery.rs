@@ -1,6 +1,7 @@
 //! One plain line for each failure and membership change: what happened, how long training paused,
 //! and what was lost. The console prints it, and the alerts quote it (OBS-2). The phases and the
-//! reasons for a layout stay in `elastic events`.
+//! reasons for a layout stay in `elastic events`. An incident is one interruption of training. It
+//! may take several plans, each with its own cause, and is open until a step follows.
 
 use std::{
     collections::BTreeSet,
@@ -27,7 +28,7 @@ const MAX_LISTED_FAILURES: usize = 20;
 
 #[derive(Default)]
 pub(super) struct Recoveries {
-    /// A cause that is held back to be printed with its outcome, and the deadline for that.
+    /// While training is about to resume: the cause to print with the outcome, and its deadline.
     held: Option<(Cause, Instant)>,
     reported: Reported,
 }
@@ -147,7 +148,7 @@ impl Recoveries {
 
 /// The job's failures, for the end of a run.
 pub(super) fn list(state: &JobState) -> String {
-    let (count, _) = state.incidents.counts();
+    let (count, _planned_changes) = state.incidents.counts();
     if count == 0 {
         return "no failures\n".into();
     }
@@ -203,12 +204,13 @@ fn last_line(
     let cause = unprinted_cause(incident, held, reported != Reported::Nothing);
     let text = format!("{cause} {}", outcome(incident, pause));
     let redone = incident.steps_redone;
-    let event = match (incident.failure && redone == 0, reported == Reported::Alert) {
+    let event = match reported {
         _ if holds_failure => Some("failure"),
+        // A planned change needs no alert, and a rollback gets its own below.
+        _ if !incident.failure || redone > 0 => None,
+        Reported::Alert => Some("recovered"),
         // Without a quorum, there was no leader to report it.
-        (true, false) => Some("failure"),
-        (true, true) => Some("recovered"),
-        (false, _) => None,
+        Reported::Nothing | Reported::Line => Some("failure"),
     };
     let mut line = Line::new(text, event);
     if let Some(step) = incident.restore

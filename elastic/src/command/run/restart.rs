@@ -32,7 +32,6 @@ pub(super) struct Restart {
     pub(super) data: String,
     /// The first node's configuration counts in full. The others may leave job-scope keys out.
     pub(super) is_first: bool,
-    /// `--reform`.
     pub(super) reform: bool,
     /// The micro-batches that follow from the allocation, unless a checkpoint records others.
     pub(super) batch: Option<(u32, Size)>,
@@ -49,6 +48,7 @@ impl Restart {
         Some(format!("{nodes} ({})", size.source))
     }
 
+    /// The configuration that this node asks for: its own keys, laid over the stored `job`'s.
     fn wanted(&self, job: &Config) -> Config {
         let Resolved { config, origins, .. } = &self.resolved;
         let counts_in_full = self.is_first || job.checkpoint.create_seed_checkpoint;
@@ -59,8 +59,8 @@ impl Restart {
     pub(super) fn not_applied(&self, state: &JobState) -> Option<String> {
         // A restarted node enters with its snapshot, which may be from before the end.
         let has_last_checkpoint = || {
-            let dir = dcp::Dir::at(&self.resolved.config.checkpoint_folder()).ok();
-            let commits = dir.and_then(|dir| dcp::Folder::look(dir).commits().ok());
+            let folder = super::fresh::folder(&self.resolved.config).ok();
+            let commits = folder.and_then(|folder| folder.commits().ok());
             commits.is_some_and(|commits| commits.contains_key(&state.spec.total_steps.0))
         };
         let is_finished = || matches!(state.phase, Phase::Finished(_)) || has_last_checkpoint();
@@ -71,9 +71,9 @@ impl Restart {
         let job = serde_json::from_str(config).ok()?;
         let changes = self.wanted(&job).changes(&job);
         // In a finished job, the loss limit only decides the local exit code and export (DIV-2).
-        let is_own =
+        let is_local =
             |key: &str| is_export(key) || key == "training.max_high_loss_steps" && is_finished();
-        let changes = changes.iter().filter(|change| !is_own(&change.key) && change.key != FACTS);
+        let changes = changes.iter().filter(|change| !is_local(&change.key) && change.key != FACTS);
         let lines: Vec<String> = changes.map(ToString::to_string).collect();
         (!lines.is_empty()).then(|| {
             format!(
@@ -120,26 +120,26 @@ impl Restart {
             Err(error) => bail!("its configuration cannot be read: {error}"),
         };
         let mut wanted = self.wanted(&job);
-        let dataset = self.dataset_change(previous);
+        let data_change = self.dataset_change(previous);
         // Without a checkpoint there is nothing that a change could contradict.
         if let Some(step) = previous.checkpoint {
-            let checked = match dataset {
+            let checked = match data_change {
                 Some(_) => {
                     wanted.check_changes(&batch::with_derived_keys(&job, &self.resolved), step.0)
                 }
                 None => wanted.check_changes(&job, step.0),
             };
             let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
-            let another = mine.start_another();
+            let advice = mine.start_another();
             // Other keys follow from the model and the data, so name these first.
             if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
                 && new != old
                 && mine.model.revision != job.model.revision
                 && checked.is_err()
             {
-                bail!("it trains {old}, not {new}: {another}");
+                bail!("it trains {old}, not {new}: {advice}");
             }
-            if previous.finished.is_some() && dataset.is_some() && !may_change {
+            if previous.finished.is_some() && data_change.is_some() && !may_change {
                 let further = match checked {
                     Ok(()) if wanted.last_step() > step => {
                         ". To train it further, add --job.reconfigure"
@@ -151,13 +151,13 @@ impl Restart {
                 };
                 bail!(
                     "it finished at step {step}, and training.dataset_path = {:?} is other data or \
-                     is prepared differently{}: {another}{further}",
+                     is prepared differently{}: {advice}{further}",
                     self.data,
                     self.preparation_changes(&job)
                 );
             }
             checked?;
-            if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
+            if let Some(change) = data_change.as_ref().filter(|_| !may_change) {
                 bail!("{change}{}: {RECONFIGURE}", self.preparation_changes(&job));
             }
             if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
@@ -169,6 +169,7 @@ impl Restart {
         }
         self.check_same_job(previous, &job)?;
         if let Some(divergence) = previous.divergence.filter(|_| wanted.may_roll_back()) {
+            // Skip the batches from the checkpoint up to the step at which the job diverged.
             let from = previous.checkpoint.unwrap_or_default().0;
             wanted.training.skip_batches.0.push((from, divergence.last.0.saturating_sub(from)));
         }
@@ -180,9 +181,9 @@ impl Restart {
         let allocated = self.batch.as_ref().map(|(count, _)| *count);
         proposal.micro_batches =
             proposal.micro_batches.or_else(|| kept_micro_batches(mine)).or(allocated);
-        // Keys of this node and of the job may conflict.
+        // Parsing validates the result, in which keys of this node and of the job may conflict.
         serde_json::from_str::<Config>(&proposal.config)?;
-        Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
+        Ok(Revision { proposal, changes: changes.chain(data_change).collect() })
     }
 
     /// Two experiments may name one checkpoint folder by mistake.

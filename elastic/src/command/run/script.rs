@@ -16,9 +16,9 @@ use config::{python, python_module};
 /// The descriptors of the agent's stdout and stderr, as `OUT,ERR`. A worker's own go to its log.
 pub(super) const CONSOLE: &str = "ELASTIC_CONSOLE_FDS";
 
-/// Lets workers inherit this process's stdout and stderr.
+/// Lets workers inherit this process's stdout and stderr. Returns [`CONSOLE`] and its value.
 pub(super) fn share_console() -> Result<(String, String)> {
-    // Above the descriptors that the agent assigns in a worker.
+    // The copies start at 10, above the descriptors that the agent assigns in a worker.
     let share = |fd: BorrowedFd| -> io::Result<i32> {
         let copy = rustix::io::fcntl_dupfd_cloexec(fd, 10)?;
         rustix::io::fcntl_setfd(&copy, rustix::io::FdFlags::empty())?;

@@ -44,7 +44,7 @@ pub(super) async fn serve(
     let config = &policy.resolved.config;
     let hold = &policy.hold;
     let preemption = preemption::Source::new(config).map_err(usage_error)?;
-    let wishes = signals::wishes(preemption, hold, received)
+    let stops = signals::wishes(preemption, hold, received)
         .map_err(|error| fail(Exit::Failed, &format!("cannot listen for signals: {error}")))?;
     let folder = node_folder(config, &options.node);
     let started = Instant::now();
@@ -56,9 +56,10 @@ pub(super) async fn serve(
         listener.map(|listener| tokio::spawn(metrics::serve(listener, folder.clone())));
 
     let served =
-        actors::unstable::serve(options, policy, wishes, notices, watch.take_commands()).await;
+        actors::unstable::serve(options, policy, stops, notices, watch.take_commands()).await;
     let kind = served.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
-    let refused = served.as_ref().err().map(|error| match error {
+    let error_status = served.as_ref().err().map(|error| match error {
+        // This node has another commit of a dataset than the job, which a restart mends.
         AgentError::Refused(_) if dataset::other_commit(&policy.resolved).is_some() => {
             Exit::Left.into()
         }
@@ -71,7 +72,7 @@ pub(super) async fn serve(
     let was_admitted = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
     ended.iter().for_each(|ended| watch.on_end(ended));
     if let Ok(Ended { outcome: Outcome::Finished, state, speaks }) = &mut ended {
-        // A finished job admits no node.
+        // A finished job admits no node. Only the node that `speaks` reports for the job.
         if *speaks && matches!(was_admitted, Ok(Ok(false))) {
             closing::already_finished(config);
         }
@@ -90,7 +91,7 @@ pub(super) async fn serve(
     match ended {
         Ok(ended) => Ok(ending::conclude(&ended, kind, &node, config, hold, received, success)),
         Err(_) if hold.was_seen() => Err(hold.refuse().into()),
-        Err(why) => Err(fail(refused.unwrap_or(Exit::Usage.into()), &why)),
+        Err(why) => Err(fail(error_status.unwrap_or(Exit::Usage.into()), &why)),
     }
 }
 

@@ -1,4 +1,5 @@
 //! The checks and preparation before `elastic run` starts nodes. Each prints its own errors.
+//! `announced` runs slow work, and meanwhile writes a heartbeat for the nodes that wait for it.
 
 use std::path::Path;
 
@@ -44,10 +45,10 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
         Some(without_script(args)?.checkpoint_folder())
     };
     // A script that runs on other machines may fail on this one's GPUs, packages or mounts.
-    let mut failed = None;
-    let load = || args.load_with(|config| failed = Some(config.clone()));
+    let mut failed_script = None;
+    let load = || args.load_with(|config| failed_script = Some(config.clone()));
     let loaded = announced("loading the model or the script", folder, load);
-    let mut resolved = loaded.map_err(|error| match &failed {
+    let mut resolved = loaded.map_err(|error| match &failed_script {
         Some(config) => machine_error(args, config, usage_error(error)),
         None => usage_error(error).into(),
     })?;

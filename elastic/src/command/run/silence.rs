@@ -1,7 +1,7 @@
 //! Tells the console, the webhook and the dashboard what a job is doing while it takes no steps.
 //!
 //! The agent detects stalls, and sends its status as `Vitals`. This file only detects a hang while
-//! the node enters the job, when no vitals arrive.
+//! the node enters the job, when no vitals arrive. Only one node `speaks` (reports) for the job.
 
 use std::{
     path::Path,
@@ -28,7 +28,7 @@ pub(super) struct Silence {
     vitals: Option<Box<Vitals>>,
     quiet: Quiet,
     hang_limit: Duration,
-    founds: bool,
+    creates_job: bool,
     print_interval: Duration,
     /// Whether this node's latest alert was `stalled`.
     is_stalled: bool,
@@ -41,14 +41,14 @@ pub(super) struct Silence {
 }
 
 impl Silence {
-    pub(super) fn new(timeouts: Timeouts, dump_folder: &Path, founds: bool) -> Self {
+    pub(super) fn new(timeouts: Timeouts, dump_folder: &Path, creates_job: bool) -> Self {
         let now = Instant::now();
         let heartbeat = heartbeat::Writer::start(dump_folder);
         Self {
             vitals: None,
             quiet: Quiet::default(),
             hang_limit: timeouts.long_phase(),
-            founds,
+            creates_job,
             print_interval: patience(&timeouts),
             is_stalled: false,
             hang: None,
@@ -91,7 +91,7 @@ impl Silence {
         let elapsed = std::mem::replace(&mut self.ticked, Instant::now()).elapsed();
         let quiet = self.quiet.tick(dcp::storage::bytes_transferred(), elapsed);
         // A joining node sends no alert: it cannot tell whether the first node hangs or is busy.
-        let speaks = self.founds || self.vitals.as_deref().is_some_and(Vitals::speaks);
+        let speaks = self.creates_job || self.vitals.as_deref().is_some_and(Vitals::speaks);
         if quiet > self.hang_limit && speaks && !self.is_stalled {
             let message = format!("a node has hung for {} while entering the job", clock(quiet));
             self.hang = Some((self.step(), Instant::now()));
@@ -117,7 +117,7 @@ impl Silence {
     }
 }
 
-/// The time without fresh vitals or storage traffic.
+/// The time without fresh vitals or storage traffic. A pause of this process counts as `MAX_TICK`.
 #[derive(Default)]
 struct Quiet {
     time: Duration,
@@ -126,9 +126,9 @@ struct Quiet {
 
 impl Quiet {
     fn tick(&mut self, transferred: u64, elapsed: Duration) -> Duration {
-        let moves =
+        let has_progressed =
             transferred > std::mem::replace(&mut self.transferred, transferred) + RETRY_BYTES;
-        self.time = if moves { Duration::ZERO } else { self.time + elapsed.min(MAX_TICK) };
+        self.time = if has_progressed { Duration::ZERO } else { self.time + elapsed.min(MAX_TICK) };
         self.time
     }
 }

@@ -62,6 +62,7 @@ fn exit_of_write(config: &Config, error: &std::io::Error) -> Status {
     }
 }
 
+/// `None` if the checkpoint folder cannot be read, or holds no job.
 fn is_running(config: &Config) -> Option<bool> {
     let folder = dcp::Folder::look(dcp::Dir::at(&config.checkpoint_folder()).ok()?);
     restart::outcome(&folder).ok()?;

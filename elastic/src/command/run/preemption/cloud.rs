@@ -142,7 +142,7 @@ impl Metadata {
 
     /// Without a token the request is IMDSv1, which is all that some containers can use.
     async fn aws(&mut self) -> Result<Option<Notice>> {
-        let is_new = self.aws_token.is_none();
+        let is_new_token = self.aws_token.is_none();
         let token = match self.aws_token.take() {
             Some(token) => token,
             None => {
@@ -156,7 +156,7 @@ impl Metadata {
             self.request(Method::GET, "latest/meta-data/spot/instance-action", header).await?;
         match (response.status, token) {
             // The token has expired, and the next poll gets another.
-            (StatusCode::UNAUTHORIZED, _) if !is_new => return Ok(None),
+            (StatusCode::UNAUTHORIZED, _) if !is_new_token => return Ok(None),
             (StatusCode::UNAUTHORIZED, Err(error)) => {
                 let cause = describe(error);
                 bail!("{cause}; in a container, raise the instance's metadata hop limit");
@@ -241,11 +241,8 @@ impl Metadata {
                 bail!("{url}: the response is larger than {MAX_RESPONSE} bytes");
             }
         }
-        Ok(Response {
-            url,
-            status: response.status(),
-            body: String::from_utf8_lossy(&body).trim().into(),
-        })
+        let body = String::from_utf8_lossy(&body).trim().into();
+        Ok(Response { url, status: response.status(), body })
     }
 }
 

@@ -105,7 +105,7 @@ impl Source {
             Kind::Cloud(metadata) => metadata.poll().await?,
             Kind::File(path) => file::poll(path).await?,
         };
-        Ok(notice.filter(|notice| notice.time_left <= Some(HORIZON)))
+        Ok(notice.filter(|notice| notice.time_left.is_none_or(|left| left <= HORIZON)))
     }
 }
 
@@ -139,8 +139,8 @@ pub(crate) fn notice_length(config: &Config) -> Option<Duration> {
 
 /// Suggests notices on a cloud machine, unless the key is set.
 pub(super) fn note(config: &Config) -> Option<String> {
-    let cloud =
-        config.elastic.preemption_notice.is_none().then(|| dmi::cloud(dmi::FOLDER.as_ref()))??;
+    let is_unset = config.elastic.preemption_notice.is_none();
+    let cloud = if is_unset { dmi::cloud(dmi::FOLDER.as_ref()) } else { None }?;
     Some(format!(
         "this is a cloud machine, but preemption notices are off. On spot instances, set \
          elastic.preemption_notice = \"{cloud}\" to leave without losing a step; \"off\" hides this note"

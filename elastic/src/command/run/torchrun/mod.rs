@@ -1,4 +1,5 @@
 //! `elastic torchrun`: an ordinary agent whose one worker supervises the script's processes.
+//! A `Wish` asks the agent to leave. A `Notice` is the agent's message for the console.
 
 pub(crate) mod accelerate;
 mod args;
@@ -70,10 +71,10 @@ pub(crate) fn run(args: TorchrunArgs) -> Result<Exit> {
 }
 
 fn start(args: TorchrunArgs) -> Result<Outcome> {
-    let (flags, signals, grace) = (args.check()?, args.signals()?, args.grace()?);
+    let (unused_flags, signals, grace) = (args.check()?, args.signals()?, args.grace()?);
     let rendezvous = Rendezvous::new(&args)?;
     let keys = rendezvous.ignored.iter().map(|key| format!("--rdzv-conf {key}"));
-    let ignored: Vec<_> = flags.into_iter().map(str::to_owned).chain(keys).collect();
+    let ignored: Vec<_> = unused_flags.into_iter().map(str::to_owned).chain(keys).collect();
     console::detach().context("cannot start a thread")?;
     if !ignored.is_empty() {
         console::err(&format!("elastic: note: these have no effect: {}", ignored.join(", ")));
@@ -120,6 +121,7 @@ async fn serve(
                 end_script(kind, &folder, grace).await;
                 let _ = leave.send(on_signal(source.as_ref(), &preempted).await).await;
             });
+            // A second Ctrl-C does not wait for the script.
             if kind == Signal::SIGINT && received.recv().await.is_some() {
                 let _ = wish.send(Wish::EndNow).await;
             }
@@ -138,18 +140,19 @@ async fn serve(
     }
     let (notices, mut lines) = mpsc::channel(super::serve::NOTICES);
     let (formed, last_call) = (Arc::new(AtomicBool::new(false)), rendezvous.last_call);
-    let sealed = Arc::clone(&formed);
+    let set_formed = Arc::clone(&formed);
     tokio::task::spawn_blocking(move || {
         while let Some(notice) = lines.blocking_recv() {
             if let Notice::Event { state, .. } | Notice::Joined { state } = &notice {
-                sealed.fetch_or(state.is_sealed(), Ordering::Relaxed);
+                set_formed.fetch_or(state.is_sealed(), Ordering::Relaxed);
             }
             if let Some(line) = notice_line(notice, last_call, min_growth) {
                 console::err(&format!("elastic: {line}"));
             }
         }
     });
-    let (policy, nodes) = (RunAgain(options.proposal.clone()), options.proposal.min_nodes);
+    let policy = RunAgain(options.proposal.clone());
+    let nodes = options.proposal.min_nodes;
     let timed_out = async {
         if let Some(limit) = rendezvous.join.filter(|_| rendezvous.endpoint.is_some()) {
             tokio::time::sleep(limit).await;
@@ -204,8 +207,7 @@ fn notice_line(notice: Notice, last_call: Duration, min_growth: u32) -> Option<S
             Some("the nodes do not share --dump-folder, so a majority of them must survive".into())
         }
         Notice::Warning(what) => Some(what),
-        // The agent's steps and checkpoints are not the script's.
-        Notice::Unsaved(_) => None,
+        // This includes `Unsaved`: the agent's steps and checkpoints are not the script's.
         _ => None,
     }
 }

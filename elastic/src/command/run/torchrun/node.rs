@@ -1,9 +1,10 @@
-//! Derives an agent's name, folder, addresses and token from torchrun's flags.
+//! Derives an agent's name, folder, addresses and token from torchrun's flags. The `endpoint` is
+//! where agents meet, so a single node has none. The `store` is the script's `MASTER_ADDR`.
 
 use std::{
     fs::{self, File, TryLockError},
     io::{self, Write},
-    net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket},
     path::{Path, PathBuf},
 };
 
@@ -55,9 +56,10 @@ impl Node {
             None => home.to_owned(),
         };
         let (index, name, lock) = claim_name(&dump, &host).map_err(unusable)?;
-        let generated = || first_written(home, "token", &format!("E1.{}", Uuid::new_v4().simple()));
+        let generated = || write_once(home, "token", &format!("E1.{}", Uuid::new_v4().simple()));
         let token = args.token.clone().map_or_else(generated, Ok).map_err(unusable)?;
 
+        // The `first` host creates the job. Only a host's first node (`index` 0) takes the port.
         let (first, port) = endpoint.clone().unwrap_or(("127.0.0.1".into(), 0));
         let first = if first == "localhost" { "127.0.0.1".into() } else { first };
         // The other nodes reach the master's host by the name that they were given.
@@ -69,13 +71,14 @@ impl Node {
             Some(name) => {
                 resolve(name).with_context(|| format!("--local-addr {name} does not resolve"))?
             }
-            None if first.starts_with('[') => IpAddr::from([0_u16; 8]),
-            None => IpAddr::from([0_u8; 4]),
+            None if first.starts_with('[') => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+            None => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         };
         let address = master.map(str::to_owned).or(args.local_addr.clone());
         // The seed is part of a job's identity, so this makes it refuse another job's nodes.
         let identity = crc32c::crc32c(format!("{}:{port}", args.rdzv_id).as_bytes());
 
+        // The agent needs a training job, so these keys describe one that only supervises.
         let mut overrides = vec![
             format!("--elastic.worker_bin={}", common::process::THIS_PROGRAM),
             format!("--elastic.failure_budget_ms={}", args.failure_budget_ms),
@@ -161,7 +164,7 @@ fn folder_of((first, port): &(String, u16), home: &Path, host: &NodeId) -> io::R
         || first.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
     let first = if is_this_host { host.as_str() } else { first };
     let name = file_name(&format!("{first}-{port}")).to_lowercase();
-    let is_first = first_written(home, "endpoint", &name)? == name;
+    let is_first = write_once(home, "endpoint", &name)? == name;
     Ok(if is_first { home.to_owned() } else { home.join(name) })
 }
 
@@ -189,7 +192,7 @@ fn claim_name(dump: &Path, host: &NodeId) -> io::Result<(u32, String, File)> {
 }
 
 /// Writes `text` to a private file, unless another node was first. Returns the file's content.
-fn first_written(folder: &Path, name: &str, text: &str) -> io::Result<String> {
+fn write_once(folder: &Path, name: &str, text: &str) -> io::Result<String> {
     let (path, mut draft) = (folder.join(name), NamedTempFile::new_in(folder)?);
     draft.write_all(text.as_bytes())?;
     draft.as_file().sync_all()?;

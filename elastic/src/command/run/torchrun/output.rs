@@ -32,7 +32,7 @@ impl Console {
     pub(super) fn inherit() -> Option<Self> {
         let lists = [CONSOLE, AGENT_FD, LIFELINE_FD].map(|name| env::var(name).unwrap_or_default());
         let fds: Vec<i32> = lists.join(",").split(',').filter_map(|fd| fd.parse().ok()).collect();
-        let [stdout, stderr, _, _] = fds[..] else { return None };
+        let [stdout, stderr, _agent, _lifeline] = fds[..] else { return None };
         // SAFETY: the agent opened the first two for this process, and nothing else owns them.
         unsafe {
             fds.iter().for_each(|fd| _ = libc::fcntl(*fd, libc::F_SETFD, libc::FD_CLOEXEC));
@@ -114,18 +114,18 @@ impl<'a> Output<'a> {
         let mut filtered = (!needles.is_empty()).then(|| append(&filtered)).transpose()?;
         let (reader, writer) = io::pipe()?;
         let mut line = self.prefix.clone().into_bytes();
-        let (prefix, mut reader) = (line.len(), BufReader::new(reader));
+        let (prefix_len, mut reader) = (line.len(), BufReader::new(reader));
         tees.push(std::thread::Builder::new().name("tee".into()).spawn(move || {
             while let Ok(1..) = (&mut reader).take(MAX_LINE).read_until(b'\n', &mut line) {
                 // A full disk or a closed terminal must not stop the script.
-                let _ = (file.write_all(&line[prefix..]), console.write_all(&line));
+                let _ = (file.write_all(&line[prefix_len..]), console.write_all(&line));
                 if let Some(filtered) = &mut filtered {
-                    let text = String::from_utf8_lossy(&line[prefix..]);
+                    let text = String::from_utf8_lossy(&line[prefix_len..]);
                     if needles.iter().any(|needle| text.contains(needle.as_str())) {
                         let _ = filtered.write_all(&line);
                     }
                 }
-                line.truncate(prefix);
+                line.truncate(prefix_len);
             }
         })?);
         Ok(writer.into())

@@ -92,25 +92,25 @@ impl Processes {
         let script = "trap '' TERM; read line; kill -9 0";
         guard.args(["-c", script]).stdin(Stdio::piped()).process_group(0);
         let mut processes = Self { guard: guard.spawn()?, ranks: Vec::new(), tees: Vec::new() };
-        let count = |peers: &[Peer], any_role: bool| -> u32 {
-            let peers = peers.iter().filter(|peer| any_role || peer.role == args.role);
-            peers.map(|peer| peer.processes).sum()
+        let count = |peers: &[Peer]| peers.iter().map(|peer| peer.processes).sum::<u32>();
+        let count_in_role = |peers: &[Peer]| -> u32 {
+            peers.iter().filter(|peer| peer.role == args.role).map(|peer| peer.processes).sum()
         };
         for local in 0..args.nproc_per_node {
-            let rank = count(&peers[..index], true) + local;
+            let rank = count(&peers[..index]) + local;
             let output = Output::new(args, restarts, local, rank)?;
             let error_file = output.error_file();
             // Remove a stale error file: a membership change reuses the attempt's folder.
             let _ = error_file.as_ref().map(fs::remove_file);
             let numbers = [
                 ("RANK", rank),
-                ("WORLD_SIZE", count(peers, true)),
+                ("WORLD_SIZE", count(peers)),
                 ("LOCAL_RANK", if args.virtual_local_rank { 0 } else { local }),
                 ("LOCAL_WORLD_SIZE", args.nproc_per_node),
                 ("GROUP_RANK", index as u32),
                 ("GROUP_WORLD_SIZE", peers.len() as u32),
-                ("ROLE_RANK", count(&peers[..index], false) + local),
-                ("ROLE_WORLD_SIZE", count(peers, false)),
+                ("ROLE_RANK", count_in_role(&peers[..index]) + local),
+                ("ROLE_WORLD_SIZE", count_in_role(peers)),
                 ("MASTER_PORT", port.into()),
                 ("TORCHELASTIC_RESTART_COUNT", restarts),
                 ("TORCHELASTIC_MAX_RESTARTS", args.max_restarts),
@@ -209,7 +209,7 @@ fn has_members(group: u32) -> bool {
             .is_some_and(|name| name != group && name.parse::<u32>().is_ok());
         let stat = is_process.then(|| fs::read(process.path().join("stat")).ok()).flatten();
         let stat = String::from_utf8_lossy(stat.as_deref().unwrap_or_default());
-        // After the name come the state, the parent and the group.
+        // After the name come the state (Z and X mean dead), the parent and the group.
         let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         !matches!(fields.next(), Some("Z" | "X")) && fields.nth(1) == Some(&group)
     })

@@ -37,9 +37,10 @@ impl Rendezvous {
             Some(text) => parse_endpoint(text),
             None => Ok((args.master_addr.clone(), args.master_port.unwrap_or(MASTER_PORT))),
         };
+        let (_, max_nodes) = args.nnodes;
         let (endpoint, store) = if args.standalone {
             (None, None)
-        } else if args.nnodes.1 == 1 {
+        } else if max_nodes == 1 {
             let is_fixed = is_static && (named.is_some() || args.master_port.is_some());
             (None, address().ok().filter(|(_, port)| is_fixed && *port != 0))
         } else {

@@ -145,7 +145,8 @@ fn all_gather<T: Serialize + serde::de::DeserializeOwned>(
     own: &T,
     deadline: Instant,
 ) -> Result<Vec<T>> {
-    let all = mesh.all_gather_bytes(&codec::encode(own), 1 << 12, deadline)?;
+    let max_bytes = 1 << 12;
+    let all = mesh.all_gather_bytes(&codec::encode(own), max_bytes, deadline)?;
     all.iter().map(|bytes| codec::decode(bytes).map_err(fatal)).collect()
 }
 
@@ -157,12 +158,14 @@ fn reserve(port: u16) -> io::Result<(u16, UdpSocket)> {
 }
 
 impl Supervisor {
+    /// Agrees with the other nodes on whether to start, on ranks and on a port, and then starts.
     fn start(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<Status> {
         let Launch { args, rendezvous, address, .. } = &self.launch;
         let last_call = *self.last_call.get_or_insert(Instant::now() + rendezvous.last_call);
+        let (_, max_nodes) = args.nnodes;
         let intent = if self.signal().is_some() || self.gave_up.is_some() {
             Intent::End
-        } else if mesh.size() < args.nnodes.1 as usize && Instant::now() < last_call {
+        } else if mesh.size() < max_nodes as usize && Instant::now() < last_call {
             Intent::Wait
         } else {
             Intent::Start
@@ -198,7 +201,8 @@ impl Supervisor {
         })
     }
 
-    /// A port in use may be another job's store, which this job's ranks must not join.
+    /// Tries the fixed port, and then up to 16 that the OS picks (port 0). A port in use may be
+    /// another job's store, which this job's ranks must not join.
     fn reserve_port(&mut self) -> Result<u16> {
         self.reservation = None;
         let fixed = self.launch.rendezvous.store.as_ref().map(|(_, port)| *port);
@@ -225,9 +229,8 @@ impl Supervisor {
         if self.restarts < limit {
             self.restarts += 1;
             let count = self.restarts;
-            return self
-                .console
-                .say(&format!("elastic: restart {count} of {limit}: {SCRIPT_FAILED} {why}"));
+            let line = format!("elastic: restart {count} of {limit}: {SCRIPT_FAILED} {why}");
+            return self.console.say(&line);
         }
         self.gave_up = Some(format!("{SCRIPT_FAILED} {why} (--max-restarts is {limit})"));
         if let Some(Err(error)) = self.failed_rank.take().map(Failure::pass_on) {

@@ -47,6 +47,7 @@ struct Runner<'a> {
 impl Executor for Runner<'_> {
     fn execute(&mut self, task: Task) -> Option<TaskResult> {
         match task {
+            // `sleep` returns `false` if the process is about to exit.
             Task::Run(_) if !self.sleep(Duration::ZERO) => None,
             Task::Run(checkpoint) => self.command.run(&checkpoint, self.status),
             Task::Scan(scan) => Some(match &mut self.folder {
@@ -123,7 +124,7 @@ impl AfterCheckpoint {
         let mut next_line = Duration::from_secs(1);
         let result = loop {
             let time = began.elapsed();
-            if time >= next_line && !status.stays_open(Duration::ZERO) {
+            if time >= next_line && status.is_closed() {
                 next_line = time + LINE_INTERVAL;
                 console::err(&format!(
                     "elastic: checkpoint.command has run for {} on step {step}",

@@ -27,6 +27,7 @@ pub(super) struct Mlflow {
     http: Http,
     /// MLflow's ID of the run, while this node logs to it.
     run: Option<String>,
+    /// Filters out the steps that are redone after a rollback.
     shown: Shown,
 }
 
@@ -48,12 +49,8 @@ fn tls() -> Result<Tls> {
 impl Mlflow {
     pub(super) fn new(dump_folder: &Path) -> Result<Self> {
         let server = url_in(URI)?.with_context(|| format!("{URI} is not set"))?;
-        Ok(Self {
-            server,
-            http: Http::with(tls()?),
-            run: None,
-            shown: Shown::new(dump_folder.join(".mlflow-step")),
-        })
+        let http = Http::with(tls()?);
+        Ok(Self { server, http, run: None, shown: Shown::new(dump_folder.join(".mlflow-step")) })
     }
 
     /// A null `body` makes it a GET request. A missing resource gives null.

@@ -58,6 +58,7 @@ pub(crate) fn time_to_finish(config: &Config) -> Duration {
     let Config { metrics, checkpoint, .. } = config;
     let sends = metrics.enable_wandb || metrics.enable_mlflow;
     match &checkpoint.command {
+        // The command may have to run for each waiting checkpoint, after the current one.
         Some(_) => {
             LAST_FLUSH + Duration::from_secs_f64(checkpoint.command_timeout_s) * (MAX_WAITING + 1)
         }
@@ -160,25 +161,25 @@ impl Watch {
 
     /// Sends any alert for `event`, and stops logging if rank 0 has moved to another node.
     pub(super) fn on_event(&self, event: &Event, state: &JobState, leads: bool) {
-        let to = &mut *self.lock();
-        to.alerts.iter().for_each(|alerts| alerts.on_event(event, state, leads));
+        let this = &mut *self.lock();
+        this.alerts.iter().for_each(|alerts| alerts.on_event(event, state, leads));
         if matches!(event, Event::Sealed { .. }) {
             let first = state.plan.as_ref().and_then(|plan| plan.members.first());
-            if first.is_some_and(|first| first.worker.node != to.node) {
-                to.end(End::Moved);
+            if first.is_some_and(|first| first.worker.node != this.node) {
+                this.end(End::Moved);
             }
         }
     }
 
     /// Tells the trackers how the job has ended.
     pub(super) fn on_end(&self, ended: &Ended) {
-        let to = &mut *self.lock();
-        to.has_finished = ended.outcome == Outcome::Finished;
+        let this = &mut *self.lock();
+        this.has_finished = ended.outcome == Outcome::Finished;
         let Some(state) = ended.state.as_deref() else { return };
         let end = match &state.phase {
             Phase::Finished(report) => {
-                if let Some(loss) = report.validation_loss.filter(|_| to.run.is_some()) {
-                    to.log(report.step.0, vec![(super::tensorboard::VALIDATION, loss)], state);
+                if let Some(loss) = report.validation_loss.filter(|_| this.run.is_some()) {
+                    this.log(report.step.0, vec![(super::tensorboard::VALIDATION, loss)], state);
                 }
                 if state.loss_explosion().is_some() { End::Failed } else { End::Finished }
             }
@@ -186,13 +187,13 @@ impl Watch {
             Phase::Stopped => End::Stopped,
             Phase::Running | Phase::Stopping => match &ended.outcome {
                 Outcome::Failed(why, _) if ended.speaks => {
-                    to.alerts.iter().for_each(|alerts| alerts.on_local_failure(why, state));
+                    this.alerts.iter().for_each(|alerts| alerts.on_local_failure(why, state));
                     End::Failed
                 }
                 _ => End::Moved,
             },
         };
-        to.end(end);
+        this.end(end);
     }
 
     /// Waits for what is still queued, until a time limit or until `interrupt` completes.

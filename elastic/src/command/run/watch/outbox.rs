@@ -63,14 +63,13 @@ enum Stage {
     Open,
     /// No more items come, and a failed delivery is repeated only once.
     Closed,
-    /// The process is about to exit.
+    /// Nothing more is delivered: the process is about to exit, or the sink is unavailable.
     Abandoned,
     /// The thread has ended.
     Done,
 }
 
 impl Status {
-    /// Items that were dropped so far.
     pub(super) fn dropped(&self) -> u64 {
         lock(&self.flags).dropped
     }
@@ -80,9 +79,8 @@ impl Status {
         !self.wait_for(Stage::Abandoned, time)
     }
 
-    /// Sleeps, and returns early with `false` once no more items are taken.
-    pub(super) fn stays_open(&self, time: Duration) -> bool {
-        !self.wait_for(Stage::Closed, time)
+    pub(super) fn is_closed(&self) -> bool {
+        self.wait_for(Stage::Closed, Duration::ZERO)
     }
 
     /// Returns whether the stage was reached.
@@ -106,7 +104,7 @@ pub(super) struct Outbox<S: Sink> {
     status: Arc<Status>,
 }
 
-/// Shuts down the thread of a destination.
+/// A handle to the thread of a destination, through which an exiting node shuts it down.
 #[derive(Clone)]
 pub(super) struct Closer {
     names: (&'static str, &'static str),

@@ -16,7 +16,7 @@ use crate::command::run::tensorboard::VALIDATION;
 pub(super) struct Mark {
     pub(super) step: u64,
     pub(super) is_validation: bool,
-    /// On the job's clock.
+    /// Milliseconds on the job's clock, whose timestamps count microseconds.
     pub(super) at_ms: u64,
 }
 
@@ -38,7 +38,7 @@ impl Shown {
             .and_then(|bytes| serde_json::from_slice::<(String, Mark)>(&bytes).ok());
         // Ignore the file if the server has another step: points that were sent may be lost.
         let stored = stored
-            .filter(|(of, mark)| of == run && latest.is_none_or(|latest| latest.step == mark.step));
+            .filter(|(id, mark)| id == run && latest.is_none_or(|latest| latest.step == mark.step));
         self.run = run.into();
         self.latest = latest.max(stored.map(|(_, mark)| mark));
     }

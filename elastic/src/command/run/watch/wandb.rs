@@ -26,6 +26,7 @@ pub(super) struct Wandb {
     dump_folder: PathBuf,
     log: PathBuf,
     child: Option<Child>,
+    /// Filters out the steps that are redone after a rollback.
     shown: Shown,
 }
 
@@ -34,7 +35,7 @@ impl Wandb {
         Self { shown: Shown::new(dump_folder.join(".wandb-step")), dump_folder, log, child: None }
     }
 
-    /// Starts the client, and waits until it has opened the run.
+    /// Starts the client, and waits for its answer: the run's latest `step`, or an `error`.
     fn open(&mut self, run: &Run) -> Result<(), Failure> {
         let python = config::python();
         let unavailable = |why: &str| {
@@ -62,8 +63,8 @@ impl Wandb {
         let mut answer: Value = serde_json::from_str(&line).unwrap_or_default();
         report::redact(&mut answer);
         if let Some(step) = answer.get("step") {
-            self.shown
-                .open(id, step.as_u64().map(|step| Mark { step, is_validation: false, at_ms: 0 }));
+            let latest = step.as_u64().map(|step| Mark { step, is_validation: false, at_ms: 0 });
+            self.shown.open(id, latest);
             return Ok(());
         }
         let ended = self.kill();

@@ -62,7 +62,7 @@ impl Alert {
         }
     }
 
-    fn now(event: &'static str, message: String, vitals: &Vitals) -> Self {
+    fn at_last_step(event: &'static str, message: String, vitals: &Vitals) -> Self {
         let alert = Self::of_agent(event, message, Some(vitals));
         Self { step: vitals.last_step.map_or(alert.step, |last| last.step.0), ..alert }
     }
@@ -186,25 +186,25 @@ impl Alerts {
 /// Debounces the alerts about storage errors, which are not in the replicated job state.
 #[derive(Default)]
 struct Storage {
-    fails: bool,
-    /// Since when this node has seen writes fail.
-    seen: Option<Instant>,
+    has_alerted: bool,
+    failing_since: Option<Instant>,
     reported: Option<Instant>,
 }
 
 impl Storage {
     fn change(&mut self, vitals: &Vitals, now: Instant) -> Option<Alert> {
         let is_muted = self.reported.is_some_and(|at| now < at + STORAGE_PAUSE);
-        self.seen = vitals.storage_error.as_ref().and(self.seen.or(Some(now)));
-        let has_lasted = self.seen.is_some_and(|at| now >= at + STORAGE_BLIP);
-        match (&vitals.storage_error, self.fails) {
+        self.failing_since = vitals.storage_error.as_ref().and(self.failing_since.or(Some(now)));
+        let has_lasted = self.failing_since.is_some_and(|at| now >= at + STORAGE_BLIP);
+        match (&vitals.storage_error, self.has_alerted) {
             (Some(error), false) if vitals.speaks() && has_lasted && !is_muted => {
-                (self.fails, self.reported) = (true, Some(now));
-                Some(Alert::now("storage_failing", error.why.clone(), vitals))
+                (self.has_alerted, self.reported) = (true, Some(now));
+                Some(Alert::at_last_step("storage_failing", error.why.clone(), vitals))
             }
             (None, true) => {
-                self.fails = false;
-                Some(Alert::now("storage_recovered", "writes succeed again".into(), vitals))
+                self.has_alerted = false;
+                let message = "writes succeed again".into();
+                Some(Alert::at_last_step("storage_recovered", message, vitals))
             }
             _ => None,
         }
