@@ -46,10 +46,7 @@ forward! {
     /// # Errors
     /// If the failure budget and the step timeout conflict. Loading has already checked that.
     fn timeouts(&self) -> Result<Timeouts, Inconsistent>;
-    /// How a worker with these digests paces itself.
-    ///
-    /// # Errors
-    /// As [`Self::timeouts`].
+    /// How a worker with these digests paces itself. Fails like [`Self::timeouts`].
     fn worker_settings(&self, digests: Digests) -> Result<Settings, String> => describe;
     /// The timeout for creating NCCL communicators.
     #[must_use]
@@ -65,23 +62,17 @@ forward! {
     #[must_use]
     fn checkpoint_folder(&self) -> PathBuf;
     /// Checks that the backend can encrypt tensors if the job asks for it. Workers call this
-    /// too, because a joining node takes the setting from the job.
-    ///
-    /// # Errors
-    /// If `elastic.encrypt_tensors` is set and the device is `cuda`.
+    /// too, because a joining node takes the setting from the job. Fails if
+    /// `elastic.encrypt_tensors` is set and the device is `cuda`.
     fn check_encryption(&self) -> Result<(), String> => describe;
     /// The sequences of a micro-batch, over all ranks that compute it together.
     #[must_use]
     fn micro_batch_size(&self) -> u32;
-    /// Experts, adapters, quantization and other additions to the model's shape.
-    ///
-    /// # Errors
-    /// One line that names a key which the model cannot have.
+    /// Experts, adapters, quantization and other additions to the model's shape. Fails with one
+    /// line that names a key which the model cannot have.
     fn extensions(&self) -> Result<Extensions, String> => describe;
-    /// The parameters of a built-in model, without adapters.
-    ///
-    /// # Errors
-    /// As [`Self::shape`] and [`Self::extensions`].
+    /// The parameters of a built-in model, without adapters. Fails like [`Self::shape`] and
+    /// [`Self::extensions`].
     fn outline(&self) -> Result<Outline, String> => describe;
     /// Whether the job trains adapters.
     #[must_use]
@@ -95,31 +86,20 @@ forward! {
     /// Whether the trained state of step 0 follows from the seed, although the model is pretrained.
     #[must_use]
     fn starts_with_new_adapters(&self, checkpoint_folder: &Path) -> bool;
-    /// The bytes of a checkpoint, and the peak memory of a rank on a CPU.
-    ///
-    /// # Errors
-    /// As [`Self::cost`].
+    /// The bytes of a checkpoint, and the peak memory of a rank on a CPU. Fails like
+    /// [`Self::cost`].
     fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64), String> => describe;
     /// Checks that the workers on this machine fit into its memory when `nodes` nodes train,
-    /// `here` of them on this machine. With `elastic.device = "cuda"` it checks the GPUs too.
-    ///
-    /// # Errors
-    /// One line with the sizes and the keys that help.
+    /// `here` of them on this machine. With `elastic.device = "cuda"` it checks the GPUs too. Fails
+    /// with one line with the sizes and the keys that help.
     fn check_memory(&self, nodes: u32, here: u32) -> Result<(), String> => describe;
-    /// The model's shape, where it is known here.
-    ///
-    /// # Errors
-    /// One line that names what is unknown or does not go together.
+    /// The model's shape, where it is known here. Fails with one line that names what is unknown or
+    /// does not go together.
     fn shape(&self) -> Result<Shape, String> => describe;
-    /// A flavor's shape, with the sizes that `[model]` overrides.
-    ///
-    /// # Errors
-    /// One line that names a key without a meaning for the model.
+    /// A flavor's shape, with the sizes that `[model]` overrides. Fails with one line that names a
+    /// key without a meaning for the model.
     fn sized(&self, shape: Shape) -> Result<Shape, String> => describe;
-    /// The model's sizes, for planning a mesh.
-    ///
-    /// # Errors
-    /// As [`Self::shape`].
+    /// The model's sizes, for planning a mesh. Fails like [`Self::shape`].
     fn footprint(&self) -> Result<Footprint, String> => describe;
     /// How training state is sharded.
     #[must_use]
@@ -134,22 +114,14 @@ forward! {
     /// Which blocks use activation checkpointing.
     #[must_use]
     fn recompute(&self) -> Recompute;
-    /// What the cost of a run on a mesh depends on.
-    ///
-    /// # Errors
-    /// As of [`Self::footprint`].
+    /// What the cost of a run on a mesh depends on. Fails like [`Self::footprint`].
     fn cost(&self, mesh: Mesh) -> Result<Run, String> => describe;
     /// How blocks are assigned to pipeline stages.
     #[must_use]
     fn deal(&self) -> Deal;
-    /// Describes this machine to the other ranks of `mesh`.
-    ///
-    /// # Errors
-    /// When the model cannot be described.
+    /// Describes this machine to the other ranks of `mesh`. Fails if the model cannot be described.
     fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String> => describe;
-    /// Checks a job that starts with `nodes` nodes, `here` of them on this machine.
-    ///
-    /// # Errors
-    /// One line with the numbers and what to set instead.
+    /// Checks a job that starts with `nodes` nodes, `here` of them on this machine. Fails with one
+    /// line with the numbers and what to set instead.
     fn check_start(&self, nodes: u32, here: u32) -> Result<(), String> => describe;
 }

@@ -1,4 +1,4 @@
-//! The machines that a job has been given. Flags, a discovery script, Slurm, Kubeflow, SkyPilot, MPI,
+//! The machines given to a job. Flags, a discovery script, Slurm, Kubeflow, SkyPilot, MPI,
 //! a [`Hint`] and `--standalone` are all parsed into one [`Allocation`], which is checked once.
 
 use std::{fs, net::IpAddr, path::Path};
@@ -52,13 +52,13 @@ pub(crate) struct Size {
 /// command has both `--min-nodes` and a token.
 pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool> {
     let is_hinted = follows_hint && hint(&variable).is_some();
-    Ok(Allocation::of_scheduler(0, &variable)?.size.is_some() || is_hinted)
+    Ok(Allocation::of_scheduler(/* port */ 0, &variable)?.size.is_some() || is_hinted)
 }
 
 /// The nodes that a scheduler has started this process on. A [`Hint`] does not count: nodes that
 /// join by hand ignore it, and must pack their examples as the others do.
 pub(crate) fn scheduled_nodes() -> Option<u32> {
-    Some(Allocation::of_scheduler(0, &variable).ok()?.size?.nodes)
+    Some(Allocation::of_scheduler(/* port */ 0, &variable).ok()?.size?.nodes)
 }
 
 /// What to tell a node that trains alone only for lack of `--min-nodes`.
@@ -98,11 +98,12 @@ impl Allocation {
         Ok(Self { peers, slots, ..Self::default() })
     }
 
+    /// The first of these decides: `--join`, a limit of one node, a scheduler, and a [`Hint`].
     fn parse(args: &RunArgs, resolved: &Resolved, port: u16, env: Environment) -> Result<Self> {
         let is_set = |key: &str| resolved.origins.contains_key(key);
         let scheduled = Self::of_scheduler(port, env);
         if !args.join.is_empty() {
-            // One step of a scheduler may run several jobs, each with its own flags.
+            // A scheduler's step may run several jobs, so its size yields to `elastic.min_nodes`.
             let size = match env(STANDALONE_NODES).and_then(|nodes| nodes.parse().ok()) {
                 Some(nodes) => Some(Size { nodes, source: format!("--standalone {nodes}") }),
                 None if is_set("elastic.min_nodes") => None,
@@ -111,7 +112,8 @@ impl Allocation {
             return Ok(Self { size, peers: args.join.clone(), ..Self::default() });
         }
         // Under Slurm, `--max-nodes 1` has one node train and the others stand by.
-        let has_spares = args.nodes != Some((1, 1)) && matches!(slurm::step(env), Ok(Some(_)));
+        let wants_one_node = args.nodes == Some((1, 1)); // `--nodes 1`, as MIN and MAX
+        let has_spares = !wants_one_node && matches!(slurm::step(env), Ok(Some(_)));
         if resolved.config.elastic.max_nodes == 1 && !has_spares {
             let name = scheduled.ok().and_then(|found| found.name);
             return Ok(Self { name, ..Self::default() });
@@ -174,7 +176,7 @@ impl Allocation {
             });
         }
         if !meets_in_bucket {
-            self.peers = hint.hosts.iter().map(|host| at(host, port)).collect();
+            self.peers = hint.hosts.iter().map(|host| host_and_port(host, port)).collect();
             self.is_first = Some(hint.is_first);
         }
         Self { address: hint.address, ..self }
@@ -183,14 +185,12 @@ impl Allocation {
     fn of_scheduler(port: u16, env: Environment) -> Result<Self> {
         if let Some(slurm::Step { nodes, node }) = slurm::step(env).map_err(anyhow::Error::msg)? {
             let source = format!("a Slurm step of {}", nodes.len());
+            let own_index = nodes.iter().position(|host| Some(host) == node.as_ref());
             return Ok(Self {
                 size: Some(Size { nodes: nodes.len() as u32, source }),
-                peers: nodes.iter().map(|host| at(host, port)).collect(),
-                // Cloud nodes need be neither in the DNS nor have these host names.
-                is_first: nodes
-                    .iter()
-                    .position(|host| Some(host) == node.as_ref())
-                    .map(|at| at == 0),
+                peers: nodes.iter().map(|host| host_and_port(host, port)).collect(),
+                // Slurm's node name decides, as a cloud node's DNS name and host name may differ.
+                is_first: own_index.map(|index| index == 0),
                 name: node,
                 ..Self::default()
             });
@@ -199,7 +199,7 @@ impl Allocation {
             let Some(value) = env(name) else { continue };
             // Of a range MIN:MAX, only MIN nodes are sure to come.
             let nodes = match crate::cli::nodes(&value) {
-                Ok((_, 0..=1)) => continue,
+                Ok((_, most)) if most <= 1 => continue,
                 parsed => parsed.map_or(1, |(least, _)| least),
             };
             return Ok(Self {
@@ -271,30 +271,25 @@ fn mpi_note(env: Environment) -> Option<String> {
     let is_first_of_several = |size: &str, rank: &str| {
         env(rank).as_deref() == Some("0") && env(size).is_some_and(|size| size != "1")
     };
-    if env(STANDALONE_NODES).is_some() {
-        None
+    let note = if env(STANDALONE_NODES).is_some() {
+        return None;
     } else if is_first_of_several("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK") {
-        Some(
-            "by default, mpirun ends all nodes when one leaves or fails. To train on, give Open MPI \
-             5 --runtime-options error-nonzero-status=false,recoverable=true"
-                .into(),
-        )
+        "by default, mpirun ends all nodes when one leaves or fails. To train on, give Open MPI \
+         5 --runtime-options error-nonzero-status=false,recoverable=true"
     } else if is_first_of_several("PMI_SIZE", "PMI_RANK") && env("SLURM_STEP_NODELIST").is_none() {
-        Some(
-            "MPICH's mpiexec ends all nodes when one is killed. To train on then, start them with \
-             another launcher"
-                .into(),
-        )
+        "MPICH's mpiexec ends all nodes when one is killed. To train on then, start them with \
+         another launcher"
     } else {
-        None
-    }
+        return None;
+    };
+    Some(note.into())
 }
 
 pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn at(host: &str, port: u16) -> String {
+fn host_and_port(host: &str, port: u16) -> String {
     match host.parse::<std::net::Ipv6Addr>() {
         Ok(_) => format!("[{host}]:{port}"),
         Err(_) => format!("{host}:{port}"),
@@ -308,11 +303,11 @@ fn addresses(size_variable: &str, port: u16, env: Environment) -> Vec<String> {
             let Some((host, other)) = master(env) else { return Vec::new() };
             // A network policy may open only torchrun's port, which `--listen` then names.
             let other = other.and_then(|other| other.parse().ok()).filter(|other| *other != port);
-            [port].into_iter().chain(other).map(|port| at(&host, port)).collect()
+            [port].into_iter().chain(other).map(|port| host_and_port(&host, port)).collect()
         }
         "SKYPILOT_NUM_NODES" => {
             let hosts = env("SKYPILOT_NODE_IPS").unwrap_or_default();
-            hosts.split_whitespace().map(|host| at(host, port)).collect()
+            hosts.split_whitespace().map(|host| host_and_port(host, port)).collect()
         }
         _ => Vec::new(),
     }

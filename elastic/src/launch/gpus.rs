@@ -13,7 +13,7 @@ pub(crate) const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 pub(crate) fn assign(nodes: u32, workers: u32, flag: &str) -> Result<Vec<String>> {
     let visible = std::env::var(VISIBLE_DEVICES).ok();
     let count = Gpu::count(&Libraries::default()).map_err(|error| {
-        let selection = selection(visible.as_deref());
+        let selection = selection_note(visible.as_deref());
         anyhow!(
             "elastic.device = \"cuda\", but this machine has no NVIDIA GPU available{selection}: \
              {error}; set elastic.device = \"cpu\" to train without one"
@@ -50,11 +50,11 @@ fn partition(
         counted(nodes, "node"),
         counted(workers, "worker"),
         counted(gpus.len(), "visible GPU"),
-        selection(visible),
+        selection_note(visible),
     )
 }
 
-fn selection(visible: Option<&str>) -> String {
+fn selection_note(visible: Option<&str>) -> String {
     visible.map(|list| format!(" ({VISIBLE_DEVICES}={list})")).unwrap_or_default()
 }
 

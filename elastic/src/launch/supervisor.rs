@@ -4,7 +4,7 @@
 use std::{
     collections::VecDeque,
     env, fs,
-    io::{self, PipeReader, PipeWriter, Read, Write},
+    io::{self, PipeWriter, Read, Write},
     os::{
         fd::AsRawFd,
         unix::process::{CommandExt, ExitStatusExt},
@@ -59,23 +59,23 @@ pub(crate) fn flag() -> Arg {
 /// Whether this process is to be the supervisor.
 pub(crate) fn is_requested(matches: &ArgMatches) -> bool {
     let run = matches.subcommand_matches("run");
-    run.is_some_and(|run| run.get_flag("restart")) && pipe().is_none()
+    run.is_some_and(|run| run.get_flag("restart")) && pipe_path().is_none()
 }
 
 /// Whether this is a restart of a node whose `--fresh` has taken effect.
 pub(crate) fn resumes() -> bool {
-    pipe().is_some() && env::var_os(RESUMES).is_some()
+    pipe_path().is_some() && env::var_os(RESUMES).is_some()
 }
 
-/// A new [`LAUNCH_ID`], or that of this process's supervisor.
+/// The ID that all starts of one command share: the supervisor's [`LAUNCH_ID`], or a new one.
 pub(super) fn launch_id() -> String {
-    let inherited = pipe().and_then(|_| env::var(LAUNCH_ID).ok());
+    let inherited = pipe_path().and_then(|_| env::var(LAUNCH_ID).ok());
     inherited.unwrap_or_else(|| uuid::Uuid::new_v4().to_string())
 }
 
 /// Does nothing without a supervisor.
 pub(crate) fn report(report: Report) {
-    let Some(path) = pipe() else { return };
+    let Some(path) = pipe_path() else { return };
     let pipe = fs::OpenOptions::new().write(true).open(&path);
     if let Err(error) = pipe.and_then(|mut pipe| pipe.write_all(&[report as u8])) {
         console::err(&format!("elastic: warning: --restart: cannot write to {path}: {error}"));
@@ -83,7 +83,7 @@ pub(crate) fn report(report: Report) {
 }
 
 /// The path of the pipe, if this process is the child of a supervisor, or one of its local nodes.
-fn pipe() -> Option<String> {
+fn pipe_path() -> Option<String> {
     let value = env::var(PIPE).ok()?;
     let (pid, fd) = value.split_once(':')?;
     let is_parent = pid == std::os::unix::process::parent_id().to_string();
@@ -115,7 +115,9 @@ fn run() -> io::Result<Status> {
     loop {
         let started = Instant::now();
         let exit = wait(spawn(&writer, &id, resumes)?)?;
-        let reports = read_reports(&mut reader);
+        let mut reports = Vec::new();
+        // The pipe is nonblocking, so the read ends with `WouldBlock`.
+        let _ = reader.read_to_end(&mut reports);
         resumes |= reports.contains(&(Report::StartedFresh as u8));
         let status = status_of(exit);
         let stays_out = reports.contains(&(Report::StaysOut as u8)) || interrupts::count() > 0;
@@ -158,7 +160,7 @@ fn spawn(pipe: &PipeWriter, id: &str, resumes: bool) -> io::Result<Child> {
     command.spawn()
 }
 
-/// Waits for the node, and passes stop signals on to it.
+/// Waits for the node, and forwards stop signals: the first as SIGTERM, and later ones as SIGINT.
 fn wait(mut node: Child) -> io::Result<ExitStatus> {
     let mut passed_on = 0;
     loop {
@@ -175,13 +177,6 @@ fn wait(mut node: Child) -> io::Result<ExitStatus> {
             passed_on += 1;
         }
     }
-}
-
-fn read_reports(pipe: &mut PipeReader) -> Vec<u8> {
-    let mut reports = Vec::new();
-    // The pipe is nonblocking, so the read ends with `WouldBlock`.
-    let _ = pipe.read_to_end(&mut reports);
-    reports
 }
 
 fn status_of(exit: ExitStatus) -> Status {

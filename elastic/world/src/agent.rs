@@ -30,7 +30,7 @@ pub(crate) enum Do {
     Raft(Vec<Outbound>),
     /// Step the Raft member soon.
     Turn,
-    /// The member applied the log entry with this index.
+    /// The member applied the log entry with this index, which caused these events.
     Facts(u64, Vec<Facts>),
 }
 
@@ -113,7 +113,7 @@ impl Agent {
                 Effect::Raft(RaftCall::Change(_)) if self.fixed_members => {}
                 Effect::Raft(call) => {
                     self.calls.extend(call.start(&self.group));
-                    self.poll();
+                    self.poll_raft_calls();
                     todo.push(Do::Turn);
                 }
                 Effect::Notice(_) if self.fixed_members => {}
@@ -140,7 +140,7 @@ impl Agent {
         if self.status.has_changed().unwrap_or(false) {
             self.deliver_applied(at, todo);
         }
-        self.poll();
+        self.poll_raft_calls();
         for result in std::mem::take(&mut self.results) {
             self.handle(Input::Raft(result), at, todo);
         }
@@ -165,7 +165,7 @@ impl Agent {
         let _ = self.group.step(bytes);
     }
 
-    fn poll(&mut self) {
+    fn poll_raft_calls(&mut self) {
         let mut context = Context::from_waker(Waker::noop());
         self.calls.retain_mut(|call| {
             let Poll::Ready(result) = call.as_mut().poll(&mut context) else { return true };

@@ -38,6 +38,7 @@ impl Alerts for World {
 
     fn agent_process(&self, node: usize) -> Option<u64> {
         let node = &self.nodes[node];
+        // A process gets a new boot ID in each era, and has no agent between two eras.
         let first_boot = node.former_boots.first().copied();
         match &node.agent {
             Some(agent) if agent.core.is_exiting() => None,

@@ -42,6 +42,7 @@ impl World {
             arrival.changed_at = self.now;
         }
         let silence = Duration::from_micros((self.now - arrival.changed_at).saturating_sub(slack));
+        // Other nodes wait longer than the first one, so that it gets to restart the job.
         let claim = Claim::Restart { is_first: node.is_first };
         silence > self.timeouts.reform.max(claim.delay(&self.timeouts))
     }

@@ -105,6 +105,7 @@ impl World {
         self.commands.runners.get(&node).is_some_and(|runner| runner.exits_at.is_some())
     }
 
+    /// Hands the backlog to a node's new agent. The process keeps it from one era to the next.
     pub(crate) fn lend_backlog(&mut self, node: usize) {
         if let (Some(_), Some(agent)) = (self.commands.behavior, &mut self.nodes[node].agent) {
             let runner = self.commands.runners.entry(node).or_default();
@@ -112,7 +113,7 @@ impl World {
         }
     }
 
-    /// Takes the backlog back from an agent that exits, for the next era or to drain it.
+    /// Takes the backlog back from an agent that exits, for the next era or, if `ended`, to drain.
     pub(crate) fn reclaim_backlog(&mut self, node: usize, ended: Option<&Ended>) {
         let Some(runner) = self.commands.runners.get_mut(&node) else { return };
         let agent = self.nodes[node].agent.as_mut().map(|agent| &mut agent.core);

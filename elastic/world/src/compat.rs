@@ -60,9 +60,7 @@ impl World {
     }
 
     /// Loads the checkpoint of `step` that `state` lists, whether published or still in staging.
-    ///
-    /// # Errors
-    /// If the checkpoint is missing or damaged.
+    /// Fails if the checkpoint is missing or damaged.
     pub fn checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
         self.load_checkpoint(&state.into(), step)
     }

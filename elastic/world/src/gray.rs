@@ -122,6 +122,7 @@ impl World {
         self.later(end + runs_for - self.now, Event::Deschedule { process, until, gap });
     }
 
+    /// Closes the connections that were silent for [`IDLE`], and reopens those that work again.
     pub(crate) fn keep_alive(&mut self) {
         self.later(KEEP_ALIVE, Event::KeepAlive);
         for (a, b) in (0..self.nodes.len()).flat_map(|a| (0..a).map(move |b| (a, b))) {
@@ -131,11 +132,11 @@ impl World {
             };
             let Some((boot_a, store_a)) = identity(a) else { continue };
             let Some((boot_b, store_b)) = identity(b) else { continue };
-            let ran = |node: usize| {
+            let ran_recently = |node: usize| {
                 self.runs(node) || self.nodes[node].stopped_since + KEEP_ALIVE > self.now
             };
             let passes = self.links.pass(a, b, self.now) && self.links.pass(b, a, self.now);
-            let is_heard = passes && ran(a) && ran(b);
+            let is_heard = passes && ran_recently(a) && ran_recently(b);
             let connection = self.links.connection(a, b);
             if is_heard {
                 connection.heard = self.now;

@@ -35,8 +35,9 @@ impl Hardware {
         let ranks = nodes * self.costs.machine.ranks;
         let given = Conditions { activations: Some(0.0), ..Conditions::new(self.speeds) };
         let mesh = self.costs.choose(ranks..=ranks, &given)?;
+        let ranks_per_batch = f64::from(mesh.width());
         let batches_per_rank =
-            f64::from(self.costs.micro_batches?) * f64::from(mesh.width()) / f64::from(ranks);
+            f64::from(self.costs.micro_batches?) * ranks_per_batch / f64::from(ranks);
         Some([self.costs.price(mesh).seconds(self.speeds), batches_per_rank * self.speeds.turn])
     }
 
@@ -72,21 +73,22 @@ impl Hardware {
         let before = std::mem::replace(held, shards.collect());
         let receivers = held.iter().filter(|(rank, shard)| before.get(rank) != Some(shard)).count();
         let senders = held.keys().filter(|rank| before.contains_key(rank)).count();
+        // Senders serve their receivers in turn, so a transfer takes longer if they are fewer.
         let transfer = match receivers {
             0 => 0.0,
             _ => price.transfer_seconds(link) * (receivers as f64 / senders.max(1) as f64).max(1.0),
         };
         let read = price.state * f64::from(self.costs.machine.ranks) / STORAGE_RATE.min(link / 2.0);
-        let write = read / f64::from(mesh.copies());
-        let copy = if price.copies > 0 { price.transfer_seconds(link) } else { 0.0 };
+        let write = read / f64::from(mesh.copies()); // Replicas of a shard share its write.
+        let peer_copy = if price.copies > 0 { price.transfer_seconds(link) } else { 0.0 };
         let times = [
             (Phase::Computing, price.seconds(self.speeds)),
             (Phase::Resharding, transfer),
             (Phase::Saving, write),
             // The weights are a third of the state.
-            (Phase::Initializing, read / 3.0 + copy),
+            (Phase::Initializing, read / 3.0 + peer_copy),
             // The nodes first verify the checkpoint together, which takes as long as writing it.
-            (Phase::Loading, write + read + copy),
+            (Phase::Loading, write + read + peer_copy),
             (Phase::Validating, price.check_seconds(self.speeds)),
         ];
         world.exact.extend(times.map(|(phase, seconds)| (phase, (seconds * 1e6) as Micros)));

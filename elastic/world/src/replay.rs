@@ -116,20 +116,14 @@ struct Player<'a> {
 }
 
 impl Replay {
-    /// Runs the job to the end of the trace.
-    ///
-    /// # Errors
-    /// If the job fails.
+    /// Runs the job to the end of the trace. Fails if the job fails.
     pub fn run(&self) -> Result<Replayed, String> {
         self.run_with(Options::default())
     }
 
-    /// [`Self::run`] with further settings.
-    ///
-    /// # Errors
-    /// If the job fails.
+    /// [`Self::run`] with further settings. Fails if the job fails.
     pub fn run_with(&self, options: Options) -> Result<Replayed, String> {
-        self.play(None, options, &[], true)
+        self.play(None, options, &[], /* skips_idle */ true)
     }
 
     fn play(
@@ -137,7 +131,7 @@ impl Replay {
         hardware: Option<Arc<Hardware>>,
         options: Options,
         pauses: &[Pause],
-        skips: bool,
+        skips_idle: bool,
     ) -> Result<Replayed, String> {
         let mut player = Player::new(self, options, pauses);
         if let Some(hardware) = hardware {
@@ -145,10 +139,10 @@ impl Replay {
             player.world.set_hardware(hardware);
         }
         for &(at, node, change) in &self.changes {
-            player.run_until(at, skips)?;
+            player.run_until(at, skips_idle)?;
             player.apply(node, change);
         }
-        player.run_until(self.length, skips)?;
+        player.run_until(self.length, skips_idle)?;
         let goodput = self.goodput(player.result.steps, self.settings.step_micros as f64 / 1e6);
         Ok(Replayed { goodput, ..player.result })
     }
@@ -188,6 +182,7 @@ impl<'a> Player<'a> {
         (world.connects_in_background, world.background_failures) = (options.background_connect, 0);
         world.max_peer_copies = options.max_peer_copies.unwrap_or(world.max_peer_copies);
         world.set_max_failures(replay.max_failures);
+        // These phases take exactly this long, instead of a random time. A turn is one micro-batch.
         world.exact.extend([
             (Phase::Starting, replay.startup),
             (Phase::Saving, replay.save),
@@ -208,26 +203,26 @@ impl<'a> Player<'a> {
             lost_machines: 0,
             held: Held::new(),
         };
-        player.stay_busy(3);
+        player.stay_busy_for_budgets(3);
         player
     }
 
-    fn run_until(&mut self, end: Micros, skips: bool) -> Result<(), String> {
+    fn run_until(&mut self, end: Micros, skips_idle: bool) -> Result<(), String> {
         while let Some((pause, later)) = self.pauses.split_first()
             && pause.at < end
         {
-            self.advance(pause.at, skips)?;
+            self.advance(pause.at, skips_idle)?;
             self.pause(*pause);
             self.pauses = later;
         }
-        self.advance(end, skips)
+        self.advance(end, skips_idle)
     }
 
-    fn advance(&mut self, end: Micros, skips: bool) -> Result<(), String> {
+    fn advance(&mut self, end: Micros, skips_idle: bool) -> Result<(), String> {
         while self.world.now < end {
             if self.world.queue.is_empty() {
                 self.world.now = end;
-            } else if skips && self.world.now >= self.busy_until.max(self.recovering_until) {
+            } else if skips_idle && self.world.now >= self.busy_until.max(self.recovering_until) {
                 self.skip(end);
             } else {
                 self.world.step();
@@ -266,7 +261,7 @@ impl<'a> Player<'a> {
                 self.world.nodes[node].name = NodeId::new(name).expect("a valid name");
             }
         }
-        self.stay_busy(2);
+        self.stay_busy_for_budgets(2);
     }
 
     fn pause(&mut self, pause: Pause) {
@@ -309,7 +304,7 @@ impl<'a> Player<'a> {
                         let beat = self.replay.timeouts.beat.as_micros() as Micros;
                         self.busy_until = self.busy_until.max(self.world.now + 3 * beat);
                     }
-                    _ => self.stay_busy(1),
+                    _ => self.stay_busy_for_budgets(1),
                 }
                 if let state::Phase::Failed { why, .. } = &state.phase {
                     return Err(format!("the job failed: {why}"));
@@ -324,7 +319,8 @@ impl<'a> Player<'a> {
                     self.recovering_until = 0;
                     let reached = std::mem::replace(&mut self.result.steps, restore.0);
                     self.result.steps_redone += reached.saturating_sub(restore.0);
-                    if (era.0, generation.0) != (0, 1) {
+                    let is_first_start = era.0 == 0 && generation.0 == 1;
+                    if !is_first_start {
                         *self.result.recoveries.entry(tier).or_default() += 1;
                     }
                 }
@@ -365,16 +361,17 @@ impl<'a> Player<'a> {
             jump = 0;
             self.busy_until = now + beat;
         }
-        let has_started =
+        let worker_gets_ready =
             matches!(next, Some((at, Event::Worker(_, Happening::Built))) if *at < self.busy_until);
         for (at, event) in events {
             let delay = if is_work(&self.world, at, &event) { 0 } else { jump };
             self.world.queue.push(at + delay, event);
         }
-        self.world.nodes.iter_mut().flat_map(|node| &mut node.turn_at).for_each(|at| *at += jump);
+        let raft_timers = self.world.nodes.iter_mut().flat_map(|node| &mut node.turn_at);
+        raft_timers.for_each(|at| *at += jump);
         self.world.now += jump;
-        if has_started {
-            self.stay_busy(3);
+        if worker_gets_ready {
+            self.stay_busy_for_budgets(3);
         }
     }
 
@@ -384,11 +381,12 @@ impl<'a> Player<'a> {
         plan.is_some_and(|plan| !plan.members.is_empty())
     }
 
+    /// The time after this many failure budgets, the unit from which the job's timeouts derive.
     fn after_budgets(&self, failure_budgets: u32) -> Micros {
         self.world.now + (self.replay.timeouts.budget * failure_budgets).as_micros() as Micros
     }
 
-    fn stay_busy(&mut self, failure_budgets: u32) {
+    fn stay_busy_for_budgets(&mut self, failure_budgets: u32) {
         self.busy_until = self.busy_until.max(self.after_budgets(failure_budgets));
     }
 }

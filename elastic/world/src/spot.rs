@@ -77,7 +77,7 @@ impl SpotFleet for World {
         }
         let machine = &mut self.nodes[node];
         machine.last_process = machine.agent.as_ref().map(|agent| agent.core.me().clone());
-        machine.is_silent = true;
+        machine.is_silent = true; // This keeps `destroy` from resetting its connections.
         self.destroy(node);
         self.nodes[node].is_silent = false;
     }
@@ -94,6 +94,7 @@ impl SpotFleet for World {
         let Some(gone) = self.nodes[old].last_process.take().filter(|_| takes.address) else {
             return;
         };
+        // The new machine resets connections to the old address, which proves the old agent dead.
         (0..new).for_each(|peer| self.send_input(peer, Input::PeerDied(gone.store, gone.boot)));
     }
 

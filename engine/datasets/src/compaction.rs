@@ -2,6 +2,7 @@
 //!
 //! Its sequences are joined into one row, in which the examples still do not attend to each other.
 //! The shape depends only on the examples and on degrees that change the rounding anyway (TRAJ-1).
+//! [`split`] returns a token's `(id, flags)`, and [`widen`] makes a token from its stored form.
 
 use crate::examples::{MASKED, STARTS, split, widen};
 
@@ -49,6 +50,7 @@ impl Compaction {
     #[must_use]
     pub fn apply(&self, tokens: &[i64]) -> Option<(Vec<i64>, usize)> {
         let samples: Vec<&[i64]> = tokens.chunks_exact(self.seq_len + 1).collect();
+        // A packed sample starts with an example, and ends with the next sample's first token.
         let begins = |token: i64| split(token).1 == STARTS | MASKED;
         if !samples.iter().all(|sample| begins(sample[0]) && begins(sample[self.seq_len])) {
             return None;
@@ -60,7 +62,7 @@ impl Compaction {
             for (sample, used) in samples.iter().zip(used) {
                 compact.extend(&sample[..*used]);
             }
-            // Like any example, padding has no position beyond the sequence length.
+            // Padding starts a new example every `seq_len` tokens, to keep its positions in range.
             let flags =
                 |at: usize| MASKED | if at.is_multiple_of(self.seq_len) { STARTS } else { 0 };
             let padding = length + 1 - used.iter().sum::<usize>();

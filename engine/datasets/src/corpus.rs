@@ -17,10 +17,8 @@ pub struct Corpus {
 }
 
 impl Corpus {
-    /// Opens what `training.dataset_path` names. Only headers and manifests are read.
-    ///
-    /// # Errors
-    /// As [`Mixture::open`].
+    /// Opens what `training.dataset_path` names. Only headers and manifests are read. Fails like
+    /// [`Mixture::open`].
     pub fn open(spec: &Path, validation: bool) -> Result<Self, Error> {
         Ok(Self {
             train: Mixture::open(spec, Split::Train)?,

@@ -20,10 +20,8 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// The folder at a path or URL. It need not exist.
-    ///
-    /// # Errors
-    /// For a URL of an unknown or unconfigured store.
+    /// The folder at a path or URL. It need not exist. Fails for a URL of an unknown or
+    /// unconfigured store.
     pub fn at(path: &Path) -> io::Result<Self> {
         let dir = dcp::Dir::at(path)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
@@ -49,17 +47,11 @@ impl Folder {
     }
 
     /// Opens a file.
-    ///
-    /// # Errors
-    /// Those of the storage.
     pub fn open(&self, name: &str) -> io::Result<Box<dyn Object>> {
         if self.is_remote { self.storage.open(name) } else { open_local(&self.path(name)) }
     }
 
-    /// Reads a whole file.
-    ///
-    /// # Errors
-    /// Those of the storage, or `FileTooLarge` above 1 GiB.
+    /// Reads a whole file. Fails with `FileTooLarge` above 1 GiB.
     pub fn read(&self, name: &str) -> io::Result<Vec<u8>> {
         let object = self.open(name)?;
         if object.len() > MAX_READ_BYTES {

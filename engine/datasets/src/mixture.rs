@@ -17,9 +17,7 @@ use crate::{Error, Split, TokenFile};
 const PARTS: f64 = 1e9;
 const MAX_DATASETS: usize = 512;
 
-/// Parses `PATH` or `WEIGHT:PATH,WEIGHT:PATH,…`. Datasets of weight 0 are left out.
-///
-/// # Errors
+/// Parses `PATH` or `WEIGHT:PATH,WEIGHT:PATH,…`. Datasets of weight 0 are left out. Fails with
 /// `InvalidInput`, naming the entry.
 pub fn parse(spec: &Path) -> io::Result<Vec<(f64, PathBuf)>> {
     let entry = |text: &str| {
@@ -77,10 +75,8 @@ impl From<TokenFile> for Mixture {
 }
 
 impl Mixture {
-    /// Opens a split of the datasets that `spec` names, in the syntax of [`parse`].
-    ///
-    /// # Errors
-    /// [`Error::Io`] and [`Error::Header`].
+    /// Opens a split of the datasets that `spec` names, in the syntax of [`parse`]. Fails with
+    /// [`Error::Io`] or [`Error::Header`].
     pub fn open(spec: &Path, split: Split) -> Result<Self, Error> {
         let failed = |source| Error::Io { path: spec.to_owned(), source };
         let entries = parse(spec).map_err(failed)?;

@@ -53,10 +53,7 @@ struct State {
 }
 
 impl Prefetcher {
-    /// Starts the threads that call `fetch`.
-    ///
-    /// # Errors
-    /// When a thread cannot start.
+    /// Starts the threads that call `fetch`. Fails if a thread cannot start.
     pub fn start(
         threads: usize,
         fetch: impl Fn(u64) -> Result<Vec<u8>, Error> + Clone + Send + 'static,
@@ -92,10 +89,8 @@ impl Prefetcher {
         self.0.queued.notify_all();
     }
 
-    /// Waits until the requested `samples` have arrived or failed.
-    ///
-    /// # Errors
-    /// On `abort`, or after waiting `timeout` for one sample.
+    /// Waits until the requested `samples` have arrived or failed. Fails on `abort`, or after
+    /// waiting `timeout` for one sample.
     pub fn wait(
         &self,
         samples: &[u64],
@@ -153,7 +148,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn next(&self) -> Option<u64> {
+    fn wait_for_work(&self) -> Option<u64> {
         let is_idle = |state: &mut State| state.queue.is_empty() && !state.closed;
         let mut state = self.queued.wait_while(self.lock(), is_idle).ok()?;
         let sample = state.queue.pop_front()?;
@@ -163,7 +158,7 @@ impl Shared {
 
     fn run(&self, fetch: impl Fn(u64) -> Result<Vec<u8>, Error>) {
         let mut failures = 0;
-        while let Some(sample) = self.next() {
+        while let Some(sample) = self.wait_for_work() {
             let result = fetch(sample);
             let transient = result.as_ref().err().filter(|error| error.is_transient());
             failures = if transient.is_some() { failures + 1 } else { 0 };

@@ -30,7 +30,7 @@ use crate::{
 const CHUNK_BYTES: u64 = 8 << 20;
 /// Above this shard count, most samples come from a shard that the process has not opened yet.
 const MANY_SHARDS: usize = 1024;
-/// In a bucket, one in this many such reads checks the shard's header, which takes two requests.
+/// In a bucket, one in this many reads of unopened shards checks the header, for two more requests.
 const HEADER_INTERVAL: u64 = 32;
 
 /// Why tokens cannot be read.
@@ -137,18 +137,15 @@ impl fmt::Debug for TokenFile {
 }
 
 impl TokenFile {
-    /// Opens a token file and checks its header against its length.
-    ///
-    /// # Errors
-    /// [`Error::Io`] and [`Error::Header`].
+    /// Opens a token file and checks its header against its length. Fails with [`Error::Io`] or
+    /// [`Error::Header`].
     pub fn open(path: &Path) -> Result<Self, Error> {
+        // The empty name refers to `path` itself.
         Self::single(Folder::at(path).map_err(failed(path))?, "")
     }
 
-    /// Opens a split of the dataset at a path or URL.
-    ///
-    /// # Errors
-    /// [`Error::Io`] and [`Error::Header`].
+    /// Opens a split of the dataset at a path or URL. Fails with [`Error::Io`] or
+    /// [`Error::Header`].
     pub fn open_split(dataset: &Path, split: Split) -> Result<Self, Error> {
         let folder = Folder::at(dataset).map_err(failed(dataset))?;
         let missing = match Self::single(folder.clone(), split.file()) {
@@ -170,29 +167,18 @@ impl TokenFile {
             start += header.count;
         }
         let path = folder.path(&split.file().replace('.', "-*."));
-        Ok(Self {
-            path,
-            header: manifest.header(split),
-            seq_len: None,
-            folder,
-            shards,
-            cache: OnceLock::new(),
-            reads_of_new_shards: AtomicU64::new(0),
-        })
+        Ok(Self::new(path, manifest.header(split), folder, shards))
     }
 
     fn single(folder: Folder, name: &str) -> Result<Self, Error> {
         let (object, header, seq_len) = open_file(&folder, name)?;
         let shards = vec![Shard { name: name.into(), header, start: 0, object: object.into() }];
-        Ok(Self {
-            path: folder.path(name),
-            header,
-            seq_len,
-            folder,
-            shards,
-            cache: OnceLock::new(),
-            reads_of_new_shards: AtomicU64::new(0),
-        })
+        Ok(Self { seq_len, ..Self::new(folder.path(name), header, folder, shards) })
+    }
+
+    fn new(path: PathBuf, header: Header, folder: Folder, shards: Vec<Shard>) -> Self {
+        let cache = OnceLock::new();
+        Self { path, header, seq_len: None, folder, shards, cache, reads_of_new_shards: 0.into() }
     }
 
     /// Whether it is in a bucket.
@@ -208,9 +194,6 @@ impl TokenFile {
     }
 
     /// Checks that no shard is missing, with one listing of the folder.
-    ///
-    /// # Errors
-    /// [`Error::Io`].
     pub fn check_complete(&self) -> Result<(), Error> {
         if self.shards.iter().all(|shard| shard.object.get().is_some()) {
             return Ok(());
@@ -242,9 +225,6 @@ impl TokenFile {
     }
 
     /// Checks that samples of `seq_len` tokens split no example.
-    ///
-    /// # Errors
-    /// [`Error::Io`].
     pub fn check_seq_len(&self, seq_len: usize) -> Result<(), Error> {
         let Some(own) = self.seq_len.filter(|own| *own as usize != seq_len) else { return Ok(()) };
         let why = format!("its examples are packed for training.seq_len = {own}, not {seq_len}");
@@ -258,10 +238,8 @@ impl TokenFile {
     }
 
     /// Reads `count` tokens from position `first` on: appends their ids to
-    /// `ids` and their bytes, as they are in the file, to `hash`.
-    ///
-    /// # Errors
-    /// [`Error::Io`] and [`Error::Token`]; `ids` is then as it was.
+    /// `ids` and their bytes, as they are in the file, to `hash`. Fails with [`Error::Io`] or
+    /// [`Error::Token`]; `ids` is then as it was.
     ///
     /// # Panics
     /// When the range reaches beyond the file.
@@ -278,10 +256,8 @@ impl TokenFile {
         Ok(())
     }
 
-    /// The stored bytes of `count` tokens from position `first` on.
-    ///
-    /// # Errors
-    /// [`Error::Io`] and [`Error::Header`].
+    /// The stored bytes of `count` tokens from position `first` on. Fails with [`Error::Io`] or
+    /// [`Error::Header`].
     ///
     /// # Panics
     /// When the range reaches beyond the file.
@@ -303,10 +279,8 @@ impl TokenFile {
         Ok(bytes)
     }
 
-    /// Appends the ids in `bytes`, which [`Self::read_bytes`] read from position `first` on.
-    ///
-    /// # Errors
-    /// [`Error::Token`]; `ids` is then as it was.
+    /// Appends the ids in `bytes`, which [`Self::read_bytes`] read from position `first` on. Fails
+    /// with [`Error::Token`]; `ids` is then as it was.
     pub fn decode(&self, first: u64, bytes: &[u8], ids: &mut Vec<i64>) -> Result<(), Error> {
         let before = ids.len();
         decode(self.header.width, bytes, ids);
@@ -314,20 +288,18 @@ impl TokenFile {
             ids[before..].iter_mut().for_each(|id| *id = examples::widen(*id));
         }
         let vocab_size = self.header.vocab_size;
-        if let Some(at) =
-            ids[before..].iter().position(|id| examples::split(*id).0 as u64 >= vocab_size)
-        {
-            let (token, position) = (examples::split(ids[before + at]).0, first + at as u64);
+        let bare_id = |with_flags: i64| examples::split(with_flags).0;
+        if let Some(at) = ids[before..].iter().position(|id| bare_id(*id) as u64 >= vocab_size) {
+            let token = bare_id(ids[before + at]);
+            let position = first + at as u64;
             ids.truncate(before);
             return Err(Error::Token { path: self.path.clone(), token, position, vocab_size });
         }
         Ok(())
     }
 
-    /// Reads the whole payload and compares its digest with the header's.
-    ///
-    /// # Errors
-    /// [`Error::Io`] and [`Error::Digest`].
+    /// Reads the whole payload and compares its digest with the header's. Fails with [`Error::Io`]
+    /// or [`Error::Digest`].
     pub fn verify(&self) -> Result<(), Error> {
         self.shards.iter().try_for_each(|shard| self.copy_verified(shard, &mut io::sink()))
     }
@@ -360,8 +332,8 @@ impl TokenFile {
             let count = self.reads_of_new_shards.fetch_add(1, Ordering::Relaxed);
             // After a failure or a wrong length, opening the shard finds the cause.
             if !count.is_multiple_of(HEADER_INTERVAL)
-                && let Ok(length) = self.folder.storage().read_range(&shard.name, at, into)
-                && length == shard.header.file_bytes() as u64
+                && let Ok(file_bytes) = self.folder.storage().read_range(&shard.name, at, into)
+                && file_bytes == shard.header.file_bytes() as u64
             {
                 return Ok(());
             }

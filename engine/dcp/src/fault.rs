@@ -60,23 +60,16 @@ pub(crate) async fn before_request(request: &HttpRequest) -> Option<HttpResponse
         let is_late = number.is_multiple_of(TAIL_PERIOD);
         tokio::time::sleep(if is_late { TAIL_LATENCY } else { LATENCY }).await;
     }
-    let (_, status, code, message) = [
-        (BUCKET_DENIED, StatusCode::FORBIDDEN, "AccessDenied", "Access Denied"),
-        (
-            BUCKET_EXPIRED,
-            StatusCode::BAD_REQUEST,
-            "ExpiredToken",
-            "The provided token has expired.",
-        ),
-        (
-            BUCKET_ERROR,
-            StatusCode::SERVICE_UNAVAILABLE,
-            "ServiceUnavailable",
-            "Service is unable to handle request.",
-        ),
-    ]
-    .into_iter()
-    .find(|(name, ..)| hit(name))?;
+    let (status, code, message) = if hit(BUCKET_DENIED) {
+        (StatusCode::FORBIDDEN, "AccessDenied", "Access Denied")
+    } else if hit(BUCKET_EXPIRED) {
+        (StatusCode::BAD_REQUEST, "ExpiredToken", "The provided token has expired.")
+    } else if hit(BUCKET_ERROR) {
+        let message = "Service is unable to handle request.";
+        (StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message)
+    } else {
+        return None;
+    };
     let body = match request.method() == Method::HEAD {
         true => String::new(),
         false => format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>"),

@@ -53,42 +53,43 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         "head_dim": 64, "norm_topk_prob": true,
     });
     println!("{:<42} median ms      min      max   peak MB  process MB", "");
-    compare("LoRA", &dense, 8, arguments)?;
-    compare("MoE", &sparse, 0, arguments)?;
+    compare("LoRA", &dense, /* lora_r */ 8, arguments)?;
+    compare("MoE", &sparse, /* lora_r */ 0, arguments)?;
     println!("peak: above the memory before the model was built; process: the whole resident set");
     Ok(())
 }
 
-fn compare(title: &str, model: &Value, rank: u32, arguments: &Arguments) -> Result<()> {
+/// Runs each trainer as a [`Group`] of one process, in alternating steps. `--watch` samples memory.
+fn compare(title: &str, model: &Value, lora_r: u32, arguments: &Arguments) -> Result<()> {
     let scratch = Scratch::new().map_err(anyhow::Error::msg)?;
     let folder = scratch.path();
     let seq_len = arguments.seq_len;
     write_inputs(folder, model).with_context(|| folder.display().to_string())?;
     let ours = |name: &str, format: &str| {
         let keys = format!(
-            "--lora.r={rank} --quantize.base={format} --training.seq_len={seq_len} \
+            "--lora.r={lora_r} --quantize.base={format} --training.seq_len={seq_len} \
              --training.local_batch_size=1 --optimizer.lr=1e-5 --lr_scheduler.warmup_steps=0"
         );
         let paths = ["model.pretrained", "training.dataset_path", "job.dump_folder"]
             .map(|key| format!("--{key}={}", folder.display()));
         let keys: Vec<_> = keys.split(' ').map(String::from).chain(paths).collect();
-        Group::ours(name, &Config::load(None, &keys)?, 1, &["--watch"])
+        Group::ours(name, &Config::load(None, &keys)?, /* ranks */ 1, &["--watch"])
     };
     let mut python = Command::new(&arguments.python);
-    python.args(["-c", SCRIPT]).arg(folder).args([rank.to_string(), seq_len.to_string()]);
+    python.args(["-c", SCRIPT]).arg(folder).args([lora_r.to_string(), seq_len.to_string()]);
     // The wheel brings its own libtorch.
     python.env_remove("LD_LIBRARY_PATH").env("OMP_NUM_THREADS", "1");
     let mut theirs = Group::start("transformers", [python])?;
-    theirs.name = theirs.greetings.concat();
+    theirs.name = theirs.greetings.concat(); // The script prints its name first.
     let mut groups = vec![theirs, ours("elastic", "none")?];
-    groups.extend((rank > 0).then(|| ours("elastic, NF4", "nf4")).transpose()?);
+    groups.extend((lora_r > 0).then(|| ours("elastic, NF4", "nf4")).transpose()?);
 
     let mut results = vec![(Vec::new(), 0); groups.len()];
     for step in 0..WARM_UP + arguments.steps {
         for (group, (times, peak)) in groups.iter_mut().zip(&mut results) {
-            let (seconds, seen) = group.steps(1)?;
+            let (seconds, rank_reports) = group.steps(1)?;
             times.extend((step >= WARM_UP).then_some(seconds * 1e3));
-            *peak = seen[0].memory;
+            *peak = rank_reports[0].memory;
         }
     }
     for (group, (mut times, peak)) in groups.iter().zip(results) {

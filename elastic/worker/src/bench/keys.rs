@@ -1,5 +1,6 @@
 //! Tells the user which of the given configuration keys a benchmark ignores.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use config::Resolved;
@@ -26,13 +27,9 @@ pub(super) fn unused(resolved: &Resolved, uses: Uses) -> Vec<&str> {
 
 /// Prints the configuration's own notes and the `unused` keys, each once for all variants.
 pub(super) fn note(resolved: &Resolved, mut unused: Vec<&str>) {
-    static PRINTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut is_new = |text: &str| {
-        let is_new = printed.iter().all(|before| before != text);
-        printed.push(text.to_owned());
-        is_new
-    };
+    let mut is_new = |text: &str| printed.insert(text.to_owned());
     for note in resolved.notes.iter().filter(|note| is_new(note)) {
         eprintln!("elastic: note: {note}");
     }

@@ -28,10 +28,12 @@ struct Row {
 /// Each rank's share of a CPU. Two CPUs are enough, and a waiting rank's time goes to nobody else.
 const QUOTAS: [f64; 4] = [0.4, 0.4, 0.4, 0.2];
 /// Seconds and steps after which a slow rank has been detected.
-const DETECTION: (f64, u32) = (10.0, 5);
+const DETECTION_SECONDS: f64 = 10.0;
+const DETECTION_STEPS: u32 = 5;
 
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
     let Arguments { job, rounds } = arguments;
+    // Starts a variant's processes, with all features off except the one that `key` sets, if any.
     let start =
         |name: &str, ranks, sharding: &str, key: &str, flags: &[&str]| -> Result<Group, Failure> {
             let sharding = format!("--parallelism.sharding={sharding}");
@@ -44,7 +46,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
                 .map(|off| if off.split('=').next() == key.split('=').next() { key } else { off });
             let config = job.load(overrides, &[&keys[..], &[&sharding]].concat(), &[ENGINE])?;
             let mut group = Group::ours(name, &config, ranks, &[&["--resilient"], flags].concat())?;
-            group.steps(1)?;
+            group.steps(1)?; // This step warms up.
             Ok(group)
         };
     let copies = "--elastic.peer_copies=on";
@@ -61,7 +63,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         let mut balanced =
             start("  rebalanced", 4, sharding, "--elastic.stragglers=rebalance", &[])?;
         let (mut seconds, mut steps) = (0.0, 0);
-        while seconds < DETECTION.0 || steps < DETECTION.1 {
+        while seconds < DETECTION_SECONDS || steps < DETECTION_STEPS {
             (seconds, steps) = (seconds + throttled_step(&mut balanced)?, steps + 1);
         }
         rows.extend(compare(vec![equal, balanced], *rounds, throttled_step)?);
@@ -69,6 +71,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     job.write(&rows)
 }
 
+/// Steps the variants in turn, and prints a row for each. `step` returns the seconds of one step.
 fn compare(
     mut groups: Vec<Group>,
     rounds: u32,

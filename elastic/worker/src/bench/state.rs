@@ -57,16 +57,18 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
             })?);
         }
         let mut group = ours(&["--joins"])?;
-        group.steps(0)?;
+        group.steps(0)?; // This returns once all ranks are ready.
+        // "transfer" is the baseline for "join": it only sends as many bytes as the state has.
         for name in ["join", "transfer"] {
             samples.push((name, group.run(name)?.0, group.peak_memory()));
         }
     }
     println!("{:<16} median ms  peak MB of a rank", "");
     let mut rows = Vec::new();
-    for &(name, _, peak_bytes) in &samples[..samples.len() / *rounds as usize] {
-        let median_ms =
-            median(samples.iter().filter(|of| of.0 == name).map(|of| of.1 * 1e3).collect());
+    let first_round = &samples[..samples.len() / *rounds as usize];
+    for &(name, _, peak_bytes) in first_round {
+        let of_row = samples.iter().filter(|(row, ..)| *row == name);
+        let median_ms = median(of_row.map(|(_, seconds, _)| seconds * 1e3).collect());
         println!("{name:<16} {median_ms:>9.1}  {:>17}", peak_bytes / 1_000_000);
         rows.push(Row { name, median_ms, peak_bytes });
     }

@@ -18,6 +18,7 @@ const TICK: Duration = Duration::from_millis(2);
 /// A waiting process saves up its quota of at most this many seconds.
 const BURST: f64 = 0.05;
 
+/// A token bucket of CPU seconds. The process is stopped while its `credit` is negative.
 struct Bucket {
     process: u32,
     quota: f64,
@@ -27,11 +28,9 @@ struct Bucket {
 
 /// Runs `work` while each process gets at most its share of one CPU.
 pub(super) fn throttled<T>(processes: &[u32], quotas: &[f64], work: impl FnOnce() -> T) -> T {
-    let bucket = |(&process, &quota)| Bucket {
-        process,
-        quota,
-        used: processor_time(&[process]),
-        credit: 0.0,
+    let bucket = |(&process, &quota)| {
+        let used = processor_time(&[process]);
+        Bucket { process, quota, used, credit: 0.0 }
     };
     let mut buckets: Vec<_> = processes.iter().zip(quotas).map(bucket).collect();
     let done = AtomicBool::new(false);

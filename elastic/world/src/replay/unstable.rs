@@ -17,17 +17,14 @@ pub struct Pause {
 }
 
 /// Like [`Replay::run_with`], but also injects `pauses`, which must be sorted by time. If given,
-/// `hardware` determines the durations of steps, saves and transfers.
-///
-/// # Errors
-/// If the job fails.
+/// `hardware` determines the durations of steps, saves and transfers. Fails if the job fails.
 pub fn run_replay(
     replay: &Replay,
     hardware: Option<Arc<Hardware>>,
     options: Options,
     pauses: &[Pause],
 ) -> Result<Replayed, String> {
-    replay.play(hardware, options, pauses, true)
+    replay.play(hardware, options, pauses, /* skips_idle */ true)
 }
 
 /// The goodput of completing `steps` in the trace, where a step takes `seconds` on `max_nodes`.

@@ -45,7 +45,7 @@ pub(super) struct Cluster {
     pub(super) gpus: u32,
     pub(super) mesh: Mesh,
     hardware: Hardware,
-    partners: Partners,
+    copy_holders: Partners,
 }
 
 impl Cluster {
@@ -68,14 +68,14 @@ impl Cluster {
         };
         let gpu = Some(GpuOptions::default());
         let model = Model { gpu, auto: true, turn: Some(10.0), ..Model::new(run.into()) };
-        let machine = Machine::new(gpus, Some(78 << 30), 250 << 30);
+        let machine = Machine::new(gpus, /* GPU */ Some(78 << 30), /* host */ 250 << 30);
         let costs = Costs::new(model, machine, Parallel::default(), Some(TURNS * ranks));
         let speeds = costs.assumed_speeds();
         let mesh = costs.choose(ranks..=ranks, &Conditions::new(speeds))?;
         let hosts = machine.nodes(ranks).into_iter().map(|node| node.host(u32::MAX));
         let hosts = Vec::from_iter(hosts.flat_map(|host| vec![host; gpus as usize]));
-        let partners = Partners::place(mesh, &hosts, &Policy::default());
-        Some(Self { gpus, mesh, hardware: Hardware { costs, speeds }, partners })
+        let copy_holders = Partners::place(mesh, &hosts, &Policy::default());
+        Some(Self { gpus, mesh, hardware: Hardware { costs, speeds }, copy_holders })
     }
 
     /// The messages that a worker has sent to its agent by the time it has measured its step time.
@@ -94,7 +94,7 @@ impl Cluster {
             usage: Usage::default(),
         };
         let mut health = Health::default();
-        health.shards.extend(self.partners.shards(self.mesh, self.rank(node, worker)));
+        health.shards.extend(self.copy_holders.shards(self.mesh, self.rank(node, worker)));
         health.protection = Some((FIRST, price.tolerance));
         let mut messages = self.hardware.reports(&me.node, None);
         messages.push(FromWorker::Ready { address: me.address, digests: DIGESTS });
@@ -123,7 +123,7 @@ impl Cluster {
         let mut heartbeat = Heartbeat::new(0, report);
         let mut meter = Meter::default();
         for (slot, worker) in (0..me.slots).zip((1..).map(WorkerId)) {
-            let mut known = Supervised::new(worker, slot, 1);
+            let mut known = Supervised::new(worker, slot, /* pid */ 1);
             for message in self.messages(node, me, worker) {
                 match message.clone() {
                     FromWorker::Profile(profile) => meter.on_profile(slot, *profile),

@@ -25,10 +25,11 @@ pub(crate) struct Background((Era, Generation), Stage);
 enum Stage {
     AwaitingPeers,
     Running,
-    Ended(bool),
+    Ended(/* succeeded */ bool),
 }
 
 impl World {
+    /// Waits for the other ranks until `timeout`. The last to arrive starts the attempt for all.
     pub(super) fn connect_in_background(
         &mut self,
         w: usize,
@@ -46,7 +47,8 @@ impl World {
                 && self.cut_from(*peer, &ranks).is_none()
         };
         if !ranks.iter().all(takes_part) {
-            return self.end_later(timeout.as_micros() as Micros, w, waiting, false);
+            let after = timeout.as_micros() as Micros;
+            return self.end_later(after, w, waiting, /* succeeds */ false);
         }
         let connect = self.length(Phase::Connecting);
         for peer in ranks {
@@ -79,7 +81,7 @@ impl World {
         let Some(Background(key, _)) = self.workers[w].device.background.take() else { return };
         for peer in self.workers_of(key) {
             let after = self.random.range(100, 5_000);
-            self.end_later(after, peer, Background(key, Stage::Running), false);
+            self.end_later(after, peer, Background(key, Stage::Running), /* succeeds */ false);
         }
     }
 

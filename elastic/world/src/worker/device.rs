@@ -1,6 +1,7 @@
 //! A simulated GPU, which runs each operation of the real worker protocol as a sequence of parts:
 //! local work and collectives. `w` is a worker's index, `drive` passes an input to its protocol,
-//! and `confused` reports a violation of the protocol.
+//! and `confused` reports a violation of the protocol. A worker's `at` is its place in the current
+//! mesh, and its `lineage` is the generation in which it reached its state.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -61,7 +62,7 @@ pub(crate) struct Device {
 enum Part {
     /// Work that cannot be aborted.
     Atomic(Phase),
-    /// Work that polls the abort flag.
+    /// Work that polls the abort flag, as a real worker does between the blocks of a model.
     Blocks(Phase),
     Collective(What),
     /// A CUDA call behind a collective that a peer never starts. Only an abort ends it.
@@ -71,8 +72,10 @@ enum Part {
 impl Device {
     /// A hang never affects `Connecting`, which has timeouts of its own.
     fn is_hung(&self) -> bool {
-        self.hangs
-            && matches!(self.parts.front(), Some(Part::Atomic(phase) | Part::Blocks(phase)) if *phase != Phase::Connecting)
+        let Some(Part::Atomic(phase) | Part::Blocks(phase)) = self.parts.front() else {
+            return false;
+        };
+        self.hangs && *phase != Phase::Connecting
     }
 }
 
@@ -176,6 +179,7 @@ impl World {
         self.begin_part(w);
     }
 
+    /// Starts the next part of the running operation, or reports its result if none is left.
     fn begin_part(&mut self, w: usize) {
         let device = &mut self.workers[w].device;
         device.ticket += 1;
@@ -231,6 +235,7 @@ impl World {
         }
     }
 
+    /// Sets the abort flag, and schedules the failure of the current part for when it would notice.
     pub(super) fn abort(&mut self, w: usize) {
         self.workers[w].device.aborted = true;
         let longest = match self.workers[w].device.parts.front().copied() {
@@ -245,6 +250,7 @@ impl World {
         self.later(after, Event::Worker(w, Happening::Broke(ticket, None)));
     }
 
+    /// Fails the operation. It blames `peer`, or else the first rank that missed the collective.
     pub(super) fn fail(&mut self, w: usize, peer: Option<u32>) {
         if self.workers[w].device.is_hung() {
             return;
@@ -272,6 +278,7 @@ impl World {
         self.workers[w].device.ticket
     }
 
+    /// Applies the effects of an operation whose parts have all ended, and returns its output.
     fn result(&mut self, w: usize, operation: Operation, began: Micros) -> Result<Output, Failure> {
         let worker = &mut self.workers[w];
         let (step, at) = (worker.step(), worker.at);
@@ -294,11 +301,8 @@ impl World {
                     let room = self.volume.map(|volume| volume.copies(mesh.shard(0).of));
                     let capacity = room.unwrap_or(self.peer_capacity) * u32::from(self.peer_copies);
                     let zone = |of: &job::plan::Member| {
-                        let node = self
-                            .nodes
-                            .iter()
-                            .rposition(|node| self.zones > 0 && node.name == of.worker.node)?;
-                        Some((node % self.zones).to_string())
+                        let node = self.nodes.iter().rposition(|it| it.name == of.worker.node)?;
+                        Some(node.checked_rem(self.zones)?.to_string())
                     };
                     let copy_limits = (self.max_peer_copies, capacity);
                     worker.device.shards.enter(&plan, mesh, rank, copy_limits, zone);
@@ -412,7 +416,7 @@ impl World {
             Restore::Live { sources, .. } => {
                 match sources.iter().find(|source| self.has_left(w, source.rank)) {
                     Some(source) => return Err(lost_peer(Some(source.rank))),
-                    None => self.given(w),
+                    None => self.given(w), // This is the state that the collective delivered.
                 }
             }
         };
@@ -420,7 +424,7 @@ impl World {
         worker.state = state;
         worker.device.shards.stage();
         if !matches!(from, Restore::Live { .. }) {
-            worker.device.shards.held.truncate(1);
+            worker.device.shards.held.truncate(1); // It has its own shard, but no peer copies yet.
         }
         let step = worker.state.as_ref().map(|_| worker.step());
         self.begin_generation(w);

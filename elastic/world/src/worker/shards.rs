@@ -38,6 +38,7 @@ impl Shards {
                 node: member.worker.node.clone(),
                 domain: zone(member),
                 machine: String::new(),
+                // All ranks have the same machine name here, so they divide this among them.
                 capacity: capacity.saturating_mul(mesh.ranks()),
             };
             let hosts: Vec<Host> = plan.members.iter().map(host).collect();

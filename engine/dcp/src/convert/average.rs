@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::cast::is_float;
 use super::reader::{Read, plain, read_bytes};
 use super::{Error, Reader, Source, Tensor};
-use crate::load::convert::{convert, is_possible};
+use crate::load::convert::{convert, is_possible as can_convert};
 use crate::{Dtype, Region};
 
 /// A state dict whose floating-point tensors are the weighted means of those of its sources.
@@ -14,15 +14,13 @@ pub struct Average<'a> {
     terms: Terms,
 }
 
-/// The weight and the tensors of each source.
+/// The weight and the tensors of each source. Unlike the sources, threads can share them.
 struct Terms(Vec<(f64, BTreeMap<String, Tensor>)>);
 
 /// Averages sources with positive weights, summing in float64 and in their order. The last source
 /// gives the dtypes, and the values of tensors that are not floating-point. Objects are left out.
-///
-/// # Errors
-/// [`Error::Name`] when the sources differ in a tensor's name, shape or kind of dtype, and
-/// [`Error::Missing`] when there is no tensor.
+/// Fails with [`Error::Name`] when the sources differ in a tensor's name, shape or kind of dtype,
+/// and [`Error::Missing`] when there is no tensor.
 pub fn average<'a>(weighted: &[(f64, &'a dyn Source)]) -> Result<Average<'a>, Error> {
     let by_name = |source: &dyn Source| -> BTreeMap<_, _> {
         source.tensors().into_iter().map(|tensor| (tensor.fqn.clone(), tensor)).collect()
@@ -54,7 +52,7 @@ fn are_alike(one: &Tensor, other: &Tensor) -> bool {
 }
 
 fn is_averaged(dtype: Dtype) -> bool {
-    is_float(dtype) && is_possible(dtype, Dtype::F32)
+    is_float(dtype) && can_convert(dtype, Dtype::F32)
 }
 
 impl Terms {

@@ -29,8 +29,16 @@ struct Formats(BTreeMap<String, (Tensor, Stored)>);
 
 enum Stored {
     Plain,
-    Fp8 { values: Tensor, scales: Tensor },
-    Mxfp4 { values: Tensor, scales: Tensor },
+    /// `values` is a matrix of one-byte codes, and `scales` has a factor for each of its blocks.
+    Fp8 {
+        values: Tensor,
+        scales: Tensor,
+    },
+    /// `scales` has `[experts, rows, blocks]` exponents, and `values` 32 4-bit codes for each.
+    Mxfp4 {
+        values: Tensor,
+        scales: Tensor,
+    },
 }
 
 impl<'a> Dequantized<'a> {
@@ -84,17 +92,16 @@ impl Formats {
         region: &Region,
         into: &mut [[u8; 4]],
     ) -> Result<(), Error> {
-        let table = floats(values.dtype, &Vec::from_iter(0..=u8::MAX));
+        let value_of_code = floats(values.dtype, &Vec::from_iter(0..=u8::MAX));
         let factors =
             floats(scales.dtype, &read_bytes(read, scales, &Region::whole(&scales.shape))?);
         let (codes, width) = (read_bytes(read, values, region)?, region.sizes[1] as usize);
-        for (row, (codes, into)) in
-            (region.offsets[0]..).zip(codes.chunks_exact(width).zip(into.chunks_exact_mut(width)))
-        {
+        let rows = codes.chunks_exact(width).zip(into.chunks_exact_mut(width));
+        for (row, (codes, into)) in (region.offsets[0]..).zip(rows) {
             let factors = &factors[(row / FP8_BLOCK * scales.shape[1]) as usize..];
             for (column, (code, into)) in (region.offsets[1]..).zip(codes.iter().zip(into)) {
-                *into = (table[usize::from(*code)] * factors[(column / FP8_BLOCK) as usize])
-                    .to_le_bytes();
+                let factor = factors[(column / FP8_BLOCK) as usize];
+                *into = (value_of_code[usize::from(*code)] * factor).to_le_bytes();
             }
         }
         Ok(())
@@ -107,6 +114,7 @@ impl Formats {
         region: &Region,
         into: &mut [[u8; 4]],
     ) -> Result<(), Error> {
+        // Read the region's rows in full, and pick its columns while decoding.
         let (mut rows, blocks) = (region.clone(), scales.shape[2]);
         (rows.offsets[2], rows.sizes[2]) = (0, blocks);
         let exponents = read_bytes(read, scales, &rows)?;

@@ -21,24 +21,21 @@ const EXPERTS: &str = ".experts.";
 const MAX_EXPERTS: u64 = 1 << 16;
 
 /// The language model of a Hugging Face repository, dequantized and with stacked experts. Vision
-/// encoders and multi-token prediction layers are left out.
-///
-/// # Errors
-/// When an expert or a scale is missing, or has the wrong shape.
+/// encoders and multi-token prediction layers are left out. Fails if an expert or a scale is
+/// missing, or has the wrong shape.
 pub fn stack<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
     let mut views = Views::of(Dequantized::new(language_model(source)?)?);
-    let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
+    let mut expert_counts: BTreeMap<(String, String), usize> = BTreeMap::new();
     for tensor in views.tensors() {
         let Some((module, name)) = tensor.fqn.split_once(EXPERTS) else { continue };
-        if let Some((_, rest)) =
-            name.split_once('.').filter(|(index, _)| index.parse::<u32>().is_ok())
-        {
-            *counts.entry((module.into(), rest.into())).or_default() += 1;
+        let numbered = name.split_once('.').filter(|(index, _)| index.parse::<u32>().is_ok());
+        if let Some((_, rest)) = numbered {
+            *expert_counts.entry((module.into(), rest.into())).or_default() += 1;
         } else if ["gate_up_proj", "down_proj"].contains(&name) {
             split(&mut views, module, name)?;
         }
     }
-    for ((module, name), count) in counts {
+    for ((module, name), count) in expert_counts {
         let all = (0..count).map(|index| views.take(&format!("{module}{EXPERTS}{index}.{name}")));
         let all = all.collect::<Result<Vec<_>, _>>()?;
         let [rows, columns] = common_shape(&all)?;
@@ -51,10 +48,8 @@ pub fn stack<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
     Ok(views)
 }
 
-/// Stores stacked experts as the model's published files do.
-///
-/// # Errors
-/// When a projection is missing, or has the wrong shape.
+/// Stores stacked experts as the model's published files do. Fails if a projection is missing, or
+/// has the wrong shape.
 pub fn unstack<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
     let mut views = Views::of(source);
     for Tensor { fqn, dtype, .. } in views.tensors() {
@@ -111,7 +106,7 @@ fn split(views: &mut Views<'_>, module: &str, name: &str) -> Result<(), Error> {
     let transposed = is_transposed(views, module);
     let [experts, rows, columns] = common_shape(std::slice::from_ref(&tensor))?;
     let (rows, columns) = if transposed { (columns, rows) } else { (rows, columns) };
-    let is_pair = name == "gate_up_proj" && !has_biases(views, module);
+    let is_pair = name == "gate_up_proj" && !is_gpt_oss(views, module);
     if is_pair && !rows.is_multiple_of(2) {
         return Err(odd(&tensor, "does not split into gate and up projections"));
     }
@@ -127,19 +122,18 @@ fn split(views: &mut Views<'_>, module: &str, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn has_biases(views: &Views<'_>, module: &str) -> bool {
+fn is_gpt_oss(views: &Views<'_>, module: &str) -> bool {
     views.contains(&format!("{module}{EXPERTS}down_proj_bias"))
 }
 
 fn is_transposed(views: &Views<'_>, module: &str) -> bool {
-    module.ends_with(".feed_forward") || has_biases(views, module)
+    module.ends_with(".feed_forward") || is_gpt_oss(views, module)
 }
 
+/// The shape that all tensors must share. `N` is 2 for one expert's matrix, and 3 for a stack.
 fn common_shape<const N: usize>(all: &[Tensor]) -> Result<[u64; N], Error> {
     let first = &all[0];
-    if let Some(other) =
-        all.iter().find(|other| (other.dtype, &other.shape) != (first.dtype, &first.shape))
-    {
+    if let Some(other) = all.iter().find(|it| it.dtype != first.dtype || it.shape != first.shape) {
         return Err(odd(other, &format!("differs from {} in shape or dtype", first.fqn)));
     }
     let shape = <[u64; N]>::try_from(&first.shape[..]).ok();

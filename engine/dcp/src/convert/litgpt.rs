@@ -48,39 +48,39 @@ struct Table(BTreeMap<String, (Tensor, Parts)>);
 
 /// The model of a `lit_model.pth` under Hugging Face's names, without any training state. Older
 /// files interleave queries, keys and values by their `groups`, the number of key/value heads.
-///
-/// # Errors
-/// [`Error::Name`] for a tensor of another architecture or of an adapter.
+/// Fails with [`Error::Name`] for a tensor of another architecture or of an adapter.
 pub fn from_litgpt<'a>(source: impl Source + 'a, groups: u64) -> Result<Restacked<'a>, Error> {
     let all = source.tensors();
-    let is_nested = all.iter().any(|tensor| tensor.fqn.starts_with("model."));
+    let has_training_state = all.iter().any(|tensor| tensor.fqn.starts_with("model."));
     let model = all.iter().filter_map(|tensor| {
-        let name = tensor.fqn.strip_prefix(if is_nested { "model." } else { "" })?;
+        let name = tensor.fqn.strip_prefix(if has_training_state { "model." } else { "" })?;
         Some((name.replace("_orig_mod.", ""), tensor))
     });
     let (model, mut table) = (BTreeMap::from_iter(model), Table::default());
-    for (name, own) in &model {
+    for (name, stored) in &model {
         let fused = in_layer(name, LAYERS[LITGPT])
             .filter(|(_, module, _)| matches!(*module, "attn.qkv" | "attn.attn"));
         let Some((layer, module, kind)) = fused else {
-            table.add(&rename(name, LITGPT).ok_or_else(|| unsupported(own))?, vec![whole(own)])?;
+            let renamed = rename(name, LITGPT).ok_or_else(|| unsupported(stored))?;
+            table.add(&renamed, vec![whole(stored)])?;
             continue;
         };
+        // The output projection has a column for each query row. Keys and values share the rest.
         let output = format!("{}{layer}.attn.proj.weight", LAYERS[LITGPT]);
         let queries = model.get(&output).and_then(|output| output.shape.get(1).copied());
         let queries = queries.ok_or(Error::Missing(output))?;
-        let rows = whole(own).1.end;
+        let rows = whole(stored).1.end;
         let keys = rows.saturating_sub(queries) / 2;
-        let groups = if module == "attn.qkv" { 1 } else { groups };
+        let groups = if module == "attn.qkv" { 1 } else { groups }; // `attn.attn` is interleaved.
         let sizes = [queries, keys, keys];
         let fits = |size: &u64| *size > 0 && size.is_multiple_of(groups);
         if queries + 2 * keys != rows || !sizes.iter().all(fits) {
-            return Err(odd(own, "does not split into queries, keys and values"));
+            return Err(odd(stored, "does not split into queries, keys and values"));
         }
         let mut first = 0;
         for (part, size) in QKV.into_iter().zip(sizes.map(|size| size / groups)) {
             let starts = (0..groups).map(|group| group * (rows / groups) + first);
-            let parts = starts.map(|start| (Tensor::clone(own), start..start + size)).collect();
+            let parts = starts.map(|start| (Tensor::clone(stored), start..start + size)).collect();
             table.add(&format!("{}{layer}.{part}.{kind}", LAYERS[HF]), parts)?;
             first += size;
         }
@@ -88,27 +88,25 @@ pub fn from_litgpt<'a>(source: impl Source + 'a, groups: u64) -> Result<Restacke
     Ok(Restacked { source: Box::new(source), table })
 }
 
-/// A Hugging Face model under LitGPT's names. LitGPT always stores the output projection.
-///
-/// # Errors
-/// [`Error::Name`] for a tensor that LitGPT has no place for, and [`Error::Missing`] for an
+/// A Hugging Face model under LitGPT's names. LitGPT always stores the output projection. Fails
+/// with [`Error::Name`] for a tensor that LitGPT has no place for, and [`Error::Missing`] for an
 /// incomplete layer.
 pub fn to_litgpt<'a>(source: impl Source + 'a) -> Result<Restacked<'a>, Error> {
     let all = source.tensors();
     let model = BTreeMap::from_iter(all.iter().map(|tensor| (tensor.fqn.as_str(), tensor)));
-    let find = |name: String| model.get(&*name).map(|own| whole(own)).ok_or(Error::Missing(name));
+    let find = |name: String| model.get(&*name).map(|it| whole(it)).ok_or(Error::Missing(name));
     let mut table = Table::default();
-    for own in &all {
-        match in_layer(&own.fqn, LAYERS[HF]).filter(|it| QKV.contains(&it.1)) {
+    for stored in &all {
+        match in_layer(&stored.fqn, LAYERS[HF]).filter(|it| QKV.contains(&it.1)) {
             Some((layer, module, kind)) if module == QKV[0] => {
                 let parts = QKV.map(|part| find(format!("{}{layer}.{part}.{kind}", LAYERS[HF])));
                 let parts = parts.into_iter().collect::<Result<_, _>>()?;
                 table.add(&format!("{}{layer}.attn.qkv.{kind}", LAYERS[LITGPT]), parts)?;
             }
-            Some(_) => {}
+            Some(_) => {} // Keys and values are added with their queries.
             None => {
-                let name = rename(&own.fqn, HF).ok_or_else(|| unsupported(own))?;
-                table.add(&name, vec![whole(own)])?;
+                let name = rename(&stored.fqn, HF).ok_or_else(|| unsupported(stored))?;
+                table.add(&name, vec![whole(stored)])?;
             }
         }
     }
@@ -155,13 +153,13 @@ fn unsupported(tensor: &Tensor) -> Error {
 impl Table {
     fn add(&mut self, fqn: &str, parts: Parts) -> Result<(), Error> {
         let first = &parts[0].0;
-        let fits = |own: &Tensor| {
-            !own.shape.is_empty()
-                && own.dtype == first.dtype
-                && own.shape.get(1..) == first.shape.get(1..)
+        let fits = |stored: &Tensor| {
+            !stored.shape.is_empty()
+                && stored.dtype == first.dtype
+                && stored.shape.get(1..) == first.shape.get(1..)
         };
-        if let Some((own, _)) = parts.iter().find(|(own, _)| !fits(own)) {
-            return Err(odd(own, &format!("cannot be a part of {fqn}")));
+        if let Some((stored, _)) = parts.iter().find(|(stored, _)| !fits(stored)) {
+            return Err(odd(stored, &format!("cannot be a part of {fqn}")));
         }
         let mut tensor = named(fqn, first.dtype, first.shape.clone());
         tensor.shape[0] = parts.iter().map(|(_, rows)| rows.end - rows.start).sum();
@@ -184,14 +182,15 @@ impl Table {
         }
         let (first, count) = (region.offsets[0], region.sizes[0]);
         let (row_bytes, mut start) = (into.len() / count as usize, 0);
-        for (own, rows) in &found.1 {
+        for (stored, rows) in &found.1 {
             let end = start + rows.end - rows.start;
+            // This part supplies the rows `start..end`, of which the region wants `from..to`.
             let (from, to) = (first.max(start), (first + count).min(end));
             if from < to {
                 let mut part = region.clone();
                 (part.offsets[0], part.sizes[0]) = (rows.start + from - start, to - from);
                 let [from, to] = [from, to].map(|row| (row - first) as usize * row_bytes);
-                read(own, &part, &mut into[from..to])?;
+                read(stored, &part, &mut into[from..to])?;
             }
             start = end;
         }

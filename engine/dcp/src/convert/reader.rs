@@ -18,6 +18,7 @@ pub(super) type Read<'a> = &'a dyn Fn(&Tensor, &Region, &mut [u8]) -> Result<(),
 pub struct Reader<'a> {
     read: Box<ReadFn<'a>>,
     threads: usize,
+    /// One for each underlying checkpoint. It tracks the CRCs of shards that are read in pieces.
     sessions: Vec<Arc<Session<'a>>>,
     /// Set if the tensors are this checkpoint's own, unchanged.
     checkpoint: Option<&'a Checkpoint>,
@@ -83,8 +84,8 @@ pub fn read_ahead<'t, R>(
     stream(source, source.reader().as_ref(), pieces, consume)
 }
 
-/// [`read_ahead`] with a [`Prefetch`], if the source is a checkpoint. `consume` gets the number of
-/// each piece and its elements, or an error, which it returns.
+/// Like [`read_ahead`], but a [`Prefetch`] merges the requests for a checkpoint in a bucket.
+/// `consume` gets the number of each piece and its elements, or an error, which it returns.
 pub fn read_merged<E>(
     source: &dyn Source,
     pieces: &[(&Tensor, Region)],

@@ -115,10 +115,9 @@ impl Table {
                 self.read_joined(read, &stack[0], region, into)?
             }
             View::Stack(stack) => {
-                let each = into.len() / region.sizes[0] as usize;
-                for (matrices, into) in
-                    stack[region.offsets[0] as usize..].iter().zip(into.chunks_exact_mut(each))
-                {
+                let matrix_bytes = into.len() / region.sizes[0] as usize;
+                let wanted = &stack[region.offsets[0] as usize..];
+                for (matrices, into) in wanted.iter().zip(into.chunks_exact_mut(matrix_bytes)) {
                     self.read_joined(read, matrices, region, into)?;
                 }
             }
@@ -149,10 +148,10 @@ impl Table {
         let [row, column, rows, columns] = [at[0], at[1], size[0], size[1]].map(|n| n as usize);
         let mut out = vec![0; rows * columns * item];
         for (to, line) in whole.chunks_exact(width * item).skip(column).take(columns).enumerate() {
-            for (value, into) in
-                line.chunks_exact(item).skip(row).zip(out.chunks_exact_mut(columns * item))
-            {
-                into[to * item..][..item].copy_from_slice(value);
+            // Each stored row (`line`) becomes column `to` of the output.
+            let values = line.chunks_exact(item).skip(row);
+            for (value, out_row) in values.zip(out.chunks_exact_mut(columns * item)) {
+                out_row[to * item..][..item].copy_from_slice(value);
             }
         }
         Ok(out)
@@ -186,14 +185,15 @@ impl Table {
         let mut start = 0;
         for matrix in matrices {
             let bytes = |elements: u64| elements as usize * matrix.tensor.dtype.size();
-            let end = start + matrix.stored_shape()[usize::from(!matrix.transposed)];
+            let [stored_rows, stored_columns] = matrix.stored_shape();
+            let end = start + if matrix.transposed { stored_rows } else { stored_columns };
+            // This matrix supplies the columns `start..end`, of which the region wants `from..to`.
             let (from, to) = (column.max(start), (column + columns).min(end));
             if from < to {
                 let part =
                     self.read_matrix(read, matrix, [row, from - start], [rows, to - from])?;
-                for (line, into) in
-                    part.chunks_exact(bytes(to - from)).zip(into.chunks_exact_mut(bytes(columns)))
-                {
+                let lines = part.chunks_exact(bytes(to - from));
+                for (line, into) in lines.zip(into.chunks_exact_mut(bytes(columns))) {
                     into[bytes(from - column)..][..line.len()].copy_from_slice(line);
                 }
             }

@@ -17,10 +17,8 @@ pub struct WeightFiles {
 
 impl WeightFiles {
     /// Opens the files, and verifies those of `torch.save`: safetensors have no checksums. Their
-    /// extension selects the format.
-    ///
-    /// # Errors
-    /// When a file is missing or damaged, or two files hold the same tensor.
+    /// extension selects the format. Fails if a file is missing or damaged, or two files hold the
+    /// same tensor.
     pub fn open(paths: &[PathBuf]) -> Result<Self, Error> {
         let (mut files, mut tensors) = (Vec::new(), BTreeMap::new());
         for (number, path) in paths.iter().enumerate() {
@@ -41,8 +39,8 @@ fn open(path: &Path) -> Result<Box<dyn Source + Sync>, Error> {
     const LFS_POINTER: &[u8] = b"version https://git-lfs";
     let refuse = |detail: &str| Error::Shape { path: path.to_owned(), detail: detail.to_owned() };
     let target = path.canonicalize().map_err(|error| refuse(&error.to_string()))?;
-    let place = Dir::above(&target)?.filter(|_| target.is_file());
-    let (dir, name) = place.ok_or_else(|| refuse("is not a file"))?;
+    let parent_and_name = Dir::above(&target)?.filter(|_| target.is_file());
+    let (dir, name) = parent_and_name.ok_or_else(|| refuse("is not a file"))?;
     let mut start = [0; LFS_POINTER.len()];
     let read = std::fs::File::open(&target).and_then(|mut file| file.read_exact(&mut start));
     if read.is_ok() && start == LFS_POINTER {
@@ -53,7 +51,7 @@ fn open(path: &Path) -> Result<Box<dyn Source + Sync>, Error> {
         return Ok(Box::new(Checkpoint::of(dir, index)));
     }
     let file = TorchFile::open_in(&dir, name)?;
-    file.verify(&mut |_, _| ())?;
+    file.verify(/* progress */ &mut |_, _| ())?;
     Ok(Box::new(file))
 }
 

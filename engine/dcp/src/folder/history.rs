@@ -40,19 +40,15 @@ impl Folder {
     ///
     /// Retired checkpoints lose their file lists, and are left out once they are old. The last
     /// record is always present. If records are lost that no snapshot covers, commits for the
-    /// checkpoints in the folder follow it under the same number.
-    ///
-    /// # Errors
-    /// When a record is damaged, or the folder cannot be read.
+    /// checkpoints in the folder follow it under the same number. Fails if a record is damaged, or
+    /// the folder cannot be read.
     pub fn history(&self) -> Result<Arc<Vec<(u64, Record)>>, Error> {
         Ok(Arc::clone(&self.refreshed()?.records))
     }
 
     /// Returns the records from `seq` on, usually with one request, so it suits frequent calls. If
-    /// those records were deleted, a later call returns the whole [`history`](Self::history).
-    ///
-    /// # Errors
-    /// As [`history`](Self::history).
+    /// those records were deleted, a later call returns the whole [`history`](Self::history). Fails
+    /// like [`history`](Self::history).
     pub fn poll(&self, seq: u64) -> Result<Vec<(u64, Record)>, Error> {
         let new = self.records_since(seq)?;
         // Do not wait for the lock: a save holds it for as long as the storage stalls.
@@ -65,10 +61,8 @@ impl Folder {
         Ok(all.filter(|all| next_seq(all) != seq).map_or(new, |all| all.to_vec()))
     }
 
-    /// The note of a record, if it has one.
-    ///
-    /// # Errors
-    /// When the record cannot be read, or its note is not a `T`.
+    /// The note of a record, if it has one. Fails if the record cannot be read, or its note is not
+    /// a `T`.
     pub fn note<T: DeserializeOwned>(&self, seq: u64) -> Result<Option<T>, Error> {
         let cache = self.cached()?;
         let note = match cache.records.iter().any(|(known, _)| *known == seq) {
@@ -81,9 +75,7 @@ impl Folder {
     }
 
     /// If the ledger is lost with its snapshots, commits the checkpoints that the folder holds.
-    ///
-    /// # Errors
-    /// When the folder cannot be read or written.
+    /// Fails if the folder cannot be read or written.
     pub fn salvage(&self) -> Result<(), Error> {
         let mut cache = self.refreshed()?;
         if cache.records.is_empty() {
@@ -98,11 +90,13 @@ impl Folder {
     }
 
     /// Creates record `seq`, which must be the next one (LG-1), and the snapshot that ends in it.
+    /// Fails with [`Error::Taken`] if another writer has used that number.
     pub(super) fn write_record(&self, seq: u64, entry: &Entry) -> Result<(), Error> {
         let mut cache = self.cached()?;
         if seq > next_seq(&cache.records) {
             self.refresh(&mut cache)?;
         }
+        // Without a snapshot, only a listing finds later records behind a deleted one.
         if matches!(cache.base, Some(Base::Record(..)))
             && ledger::numbers(&self.ledger)?.last() >= Some(&seq)
         {
@@ -191,6 +185,7 @@ impl Folder {
         self.refresh_from(cache, snapshot::list(&self.snapshots)?.pop())
     }
 
+    /// Reloads the cache if its [`Base`] has changed, and then adds the records appended since.
     fn refresh_from(&self, cache: &mut Cache, newest: Option<snapshot::Name>) -> Result<(), Error> {
         let is_current = match (&cache.base, &newest) {
             (Some(Base::Snapshot(name)), Some(newest)) => name == newest,
@@ -204,28 +199,27 @@ impl Folder {
         }
         let tail = ledger::read_from(&self.ledger, next_seq(&cache.records))?;
         cache.extend(tail);
-        if !matches!(cache.base, Some(Base::Snapshot(_))) {
-            cache.base = match (cache.base.take(), cache.records.last()) {
-                (Some(Base::Record(seq, digest)), Some((last, _))) if seq == *last => {
-                    Some(Base::Record(seq, digest))
-                }
-                (_, Some((last, _))) => {
-                    self.record_digest(*last).ok().map(|d| Base::Record(*last, d))
-                }
-                (_, None) => None,
-            };
+        match (&cache.base, cache.records.last()) {
+            (Some(Base::Snapshot(_)), _) => {}
+            (Some(Base::Record(seq, _)), Some((last, _))) if seq == last => {}
+            (_, Some(&(last, _))) => {
+                cache.base = self.record_digest(last).ok().map(|digest| Base::Record(last, digest));
+            }
+            (_, None) => cache.base = None,
         }
         Ok(())
     }
 
+    /// Loads the newest readable snapshot. If there is none, or a newer one or its last record is
+    /// gone, later records may be lost too: this then reads all that remain, and repairs any gap.
     fn load(&self, mut newest: Option<snapshot::Name>) -> Result<Cache, Error> {
         let (mut cache, mut failed) = (Cache::default(), BTreeSet::new());
         while let Some(name) = newest {
             if let Some(entries) = snapshot::read(&self.snapshots, &name)? {
                 cache.extend(entries);
-                let continues = failed.is_empty() && ledger::holds(&self.ledger, name.seq)?;
+                let is_intact = failed.is_empty() && ledger::holds(&self.ledger, name.seq)?;
                 cache.base = Some(Base::Snapshot(name));
-                if continues {
+                if is_intact {
                     return Ok(cache);
                 }
                 break;
@@ -254,12 +248,12 @@ impl Cache {
             records.push((seq, record));
             self.notes.extend(note.map(|note| (seq, note)));
         }
-        compact(records, last.saturating_sub(RECENT));
+        forget_retired(records, last.saturating_sub(RECENT));
         self.notes.retain(|seq, _| records.binary_search_by_key(seq, |(seq, _)| *seq).is_ok());
     }
 }
 
-fn compact(records: &mut Vec<(u64, Record)>, recent_from: u64) {
+fn forget_retired(records: &mut Vec<(u64, Record)>, recent_from: u64) {
     let live: BTreeSet<String> =
         live(records).values().map(|commit| commit.stage.clone()).collect();
     records.retain_mut(|(seq, record)| match record {
@@ -273,10 +267,8 @@ fn compact(records: &mut Vec<(u64, Record)>, recent_from: u64) {
 }
 
 /// The [`history`](Folder::history) as this process last read it, which costs a bucket no request.
-/// It may be behind. An [`append`](Folder::append) then fails with [`Error::Taken`].
-///
-/// # Errors
-/// As [`history`](Folder::history).
+/// It may be behind. An [`append`](Folder::append) then fails with [`Error::Taken`]. Fails like
+/// [`history`](Folder::history).
 pub fn known_history(folder: &Folder) -> Result<Arc<Vec<(u64, Record)>>, Error> {
     Ok(Arc::clone(&folder.cached()?.records))
 }

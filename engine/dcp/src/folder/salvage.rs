@@ -1,5 +1,6 @@
 //! Rebuilds the ledger's commit records from the checkpoints themselves, if they were lost without
 //! a snapshot (LG-4). A *stage* is a save's staging folder, named by era, generation and step.
+//! A file system renames it to `step-N`. A bucket cannot, so marker files set stages aside there.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +16,15 @@ use crate::threads::look_up;
 const SUMS_LIMIT: u64 = 64 << 20;
 
 impl Folder {
-    /// Finds the complete checkpoints by listing the folder, without the ledger.
-    ///
-    /// # Errors
-    /// When the folder cannot be read.
+    /// Finds the complete checkpoints by listing the folder, without the ledger. Fails if the
+    /// folder cannot be read.
     pub fn unrecorded(&self) -> Result<Vec<Commit>, Error> {
         // Generation 0 is the checkpoint that a bootstrap node stages before it creates the job.
         self.find_complete(|commit| commit.generation > 0)
     }
 
-    /// The files of a complete stage, with the digests that their writers computed.
-    ///
-    /// # Errors
-    /// When the stage is incomplete or cannot be read.
+    /// The files of a complete stage, with the digests that their writers computed. Fails if the
+    /// stage is incomplete or cannot be read.
     pub fn staged_files(&self, stage: &str) -> Result<Vec<FileDigest>, crate::Error> {
         let dir = self.stage_dir(stage);
         files_of(&dir)?.ok_or_else(|| crate::Error::NoIndex(dir.path()))
@@ -36,12 +33,11 @@ impl Folder {
     /// Whether this very checkpoint is in the folder, staged or published. It reads the index.
     #[must_use]
     pub fn has_index_of(&self, commit: &Commit) -> bool {
-        [self.stage_dir(&commit.stage), self.dir_of(commit)]
-            .iter()
-            .any(|dir| has_index(commit, dir))
+        let staged_or_published = [self.stage_dir(&commit.stage), self.dir_of(commit)];
+        staged_or_published.iter().any(|dir| has_index(commit, dir))
     }
 
-    /// Retires the commits whose checkpoints are gone or marked, and adds commits for unrecorded
+    /// Retires the commits whose checkpoints are gone or bad, and adds commits for unrecorded
     /// checkpoints. `after_gap` is the number of the first record after the last lost one.
     pub(super) fn repair_gap(
         &self,
@@ -51,9 +47,8 @@ impl Folder {
         let (names, last) = (self.root.list()?, next_seq(records).saturating_sub(1));
         let (mut held, mut gone) = (Vec::new(), Vec::new());
         for (step, commit) in live(records) {
-            let is_there = [self.key_of(commit), stage_key(&commit.stage)]
-                .iter()
-                .any(|key| names.contains(key));
+            let published_or_staged = [self.key_of(commit), stage_key(&commit.stage)];
+            let is_there = published_or_staged.iter().any(|key| names.contains(key));
             if is_there && !self.is_marked(commit)? { held.push(step) } else { gone.push(step) }
         }
         // Saves are recorded in step order, so lost commits precede the first one after the gap.
@@ -100,6 +95,7 @@ impl Folder {
 
 /// If a commit has a newer era than any era record, inserts a `Reform` record without founders.
 pub(super) fn imply_era(records: &mut Vec<(u64, Record)>) {
+    // `max_by_key` returns the last maximum, so in reverse it finds the newest era's first commit.
     let commits = records.iter().enumerate().rev().filter_map(|(at, (seq, record))| match record {
         Record::Commit(commit) => Some((commit.era, at, *seq)),
         _ => None,
@@ -107,7 +103,8 @@ pub(super) fn imply_era(records: &mut Vec<(u64, Record)>) {
     if let Some((era, at, seq)) = commits.max_by_key(|(era, ..)| *era)
         && era > newest_era(records).unwrap_or(0)
     {
-        let (parent, (founders, address, ca_pin)) = (Digest::of(b""), Default::default());
+        let parent = Digest::of(b"");
+        let (founders, address, ca_pin) = Default::default();
         records.insert(at, (seq, Record::Reform { era, parent, founders, address, ca_pin }));
     }
 }

@@ -73,7 +73,7 @@ pub(super) fn write(
         .map_err(|source| super::Error::Record { path: dir.path(), source })?;
     let name = Name { seq, digest: Digest::of(&bytes) };
     dir.make()?;
-    dir.claim(&name.file(), &bytes)?;
+    dir.claim(&name.file(), &bytes)?; // This creates the file atomically, unless it exists.
     dir.sync()?;
     if let Err(place) = listed.binary_search(&name) {
         listed.insert(place, name.clone());

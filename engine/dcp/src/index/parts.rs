@@ -41,7 +41,8 @@ struct Directory {
 
 /// Encodes `index.parts`. `metadata` is the `.metadata` file of the same index.
 pub(crate) fn encode(index: Index, metadata: &dyn Object) -> io::Result<Vec<u8>> {
-    let encode_part = |part: &Index| gzip(&pickle(part, "").map_err(io::Error::other)?);
+    let encode_part =
+        |part: &Index| gzip(&pickle(part, /* save_id */ "").map_err(io::Error::other)?);
     let bounds = |(fqn, tensor): (&String, &TensorEntry)| {
         let regions = tensor.chunks.iter().map(|chunk| chunk.region.clone());
         Some((fqn.clone(), regions.reduce(bounding_box)?))
@@ -74,7 +75,8 @@ pub(super) fn read(dir: &Dir, file: &dyn Object, wanted: Wanted<'_>) -> io::Resu
     }
     let mut parts = Vec::new();
     for (length, boxes) in directory.parts {
-        if parts.is_empty() || boxes.iter().any(|(fqn, region)| wanted(fqn, region)) {
+        let is_first_part = parts.is_empty();
+        if is_first_part || boxes.iter().any(|(fqn, region)| wanted(fqn, region)) {
             let part = scan(&mut std::iter::once(gunzip(file, at, length)?), wanted);
             parts.push(part.ok_or(io::ErrorKind::InvalidData)?);
         }
@@ -92,11 +94,11 @@ fn split(mut index: Index) -> Vec<Index> {
         let chunks = tensor.chunks.iter().filter(|chunk| chunk.place.offset == 0);
         firsts.extend(chunks.map(|it| (fqn, it.region.offsets.last(), &it.region, it.place.file)));
     }
-    firsts.sort_unstable();
-    let size = index.files.len().isqrt();
-    let mut group_of = vec![0; index.files.len()];
+    firsts.sort_unstable(); // This orders the files by tensor, then first column, then first row.
+    let files_per_group = index.files.len().isqrt();
+    let mut group_of = vec![0; index.files.len()]; // Files that start with no shard stay in 0.
     for (position, (.., file)) in firsts.into_iter().enumerate() {
-        group_of[file as usize] = 1 + position / size;
+        group_of[file as usize] = 1 + position / files_per_group;
     }
     let mut groups = BTreeMap::<usize, BTreeMap<_, _>>::new();
     for (fqn, TensorEntry { dtype, shape, chunks }) in &mut index.tensors {

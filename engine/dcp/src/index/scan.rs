@@ -3,6 +3,10 @@
 //! The general unpickler holds 2 kB per shard, because any value may be referred to later. Our own
 //! indexes refer only to names. This parser expects exactly the opcodes that `write` emits (see
 //! Python's `pickletools`), and otherwise returns `None`. [`read`](super::read) then takes over.
+//!
+//! In pickle, `}(` … `u` is a dict, `](` … `e` a list, and `(` … `t` a tuple. `)\x81` creates an
+//! object, `b` sets its fields, and `R` is a call. `X` is a string, `c` a global, `N` None, and
+//! `\x89` False. `q` and `r` store a value in the *memo*, and `h` and `j` refer to one there.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,6 +21,7 @@ const MAX_NAME_BYTES: usize = 1024;
 const MAX_TUPLE_ITEMS: usize = 64;
 
 /// Parses the index in `pieces`. Keeps the `wanted` shards, and those that are a whole tensor.
+/// Its three dicts give each key's shards, its path in the nested state dict, and its file ranges.
 pub(super) fn scan(pieces: &mut dyn Iterator<Item = Vec<u8>>, wanted: Wanted<'_>) -> Option<Index> {
     let (piece, memo, files) = Default::default();
     let mut s = Scanner { pieces, piece, at: 0, memo, files };
@@ -38,8 +43,9 @@ pub(super) fn scan(pieces: &mut dyn Iterator<Item = Vec<u8>>, wanted: Wanted<'_>
             b'X' | b'h' | b'j' => Some(Segment::Key(s.name()?.to_string())),
             _ => s.uint().map(Segment::Index),
         })?;
-        (joins_to(&path, &fqn) && index.paths.insert(fqn.to_string(), path).is_none())
-            .then_some(())?;
+        if !joins_to(&path, &fqn) || index.paths.insert(fqn.to_string(), path).is_some() {
+            return None;
+        }
     }
     s.key("storage_data")?.ops(b"}(")?;
     let (tensors, objects): (Vec<_>, Vec<_>) = listed.into_iter().partition(|(_, it)| it.is_some());
@@ -47,7 +53,7 @@ pub(super) fn scan(pieces: &mut dyn Iterator<Item = Vec<u8>>, wanted: Wanted<'_>
         index.tensors.insert(fqn.to_string(), s.places(&fqn, tensor?)?);
     }
     for (fqn, _) in objects {
-        index.objects.insert(fqn.to_string(), s.item(&fqn)?.ops(b"N")?.place()?);
+        index.objects.insert(fqn.to_string(), s.storage_key(&fqn)?.ops(b"N")?.place()?);
     }
     s.ops(b"u")?.key("storage_meta")?.object(TYPES, "StorageMeta")?.key("checkpoint_id")?.text()?;
     s.key("save_id")?.text()?;
@@ -113,20 +119,21 @@ impl Scanner<'_> {
 
     /// Parses the shards' locations, which must be in list order, with ascending offsets.
     fn places(&mut self, fqn: &str, listed: Listed) -> Option<TensorEntry> {
-        let (Listed { mut entry, shards, mut kept }, mut before) = (listed, None);
+        let (Listed { mut entry, shards, mut kept }, mut previous) = (listed, None);
         entry.chunks.reserve_exact(kept.len());
         for number in 0..shards {
-            self.item(fqn)?.uint()?;
+            self.storage_key(fqn)?.uint()?;
             let (offsets, place) = (self.key("offset")?.size()?, self.place()?);
             if let Some(region) = kept.remove(&number) {
                 entry.chunks.push((region.offsets == offsets).then_some(Chunk { region, place })?);
             }
-            before = Some(before.is_none_or(|before| before < offsets).then_some(offsets)?);
+            let ascends = previous.is_none_or(|previous| previous < offsets);
+            previous = Some(ascends.then_some(offsets)?);
         }
         Some(entry)
     }
 
-    fn item(&mut self, fqn: &str) -> Option<&mut Self> {
+    fn storage_key(&mut self, fqn: &str) -> Option<&mut Self> {
         self.object(TYPES, "MetadataIndex")?.key("fqn")?.key(fqn)?.key("index")
     }
 
@@ -190,19 +197,19 @@ impl Scanner<'_> {
 
     /// Parses a reference to pickle's memo (BINGET), or else a new value with `first`.
     fn memoized(&mut self, first: impl FnOnce(&mut Self) -> Option<Memo>) -> Option<Memo> {
-        match self.slot(b'h', b'j') {
+        match self.memo_slot(b'h', b'j') {
             Some(slot) => self.memo.get(slot).cloned(),
             None => first(self).and_then(|value| self.memoize(value)),
         }
     }
 
     fn memoize(&mut self, value: Memo) -> Option<Memo> {
-        self.slot(b'q', b'r').filter(|slot| *slot == self.memo.len())?;
+        self.memo_slot(b'q', b'r').filter(|slot| *slot == self.memo.len())?;
         self.memo.push(value.clone());
         Some(value)
     }
 
-    fn slot(&mut self, short: u8, long: u8) -> Option<usize> {
+    fn memo_slot(&mut self, short: u8, long: u8) -> Option<usize> {
         let width = if self.eat(short) { 1 } else { self.eat(long).then_some(4)? };
         self.number(width).map(|slot| slot as usize)
     }

@@ -56,6 +56,7 @@ impl<'a> Prefetch<'a> {
                 // The elements follow a header of unknown length, at most `EDGE` bytes.
                 let elements = Layout::packed(&chunk.region).span(&part);
                 add(elements.start * size, elements.end * size + EDGE);
+                // A shard's first read also parses both ends of its zip archive.
                 if place.form == Form::Archive && located.insert((place.file, place.offset)) {
                     add(0, EDGE);
                     add(place.length.saturating_sub(EDGE), place.length);
@@ -81,7 +82,7 @@ impl<'a> Prefetch<'a> {
                 bytes => count = (count as u64 * MAX_BATCH_BYTES / bytes) as usize,
             }
         };
-        self.set_batch(Vec::new());
+        self.set_batch(Vec::new()); // Free the old batch first. `look_up` fetches concurrently.
         self.set_batch(look_up(self.checkpoint.dir(), spans, |span| self.fetch(span))?);
         self.end = read + count.max(1);
         Ok(self.end)

@@ -1,5 +1,6 @@
 //! State shared by many partial loads from one checkpoint. A shard ([`Chunk`]) that is read in
 //! pieces is located once, and its CRC-32 is combined from the pieces' CRCs without a second read.
+//! To *locate* a shard is to parse the archive around it, which tells where its elements are.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

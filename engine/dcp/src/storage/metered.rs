@@ -45,7 +45,7 @@ impl Metered {
         std::mem::take(&mut self.traffic())
     }
 
-    fn count(&self, bytes: usize) {
+    fn count_request(&self, bytes: usize) {
         let mut traffic = self.traffic();
         traffic.requests += 1;
         traffic.bytes += bytes as u64;
@@ -66,17 +66,17 @@ impl Storage for Metered {
     }
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Object>> {
-        self.count(0);
+        self.count_request(/* bytes */ 0);
         Ok(Box::new(Opened(self.local.open(key)?, self.clone())))
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        self.count(0);
+        self.count_request(/* bytes */ 0);
         self.local.list(folder)
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {
-        self.count(0);
+        self.count_request(/* bytes */ 0);
         self.local.exists(key)
     }
 
@@ -122,7 +122,7 @@ impl Object for Opened {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        self.1.count(into.len());
+        self.1.count_request(into.len());
         self.0.read_at(at, into)
     }
 

@@ -1,4 +1,4 @@
-//! What the middle rank reads from a bucket at a start from Hugging Face weights. Sparse files stand
+//! What the middle rank reads from a bucket to import Hugging Face weights. Sparse files stand
 //! in for the objects, and requests are counted as launches.
 
 use std::{collections::BTreeMap, fs::File, io::Write, path::Path};
@@ -26,8 +26,8 @@ pub(super) fn import(scale: &Scale) -> Result<Cost> {
     let bucket = Metered::new(folder.path());
     write_model(scale, folder.path())?;
     let files = Checkpoint::open_in(bucket.dir())?;
-    files.versions()?;
-    let model = hub::weights::stacked(files)?;
+    files.versions()?; // This opens every file, and those requests count.
+    let model = hub::weights::stacked(files)?; // A layer's experts appear as one tensor.
     config::weights::with_imported(&scale.config, &*model, |model| read(model, reads))??;
     Ok(traffic(&bucket))
 }
@@ -65,11 +65,11 @@ impl Source for Zeros {
 /// Writes the headers of the model's safetensors, in bfloat16.
 fn write_model(scale: &Scale, folder: &Path) -> Result<()> {
     let names = config::weights::names(&scale.config)?;
-    let has_biases = hub::weights::lost_bias_warning(names.family).is_none();
+    let stores_balance_biases = hub::weights::lost_bias_warning(names.family).is_none();
     let mut model = Zeros(Vec::new());
     for param in scale.config.outline()?.parameters() {
         let (fqn, shape) = (param.name.clone(), param.shape.iter().map(|n| *n as u64).collect());
-        if has_biases || !Moe::is_balance_bias(&fqn) {
+        if stores_balance_biases || !Moe::is_balance_bias(&fqn) {
             model.0.push(Tensor { fqn, path: Vec::new(), dtype: Dtype::BF16, shape });
         }
     }

@@ -21,12 +21,12 @@ use super::{
 const ARCHIVE: u64 = 1024;
 
 pub(super) fn index(scale: &Scale) -> Result<Cost> {
-    measure(scale, false)
+    measure(scale, /* with_state */ false)
 }
 
 /// The cost of reading the state, without the checkpoint's index.
 pub(super) fn load(scale: &Scale) -> Result<Cost> {
-    measure(scale, true)
+    measure(scale, /* with_state */ true)
 }
 
 fn measure(scale: &Scale, with_state: bool) -> Result<Cost> {
@@ -39,7 +39,7 @@ fn measure(scale: &Scale, with_state: bool) -> Result<Cost> {
     count(&engine, &bucket, shard, with_state)
 }
 
-/// Writes a checkpoint of zeros. The data files that no reader needs stay empty.
+/// Writes a checkpoint of zeros. Data files that no reader needs stay empty, but are indexed.
 fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result<Metered> {
     let bucket = Metered::new(folder);
     let needs = Vec::from_iter(readers.iter().map(|shard| bench::needs(engine, *shard)));
@@ -48,7 +48,7 @@ fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result
         let chunks = bench::saved_boxes(engine, mesh, rank);
         let is_read =
             chunks.iter().any(|(fqn, _, region)| needs.iter().any(|it| it.meets(fqn, region)));
-        let mut writer = ShardWriter::create_in(&bucket.dir(), rank, 0)?;
+        let mut writer = ShardWriter::create_in(&bucket.dir(), rank, /* part */ 0)?;
         let mut unwritten = Vec::<Entry>::new();
         for (fqn, shape, region) in chunks {
             let path = vec![fqn.as_str().into()];
@@ -67,7 +67,7 @@ fn save(engine: &Engine, mesh: Mesh, readers: &[Shard], folder: &Path) -> Result
         shards.push(shard);
     }
     dcp::write_index(&bucket.dir(), &shards)?;
-    let _ = bucket.take();
+    let _ = bucket.take(); // The requests of the save do not count.
     Ok(bucket)
 }
 

@@ -56,9 +56,9 @@ const PHASES: &[Phase] = &[
 /// These are measured again on the mesh that is left after the loss of a node.
 const AFTER_LOSS: [&str; 5] = ["index", "load", "vote", "reduce-scatter", "waves"];
 
-/// Micro-batches for each data-parallel rank, and the most that a step may have.
+/// The micro-batches that each data-parallel rank computes in a step.
 const TURNS: u32 = 16;
-const MICRO_BATCHES: u32 = 1 << 16;
+const MAX_MICRO_BATCHES: u32 = 1 << 16;
 
 const USES: keys::Uses = &["model. lora. !lora.merge quantize. optimizer.name parallelism. \
     activation_checkpoint. training.local_batch_size training.global_batch_size training.seq_len \
@@ -109,7 +109,7 @@ struct Cost {
     time: Option<Duration>,
     /// The bytes received from other ranks or from storage.
     bytes: Option<u64>,
-    /// Kernels and collectives.
+    /// Kernels and collectives, or requests to the storage.
     launches: Option<u64>,
     sockets: Option<u64>,
     /// Bytes held.
@@ -127,7 +127,7 @@ struct Row {
 }
 
 impl Scale {
-    /// Llama 70B under `FULL_SHARD` on nodes of 8 GPUs, with [`TURNS`] turns, changed by `overrides`.
+    /// Llama 70B under `FULL_SHARD` on 8-GPU nodes, with [`TURNS`] turns, changed by `overrides`.
     fn new(ranks: u32, overrides: &[String]) -> Result<Self> {
         let key = |text: &str| text.split('=').next().unwrap_or_default().replace('-', "_");
         let is_kept = |ours: &String| overrides.iter().all(|theirs| key(theirs) != key(ours));
@@ -145,7 +145,7 @@ impl Scale {
         })?;
         let micro_batches = match origins.contains_key("training.global_batch_size") {
             true => config.cost(mesh)?.micro_batches,
-            false => MICRO_BATCHES.min(TURNS.max(mesh.stages) * mesh.degree()),
+            false => MAX_MICRO_BATCHES.min(TURNS.max(mesh.stages) * mesh.degree()),
         };
         config.training.global_batch_size =
             i64::from(micro_batches) * i64::from(config.micro_batch_size());
@@ -160,12 +160,13 @@ impl Scale {
         Some(Self { config, mesh, first_mesh: self.mesh })
     }
 
-    /// The reduce-scatter teams of rank 0.
+    /// The nested groups of ranks, starting with its node, within which rank 0 sums gradients.
     fn teams(&self) -> Teams {
         Teams::new(self.mesh, 0, |rank| rank / self.config.elastic.nproc_per_node)
     }
 
-    /// The rounds of a step under FSDP, by replica, as large as `elastic plan` expects.
+    /// The waves of a step under FSDP, as `[replica][round][wave]`. A round's micro-batches share
+    /// an all-gather, and a wave's a reduce-scatter. Rounds are as large as `elastic plan` expects.
     fn rounds(&self) -> Result<Vec<Vec<Vec<Wave>>>> {
         let (run, mesh) = (self.config.trained_cost(self.mesh)?, self.mesh);
         let shares = Workload::even(mesh, run.sharding, run.micro_batches).shares;

@@ -1,4 +1,5 @@
-//! Counts what the reduce-scatters of FSDP cost rank 0, without running them.
+//! Counts what the reduce-scatters of FSDP cost rank 0, without running them. A *wave* is the
+//! micro-batches that share a reduce-scatter, and its [`Route`] lists a rank's messages by hop.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -30,7 +31,7 @@ fn count(scale: &Scale, plan: impl FnOnce(Teams) -> Vec<Route>) -> Result<Cost> 
     let Scale { config, mesh, .. } = scale;
     let run = config.trained_cost(*mesh)?;
     if !run.sharding.cuts_gradients() {
-        return Ok(Cost::default());
+        return Ok(Cost::default()); // Only ZeRO-2 and ZeRO-3 reduce-scatter unit by unit.
     }
     let began = Instant::now();
     let routes = plan(scale.teams());
@@ -42,7 +43,8 @@ fn count(scale: &Scale, plan: impl FnOnce(Teams) -> Vec<Route>) -> Result<Cost> 
         // The backend chooses the peers.
         return Ok(Cost { launches: Some(units * routes.len() as u64), ..Cost::default() });
     }
-    let shard_count = mesh.stages * mesh.tensor * mesh.cuts();
+    let fsdp_degree = mesh.cuts();
+    let shard_count = mesh.stages * mesh.tensor * fsdp_degree;
     let shard_elements = run.model.parameters as u64 / u64::from(shard_count);
     let is_on_other_node = |peer: u32| peer * mesh.tensor >= config.elastic.nproc_per_node;
     let mut peers = BTreeSet::new();

@@ -15,10 +15,10 @@ use super::{Cost, Scale};
 
 pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let (config, before) = (&scale.config, scale.mesh);
-    let node = config.elastic.nproc_per_node;
+    let ranks_per_node = config.elastic.nproc_per_node;
     let after = scale.without_a_node().context("no mesh is left after the loss of a node")?;
     // The first node is lost, so every shard moves.
-    let mut held = shards(scale)?.split_off(node as usize);
+    let mut held = shards(scale)?.split_off(ranks_per_node as usize);
     held.truncate(after.mesh.ranks() as usize);
     let source = |index| {
         let shard = Shard { index, ..before.shard(0) };

@@ -26,8 +26,8 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     Ok(Cost { time: Some(time), sockets: Some(sockets), ..Cost::default() })
 }
 
-/// Connects rank 0 of a mesh over loopback. Its peers are threads, and all other ranks are a port
-/// that never answers.
+/// Connects rank 0 of a mesh over loopback. Its few direct peers are threads, and all other ranks
+/// are a port that never answers. Returns the time and the number of connections.
 fn connect(size: usize) -> Result<(Duration, usize)> {
     let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
     let (silent, abort) = (TcpListener::bind(loopback)?, AbortHandle::new()?);

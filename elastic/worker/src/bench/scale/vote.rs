@@ -1,6 +1,7 @@
 //! Measures a step's vote: ranks exchange partial sums of the gradient norm, and all-gather their
-//! ballots. In a large step, a [`Relay`] first counts the ballots in parts (legs), each on one
-//! rank. A [`Rehearsal`] does one rank's work in a collective, without a network.
+//! ballots. If those would be too large, a [`Relay`] first tallies them in *legs*, which are ranges
+//! of micro-batches: one rank counts a leg, and hands its running [`Count`] to the next leg's rank.
+//! A [`Rehearsal`] does one rank's work in a collective, without a network.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,7 @@ use super::{Cost, Scale};
 /// Ranks forward unequal amounts, so the cost is the maximum over a sample. Rank 0 counts a leg.
 const SAMPLED_RANKS: usize = 4;
 const STEP: Step = Step(1000);
+const LOSS_DIVISOR: f64 = 1.0;
 
 /// The non-empty messages that one rank sends, each with its receiver.
 type Messages = Vec<(usize, Vec<u8>)>;
@@ -29,29 +31,33 @@ type Messages = Vec<(usize, Vec<u8>)>;
 pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     let (engine, mesh) = (scale.engine()?, scale.mesh);
     let (blocks, size) = (engine.layout().blocks(), mesh.ranks() as usize);
-    // Each block adds 1 to the square of the norm.
+    // The squared norm is summed in a tree over fixed blocks of parameters. Here each block adds 1.
     let sum = |node: TreeNode| (node, node.range(blocks).len() as f64);
-    let own = |rank: usize| {
+    let norm_sums = |rank: usize| {
         Vec::from_iter(bench::norm_nodes(&engine, mesh, rank as u32).into_iter().map(sum))
     };
     let (mut sent, mut received) = (vec![Messages::new(); size], vec![Vec::new(); size]);
     for (from, sent) in sent.iter_mut().enumerate() {
-        let parts = norms::scatter(&own(from), blocks, size).into_iter().enumerate();
+        let parts = norms::scatter(&norm_sums(from), blocks, size).into_iter().enumerate();
         sent.extend(parts.filter(|(_, part)| !part.is_empty()));
         sent.iter().for_each(|(to, part)| received[*to].push(part.clone()));
     }
-    let (mut ballots, leaves) = (ballots(scale)?, (engine.config().micro_batches(), mesh.context));
+    let mut ballots = ballots(scale)?;
+    // A step has one loss for each micro-batch and context-parallel rank.
+    let loss_shape = (engine.config().micro_batches(), mesh.context);
     for (ballot, parts) in ballots.iter_mut().zip(&received) {
         ballot.norms = norms::merge(parts, blocks)?;
     }
     let (mut exchanges, mut counting) = (vec![sent], Duration::ZERO);
-    let cast: Vec<_> = match Relay::new(STEP, leaves, blocks, size) {
+    let encoded: Vec<_> = match Relay::new(STEP, loss_shape, blocks, size) {
         None => ballots.iter().map(codec::encode).collect(),
         Some(relay) => {
             let mut counts = vec![None; size];
             for (leg, counter) in relay.legs() {
+                // Only the previous leg's counter has a count, and it sends that along.
                 let send = |at: usize| relay.message(leg, at, &ballots[at], counts[at].take());
-                let (messages, began) = (Vec::from_iter((0..size).map(send)), Instant::now());
+                let messages = Vec::from_iter((0..size).map(send));
+                let began = Instant::now();
                 counts[counter] = Some(relay.count(&messages)?);
                 // All ranks wait for this count.
                 counting += began.elapsed();
@@ -61,6 +67,7 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
         }
     };
 
+    // All messages are known now, so the work of single ranks can be replayed and timed.
     let mut cost = Cost::default();
     for rank in (0..size).step_by(size / SAMPLED_RANKS + 1) {
         let all_to_all = |sent: &Vec<Messages>| {
@@ -70,14 +77,17 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
                 parts
             })
         };
-        let before = Vec::from_iter(exchanges.iter().map(all_to_all));
-        let vote = Rehearsal::all_gather(rank, size, |from| cast[from].clone());
-        let (own, began) = (own(rank), Instant::now());
+        let rehearsed = Vec::from_iter(exchanges.iter().map(all_to_all));
+        let vote = Rehearsal::all_gather(rank, size, |from| encoded[from].clone());
+        let own = norm_sums(rank);
+        let began = Instant::now();
         std::hint::black_box(norms::scatter(&own, blocks, size));
-        norms::merge(&before[0].received, blocks)?;
-        let verdict = Verdict::of(&vote.received, STEP, leaves, 1.0, blocks)?;
-        let (time, all) = (began.elapsed() + counting, || before.iter().chain([&vote]));
-        let expected = f64::from(blocks).sqrt() * f64::from(verdict.scale(1.0).unwrap_or(0.0));
+        norms::merge(&rehearsed[0].received, blocks)?;
+        let verdict = Verdict::of(&vote.received, STEP, loss_shape, LOSS_DIVISOR, blocks)?;
+        let time = began.elapsed() + counting;
+        let all = || rehearsed.iter().chain([&vote]);
+        let per_token = verdict.scale(LOSS_DIVISOR).unwrap_or(0.0);
+        let expected = f64::from(blocks).sqrt() * f64::from(per_token);
         if verdict.grad_norm.to_bits() != expected.to_bits() {
             bail!("the norm is {} instead of {expected}", verdict.grad_norm);
         }
@@ -88,11 +98,13 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost> {
     Ok(cost)
 }
 
-/// Each rank's ballot for its own micro-batches, without norms.
+/// Each rank's ballot for its own micro-batches, without norms. Only the last stage's first
+/// tensor-parallel rank has losses: one per micro-batch under FSDP, or else sums over subtrees.
 fn ballots(scale: &Scale) -> Result<Vec<Ballot>> {
     let (mesh, total) = (scale.mesh, scale.config.cost(scale.mesh)?.micro_batches);
-    let (teams, rounds, shares) =
-        (scale.teams(), scale.rounds()?, Shares::even(total, mesh.degree()));
+    let teams = scale.teams();
+    let rounds = scale.rounds()?;
+    let shares = Shares::even(total, /* data-parallel ranks */ mesh.degree());
     let ballot = |rank| {
         let place = mesh.place(rank);
         let nodes = if (place.stage, place.tensor) != (mesh.stages - 1, 0) {
@@ -112,7 +124,7 @@ fn ballots(scale: &Scale) -> Result<Vec<Ballot>> {
             losses: nodes.iter().map(|node| (*node, 1.0)).collect(),
             max_loss: 1.0,
             tokens: 8192,
-            consumed: read.map(|index| (index, [0; 32])).collect(),
+            consumed: read.map(|index| (index, /* samples' digest */ [0; 32])).collect(),
         }
     };
     Ok((0..mesh.ranks()).map(ballot).collect())

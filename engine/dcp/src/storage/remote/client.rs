@@ -60,7 +60,7 @@ struct Renewal {
     due: Option<Instant>,
     cooldown: Duration,
     /// When the last renewal after a refused request ended. The next one waits for `cooldown`.
-    forced: Option<Instant>,
+    forced_at: Option<Instant>,
     /// Why the last renewal failed.
     failure: Option<String>,
 }
@@ -85,9 +85,9 @@ impl Client {
     pub(super) fn renew_after(&self, refused: &Arc<dyn Store>) -> Result<bool, String> {
         let Some(mut renewal) = self.renewal.as_ref().map(lock) else { return Ok(false) };
         let is_replaced = || !Arc::ptr_eq(refused, &self.store());
-        if !is_replaced() && renewal.forced.is_none_or(|at| at.elapsed() >= renewal.cooldown) {
+        if !is_replaced() && renewal.forced_at.is_none_or(|at| at.elapsed() >= renewal.cooldown) {
             self.renew(&mut renewal);
-            renewal.forced = Some(Instant::now());
+            renewal.forced_at = Some(Instant::now());
         }
         if is_replaced() { Ok(true) } else { renewal.failure.clone().map_or(Ok(false), Err) }
     }
@@ -187,7 +187,7 @@ impl Location {
             credentials: first.options,
             due: first.renew_in.map(|wait| Instant::now() + wait),
             cooldown: first.cooldown,
-            forced: None,
+            forced_at: None,
             failure: None,
         };
         let client = Client::new(self, store, Some(renewal));
@@ -210,7 +210,8 @@ impl Location {
     ) -> io::Result<Arc<dyn Store>> {
         // This fails harmlessly if a TLS provider is installed: the whole workspace uses ring.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        // The builders have the same methods, but share no trait.
+        // The builders have the same methods, but share no trait. Their timeouts and retries are
+        // off, because the modules `limit` and `retry` provide ours.
         macro_rules! build {
             ($builder:ty) => {{
                 let mut builder = <$builder>::new()
