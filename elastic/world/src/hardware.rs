@@ -36,9 +36,8 @@ impl Hardware {
         let given = Conditions { activations: Some(0.0), ..Conditions::new(self.speeds) };
         let mesh = self.costs.choose(ranks..=ranks, &given)?;
         let ranks_per_batch = f64::from(mesh.width());
-        let batches_per_rank =
-            f64::from(self.costs.micro_batches?) * ranks_per_batch / f64::from(ranks);
-        Some([self.costs.price(mesh).seconds(self.speeds), batches_per_rank * self.speeds.turn])
+        let own_batches = f64::from(self.costs.micro_batches?) * ranks_per_batch / f64::from(ranks);
+        Some([self.costs.price(mesh).seconds(self.speeds), own_batches * self.speeds.turn])
     }
 
     /// The measurements that a real worker on this node would send to its agent.

@@ -319,8 +319,7 @@ impl<'a> Player<'a> {
                     self.recovering_until = 0;
                     let reached = std::mem::replace(&mut self.result.steps, restore.0);
                     self.result.steps_redone += reached.saturating_sub(restore.0);
-                    let is_first_start = era.0 == 0 && generation.0 == 1;
-                    if !is_first_start {
+                    if era.0 != 0 || generation.0 != 1 {
                         *self.result.recoveries.entry(tier).or_default() += 1;
                     }
                 }

@@ -27,7 +27,7 @@ struct Row {
 
 /// Each rank's share of a CPU. Two CPUs are enough, and a waiting rank's time goes to nobody else.
 const QUOTAS: [f64; 4] = [0.4, 0.4, 0.4, 0.2];
-/// Seconds and steps after which a slow rank has been detected.
+/// A slow rank has been detected once both of these have passed.
 const DETECTION_SECONDS: f64 = 10.0;
 const DETECTION_STEPS: u32 = 5;
 

@@ -47,8 +47,7 @@ impl World {
                 && self.cut_from(*peer, &ranks).is_none()
         };
         if !ranks.iter().all(takes_part) {
-            let after = timeout.as_micros() as Micros;
-            return self.end_later(after, w, waiting, /* succeeds */ false);
+            return self.end_later(timeout.as_micros() as Micros, w, waiting, false);
         }
         let connect = self.length(Phase::Connecting);
         for peer in ranks {

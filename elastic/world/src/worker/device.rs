@@ -72,7 +72,8 @@ enum Part {
 impl Device {
     /// A hang never affects `Connecting`, which has timeouts of its own.
     fn is_hung(&self) -> bool {
-        let Some(Part::Atomic(phase) | Part::Blocks(phase)) = self.parts.front() else {
+        let part = self.parts.front();
+        let Some(Part::Atomic(phase) | Part::Blocks(phase)) = part else {
             return false;
         };
         self.hangs && *phase != Phase::Connecting

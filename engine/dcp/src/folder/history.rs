@@ -90,7 +90,6 @@ impl Folder {
     }
 
     /// Creates record `seq`, which must be the next one (LG-1), and the snapshot that ends in it.
-    /// Fails with [`Error::Taken`] if another writer has used that number.
     pub(super) fn write_record(&self, seq: u64, entry: &Entry) -> Result<(), Error> {
         let mut cache = self.cached()?;
         if seq > next_seq(&cache.records) {

@@ -41,8 +41,7 @@ struct Directory {
 
 /// Encodes `index.parts`. `metadata` is the `.metadata` file of the same index.
 pub(crate) fn encode(index: Index, metadata: &dyn Object) -> io::Result<Vec<u8>> {
-    let encode_part =
-        |part: &Index| gzip(&pickle(part, /* save_id */ "").map_err(io::Error::other)?);
+    let encode_part = |it: &Index| gzip(&pickle(it, /* id */ "").map_err(io::Error::other)?);
     let bounds = |(fqn, tensor): (&String, &TensorEntry)| {
         let regions = tensor.chunks.iter().map(|chunk| chunk.region.clone());
         Some((fqn.clone(), regions.reduce(bounding_box)?))
