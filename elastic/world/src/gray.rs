@@ -8,7 +8,7 @@ use crate::{
     world::{Event, World},
 };
 
-/// The interval between checks for idle connections.
+/// The interval at which `keep_alive` closes idle connections, and reopens those that work again.
 const KEEP_ALIVE: Micros = 250_000;
 
 /// A process that can be paused.
@@ -122,7 +122,6 @@ impl World {
         self.later(end + runs_for - self.now, Event::Deschedule { process, until, gap });
     }
 
-    /// Closes the connections that were silent for [`IDLE`], and reopens those that work again.
     pub(crate) fn keep_alive(&mut self) {
         self.later(KEEP_ALIVE, Event::KeepAlive);
         for (a, b) in (0..self.nodes.len()).flat_map(|a| (0..a).map(move |b| (a, b))) {

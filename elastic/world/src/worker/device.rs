@@ -72,11 +72,10 @@ enum Part {
 impl Device {
     /// A hang never affects `Connecting`, which has timeouts of its own.
     fn is_hung(&self) -> bool {
-        let part = self.parts.front();
-        let Some(Part::Atomic(phase) | Part::Blocks(phase)) = part else {
-            return false;
-        };
-        self.hangs && *phase != Phase::Connecting
+        match self.parts.front() {
+            Some(Part::Atomic(it) | Part::Blocks(it)) => self.hangs && *it != Phase::Connecting,
+            _ => false,
+        }
     }
 }
 
