@@ -1,4 +1,4 @@
-//! Corrects the estimated speeds with a measured step.
+//! Fits the speeds of the link and of a *turn* (one micro-batch's compute) to a measured step.
 
 use super::{Costs, Speeds};
 use crate::mesh::Mesh;
@@ -18,17 +18,18 @@ impl Costs {
         let seconds = |turn, link| price.seconds(Speeds { turn, link });
         let network_only = seconds(0.0, link);
         let max_turn = step / price.turns;
-        let turn = match self.model.gpu {
+        let known_turn = match self.model.gpu {
+            // On CPUs `busy` is the compute time, if each rank runs its micro-batches alone.
             None => (mesh.width() == 1).then(|| busy / price.turns),
             // On GPUs `busy` is not the compute time: the host awaits kernels in collectives too.
             Some(_) => self.model.turn.filter(|_| network_only > NETWORK_BOUND * step),
         };
-        if let Some(turn) = turn.map(|turn| turn.min(max_turn)) {
+        if let Some(turn) = known_turn.map(|turn| turn.min(max_turn)) {
             let fastest = 4.0 * link * (network_only / step).max(1.0);
             let link = bisect(link / 2.0, fastest, |rate| seconds(turn, rate) < step);
             return Speeds { turn, link };
         }
-        // Attribute unexplained time to compute, which keeps more nodes training.
+        // Traffic gets at most 90% of the step. The rest is compute, which keeps more nodes in use.
         let link = link * (network_only / (0.9 * step)).max(1.0);
         Speeds { turn: bisect(0.0, max_turn, |turn| seconds(turn, link) > step), link }
     }

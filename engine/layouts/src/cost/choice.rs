@@ -51,7 +51,7 @@ impl Costs {
     /// none fits with a margin, it falls back to the configured layout on all ranks.
     #[must_use]
     pub fn choose(&self, ranks: RangeInclusive<u32>, given: &Conditions) -> Option<Mesh> {
-        let all = self.fit(*ranks.end())?;
+        let all = self.configured(*ranks.end())?;
         if self.awaits_search() {
             return Some(all);
         }
@@ -62,7 +62,7 @@ impl Costs {
         // Fewer ranks may fit where all do not, because aligned shares hold fewer partial sums.
         let mut best = fastest(all);
         let sizes = self.sizes(all, *ranks.start(), given).into_iter().rev();
-        for base in sizes.filter_map(|size| self.fit(size)) {
+        for base in sizes.filter_map(|size| self.configured(size)) {
             let is_too_small = base.ranks() < *ranks.start() || base.stages < all.stages;
             let turns = f64::from(self.micro_batches_on(base).div_ceil(base.degree()));
             let lower_bound = (1.0 - TIE) * turns * given.speeds.turn;
@@ -108,17 +108,17 @@ impl Costs {
         if known {
             text += &format!(" at {:.2} Gbit/s", given.speeds.link / PER_GBIT);
         }
-        text += &match self.fit(ranks).filter(|all| *all != mesh) {
+        text += &match self.configured(ranks).filter(|all| *all != mesh) {
             Some(all) => format!(", against {} with dp_shard {}", describe(all), all.shards),
             None if self.model.is_script && given.activations.is_none() => {
                 ", until the script's memory is measured".into()
             }
             None => ", and no layout that fits is faster".into(),
         };
-        let homes = self.price(mesh).tolerance.nodes + 1;
-        if homes <= self.wanted_copies(mesh) {
-            let plural = if homes > 1 { "s" } else { "" };
-            text += &format!("; each shard is on only {homes} node{plural}");
+        let holders = self.price(mesh).tolerance.nodes + 1;
+        if holders <= self.wanted_copies(mesh) {
+            let plural = if holders > 1 { "s" } else { "" };
+            text += &format!("; each shard is on only {holders} node{plural}");
         }
         text
     }
@@ -167,7 +167,7 @@ impl Costs {
     }
 
     /// The configured mesh for `ranks` ranks. Under `auto` it is fully sharded.
-    fn fit(&self, ranks: u32) -> Option<Mesh> {
+    fn configured(&self, ranks: u32) -> Option<Mesh> {
         self.parallel.fit(self.model.run.sharding, ranks, self.micro_batches)
     }
 
@@ -192,11 +192,11 @@ impl Costs {
 
     /// `base`, and under `auto` its splits into replicas that align with the nodes.
     fn layouts(&self, base: Mesh) -> impl Iterator<Item = Mesh> {
-        let (degree, node) = (base.degree(), self.machine.ranks);
+        let (degree, on_node) = (base.degree(), self.machine.ranks);
         let smaller = (1..if self.model.auto { degree } else { 0 }).filter(move |shards| {
-            let group = shards * base.team() as u32;
+            let group_ranks = shards * (base.context * base.tensor);
             degree.is_multiple_of(*shards)
-                && (node.is_multiple_of(group) || group.is_multiple_of(node))
+                && (on_node.is_multiple_of(group_ranks) || group_ranks.is_multiple_of(on_node))
         });
         let split = smaller.map(move |shards| Mesh { replicas: degree / shards, shards, ..base });
         [base].into_iter().chain(split)
@@ -230,7 +230,9 @@ impl Costs {
         }
         let price = self.price(mesh);
         // Fewer nodes have larger shards, which must not crowd out the peer copies.
-        let wanted = self.wanted_copies(mesh).min(if mesh.copies() > 1 { 1 } else { u32::MAX });
+        let has_replicas = mesh.copies() > 1;
+        let wanted = self.wanted_copies(mesh).min(if has_replicas { 1 } else { u32::MAX });
+        // `activations` is only the excess over the modeled ones, but the margin applies to both.
         let modeled = if self.model.script.is_some() { price.memory.activations } else { 0.0 };
         self.has_room(mesh, &price.memory, ACTIVATION_MARGIN * (activations + modeled) - modeled)
             && price.host_memory <= USABLE_HOST * self.machine.host_bytes as f64

@@ -44,7 +44,7 @@ pub struct Evaluation {
     pub host_memory: f64,
     /// What the busiest rank sends in a step, without peer copies.
     pub traffic: Traffic,
-    /// The compute of a step, in multiples of [`Speeds::turn`].
+    /// The compute of a step, in multiples of one micro-batch's time ([`Speeds::turn`]).
     pub turns: f64,
     /// The ranks that share the link of the largest node.
     pub on_node: u32,
@@ -81,11 +81,9 @@ impl Costs {
     /// [`Self::evaluate`] for nodes that already are in rank order.
     #[must_use]
     pub fn evaluate_in_order(&self, mesh: Mesh, nodes: &[Node]) -> Evaluation {
-        let ranks = nodes
-            .iter()
-            .enumerate()
-            .flat_map(|(at, node)| std::iter::repeat_n(at, node.ranks as usize));
-        let sites = Sites { nodes: ranks.collect(), zones: zone_numbers(nodes) };
+        let once_per_rank = |at: usize| std::iter::repeat_n(at, nodes[at].ranks as usize);
+        let node_of_rank = (0..nodes.len()).flat_map(once_per_rank);
+        let sites = Sites { nodes: node_of_rank.collect(), zones: zone_numbers(nodes) };
         let Schedule { model, memory, peak, round, round_budget, mut transfers } =
             self.best_schedule(mesh, &sites);
         let run = &model.run;
@@ -102,8 +100,7 @@ impl Costs {
         let partners = Partners::place(mesh, &hosts, &policy);
         let owners = |rank| partners.rounds(rank).iter().filter_map(|round| round.owner);
         let copies = (0..mesh.ranks()).map(|rank| owners(rank).count()).max().unwrap_or(0) as u32;
-        // The gradient is a third of the size of the weights and both moments.
-        let gradient = run.offloaded_bytes(mesh) / 3.0;
+        let gradient = run.float32_shard_bytes(mesh);
         transfers.count(Purpose::Copies, |bytes| {
             for rank in 0..mesh.ranks() {
                 owners(rank).for_each(|owner| bytes.send(owner as usize, rank as usize, gradient));
@@ -159,8 +156,7 @@ impl Costs {
     /// fatal, so there must be room for one more gradient.
     pub(super) fn has_room(&self, mesh: Mesh, memory: &Memory, besides: f64) -> bool {
         let host = USABLE_HOST * self.machine.host_bytes as f64 - self.model.state(mesh);
-        let needs =
-            HEADROOM * memory.total() + self.model.run.offloaded_bytes(mesh) / 3.0 + besides;
+        let needs = HEADROOM * memory.total() + self.model.run.float32_shard_bytes(mesh) + besides;
         needs <= self.machine.gpu_bytes.map_or(host, |bytes| bytes as f64)
     }
 
@@ -170,13 +166,13 @@ impl Costs {
         let batch = (self.micro_batches_on(mesh), self.machine.ranks);
         model.runs_mut().for_each(|run| (run.micro_batches, run.node) = batch);
         let may_keep = (model.auto || model.frozen.is_some()) && !model.is_script;
-        let is_free = may_keep && !model.always_reshards && mesh.cuts() > 1;
-        let keeping = (is_free && model.run.sharding == Sharding::Zero3 && model.run.reshards)
-            .then(|| {
-                let mut model = model.clone();
-                model.runs_mut().for_each(|run| run.reshards = false);
-                model
-            });
+        let has_choice = may_keep && !model.always_reshards && mesh.cuts() > 1;
+        let reshards = model.run.sharding == Sharding::Zero3 && model.run.reshards;
+        let keeping = (has_choice && reshards).then(|| {
+            let mut model = model.clone();
+            model.runs_mut().for_each(|run| run.reshards = false);
+            model
+        });
         let keeping = keeping.filter(|model| self.has_room(mesh, &model.memory(mesh, 1), 0.0));
         let resharding = self.schedule(model, mesh, sites);
         let sent = |schedule: &Schedule| {
@@ -188,6 +184,7 @@ impl Costs {
     }
 
     fn schedule<'a>(&self, mut model: Model, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
+        // This is `Some` if a script can keep its weights gathered between passes.
         let kept = model.kept_memory(mesh, &self.machine);
         if kept.is_some() && mesh.cuts() > 1 {
             model.runs_mut().for_each(|run| run.reshards = false);
@@ -205,12 +202,13 @@ impl Costs {
             kept.unwrap_or_else(|| if round > 1 { model.memory(mesh, round) } else { memory });
         let mut transfers = run.transfers(mesh, sites, round, backend);
         if let Some(frozen) = &model.frozen {
-            frozen.run.count_gathers(&mut transfers, mesh, (round, backend), false);
+            let is_trained = false;
+            frozen.run.count_gathers(&mut transfers, mesh, (round, backend), is_trained);
         }
         if let Some(experts) = &model.experts {
             let dense = transfers.traffic();
-            transfers
-                .scale_to(&Traffic { tensor: experts.traffic(run, mesh, dense.tensor), ..dense });
+            let tensor = experts.traffic(run, mesh, dense.tensor);
+            transfers.scale_to(&Traffic { tensor, ..dense });
         }
         Schedule { model, memory, peak, round, round_budget, transfers }
     }
@@ -251,7 +249,7 @@ impl Node {
 }
 
 impl Evaluation {
-    /// The parts of a step's time.
+    /// The parts of a step's time, with the kernels scaled to take `turn` seconds per micro-batch.
     #[must_use]
     pub fn time(&self, Speeds { turn, link }: Speeds) -> StepTime {
         let factor = self.turns * turn / self.step.kernels.total().max(f64::MIN_POSITIVE);

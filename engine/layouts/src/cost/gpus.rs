@@ -104,10 +104,7 @@ const DRIVER_NAMES: &[(&str, &str)] = &[
 ];
 
 impl GpuModel {
-    /// The GPU of this name, in any case.
-    ///
-    /// # Errors
-    /// Lists the known names.
+    /// The GPU of this name, in any case. Fails with a list of the known names.
     pub fn named(name: &str) -> Result<Self, String> {
         let found = GPUS.into_iter().find(|gpu| gpu.name.eq_ignore_ascii_case(name));
         found.ok_or_else(|| format!("choose one of {}", GPUS.map(|gpu| gpu.name).join(", ")))

@@ -1,5 +1,6 @@
 //! The cost model's description of a job, and the memory that it needs on a mesh. "Script" means a
-//! Python training script, as opposed to the built-in engine.
+//! Python training script, as opposed to the built-in engine. A *round* is the micro-batches that
+//! share an all-gather, and `mesh.cuts()` is the number of shards of the state.
 
 use serde::{Deserialize, Serialize};
 
@@ -105,7 +106,8 @@ impl Model {
     #[must_use]
     pub fn turn_at(&self, parallel: &Parallel, rates: &Rates) -> Option<f64> {
         let run = Estimator { micro_batches: SAMPLE_TURNS, ..self.run.clone() };
-        let mesh = parallel.over(run.sharding, parallel.stages() * parallel.team(), 1);
+        let ranks_of_one_pipeline = parallel.stages() * parallel.team();
+        let mesh = parallel.over(run.sharding, ranks_of_one_pipeline, 1);
         Some(run.kernel_time(mesh, self.kernels.as_ref()?, rates).total() / f64::from(SAMPLE_TURNS))
     }
 
@@ -121,7 +123,7 @@ impl Model {
     /// A rank's bytes of frozen weights.
     #[must_use]
     pub fn frozen_shard(&self, mesh: Mesh) -> f64 {
-        self.frozen.as_ref().map_or(0.0, |of| of.run.offloaded_bytes(mesh) / 3.0)
+        self.frozen.as_ref().map_or(0.0, |of| of.run.float32_shard_bytes(mesh))
     }
 
     /// The highest peak device memory of any rank, with `round` micro-batches per round.
@@ -226,17 +228,17 @@ impl Model {
             trained.weights -= saved / f64::from(mesh.stages * mesh.tensor);
         }
         if let Some(muon) = self.muon {
-            let shard = self.run.offloaded_bytes(mesh) / 3.0;
+            let shard = self.run.float32_shard_bytes(mesh);
             let [elements, largest] = share(muon.elements, mesh);
             // The directions and a round in bfloat16, and two float32 copies of one matrix.
             let working = 2.0 * (elements + elements.min(MUON_ROUND).max(largest)) + 8.0 * largest;
-            let muon = Memory {
+            let in_muon_step = Memory {
                 weights: if reshards { trained.weights.min(shard) } else { trained.weights },
                 optimizer: trained.optimizer + working,
                 gradients: shard,
                 activations: 0.0,
             };
-            trained = if muon.total() > trained.total() { muon } else { trained };
+            trained = if in_muon_step.total() > trained.total() { in_muon_step } else { trained };
         }
         Memory { weights: trained.weights + self.frozen_memory(mesh), ..trained }
     }

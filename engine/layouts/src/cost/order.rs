@@ -31,18 +31,19 @@ pub fn order(mesh: Mesh, on_node: u32, nodes: &[Candidate]) -> Vec<usize> {
     if stages * group == 1 || mesh.copies() == 1 || (stages > 1 && !is_regular) {
         return [whole, odd].concat();
     }
+    // A node's slot is the position within a replica at which it would keep its shards.
     let slot = |at: usize| {
         let index =
             nodes[at].shard.filter(|of| of.layout() == mesh.shard(0).layout())?.index as usize;
         Some(index / width * group + index % width / on_node as usize % group)
     };
-    let mut pool = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+    let mut by_zone_and_slot = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for at in whole.drain(..).rev() {
-        pool.entry(nodes[at].zone).or_default().entry(slot(at)).or_default().push(at);
+        by_zone_and_slot.entry(nodes[at].zone).or_default().entry(slot(at)).or_default().push(at);
     }
     // Nodes that do not fill a replica within their zone form replicas across zones.
     let mut rest = BTreeMap::<_, Vec<_>>::new();
-    for mut slots in pool.into_values() {
+    for mut slots in by_zone_and_slot.into_values() {
         whole.extend(replicas(&mut slots, stages * group));
         slots.into_iter().for_each(|(slot, nodes)| rest.entry(slot).or_default().extend(nodes));
     }
@@ -53,11 +54,11 @@ pub fn order(mesh: Mesh, on_node: u32, nodes: &[Candidate]) -> Vec<usize> {
     (0..stages).flat_map(of_stage).chain(odd).collect()
 }
 
-/// Takes whole replicas of `group` nodes from `slots`, whose key is a node's position in its old
+/// Takes whole replicas of `size` nodes from `slots`, whose key is a node's position in its old
 /// replica. A node keeps that position where possible.
-fn replicas<T>(slots: &mut BTreeMap<Option<usize>, Vec<T>>, group: usize) -> Vec<T> {
-    let count = slots.values().map(Vec::len).sum::<usize>() / group * group;
-    let kept = Vec::from_iter((0..count).map(|at| slots.get_mut(&Some(at % group))?.pop()));
+fn replicas<T>(slots: &mut BTreeMap<Option<usize>, Vec<T>>, size: usize) -> Vec<T> {
+    let count = slots.values().map(Vec::len).sum::<usize>() / size * size;
+    let kept = Vec::from_iter((0..count).map(|at| slots.get_mut(&Some(at % size))?.pop()));
     let fill = |kept: Option<T>| kept.or_else(|| slots.values_mut().find_map(Vec::pop));
     kept.into_iter().filter_map(fill).collect()
 }

@@ -47,14 +47,14 @@ impl Costs {
 
         let Activations { kept, working } = script.activations;
         let measured = given.activations.map(|beyond| beyond + (kept + working) as f64);
-        let fits = |factor: &u32| {
+        let can_enlarge_micro_batch_by = |factor: &u32| {
             let needs = ACTIVATION_MARGIN * f64::from(*factor) * measured.unwrap_or(0.0);
             let besides = needs - now.memory.activations;
             *factor <= turns
                 && total.is_multiple_of(*factor)
                 && self.has_room(mesh, &now.memory, besides)
         };
-        if let Some(factor) = [4, 2].into_iter().find(fits)
+        if let Some(factor) = [4, 2].into_iter().find(can_enlarge_micro_batch_by)
             && now.round == 1
         {
             let model = Model { max_round: 1, ..self.model.clone() };

@@ -21,19 +21,19 @@ impl Estimator {
     /// sequence is one document.
     pub(super) fn attention_workspace(&self, mesh: Mesh, sms: i64) -> f64 {
         let facts = &self.model.facts;
-        let all = facts.divided(Dimension::QueryHeads).unwrap_or(facts.queries / 128);
-        let heads = (all as i64 / i64::from(mesh.tensor)).max(1);
+        let all_heads = facts.divided(Dimension::QueryHeads).unwrap_or(facts.queries / 128);
+        let heads = (all_heads as i64 / i64::from(mesh.tensor)).max(1);
         // The cap bounds the simulation: longer sequences get the same padding.
         let tiles = ceil((self.seq_len / mesh.context).into(), TILE).min(1 << 12);
         let launch =
             Launch { sms, batch: self.local_batch.into(), tiles: [tiles; 2], causal: true };
         let padded = launch.fastest(heads);
-        let width = facts.queries / all.max(1);
+        let head_dim = facts.queries / all_heads.max(1);
         // Three gradients as wide as the queries, after copies of the five inputs if it pads. Each
         // thread block of a head also sums a float32 gradient of the queries.
         let copies = if padded > heads { 8 } else { 3 };
-        let sums = 2 * launch.blocks_per_head(padded) as usize * width.next_multiple_of(32);
-        padded as f64 * (copies * width + sums) as f64
+        let sums = 2 * launch.blocks_per_head(padded) as usize * head_dim.next_multiple_of(32);
+        padded as f64 * (copies * head_dim + sums) as f64
     }
 }
 
@@ -64,6 +64,7 @@ impl Launch {
             let copies = self.batch * heads * self.tiles[0].max(self.tiles[1]) / Self::COPY_RATE;
             (self.time(heads) + Self::LAUNCH_TIME + copies, heads)
         };
+        // More heads can only help where they lower the number of blocks per head.
         let more = (heads + 1..=heads + heads / 2)
             .filter(|heads| self.blocks_per_head(*heads) < self.blocks_per_head(heads - 1));
         more.map(padded).min().filter(|best| best.0 < self.time(heads)).map_or(heads, |best| best.1)
@@ -76,16 +77,16 @@ impl Launch {
     /// When the last block ends, if each starts on the first SM that is free.
     fn time(&self, heads: i64) -> i64 {
         let ([queries, keys], blocks) = (self.tiles, self.blocks_per_head(heads));
-        let tile = |key| if self.causal { queries - key } else { queries };
-        let block = |first| (first..keys).step_by(blocks as usize).map(tile).sum();
-        let works: Vec<i64> = (0..blocks).map(block).collect();
-        let mut ends = BinaryHeap::from(vec![Reverse(0); self.sms as usize]);
-        for work in (0..self.batch * heads).flat_map(|_| &works) {
-            if let Some(mut first) = ends.peek_mut() {
+        let tile_time = |key| if self.causal { queries - key } else { queries };
+        let block_time = |first| (first..keys).step_by(blocks as usize).map(tile_time).sum();
+        let block_times: Vec<i64> = (0..blocks).map(block_time).collect();
+        let mut sm_ends = BinaryHeap::from(vec![Reverse(0); self.sms as usize]);
+        for work in (0..self.batch * heads).flat_map(|_| &block_times) {
+            if let Some(mut first) = sm_ends.peek_mut() {
                 first.0 += work;
             }
         }
-        ends.into_iter().map(|end| end.0).max().unwrap_or(0)
+        sm_ends.into_iter().map(|end| end.0).max().unwrap_or(0)
     }
 }
 

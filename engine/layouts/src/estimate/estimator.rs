@@ -43,6 +43,13 @@ pub struct Estimator {
     pub bfloat16_sums: bool,
 }
 
+/// Consecutive units of the model that one pipeline stage runs.
+pub(super) struct Chunk {
+    pub(super) has_embedding: bool,
+    pub(super) has_head: bool,
+    pub(super) blocks: Vec<Keeps>,
+}
+
 impl Estimator {
     /// Bytes of an element of a partial sum.
     #[must_use]
@@ -154,20 +161,16 @@ impl Estimator {
         let Footprint { embedding, block, head, .. } = &self.model;
         let [embedding, block, head] = [embedding, block, head].map(size);
         let mut units = Vec::new();
-        for (part, parts, blocks) in self.parts(mesh, stage) {
-            if part == 0 {
-                units.push(embedding);
-            }
-            units.extend(std::iter::repeat_n(block, blocks.len()));
-            if part + 1 == parts {
-                units.push(head);
-            }
+        for chunk in self.chunks_of(mesh, stage) {
+            units.extend(chunk.has_embedding.then_some(embedding));
+            units.extend(std::iter::repeat_n(block, chunk.blocks.len()));
+            units.extend(chunk.has_head.then_some(head));
         }
         units
     }
 
-    /// A stage's model chunks: (chunk index, chunks in the model, activations kept by each block).
-    pub(super) fn parts(&self, mesh: Mesh, stage: u32) -> Vec<(u32, u32, Vec<Keeps>)> {
+    /// A stage's chunks of the model, with the activations that each of their blocks keeps.
+    pub(super) fn chunks_of(&self, mesh: Mesh, stage: u32) -> Vec<Chunk> {
         let chunks = if mesh.stages == 1 { 1 } else { self.chunks };
         let parts = mesh.stages * chunks;
         let split = self.deal.blocks(self.model.layers as u32, parts);
@@ -175,7 +178,8 @@ impl Estimator {
         let part = |chunk| {
             let part = chunk * mesh.stages + stage;
             let blocks = &split[part as usize];
-            (part, parts, keeps[blocks.start as usize..blocks.end as usize].to_vec())
+            let blocks = keeps[blocks.start as usize..blocks.end as usize].to_vec();
+            Chunk { has_embedding: part == 0, has_head: part + 1 == parts, blocks }
         };
         (0..chunks).map(part).collect()
     }

@@ -35,6 +35,11 @@ impl Estimator {
         3.0 * F32 * (0..mesh.stages).map(|stage| self.held(mesh, stage)).fold(0.0, f64::max)
     }
 
+    /// Bytes of a rank's shard in float32: of its master weights, or of their gradient.
+    pub(crate) fn float32_shard_bytes(&self, mesh: Mesh) -> f64 {
+        self.offloaded_bytes(mesh) / 3.0
+    }
+
     /// Host bytes in which a rank stages its part of a checkpoint. Replicas split the work.
     #[must_use]
     pub fn staging_bytes(&self, mesh: Mesh) -> f64 {

@@ -123,15 +123,19 @@ impl<'a> Bytes<'a> {
             in_zone[zone] += 1.0;
         }
         for on_node in members.chunk_by(|a, b| nodes[a.0] == nodes[b.0]) {
-            let (node, size, here) = (nodes[on_node[0].0], on_node.len() as f64, held(on_node));
-            for &(rank, team, own) in on_node {
-                let egress = own * (1.0 - size.max(team) / count);
-                let ingress = (total - if team > size { own * team } else { here }) / count;
+            let node = nodes[on_node[0].0];
+            let node_size = on_node.len() as f64;
+            let held_on_node = held(on_node);
+            for &(rank, team_size, own) in on_node {
+                // Only parts for members outside both the rank's node and its team leave the node.
+                let egress = own * (1.0 - node_size.max(team_size) / count);
+                let local = if team_size > node_size { own * team_size } else { held_on_node };
+                let ingress = (total - local) / count;
                 let (sent, received) = if reversed { (ingress, egress) } else { (egress, ingress) };
-                self.near[rank] += own * (size - team).max(0.0) / count;
+                self.near[rank] += own * (node_size - team_size).max(0.0) / count;
                 self.far[rank] += sent;
                 self.received[node] += received;
-                self.between_zones += own * (1.0 - team.max(in_zone[zones[node]]) / count);
+                self.between_zones += own * (1.0 - team_size.max(in_zone[zones[node]]) / count);
             }
         }
     }

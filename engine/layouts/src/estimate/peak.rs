@@ -1,6 +1,8 @@
 //! Estimates the peak memory of a rank's tensors, on CPUs or GPUs, with one micro-batch at a time.
 //!
 //! A backward pass frees activations as it allocates gradients, so the peak is at one of its ends.
+//! A rank computes one micro-batch per *turn*. Gradients are added in a fixed tree, so it holds a
+//! *partial sum* for each subtree in the `covering` of its micro-batches so far.
 
 use super::{Estimator, F32, GpuOptions, IDLE_WEIGHTS, Memory, attention::SMS};
 use crate::{
@@ -64,17 +66,17 @@ impl Estimator {
         let held = self.held(mesh, stage);
         let compute = f64::from(self.compute_bytes);
         let scatters = self.scatters(mesh);
-        let bytes = self.sum_bytes();
-        let has_two_hops = mesh.ranks() > self.node && self.node > mesh.team() as u32;
+        let sum_bytes = self.sum_bytes();
+        let has_two_hops = mesh.ranks() > self.node && self.node > mesh.context * mesh.tensor;
         // Elements of one partial sum, and bytes per element of a reduction's buffers.
         let (sum, in_flight) = match (scatters, fast_reduction) {
             (true, false) => (
                 shard * f64::from(mesh.context),
                 2.0 * self.gradient_bytes() + self.relay_bytes(mesh),
             ),
-            (true, true) => (shard, bytes + bytes / f64::from(mesh.cuts())),
+            (true, true) => (shard, sum_bytes + sum_bytes / f64::from(mesh.cuts())),
             // A sum within each node first receives a whole bucket, beside the result.
-            (false, false) if mesh.degree() > 1 && has_two_hops => (all, 2.0 * bytes),
+            (false, false) if mesh.degree() > 1 && has_two_hops => (all, 2.0 * sum_bytes),
             (false, _) if mesh.degree() > 1 => (all, F32),
             (false, _) => (all, 0.0),
         };
@@ -84,24 +86,21 @@ impl Estimator {
         let first_block = self.kept_bytes(Keeps::All, mesh, gpu.is_some()) + working.unwrap_or(0.0);
         let block = self.model.block.part(mesh.tensor);
         // While the first block works, it and the embedding have no float32 gradients yet.
-        let late = block + if stage == 0 { self.model.embedding.part(mesh.tensor) } else { 0.0 };
-        let late = working.map_or(0.0, |_| late * held / all.max(1.0));
+        let missing = block + if stage == 0 { self.model.embedding.part(mesh.tensor) } else { 0.0 };
+        let missing = working.map_or(0.0, |_| missing * held / all.max(1.0));
         let candidates = accumulation.sums.iter().flat_map(|&(turn, sums)| {
-            let accumulated = bytes * sum * if fast_reduction { sums.min(1.0) } else { sums };
+            let accumulated = sum_bytes * sum * if fast_reduction { sums.min(1.0) } else { sums };
             // The last reduce-scatter of a micro-batch is awaited in the next backward pass.
             let pending = units.first().filter(|_| scatters && turn > 0).unwrap_or(&0.0);
             let end = |held: f64, unit| accumulated.max(F32 * held) + (compute + in_flight) * unit;
             // The pass ends with a block, and then with the embedding, which has no activations.
             [
                 (accumulated + in_flight * pending, activations(turn)),
-                (end(held - late, block), first_block),
+                (end(held - missing, block), first_block),
                 (end(held, largest), 0.0),
             ]
         });
-        candidates
-            .map(|(gradients, activations)| Memory { gradients, activations, ..state })
-            .max_by(|a, b| a.total().total_cmp(&b.total()))
-            .unwrap_or(state)
+        highest_peak(state, candidates)
     }
 
     pub(crate) fn even(&self, mesh: Mesh) -> Workload {
@@ -176,9 +175,10 @@ impl Estimator {
     /// in the feed-forward layer, or in attention once some activations are freed.
     pub(super) fn working_bytes(&self, mesh: Mesh, gpu: GpuOptions, sms: i64) -> f64 {
         let (facts, compute) = (&self.model.facts, f64::from(self.compute_bytes));
-        let width = (facts.cheap.copied + facts.cheap.divided).saturating_sub(2 * facts.dim);
-        let [dim, queries, keys, width, silu] =
-            [facts.dim, facts.queries, facts.keys, width, self.silu_elements()]
+        // The `cheap` activations are the outputs of two norms and of the feed-forward's gate.
+        let ffn_width = (facts.cheap.copied + facts.cheap.divided).saturating_sub(2 * facts.dim);
+        let [dim, queries, keys, ffn_width, silu] =
+            [facts.dim, facts.queries, facts.keys, ffn_width, self.silu_elements()]
                 .map(|elements| elements as f64 / f64::from(mesh.tensor));
         let workspace = match (gpu.fast_reduction || compute == F32, mesh.context) {
             (true, 1) => 3.0 * queries + 2.0 * keys,
@@ -190,10 +190,10 @@ impl Estimator {
             }
         };
         // With the gradient of its output, and without the feed-forward's input and product.
-        let attention = workspace + queries - facts.dim as f64 - (2.0 * width - silu);
+        let attention = workspace + queries - facts.dim as f64 - (2.0 * ffn_width - silu);
         // The block's output and its gradient, and the pipeline's send and receive buffers.
         let flowing = dim * if mesh.stages > 1 { 6.0 } else { 2.0 };
-        compute * self.tokens(mesh) * (flowing + attention.max(width + silu))
+        compute * self.tokens(mesh) * (flowing + attention.max(ffn_width + silu))
     }
 
     /// Elements of `silu(gate)` in a block, which the fused SwiGLU does not keep.
@@ -201,9 +201,9 @@ impl Estimator {
         let facts = &self.model.facts;
         let [kept, cheap] = [facts.kept, facts.cheap].map(|of| of.copied + of.divided);
         // Besides its norms and attention, a block with SwiGLU keeps four tensors of this width.
-        let width = cheap.saturating_sub(2 * facts.dim);
-        let is_gated = kept >= 4 * facts.dim + 2 * (facts.queries + facts.keys) + 4 * width;
-        if is_gated { width } else { 0 }
+        let ffn_width = cheap.saturating_sub(2 * facts.dim);
+        let is_gated = kept >= 4 * facts.dim + 2 * (facts.queries + facts.keys) + 4 * ffn_width;
+        if is_gated { ffn_width } else { 0 }
     }
 
     /// Returns a function from a turn to the bytes of activations at the start of its backward
@@ -215,9 +215,9 @@ impl Estimator {
         turns: u32,
         working: Option<f64>,
     ) -> impl Fn(u32) -> f64 {
-        let (parts, on_gpu) = (self.parts(mesh, stage), working.is_some());
+        let (chunks, on_gpu) = (self.chunks_of(mesh, stage), working.is_some());
         let kept = |keeps: &Keeps| self.kept_bytes(*keeps, mesh, on_gpu);
-        let blocks = || parts.iter().flat_map(|(.., blocks)| blocks);
+        let blocks = || chunks.iter().flat_map(|chunk| &chunk.blocks);
         let recomputed = blocks().map(|keeps| kept(&Keeps::All) - kept(keeps)).fold(0.0, f64::max);
         let in_flight = match (mesh.stages, self.schedule) {
             (1, _) => 1,
@@ -228,8 +228,8 @@ impl Estimator {
                 schedule.timeline(stages, self.chunks, turns).kept(stage)
             }
         };
-        let in_flight = f64::from(in_flight) / parts.len() as f64;
-        let has_head = parts.iter().any(|(part, parts, _)| part + 1 == *parts);
+        let in_flight = f64::from(in_flight) / chunks.len() as f64;
+        let has_head = chunks.iter().any(|chunk| chunk.has_head);
         let vocabulary = self.model.facts.vocab_size as f64 / f64::from(mesh.tensor);
         // The log-probabilities, their gradient and that of the logits, in float32. The
         // vocabulary-parallel loss has two such tensors, and one in the compute dtype.
@@ -249,4 +249,10 @@ impl Estimator {
         // A pipeline drains in its last turns. The loss is freed before a block is recomputed.
         move |turn| in_flight.min(turns.saturating_sub(turn).into()) * each + recomputed.max(loss)
     }
+}
+
+/// Completes `state` with the candidate, as bytes of (gradients, activations), that needs most.
+pub(super) fn highest_peak(state: Memory, peaks: impl IntoIterator<Item = (f64, f64)>) -> Memory {
+    let memory = |(gradients, activations)| Memory { gradients, activations, ..state };
+    peaks.into_iter().map(memory).max_by(|a, b| a.total().total_cmp(&b.total())).unwrap_or(state)
 }

@@ -1,8 +1,9 @@
 //! Sizes FSDP's rounds and estimates their memory. A round's micro-batches share each all-gather.
+//! Those of a *wave* also share a reduce-scatter, which travels in *hops* (see [`scatter`]).
 
 use std::cell::LazyCell;
 
-use super::{Estimator, F32, GpuOptions, Memory, attention::SMS, peak::SEARCHED_RANKS};
+use super::{Estimator, F32, GpuOptions, Memory, attention::SMS, peak};
 use crate::{
     mesh::Mesh,
     recompute::Keeps,
@@ -69,7 +70,8 @@ impl Estimator {
     /// The first replicas of the even workload, which stand for all in an estimate.
     pub(crate) fn sampled(&self, mesh: Mesh) -> Workload {
         let Workload { shares, idle } = self.even(mesh);
-        let counts = (0..shares.ranks().min(SEARCHED_RANKS)).map(|at| shares.of(at).len() as u32);
+        let replicas = shares.ranks().min(peak::SEARCHED_RANKS);
+        let counts = (0..replicas).map(|at| shares.of(at).len() as u32);
         Workload { shares: crate::shares::uneven(&Vec::from_iter(counts)), idle }
     }
 
@@ -84,7 +86,7 @@ impl Estimator {
 
     /// Bytes for each element of a unit that a wave's later hops send and receive, on equal nodes.
     pub(super) fn relay_bytes(&self, mesh: Mesh) -> f64 {
-        let on_node = (self.node / mesh.team() as u32).clamp(1, mesh.shards);
+        let on_node = (self.node / (mesh.context * mesh.tensor)).clamp(1, mesh.shards);
         let widths = scatter::widths(mesh.shards, mesh.shards.div_ceil(on_node), on_node);
         let later: f64 = widths.into_iter().flatten().map(|width| 1.0 / f64::from(width)).sum();
         2.0 * self.sum_bytes() * later
@@ -96,7 +98,7 @@ impl Estimator {
     }
 
     /// A backward pass frees activations as it accumulates gradients, so the peak is at the head,
-    /// the last block or the embedding.
+    /// the last or first block, or the embedding. Pipelines have no rounds, so the stage is 0.
     fn round_peak(
         &self,
         mesh: Mesh,
@@ -110,8 +112,9 @@ impl Estimator {
         let [embedding, block, head] =
             [&model.embedding, &model.block, &model.head].map(|unit| unit.part(mesh.tensor));
         let cp_sums = if fast { 1.0 } else { f64::from(mesh.context) };
-        let (bytes, cut) = (self.sum_bytes(), units.iter().sum::<f64>() / f64::from(mesh.cuts()));
-        let shard = bytes * cp_sums * cut;
+        let sum_bytes = self.sum_bytes();
+        let shard_len = units.iter().sum::<f64>() / f64::from(mesh.cuts());
+        let one_partial_sum = sum_bytes * cp_sums * shard_len;
         let (state, relay) = (self.state(mesh, 0, gpu), self.relay_bytes(mesh));
         let working = gpu.map(|gpu| self.working_bytes(mesh, gpu, SMS));
         let activations_at = self.activations(mesh, 0, 1, working);
@@ -123,52 +126,47 @@ impl Estimator {
         let flowing = 2.0 * hidden / f64::from(mesh.tensor);
         // On a GPU, `kept` and `working` already include these two tensors.
         let recomputed = recomputed + working.map_or(0.0, |working| working - flowing);
-        let each = kept + if gpu.is_some() { flowing / 2.0 } else { flowing };
+        let per_micro_batch = kept + if gpu.is_some() { flowing / 2.0 } else { flowing };
 
         let mut peaks = Vec::new();
         for (own, ranks) in replicas(mesh, workload) {
             let sums = |end| {
-                let count = covering(own.start..end, self.micro_batches).count();
-                shard * if fast { count.min(1) } else { count } as f64
+                let subtrees = covering(own.start..end, self.micro_batches).count();
+                one_partial_sum * if fast { subtrees.min(1) } else { subtrees } as f64
             };
             // The last reduce-scatters of a round are awaited in the next backward pass.
-            let (mut pending, mut before) = (0.0, 0.0);
+            let (mut pending, mut sums_before) = (0.0, 0.0);
             let rounds = scatter::rounds(own.clone(), self.micro_batches, ranks, size);
             for round in rounds.iter().take(SEARCHED_ROUNDS) {
-                let count = f64::from(round.iter().map(|wave| wave.size).sum::<u32>());
+                let turns = f64::from(round.iter().map(|wave| wave.size).sum::<u32>());
                 let end = round[round.len() - 1].micro_batches.end;
                 // The complete sum is widened to float32.
-                let after = sums(end).max(if end == own.end { F32 * cut } else { 0.0 });
+                let sums_after = sums(end).max(if end == own.end { F32 * shard_len } else { 0.0 });
                 // Bytes for each element of the unit that computes, and of the one before it.
                 let (filling, in_flight) = if fast {
-                    (compute + bytes, bytes + bytes / f64::from(mesh.cuts()))
+                    (compute + sum_bytes, sum_bytes + sum_bytes / f64::from(mesh.cuts()))
                 } else {
                     let sent: f64 = round.iter().map(|wave| self.wire_bytes(wave)).sum();
                     let levels = round.iter().map(|wave| wave.size.ilog2()).max().unwrap_or(0);
-                    let partial = bytes * f64::from(levels.saturating_sub(1));
+                    let partial = sum_bytes * f64::from(levels.saturating_sub(1));
                     (compute + sent + partial, 2.0 * sent + relay * round.len() as f64)
                 };
-                let activations = count * each;
+                let activations = turns * per_micro_batch;
                 let last = (filling * embedding + in_flight * block).max(in_flight * embedding);
-                let at_head = before + pending + filling * head;
-                let at_last_block = before + in_flight * head.max(block) + filling * block;
-                let at_embedding = before.max(after) + last;
-                let at_first_block = before.max(after) + (in_flight + filling) * block;
+                let at_head = sums_before + pending + filling * head;
+                let at_last_block = sums_before + in_flight * head.max(block) + filling * block;
+                let at_embedding = sums_before.max(sums_after) + last;
+                let at_first_block = sums_before.max(sums_after) + (in_flight + filling) * block;
                 peaks.extend([
                     (at_head, activations + transient),
                     (at_last_block, activations + recomputed),
-                    (at_embedding, count * flowing),
-                    (at_first_block, count * flowing + recomputed),
+                    (at_embedding, turns * flowing),
+                    (at_first_block, turns * flowing + recomputed),
                 ]);
-                (pending, before) = (in_flight * embedding, after);
+                (pending, sums_before) = (in_flight * embedding, sums_after);
             }
         }
-        let memory = |(gradients, activations)| Memory { gradients, activations, ..state };
-        peaks
-            .into_iter()
-            .map(memory)
-            .max_by(|a, b| a.total().total_cmp(&b.total()))
-            .unwrap_or(state)
+        peak::highest_peak(state, peaks)
     }
 }
 

@@ -1,9 +1,11 @@
-//! The memory of a rank that trains a Python script's model.
+//! The memory of a rank that trains a Python script's model. A *round* of micro-batches shares each
+//! all-gather, and each *wave* in it a reduce-scatter. `mesh.cuts()` is the number of shards.
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     Estimator, F32, Memory,
+    peak::highest_peak,
     rounds::{SEARCHED_ROUNDS, replicas},
 };
 use crate::{
@@ -72,7 +74,8 @@ impl ScriptMemory {
         let head = model.head.part(1);
         let tokens = run.tokens(Mesh::SOLO);
         let blocks = run.recompute.blocks(model, 1);
-        let kept = |keeps: &Keeps| run.kept_bytes(*keeps, Mesh::SOLO, true);
+        let on_gpu = true;
+        let kept = |keeps: &Keeps| run.kept_bytes(*keeps, Mesh::SOLO, on_gpu);
         // The gradient that flows between units, and the input and output of the last norm.
         let outside_blocks = 3.0 * compute * tokens * model.facts.dim as f64;
         Self {
@@ -123,10 +126,7 @@ impl ScriptMemory {
                 before = after;
             }
         }
-        let memory =
-            |(gradients, activations)| Memory { weights, optimizer, gradients, activations };
-        let peak = peaks.into_iter().map(memory).max_by(|a, b| a.total().total_cmp(&b.total()));
-        peak.unwrap_or(memory((0.0, 0.0)))
+        highest_peak(Memory { weights, optimizer, ..Memory::default() }, peaks)
     }
 
     /// The peak of a rank that keeps all units gathered, and runs its micro-batches one after the
@@ -134,17 +134,17 @@ impl ScriptMemory {
     #[must_use]
     pub fn kept_peak(&self, run: &Estimator, mesh: Mesh) -> Option<Memory> {
         let UnitBytes { weights, gradients } = self.whole;
-        let alone = self.peak(run, mesh, &run.sampled(mesh), 1);
+        let without_rounds = self.peak(run, mesh, &run.sampled(mesh), 1);
         if mesh.cuts() == 1 {
             // The model computes on the rank's own frozen weights.
-            return Some(Memory { weights: gradients as f64, ..alone });
+            return Some(Memory { weights: gradients as f64, ..without_rounds });
         }
         // A partial sum on each level of the tree, and one that is being sent.
         let sums = f64::from(run.turns(mesh).max(1).ilog2() + 2) * run.sum_bytes();
         let kept = Memory {
             weights: weights as f64,
-            gradients: alone.gradients + sums * elements(run, gradients),
-            ..alone
+            gradients: without_rounds.gradients + sums * elements(run, gradients),
+            ..without_rounds
         };
         (gradients <= weights / 2).then_some(kept)
     }
@@ -166,19 +166,19 @@ impl ScriptMemory {
         // The following values are in bytes per gradient element.
         let compute = f64::from(run.compute_bytes);
         let is_single = count == 1;
-        let packed = |wave: &Wave| if wave.size > 1 { run.sum_bytes() } else { compute };
-        let sums: f64 = round.iter().map(packed).sum();
-        let widest = round.iter().map(packed).fold(0.0, f64::max);
-        let levels = round.iter().map(|wave| wave.size.ilog2()).max().unwrap_or(0);
-        let partial = run.sum_bytes() * f64::from(levels.saturating_sub(1));
+        let wave_buffer = |wave: &Wave| if wave.size > 1 { run.sum_bytes() } else { compute };
+        let all_waves: f64 = round.iter().map(wave_buffer).sum();
+        let widest = round.iter().map(wave_buffer).fold(0.0, f64::max);
+        let tree_depth = round.iter().map(|wave| wave.size.ilog2()).max().unwrap_or(0);
+        let partial = run.sum_bytes() * f64::from(tree_depth.saturating_sub(1));
         let adding = if is_single { 0.0 } else { partial + compute };
-        let relay = if mesh.cuts() > 1 { run.relay_bytes(mesh) } else { 0.0 };
-        let in_flight = 2.0 * sums + relay * round.len() as f64;
+        let later_hops = if mesh.cuts() > 1 { run.relay_bytes(mesh) } else { 0.0 };
+        let in_flight = 2.0 * all_waves + later_hops * round.len() as f64;
 
-        let at_head = if is_single { 0.0 } else { (sums + partial) * head };
-        let at_block = sums * head + (sums + adding.max(widest) + in_flight) * unit;
+        let at_head = if is_single { 0.0 } else { (all_waves + partial) * head };
+        let at_block = all_waves * head + (all_waves + adding.max(widest) + in_flight) * unit;
         // The root's waves are packed and sent one after the other.
-        let at_end = sums * root + (adding * head).max((widest + relay) * root);
+        let at_end = all_waves * root + (adding * head).max((widest + later_hops) * root);
         [
             (before + at_head, kept + self.activations.working as f64),
             (before + at_block, kept),

@@ -20,6 +20,8 @@ const UPDATE_BYTES: f64 = 42.0;
 const FLOAT8_BYTES: [f64; 2] = [6.0, 5.3];
 /// Bytes that dequantizing an NF4 weight reads. It writes one element of the compute dtype.
 const NF4_BYTES: f64 = 0.5625;
+/// The share of the peak memory bandwidth that kernels reach.
+const SUSTAINED_BANDWIDTH: f64 = 0.88;
 /// How much longer attention takes when its backward pass is deterministic.
 const DETERMINISM: f64 = 1.13;
 /// Seconds in which the host launches the kernels and collectives of a unit, for a micro-batch.
@@ -181,8 +183,8 @@ impl Step {
         (gpu, copies): (Option<GpuOptions>, u32),
         rates: &Rates,
     ) -> Self {
-        let shard = gpu.map_or(0.0, |_| run.offloaded_bytes(mesh) / (3.0 * F32));
-        let offloaded = if gpu.is_some_and(|gpu| gpu.cpu_offload) { shard } else { 0.0 };
+        let shard_len = gpu.map_or(0.0, |_| run.offloaded_bytes(mesh) / (3.0 * F32));
+        let offloaded = if gpu.is_some_and(|gpu| gpu.cpu_offload) { shard_len } else { 0.0 };
         let copied = F32 + f64::from(run.compute_bytes);
         Self {
             kernels,
@@ -190,7 +192,7 @@ impl Step {
             rates: *rates,
             bubble: run.bubble(mesh),
             offload: offloaded * (copied / rates.pcie + 1.0 / rates.host_update),
-            copies: shard * f64::from(copies) / rates.peer_update,
+            copies: shard_len * f64::from(copies) / rates.peer_update,
         }
     }
 
@@ -203,7 +205,7 @@ impl Step {
             *part *= factor;
         }
         let compute = time.total();
-        let exposed = |copies| self.wire.exposed(compute, (&self.rates, link), copies);
+        let exposed = |with_copies| self.wire.exposed(compute, (&self.rates, link), with_copies);
         time.communication = exposed(false);
         time.bubble = time.total() * (1.0 / (1.0 - self.bubble) - 1.0);
         time.host_optimizer = self.offload;
@@ -277,12 +279,12 @@ impl Estimator {
     }
 
     fn stage_time(&self, mesh: Mesh, stage: u32, work: &Kernels, rates: &Rates) -> StepTime {
-        let (model, parts) = (&work.model, self.parts(mesh, stage));
-        let (tensor, item) = (f64::from(mesh.tensor), f64::from(self.compute_bytes));
-        let blocks = || parts.iter().flat_map(|(.., blocks)| blocks);
+        let (model, chunks) = (&work.model, self.chunks_of(mesh, stage));
+        let (tensor, element_bytes) = (f64::from(mesh.tensor), f64::from(self.compute_bytes));
+        let blocks = || chunks.iter().flat_map(|chunk| &chunk.blocks);
         let recomputed = blocks().filter(|keeps| **keeps == Keeps::Input).count() as f64;
         let blocks = blocks().count() as f64;
-        let head = f64::from(u8::from(parts.iter().any(|(part, parts, _)| part + 1 == *parts)));
+        let head = f64::from(u8::from(chunks.iter().any(|chunk| chunk.has_head)));
         let turns = f64::from(self.turns(mesh));
         let seq_len = f64::from(self.seq_len);
         let fill = work.fill.unwrap_or(Fill { length: seq_len, context: seq_len, labelled: 1.0 });
@@ -296,7 +298,7 @@ impl Estimator {
         let flops = 2.0 * tokens * weights / tensor;
         // Two matmuls over half of the sequence, and five in the backward pass.
         let scores = 2.0 * tokens * fill.context * model.facts.queries as f64 / tensor;
-        let (matmul, attention) = match (item == F32, work.fast) {
+        let (matmul, attention) = match (element_bytes == F32, work.fast) {
             (true, _) => (rates.float32, rates.float32),
             (false, true) => (rates.matmul, rates.cudnn_attention),
             (false, false) => (rates.matmul, rates.flash_attention / DETERMINISM),
@@ -308,15 +310,15 @@ impl Estimator {
         let casts = FLOAT8_BYTES[0] * kept + FLOAT8_BYTES[1] * turns * blocks * active / tensor;
         let packed = if work.quantized { model.block.part(mesh.tensor) } else { 0.0 };
         let dequantized = turns * (2.0 * blocks + recomputed) * packed;
-        let bytes = item * (ACTIVATION_PASSES * kept + LOGIT_PASSES * logits)
+        let bytes = element_bytes * (ACTIVATION_PASSES * kept + LOGIT_PASSES * logits)
             + trained * BUFFER_BYTES * turns
             + self.held(mesh, stage) * UPDATE_BYTES
-            + dequantized * (NF4_BYTES + item)
+            + dequantized * (NF4_BYTES + element_bytes)
             + work.float8 * casts;
         StepTime {
             matmuls: flops * (work.float8 / rates.float8 + (1.0 - work.float8) / matmul),
             attention: scores * (3.5 * blocks + recomputed) / attention,
-            other_kernels: bytes / (0.88 * rates.memory),
+            other_kernels: bytes / (SUSTAINED_BANDWIDTH * rates.memory),
             ..StepTime::default()
         }
     }

@@ -1,9 +1,11 @@
 //! Counts the bytes of a step's collectives on each link, along the routes that the engine takes.
+//! [`scatter`] defines rounds, waves, hops and teams. `mesh.cuts()` is the size of an FSDP group.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use super::{
     Estimator, F32, GpuOptions, IDLE_WEIGHTS, Traffic,
+    estimator::Chunk,
     links::{Bytes, Group, Sites},
 };
 use crate::{
@@ -120,6 +122,7 @@ impl<'a> Transfers<'a> {
 
     /// Counts a reduce-scatter of each FSDP group of `mesh`, hop by hop. `held` returns the bytes
     /// that a team holds, given the group's first rank, its [`Teams`], the hop and the team.
+    /// If `reversed`, the bytes travel back along the same route, as in an all-gather.
     fn route(
         &mut self,
         (purpose, reversed): (Purpose, bool),
@@ -207,8 +210,9 @@ impl Estimator {
             };
             let each =
                 f64::from(self.compute_bytes) * (1.0 - self.held(mesh, stage) / all.max(1.0));
-            [if trained { all - freed } else { 0.0 }, 2.0 * f64::from(rounds) * freed - reused]
-                .map(|of| each * of)
+            let gathered_once = if trained { all - freed } else { 0.0 };
+            let gathered_in_passes = 2.0 * f64::from(rounds) * freed - reused;
+            [gathered_once, gathered_in_passes].map(|elements| each * elements)
         };
         let (shares, total) = (self.even(mesh).shares, self.micro_batches);
         let mut cache = BTreeMap::new();
@@ -234,19 +238,19 @@ impl Estimator {
     /// which the previous one ended.
     fn reused(&self, mesh: Mesh, stage: u32, rounds: u32) -> f64 {
         let Footprint { embedding, block, head, .. } = &self.model;
-        let parts = self.parts(mesh, stage);
+        let chunks = self.chunks_of(mesh, stage);
         let schedule =
             if mesh.stages == 1 { Schedule::OneForwardOneBackward } else { self.schedule };
-        let timeline = schedule.timeline(mesh.stages, parts.len() as u32, rounds);
+        let timeline = schedule.timeline(mesh.stages, chunks.len() as u32, rounds);
         let actions = timeline.ranks[stage as usize].iter().map(|slot| slot.action);
         let actions = Vec::from_iter(actions.filter(|action| action.pass != Pass::Weight));
         let shared_unit = |pair: &[Action]| {
-            let (part, count, _) = parts[pair[0].chunk as usize];
+            let chunk = &chunks[pair[0].chunk as usize];
             let unit = match (pair[0].pass == Pass::Forward, pair[1].pass == Pass::Forward) {
                 _ if pair[0].chunk != pair[1].chunk => return None,
                 (true, true) | (false, false) => return None,
-                (true, false) if part + 1 == count => head,
-                (false, true) if part == 0 => embedding,
+                (true, false) if chunk.has_head => head,
+                (false, true) if chunk.has_embedding => embedding,
                 _ => block,
             };
             Some(unit.part(mesh.tensor))
@@ -294,6 +298,7 @@ impl Estimator {
         backend: Backend,
         elements: impl Fn(u32) -> f64,
     ) {
+        // In this mesh, the ranks that reduce together are `shards` many and `tensor` apart.
         let groups = all_reduce_groups(mesh, self.sharding);
         let is_fsdp = self.sharding.cuts_gradients();
         let purpose = if is_fsdp { Purpose::Replicas } else { Purpose::Reduce };
@@ -319,6 +324,7 @@ impl Estimator {
                 transfers.route((purpose, true), groups, |first, _, _, _| bytes(first));
             }
         }
+        // Without FSDP, the context-parallel ranks add their gradients in a further collective.
         if !is_fsdp {
             let part = if mesh.sharded { 1.0 / f64::from(mesh.degree()) } else { 2.0 };
             transfers.count(purpose, |counted| {
@@ -334,48 +340,46 @@ impl Estimator {
         let (turns, tensor) = (f64::from(self.turns(mesh)), f64::from(mesh.tensor));
         let hidden =
             f64::from(self.compute_bytes) * self.tokens(mesh) * self.model.facts.dim as f64;
-        let stages = Vec::from_iter((0..mesh.stages).map(|stage| self.parts(mesh, stage)));
-        let parts = |rank: u32| &stages[mesh.place(rank).stage as usize];
+        let stages = Vec::from_iter((0..mesh.stages).map(|stage| self.chunks_of(mesh, stage)));
+        let chunks = |rank: u32| &stages[mesh.place(rank).stage as usize];
         let ranks = mesh.ranks();
         let per_stage = ranks / mesh.stages;
         transfers.count(Purpose::Pipeline, |counted| {
             for rank in 0..ranks {
-                for (part, parts, _) in parts(rank) {
-                    let boundaries =
-                        [(*part > 0, ranks - per_stage), (part + 1 < *parts, per_stage)];
-                    for (_, distance) in boundaries.into_iter().filter(|(exists, _)| *exists) {
+                for chunk in chunks(rank) {
+                    let to_previous_stage = (!chunk.has_embedding).then_some(ranks - per_stage);
+                    let to_next_stage = (!chunk.has_head).then_some(per_stage);
+                    for distance in to_previous_stage.into_iter().chain(to_next_stage) {
                         let other = (rank + distance) % ranks;
                         counted.send(rank as usize, other as usize, turns * hidden / tensor);
                     }
                 }
             }
         });
-        let blocks = |rank| parts(rank).iter().flat_map(|(.., blocks)| blocks);
+        let blocks = |rank| chunks(rank).iter().flat_map(|chunk| &chunk.blocks);
         let count = |rank, keeps| blocks(rank).filter(|own| **own == keeps).count();
         // Attention and the feed-forward layer each have an all-gather and a reduce-scatter in both
         // passes. Recomputation repeats the forward ones, or only the all-gathers.
         transfers.count(Purpose::Tensor, |counted| {
             for group @ Group { first, .. } in Group::all(ranks, 1, mesh.tensor) {
-                let ends = |(part, parts, _): &(u32, u32, _)| {
-                    usize::from(*part == 0) + usize::from(part + 1 == *parts)
-                };
+                let ends = |of: &Chunk| usize::from(of.has_embedding) + usize::from(of.has_head);
                 let exchanges = 8 * blocks(first).count()
                     + 4 * count(first, Keeps::Input)
                     + 2 * count(first, Keeps::Expensive)
-                    + 2 * parts(first).iter().map(ends).sum::<usize>();
+                    + 2 * chunks(first).iter().map(ends).sum::<usize>();
                 counted.direct(group, turns * exchanges as f64 * hidden * others(mesh.tensor));
             }
         });
         // Keys and values visit all other ranks in each pass, and their float32 gradients go round.
         transfers.count(Purpose::Context, |counted| {
             let width = self.model.facts.keys as f64 / self.model.facts.dim as f64;
-            let round = f64::from(mesh.context) * F32 / f64::from(self.compute_bytes);
+            let gradient_hops = f64::from(mesh.context) * F32 / f64::from(self.compute_bytes);
             for group @ Group { first, .. } in Group::all(ranks, mesh.tensor, mesh.context) {
                 let blocks = blocks(first).count() as f64;
                 let recomputed = count(first, Keeps::Input) as f64;
                 let visits = (2.0 * blocks + recomputed) * f64::from(mesh.context - 1);
-                let pairs = 2.0 * width * hidden / tensor;
-                counted.direct(group, turns * pairs * (visits + blocks * round));
+                let kv_bytes = 2.0 * width * hidden / tensor;
+                counted.direct(group, turns * kv_bytes * (visits + blocks * gradient_hops));
             }
         });
     }

@@ -123,19 +123,20 @@ impl Wire {
         }
         let [first_forward, every_pass, reduce, last_backward, blocking] = seconds;
         let gather = every_pass / 2.0 / self.round_count();
-        let pass = |share: f64, wire: f64| {
+        let pass = |share: f64, traffic: f64| {
             let compute = share * compute;
-            (wire - compute).max(wire / self.units + rates.contention * wire.min(compute))
+            // Even traffic that fits within the compute exposes one unit's share, and slows it.
+            (traffic - compute).max(traffic / self.units + rates.contention * traffic.min(compute))
         };
         let forward = |of: &Rounds, extra: f64| pass(FORWARD * of.compute, gather + extra);
         let backward = |of: &Rounds, extra: f64| {
             pass((1.0 - FORWARD) * of.compute, gather + of.reduce * reduce + extra)
         };
-        let (head, tail) = (&self.rounds[0], &self.rounds[self.rounds.len() - 1]);
+        let (first, last) = (&self.rounds[0], &self.rounds[self.rounds.len() - 1]);
         let rounds = self.rounds.iter().map(|of| of.count * (forward(of, 0.0) + backward(of, 0.0)));
         rounds.sum::<f64>()
-            + (forward(head, first_forward) - forward(head, 0.0))
-            + (backward(tail, last_backward) - backward(tail, 0.0))
+            + (forward(first, first_forward) - forward(first, 0.0))
+            + (backward(last, last_backward) - backward(last, 0.0))
             + blocking
     }
 }

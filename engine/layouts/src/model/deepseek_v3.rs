@@ -51,7 +51,7 @@ pub(super) const FAMILY: Family = Family {
 
 fn shape(flavor: &str) -> Option<Shape> {
     let (sizes, head_dim) = match flavor {
-        "16B" => ([2048, 27, 16, 16, 10944, 102_400], 192),
+        "16B" => ([2048, 27, 16, 16, 10944, 102_400], 192), // [dim layers heads kv ffn vocab]
         "236B" => ([5120, 60, 128, 128, 12288, 102_400], 192),
         "671B" => ([7168, 61, 128, 128, 18432, 129_280], 192),
         "debugmodel" | "debugmodel_flex_attn" => ([256, 6, 16, 16, 1024, 2048], 192),

@@ -69,10 +69,7 @@ pub enum Block {
 }
 
 impl Family {
-    /// The family with this `model.name`.
-    ///
-    /// # Errors
-    /// [`Error::Name`].
+    /// The family with this `model.name`. Fails with [`Error::Name`] if there is none.
     pub fn named(name: &str) -> Result<&'static Self, Error> {
         let family = FAMILIES.iter().copied().find(|family| family.name == name);
         family.ok_or_else(|| Error::Name { name: name.to_owned() })

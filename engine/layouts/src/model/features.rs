@@ -166,9 +166,7 @@ impl Features {
     }
 
     /// Converts the settings into the engine's form, for sequences of at most `seq_len` tokens.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] for settings that exclude each other.
+    /// Fails with [`Error::Invalid`] if settings exclude each other.
     pub fn extensions(&self, shape: &Shape, seq_len: usize) -> Result<Extensions, Error> {
         self.validate(shape)?;
         let mut extensions = Extensions {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{
     Block, Family, Features, Shape, Variant,
-    hugging_face::{Format, Keys, Pretrained, Row, layer_types, merged, nonzero_number},
+    hugging_face::{Format, Keys, Pretrained, Row, layer_types, merged, nonzero},
     llama3,
 };
 
@@ -44,7 +44,7 @@ pub(super) const FAMILY: Family = Family {
             Ok(model)
         },
         write: |model| {
-            let cap = nonzero_number(model.features.attn_logit_softcapping);
+            let cap = nonzero(model.features.attn_logit_softcapping);
             merged(write_config(model), json!({"attn_logit_softcapping": cap}))
         },
     },
@@ -62,7 +62,7 @@ pub(super) const NORMS: &[Row] = &[
 
 fn shape(flavor: &str) -> Option<Shape> {
     let (sizes, head_dim) = match flavor {
-        "2B" => ([2304, 26, 8, 4, 9216, 256_000], 256),
+        "2B" => ([2304, 26, 8, 4, 9216, 256_000], 256), // dim, layers, heads, KV heads, FFN, vocab
         "9B" => ([3584, 42, 16, 8, 14336, 256_000], 256),
         "27B" => ([4608, 46, 32, 16, 36864, 256_000], 128),
         _ => (llama3::small_sizes(flavor)?, 16),
@@ -110,7 +110,7 @@ pub(super) fn write_config(model: &Pretrained) -> Value {
         "hidden_act": "gelu_pytorch_tanh",
         "hidden_activation": "gelu_pytorch_tanh",
         "query_pre_attn_scalar": model.attention_multiplier().powi(-2).round() as u64,
-        "final_logit_softcapping": nonzero_number(model.features.final_logit_softcapping),
+        "final_logit_softcapping": nonzero(model.features.final_logit_softcapping),
         "sliding_window": model.features.sliding_window.max(1),
         "layer_types": layer_types(model),
     });

@@ -38,7 +38,7 @@ const LOCAL_THETA: f64 = 1e4;
 
 fn shape(flavor: &str) -> Option<Shape> {
     let (sizes, head_dim, is_scaled) = match flavor {
-        "270M" => ([640, 18, 4, 1, 2048, 262_144], 256, false),
+        "270M" => ([640, 18, 4, 1, 2048, 262_144], 256, false), // [dim layers heads kv ffn vocab]
         "1B" => ([1152, 26, 4, 1, 6912, 262_144], 256, false),
         "4B" => ([2560, 34, 8, 4, 10240, 262_208], 256, true),
         "12B" => ([3840, 48, 16, 8, 15360, 262_208], 256, true),

@@ -50,7 +50,7 @@ const SLIDING_LAYERS: &str = "0::2";
 
 fn shape(flavor: &str) -> Option<Shape> {
     let (sizes, head_dim) = match flavor {
-        "20b" => ([2880, 24, 64, 8, 2880, 201_088], 64),
+        "20b" => ([2880, 24, 64, 8, 2880, 201_088], 64), // dim, layers, heads, KV heads, FFN, vocab
         "120b" => ([2880, 36, 64, 8, 2880, 201_088], 64),
         "debugmodel" => ([256, 4, 64, 8, 2880, 201_088], 64),
         "byte-1M" => ([128, 4, 8, 4, 64, 256], 16),

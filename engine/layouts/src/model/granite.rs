@@ -40,7 +40,7 @@ pub(super) const FAMILY: Family = Family {
 
 fn shape(flavor: &str) -> Option<Shape> {
     let sizes = match flavor {
-        "2B" => [2048, 40, 32, 8, 8192, 49159],
+        "2B" => [2048, 40, 32, 8, 8192, 49159], // dim, layers, heads, KV heads, FFN, vocab
         "8B" => [4096, 40, 32, 8, 12800, 49159],
         _ => llama3::small_sizes(flavor)?,
     };

@@ -124,9 +124,6 @@ pub fn imported(config: &Value) -> Value {
 }
 
 /// Checks that the weights are unquantized, or can be dequantized.
-///
-/// # Errors
-/// Names the method.
 pub fn check_quantization(config: &Value) -> Result<(), String> {
     let settings = &config["quantization_config"];
     let method = &settings["quant_method"];
@@ -140,10 +137,7 @@ pub fn check_quantization(config: &Value) -> Result<(), String> {
     ))
 }
 
-/// The family of a `config.json`.
-///
-/// # Errors
-/// Names a `model_type` that no family has.
+/// The family of a `config.json`. Fails if no family has its `model_type`.
 pub fn family(config: &Value) -> Result<&'static Family, String> {
     let kind = &imported(config)["model_type"];
     let found = FAMILIES.iter().copied().find(|family| kind == family.hugging_face.model_type);
@@ -155,10 +149,7 @@ pub fn family(config: &Value) -> Result<&'static Family, String> {
     })
 }
 
-/// Reads a `config.json`.
-///
-/// # Errors
-/// Names the first key that is invalid or not implemented.
+/// Reads a `config.json`. Fails at the first key that is invalid or not implemented.
 pub fn read(config: &Value) -> Result<Pretrained, String> {
     let family = family(config)?;
     let keys = Keys(merged((family.hugging_face.defaults)(), imported(config)));
@@ -348,8 +339,8 @@ impl Keys {
 }
 
 /// Null for 0.
-pub(super) fn nonzero(size: usize) -> Option<usize> {
-    (size > 0).then_some(size)
+pub(super) fn nonzero<T: Default + PartialEq>(number: T) -> Option<T> {
+    (number != T::default()).then_some(number)
 }
 
 /// The value of `layer_types` for a model with sliding windows.
@@ -359,9 +350,4 @@ pub(super) fn layer_types(Pretrained { shape, features, .. }: &Pretrained) -> Ve
     let kind =
         |layer| if sliding.contains(&layer) { "sliding_attention" } else { "full_attention" };
     (0..shape.n_layers).map(kind).collect()
-}
-
-/// Null for 0.
-pub(super) fn nonzero_number(number: f64) -> Option<f64> {
-    (number != 0.0).then_some(number)
 }

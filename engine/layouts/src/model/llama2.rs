@@ -12,7 +12,7 @@ pub(super) const FAMILY: Family = Family {
 
 fn shape(flavor: &str) -> Option<Shape> {
     let sizes = match flavor {
-        "7B" => [4096, 32, 32, 32, 11008, 32000],
+        "7B" => [4096, 32, 32, 32, 11008, 32000], // dim, layers, heads, KV heads, FFN, vocab
         "13B" => [5120, 40, 40, 40, 13824, 32000],
         "70B" => [8192, 80, 64, 8, 28672, 32000],
         "TinyLlama-1.1B" => [2048, 22, 32, 4, 5632, 32000],

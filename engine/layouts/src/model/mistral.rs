@@ -29,7 +29,7 @@ pub(super) const FAMILY: Family = Family {
 
 fn shape(flavor: &str) -> Option<Shape> {
     let sizes = match flavor {
-        "7B" => [4096, 32, 32, 8, 14336, 32768],
+        "7B" => [4096, 32, 32, 8, 14336, 32768], // dim, layers, heads, KV heads, FFN, vocab
         _ => llama3::small_sizes(flavor)?,
     };
     Some(llama3::sized(sizes, 1e6))

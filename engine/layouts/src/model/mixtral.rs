@@ -54,7 +54,7 @@ pub(super) const FAMILY: Family = Family {
 
 fn shape(flavor: &str) -> Option<Shape> {
     let sizes = match flavor {
-        "8x7B" => [4096, 32, 32, 8, 14336, 32000],
+        "8x7B" => [4096, 32, 32, 8, 14336, 32000], // dim, layers, heads, KV heads, FFN, vocab
         "8x22B" => [6144, 56, 48, 8, 16384, 32000],
         "byte-1M" => [128, 4, 8, 4, 64, 256],
         _ => llama3::small_sizes(flavor)?,

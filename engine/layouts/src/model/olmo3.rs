@@ -17,7 +17,7 @@ pub(super) const FAMILY: Family = Family {
     shape,
     features: |shape, _| Features {
         sliding_window: 4096,
-        sliding_layers: layers::all_but_every(shape.n_layers, PATTERN),
+        sliding_layers: layers::all_but_every(shape.n_layers, FULL_ATTENTION_PERIOD),
         sliding_rope_theta: THETA,
         yarn_factor: 8.0,
         yarn_original_seq_len: 8192,
@@ -42,13 +42,13 @@ pub(super) const FAMILY: Family = Family {
     ..llama3::FAMILY
 };
 
-const PATTERN: usize = 4;
+const FULL_ATTENTION_PERIOD: usize = 4;
 /// The RoPE base that transformers gives the sliding layers, whatever `rope_theta` says.
 const THETA: f64 = 5e5;
 
 fn shape(flavor: &str) -> Option<Shape> {
     let sizes = match flavor {
-        "7B" => [4096, 32, 32, 32, 11008, 100_278],
+        "7B" => [4096, 32, 32, 32, 11008, 100_278], // dim, layers, heads, KV heads, FFN, vocab
         "32B" => [5120, 64, 40, 8, 27648, 100_278],
         _ => llama3::small_sizes(flavor)?,
     };
@@ -59,7 +59,8 @@ fn read(keys: &Keys) -> Result<Pretrained, String> {
     keys.only("attention_bias", &[json!(false)])?;
     let (full, theta) = keys.rope_by_layer_type(THETA)?;
     let mut model = llama3::read_config(&full)?;
-    model.read_sliding_layers(keys, layers::all_but_every(model.shape.n_layers, PATTERN))?;
+    let default_layers = layers::all_but_every(model.shape.n_layers, FULL_ATTENTION_PERIOD);
+    model.read_sliding_layers(keys, default_layers)?;
     model.features.sliding_rope_theta = theta;
     Ok(model)
 }
@@ -70,6 +71,7 @@ fn write(model: &Pretrained) -> Value {
     let mut config = llama3::write_config(model, own);
     if model.sliding_rope_theta() != THETA {
         let sliding = json!({"rope_type": "default", "rope_theta": model.sliding_rope_theta()});
+        // The full layers keep their YaRN, because `rope_scaling` overrides this "default".
         config["rope_parameters"] =
             json!({"full_attention": {"rope_type": "default"}, "sliding_attention": sliding});
     }

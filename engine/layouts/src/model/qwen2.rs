@@ -32,7 +32,7 @@ pub(super) const FAMILY: Family = Family {
 
 fn shape(flavor: &str) -> Option<Shape> {
     let (sizes, norm_eps, enable_weight_tying) = match flavor {
-        "0.5B" => ([896, 24, 14, 2, 4864, 151_936], 1e-6, true),
+        "0.5B" => ([896, 24, 14, 2, 4864, 151_936], 1e-6, true), // [dim layers heads kv ffn vocab]
         "1.5B" => ([1536, 28, 12, 2, 8960, 151_936], 1e-6, true),
         "3B" => ([2048, 36, 16, 2, 11008, 151_936], 1e-6, true),
         "7B" => ([3584, 28, 28, 4, 18944, 152_064], 1e-6, false),

@@ -39,7 +39,7 @@ pub(super) const FAMILY: Family = Family {
 
 fn shape(flavor: &str) -> Option<Shape> {
     let sizes = match flavor {
-        "3B" => [2048, 36, 16, 4, 11008, 128_256],
+        "3B" => [2048, 36, 16, 4, 11008, 128_256], // dim, layers, heads, KV heads, FFN, vocab
         _ => llama3::small_sizes(flavor)?,
     };
     Some(Shape { norm_eps: 1e-6, enable_weight_tying: true, ..llama3::sized(sizes, 5e6) })

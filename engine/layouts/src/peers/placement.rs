@@ -57,7 +57,7 @@ struct Groups {
     positions: Vec<usize>,
     /// Ranks in a block: the greatest common divisor of the nodes' sizes.
     block: usize,
-    count: usize,
+    group_count: usize,
 }
 
 impl Groups {
@@ -68,16 +68,16 @@ impl Groups {
         order.iter().enumerate().for_each(|(position, rank)| positions[*rank] = position);
         let nodes = order.chunk_by(|a, b| hosts[*a].node == hosts[*b].node);
         let block = nodes.map(<[_]>::len).fold(0, gcd).max(1);
-        Self { count: (order.len() / block / size).max(1), order, positions, block }
+        Self { group_count: (order.len() / block / size).max(1), order, positions, block }
     }
 
     /// The rank that is `distance` blocks further in the same group.
     fn partner(&self, rank: usize, distance: usize) -> usize {
         let block = self.positions[rank] / self.block;
         let offset = self.positions[rank] % self.block;
-        let (member, group) = (block / self.count, block % self.count);
-        let size = (self.order.len() / self.block - group).div_ceil(self.count);
-        self.order[(group + (member + distance) % size * self.count) * self.block + offset]
+        let (member, group) = (block / self.group_count, block % self.group_count);
+        let size = (self.order.len() / self.block - group).div_ceil(self.group_count);
+        self.order[(group + (member + distance) % size * self.group_count) * self.block + offset]
     }
 }
 

@@ -50,6 +50,8 @@ pub fn rounds(own: Range<u32>, total: u32, ranks: u32, most: u32) -> Vec<Vec<Wav
     let mut start = own.start;
     while start < own.end {
         let end = |size: u32| own.end.min(start.saturating_add(size.saturating_mul(ranks)));
+        // A rank's part must be a subtree: aligned to its size, which is a power of two unless the
+        // step ends there. Take the largest size for which the last rank's shorter part is one too.
         let ends_with_subtree =
             |size: &u32| end(*size) == total || ((end(*size) - start) % size).count_ones() <= 1;
         let turns = (own.end - start).div_ceil(ranks);

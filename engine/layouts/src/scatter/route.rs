@@ -92,7 +92,7 @@ impl Teams {
         Route { own: share(self.rank), is_summed: wave.size > 1, hops: self.hops_of(held, total) }
     }
 
-    /// `held` has the sums of each rank.
+    /// `held` has the sums of each rank. A level lists its teams' first ranks, then the rank count.
     fn hops_of(&self, mut held: Vec<Vec<Subtree>>, total: u32) -> Vec<Hop> {
         let mut hops = Vec::new();
         for pair in self.levels.windows(2) {
@@ -166,7 +166,7 @@ pub(crate) fn within(level: &[u32], team: &Range<u32>) -> Range<usize> {
     index(team.start)..index(team.end)
 }
 
-/// The sums that are left once all siblings are added.
+/// The sums that are left once all siblings are added. [`Counter`] joins them, here without values.
 fn merge(teams: &[Vec<Subtree>], total: u32) -> Vec<Subtree> {
     let mut all = teams.concat();
     all.sort_by_key(|(lane, leaves)| (*lane, leaves.start));
@@ -193,8 +193,8 @@ fn fuse(mut arrivals: Vec<Sum>, total: u32) -> Vec<Sum> {
                 && row.micro_batches.start as usize == start + at * size
         };
         let count = rest.iter().enumerate().take_while(continues).count();
-        for node in cover(start as u32..(start + count * size) as u32, total) {
-            let micro_batches = node.range(total);
+        for subtree in cover(start as u32..(start + count * size) as u32, total) {
+            let micro_batches = subtree.range(total);
             let (own, later) = rest.split_at(micro_batches.len() / size);
             let rows = own[0].rows.start..own[own.len() - 1].rows.end;
             sums.push(Sum { micro_batches, rows, step, ..first.clone() });

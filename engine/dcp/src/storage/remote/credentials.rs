@@ -20,7 +20,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT: u64 = 1 << 20;
 
-/// The names of an AWS key in a profile, and in the output of `credential_process`.
+/// A key's fields, as a profile and as `credential_process` name them. The first two are required.
 const AWS_KEY: [(&str, &str); 3] = [
     ("aws_access_key_id", "AccessKeyId"),
     ("aws_secret_access_key", "SecretAccessKey"),

@@ -76,22 +76,22 @@ impl Timings {
 
     /// The timeout of an attempt, after `cancelled` earlier attempts have timed out.
     pub(super) fn allowed(&self, limit: Limit, cancelled: u32) -> Duration {
-        let scale = |&(bytes, time): &(usize, Duration)| {
+        let scaled_to_this_size = |&(bytes, time): &(usize, Duration)| {
             time.mul_f64((limit.bytes as f64 / bytes.max(SMALL) as f64).max(1.0))
         };
-        let mut times = Vec::from_iter(self.recent_of_class(limit).iter().map(scale));
+        let mut times = Vec::from_iter(self.recent_of_class(limit).iter().map(scaled_to_this_size));
         times.sort_unstable();
-        let first = match times.get(times.len() * 3 / 4) {
+        let initial = match times.get(times.len() * 3 / 4) {
             Some(quartile) => *quartile * FACTOR,
             None => SHORT.longest + Duration::from_secs(limit.bytes as u64 / ASSUMED),
         };
-        let doubled = first.max(limit.shortest).saturating_mul(2_u32.saturating_pow(cancelled));
+        let doubled = initial.max(limit.shortest).saturating_mul(2_u32.saturating_pow(cancelled));
         doubled.min(limit.longest)
     }
 
     fn recent_of_class(&self, limit: Limit) -> MutexGuard<'_, VecDeque<(usize, Duration)>> {
-        let kind = if limit.bytes <= SMALL { 0 } else { 1 + usize::from(limit.is_upload) };
-        self.0[kind].lock().unwrap_or_else(PoisonError::into_inner)
+        let class = if limit.bytes <= SMALL { 0 } else { 1 + usize::from(limit.is_upload) };
+        self.0[class].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -78,6 +78,7 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
             Ok(Err(error)) => return Err(to_io(error)),
             Err(waited) => {
                 cancelled += 1;
+                // Retry at once, until both the request and its timeout near the longest limit.
                 if started.elapsed() < limit.longest || waited * 2 < limit.longest {
                     continue;
                 }
@@ -99,7 +100,7 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
         }
         // Shows a watchdog that this process does not hang.
         crate::storage::count_transfer(1);
-        let jitter = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 512.0;
+        let jitter = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 512.0; // Random, below 0.5.
         tokio::time::sleep(backoff.mul_f64(1.0 - jitter)).await;
         backoff = MAX_BACKOFF.min(backoff * 2);
     }
@@ -209,7 +210,7 @@ impl HttpConnector for Connector {
 #[async_trait::async_trait]
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let feature = optional_feature(&request);
+        let advice = advice_if_unsupported(&request);
         let has_range = request.headers().contains_key(header::RANGE);
         let response = match crate::fault::before_request(&request).await {
             Some(injected) => injected,
@@ -218,12 +219,12 @@ impl HttpService for Service {
         if is_transient_status(response.status().as_u16()) {
             return Err(http_error(response.status().to_string()));
         }
-        Ok(explain(response, feature, has_range))
+        Ok(explain(response, advice, has_range))
     }
 }
 
 /// What to say if a store does not implement this request.
-fn optional_feature(request: &HttpRequest) -> Option<&'static str> {
+fn advice_if_unsupported(request: &HttpRequest) -> Option<&'static str> {
     let has_query = |name: &str| {
         let mut pairs = request.uri().query().unwrap_or_default().split('&');
         pairs.any(|pair| pair.split('=').next() == Some(name))
@@ -240,8 +241,8 @@ fn optional_feature(request: &HttpRequest) -> Option<&'static str> {
     }
 }
 
-/// Replaces a response whose error would not name its cause.
-fn explain(mut response: HttpResponse, feature: Option<&str>, has_range: bool) -> HttpResponse {
+/// Replaces a response that would not name its cause with an S3 error, which [`describe`] quotes.
+fn explain(mut response: HttpResponse, advice: Option<&str>, has_range: bool) -> HttpResponse {
     let value = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
     let status = response.status();
     let (code, message) = if status == StatusCode::MOVED_PERMANENTLY
@@ -249,9 +250,9 @@ fn explain(mut response: HttpResponse, feature: Option<&str>, has_range: bool) -
     {
         ("PermanentRedirect", format!("the bucket is in another region: set AWS_REGION={region}"))
     } else if status == StatusCode::NOT_IMPLEMENTED
-        && let Some(feature) = feature
+        && let Some(advice) = advice
     {
-        ("NotImplemented", feature.to_owned())
+        ("NotImplemented", advice.to_owned())
     } else if status == StatusCode::OK
         && value("x-goog-stored-content-encoding") == Some("gzip")
         // GCS decompresses such an object, so it has no length and no ranges.

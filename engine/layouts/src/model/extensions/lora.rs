@@ -50,10 +50,7 @@ impl Declaration {
 }
 
 impl Lora {
-    /// The trained parameters of a model.
-    ///
-    /// # Errors
-    /// Names a target that the model does not have.
+    /// The trained parameters of a model. Fails if the model lacks a target.
     pub fn adapters(&self, model: &Outline) -> Result<Outline, String> {
         let matches = |module: &str, target: &str| {
             module.strip_suffix(target).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))

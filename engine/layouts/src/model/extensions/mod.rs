@@ -37,9 +37,7 @@ pub struct Extensions {
 
 impl Extensions {
     /// Extends the `outline` of `shape` to the whole model, without adapters.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] for the first setting that the model cannot have.
+    /// Fails with [`Error::Invalid`] for the first setting that the model cannot have.
     pub fn apply(&self, shape: &Shape, mut outline: Outline) -> Result<Outline, Error> {
         let is_llama =
             Family::named(&shape.name).is_ok_and(|of| matches!(of.block, Block::Llama { .. }));

@@ -110,6 +110,7 @@ impl Moe {
             let tensor = self.tensor_parallel.max(1);
             // Keep only the sizes that `tensor` does not divide, for `Footprint::check` to refuse.
             facts.divides.retain(|(_, width)| !width.is_multiple_of(tensor));
+            // Only `tensor` ranks share a sequence, so a copied activation exists that many times.
             for elements in [&mut facts.kept, &mut facts.cheap] {
                 *elements =
                     Elements { copied: 0, divided: tensor * elements.copied + elements.divided };
