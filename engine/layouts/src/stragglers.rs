@@ -54,18 +54,18 @@ impl Detector {
     /// whole stands out from the others.
     pub fn update_with_blocks(&mut self, times: &[Option<u64>], blocks: &[Option<u64>]) {
         let width = (self.mesh.ranks() / self.mesh.stages) as usize;
-        let usual_of = |times: &[Option<u64>]| median(times.iter().flatten().copied());
+        let median_of = |times: &[Option<u64>]| median(times.iter().flatten().copied());
         let percent = |time: u64, usual: u64| time.saturating_mul(NORMAL.into()) / usual.max(1);
-        let blocks: Vec<_> = blocks.chunks(width).map(usual_of).collect();
-        let usual_block = usual_of(&blocks);
+        let blocks: Vec<_> = blocks.chunks(width).map(median_of).collect();
+        let usual_block = median_of(&blocks);
         for (stage, times) in times.chunks(width).enumerate() {
-            let Some(usual) = usual_of(times) else { continue };
+            let Some(usual) = median_of(times) else { continue };
             let block = blocks.get(stage).copied().flatten().zip(usual_block);
-            let of_stage = block.map(|(block, usual)| percent(block, usual));
-            let of_stage = of_stage.filter(|percent| *percent >= SLOW_STAGE).unwrap_or(0);
+            let stage_percent = block.map(|(block, usual)| percent(block, usual));
+            let stage_percent = stage_percent.filter(|percent| *percent >= SLOW_STAGE).unwrap_or(0);
             for (rank, time) in (stage * width..).zip(times) {
                 if let Some(time) = time {
-                    let percent = percent(*time, usual).max(of_stage);
+                    let percent = percent(*time, usual).max(stage_percent);
                     self.record(rank, percent.min(MAX_SLOWDOWN) as u32);
                 }
             }
@@ -78,6 +78,7 @@ impl Detector {
         history[0] = percent;
         match median(*history).unwrap_or(NORMAL) {
             ..RECOVERED => *known = NORMAL,
+            // Changes of up to a fifth are ignored, so that noise does not move micro-batches.
             now @ SLOW.. if now.abs_diff(*known) > *known / 5 => *known = now,
             _ => {}
         }
@@ -122,10 +123,10 @@ impl Workload {
         let size = lockstep(mesh, sharding);
         let groups: Vec<_> = pipelines.chunks(size as usize).map(Group::new).collect();
         let even = Self::even(mesh, sharding, micro_batches);
-        let even_time = |at: usize| groups[at].time_of_all(even.shares.of(at).len() as u32);
+        let even_time = |at: usize| groups[at].time_with_all(even.shares.of(at).len() as u32);
         let even_time = (0..groups.len()).map(even_time).max().unwrap_or(0);
 
-        // Every pipeline keeps a micro-batch, by which it is measured.
+        // Each pipeline keeps one micro-batch, to be measured. The rest go where they finish first.
         let mut counts = vec![size; groups.len()];
         let next = |at: usize, count: u32| Reverse((groups[at].time(count + 1), at));
         let mut queue: BinaryHeap<_> = (0..groups.len()).map(|at| next(at, size)).collect();
@@ -139,7 +140,7 @@ impl Workload {
         let Some(time) = time.filter(gains) else { return (even, even_time) };
         let is_idle = |pipeline: &u32| {
             let at = (pipeline / size) as usize;
-            pipelines[*pipeline as usize] > NORMAL && groups[at].time_of_all(counts[at]) > time
+            pipelines[*pipeline as usize] > NORMAL && groups[at].time_with_all(counts[at]) > time
         };
         let idle = (0..mesh.degree()).filter(is_idle).collect();
         (Self { shares: crate::shares::uneven(&counts), idle }, time)
@@ -167,13 +168,13 @@ impl Group {
         }
     }
 
-    fn time_of_all(&self, micro_batches: u32) -> u64 {
+    fn time_with_all(&self, micro_batches: u32) -> u64 {
         u64::from(micro_batches.div_ceil(self.size)) * u64::from(self.slowest)
     }
 
     /// The mean step time, with the slow pipelines idle between retries if that is faster.
     fn time(&self, micro_batches: u32) -> u64 {
-        let all = self.time_of_all(micro_batches);
+        let all = self.time_with_all(micro_batches);
         if self.healthy == 0 {
             return all;
         }

@@ -18,6 +18,7 @@ pub struct Accumulator<B: Buffer> {
     buffer: BufferSpec<B::Device>,
     kind: B::Kind,
     reduction: Reduction,
+    /// The stack of partial sums. It merges sibling subtrees, as a binary counter carries.
     counter: Counter<B>,
     open: Option<Open<B>>,
 }
@@ -107,7 +108,7 @@ impl<B: Buffer> Accumulator<B> {
         let adds = open.first != self.remaining.start;
         if adds && self.kind != B::F32 && part.kind() != self.kind {
             // TRAJ-1: a gradient is rounded whether it starts a sum or joins one.
-            return sum.accumulate(&cast(part, self.kind)?, true);
+            return sum.accumulate(&cast(part, self.kind)?, adds);
         }
         sum.accumulate(part, adds)
     }
@@ -135,9 +136,9 @@ impl<B: Buffer> Accumulator<B> {
         assert!(start <= node.start && node.end <= end, "{node:?} is within {start}..{end}");
         self.remaining.start = node.start;
         let (count, leaves) = (rows.iter().len() as u32, node.len() as u32);
-        if let Some(sum) = B::fused_sum(rows)? {
+        if let Some(sum_into) = B::fused_sum(rows)? {
             let mut open = self.take_open(leaves)?;
-            sum(&mut open.sum, open.first != node.start)?;
+            sum_into(&mut open.sum, /* adds */ open.first != node.start)?;
             return self.push(open, leaves);
         }
         rows.iter().try_for_each(|row| {
@@ -153,7 +154,7 @@ impl<B: Buffer> Accumulator<B> {
         self.remaining.start += count;
         let mut failure = None;
         self.counter.push(first..self.remaining.start, sum, |mut left, right| {
-            failure = failure.take().or(left.accumulate(&right, true).err());
+            failure = failure.take().or(left.accumulate(&right, /* adds */ true).err());
             left
         });
         failure.map_or(Ok(()), Err)

@@ -93,12 +93,12 @@ impl<B: Buffer> AllReduce<B> {
         let gathers = splits.is_none();
         let splits = splits.unwrap_or_else(|| comm.even_splits(length).into());
         let total = routes.shares.total();
-        let shard = BufferSpec::new(splits[comm.rank()].len(), device, false);
+        let shard = BufferSpec::new(splits[comm.rank()].len(), device, /* padded */ false);
         let shard = Accumulator::new(0..total, total, shard, Reduction::Ordered).summing_in(kind);
         let back = gathers.then(|| (Arc::clone(&routes.back), Arc::clone(&splits)));
-        let route = (Arc::clone(&routes.there), 0);
+        let first_hop = (Arc::clone(&routes.there), 0);
         let scatter =
-            ReduceScatter::start_hop(partials, (kind, device), route, splits, comm, deadline)?;
+            ReduceScatter::start_hop(partials, (kind, device), first_hop, splits, comm, deadline)?;
         Ok(Self::Scattering { scatter, shard, back })
     }
 
@@ -163,6 +163,7 @@ fn gather<B: Buffer>(
             };
             Vec::from_iter((0..splits.len()).map(part))
         };
+        // In reverse, a rank sends to those that it received from. Each hop fills a new buffer.
         layouts.push((parts(&hop.receives, &hop.after), parts(&hop.sends, &hop.before)));
         buffers.push(B::empty(elements(splits, &hop.before).len(), kind, device)?);
     }

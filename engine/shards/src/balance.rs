@@ -33,10 +33,12 @@ pub(crate) struct Balancer {
     /// The rebalanced workload. `None` until the first rebalancing.
     workload: Option<Workload>,
     limit: Option<MemoryLimit>,
+    /// The `(rank, slowdown)` of the slowest ranks, worst first.
     pub(crate) slowest: Vec<(u32, u32)>,
     /// When this rank was first and last found to be slow.
     slow: Option<(Instant, Instant)>,
     timer: ComputeTimer,
+    /// When the current [`WINDOW`] began. It has had `steps` of its `window_steps`.
     began: Instant,
     steps: u64,
     window_steps: u64,
@@ -53,9 +55,9 @@ struct MemoryLimit {
 
 impl MemoryLimit {
     fn admits(&self, mesh: Mesh, workload: &Workload) -> bool {
-        let all_active = Workload { shares: workload.shares.clone(), idle: BTreeSet::new() };
+        let on_retry_steps = Workload { shares: workload.shares.clone(), idle: BTreeSet::new() };
         let extra = |workload| self.run.extra_memory(mesh, self.gpu, workload);
-        extra(workload).max(extra(&all_active)) <= self.spare as f64
+        extra(workload).max(extra(&on_retry_steps)) <= self.spare as f64
     }
 }
 
@@ -113,11 +115,12 @@ impl Balancer {
         let rank = comm.rank();
         let ComputeTimer { busy, block, samples, work } = std::mem::take(&mut self.timer);
         let mean = |time: Duration| time.checked_div(samples).map(|time| time.as_nanos() as u64);
-        let time = mean(busy).zip(work.checked_div(samples.into()));
-        let own = (time, mean(block), self.began.elapsed());
+        let time_and_work = mean(busy).zip(work.checked_div(samples.into()));
+        let own = (time_and_work, mean(block), self.began.elapsed());
         let (times, blocks, window_durations): (Vec<_>, Vec<_>, Vec<_>) =
             all_gather(comm, &own, deadline)?.into_iter().collect();
         let times: Vec<_> = times.chunks(self.stage_ranks).flat_map(at_usual_work).collect();
+        // All ranks use rank 0's duration, so that they end the next window at the same step.
         let steps = WINDOW.div_duration_f64(window_durations[0]) * self.steps as f64;
         self.window_steps = (steps.round() as u64).clamp(1, MAX_WINDOW_STEPS);
         (self.steps, self.began) = (0, Instant::now());

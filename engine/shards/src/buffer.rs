@@ -149,5 +149,5 @@ pub fn widen<B: Buffer>(sum: B) -> Result<B> {
 
 pub(crate) fn cast<B: Buffer>(values: &B, kind: B::Kind) -> Result<B> {
     let mut copy = B::empty(values.len(), kind, values.device())?;
-    copy.accumulate(values, false).map(|()| copy)
+    copy.accumulate(values, /* adds */ false).map(|()| copy)
 }

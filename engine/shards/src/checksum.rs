@@ -1,5 +1,5 @@
 //! Checksums of the training state, to which each rank adds its own shard. Unlike the SHA-256
-//! [digests](crate::digest), they take no longer for a larger job. They detect accidents, not forgery.
+//! [digests](crate::digest), they are as fast in a larger job. They detect accidents, not forgery.
 //!
 //! All arithmetic is modulo 2⁶⁴, so the order of the terms, and with it the mesh, does not matter
 //! (TRAJ-1). The oracle `digest.py` recomputes them from a checkpoint.
@@ -43,7 +43,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<StateChecksums> {
-        let portion = self.spoken_for(mesh, comm.rank());
+        let portion = self.spoken_for(mesh, comm.rank()); // Replicas divide their shard.
         let mut transfer = Transfer::<B>::new(comm, self.compute, deadline);
         let tensors: Vec<_> = self.tensors.all().collect();
         let own = sums(self.placement.layout(), &portion, tensors.len(), |tensor, elements| {

@@ -102,8 +102,8 @@ impl Cluster {
 
     /// The rank to copy each shard from, or `None` once the peer copies exist.
     pub fn unprotected(&self) -> Option<Vec<Source>> {
-        let owners = (0..self.mesh.ranks()).filter(|rank| self.mesh.copy(*rank) == 0);
-        let sources = owners.map(|rank| Source { rank, shard: self.mesh.shard(rank) });
+        let first_replica = (0..self.mesh.ranks()).filter(|rank| self.mesh.copy(*rank) == 0);
+        let sources = first_replica.map(|rank| Source { rank, shard: self.mesh.shard(rank) });
         (!self.protected).then(|| sources.collect())
     }
 
@@ -148,10 +148,10 @@ impl Cluster {
             let mut same = second.iter().filter(|new| new.order == old.order);
             same.any(|new| new.slice == old.slice && new.value != old.value)
         };
-        let own = first.iter().filter(has_changed).map(|checksum| checksum.order).min();
-        let orders = all_gather(comm, &own, deadline)?;
+        let earliest = first.iter().filter(has_changed).map(|checksum| checksum.order).min();
+        let orders = all_gather(comm, &earliest, deadline)?;
         let nodes = Vec::from_iter(self.hosts.iter().map(|host| &host.node));
-        Ok(independent_sources(&orders, &nodes, self.mesh.team()))
+        Ok(independent_sources(&orders, &nodes, /* TP × CP ranks */ self.mesh.team()))
     }
 
     /// Fills in the tolerated node losses and the stragglers. This rank reports its own slowdown

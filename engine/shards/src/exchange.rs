@@ -1,5 +1,6 @@
 //! Keeps peer copies current (PEER-1). Each step, a shard's *owner* sends its reduced gradient to
 //! the *holders* of its copies, which receive it in a host buffer, the *inbox*. A rank is both.
+//! A *bucket* is a run of parameters that are reduced together. A shard has one range of each.
 //!
 //! On GPUs a bucket leaves as soon as it is reduced, while the backward pass goes on, and a side
 //! stream downloads what arrives. The gradient only reaches the inbox: the copy changes after the
@@ -52,7 +53,7 @@ struct Transfer<B> {
 }
 
 impl<B: Buffer> Exchange<B> {
-    /// Plans the exchange of the elements `held` with their holders, and of each copy with its owner.
+    /// Plans the exchange of `held` elements with their holders, and of each copy with its owner.
     /// If it `overlaps`, all ranks call [`Self::send_buckets`] at the same points.
     pub fn new(
         partners: &[peers::Round],
@@ -120,12 +121,13 @@ impl<B: Buffer> Exchange<B> {
         world: &mut dyn Communicator,
     ) -> Result<()> {
         self.send_buckets(gradient.buffers().iter().rev(), gradient.portion(), spares, world)?;
+        let bucket = 0; // Late elements may be in any bucket, down to the first.
         for round in 0..self.routes.len() {
             let [sends, receives] = self.pieces(round, |route| &route.late);
-            self.transfer(round, (gradient.select(&sends)?, receives), 0, spares, world)?;
+            self.transfer(round, (gradient.select(&sends)?, receives), bucket, spares, world)?;
         }
         self.download_until(0, spares, world)?;
-        // A rank whose copy failed to update must not vote.
+        // Wait for the copies' last update: a rank whose copy failed to update must not vote.
         spares.settled().map(drop)
     }
 
@@ -164,6 +166,8 @@ impl<B: Buffer> Exchange<B> {
         })
     }
 
+    /// Exchanges pieces pairwise. A CPU receives into the inbox, once the copy's last update has
+    /// read `bucket`. A GPU receives into a staging buffer, for [`Self::download_until`].
     fn transfer(
         &mut self,
         round: usize,
@@ -240,7 +244,7 @@ impl<B: Buffer> Exchange<B> {
 }
 
 /// The elements whose gradient changes after their bucket is reduced: those of tied parameters,
-/// and of parameters that several lanes have.
+/// and of parameters that several lanes (tensor-parallel ranks) repeat.
 fn changed_late(layout: &Layout, portion: &Portion) -> Portion {
     let ties = (0..layout.lanes()).flat_map(|lane| layout.ties(lane));
     let tied: Vec<_> = ties.flat_map(<[_; 2]>::from).collect();

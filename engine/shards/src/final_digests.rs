@@ -95,7 +95,7 @@ pub(crate) fn sha256<B: Buffer, P: Copy>(
     let is_unsharded = store.shard == Shard::WHOLE;
     let is_alone = is_unsharded && partial.is_none();
     let is_hasher = is_alone || cx.comm.rank() == 0;
-    let mut gather = store.start_gather(cx.comm, mesh, false, cx.deadline);
+    let mut gather = store.start_gather(cx.comm, mesh, /* frozen */ false, cx.deadline);
     let layout = store.placement.layout();
     let params = digest::hash_order(layout);
     let elements: usize =
@@ -108,7 +108,7 @@ pub(crate) fn sha256<B: Buffer, P: Copy>(
         own.clone_from(&resumed);
     }
     let [mut weights, mut state] = resumed.hashers;
-    let mut done = 0;
+    let mut done = 0; // The walk starts over, and skips the bytes that `resumed` has hashed.
     for (index, param) in params {
         if done >= resumed.done {
             digest::update_header(&mut weights, param);
@@ -125,7 +125,7 @@ pub(crate) fn sha256<B: Buffer, P: Copy>(
                 let gathered = if is_unsharded {
                     None
                 } else {
-                    gather.run(tensor, &union(runs), 1, B::HOST)?
+                    gather.run(tensor, &union(runs), /* receivers */ 1, B::HOST)?
                 };
                 if is_hasher {
                     let source = gathered.as_ref().unwrap_or(tensor);
@@ -148,7 +148,7 @@ pub(crate) fn sha256<B: Buffer, P: Copy>(
     Ok(if is_alone { digests } else { gather.transfer.all_gather(&digests)?[0] })
 }
 
-/// Adds the `runs` of `source` to `state`, and on a second thread to `weights`.
+/// Adds the `runs` of `source` to `state`, and on a second thread to `weights` if they are weights.
 fn hash_chunk<B: Buffer>(
     source: &Sharded<B>,
     runs: &[Range<usize>],

@@ -25,7 +25,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<[[u8; 32]; 2]> {
-        let request = Request::new(true, false, &|_, _| ());
+        let request = Request::new(/* sha256 */ true, /* checksums */ false, &|_, _| ());
         sha256(self, (mesh, step), &request, None, &mut Context { comm, abort, deadline })
     }
 
@@ -50,7 +50,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
 /// A series of gathers that all ranks make together.
 pub struct Gather<'a, B: Buffer> {
     pub(crate) transfer: Transfer<'a, B>,
-    /// The elements that each rank contributes. Every element has exactly one contributor.
+    /// The elements that each rank contributes. Only the first replica of a shard contributes.
     owned: Vec<Portion>,
 }
 

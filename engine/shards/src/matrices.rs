@@ -19,7 +19,7 @@ use crate::{
     exchange::Exchange,
     layout::Layout,
     placement::{Placement, Portion},
-    reduce_scatter::slots,
+    reduce_scatter::slots as consecutive_ranges,
 };
 
 /// Elements that a rank gathers in one round, unless a single matrix has more.
@@ -96,11 +96,11 @@ impl<B: Buffer> Plan<B> {
         if !chosen.contains(&true) {
             return None;
         }
-        let mut ranks =
+        let mut replica =
             Vec::from_iter((0..mesh.ranks()).filter(|at| mesh.copy(*at) == mesh.copy(me as u32)));
-        ranks.sort_by_key(|rank| mesh.shard(*rank).index);
+        replica.sort_by_key(|rank| mesh.shard(*rank).index);
         let mut matrices = BTreeMap::<Matrix, Vec<(usize, Piece)>>::new();
-        for rank in ranks {
+        for rank in replica {
             let portion = placement.portion(mesh.shard(rank));
             for piece in pieces(&chosen, placement.layout(), &portion) {
                 matrices.entry(piece.matrix).or_default().push((rank as usize, piece));
@@ -119,7 +119,7 @@ impl<B: Buffer> Plan<B> {
                 (*round, *filled) = (*round + 1, 0);
             }
             *filled += rows * columns;
-            *cost += (rows * columns) as u128 * rows.min(columns) as u128;
+            *cost += (rows * columns) as u128 * rows.min(columns) as u128; // As for `X · Xᵀ`.
             rounds.resize_with(rounds.len().max(*round + 1), Round::default);
             let round = &mut rounds[*round];
             for (holder, piece) in pieces {
@@ -146,7 +146,7 @@ impl<B: Buffer> Plan<B> {
         let mut counts = vec![0; comm.size()];
         let pieces = self.rounds.iter().flat_map(|round| round.given.iter().chain(&round.taken));
         pieces.for_each(|(rank, _)| counts[*rank] = 1);
-        let splits = slots(counts.into_iter());
+        let splits = consecutive_ranges(counts.into_iter());
         let sent = B::empty(comm.size(), kind, device)?.zeroed()?;
         let mut received = B::empty(comm.size(), kind, device)?;
         comm.all_to_all(sent.view()?, &splits, received.view_mut()?, &splits, deadline)?;
@@ -205,7 +205,7 @@ impl<B: Buffer> Plan<B> {
         let held = (&*layout, gradient.portion());
         let spares = &mut store.spares;
         let exchange = Exchange::new(partners, held, spares, (self.mesh, device), false, deadline)?;
-        // ST-2: this also waits for the all-to-alls.
+        // ST-2: this exchange does not overlap with compute, and also waits for the all-to-alls.
         let copies = exchange.directions((&own, kind), chosen, spares, comm)?;
         Ok(Directions { own, copies })
     }
@@ -217,7 +217,7 @@ fn pieces(chosen: &[bool], layout: &Layout, portion: &Portion) -> Vec<Piece> {
     for (param, slice) in portion.slices(layout).filter(|(_, slice)| chosen[slice.param]) {
         let Some(&shape) = param.declared_shape().last_chunk::<2>() else { continue };
         let columns = param.origin[1]..param.origin[1] + param.shape[1];
-        let lane = param.lane / param.parts();
+        let duplicate = param.lane / param.parts();
         let mut row = slice.rows.start;
         while row < slice.rows.end {
             let expert = (param.origin[0] + row) / shape[0];
@@ -225,7 +225,7 @@ fn pieces(chosen: &[bool], layout: &Layout, portion: &Portion) -> Vec<Piece> {
             let count = (shape[0] - top).min(slice.rows.end - row);
             let start = param.offset + row * columns.len();
             pieces.push(Piece {
-                matrix: (slice.param % layout.lane(0).len(), lane, expert),
+                matrix: (slice.param % layout.lane(0).len(), duplicate, expert),
                 shape,
                 rows: top..top + count,
                 columns: columns.clone(),
@@ -237,7 +237,7 @@ fn pieces(chosen: &[bool], layout: &Layout, portion: &Portion) -> Vec<Piece> {
     pieces
 }
 
-/// One side of an all-to-all.
+/// The send or receive buffer of an all-to-all. `parts` are views of `all`, one for each piece.
 struct Packed<'a, B> {
     all: B,
     parts: Vec<(&'a Piece, B)>,
@@ -254,10 +254,10 @@ impl<'a, B: Buffer> Packed<'a, B> {
         let mut counts = vec![0; ranks];
         pieces.iter().for_each(|(rank, piece)| counts[*rank] += piece.elements.len());
         let all = B::empty(counts.iter().sum(), kind, device)?;
-        let places = slots(pieces.iter().map(|(_, piece)| piece.elements.len()));
+        let places = consecutive_ranges(pieces.iter().map(|(_, piece)| piece.elements.len()));
         let parts = pieces.iter().zip(places).map(|((_, piece), at)| Ok((piece, all.slice(at)?)));
         let parts = parts.collect::<Result<_>>()?;
-        Ok(Self { all, parts, splits: slots(counts.into_iter()) })
+        Ok(Self { all, parts, splits: consecutive_ranges(counts.into_iter()) })
     }
 
     fn send(&self, to: &mut Self, comm: &mut dyn Communicator, deadline: Instant) -> Result<()> {

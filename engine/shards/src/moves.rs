@@ -18,11 +18,11 @@ const MAX_DONORS: usize = 8;
 /// The inputs of a reshard, which are the same on all ranks.
 pub(crate) struct Reshard<'a> {
     pub(crate) placement: &'a Placement,
-    /// All shards of one layout, in order.
+    /// All old shards, in order. They are of one *layout*: one way to divide the state.
     pub(crate) sources: &'a [Source],
     /// By rank, the shards that it has.
     pub(crate) held: &'a [Vec<Shard>],
-    /// By rank, the shards that it will have. All are of one layout.
+    /// By rank, the shards that it will have. All are of one layout, so any one identifies it.
     pub(crate) wanted: &'a [Vec<Shard>],
 }
 

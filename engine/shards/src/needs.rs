@@ -20,6 +20,7 @@ impl Needs {
     pub fn new(layout: &Layout, portion: &Portion, slots: &[String]) -> Self {
         let mut needs = Self::default();
         let own = pieces(layout, portion).map(|(param, _, region)| (param, Some(region)));
+        // Every parameter gets an entry, so that those of other ranks count as not needed.
         for (param, region) in layout.params().iter().map(|param| (param, None)).chain(own) {
             for slot in slots {
                 needs.add(&state_key(param.key(), slot).0, region.clone());

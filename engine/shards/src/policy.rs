@@ -172,8 +172,8 @@ pub fn protect<R: Rank>(rank: &mut R, cx: &mut Context) -> Result<(), R::Error> 
         check_integrity(rank, cx)?;
     }
     let changed = cluster(rank).map_or(Ok(None), |cluster| cluster.measure(cx.comm, cx.deadline));
-    let changed = changed.map_err(R::error)?;
-    if rebalances && let Some(mut slowdowns) = changed {
+    let new_slowdowns = changed.map_err(R::error)?;
+    if rebalances && let Some(mut slowdowns) = new_slowdowns {
         if !rank.can_rebalance(cx)? {
             tracing::warn!("not rebalancing: the other ranks may lack the memory for more work");
             slowdowns.fill(NORMAL);
@@ -202,7 +202,7 @@ pub fn check_integrity<R: Rank>(rank: &mut R, cx: &mut Context) -> Result<(), R:
     };
     let found = cluster.compare(cx.comm, &own, (step, checked), cx.deadline);
     let Some(mut corruption) = found.map_err(R::error)? else { return Ok(()) };
-    let retried = try_again(rank, &own, &mut corruption.mismatch, cx);
+    let retried = confirm_blame(rank, &own, &mut corruption.mismatch, cx);
     rank.drop_state();
     tracing::error!("{corruption}");
     let (protection, _) = rank.protection();
@@ -213,7 +213,7 @@ pub fn check_integrity<R: Rank>(rank: &mut R, cx: &mut Context) -> Result<(), R:
 
 /// BLAME-1: recomputes the checksums after a majority has outvoted some nodes. If ranks on several
 /// nodes differ from their own `first` try, the majority was chance, and is disregarded.
-fn try_again<R: Rank>(
+fn confirm_blame<R: Rank>(
     rank: &mut R,
     first: &[Checksum],
     mismatch: &mut Mismatch,
@@ -246,7 +246,7 @@ pub fn finish<R: Rank>(
     check_integrity(rank, cx)?;
     let Status { step, non_finite, loss_chain, .. } = rank.status()?;
     // No later step can show that the last non-finite ones were isolated.
-    if let Some(steps) = divergence(step, non_finite, 1) {
+    if let Some(steps) = divergence(step, non_finite, /* limit */ 1) {
         return Ok(Err(Diverged { steps, explosion: None }));
     }
     let validation_loss = validate.map(|validate| validate(rank, cx)).transpose()?;

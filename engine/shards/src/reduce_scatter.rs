@@ -10,7 +10,7 @@ use crate::{
     accumulator::{Accumulator, BufferSpec},
 };
 
-/// Each rank's shard of a bucket.
+/// Each rank's shard of a bucket, which is the run of parameters that are reduced together.
 pub type Splits = Arc<[Range<usize>]>;
 
 /// A reduce-scatter under way.
@@ -83,6 +83,7 @@ impl<B: Buffer> ReduceScatter<B> {
             add(accumulators)?;
             return Ok(None);
         }
+        // Other hops add into temporary accumulators, whose sums the next hop sends on.
         let (total, device) = (accumulators[0].total(), accumulators[0].buffer().device);
         let buffer = BufferSpec { length, device, padded: false };
         let kind = accumulators[0].kind();
@@ -101,6 +102,8 @@ impl<B: Buffer> ReduceScatter<B> {
         _ = self.pending.wait();
     }
 
+    /// Starts hop `at`. Its n-th all-to-all (`call`) moves the n-th of each rank's `sums`, if any.
+    /// This rank receives a matrix, each row of which is the `kept` elements of one sum.
     pub(crate) fn start_hop(
         sums: Vec<B>,
         (kind, device): (B::Kind, B::Device),

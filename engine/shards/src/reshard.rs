@@ -3,6 +3,7 @@
 //!
 //! A rank receives only the elements that it lacks, from all their holders at once. It keeps its
 //! old shards until all ranks have their new ones, so a failure during the transfer loses nothing.
+//! New shards wait among the store's `spares`, which `settled()` returns once no update is running.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -118,7 +119,7 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
         }
         transfer.run(sends, receives)?;
         if own.is_none() {
-            let (shard, tensors) = incoming.remove(0);
+            let (shard, tensors) = incoming.remove(0); // A fresh rank adopts its own shard now.
             self.replace(shard, tensors.to_device(self.device)?, Some(common.progress));
         }
         self.spares.settled()?.extend(incoming);
@@ -127,9 +128,7 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
 
     /// Frees the old shards, and trains with the new ones from now on. A lost rank costs no state
     /// if all ranks have completed [`Self::stage_sync`] before any calls this.
-    ///
-    /// # Errors
-    /// [`Error::Device`] when the new shard does not fit the device. The rank is fresh then.
+    /// Fails with [`Error::Device`], and leaves the rank fresh, if the new shard does not fit.
     pub fn commit_sync(
         &mut self,
         (mesh, cluster): (Mesh, Option<&mut Cluster>),
@@ -163,8 +162,10 @@ impl<B: Buffer, P: Copy + Debug + PartialEq + Serialize + DeserializeOwned> Stor
         let (portion, device) = (self.placement.portions(shard), self.device);
         let slots = self.slots.len();
         if device != B::HOST && is_own {
-            let round = B::piece_len(device)
-                .min((1 + slots) * portion[0].len().max(self.held().len()) + portion[1].len());
+            let [trained, frozen] = &portion;
+            let elements = (1 + slots) * trained.len().max(self.held().len()) + frozen.len();
+            let round = B::piece_len(device).min(elements);
+            // The reserve is held while the shard is allocated, to leave room for the transfer.
             let reserve = B::empty(TRANSFER_BUFFERS * round, B::F32, device);
             match reserve.and_then(|_reserve| Tensors::empty(&portion, slots, device)) {
                 Err(error) if is_device_full(&error) => {
@@ -214,11 +215,10 @@ fn wanted(mesh: Mesh, cluster: Option<&Cluster>, rank: usize) -> Vec<Shard> {
 }
 
 impl<B: Buffer> Tensors<B> {
-    /// Queues trained and frozen elements.
-    fn enqueue(&self, [elements, base]: &[Portion; 2], queue: &mut VecDeque<B>) -> Result<()> {
-        queue.extend(self.base.select(base.ranges())?);
+    fn enqueue(&self, [trained, frozen]: &[Portion; 2], queue: &mut VecDeque<B>) -> Result<()> {
+        queue.extend(self.base.select(frozen.ranges())?);
         for tensor in self.all() {
-            queue.extend(tensor.select(elements.ranges())?);
+            queue.extend(tensor.select(trained.ranges())?);
         }
         Ok(())
     }

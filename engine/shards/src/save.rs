@@ -54,9 +54,7 @@ pub struct Download<B> {
 
 impl PendingSnapshot {
     /// Waits for the download. Any thread may call it, whatever training does meanwhile.
-    ///
-    /// # Errors
-    /// [`Error::Device`] when the GPU has failed.
+    /// Returns [`Error::Device`] if the GPU has failed.
     pub fn wait(self) -> Result<Snapshot> {
         self.stream.as_ref().map_or(Ok(()), CopyStream::synchronize).map_err(download_failed)?;
         Ok(self.snapshot)
@@ -123,13 +121,13 @@ fn download<B: Buffer>(
     let stream = kernels.map(|of| of.gpu.copy_stream()).transpose().map_err(download_failed)?;
     stream.as_ref().map_or(Ok(()), CopyStream::follow_compute).map_err(download_failed)?;
     for Piece { key: (fqn, path), dtype, shape, region, source } in &pieces {
-        let room = snapshot.room(fqn, path, *dtype, shape, region)?;
+        let target = snapshot.room(fqn, path, *dtype, shape, region)?;
         match stream.as_ref().filter(|_| source.device() != B::HOST) {
-            None => room.copy_from_slice(source.view()?.host()?),
+            None => target.copy_from_slice(source.view()?.host()?),
             Some(stream) => {
                 // SAFETY: the snapshot is reached and dropped only after a wait for the stream.
                 // Before a source changes, the host waits or drops `Download`.
-                unsafe { stream.download(source.view()?, room) }.map_err(download_failed)?
+                unsafe { stream.download(source.view()?, target) }.map_err(download_failed)?
             }
         }
     }
@@ -149,7 +147,7 @@ pub fn room(bytes: usize) -> usize {
     bytes.next_multiple_of(64)
 }
 
-/// A free buffer of this size, pinned for a GPU if the driver allows it.
+/// Reuses `staging` if it is free now and has this size. A new one is pinned for a GPU if possible.
 fn begin(
     staging: &mut Option<Buffers>,
     bytes: usize,
@@ -163,7 +161,7 @@ fn begin(
     }
     drop(fitting);
     let buffers = staging.insert(match kernels {
-        None => Buffers::new(1, bytes, false)?,
+        None => Buffers::new(/* count */ 1, bytes, /* lock */ false)?,
         Some(kernels) => Buffers::pinned(1, bytes, |memory| {
             // SAFETY: the pool drops the guard before it unmaps the memory.
             match unsafe { kernels.gpu.pin(memory) } {

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Elements that a thread updates at a time.
-const TASK: usize = 1 << 20;
+const TASK_ELEMENTS: usize = 1 << 20;
 /// The update is bound by memory bandwidth long before this many threads.
 const MAX_THREADS: usize = 16;
 /// CPUs of a rank that are left to the device thread and to NCCL's proxy thread.
@@ -128,7 +128,7 @@ impl<B: Buffer> Spares<B> {
         while let Some(updating) = self.updating.get_mut(&shard).filter(|of| of.left > bucket) {
             match updating.progress.recv() {
                 Ok(()) => updating.left -= 1,
-                Err(_) => _ = self.settled()?,
+                Err(_) => _ = self.settled()?, // The thread ended early, so fetch its error.
             }
         }
         self.inbox(shard)
@@ -146,6 +146,7 @@ impl<B: Buffer> Spares<B> {
         let threads = threads.div_ceil(self.inboxes.len().max(1));
         let start = |(shard, copy): &(Shard, Tensors<B>)| {
             let Some(inbox) = self.inboxes.get(shard) else { return Ok(()) };
+            // Both are on the host already, so the thread gets handles to the same memory.
             let (copy, gradient) = (copy.to_device(B::HOST)?, inbox.gradient.to_device(B::HOST)?);
             let layout = Arc::clone(layout);
             let left = gradient.buffers().len();
@@ -174,7 +175,7 @@ fn apply<B: Buffer>(
     for bucket in gradient.portion().ranges().iter().rev() {
         let (bucket, mut tasks) = (Portion::new([bucket.clone()]), Vec::new());
         // Expert biases are balanced as a whole, and are far smaller than a task.
-        for (_, slice) in row_chunks(layout, &bucket, TASK) {
+        for (_, slice) in row_chunks(layout, &bucket, TASK_ELEMENTS) {
             let part = |of: &Sharded<B>| -> Result<_> {
                 let buffers = vec![of.at(&slice.elements)?];
                 Ok(Sharded::new(Portion::new([slice.elements.clone()]), buffers))

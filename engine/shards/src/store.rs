@@ -190,7 +190,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         if needed == self.shard {
             return Ok(());
         }
-        let portions = self.placement.portions(needed);
+        let portions = self.placement.portions(needed); // `[trained, frozen]`
         if !portions[0].without(self.held()).is_empty()
             || !portions[1].without(self.tensors.base.portion()).is_empty()
         {

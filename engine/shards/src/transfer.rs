@@ -10,7 +10,7 @@ use job_types::codec;
 use serde::{Serialize, de::DeserializeOwned};
 use transport::collective::Communicator;
 
-use crate::{Buffer, Error, Result, reduce_scatter::slots};
+use crate::{Buffer, Error, Result, reduce_scatter::slots as consecutive_ranges};
 
 /// The largest message beside the tensors: one checksum for each of 100,000 peers.
 const MESSAGE_LIMIT: usize = 2 << 20;
@@ -91,6 +91,7 @@ impl<'a, B: Buffer> Transfer<'a, B> {
 
     /// Sends and receives all queues. A sender and its receiver must queue equally many elements.
     pub fn run(&mut self, mut sends: Queues<B>, mut receives: Queues<B>) -> Result<()> {
+        // Ranks agree on the most peers and the longest queue, so all run equally many rounds.
         let peers = |queues: &Queues<B>| queues.iter().filter(|queue| !queue.is_empty()).count();
         let longest = sends.iter().map(|queue| queue.iter().map(B::len).sum()).max();
         let own: (usize, usize) = (peers(&sends).max(peers(&receives)), longest.unwrap_or(0));
@@ -111,10 +112,10 @@ impl<'a, B: Buffer> Transfer<'a, B> {
             incoming.update_checksums(&mut received)?;
             incoming.unpack()?;
         }
-        self.verify(&sent, &received)
+        self.compare_checksums(&sent, &received)
     }
 
-    fn verify(&mut self, sent: &[u64], received: &[u64]) -> Result<()> {
+    fn compare_checksums(&mut self, sent: &[u64], received: &[u64]) -> Result<()> {
         let sent: Vec<_> = sent.iter().copied().enumerate().filter(|(_, sum)| *sum != 0).collect();
         let rank = self.comm.rank();
         for (donor, sent) in self.all_gather(&sent)?.into_iter().enumerate() {
@@ -166,19 +167,18 @@ impl<B: Buffer> Round<B> {
         Ok(Self { slices, packed, splits })
     }
 
-    /// The place of each slice in `packed`.
-    fn places(&self) -> Result<Vec<B>> {
-        let places = slots(self.slices.iter().map(B::len));
+    fn places_in_packed(&self) -> Result<Vec<B>> {
+        let places = consecutive_ranges(self.slices.iter().map(B::len));
         places.into_iter().map(|place| self.packed.slice(place)).collect()
     }
 
     fn pack(&self) -> Result<()> {
-        let places = self.places()?;
+        let places = self.places_in_packed()?;
         places.into_iter().zip(&self.slices).try_for_each(|(mut to, from)| to.copy_from(from))
     }
 
     fn unpack(self) -> Result<()> {
-        let places = self.places()?;
+        let places = self.places_in_packed()?;
         self.slices.into_iter().zip(places).try_for_each(|(mut to, from)| to.copy_from(&from))
     }
 

@@ -36,9 +36,9 @@ impl Engine {
         self.batches.as_mut().ok_or(Error::NotEntered)?.set_stage(size, weights.map(Vec::as_slice));
         let cursor = self.cursor_after(step);
         self.batches.as_mut().ok_or(Error::NotEntered)?.seek(step, &cursor);
-        let parallel = self.place()?;
+        let parallel = self.place()?; // Its `turns` list this rank's micro-batches.
         let batches = self.batches.as_ref().ok_or(Error::NotEntered)?;
-        // An integrity check may come at any step, and must not wait for storage either.
+        // At any step, an integrity check may recompute another rank's micro-batch. Fetch it too.
         let recomputes = self.checks_integrity() && parallel.mesh.degree() > 1;
         let micro_batches = |step| {
             // Later steps are guessed to have this step's batch size.

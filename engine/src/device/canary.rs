@@ -21,22 +21,16 @@ use crate::{
 const SEQ_LEN: usize = 67;
 
 /// [`canary_digest`] for a float32 job.
-///
-/// # Errors
-/// When libtorch fails.
 pub fn arithmetic_digest(device: Device) -> Result<[u8; 32], Error> {
     canary_digest(device, Dtype::Float32)
 }
 
 /// SHA-256 of the loss and the updated weights after one forward, backward and optimizer step of
-/// a small model in `dtype`. It costs tens of milliseconds.
+/// a small model in `dtype`, with a loss divisor of 1. It costs tens of milliseconds.
 ///
 /// A GPU's digest also covers its model, its number of SMs and the cuBLAS version, by which
 /// kernels for larger matrices are chosen. Call it before creating an engine: it switches the
 /// process to deterministic kernels.
-///
-/// # Errors
-/// When libtorch or the driver fails.
 pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
     device.select(Reduction::Ordered)?;
     let (n_heads, n_kv_heads, multiple_of) = (4, 2, 32);
@@ -80,7 +74,7 @@ pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
 
 fn initial(param: &Declaration) -> Result<Flat, Error> {
     let mut values = Flat::empty(param.shape.iter().product(), Kind::Float, tch::Device::Cpu)?;
-    Stream::parameter(0, &param.name).fill_normal(0, 0.0, 0.1, values.values_mut());
+    Stream::parameter(0, &param.name).fill_normal(0, 0.0, /* std */ 0.1, values.values_mut());
     Ok(values)
 }
 
@@ -90,7 +84,7 @@ fn update(weights: &Flat, gradient: &Flat) -> Result<Vec<f32>, Error> {
     let update = Update { lr: 1e-3, number: 1, scale: 0.5, clip: 0.25, decay: true };
     let zeros = || Flat::empty(weights.len(), Kind::Float, gradient.device())?.filled(0.0);
     let mut state = [weights.to_device(gradient.device())?, zeros()?, zeros()?];
-    ElementWise::Adam(adamw).apply(update, &mut state, gradient, usize::MAX)?;
+    ElementWise::Adam(adamw).apply(update, &mut state, gradient, usize::MAX)?; // On one thread.
     Ok(state[0].to_device(tch::Device::Cpu)?.values().to_vec())
 }
 

@@ -95,7 +95,7 @@ impl Flat {
         ranges.into_iter().map(|range| self.slice(range)).collect()
     }
 
-    /// The sum of the elements' bit patterns, as one int64 on the device. Any single damaged element
+    /// The sum of the elements' bit patterns, as one int64 on the device. Any one damaged element
     /// changes it.
     pub(crate) fn word_sum(&self) -> Result<Self, Error> {
         if (self.device(), self.kind()) == (Device::Cpu, Kind::Float) {

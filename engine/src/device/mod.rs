@@ -51,9 +51,7 @@ pub fn gpus() -> usize {
 
 /// Turns a generation's host mesh into the communicator for tensors on `device`: NCCL for a
 /// GPU, the mesh itself for the CPU. All ranks call it together.
-///
-/// # Errors
-/// When a rank does not arrive before `deadline`, or NCCL fails to start.
+/// Fails if a rank does not arrive before `deadline`, or NCCL cannot start.
 pub fn connect(
     device: Device,
     reduction: Reduction,
@@ -70,9 +68,6 @@ pub fn connect(
 
 impl Device {
     /// The memory use of a GPU; `None` for the CPU.
-    ///
-    /// # Errors
-    /// When the driver or libtorch fails.
     pub fn gpu_memory(self) -> Result<Option<GpuMemory>, model::Error> {
         let Self::Gpu(index) = self else { return Ok(None) };
         let total = cuda::context(index)?.properties.memory;

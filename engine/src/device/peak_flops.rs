@@ -19,9 +19,6 @@ const LONG_ENOUGH: f64 = 1e-3;
 const TRIES: usize = 8;
 
 /// The best measured FLOP/s of a square matmul in `dtype`.
-///
-/// # Errors
-/// When libtorch fails.
 pub fn peak_flops(device: Device, dtype: Dtype) -> Result<f64, model::Error> {
     prepare_libtorch();
     let sizes = if device.torch().is_cuda() { &SIZES[..] } else { &SIZES[..1] };

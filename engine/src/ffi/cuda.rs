@@ -41,9 +41,7 @@ unsafe extern "C" {
 /// Loads libtorch's CUDA backend, and NCCL with it. Call it before anything else uses libtorch.
 ///
 /// Programs do not link to that library, so one binary serves machines with and without GPUs.
-///
-/// # Errors
-/// The dynamic loader's message, which names the missing library.
+/// Fails with the dynamic loader's message, which names the missing library.
 pub fn load_cuda() -> Result<(), String> {
     let library = open(c"libtorch_cuda.so", libc::RTLD_NOW | libc::RTLD_GLOBAL)?;
     let mut origin = [0_u8; libc::PATH_MAX as usize + 1];
@@ -128,9 +126,6 @@ pub(crate) fn peak_memory(index: usize) -> Result<u64, Error> {
 impl crate::Device {
     /// The bytes of a GPU that this process's tensors can use: what libtorch has reserved, and
     /// what the CUDA context, NCCL and other processes leave free. `None` for the CPU.
-    ///
-    /// # Errors
-    /// When the driver or libtorch fails.
     pub fn usable_gpu_memory(self) -> Result<Option<u64>, Error> {
         let Self::Gpu(index) = self else { return Ok(None) };
         let free = crate::device::cuda::context(index)?.gpu.free_memory();

@@ -1,4 +1,4 @@
-//! Host buffers that reuse each other's memory; `heap.cpp` says why libtorch's do not.
+//! Host buffers from `malloc`. libtorch's `posix_memalign` cannot reuse a hole of equal size.
 
 use std::ffi::c_char;
 
@@ -17,13 +17,14 @@ unsafe extern "C" {
 /// An uninitialized 1-D tensor in host memory, aligned to 64 bytes.
 pub(crate) fn host_buffer(length: usize, kind: Kind) -> Result<Tensor, Error> {
     let bytes = (length * kind.elt_size_in_bytes()) as i64;
-    // SAFETY: it returns one tensor.
+    // SAFETY: it writes one tensor to `out` or returns an error message, as `tensors` requires.
     let [tensor] = unsafe { tensors(|out| elastic_host_buffer(bytes, out)) }?;
     // With small pages, the first write to a new shard takes longer than its transfer.
-    let lead = tensor.data_ptr().addr().wrapping_neg() % HUGE_PAGE;
-    if let whole @ 1.. = (bytes as usize).saturating_sub(lead) / HUGE_PAGE * HUGE_PAGE {
+    let lead = tensor.data_ptr().addr().wrapping_neg() % HUGE_PAGE; // Bytes to the next huge page.
+    let paged = (bytes as usize).saturating_sub(lead) / HUGE_PAGE * HUGE_PAGE;
+    if paged > 0 {
         // SAFETY: the range is within the buffer, and the advice changes no content.
-        unsafe { libc::madvise(tensor.data_ptr().byte_add(lead), whole, libc::MADV_HUGEPAGE) };
+        unsafe { libc::madvise(tensor.data_ptr().byte_add(lead), paged, libc::MADV_HUGEPAGE) };
     }
     Ok(tensor.f_view_dtype(kind)?)
 }

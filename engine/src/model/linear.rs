@@ -35,6 +35,7 @@ impl Unit<'_> {
             total.iter().map(|total| Ok(total.f_view(&*size)?)).collect()
         })?;
         let product = |(module, (_, weight)): (&&str, (usize, &Tensor))| {
+            // Autograd gives the weight its gradient. That of `x` goes through `sum` instead.
             let product = self.linear(module, &x.f_detach()?)?;
             let sum = Arc::clone(&sum);
             let out = product.f_detach()?;
@@ -108,7 +109,7 @@ impl Unit<'_> {
                 // Casting inside the graph gives gradients in the type of the weight.
                 let product = x.f_linear(&weight.f_to_kind(x.kind())?, bias)?;
                 if let Some(products) = self.notes.products.filter(|_| weight.requires_grad()) {
-                    products.note(index, &product);
+                    products.note(index, &product); // The weight's gradient is computed later.
                 }
                 return Ok(product);
             }
@@ -154,7 +155,7 @@ impl Unit<'_> {
             (0..rows + columns).map(|at| stream.bits(at as u64) as i32 | 1).collect();
         let odd = upload(&Tensor::f_from_slice(&odd)?, x.device())?.f_to_kind(Kind::Int)?;
         let hashes = odd.f_narrow(0, 0, rows)?.f_outer(&odd.f_narrow(0, rows, columns)?)?;
-        let threshold = (probability - 0.5) * f64::from(u32::MAX);
+        let threshold = (probability - 0.5) * f64::from(u32::MAX); // The hashes are signed.
         let dropped = hashes.f_lt(threshold as i64)?.f_view(&*x.size())?;
         Ok((x.f_masked_fill(&dropped, 0.0)?, 1.0 - probability))
     }

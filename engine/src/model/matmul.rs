@@ -31,7 +31,7 @@ impl Matmul {
         let (kind, wide) = (x.kind(), if upcasts { Kind::Float } else { x.kind() });
         let (saved, trained) = match weight {
             Weight::Plain(weight) if !upcasts => {
-                return self.multiply(x, &weight.f_to_kind(kind)?, true);
+                return self.multiply(x, &weight.f_to_kind(kind)?, /* transposed */ true);
             }
             Weight::Plain(weight) => {
                 (Weight::Plain(weight.f_detach()?), Some(weight).filter(|of| of.requires_grad()))
@@ -47,7 +47,8 @@ impl Matmul {
         };
         let input = x.f_detach()?;
         let out = self.multiply(&widen(&input)?, &matrix()?, true)?.f_to_kind(kind)?.f_detach()?;
-        let input = trained.is_some().then_some(input);
+        let input = trained.is_some().then_some(input); // Only the weight's gradient needs it.
+        // `link` sets a custom backward, which returns the gradients of `x` and a trained weight.
         link(&out, &Vec::from_iter([x].into_iter().chain(trained)), move |gradient| {
             let gradient = widen(gradient)?;
             let mut grads = vec![self.multiply(&gradient, &matrix()?, false)?.f_to_kind(kind)?];
@@ -64,7 +65,7 @@ impl Matmul {
         let Self::Grouped(ends) = self else { return Ok(rows.f_matmul(&orient(weight)?)?) };
         let weight = orient(&weight.f_unflatten(0, [ends.size()[0], -1])?)?;
         if rows.numel() == 0 {
-            // The grouped kernel needs rows. This keeps the weight in the graph, with a zero gradient.
+            // The grouped kernel needs rows. This still gives the weight a gradient, of zeros.
             return Ok(rows.f_mm(&weight.f_get(0)?)?);
         }
         Ok(rows.f_internal_grouped_mm(&weight, Some(ends), None, None)?)

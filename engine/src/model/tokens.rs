@@ -13,6 +13,7 @@ impl Unit<'_> {
         let frozen = self.embedding("tok_embeddings", ids)?;
         let Some((_, tokens)) = self.trained_tokens(ids)? else { return Ok(frozen) };
         let length = frozen.size()[TIME as usize];
+        // Tensor-parallel ranks divide the sequence. Look this rank's ids up among the trained.
         let own =
             ids.f_narrow(TIME, self.peers.tensor.rank() as i64 * length, length)?.f_contiguous()?;
         let rows = own.f_bucketize(&tokens, false, false)?.f_clamp_max(tokens.size()[0] - 1)?;

@@ -29,7 +29,7 @@ impl Visible {
         cap: Option<f64>,
     ) -> Result<[Tensor; 2], Error> {
         match self {
-            Self::All => attention(inputs, None, false, cap),
+            Self::All => attention(inputs, None, /* causal */ false, cap),
             Self::Causal => attention(inputs, None, true, cap),
             Self::Masked(mask) => attention(inputs, Some(mask), false, cap),
             Self::Packed(packed) => packed.attention(inputs),
@@ -43,7 +43,7 @@ impl Visible {
         cap: Option<f64>,
     ) -> Result<[Tensor; 3], Error> {
         match self {
-            Self::All => attention_backward(inputs, None, false, cap),
+            Self::All => attention_backward(inputs, None, /* causal */ false, cap),
             Self::Causal => attention_backward(inputs, None, true, cap),
             Self::Masked(mask) => attention_backward(inputs, Some(mask), false, cap),
             Self::Packed(packed) => packed.attention_backward(inputs),
@@ -63,7 +63,8 @@ pub(super) fn attend(
     let Some(window) = window.filter(|window| *window < time) else {
         return Ok(block([&query, &key, &value], Visible::Causal, sinks, cap)?.f_transpose(1, 2)?);
     };
-    // A block of queries sees its own keys, and the end of the block before.
+    // A block of queries gets the last `window` keys of the block before, and then its own.
+    // Query `i` sees the keys `i + 1..=i + window` of those, and the mask `band` hides the rest.
     let size = window.max(MIN_BLOCK).min(time);
     let band = Tensor::f_ones([size, window + size], (Kind::Bool, query.device()))?
         .f_triu(1)?
@@ -72,15 +73,13 @@ pub(super) fn attend(
     let (keys, values) = (key.f_split(size, TOKENS)?, value.f_split(size, TOKENS)?);
     let mut blocks = Vec::new();
     for (at, query) in query.f_split(size, TOKENS)?.iter().enumerate() {
+        let tail = |block: &Tensor| block.f_narrow(TOKENS, size - window, window);
         let seen = |all: &[Tensor]| match at {
             0 => Ok(all[0].shallow_clone()),
-            _ => Tensor::f_cat(
-                &[&all[at - 1].f_narrow(TOKENS, size - window, window)?, &all[at]],
-                TOKENS,
-            ),
+            _ => Tensor::f_cat(&[&tail(&all[at - 1])?, &all[at]], TOKENS),
         };
         let rows = query.size()[TOKENS as usize];
-        let first = if at == 0 { window } else { 0 };
+        let first = if at == 0 { window } else { 0 }; // The first block has no keys before it.
         let mask = band
             .f_narrow(0, 0, rows)?
             .f_slice(1, first, window + rows, 1)?

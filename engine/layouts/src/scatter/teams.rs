@@ -1,5 +1,6 @@
 //! The hierarchy of FSDP's reduce-scatter. A *team* is a run of ranks that add their gradients
 //! before sending them on: a single rank, a node, about √nodes nodes, and finally the whole group.
+//! In a [`Wave`], each data-parallel rank computes one *subtree* of the micro-batches' sum tree.
 
 use std::ops::Range;
 
@@ -11,17 +12,17 @@ use crate::{
 };
 
 /// Up to this many nodes exchange their sums directly.
-const DIRECT: u32 = 32;
+const MAX_DIRECT_NODES: u32 = 32;
 
 /// Nested runs of an FSDP group's ranks. Each hop merges the teams of one level into the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Teams {
     /// The bounds of each level's teams, from single ranks to the whole group.
     pub(crate) levels: Vec<Vec<u32>>,
-    /// This rank within the group, whose ranks are data-parallel × context-parallel.
+    /// This rank within the group, whose ranks are data-parallel × `context`-parallel.
     pub(super) rank: u32,
     pub(super) context: u32,
-    /// The power of two that divides the data-parallel ranks of the largest teams.
+    /// The largest power of two that divides the widest of the [`widths`]. Teams align to it.
     period: u32,
 }
 
@@ -48,7 +49,7 @@ impl Teams {
         mesh: Mesh,
         rank: u32,
         node_of: &impl Fn(u32) -> N,
-        [node, middle]: [Option<u32>; 2],
+        [node_width, middle_width]: [Option<u32>; 2],
     ) -> Self {
         let Mesh { shards, context, .. } = mesh;
         let place = mesh.place(rank);
@@ -56,23 +57,23 @@ impl Teams {
         let mut add_level = |starts: &[u32]| {
             levels.push(starts.iter().chain([&shards]).map(|shard| shard * context).collect());
         };
-        let starts = if node.is_some() {
-            node_starts(mesh, rank, node_of)
-        } else {
-            Vec::from_iter(0..shards)
+        let starts = match node_width {
+            Some(_) => node_starts(mesh, rank, node_of),
+            None => Vec::from_iter(0..shards),
         };
-        if node.is_some() {
+        if node_width.is_some() {
             add_level(&starts);
         }
-        if let Some(width) = middle {
-            let each = (width / node.unwrap_or(1)) as usize;
+        if let Some(width) = middle_width {
+            let per_team = (width / node_width.unwrap_or(1)) as usize;
             // A small last team would have many peers, so it joins the one before.
-            let teams = ((starts.len() + each / 2) / each).max(1);
-            add_level(&Vec::from_iter(starts.into_iter().step_by(each).take(teams)));
+            let teams = ((starts.len() + per_team / 2) / per_team).max(1);
+            add_level(&Vec::from_iter(starts.into_iter().step_by(per_team).take(teams)));
         }
-        add_level(&[0]);
+        add_level(&[0]); // The whole group is one team.
         let rank = place.shard * context + place.context;
-        Self { levels, rank, context, period: 1 << middle.or(node).unwrap_or(1).trailing_zeros() }
+        let period = 1 << middle_width.or(node_width).unwrap_or(1).trailing_zeros();
+        Self { levels, rank, context, period }
     }
 
     /// The hops of every route.
@@ -98,15 +99,17 @@ impl Teams {
         let end = first + (team.len() as u32).div_ceil(self.context);
         let count = |subtrees| covering(wave.subtrees(subtrees), total).count();
         let cp_ranks = team.len().min(self.context as usize);
+        // The rotation may wrap the team's subtrees around the end, which makes two runs.
         cp_ranks * (count(first..end.min(ranks)) + count(0..end.saturating_sub(ranks)))
     }
 
-    /// The number of leading subtrees that go to the last ranks.
+    /// How many leading subtrees go to the last ranks: those before a multiple of `period`.
     fn rotation(&self, wave: &Wave) -> u32 {
         (wave.micro_batches.start / wave.size).wrapping_neg() % self.period
     }
 }
 
+/// The first rank of each FSDP group. The groups of tensor-parallel ranks are interleaved.
 fn first_ranks(mesh: Mesh) -> impl Iterator<Item = u32> {
     let group = mesh.shards * mesh.context * mesh.tensor;
     (0..mesh.ranks()).step_by(group as usize).flat_map(move |first| first..first + mesh.tensor)
@@ -135,7 +138,7 @@ fn widths_of<N: PartialEq>(mesh: Mesh, node: &impl Fn(u32) -> N) -> [Option<u32>
 pub(crate) fn widths(shards: u32, nodes: u32, on_node: u32) -> [Option<u32>; 2] {
     let node = (nodes > 1 && on_node > 1).then_some(on_node);
     let count = if node.is_some() { nodes } else { shards };
-    let each = (count > DIRECT).then(|| ((count - 1).isqrt() + 1).next_power_of_two());
+    let each = (count > MAX_DIRECT_NODES).then(|| ((count - 1).isqrt() + 1).next_power_of_two());
     [node, each.map(|each| each * node.unwrap_or(1))]
 }
 

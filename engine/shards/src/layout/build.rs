@@ -43,28 +43,24 @@ pub enum Error {
 
 impl Layout {
     /// Lays parameters out in the order given, without tensor parallelism.
-    ///
-    /// # Errors
-    /// [`Error`]: a name used twice, or sizes beyond the address space.
+    /// Fails if a name is used twice, a tie does not match, or a size exceeds the address space.
     pub fn new(declarations: impl IntoIterator<Item = Declaration>) -> Result<Self, Error> {
         Self::in_lanes(declarations, 1)
     }
 
     /// Lays parameters out for tensor-parallel groups of `lanes` ranks.
-    ///
-    /// # Errors
-    /// As [`Self::new`]; [`Error::Uneven`].
+    /// Fails as [`Self::new`] does, or if the lanes cannot split a parameter.
     pub fn in_lanes(
         declarations: impl IntoIterator<Item = Declaration>,
         lanes: usize,
     ) -> Result<Self, Error> {
-        expert_parallel_layout(declarations, lanes, 1)
+        expert_parallel_layout(declarations, lanes, /* batches */ 1)
     }
 
     /// Like [`Self::new`], but flattens 3-D parameters, so that shards may split at any matrix row.
     #[doc(hidden)]
     pub fn stacked(declarations: impl IntoIterator<Item = Declaration>) -> Result<Self, Error> {
-        Self::build(declarations, 1, 1, |param| !param.shape.contains(&0))
+        Self::build(declarations, /* lanes */ 1, 1, |param| !param.shape.contains(&0))
     }
 
     /// Sets [`Param::balance_step`] on the load-balancing biases of MoE layers.
@@ -76,6 +72,7 @@ impl Layout {
         self
     }
 
+    /// See [`expert_parallel_layout`]. A 3-D parameter that `is_stack` is flattened into a matrix.
     fn build(
         declarations: impl IntoIterator<Item = Declaration>,
         lanes: usize,
@@ -108,7 +105,7 @@ impl Layout {
         let largest = if part.lane == 0 { &part } else { &self.params[index] };
         let elements = largest.shape.iter().try_fold(1usize, product)?;
         let end = self.elements.checked_add(elements)?.checked_next_multiple_of(LINE)?;
-        end.checked_mul(size_of::<f32>())?;
+        end.checked_mul(size_of::<f32>())?; // The size in bytes must fit too.
         let param = Param { offset: self.elements, first_block: self.blocks, ..part };
         self.blocks = self.blocks.checked_add(u32::try_from(param.blocks()).ok()?)?;
         self.elements = end;

@@ -1,4 +1,5 @@
 //! Splits the flat parameter buffer into shards (*cuts*), and finds the parameters in a shard.
+//! Cuts fall between *blocks*: the fixed runs of rows over which the gradient norm is summed.
 
 use std::ops::Range;
 

@@ -16,7 +16,7 @@ use crate::{
 /// Adam's state tensors.
 pub const MOMENTS: &[&str] = &["exp_avg", "exp_avg_sq"];
 
-/// All optimizers.
+/// All optimizers. AdamW is Adam with `decoupled` weight decay.
 pub const TABLE: &[Row] = &[
     Row { name: "AdamW", state: MOMENTS, build: Some(|of| ElementWise::adam(of, true)) },
     Row { name: "Adam", state: MOMENTS, build: Some(|of| ElementWise::adam(of, false)) },

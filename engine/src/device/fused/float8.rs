@@ -30,7 +30,7 @@ impl Kernels {
                 let threads = width / VECTOR * rows.div_ceil(STRIP);
                 self.launch("amax_columns", threads, &[&out, &x, &rows, &width])?;
             } else {
-                let step = usize::from(by_row);
+                let step = usize::from(by_row); // A warp of 32 threads updates `out[row * step]`.
                 self.launch("amax_rows", 32 * rows, &[&out, &x, &rows, &width, &step])?;
             }
         }
@@ -76,6 +76,8 @@ impl Kernels {
         Ok(out)
     }
 
+    /// `outputs` has `(out, scale)` for the matrix and for its transpose. The kernel gets their
+    /// addresses (null to skip one), and a step between scales, which is 0 for a single scale.
     fn cast_into(
         &self,
         matrix: &Tensor,

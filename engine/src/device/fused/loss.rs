@@ -18,7 +18,7 @@ impl Kernels {
         let (logits, targets) = (dense(logits)?, targets.f_contiguous()?);
         let out = Tensor::f_empty([2, rows as i64], (Kind::Float, logits.device()))?;
         let arguments: [&dyn Argument; _] = [&out, &logits, &targets, &rows, &width, &first];
-        // SAFETY: checked above.
+        // SAFETY: checked above, and each row gets its warp of 32 threads.
         unsafe { self.launch(&typed("logsumexp", &logits), 32 * rows, &arguments) }?;
         Ok([out.f_get(0)?, out.f_get(1)?])
     }

@@ -8,7 +8,7 @@ impl Kernels {
     /// The maximum number of rows that [`Self::sum_tree`] adds.
     pub(crate) const MOST_ROWS: u32 = 1024;
 
-    /// Whether [`Self::sum_tree`] supports this input.
+    /// Whether [`Self::sum_tree`] supports this input. It loads aligned groups of 4 elements.
     pub(crate) fn sums(rows: &Tensor) -> bool {
         let (&[_, length], &[stride, 1]) = (&rows.size()[..], &rows.stride()[..]) else {
             return false;

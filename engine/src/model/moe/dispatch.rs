@@ -14,6 +14,7 @@ pub(super) struct Sorted {
     pub(super) experts: Tensor,
     /// Where each expert's rows end, as int32.
     pub(super) ends: Tensor,
+    /// For each sorted row, its index among the choices. `inverse` maps back.
     order: Tensor,
     inverse: Tensor,
 }
@@ -21,33 +22,33 @@ pub(super) struct Sorted {
 impl Sorted {
     pub(super) fn new(choices: &Tensor, experts: i64) -> Result<Self, Error> {
         let all = Tensor::f_arange(experts, (Kind::Int64, choices.device()))?;
-        let (experts, order) = choices.f_sort_stable(true, 0, false)?;
+        let (experts, order) = choices.f_sort_stable(true, 0, /* descending */ false)?;
         Ok(Self {
-            ends: all.f_bucketize(&experts, true, true)?,
+            ends: all.f_bucketize(&experts, /* out_int32 */ true, /* right */ true)?,
             inverse: order.f_argsort(0, false)?,
             experts,
             order,
         })
     }
 
-    /// The number of rows of each expert.
+    /// The number of rows of each expert: its end minus the previous expert's.
     pub(super) fn counts(&self) -> Result<Tensor, Error> {
         Ok(self.ends.f_sub(&self.ends.f_constant_pad_nd([1, -1])?)?.f_to_kind(Kind::Int64)?)
     }
 
-    /// Repeats each token's row for each of its choices, in expert order. It is differentiable.
+    /// Repeats each token's row for each of its choices, in expert order. `link` sets the backward.
     pub(super) fn sort(&self, rows: &Tensor) -> Result<Tensor, Error> {
         let (fanout, inverse) = (self.fanout(rows.size()[0]), self.inverse.shallow_clone());
-        let out = spread(&rows.f_detach()?, &self.order, fanout)?;
-        link(&out, &[rows], move |gradient| Ok(vec![collect(gradient, &inverse, fanout)?]))?;
+        let out = to_experts(&rows.f_detach()?, &self.order, fanout)?;
+        link(&out, &[rows], move |gradient| Ok(vec![to_tokens(gradient, &inverse, fanout)?]))?;
         Ok(out)
     }
 
     /// The transpose of [`Self::sort`]: restores token order, and sums each token's rows.
     pub(super) fn unsort(&self, rows: &Tensor, tokens: i64) -> Result<Tensor, Error> {
         let (fanout, order) = (self.fanout(tokens), self.order.shallow_clone());
-        let out = collect(&rows.f_detach()?, &self.inverse, fanout)?;
-        link(&out, &[rows], move |gradient| Ok(vec![spread(gradient, &order, fanout)?]))?;
+        let out = to_tokens(&rows.f_detach()?, &self.inverse, fanout)?;
+        link(&out, &[rows], move |gradient| Ok(vec![to_experts(gradient, &order, fanout)?]))?;
         Ok(out)
     }
 
@@ -56,11 +57,11 @@ impl Sorted {
     }
 }
 
-fn spread(rows: &Tensor, order: &Tensor, fanout: i64) -> Result<Tensor, Error> {
+fn to_experts(rows: &Tensor, order: &Tensor, fanout: i64) -> Result<Tensor, Error> {
     Ok(rows.f_index_select(0, &order.f_floor_divide_scalar(fanout)?)?)
 }
 
-fn collect(rows: &Tensor, inverse: &Tensor, fanout: i64) -> Result<Tensor, Error> {
+fn to_tokens(rows: &Tensor, inverse: &Tensor, fanout: i64) -> Result<Tensor, Error> {
     let rows = rows.f_index_select(0, inverse)?;
     if fanout == 1 {
         return Ok(rows);
@@ -91,6 +92,7 @@ impl<'a> Exchange<'a> {
         let sent = (0..size).map(|to| rows(rank, to)).collect();
         let received: Vec<_> = (0..size).map(|from| rows(from, rank)).collect();
 
+        // Rows arrive by sender and then by expert, so the counts tell each row's expert.
         let (own, total) = (counts.size()[2], received.iter().sum::<usize>() as i64);
         let experts =
             Tensor::f_arange(own, (Kind::Int64, counts.device()))?.f_repeat([size as i64])?;

@@ -1,6 +1,6 @@
 //! A mixture-of-experts layer. Each rank routes its own tokens, and holds a part of the experts.
 //!
-//! A micro-batch's result depends on no other micro-batch, and nothing is added atomically (TRAJ-1).
+//! A micro-batch's result depends on no other one, and nothing is added atomically (TRAJ-1).
 
 mod dispatch;
 mod router;
@@ -52,7 +52,7 @@ fn experts(unit: &Unit, moe: &Moe, rows: &Tensor, sorted: &Sorted) -> Result<Ten
         let bias = bias.f_index_select(0, &sorted.experts)?.f_to_kind(x.kind())?;
         Ok(linear(&format!("{name}_weight"), x)?.f_add(&bias)?)
     };
-    let gate_and_up = affine("mlp1", rows)?;
+    let gate_and_up = affine("mlp1", rows)?; // Even columns are the gate, and odd ones are `up`.
     let gate = gate_and_up.f_slice(1, 0, None, 2)?.f_clamp_max(limit)?;
     let up = gate_and_up.f_slice(1, 1, None, 2)?.f_clamp(-limit, limit)?.f_add_scalar(1.0)?;
     affine("mlp2", &gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up)?)

@@ -24,7 +24,7 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
     let bias =
         moe.load_balance_coeff.map(|_| unit.weights.exact("moe", "expert_bias")).transpose()?;
     let chosen = tch::no_grad(|| match bias {
-        Some((_, exact)) => choose(moe, scores.f_add(exact)?),
+        Some((_, unrounded_bias)) => choose(moe, scores.f_add(unrounded_bias)?),
         // Rank by logits, because the sigmoids of large logits round to the same value.
         None if moe.groups.is_none() => choose(moe, logits.shallow_clone()),
         None => choose(moe, scores.shallow_clone()),
@@ -33,11 +33,12 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
 
     // Scaled so that under an even load, each entry equals the total number of choices.
     let load = sorted.counts()?.f_to_kind(Kind::Float)?.f_mul_scalar(moe.num_experts as f64)?;
-    if let Some((bias, _)) = bias {
+    if let Some((bias_parameter, _)) = bias {
         // The excess travels as the bias's gradient, and so is added up over the global batch.
         let excess = load.f_sub_scalar(chosen.numel() as f64)?.f_mul_scalar(COUNT_SCALE)?;
-        scores = with_gradient(&scores, bias, excess)?;
+        scores = with_gradient(&scores, bias_parameter, excess)?;
     }
+    // Both losses are averaged over the MoE layers, and the ranks that share the micro-batch.
     let terms = moe.layers.len() * unit.experts.size() * unit.peers.context.size();
     if unit.router_z_loss > 0.0 {
         // The gradient of the mean squared logsumexp (arXiv 2202.08906).
@@ -48,6 +49,7 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
         scores = with_gradient(&scores, &logsumexp, gradient)?;
     }
     if moe.aux_loss_coeff > 0.0 {
+        // The balancing loss is the sum over experts of mean probability · load / tokens.
         let probabilities = normalized(&scores)?.f_mean_dim([0].as_slice(), false, None)?;
         let weight = moe.aux_loss_coeff * unit.sequences.loss_weight / terms as f64;
         let gradient = load.f_mul_scalar(weight / tokens.size()[0] as f64)?;
@@ -66,15 +68,12 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
 
 /// Each token's top-k experts. Groups are first ranked by their two best scores (arXiv 2412.19437).
 fn choose(moe: &Moe, mut scores: Tensor) -> Result<Tensor, Error> {
-    let top = |of: &Tensor, count: usize| of.f_topk(count as i64, -1, true, true);
+    let top = |of: &Tensor, count: usize| of.f_topk(count as i64, -1, true, true); // (values, ids)
     if let Some((groups, top_groups)) = moe.groups {
         let grouped = scores.f_unflatten(1, [groups as i64, -1])?;
         let group_scores = top(&grouped, 2)?.0.f_sum_dim_intlist([2].as_slice(), false, None)?;
-        let penalty = group_scores.f_full_like(f64::NEG_INFINITY)?.f_scatter_value(
-            1,
-            &top(&group_scores, top_groups)?.1,
-            0.0,
-        )?;
+        let exclude_all = || group_scores.f_full_like(f64::NEG_INFINITY);
+        let penalty = exclude_all()?.f_scatter_value(1, &top(&group_scores, top_groups)?.1, 0.0)?;
         scores = grouped.f_add(&penalty.f_unsqueeze(2)?)?.f_flatten(1, 2)?;
     }
     Ok(top(&scores, moe.top_k)?.1)

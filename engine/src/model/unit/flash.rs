@@ -15,7 +15,7 @@ use crate::{
     model::{
         Error,
         batch::upload_int32,
-        windowed::{Visible, block},
+        windowed::{Visible, block as fused_attention},
     },
     parallel::{context::TOKENS, tensor::TIME},
     revision::Revision,
@@ -50,7 +50,7 @@ pub(super) fn attend(
     let (batch, time, ..) = inputs[0].size4()?;
     let call = |inputs: [&Tensor; 3], visible| -> Result<Tensor, Error> {
         let [query, key, value] = inputs.map(|x| x.f_contiguous()?.f_transpose(1, 2));
-        Ok(block([&query?, &key?, &value?], visible, sinks, None)?.f_transpose(1, 2)?)
+        Ok(fused_attention([&query?, &key?, &value?], visible, sinks, None)?.f_transpose(1, 2)?)
     };
     let lengths = lengths.unwrap_or_else(|| vec![time; batch as usize]);
     let window = window.filter(|window| *window < time);
@@ -96,15 +96,16 @@ fn split_calls(lengths: &[i64], deterministic: bool) -> Vec<&[i64]> {
     runs.flat_map(|run| run.chunks(MAX_DOCUMENTS)).collect()
 }
 
-/// [`cuda::attention_backward`] without a mask, with heads of zeros added if that is faster.
+/// [`cuda::attention_backward`] without a mask, with heads of zeros added if that is faster. The
+/// deterministic kernel divides the SMs among the heads, which some head counts do badly.
 pub(crate) fn backward(inputs: [&Tensor; 6], causal: bool) -> Result<[Tensor; 3], Error> {
     let kernel = |inputs: [&Tensor; 6]| cuda::attention_backward(inputs, None, causal);
-    let (Device::Cuda(index), true) = (inputs[1].device(), is_deterministic()) else {
+    let [_, query, key, ..] = inputs;
+    let (Device::Cuda(index), true) = (query.device(), is_deterministic()) else {
         return kernel(inputs);
     };
-    let (batch, heads, queries, _) = inputs[1].size4()?;
-    let tiles =
-        [queries, inputs[2].size()[TOKENS as usize]].map(|tokens| (tokens + TILE - 1) / TILE);
+    let (batch, heads, queries, _) = query.size4()?;
+    let tiles = [queries, key.size()[TOKENS as usize]].map(|tokens| (tokens + TILE - 1) / TILE);
     let sms = context(index)?.properties.multiprocessors.into();
     match (Launch { sms, batch, tiles, causal }).fastest(heads) {
         padded if padded > heads => with_padded_heads(padded, inputs, kernel),

@@ -120,7 +120,7 @@ impl Optimizers {
         Ok(Self { state, chosen: params.iter().zip(groups).map(choose).collect() })
     }
 
-    /// The optimizer of the parameter with this index in [`Layout::params`].
+    /// The optimizer of the parameter with this index in [`Layout::params`], in any lane.
     pub(crate) fn of(&self, param: usize) -> &Chosen {
         &self.chosen[param % self.chosen.len()]
     }

@@ -43,7 +43,7 @@ pub(super) fn choose(settings: &mut Settings) -> Box<dyn Optimizer> {
             };
             Box::new(Muon { options, weight_decay: hyperparameters.weight_decay, adjustment })
         }
-        _ => Box::new(ElementWise::adam(&hyperparameters, true)),
+        _ => Box::new(ElementWise::adam(&hyperparameters, /* decoupled */ true)),
     }
 }
 
@@ -127,8 +127,8 @@ impl MatrixRule for Muon {
         let [a, b, c] = COEFFICIENTS;
         for _ in 0..self.options.ns_steps {
             let gram = round(x.f_bmm(&x.f_transpose(1, 2)?)?)?;
-            let polynomial = round(gram.f_baddbmm(&gram, &gram, b, c)?)?;
-            x = round(x.f_baddbmm(&polynomial, &x, a, 1.0)?)?;
+            let polynomial = round(gram.f_baddbmm(&gram, &gram, b, c)?)?; // b · G + c · G²
+            x = round(x.f_baddbmm(&polynomial, &x, a, 1.0)?)?; // a · X + polynomial · X
         }
         Ok(wide(x)?.f_squeeze_dim(0)?)
     }

@@ -27,10 +27,7 @@ static CHECKS: Mutex<Vec<(Heads, bool)>> = Mutex::new(Vec::new());
 
 /// Checks FlashAttention for the model's heads if they are wide, once in each process. Returns
 /// whether the check failed. The engine then rounds differently, so it must not train together with
-/// ranks whose check passed.
-///
-/// # Errors
-/// When the GPU cannot be opened.
+/// ranks whose check passed. Fails if the GPU cannot be opened.
 pub fn wide_attention_falls_back(
     device: crate::Device,
     dtype: Dtype,
@@ -62,8 +59,8 @@ pub(super) fn passed(heads: Heads) -> bool {
 /// Whether libtorch trains wide heads with FlashAttention on a GPU of this compute capability.
 fn has_kernel(width: i64, capability: (u32, u32)) -> bool {
     let has_large_shared_memory = matches!(capability, (8, 0) | (9 | 10, _));
-    let excluded = if has_large_shared_memory { NARROW } else { 224 };
-    capability >= (8, 0) && width % 8 == 0 && excluded < width && width <= 256
+    let wider_than = if has_large_shared_memory { NARROW } else { 224 };
+    capability >= (8, 0) && width % 8 == 0 && width > wider_than && width <= 256
 }
 
 /// Runs attention on the GPU and, in float32, on the CPU. Marks outputs and gradients that differ.
@@ -95,7 +92,7 @@ fn differences((device, kind, width): Heads) -> Result<Vec<Tensor>, Error> {
     let gpu = [gpu_leaf(&query)?, gpu_leaf(&key)?, gpu_leaf(&value)?];
     let mut differences = Vec::new();
     for window in [None, Some(40)] {
-        let plain = windowed::attend(cpu.each_ref(), (window, None), None)?;
+        let plain = windowed::attend(cpu.each_ref(), (window, None), /* sinks */ None)?;
         let fast = super::attend(gpu.each_ref(), Some(vec![LENGTH; 2]), window, None)?;
         let expected = backward(&plain, Some(&upstream), &cpu.each_ref(), false)?;
         let found = backward(&fast, Some(&gpu_upstream), &gpu.each_ref(), false)?;
