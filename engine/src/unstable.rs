@@ -32,7 +32,7 @@ pub fn final_digests(
     partial: &mut PartialHash,
     cx: &mut policy::Context,
 ) -> Result<FinalDigests, Error> {
-    let (mesh, progress) = engine.settled(cx.comm)?;
+    let (mesh, progress) = engine.trim(cx.comm)?;
     let (store, place) = (&engine.state.store, (mesh, progress.step));
     Ok(shards::unstable::digests::compute(store, place, None, request, partial, cx)?)
 }

@@ -28,11 +28,8 @@ impl Connector {
     }
 
     /// Creates the world and the process groups of a mesh in which `width` ranks compute each
-    /// micro-batch together. All its ranks call it together. It uses no tensors.
-    ///
-    /// # Errors
-    /// When a rank does not arrive before `deadline`, NCCL fails to start, or too little GPU memory
-    /// is free.
+    /// micro-batch together. All its ranks call it together. It uses no tensors. Fails if a rank
+    /// does not arrive before `deadline`, NCCL fails to start, or too little GPU memory is free.
     pub fn connect(
         &self,
         host: HostMesh,
@@ -42,7 +39,8 @@ impl Connector {
         let Device::Gpu(index) = self.device else { return Ok(Box::new(host)) };
         let context = cuda::context(index)
             .map_err(|error| collective::Error::Refused { what: error.to_string() })?;
-        let mesh = self.parallel.over(self.sharding, width, host.size() as u32 / width.max(1));
+        let dp_size = host.size() as u32 / width.max(1);
+        let mesh = self.parallel.over(self.sharding, width, dp_size);
         let groups = partitions(mesh, &self.placement, self.sharding);
         Ok(Box::new(context.gpu.connect_in_background(host, self.reduction, groups, deadline)?))
     }
@@ -63,10 +61,8 @@ impl Engine {
     }
 
     /// Frees the previous mesh's communicators and libtorch's cache, so that the new communicators
-    /// have memory for their connections. Call it once all ranks have left the previous mesh.
-    ///
-    /// # Errors
-    /// [`Error::Collective`] if the GPU hangs.
+    /// have memory for their connections. Call it once all ranks have left the previous mesh. Fails
+    /// with [`Error::Collective`] if the GPU hangs.
     pub fn free_previous_mesh(&self) -> Result<(), Error> {
         let device = self.config().device;
         let Device::Gpu(index) = device else { return Ok(()) };

@@ -25,14 +25,14 @@ impl BucketReduce {
         let mut all = Self::default();
         for own in accumulators {
             all.0.push(match (&routes, reduction) {
-                (None, _) => AllReduce::Done(own.into_sum()?),
+                (None, _) => AllReduce::Done(own.into_sum()?), // There is no other rank.
                 (Some(routes), Reduction::Ordered) => {
                     let buffer = (own.buffer(), own.kind());
                     let routes = (routes, splits.clone());
                     let partials = own.into_partials();
                     AllReduce::start(partials, buffer, routes, comms.all_reduce(), deadline)?
                 }
-                (Some(_), Reduction::Fast) => fast(own.into_sum()?, splits.clone(), comms)?,
+                (Some(_), Reduction::Fast) => start_fast(own.into_sum()?, splits.clone(), comms)?,
             });
         }
         Ok(all)
@@ -66,8 +66,8 @@ impl Drop for BucketReduce {
     }
 }
 
-/// Starts the backend's own reduction. An all-reduce works in place.
-fn fast(
+/// Starts the backend's own reduction, which returns its buffers with the result last.
+fn start_fast(
     mut sum: Flat,
     splits: Option<Splits>,
     comms: &mut Comms,

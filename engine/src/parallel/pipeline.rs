@@ -1,5 +1,6 @@
 //! Pipeline parallelism: sends activations and their gradients between stages. A *part* is a
 //! virtual stage, which runs on stage `part % stages`. A [`Slot`] is one pass in the schedule.
+//! Its `chunk` counts the parts of one stage, and its `micro_batch` is called a *turn* here.
 //!
 //! An NCCL send occupies its stream until the receive is posted. So all stages post their
 //! transfers in one order: by the time at which the schedule produces them. A receive is posted
@@ -67,11 +68,11 @@ impl Transfers {
         boundary: impl Fn(u32) -> Result<Boundary, Error>,
         comms: &mut Comms,
     ) -> Result<Option<Tensor>, Error> {
-        while let Some(&(next, message)) = self.expected.front()
+        while let Some(&(next @ (_, sender), message)) = self.expected.front()
             && next < order(slot, self.stage)
         {
             self.expected.pop_front();
-            self.receiving.insert(message, receive(next.1, &boundary(message.turn)?, comms)?);
+            self.receiving.insert(message, receive(sender, &boundary(message.turn)?, comms)?);
         }
         let (forward, turn) = (slot.action.pass == Pass::Forward, slot.action.micro_batch);
         let input = self.receiving.remove(&Message { forward, part: self.part(slot), turn });
@@ -123,36 +124,35 @@ impl Boundary {
         model: &model::Chain,
     ) -> Self {
         let (ids, time) = config.rows(ids, options);
-        let team = config.parallelism.mesh.team() as usize;
-        let (shape, kind) = model.boundary(ids.len() / (time + 1), time / team);
+        let sequence_shards = config.parallelism.mesh.team() as usize; // CP × TP
+        let samples = ids.len() / (time + 1); // Each row ends with one more token, the last target.
+        let (shape, kind) = model.boundary(samples, time / sequence_shards);
         Self { shape, options: (kind, config.device.torch()) }
     }
 }
 
-/// Starts a send to stage `to`.
 pub(crate) fn send(
-    to: u32,
+    stage: u32,
     tensor: Option<Tensor>,
     comms: &mut Comms,
 ) -> Result<Pending<Tensor>, model::Error> {
     let tensor = tensor.ok_or_else(|| model::Error::torch("a stage has no output to send"))?;
     let (tensor, deadline) = (tensor.f_contiguous()?, comms.deadline);
     Ok(comms.pipeline().start(move |comm| {
-        comm.send_receive(Some((to as usize, ffi::view(&tensor)?)), None, deadline)?;
+        comm.send_receive(Some((stage as usize, ffi::view(&tensor)?)), None, deadline)?;
         Ok(tensor)
     }))
 }
 
-/// Starts a receive from stage `from`.
 pub(crate) fn receive(
-    from: u32,
+    stage: u32,
     boundary: &Boundary,
     comms: &mut Comms,
 ) -> Result<Pending<Tensor>, model::Error> {
     let mut tensor = Tensor::f_empty(boundary.shape, boundary.options)?;
     let deadline = comms.deadline;
     Ok(comms.pipeline().start(move |comm| {
-        comm.send_receive(None, Some((from as usize, ffi::view_mut(&mut tensor)?)), deadline)?;
+        comm.send_receive(None, Some((stage as usize, ffi::view_mut(&mut tensor)?)), deadline)?;
         Ok(tensor)
     }))
 }

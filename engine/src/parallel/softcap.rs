@@ -40,19 +40,20 @@ impl Capped<'_> {
         let zeros = || Tensor::f_zeros(key.size(), (wide, key.device()));
         let (mut d_query, d_key, d_value) = (Vec::new(), zeros()?, zeros()?);
         for (rows, columns) in self.blocks(query, key) {
-            let own = |x: &Tensor| x.f_narrow(TOKENS, rows.0, rows.1);
+            let block = |x: &Tensor| x.f_narrow(TOKENS, rows.0, rows.1);
             let seen = |x: &Tensor| x.f_narrow(TOKENS, 0, columns);
             let [tanh, logits] = self.scores(query, key, rows, columns)?;
-            let weights = logits.f_sub(&own(logsumexp)?.f_unsqueeze(3)?)?.f_exp()?;
-            let upstream = own(gradient)?.f_to_kind(kind)?;
-            let row_dot = upstream.f_to_kind(wide)?.f_mul(&own(out)?)?;
+            let weights = logits.f_sub(&block(logsumexp)?.f_unsqueeze(3)?)?.f_exp()?;
+            let upstream = block(gradient)?.f_to_kind(kind)?;
+            let row_dot = upstream.f_to_kind(wide)?.f_mul(&block(out)?)?;
             let row_dot = row_dot.f_sum_dim_intlist([3].as_slice(), true, wide)?;
             let d_weights = upstream.f_matmul(&seen(value)?.f_transpose(2, 3)?)?;
             let slope = tanh.f_square()?.f_neg()?.f_add_scalar(1.0)?.f_mul_scalar(scale(query))?;
+            // This is softmax's derivative, since `row_dot` equals Σ weights · d_weights.
             let d_logits = d_weights.f_sub(&row_dot)?.f_mul(&weights)?;
             let d_products = d_logits.f_mul(&slope)?.f_to_kind(kind)?;
             d_query.push(d_products.f_matmul(&seen(key)?)?);
-            _ = seen(&d_key)?.f_add_(&d_products.f_transpose(2, 3)?.f_matmul(&own(query)?)?)?;
+            _ = seen(&d_key)?.f_add_(&d_products.f_transpose(2, 3)?.f_matmul(&block(query)?)?)?;
             let weights = weights.f_to_kind(kind)?.f_transpose(2, 3)?;
             _ = seen(&d_value)?.f_add_(&weights.f_matmul(&upstream)?)?;
         }

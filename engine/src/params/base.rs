@@ -40,7 +40,7 @@ impl Base {
         params: Vec<Declaration>,
         lora: &Lora,
         config: &Config,
-        batches: usize,
+        tp_groups: usize,
         folder: Option<PathBuf>,
     ) -> Result<Self, Error> {
         let compute = config.training.dtype.kind();
@@ -52,7 +52,7 @@ impl Base {
             // The decoder's first use waits for the GPU, which must not happen within a step.
             nf4::Decoder::of(config.device.torch())?;
         }
-        let unpacked = expert_parallel_layout(params, lanes, batches)?;
+        let unpacked = expert_parallel_layout(params, lanes, tp_groups)?;
         let records = |(param, (format, kind)): (&Param, &(BaseFormat, Kind))| {
             let (elements, bytes) = format.record(kind.elt_size_in_bytes());
             let split = if param.split == Split::Copied { Split::Copied } else { Split::Rows };
@@ -60,7 +60,7 @@ impl Base {
             Declaration::new(&param.name, &shape, split, Initial::Zeros)
         };
         let declarations = unpacked.lane(0).iter().zip(&formats).map(records);
-        let packed = expert_parallel_layout(declarations, lanes, batches)?;
+        let packed = expert_parallel_layout(declarations, lanes, tp_groups)?;
         Ok(Self { unpacked, packed: Arc::new(packed), formats, folder, seed: config.training.seed })
     }
 
@@ -96,10 +96,12 @@ impl Base {
         let checkpoint = folder.map(Checkpoint::open).transpose()?;
         for (packed, slice) in out.portion().slices(&self.packed) {
             let (param, (format, kind)) = self.param(slice.param);
-            let (record, _) = format.record(kind.elt_size_in_bytes());
+            let (per_record, _) = format.record(kind.elt_size_in_bytes());
+            // Returns the float32 values of some records. Only whole rows can be read or drawn.
             let read = |records: &Range<usize>| -> Result<Tensor, Error> {
                 model::Error::poll(abort)?;
-                let wanted = records.start * record..param.elements().min(records.end * record);
+                let wanted =
+                    records.start * per_record..param.elements().min(records.end * per_record);
                 let row = param.row_elements();
                 let rows = wanted.start / row..wanted.end.div_ceil(row);
                 let mut values = Flat::empty(rows.len() * row, Kind::Float, Device::Cpu)?;
@@ -111,7 +113,7 @@ impl Base {
                 Ok(values.slice(first..first + wanted.len())?.tensor().shallow_clone())
             };
             let chunks = |all: Range<usize>| {
-                let step = CHUNK / record;
+                let step = CHUNK / per_record;
                 all.clone().step_by(step).map(move |first| first..all.end.min(first + step))
             };
             let mut scales = Vec::new();
@@ -121,7 +123,7 @@ impl Base {
                 }
             }
             // A lane with fewer rows than the first leaves its last records empty.
-            let end = slice.rows.end.min(param.elements().div_ceil(record));
+            let end = slice.rows.end.min(param.elements().div_ceil(per_record));
             for records in chunks(slice.rows.start..end) {
                 let words = pack(&read(&records)?, format, kind, &scales)?;
                 let start = packed.offset + records.start * packed.row_elements();
@@ -143,8 +145,9 @@ fn pack(
     kind: Kind,
     scales: &[Tensor],
 ) -> Result<Flat, model::Error> {
+    let (per_record, _) = format.record(kind.elt_size_in_bytes());
     let records = match format {
-        BaseFormat::Plain => nf4::rows(&values.f_to_kind(kind)?, format.record(0).0 as i64)?,
+        BaseFormat::Plain => nf4::rows(&values.f_to_kind(kind)?, per_record as i64)?,
         BaseFormat::Nf4 => nf4::quantize(values, None)?,
         BaseFormat::Nf4Double => {
             nf4::quantize(values, Some(&Tensor::f_cat(scales, 0)?.f_mean(Kind::Float)?))?

@@ -19,8 +19,10 @@ use crate::{
 
 pub(crate) const E4M3: Kind = Kind::Float8e4m3fn;
 const E5M2: Kind = Kind::Float8e5m2;
+/// Whether a matmul uses the kernel's less precise fast accumulation.
+const FAST: bool = true;
+const PRECISE: bool = false;
 
-/// One layer's settings.
 #[derive(Debug)]
 pub(crate) struct Linear {
     pub(crate) recipe: Float8Recipe,
@@ -106,7 +108,7 @@ impl Linear {
                 None => cast(&matrix, E4M3, self.scale(&matrix, E4M3, extent)?)?,
             },
         ];
-        let out = self.matmul(&operands, x.kind(), true)?;
+        let out = self.matmul(&operands, x.kind(), FAST)?;
         let out = out.f_unflatten(0, &x.size()[..x.dim() - 1])?.f_detach()?;
         // A whole tensor's scale is that of its transpose too.
         let scales = (extent == Extent::Tensor).then(|| operands.map(|operand| operand.scale));
@@ -119,6 +121,7 @@ impl Linear {
         Ok(out)
     }
 
+    /// Returns the gradients of `x` and `weight`. `scales` are theirs from forward, if tensorwise.
     fn backward(
         &self,
         gradient: &Tensor,
@@ -135,9 +138,10 @@ impl Linear {
         let scale = self.scale(peaks, kind, extent)?;
         let d_input = |gradient, weight_scale| -> Result<Tensor, Error> {
             let operands = [gradient, self.cast_transposed_weight(&weight, weight_scale)?];
-            Ok(self.matmul(&operands, x.kind(), false)?.f_reshape(x.size())?)
+            Ok(self.matmul(&operands, x.kind(), PRECISE)?.f_reshape(x.size())?)
         };
         if self.recipe == Float8Recipe::RowwiseWithGwHp {
+            // This recipe computes the weight's gradient in high precision.
             let weight_scale = self.scale(&weight, E4M3, Extent::Tensor)?;
             let d_input = d_input(cast(&gradient, kind, scale)?, weight_scale)?;
             return Ok(vec![d_input, gradient.f_tr()?.f_mm(&input)?]);
@@ -157,11 +161,11 @@ impl Linear {
             let scale = input_scale.map_or_else(|| self.scale(&input, E4M3, Extent::Row), Ok)?;
             cast(&input, E4M3, scale)
         })?;
-        Ok(vec![d_input, self.matmul(&[transposed, input], x.kind(), false)?])
+        Ok(vec![d_input, self.matmul(&[transposed, input], x.kind(), PRECISE)?])
     }
 
-    fn extent(&self, is_sharded: bool) -> Extent {
-        match (self.recipe, is_sharded) {
+    fn extent(&self, contracts_sharded_dim: bool) -> Extent {
+        match (self.recipe, contracts_sharded_dim) {
             (Float8Recipe::Tensorwise, _) => Extent::Tensor,
             (_, true) => Extent::ShardedRow,
             (_, false) => Extent::Row,
@@ -200,7 +204,7 @@ impl Linear {
         Ok(Scale { inverse: factor.f_reciprocal()?, factor })
     }
 
-    /// `a · bᵀ` in dtype `kind`. `fast` enables the kernel's less precise fast accumulation.
+    /// `a · bᵀ` in dtype `kind`.
     fn matmul(&self, [a, b]: &[Operand; 2], kind: Kind, fast: bool) -> Result<Tensor, Error> {
         if self.emulate {
             let [a, b] = [a, b].map(|of| of.values.f_to_kind(Kind::Float)?.f_div(&of.scale.factor));
@@ -211,7 +215,7 @@ impl Linear {
         let scaled = |a, b, kind: Kind| {
             left.f_internal_scaled_mm(&right, a, b, None::<&Tensor>, None, kind, fast)
         };
-        // Only GPUs have a rowwise kernel. It writes bfloat16, and is slow without fast accumulation.
+        // Only GPUs have a rowwise kernel. It writes bfloat16, and is slow unless `fast`.
         let has_kernel = fast && kind == Kind::BFloat16 && left.device().is_cuda();
         if self.recipe == Float8Recipe::Tensorwise || has_kernel {
             return Ok(scaled(rows, columns, kind)?);

@@ -119,7 +119,7 @@ impl Decoder {
 }
 
 impl Nf4 {
-    /// A view of packed `words`.
+    /// Views `words`, a float32 tensor whose bytes are the records.
     pub(crate) fn new(words: &Tensor, format: BaseFormat, shape: Vec<i64>) -> Result<Self, Error> {
         Self::with_decoder(words, format, shape, Decoder::of(words.device())?)
     }
@@ -130,7 +130,8 @@ impl Nf4 {
         shape: Vec<i64>,
         decoder: Decoder,
     ) -> Result<Self, Error> {
-        let records = words.f_view_dtype(Kind::Uint8)?.f_view([-1, format.record(0).1 as i64])?;
+        let (_, record_bytes) = format.record(0); // Only plain records depend on the element size.
+        let records = words.f_view_dtype(Kind::Uint8)?.f_view([-1, record_bytes as i64])?;
         Ok(Self { records, format, shape, decoder })
     }
 
@@ -149,20 +150,20 @@ impl Nf4 {
         let look_up = |table: Tensor, bytes: Tensor| {
             table.f_index_select(0, &bytes.f_to_kind(Kind::Int)?.f_flatten(0, 1)?)
         };
-        let codes = self.format.record(0).0 as i64 / 2;
+        let code_bytes = self.format.record(0).0 as i64 / 2; // A byte holds two elements.
         let scales = if self.format == BaseFormat::Nf4Double {
-            let scales = look_up(tables.f_narrow(0, 512, 256)?, field(codes, GROUP)?)?;
+            let scales = look_up(tables.f_narrow(0, 512, 256)?, field(code_bytes, GROUP)?)?;
             scales
                 .f_view([-1, GROUP])?
-                .f_mul(&f32_at(codes + GROUP)?)?
-                .f_add(&f32_at(codes + GROUP + 4)?)?
+                .f_mul(&f32_at(code_bytes + GROUP)?)?
+                .f_add(&f32_at(code_bytes + GROUP + 4)?)?
         } else {
-            f32_at(codes)?
+            f32_at(code_bytes)?
         };
         // Each lookup moves the two values of a byte as one element.
         let pairs = tables.f_narrow(0, 0, 512)?.f_view_dtype(Kind::Int64)?;
-        let mut values =
-            look_up(pairs, field(0, codes)?)?.f_view_dtype(Kind::Float)?.f_view([-1, BLOCK])?;
+        let unscaled = look_up(pairs, field(0, code_bytes)?)?.f_view_dtype(Kind::Float)?;
+        let mut values = unscaled.f_view([-1, BLOCK])?;
         let values = values.f_mul_(&scales.f_reshape([-1, 1])?)?.f_flatten(0, 1)?;
         let unpadded = values.f_narrow(0, 0, self.shape.iter().product())?;
         Ok(unpadded.f_view(&*self.shape)?.f_to_kind(kind)?)

@@ -1,4 +1,5 @@
-//! A vectorized [`Stream::normal`] with the same bits. The constants are [`inverse_normal`]'s.
+//! A vectorized [`Stream::normal`] with the same bits. The constants are [`inverse_normal`]'s
+//! (algorithm AS 241). Each Philox counter yields two uniform values of 53 bits.
 
 use super::{CENTRE, MIDDLE, Stream, inverse_normal, ln, philox, ratio};
 
@@ -14,7 +15,7 @@ pub(super) fn fill(
 ) {
     let mut values = [0.0; BLOCK + 2];
     for (out, first) in out.chunks_mut(BLOCK).zip((first..).step_by(BLOCK)) {
-        let skipped = (first % 2) as usize;
+        let skipped = (first % 2) as usize; // An odd element is the second of its counter.
         let values = &mut values[..(skipped + out.len()).next_multiple_of(2)];
         quantiles_simd(stream.key, first / 2, range, values);
         out.iter_mut().zip(&values[skipped..]).for_each(|(out, value)| *out = map(*value) as f32);

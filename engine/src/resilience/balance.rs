@@ -43,9 +43,9 @@ pub(crate) fn timed(
     };
     drain()?;
     let began = Instant::now();
-    let waited = blocked();
+    let blocked_before = blocked(); // The time spent waiting for collectives so far.
     pass()?;
-    let waited = blocked() - waited;
+    let waited = blocked() - blocked_before;
     drain()?;
     timer.record(began.elapsed().saturating_sub(waited), sampled.is_some());
     timer.add_work(sampled.map_or(0, |sample| sample.work));
@@ -55,10 +55,8 @@ pub(crate) fn timed(
 impl Engine {
     /// Makes [`Self::rebalance`] refuse workloads for which some rank lacks the memory. `run`
     /// describes the job to the cost model, and `spare` is the free bytes of this rank's device
-    /// under equal shares. All ranks call it together, after [`Self::introduce`].
-    ///
-    /// # Errors
-    /// [`Error::Collective`].
+    /// under equal shares. All ranks call it together, after [`Self::introduce`]. Fails if a
+    /// collective does.
     pub fn limit_rebalancing(
         &mut self,
         comm: &mut dyn Communicator,

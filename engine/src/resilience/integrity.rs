@@ -40,6 +40,7 @@ impl Checksums {
         Ok(())
     }
 
+    /// Totals each position on the host. Ranks with the same `slice` must get the same totals.
     pub(super) fn download(self, slice: u32) -> Result<Vec<Checksum>, model::Error> {
         let total = |(order, sums): (u32, Vec<Flat>)| {
             let sums = Flat::concat(&sums, Kind::Int64, Device::Cpu)?.to_device(Device::Cpu)?;

@@ -22,10 +22,7 @@ use crate::{Engine, Error, state::Store};
 impl Engine {
     /// Tells the other ranks where this one runs, which enables peer copies, integrity checks and
     /// straggler detection in the generation entered. All ranks call it together, before they
-    /// restore their state.
-    ///
-    /// # Errors
-    /// [`Error::Collective`].
+    /// restore their state. Fails if a collective does.
     pub fn introduce(
         &mut self,
         comm: &mut dyn Communicator,
@@ -35,10 +32,8 @@ impl Engine {
         self.introduce_with(comm, host, &Policy::default(), deadline)
     }
 
-    /// [`Self::introduce`], with another number of peer copies or with leaving ranks.
-    ///
-    /// # Errors
-    /// [`Error::Collective`].
+    /// [`Self::introduce`], with another number of peer copies or with leaving ranks. Fails if a
+    /// collective does.
     pub fn introduce_with(
         &mut self,
         comm: &mut dyn Communicator,
@@ -55,10 +50,8 @@ impl Engine {
     }
 
     /// Creates missing peer copies, checks integrity when that is due, and moves micro-batches away
-    /// from slow ranks. All ranks call it together, before each [`Self::prepare`].
-    ///
-    /// # Errors
-    /// As [`Self::check_integrity`].
+    /// from slow ranks. All ranks call it together, before each [`Self::prepare`]. Fails as
+    /// [`Self::check_integrity`] does.
     pub fn before_step(
         &mut self,
         comm: &mut dyn Communicator,
@@ -99,7 +92,7 @@ impl Rank for Engine {
 
     fn begin_step(&mut self, _: &mut Context) -> Result<bool, Error> {
         self.follow_batch_size(self.open("before_step")?);
-        Ok(true)
+        Ok(true) // Training continues.
     }
 
     fn copy_to_peers(&mut self, sources: &[Source], cx: &mut Context) -> Result<(), Error> {
@@ -116,7 +109,8 @@ impl Rank for Engine {
             let index = self.checked_micro_batch(step);
             let checksums = self.recompute(index, cx.comm, cx.abort, cx.deadline)?;
             cx.comm.synchronize(cx.deadline)?;
-            own.extend(checksums.download((cx.comm.rank() % mesh.team()) as u32)?);
+            let rank_in_stage = cx.comm.rank() % mesh.team();
+            own.extend(checksums.download(rank_in_stage as u32)?);
         }
         Ok(own)
     }

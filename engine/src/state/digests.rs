@@ -23,26 +23,22 @@ pub struct Digests {
 }
 
 impl Engine {
-    /// Gives every rank all float32 weights, for [`Self::generate`], until the state changes.
-    /// All ranks call it together.
-    ///
-    /// # Errors
-    /// [`Error::Collective`]; the shard itself is untouched.
+    /// Gives every rank all trained weights in float32, for [`Self::generate`], until the state
+    /// changes. All ranks call it together. If a collective fails, the shard itself is untouched.
     pub fn gather(&mut self, comm: &mut dyn Communicator, deadline: Instant) -> Result<(), Error> {
-        let (mesh, _) = self.settled(comm)?;
+        let (mesh, _) = self.trim(comm)?;
         if self.shard() != Some(Shard::WHOLE) {
             let (all, ranks) = (self.placement.portion(Shard::WHOLE), comm.size());
             let (store, device) = (&self.state.store, self.config.device.torch());
-            let mut gather = store.start_gather(comm, mesh, false, deadline);
+            let frozen = false;
+            let mut gather = store.start_gather(comm, mesh, frozen, deadline);
             self.state.unsharded = gather.run(&store.tensors.weights, &all, ranks, device)?;
         }
         Ok(())
     }
 
     /// The digests of the state. All ranks call it together. If the state is sharded, rank 0 hashes
-    /// one chunk at a time, and the time until `deadline` is the timeout of each chunk.
-    ///
-    /// # Errors
+    /// one chunk at a time, and the time until `deadline` is the timeout of each chunk. Fails with
     /// [`Error::Fresh`] or [`Error::Collective`].
     pub fn digests(
         &mut self,
@@ -52,39 +48,34 @@ impl Engine {
         self.digests_abortable(comm, &|| false, deadline)
     }
 
-    /// [`Self::digests`], polling `abort` between tensors.
-    ///
-    /// # Errors
-    /// As [`Self::digests`], and [`Error::Model`] on `abort`.
+    /// [`Self::digests`], polling `abort` between tensors. An abort is an [`Error::Model`].
     pub fn digests_abortable(
         &mut self,
         comm: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Digests, Error> {
-        let (mesh, Progress { step, loss_chain, .. }) = self.settled(comm)?;
+        let (mesh, Progress { step, loss_chain, .. }) = self.trim(comm)?;
         let [weights_sha256, state_sha256] =
             self.state.store.digests(comm, (mesh, step), abort, deadline)?;
         Ok(Digests { weights_sha256, state_sha256, loss_sha256: loss_chain.bytes() })
     }
 
-    /// The checksums of the state. All ranks call it together, and exchange a few numbers each.
-    /// `abort` is polled between tensors.
-    ///
-    /// # Errors
-    /// [`Error::Fresh`], [`Error::Collective`], or [`Error::Model`] on `abort`.
+    /// A cheaper fingerprint of the state than [`Self::digests`]. All ranks call it together, and
+    /// exchange a few numbers each. `abort` is polled between tensors. Fails with [`Error::Fresh`],
+    /// [`Error::Collective`], or [`Error::Model`] on `abort`.
     pub fn checksums(
         &mut self,
         comm: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<StateChecksums, Error> {
-        let (mesh, progress) = self.settled(comm)?;
+        let (mesh, progress) = self.trim(comm)?;
         Ok(self.state.store.checksums(comm, (mesh, progress.step), abort, deadline)?)
     }
 
     /// Shrinks the state to the shard that the mesh assigns, and returns the mesh and the progress.
-    pub(crate) fn settled(&mut self, comm: &dyn Communicator) -> Result<(Mesh, Progress), Error> {
+    pub(crate) fn trim(&mut self, comm: &dyn Communicator) -> Result<(Mesh, Progress), Error> {
         self.check_mesh(comm)?;
         let progress = self.progress().ok_or(Error::Fresh)?;
         self.settle()?;

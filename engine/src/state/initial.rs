@@ -30,18 +30,17 @@ pub(super) fn write(
     Ok(())
 }
 
-/// The initial values of some rows of a parameter.
 pub(crate) fn draw(param: &Param, rows: Range<usize>, seed: u64, values: &mut [f32]) {
     let stream = Stream::parameter(seed, param.key());
     let start = param.offset + rows.start * param.row_elements();
-    for (run, first) in param.runs(rows) {
+    for (run, whole_index) in param.runs(rows) {
         let out = &mut values[run.start - start..][..run.len()];
         match param.initial {
             Initial::Zeros => out.fill(0.0),
             Initial::Ones => out.fill(1.0),
-            Initial::Normal { std } => stream.fill_normal(first as u64, 0.0, std, out),
+            Initial::Normal { std } => stream.fill_normal(whole_index as u64, 0.0, std, out),
             Initial::Truncated { std, bound } => {
-                stream.fill_truncated_normal(first as u64, 0.0, std, (-bound, bound), out)
+                stream.fill_truncated_normal(whole_index as u64, 0.0, std, (-bound, bound), out)
             }
         }
     }

@@ -29,9 +29,7 @@ impl Engine {
     }
 
     /// The transfer of [`Self::sync`]. Afterwards the rank holds both its old and its new shards.
-    ///
-    /// # Errors
-    /// As [`Self::sync`].
+    /// Fails as [`Self::sync`] does.
     pub fn stage_sync(
         &mut self,
         comm: &mut dyn Communicator,
@@ -42,6 +40,7 @@ impl Engine {
         self.check_mesh(comm)?;
         self.discard();
         let place = (self.place()?.mesh, self.protection.cluster.as_ref());
+        // A fresh rank also adopts another's position in the data, and its choice of CPU matmuls.
         let own = (self.cursor.clone(), self.state.compute.model().upcasts);
         let (cursor, upcasts) = self
             .state

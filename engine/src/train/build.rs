@@ -50,18 +50,19 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
         Base::new(whole.parameters(), lora, config, tp_groups, options.base_weights.clone())
     });
     let base = base.transpose()?.map(Arc::new);
-    let shards_dense = tp_groups > 1 && config.sharding.cuts_gradients();
-    let place = |layout: &Arc<Layout>, outline| {
+    let is_fsdp = config.sharding.cuts_gradients();
+    // Expert parallelism repeats the dense (non-expert) parameters in each tensor-parallel group.
+    let shards_dense = tp_groups > 1 && is_fsdp;
+    let placement_of = |layout: &Arc<Layout>, outline| {
         let parallelism = &config.parallelism;
-        let min_bucket =
-            if config.sharding.cuts_gradients() { 0 } else { parallelism.bucket_elements };
+        let min_bucket = if is_fsdp { 0 } else { parallelism.bucket_elements };
         let stages = (parallelism.mesh.chunks(), parallelism.deal.clone());
         let placement =
             Placement::new(Arc::clone(layout), units(layout, outline), min_bucket, stages);
         if shards_dense { placement.with_dense_shards() } else { placement }
     };
-    let placement =
-        place(&layout, trained).with_base(base.as_ref().map(|base| place(&base.packed, &whole)));
+    let placement = placement_of(&layout, trained)
+        .with_base(base.as_ref().map(|base| placement_of(&base.packed, &whole)));
     let model = Chain::of(model, &whole, adapters.as_ref(), config, options);
     Ok(Built { model, layout, placement, base })
 }

@@ -15,13 +15,12 @@ use crate::{
 };
 
 /// The most bytes of losses that one rank sends: far more than any validation file needs.
-const LIMIT: usize = 64 << 20;
+const MAX_LOSS_BYTES: usize = 64 << 20;
 
 impl Engine {
-    /// Mean loss over the targets of the first `batches` micro-batches of the
-    /// validation file, or of all. All ranks call it together, each of R pipelines
-    /// computes every R-th micro-batch, and the sum is in their order: the bits do not
-    /// depend on the mesh (TRAJ-1). `abort` is polled at block boundaries.
+    /// Mean loss over the targets of the first `batches` micro-batches of the validation file, or
+    /// of all. All ranks call it together. Pipelines take turns, and the losses are added in order,
+    /// so the bits do not depend on the mesh (TRAJ-1). `abort` is polled at block boundaries.
     ///
     /// # Errors
     /// [`Error::Data`] and [`Error::Tokens`] when there is no validation data,
@@ -35,22 +34,22 @@ impl Engine {
     ) -> Result<f64, Error> {
         self.check_mesh(comm)?;
         self.progress().ok_or(Error::Fresh)?;
-        self.settle()?;
+        self.settle()?; // Drops the state that the mesh no longer assigns to this rank.
         let config = self.config.clone();
         let validation = self.open_validation()?;
         let count = validation.batches().min(batches.unwrap_or(u64::MAX)).max(1);
         let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
         let peers = parallel.connect(comm, deadline)?.peers();
-        let degree = u64::from(parallel.mesh.degree());
-        let own_index = u64::from(parallel.mesh.pipeline_of(parallel.rank as u32));
+        let pipelines = u64::from(parallel.mesh.degree());
+        let own_pipeline = u64::from(parallel.mesh.pipeline_of(parallel.rank as u32));
         let reports_loss = parallel.speaks();
         let cp_size = u64::from(parallel.mesh.context);
         let cp_rank = u64::from(parallel.place.context);
         let (mut own, mut losses) = (Vec::new(), Vec::new());
         // Ranks gather weights together, so all run every round, even without a batch.
-        for round in 0..count.div_ceil(degree) {
-            let index = round * degree + own_index;
-            let upcoming = (index..count).step_by(degree as usize);
+        for round in 0..count.div_ceil(pipelines) {
+            let index = round * pipelines + own_pipeline;
+            let upcoming = (index..count).step_by(pipelines as usize);
             validation.prefetch(upcoming, self.options.read_timeout, abort)?;
             let mut pass = match index < count {
                 true => {
@@ -58,7 +57,8 @@ impl Engine {
                     let model = self.state.compute.model();
                     let boundary = Boundary::new(&ids, &config, &self.options, model);
                     let batch = config.tokens(&ids, &self.options)?;
-                    Some((Pass::new(batch, 1.0, peers.clone())?, boundary))
+                    let loss_divisor = 1.0;
+                    Some((Pass::new(batch, loss_divisor, peers.clone())?, boundary))
                 }
                 false => None,
             };
@@ -68,8 +68,8 @@ impl Engine {
                 && let Some(loss) = pass.take_loss()
                 && reports_loss
             {
-                let counted = if cp_rank == 0 { pass.batch().counted() } else { 0 };
-                own.push((index * cp_size + cp_rank, counted));
+                let targets = if cp_rank == 0 { pass.batch().counted() } else { 0 };
+                own.push((index * cp_size + cp_rank, targets));
                 losses.push(loss);
             }
         }
@@ -77,8 +77,8 @@ impl Engine {
         comm.synchronize(deadline)?;
         let losses = losses.to_device(Device::Cpu)?;
         let own = own.into_iter().zip(losses.values::<f64>());
-        let own: Vec<_> = own.map(|((index, counted), loss)| (index, *loss, counted)).collect();
-        let all = comm.all_gather_bytes(&codec::encode(&own), LIMIT, deadline)?;
+        let own: Vec<_> = own.map(|((index, targets), loss)| (index, *loss, targets)).collect();
+        let all = comm.all_gather_bytes(&codec::encode(&own), MAX_LOSS_BYTES, deadline)?;
         let decode = |bytes: &Vec<u8>| codec::decode::<Vec<(u64, f64, u64)>>(bytes);
         let all = all.iter().map(decode).collect::<Result<Vec<_>, _>>();
         let all = all.map_err(|error| Error::Vote(error.into()))?;
@@ -88,7 +88,7 @@ impl Engine {
             return Err(Error::Validation { given: losses.len(), expected: count * cp_size });
         }
         let sum = losses.iter().fold(0.0, |sum, (_, loss, _)| sum + loss);
-        let targets: u64 = losses.iter().map(|(.., counted)| counted).sum();
+        let targets: u64 = losses.iter().map(|(.., targets)| targets).sum();
         Ok(sum / targets.max(1) as f64)
     }
 
@@ -114,9 +114,7 @@ impl Engine {
                 pass.set_hidden(hidden);
             }
             for unit in units.clone() {
-                if abort() {
-                    return Err(model::Error::Aborted.into());
-                }
+                model::Error::poll(abort)?;
                 self.state.gather(unit, &mut comms)?;
                 self.state.prefetch((unit + 1).min(units.end - 1), &mut comms)?;
                 if let Some((pass, _)) = pass.as_deref_mut() {

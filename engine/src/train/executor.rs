@@ -2,7 +2,8 @@
 //!
 //! Each [`Slot`] of the schedule runs one round (`turn`) through one virtual stage (`chunk`). Under
 //! FSDP a round may have several micro-batches, which all pass a unit before any passes the next. A
-//! [`Pass`] holds one micro-batch's activations.
+//! [`Pass`] holds one micro-batch's activations. A schedule may split the backward pass into the
+//! gradient of the `Input` and, later, that of each `Weight`.
 //!
 //! The host never waits for a GPU here: losses stay on the device until the step's end.
 
@@ -37,7 +38,6 @@ use crate::{
     state::{State, Store},
 };
 
-/// One step in progress.
 pub(super) struct Executor<'a> {
     pub(super) step: Step,
     /// What losses are divided by.
@@ -70,6 +70,7 @@ pub(super) struct Outputs {
     pub(super) losses: Vec<Flat>,
     /// For each loss, its micro-batch and its number of target tokens.
     pub(super) targets: Vec<(u32, i64)>,
+    /// The index and the SHA-256 of each micro-batch that this rank records.
     pub(super) consumed: Vec<(u32, [u8; 32])>,
     pub(super) tokens: u64,
 }
@@ -291,7 +292,7 @@ impl Executor<'_> {
         let params = self.layout.lane(self.comms.parallel.place.tensor as usize);
         let (buckets, stage) = (self.buckets(unit), self.comms.parallel.part(chunk).0);
         let mut flips = self.flips_bits && unit == self.last_block();
-        let mut take = |param: usize, gradient: &_| {
+        let mut on_gradient = |param: usize, gradient: &_| {
             let flipped = std::mem::take(&mut flips).then(|| flip_bit(gradient)).transpose()?;
             let gradient = flipped.as_ref().unwrap_or(gradient);
             match &mut self.checksums {
@@ -300,7 +301,7 @@ impl Executor<'_> {
             }
         };
         let model = self.state.compute.model();
-        let backward = || span.in_scope(|| model.backward(unit, pass, part, &mut take));
+        let backward = || span.in_scope(|| model.backward(unit, pass, part, &mut on_gradient));
         timed(self.timer.as_deref_mut(), self.config.device, None, &mut self.comms, backward)
     }
 
@@ -356,6 +357,6 @@ impl Executor<'_> {
 
     /// The last transformer block of the first chunk.
     fn last_block(&self) -> usize {
-        (self.units(0).end - 1).min(self.state.compute.model().units() - 2)
+        (self.units(0).end - 1).min(self.state.compute.model().units() - 2) // The head is last.
     }
 }

@@ -4,8 +4,8 @@
 //! The order of additions does not depend on the mesh (TRAJ-1): over micro-batches in tree
 //! order, then over context-parallel ranks, then over the TP groups of an expert-parallel group and
 //! within a TP group for the parameters that those replicate, and last between tied parameters.
-//! Dense shards keep that order, so they are accumulated in every lane, and scattered over the TP
-//! groups once a bucket is complete.
+//! Sharded *dense* (non-expert) parameters keep that order, so every TP group accumulates them, and
+//! they are scattered over the TP groups once a bucket is complete.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -36,7 +36,6 @@ use crate::{
 /// allows one for each hop.
 const IN_FLIGHT: usize = 2;
 
-/// The gradient reduction of one step.
 pub(super) struct Reducer<'a> {
     layout: &'a Layout,
     placement: &'a Placement,
@@ -65,11 +64,12 @@ struct Bucket {
     splits: Splits,
     /// Under FSDP, the current round's gradients: a sum for each of its reduce-scatters.
     unsharded: Vec<Accumulator>,
+    /// The step's sum so far. Ordered FSDP keeps one for each context-parallel rank.
     accumulators: Vec<Accumulator>,
 }
 
 impl Bucket {
-    /// The accumulator for the current micro-batch's gradient.
+    /// The accumulator for the current gradient: the first one with a micro-batch still due.
     fn current(&mut self) -> &mut Accumulator {
         let unsharded = self.unsharded.iter_mut().find(|sum| sum.due().is_some());
         unsharded.unwrap_or(&mut self.accumulators[0])
@@ -89,7 +89,7 @@ impl<'a> Reducer<'a> {
         let mesh = &parallel.mesh;
         let sums = if bfloat16_sums { Kind::BFloat16 } else { Kind::Float };
         let single = if bfloat16_sums { sums } else { config.training.dtype.kind() };
-        let (scatters, addends, parts) = match (parallel.scatters(), reduction) {
+        let (scatters, addends, accumulator_count) = match (parallel.scatters(), reduction) {
             (false, _) => (None, parallel.own(), 1),
             (true, Reduction::Ordered) => (Some(single), parallel.own(), mesh.context),
             (true, Reduction::Fast) => (Some(sums), 0..parallel.rounds.len() as u32, 1),
@@ -105,7 +105,7 @@ impl<'a> Reducer<'a> {
                 |_| Accumulator::new(addends.clone(), total, buffer, reduction).summing_in(sums);
             let splits = scatters.map(|_| cuts_within(layout, &range, mesh.cuts() as usize));
             let splits = splits.unwrap_or_default().into();
-            let accumulators = (0..parts).map(accumulator).collect();
+            let accumulators = (0..accumulator_count).map(accumulator).collect();
             Bucket { range, whole, splits, unsharded: Vec::new(), accumulators }
         };
         Self {
@@ -172,6 +172,7 @@ impl<'a> Reducer<'a> {
         buckets: Range<usize>,
         unit: &Range<usize>,
     ) -> Result<(), model::Error> {
+        // Backward visits the units in reverse, so a bucket's first unit completes it.
         let complete = self.buckets[buckets].iter_mut().filter(|of| unit.start <= of.range.start);
         Ok(complete.map(Bucket::current).try_for_each(Accumulator::close)?)
     }
@@ -225,11 +226,12 @@ impl<'a> Reducer<'a> {
             .into_iter()
             .map(|(range, sum)| self.reduce_context(&range, sum, &peers.context, comms.parallel));
         let mut gradient = Sharded::new(self.held.clone(), shards.collect::<Result<_, _>>()?);
-        let [tensor, batches] = peers.tensor.factors(self.layout.batches());
+        let [within_tp_group, across_tp_groups] = peers.tensor.factors(self.layout.batches());
         if !self.placement.shards_dense() {
-            self.reduce_replicated(&mut gradient, &batches, |of| of.parts() < self.layout.lanes())?;
+            let is_dense = |param: &Param| param.parts() < self.layout.lanes();
+            self.reduce_replicated(&mut gradient, &across_tp_groups, is_dense)?;
         }
-        self.reduce_replicated(&mut gradient, &tensor, |param| param.split == Split::Copied)?;
+        self.reduce_replicated(&mut gradient, &within_tp_group, |of| of.split == Split::Copied)?;
         comms.parallel.ties.add(&mut gradient, self.device, comms.world, comms.deadline)?;
         Ok(gradient)
     }
@@ -276,8 +278,9 @@ impl<'a> Reducer<'a> {
             let mut sum = reduce.finish(comms)?;
             if self.placement.is_dense(self.shard, &range) && sum.len() > 0 {
                 let cut = self.placement.own_cut(self.shard, &range);
-                let [_, lanes] = comms.peers().tensor.factors(self.layout.batches());
-                sum = lanes.reduce_scatter(&sum, &cuts_within(self.layout, &cut, lanes.size()))?;
+                let [_, across_tp_groups] = comms.peers().tensor.factors(self.layout.batches());
+                let splits = cuts_within(self.layout, &cut, across_tp_groups.size());
+                sum = across_tp_groups.reduce_scatter(&sum, &splits)?;
             }
             self.reduced.push_front((range, sum));
         }
@@ -290,9 +293,8 @@ impl<'a> Reducer<'a> {
         bucket: &Range<usize>,
         parallel: &ParallelContext,
     ) -> Option<Vec<Range<usize>>> {
-        let mesh = &parallel.mesh;
-        (mesh.sharded && !parallel.strided)
-            .then(|| cuts_within(self.layout, bucket, mesh.cuts() as usize))
+        let is_zero1 = parallel.mesh.sharded && !parallel.strided;
+        is_zero1.then(|| cuts_within(self.layout, bucket, parallel.mesh.cuts() as usize))
     }
 
     /// Reduces a bucket over the context-parallel group. FSDP's reduce-scatter includes that.
@@ -303,7 +305,8 @@ impl<'a> Reducer<'a> {
         group: &Group,
         parallel: &ParallelContext,
     ) -> Result<Flat, model::Error> {
-        if parallel.strided || group.size() == 1 {
+        let is_fsdp = parallel.strided;
+        if is_fsdp || group.size() == 1 {
             return Ok(sum);
         }
         let Some(shards) = self.optimizer_shards(bucket, parallel) else {
@@ -316,8 +319,7 @@ impl<'a> Reducer<'a> {
         group.reduce_scatter(&sum, &splits)
     }
 
-    /// All-reduces the parameters that a group replicates: each rank has the gradient of its own
-    /// tokens.
+    /// All-reduces the gradients of replicated parameters, since each rank saw only its own tokens.
     fn reduce_replicated(
         &self,
         gradient: &mut Sharded,

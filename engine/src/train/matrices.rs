@@ -40,7 +40,8 @@ impl Engine {
         cx: Context,
     ) -> Result<Directions<Flat>, Error> {
         let rule = |piece: &Piece| {
-            let rule = self.optimizers.of(piece.matrix.0).optimizer.matrix_rule();
+            let (param, ..) = piece.matrix;
+            let rule = self.optimizers.of(param).optimizer.matrix_rule();
             rule.ok_or_else(|| model::Error::torch("a matrix has no rule"))
         };
         Ok(self.matrices.as_ref().ok_or(Error::NotEntered)?.directions(

@@ -37,7 +37,7 @@ pub(crate) fn apply(
         let direction =
             direction(&slice.elements).map(|part| part?.to_device(device)).transpose()?;
         match param.balance_step {
-            Some(step) => balance(&mut buffers[0], &gradient, step)?,
+            Some(step) => balance_experts(&mut buffers[0], &gradient, step)?,
             None => {
                 chosen.optimizer.apply(chosen.scaled(update), &mut buffers, gradient, direction)?
             }
@@ -68,8 +68,8 @@ pub(super) fn buffers(state: &Tensors, elements: &Range<usize>) -> shards::Resul
     state.all().map(|tensor| tensor.at(elements)).collect()
 }
 
-/// Lowers the biases of experts with an `excess` of tokens, raises the others, and keeps their mean.
-fn balance(bias: &mut Flat, excess: &Flat, step: f32) -> Result<(), Error> {
+/// Lowers the biases of experts with an `excess` of tokens, raises the others, and keeps the mean.
+fn balance_experts(bias: &mut Flat, excess: &Flat, step: f32) -> Result<(), Error> {
     let mut host = bias.to_device(Device::Cpu)?;
     let excess = excess.to_device(Device::Cpu)?;
     let sign = |excess: &f32| if *excess == 0.0 { 0.0 } else { excess.signum() };

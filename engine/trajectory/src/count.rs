@@ -40,7 +40,7 @@ impl Count {
         count.as_ref().map(codec::encode).unwrap_or_default()
     }
 
-    /// Adds the ballots of the next micro-batches. `expected`, the step's total, is for the error.
+    /// Adds ballots whose micro-batches must follow without a gap. The step has `expected` in all.
     pub(crate) fn add(&mut self, mut ballots: Vec<Ballot>, expected: u32) -> Result<(), Error> {
         let mut consumed = Vec::from_iter(ballots.iter_mut().flat_map(|b| b.consumed.drain(..)));
         consumed.sort_unstable();

@@ -27,10 +27,7 @@ impl LossChain {
         self.0
     }
 
-    /// Reads what [`fmt::Display`] wrote.
-    ///
-    /// # Errors
-    /// When the text is not 64 hexadecimal digits.
+    /// Reads what [`fmt::Display`] wrote. Fails if the text is not 64 hexadecimal digits.
     pub fn from_hex(text: &str) -> Result<Self, ParseChainError> {
         let mut bytes = [0; 32];
         let decoded = hex::decode_to_slice(text, &mut bytes);

@@ -19,6 +19,7 @@ use crate::vote::Error;
 pub const DIRECT_RANKS: usize = 16;
 
 /// The message for each of `ranks` ranks, from this rank's sums in a tree of `blocks` leaves.
+/// A block is a fixed run of about 4096 elements of the gradient.
 #[must_use]
 pub fn scatter(sums: &[(TreeNode, f64)], blocks: u32, ranks: usize) -> Vec<Vec<u8>> {
     let section = (blocks as usize).div_ceil(ranks).next_power_of_two();
@@ -33,10 +34,8 @@ pub fn scatter(sums: &[(TreeNode, f64)], blocks: u32, ranks: usize) -> Vec<Vec<u
 }
 
 /// Adds the received partial sums wherever they are siblings. Gaps and overlaps remain for
-/// [`Verdict::of`](crate::vote::Verdict::of) to find.
-///
-/// # Errors
-/// [`Error::Decode`] if a part did not come from [`scatter`].
+/// [`Verdict::of`](crate::vote::Verdict::of) to find. Fails with [`Error::Decode`] if a part did
+/// not come from [`scatter`].
 pub fn merge(parts: &[Vec<u8>], blocks: u32) -> Result<Vec<(TreeNode, f64)>, Error> {
     let mut sums = Vec::new();
     for part in parts.iter().filter(|part| !part.is_empty()) {
@@ -55,6 +54,7 @@ pub(crate) fn join<T: Add<Output = T>>(
     for (node, sum) in sums {
         counter.push(node.range(total), sum, |left, right| left + right);
     }
+    // Each remaining range is that of one tree node, which `cover` returns.
     counter.drain().filter_map(|(range, sum)| Some((cover(range, total).pop()?, sum))).collect()
 }
 

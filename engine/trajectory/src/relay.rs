@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The losses and norms per leg. Each takes at most about 110 bytes, with its digest and framing.
-const LEG: u64 = 1792;
+const ENTRIES_PER_LEG: u64 = 1792;
 
 /// The legs of a vote. They are the same on all ranks.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ impl Relay {
     pub fn new(step: Step, leaves: (u32, u32), blocks: u32, ranks: usize) -> Option<Self> {
         let (micro_batches, parts) = leaves;
         let losses = u64::from(micro_batches) * u64::from(parts);
-        let legs = (losses + ranks as u64).div_ceil(LEG) as usize;
+        let legs = (losses + ranks as u64).div_ceil(ENTRIES_PER_LEG) as usize;
         (legs > 1 && ranks > 1).then_some(Self { step, micro_batches, blocks, ranks, legs })
     }
 
@@ -48,11 +48,11 @@ impl Relay {
     #[must_use]
     pub fn message(&self, leg: usize, rank: usize, own: &Ballot, count: Option<Count>) -> Vec<u8> {
         let total = self.micro_batches;
-        let is_due = |index: u32| index.min(total - 1) as usize * self.legs / total as usize == leg;
+        let in_leg = |index: u32| index.min(total - 1) as usize * self.legs / total as usize == leg;
         let mut sent = self.blank(own.part);
         sent.step = own.step;
-        sent.losses.extend(own.losses.iter().filter(|(node, _)| is_due(node.range(total).start)));
-        sent.consumed.extend(own.consumed.iter().filter(|(index, _)| is_due(*index)));
+        sent.losses.extend(own.losses.iter().filter(|(node, _)| in_leg(node.range(total).start)));
+        sent.consumed.extend(own.consumed.iter().filter(|(index, _)| in_leg(*index)));
         // Adjacent ranks send their norms in the same leg, so their sections of the tree merge.
         if rank * self.legs / self.ranks == leg {
             (sent.norms, sent.max_loss, sent.tokens) =
@@ -63,18 +63,17 @@ impl Relay {
         codec::encode(&(sent, count))
     }
 
-    /// Counts the messages of a leg, which are in rank order.
-    ///
-    /// # Errors
-    /// [`Error`]: the ranks do not agree on what they vote.
+    /// Counts the messages of a leg, which are in rank order. Fails if the ballots are malformed or
+    /// inconsistent.
     pub fn count(&self, messages: &[Vec<u8>]) -> Result<Count, Error> {
         let (mut count, mut ballots) = (Count::default(), Vec::new());
         for (rank, message) in messages.iter().enumerate().filter(|(_, bytes)| !bytes.is_empty()) {
-            let (ballot, before): (Ballot, Option<Count>) = codec::decode(message)?;
-            ballots.push(ballot.on(self.step, rank)?);
-            count = before.unwrap_or(count);
+            let (ballot, earlier_legs): (Ballot, Option<Count>) = codec::decode(message)?;
+            ballots.push(ballot.check_step(self.step, rank)?);
+            count = earlier_legs.unwrap_or(count);
         }
         count.add(ballots, self.micro_batches)?;
+        // One ballot remains for each part of the sequences. Part 0 also has the norms and totals.
         let mut parts = BTreeMap::new();
         for ballot in std::mem::take(&mut count.ballots) {
             let part = parts.entry(ballot.part).or_insert_with(|| self.blank(ballot.part));

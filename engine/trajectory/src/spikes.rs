@@ -90,7 +90,8 @@ impl LossMonitor {
         let kept = if policy.sigma.is_some() { policy.window } else { 0 };
         self.window.drain(..self.window.len().saturating_sub(kept));
 
-        if policy.patience == 0 || data != self.data && self.exploded.is_none() {
+        // New data restarts the detection, but does not clear an explosion.
+        if policy.patience == 0 || (data != self.data && self.exploded.is_none()) {
             *self = Self { window: std::mem::take(&mut self.window), ..Self::default() };
         }
         self.data = data;

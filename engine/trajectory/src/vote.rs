@@ -38,8 +38,7 @@ pub struct Verdict {
     pub step: Step,
     /// Mean loss over the target tokens of the global batch; 0 without any.
     pub loss: f32,
-    /// The largest mean loss of a micro-batch, or of a part of its sequences that ranks
-    /// share.
+    /// The largest mean loss of a micro-batch, or of a part of its sequences that ranks share.
     pub max_loss: f32,
     /// Global gradient norm before clipping.
     pub grad_norm: f64,
@@ -74,7 +73,7 @@ pub enum Error {
         /// Where.
         source: tree::Error,
     },
-    /// Other micro-batches than the step has.
+    /// The ballots do not list each of the step's micro-batches exactly once.
     #[error("{given} micro-batches were consumed, the step has 0 to {expected}, each once")]
     MicroBatches {
         /// Micro-batches of the step.
@@ -85,8 +84,7 @@ pub enum Error {
 }
 
 impl Ballot {
-    /// Checks that this ballot, from `rank`, is for `step`.
-    pub(crate) fn on(self, step: Step, rank: usize) -> Result<Self, Error> {
+    pub(crate) fn check_step(self, step: Step, rank: usize) -> Result<Self, Error> {
         let given = self.step;
         (given == step).then_some(self).ok_or(Error::Step { rank, given, expected: step })
     }
@@ -95,10 +93,7 @@ impl Ballot {
 impl Verdict {
     /// Combines the encoded ballots in tree order, whichever rank sent each sum. Sequences are
     /// split into `parts`, losses were divided by `divisor`, and the norm's tree has `blocks`
-    /// leaves.
-    ///
-    /// # Errors
-    /// [`Error`]: the ranks do not agree on what they vote.
+    /// leaves. Fails if the ballots are malformed or inconsistent.
     pub fn of(
         ballots: &[Vec<u8>],
         step: Step,
@@ -107,16 +102,17 @@ impl Verdict {
         blocks: u32,
     ) -> Result<Self, Error> {
         let mut count = Count::default();
-        let ballots = match ballots {
-            // After a `Relay`, rank 0 sends the count of all ballots and the others send nothing.
+        let decoded = match ballots {
+            // A large vote is tallied beforehand (`relay.rs`), and only rank 0 sends the result.
             [first, rest @ ..] if !rest.is_empty() && rest.iter().all(Vec::is_empty) => {
                 count = codec::decode(first)?;
                 std::mem::take(&mut count.ballots)
             }
             _ => ballots.iter().map(|bytes| codec::decode(bytes)).collect::<Result<_, _>>()?,
         };
-        let ballots = ballots.into_iter().enumerate().map(|(rank, ballot)| ballot.on(step, rank));
-        count.add(ballots.collect::<Result<_, _>>()?, micro_batches)?;
+        let checked = (0..).zip(decoded).map(|(rank, ballot)| ballot.check_step(step, rank));
+        // This hashes the micro-batches' digests in order, and refuses gaps and duplicates.
+        count.add(checked.collect::<Result<_, _>>()?, micro_batches)?;
         let Count { ballots, hashed, hash } = count;
         if hashed != micro_batches as usize {
             return Err(Error::MicroBatches { expected: micro_batches, given: hashed });
@@ -125,12 +121,12 @@ impl Verdict {
         // Like gradients: over the micro-batches, then over the parts of the sequences.
         let loss_of = |part| {
             let ballots = ballots.iter().filter(|ballot| ballot.part == part);
-            let losses = in_order(micro_batches, ballots.flat_map(|b| b.losses.iter().copied()));
+            let losses = by_leaf(micro_batches, ballots.flat_map(|b| b.losses.iter().copied()));
             combine(micro_batches, losses, |a, b| a + b).map_err(incomplete("losses"))
         };
         let losses = (0..parts).map(loss_of).collect::<Result<Vec<_>, _>>()?;
         let loss = losses.into_iter().flatten().reduce(|a, b| a + b);
-        let norms = in_order(blocks, ballots.iter().flat_map(|b| b.norms.iter().copied()));
+        let norms = by_leaf(blocks, ballots.iter().flat_map(|b| b.norms.iter().copied()));
         let squares = combine(blocks, norms, |a, b| a + b).map_err(incomplete("gradient norms"))?;
         let norm = squares.unwrap_or(0.0).sqrt();
 
@@ -143,9 +139,8 @@ impl Verdict {
         Ok(Self { loss, grad_norm: norm * f64::from(scale), ..verdict })
     }
 
-    /// What the summed gradient is multiplied by: it was divided by `divisor`
-    /// instead of by the number of target tokens, which is known only now. None
-    /// without target tokens.
+    /// What the summed gradient is multiplied by: it was divided by `divisor` instead of by the
+    /// number of target tokens, which is known only now. None without target tokens.
     pub fn scale(&self, divisor: f64) -> Option<f32> {
         (self.tokens > 0).then(|| (divisor / self.tokens as f64) as f32)
     }
@@ -162,16 +157,12 @@ impl Verdict {
         self.loss.is_finite() && self.grad_norm.is_finite()
     }
 
-    /// Reads what a trainer's `tally` returned.
-    ///
-    /// # Errors
-    /// `Error::Decode`.
+    /// Decodes a verdict, as `Trainer::tally` returns it.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         Ok(codec::decode(bytes)?)
     }
 }
 
-/// Partial sums in the order of their leaves.
 fn in_order<T>(total: u32, pieces: impl Iterator<Item = (TreeNode, T)>) -> Vec<(TreeNode, T)> {
     let mut pieces: Vec<_> = pieces.collect();
     pieces.sort_by_key(|(node, _)| node.range(total).start);

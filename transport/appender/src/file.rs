@@ -32,10 +32,8 @@ impl LogFile {
         Self { is_text: false, ..Self::text(path) }
     }
 
-    /// Opens the file if it is not open, creating it and its folder, and returns its size.
-    ///
-    /// # Errors
-    /// When the file or its folder cannot be created, opened or repaired.
+    /// Opens the file if it is not open, creating it and its folder, and returns its size. Fails if
+    /// the file or its folder cannot be created, opened or repaired.
     pub fn open(&mut self) -> io::Result<u64> {
         let mut file = self.take_or_open()?;
         let size = file.stream_position()?;

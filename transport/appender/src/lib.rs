@@ -53,7 +53,7 @@ pub fn flush_all() {
     }
     let began = Instant::now();
     for shared in open {
-        shared.wait(FLUSH_TIMEOUT.saturating_sub(began.elapsed()));
+        shared.wait_until_written(FLUSH_TIMEOUT.saturating_sub(began.elapsed()));
     }
 }
 
@@ -105,19 +105,15 @@ struct Queue {
 }
 
 impl Appender {
-    /// Appends to a pipe or a terminal. `name` identifies it in warnings.
-    ///
-    /// # Errors
-    /// When no thread can be started.
+    /// Appends to a pipe or a terminal. `name` identifies it in warnings. Fails if no thread can be
+    /// started.
     pub fn stream(name: &str, to: impl Write + Send + 'static) -> io::Result<Self> {
-        Self::start(name.into(), false, None, None, to)
+        let echoes = false;
+        Self::start(name.into(), echoes, None, None, to)
     }
 
     /// Appends to a [`LogFile`], or a wrapper of one. `gap` makes the record that takes the place
-    /// of dropped ones.
-    ///
-    /// # Errors
-    /// When no thread can be started.
+    /// of dropped ones. Fails if no thread can be started.
     pub fn file(
         path: &Path,
         to: impl Write + Send + 'static,
@@ -128,10 +124,8 @@ impl Appender {
 
     /// Like [`Self::file`], for JSON lines whose reader must know whether any are missing. An empty
     /// file with the extension `incomplete` exists from a failed write until the queue is empty.
-    /// It needs no data block, so a full disk usually has room for it.
-    ///
-    /// # Errors
-    /// When no thread can be started.
+    /// It needs no data block, so a full disk usually has room for it. Fails if no thread can be
+    /// started.
     pub fn audited(path: &Path, to: impl Write + Send + 'static) -> io::Result<Self> {
         let marker = Some(path.with_extension("incomplete"));
         Self::start(path.display().to_string(), true, Some(gap_line), marker, to)
@@ -161,7 +155,7 @@ impl Appender {
     /// Queues a record, or drops it if the queue is full. Never blocks.
     pub fn append(&self, record: &[u8]) {
         let mut queue = self.0.lock();
-        let is_full = queue.gap > 0 || queue.bytes >= CAPACITY;
+        let is_full = queue.gap > 0 || queue.bytes >= CAPACITY; // A gap lasts until half is free.
         let hangs = queue.writing.is_some_and(|since| since.elapsed() > HANG);
         let is_new_outage = (is_full || hangs) && queue.begin_outage();
         if is_full {
@@ -186,14 +180,14 @@ impl Appender {
     pub fn append_and_wait(&self, record: &[u8]) {
         self.append(record);
         if !self.0.lock().was_slow {
-            self.0.wait(SLOW_WRITE);
+            self.0.wait_until_written(SLOW_WRITE);
         }
     }
 
     /// Waits for at most two seconds, and returns whether everything was written. It does not
     /// wait for a destination that is failing or has been blocked for that long.
     pub fn flush(&self) -> bool {
-        self.0.wait(FLUSH_TIMEOUT)
+        self.0.wait_until_written(FLUSH_TIMEOUT)
     }
 }
 
@@ -240,7 +234,7 @@ impl Shared {
         waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn wait(&self, timeout: Duration) -> bool {
+    fn wait_until_written(&self, timeout: Duration) -> bool {
         let busy = |queue: &mut Queue| {
             let is_blocked = queue.writing.is_some_and(|since| since.elapsed() >= timeout);
             queue.bytes > 0 && !queue.failing && !is_blocked
@@ -248,6 +242,7 @@ impl Shared {
         self.wait_while(self.lock(), timeout, busy).bytes == 0
     }
 
+    /// The writer thread. It retries each batch until it is written or the appender is dropped.
     fn drain(&self, mut to: impl Write, marker: Option<&Path>) {
         let mut created_marker = None;
         while let Some(batch) = self.next_batch() {

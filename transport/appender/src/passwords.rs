@@ -35,6 +35,7 @@ fn is_login(before: &str, is_http: bool) -> bool {
     match before.split_once('/') {
         None => is_http || before.contains(':'),
         Some((host, _)) if host.contains('@') => is_login(host, is_http),
+        // A colon begins a password, unless it belongs to an HTTP port or IPv6 address.
         Some((host, _)) => host.rsplit_once(':').is_some_and(|(_, port)| {
             !(is_http && (port.parse::<u16>().is_ok() || port.ends_with(']')))
         }),

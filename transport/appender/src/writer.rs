@@ -16,18 +16,13 @@ use crate::{Appender, LogFile};
 pub struct BackgroundWriter(Appender);
 
 impl BackgroundWriter {
-    /// Starts the thread. `name` identifies the destination in the log.
-    ///
-    /// # Errors
-    /// When no thread can be started.
+    /// Starts the thread. `name` identifies the destination in the log. Fails if no thread can be
+    /// started.
     pub fn new(name: &'static str, to: impl Write + Send + 'static) -> io::Result<Self> {
         Appender::stream(name, to).map(Self)
     }
 
-    /// Appends lines to a file, which need not be writable yet.
-    ///
-    /// # Errors
-    /// When no thread can be started.
+    /// Appends lines to a file, which need not be writable yet. Fails if no thread can be started.
     pub fn to_file(path: &Path) -> io::Result<Self> {
         let mut file = LogFile::text(path);
         // If this fails, the first write tries again and reports the error.

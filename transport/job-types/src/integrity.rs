@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, Step, Token};
 
-/// Begins the cause of a refusal that holds for the node's name, not only for its process.
+/// The first word of the reason for evicting a corrupting node, which a restart does not readmit.
 pub const QUARANTINED: &str = "quarantined";
 
 /// The [`Checksum::order`] of the training state, from which everything else is computed.
@@ -20,7 +20,7 @@ pub const STATE: u32 = 0;
 pub struct Checksum {
     /// Its position in the dataflow: an error spreads only to higher ones.
     pub order: u32,
-    /// Checksums with the same order and slice must be equal.
+    /// The shard, or the rank within a stage. Checksums of one order and slice must be equal.
     pub slice: u32,
     /// The checksum.
     pub value: u64,
@@ -31,7 +31,7 @@ pub struct Checksum {
 pub struct Mismatch {
     /// The outvoted nodes or, without a majority, all that disagree.
     pub nodes: BTreeSet<NodeId>,
-    /// Whether there is a majority.
+    /// Whether one value has more votes than any other.
     pub outvoted: bool,
     /// Whether the state differs, and not only a computation.
     pub in_state: bool,
@@ -59,24 +59,25 @@ impl Mismatch {
                 votes.entry((order, slice)).or_default().entry(value).or_default().push(node);
             }
         }
+        // A side is the ranks that report one value, each given by its node.
         votes.retain(|_, sides| sides.len() > 1);
-        let (first, _) = *votes.keys().next()?;
-        let weight =
+        let (earliest_order, _) = *votes.keys().next()?;
+        let nodes_then_ranks =
             |side: &&Vec<&NodeId>| (side.iter().collect::<BTreeSet<_>>().len(), side.len());
         let mut losers = BTreeSet::new();
         let mut tied = BTreeSet::new();
-        for (_, sides) in votes.range(..=(first, u32::MAX)) {
-            let mut sides: Vec<_> = sides.values().collect();
-            sides.sort_by_cached_key(|side| std::cmp::Reverse(weight(side)));
-            let (nodes, sides) = match weight(&sides[0]) > weight(&sides[1]) {
+        for (_, by_value) in votes.range(..=(earliest_order, u32::MAX)) {
+            let mut sides: Vec<_> = by_value.values().collect();
+            sides.sort_by_cached_key(|side| std::cmp::Reverse(nodes_then_ranks(side)));
+            let (nodes, blamed) = match nodes_then_ranks(&sides[0]) > nodes_then_ranks(&sides[1]) {
                 true => (&mut losers, &sides[1..]),
                 false => (&mut tied, &sides[..]),
             };
-            nodes.extend(sides.iter().copied().flatten().copied().cloned());
+            nodes.extend(blamed.iter().copied().flatten().copied().cloned());
         }
         let outvoted = !losers.is_empty();
         let nodes = if outvoted { losers } else { tied };
-        Some(Self { nodes, outvoted, in_state: first == STATE })
+        Some(Self { nodes, outvoted, in_state: earliest_order == STATE })
     }
 }
 

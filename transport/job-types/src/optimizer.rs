@@ -28,8 +28,8 @@ pub struct MuonOptions {
     pub nesterov: bool,
     /// Newton-Schulz iterations.
     pub ns_steps: u32,
-    /// The learning rate of a matrix of A rows and B columns is scaled by 0.2 √max(A, B), with which
-    /// AdamW's suits Muon (arXiv 2502.16982). Otherwise it is scaled by √max(1, A/B).
+    /// The learning rate of a matrix of A rows and B columns is scaled by 0.2 √max(A, B), with
+    /// which AdamW's suits Muon (arXiv 2502.16982). Otherwise it is scaled by √max(1, A/B).
     pub match_rms_adamw: bool,
 }
 
@@ -40,10 +40,8 @@ impl Default for MuonOptions {
 }
 
 impl ParamGroup {
-    /// For each of the parameter `names`, the first group that matches it.
-    ///
-    /// # Errors
-    /// Names a group that gets no parameter.
+    /// For each of the parameter `names`, the first group that matches it. Fails if a group gets no
+    /// parameter.
     pub fn assign<'a>(groups: &'a [Self], names: &[&str]) -> Result<Vec<Option<&'a Self>>, String> {
         let first = |name: &&str| groups.iter().position(|group| group.matches(name));
         let chosen: Vec<_> = names.iter().map(first).collect();

@@ -58,9 +58,8 @@ impl<T> Counter<T> {
         self.total
     }
 
-    /// Takes the sum of the leaves `range`, which is a node's range and starts
-    /// where the value before ended, and joins what can be joined. `add` is
-    /// given the left and the right sibling.
+    /// Takes the sum of the leaves `range`, which is a node's range and starts where the value
+    /// before ended, and joins what can be joined. `add` is given the left and the right sibling.
     pub fn push(&mut self, mut range: Range<u32>, mut value: T, mut add: impl FnMut(T, T) -> T) {
         while self.joins(&range)
             && let Some((left, sum)) = self.held.pop()
@@ -128,10 +127,7 @@ pub fn partials<T>(
 }
 
 /// The sum of a whole tree from partial sums that cover it in index order;
-/// none for a tree without leaves.
-///
-/// # Errors
-/// [`Error`] when the nodes overlap, leave a gap or end early.
+/// none for a tree without leaves. Fails if the nodes overlap, leave a gap or end early.
 pub fn combine<T>(
     total: u32,
     pieces: impl IntoIterator<Item = (TreeNode, T)>,

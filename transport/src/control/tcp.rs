@@ -18,10 +18,8 @@ pub(super) async fn connect(addr: SocketAddr) -> io::Result<tokio::net::TcpStrea
     Ok(stream)
 }
 
-/// Connects to `addr` and hangs up.
-///
-/// # Errors
-/// [`io::ErrorKind::ConnectionRefused`] if nobody listens there, or why that is unknown.
+/// Connects to `addr` and hangs up. Fails with [`io::ErrorKind::ConnectionRefused`] if nobody
+/// listens there, and with another error if that is unknown.
 pub fn probe(addr: &SocketAddr, timeout: Duration) -> io::Result<()> {
     refuse_self_connection(&TcpStream::connect_timeout(addr, timeout)?)
 }

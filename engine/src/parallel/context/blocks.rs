@@ -85,6 +85,7 @@ impl DocumentMask {
                 blocks.push(Block { samples: (sample, 1), rows, columns, pattern });
             };
             let own = chunks(rank, ranks, length);
+            // Attention within a chunk is causal. The loop below adds that between chunks.
             if source == rank {
                 let pieces: Vec<_> =
                     own.iter().flat_map(|chunk| pieces(&documents, chunk.start, length)).collect();
@@ -97,11 +98,11 @@ impl DocumentMask {
             }
             for queries in own {
                 // Only the chunk's first document can begin in an earlier chunk.
-                let first = &documents[documents.partition_point(|it| it.end <= queries.start)];
-                let rows = queries.start..first.end.min(queries.start + length);
+                let document = &documents[documents.partition_point(|it| it.end <= queries.start)];
+                let rows = queries.start..document.end.min(queries.start + length);
                 let earlier = |keys: &Chunk| keys.start < queries.start;
                 for keys in chunks(source, ranks, length).into_iter().filter(earlier) {
-                    let columns = first.start.max(keys.start)..keys.start + length;
+                    let columns = document.start.max(keys.start)..keys.start + length;
                     if !columns.is_empty() {
                         push(queries.locate(&rows), keys.locate(&columns), Pattern::All);
                     }

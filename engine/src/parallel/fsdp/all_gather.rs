@@ -86,7 +86,8 @@ impl Buckets {
     pub(super) fn reset(&mut self, shard: Shard) {
         self.idle.clear();
         self.scales.clear();
-        (self.shard, self.lane) = (shard, self.placement.locate(shard).2);
+        self.shard = shard;
+        (_, _, self.lane) = self.placement.locate(shard);
         let bucket = |range| Bucket { range, status: Status::Freed, buffer: None, uploaded: None };
         self.buckets = self.placement.buckets(shard).into_iter().map(bucket).collect();
     }
@@ -98,8 +99,8 @@ impl Buckets {
     /// All weights of the model, if every bucket is still gathered and computes the same results
     /// as the master weights.
     pub(crate) fn whole(&self) -> Result<Option<Sharded>, model::Error> {
-        let has_biases = self.layout().params().iter().any(|param| param.balance_step.is_some());
-        let is_exact = self.scales.is_empty() && (self.kind == Kind::Float || !has_biases);
+        let has_moe_biases = self.layout().params().iter().any(|it| it.balance_step.is_some());
+        let is_exact = self.scales.is_empty() && (self.kind == Kind::Float || !has_moe_biases);
         if !is_exact || !self.buckets().eq(self.placement.buckets(Shard::WHOLE)) {
             return Ok(None);
         }
@@ -133,9 +134,9 @@ impl Buckets {
     /// The layout entry with the master weights of parameter `index`: another lane's, if dense.
     pub(super) fn master_of(&self, index: usize) -> &Param {
         let own = &self.layout().params()[index];
-        let first = self.layout().lane(shards::unstable::dense_lane(self.layout(), own.lane));
+        let stored = self.layout().lane(shards::unstable::dense_lane(self.layout(), own.lane));
         let is_dense = self.placement.is_dense(self.shard, &own.range());
-        if is_dense { &first[index % first.len()] } else { own }
+        if is_dense { &stored[index % stored.len()] } else { own }
     }
 
     /// Starts the all-gather of a bucket, unless it is ready or under way.
@@ -152,13 +153,13 @@ impl Buckets {
             return Ok(());
         }
         let own = &master.at(&self.placement.held(self.shard, &bucket.range))?;
-        let cuts = self.placement.parts(self.shard, &bucket.range);
-        if cuts.len() == 1 && (own.kind(), own.device()) == (self.kind, self.device) {
+        let shards = self.placement.parts(self.shard, &bucket.range);
+        if shards.len() == 1 && (own.kind(), own.device()) == (self.kind, self.device) {
             self.bind(index, own, model)?;
             self.buckets[index].status = Status::Master;
             return Ok(());
         }
-        if cuts.len() == 1 {
+        if shards.len() == 1 {
             let mut whole = Flat::for_range(&bucket.range, self.kind, self.device)?;
             whole.copy_from(own)?;
             return self.install(index, whole, model);
@@ -181,16 +182,16 @@ impl Buckets {
             let whole = Flat::for_range(&bucket.range, self.kind, self.device)?;
             let start = bucket.range.start;
             let splits: Vec<_> =
-                cuts.iter().map(|cut| cut.start - start..cut.end - start).collect();
+                shards.iter().map(|cut| cut.start - start..cut.end - start).collect();
             whole.slice(splits[comm.rank()].clone())?.copy_from(own)?;
             (whole, splits)
         } else {
             let wire = Wire::new(layout, &bucket.range, self.kind, &self.scales);
             let offset = |element| wire.end(&(bucket.range.start..element));
             let splits: Vec<_> =
-                cuts.iter().map(|cut| offset(cut.start)..offset(cut.end)).collect();
+                shards.iter().map(|cut| offset(cut.start)..offset(cut.end)).collect();
             let bytes = Flat::empty(offset(bucket.range.end), Kind::Uint8, self.device)?;
-            wire.pack(&cuts[comm.rank()], own, &bytes)?;
+            wire.pack(&shards[comm.rank()], own, &bytes)?;
             (bytes, splits)
         };
         bucket.status = Status::Gathering(comm.start(move |comm| {
@@ -239,6 +240,7 @@ impl Buckets {
         Ok(())
     }
 
+    /// Makes `whole` the bucket's memory. An existing tensor takes it over, and keeps its views.
     fn install(&mut self, index: usize, whole: Flat, model: &mut Chain) -> Result<(), Error> {
         if let Some(buffer) = &self.buckets[index].buffer {
             ffi::fill(buffer.tensor(), whole.tensor());
@@ -253,9 +255,9 @@ impl Buckets {
     /// Points the parameters of a bucket's units at `whole`.
     fn bind(&self, index: usize, whole: &Flat, model: &mut Chain) -> Result<(), model::Error> {
         let Range { start, end } = self.buckets[index].range;
-        let wire = (whole.kind() == Kind::Uint8)
+        let float8_wire = (whole.kind() == Kind::Uint8)
             .then(|| Wire::new(self.layout(), &(start..end), self.kind, &self.scales));
-        let values = |slice: &Slice| match &wire {
+        let values = |slice: &Slice| match &float8_wire {
             Some(wire) => wire.view(slice, whole),
             None => whole.slice(slice.elements.start - start..slice.elements.end - start),
         };

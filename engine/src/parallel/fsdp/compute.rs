@@ -120,7 +120,7 @@ impl ComputeWeights {
                 let param = self.trained.master_of(slice.param);
                 if param.balance_step.is_some() || in_float8 && self.model.is_float8(unit, slot) {
                     targets.push((unit, slot, slice.param));
-                    parts.push(contribution(param, master, kind, device)?);
+                    parts.push(bias_or_amax(param, master, kind, device)?);
                 }
             }
         }
@@ -129,6 +129,7 @@ impl ComputeWeights {
             let deadline = comms.deadline;
             comms.all_gather().all_reduce(Reduce::Max, all.view_mut()?, deadline)?;
         }
+        // A scale also covers the other tensor-parallel ranks, and a bias may be stored there.
         if (is_sharded || comms.parallel.shards_dense) && !parts.is_empty() {
             all = Flat::of(&comms.peers().tensor.reduce(Reduce::Max, all.tensor())?)?;
         }
@@ -146,19 +147,19 @@ impl ComputeWeights {
 }
 
 /// This rank's input to the max all-reduce: a bias, a shard's largest magnitude, or else -∞.
-fn contribution(
+fn bias_or_amax(
     param: &Param,
     master: &Sharded,
     kind: Kind,
     device: Device,
 ) -> Result<Flat, model::Error> {
-    let is_bias = param.balance_step.is_some();
+    let is_expert_bias = param.balance_step.is_some();
     let Some(held) = master.portion().within(param.range()).next() else {
-        return Flat::empty(if is_bias { param.elements() } else { 1 }, Kind::Float, device)?
-            .filled(f64::NEG_INFINITY);
+        let length = if is_expert_bias { param.elements() } else { 1 };
+        return Flat::empty(length, Kind::Float, device)?.filled(f64::NEG_INFINITY);
     };
     let mut values = master.at(&held)?;
-    if !is_bias {
+    if !is_expert_bias {
         let amax = values.tensor().f_norm_scalaropt_dim(f64::INFINITY, [0], false)?;
         values = Flat::of(&amax.f_to_kind(kind)?.f_to_kind(Kind::Float)?)?;
     }

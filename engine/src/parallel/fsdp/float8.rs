@@ -35,11 +35,11 @@ impl<'a> Wire<'a> {
         let mut wire = Self { layout, kind, scales, starts: BTreeMap::new() };
         let mut end = 0_usize;
         for slice in layout.slices(bucket) {
-            let lead = match scales.contains_key(&slice.param) {
+            let misalignment = match scales.contains_key(&slice.param) {
                 true => 0,
                 false => slice.elements.start * kind.elt_size_in_bytes() % Flat::ALIGNMENT,
             };
-            wire.starts.insert(slice.param, end.next_multiple_of(Flat::ALIGNMENT) + lead);
+            wire.starts.insert(slice.param, end.next_multiple_of(Flat::ALIGNMENT) + misalignment);
             end = wire.bytes(&slice).end;
         }
         wire
@@ -70,9 +70,9 @@ impl<'a> Wire<'a> {
             let Some(scale) = self.scales.get(&slice.param) else {
                 return packed.copy_from(&values);
             };
-            let suits =
+            let can_fuse =
                 |out: &_| self.kind == Kind::BFloat16 && Kernels::packs(out, values.tensor());
-            if let Some(kernels) = cuda::fused(packed.tensor(), suits)? {
+            if let Some(kernels) = cuda::fused(packed.tensor(), can_fuse)? {
                 return Ok(kernels.pack(packed.tensor(), values.tensor(), scale)?);
             }
             let rounded = values.tensor().f_to_kind(self.kind)?;

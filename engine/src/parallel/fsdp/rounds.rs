@@ -25,7 +25,7 @@ pub(crate) struct Round {
     pub(crate) routes: Vec<Arc<Route>>,
 }
 
-/// What limits a round. It is the same on all ranks.
+/// What limits a round. All ranks use the smallest limits that any of them has.
 #[derive(Debug)]
 pub(crate) struct RoundLimit {
     run: Estimator,
@@ -44,9 +44,7 @@ impl Engine {
     /// Finds out which ranks share a node, so that they add their gradients before sending them.
     /// All ranks call it together, on GPUs before [`Self::connect_groups`]. Returns the number of
     /// ranks on this rank's machine, or 1 if no gradients are sharded. Lasts for one generation.
-    ///
-    /// # Errors
-    /// [`Error::Collective`].
+    /// Fails if a collective does.
     pub fn locate(
         &mut self,
         comm: &mut dyn Communicator,
@@ -68,10 +66,8 @@ impl Engine {
 
     /// Lets FSDP run up to `limit` micro-batches through each gathered unit in this generation, as
     /// memory allows. `run` describes the job to the cost model, and `spare` is the bytes that this
-    /// rank may take beyond the needs of one micro-batch. All ranks call it together.
-    ///
-    /// # Errors
-    /// [`Error::Collective`].
+    /// rank may take beyond the needs of one micro-batch. All ranks call it together. Fails if a
+    /// collective does.
     pub fn group_micro_batches(
         &mut self,
         comm: &mut dyn Communicator,

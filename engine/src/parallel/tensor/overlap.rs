@@ -3,7 +3,8 @@
 //!
 //! A piece is the same run of tokens of one sample on every rank. Tensors with all tokens are kept
 //! as `[pieces, ranks · run, width]`, in which each collective is contiguous. Only the narrow,
-//! sharded side of a matmul is ever copied into sequence order.
+//! sharded side of a matmul is ever copied into sequence order. The forward passes run outside
+//! autograd, and [`link`] attaches their backward passes.
 
 use tch::Tensor;
 use transport::collective::Reduce;
@@ -18,7 +19,6 @@ use crate::{
 /// more, the matmuls are less efficient.
 const PIECES: i64 = 4;
 
-/// How a micro-batch is cut.
 #[derive(Clone)]
 struct Pieces {
     group: Group,
@@ -42,11 +42,11 @@ impl Group {
         let widths: Vec<i64> = weights.iter().map(|weight| weight.size()[0]).collect();
         let (all, gathers) = pieces.gather(&input)?;
         let out = multiply(&all, gathers, &Tensor::f_cat(&matrices, 0)?.f_tr()?)?;
-        let (cut, rows) = (pieces.clone(), widths.clone());
+        let (saved_pieces, rows) = (pieces.clone(), widths.clone());
         link(&out, &[&[x], weights].concat(), move |gradient| {
-            let (all, gathers) = cut.gather(&input)?;
+            let (all, gathers) = saved_pieces.gather(&input)?;
             let (d_input, scatters) =
-                cut.multiply_and_scatter(gradient, &Tensor::f_cat(&matrices, 0)?)?;
+                saved_pieces.multiply_and_scatter(gradient, &Tensor::f_cat(&matrices, 0)?)?;
             wait_all(gathers)?;
             let d_weights = weight_gradient(gradient, &all)?.f_split_with_sizes(&rows[..], 0)?;
             wait_all(scatters)?;
@@ -113,7 +113,7 @@ impl Pieces {
         Ok((all.f_flatten(1, 2)?, (0..count).map(start).collect::<Result<_, _>>()?))
     }
 
-    /// Multiplies each piece, and starts its reduce-scatter into this rank's `[batch, time, width]`.
+    /// Multiplies each piece and starts its reduce-scatter into this rank's `[batch, time, width]`.
     fn multiply_and_scatter(
         &self,
         pieces: &Tensor,

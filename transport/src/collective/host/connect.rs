@@ -42,10 +42,8 @@ pub(crate) struct Forming<'a> {
 impl Listener {
     /// Connects this rank with all others of a generation, retrying absent peers until the
     /// deadline. From now on the listener refuses generations older than `spec.token`.
-    ///
-    /// # Errors
-    /// [`Error::Deadline`] names the ranks that did not come, and
-    /// [`Error::Refused`] says that the generation is over.
+    /// [`Error::Deadline`] names the ranks that did not come, and [`Error::Refused`] says that the
+    /// generation is over.
     pub fn connect(
         &self,
         spec: MeshSpec,
@@ -57,10 +55,7 @@ impl Listener {
 
     /// [`Self::connect`] in a topology, with a `timeout` that starts again with each peer that
     /// connects. A sparse mesh is returned once this rank's own peers are there; a rank that is
-    /// missing elsewhere fails its first operation.
-    ///
-    /// # Errors
-    /// As [`Self::connect`].
+    /// missing elsewhere fails its first operation. Fails as [`Self::connect`] does.
     pub fn connect_with(
         &self,
         spec: MeshSpec,
@@ -73,9 +68,7 @@ impl Listener {
 
     /// [`Self::connect_with`] while an older generation still runs, which is not fenced. The mesh
     /// has its own key, so the generation can also be connected in the ordinary way, at any time.
-    ///
-    /// # Errors
-    /// As [`Self::connect`].
+    /// Fails as [`Self::connect`] does.
     pub fn connect_in_background(
         &self,
         spec: MeshSpec,
@@ -109,7 +102,8 @@ impl Listener {
 }
 
 impl HostMesh {
-    /// Takes over an authenticated, non-blocking connection to rank `at` of this mesh.
+    /// Takes over an authenticated, non-blocking connection to rank `at` of this mesh. `names` maps
+    /// the ranks of a subgroup to those of the generation.
     pub(crate) fn attach(&mut self, at: usize, stream: Stream) {
         let Origin { names, family, .. } = &self.origin;
         let (token, own, peer) = (self.token(), names[self.rank()], names[at]);
@@ -166,6 +160,7 @@ impl Forming<'_> {
         for (peer, stream) in streams.into_iter().filter_map(|(peer, to)| Some((peer, to?))) {
             mesh.attach(peer, stream);
         }
+        // Ranks on the same machine switch to shared memory.
         mesh.find_neighbours(self.deadline.extended((size / RANKS_PER_TIMEOUT) as u32))?;
         Ok(mesh)
     }

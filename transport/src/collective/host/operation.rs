@@ -32,7 +32,7 @@ impl HostMesh {
         let _span = span.entered();
         let number = self.track.begin(op.name());
         self.wire.missing.clear();
-        self.wire.kind = 0;
+        self.wire.kind = 0; // No reduction is in progress.
         self.running = true;
         let result = run(self, number);
         self.running = false;
@@ -59,6 +59,7 @@ impl HostMesh {
         }
     }
 
+    /// Keeps `error`, and sends it to all peers. If it came from a peer, it keeps its reporter.
     fn give_up(&mut self, error: &Error) {
         self.root = Some(error.clone());
         let mut heard = self.wire.peers.iter().flatten().filter_map(|(_, link)| link.heard());

@@ -1,7 +1,7 @@
 //! Routes small all-gathers and all-to-alls over a logarithmic number of connections per rank.
 //!
 //! The largest power of two of the ranks forms a hypercube, and each further rank is attached to
-//! one of its corners. A message crosses the dimensions in order, one per round.
+//! the corner `rank - corners`. A message crosses the dimensions in order, one per round.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,6 @@ use super::wire::{
 };
 use crate::collective::{Communicator, Error, HostMesh};
 
-/// The receiver of a message for every rank.
 const EVERYONE: usize = u32::MAX as usize;
 
 /// Bytes in front of a message: its sender, receiver and length.
@@ -84,7 +83,7 @@ impl Round {
         }
     }
 
-    fn has_frame(self, from: usize, to: usize) -> bool {
+    fn sends(self, from: usize, to: usize) -> bool {
         match self {
             Self::Collect => from > to,
             Self::Cross(_) => true,
@@ -213,14 +212,14 @@ impl HostMesh {
     ) -> Result<(), Error> {
         let (rank, size) = (self.rank(), self.size());
         let Some(peer) = round.peer(rank, size) else { return Ok(()) };
-        let frame = round.has_frame(rank, peer).then(|| router.send(round));
+        let frame = round.sends(rank, peer).then(|| router.send(round));
         let mut outgoing = self.nothing();
         if let Some(frame) = &frame {
             outgoing[peer] = Outgoing::frame(vec![frame]);
         }
         // Each rank sends at most `limit` bytes, in at most one message per rank.
         let max_bytes = limit.saturating_add(LABEL * size).saturating_mul(size);
-        let senders = if round.has_frame(peer, rank) { peer..peer + 1 } else { 0..0 };
+        let senders = if round.sends(peer, rank) { peer..peer + 1 } else { 0..0 };
         let mut sink = Gathered::new(size, rank, &[], max_bytes).only(senders);
         self.exchange(op, outgoing, &mut sink, deadline)?;
         let broken = |detail| Error::Protocol { rank: self.origin.names[peer], detail };
@@ -262,12 +261,12 @@ impl Rehearsal {
         };
         let (mut router, mut cost) = Self::after(earlier, rank, size, start);
         let Some(peer) = round.peer(rank, size) else { return (router, cost) };
-        let frame = match round.has_frame(peer, rank) {
+        let frame = match round.sends(peer, rank) {
             true => Self::after(earlier, peer, size, start).0.send(round),
             false => Vec::new(),
         };
         let began = Instant::now();
-        if round.has_frame(rank, peer) {
+        if round.sends(rank, peer) {
             router.send(round);
         }
         // Frames that a router made are well-formed.

@@ -17,7 +17,7 @@ use super::{
     gpu::Context,
     lock,
     registry::{Registry, back_off},
-    resize::{self, SAID, Seat, Way},
+    resize::{self, SAID as OFFER_BYTES, Seat, Way},
     watchdog::Watchdog,
 };
 use crate::collective::{Communicator, Error, HostMesh, Reduction, host::wire::frame::Op};
@@ -104,6 +104,7 @@ pub(super) fn connect(
         check_settings(host, context, reduction, deadline)
             .and_then(|()| create_root(host, &registry, previous, deadline))
             .and_then(|comm| Ok((comm, Watchdog::start(&registry)?)))
+            // NCCL cannot tell which rank caused a timeout, so this finds out who is silent.
             .map_err(|error| call_the_roll(host, registry.fail(error)))
     });
     let (comm, watchdog) = connected.map_err(|error| registry.finish(error))?;
@@ -144,8 +145,9 @@ fn create_root(
     let nccl = &registry.context.nccl;
     let previous = previous.filter(|(seat, _)| may_follow(seat.token, token));
     let previous_seat = previous.as_ref().map(|(seat, _)| *seat);
+    // Ranks exchange what their NCCL supports and their old seats, so all choose the same way.
     let offer = resize::say(nccl.shrinks(), nccl.grows(), previous_seat);
-    let way = resize::decide(token, &host.gather_all(Op::Connect, &offer, SAID, deadline)?);
+    let way = resize::decide(token, &host.gather_all(Op::Connect, &offer, OFFER_BYTES, deadline)?);
     let parent = previous.filter(|(seat, _)| way.begins_at(*seat)).map(|(_, comm)| comm);
     // A rank of the earlier generation may have gone silent before it received everything.
     registry.free_unused(Transfers::Unknown)?;
@@ -157,7 +159,7 @@ fn create_root(
     };
     // Only members of the generation are here, so the id needs no other protection.
     let ids = host.gather_all(Op::Connect, &id, ID, deadline)?;
-    let id: [u8; ID] = ids[0].as_slice().try_into().unwrap_or([0; ID]);
+    let id: [u8; ID] = ids[0].as_slice().try_into().unwrap_or([0; ID]); // A shrink needs none.
     tracing::debug!(generation = %token, ?way, version = nccl.version_text(), "NCCL");
     let comm =
         registry.create(host, parent.as_deref(), deadline, |nccl| match (&way, &parent) {

@@ -26,15 +26,15 @@ impl Sums {
 
     /// Adds a leaf and these levels into `levels.start`, on the compute stream.
     pub(crate) fn push(&self, levels: Range<usize>, leaf: View) -> Result<(), Error> {
-        self.add(&self.context.compute, levels, 0, self.place(leaf)?)
+        self.add(&self.context.compute, levels, 0, self.gpu_memory(leaf)?)
     }
 
     /// Copies the sum of all leaves, on the compute stream.
     pub(crate) fn finish(&self, out: ViewMut) -> Result<(), Error> {
-        self.context.compute.copy(self.place(out.as_view())?, self.levels[0].view())
+        self.context.compute.copy(self.gpu_memory(out.as_view())?, self.levels[0].view())
     }
 
-    fn place<'a>(&self, view: View<'a>) -> Result<Cuda<'a>, Error> {
+    fn gpu_memory<'a>(&self, view: View<'a>) -> Result<Cuda<'a>, Error> {
         if view.dtype() != Dtype::F32 {
             return Err(Error::refused(format!("a counter takes f32, not {}", view.dtype())));
         }

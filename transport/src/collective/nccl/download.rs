@@ -29,19 +29,14 @@ impl CopyStream {
         Ok(Self { stream: Stream::new(&context.device)?, context: context.clone() })
     }
 
-    /// Orders later copies after the compute that is queued so far.
-    ///
-    /// # Errors
-    /// [`Error::System`] if the driver fails, here and below.
+    /// Orders later copies after the compute that is queued so far. Fails if the driver does.
     pub fn follow_compute(&self) -> Result<(), Error> {
         self.context.device.enter()?;
         self.stream.wait_for(&self.context.compute.mark()?)
     }
 
-    /// Queues a copy. If `to` is not pinned, the driver returns only when the copy is done.
-    ///
-    /// # Errors
-    /// Also [`Error::Refused`] if `from` is not on this GPU.
+    /// Queues a copy. If `to` is not pinned, the driver returns only when the copy is done. Fails
+    /// if the driver does, or if `from` is not on this GPU.
     ///
     /// # Panics
     /// When the lengths differ.
@@ -55,19 +50,13 @@ impl CopyStream {
         unsafe { self.stream.download(self.context.place(from)?, to) }
     }
 
-    /// A guard for the copies that are queued so far.
-    ///
-    /// # Errors
-    /// As [`Self::follow_compute`].
+    /// A guard for the copies that are queued so far. Fails if the driver does.
     pub fn guard(&self) -> Result<CopyGuard, Error> {
         self.context.device.enter()?;
         Ok(CopyGuard { compute: Arc::clone(&self.context.compute), done: self.stream.mark()? })
     }
 
-    /// Blocks until all copies are done. Any thread may call it.
-    ///
-    /// # Errors
-    /// As [`Self::follow_compute`].
+    /// Blocks until all copies are done. Any thread may call it. Fails if the driver does.
     pub fn synchronize(&self) -> Result<(), Error> {
         self.context.device.enter()?;
         self.stream.drain()

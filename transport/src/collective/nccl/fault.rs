@@ -40,8 +40,8 @@ pub(super) fn register(device: &Arc<Device>) {
     devices.push(Arc::downgrade(device));
 }
 
-/// Whether this is `ncclRemoteError`, which a peer's abort or death causes. [`Error::System`] has no
-/// room for a code, so this reads the text of `ncclGetErrorString`.
+/// Whether this is `ncclRemoteError`, which a peer's abort or death causes. [`Error::System`] has
+/// no room for a code, so this reads the text of `ncclGetErrorString`.
 #[must_use]
 pub fn is_remote_error(error: &Error) -> bool {
     matches!(error, Error::System { why, .. } if why.starts_with("remote process exited"))

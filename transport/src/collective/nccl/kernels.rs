@@ -20,10 +20,8 @@ impl Module {
     }
 
     /// Queues a kernel on the default stream, on a 1-D grid. `threads` is rounded up to whole
-    /// blocks; zero launches nothing.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] if the kernel was not loaded, [`Error::System`] if the driver fails.
+    /// blocks; zero launches nothing. Fails with [`Error::Refused`] if the kernel was not loaded,
+    /// or [`Error::System`] if the driver fails.
     ///
     /// # Safety
     /// The kernel takes exactly these 64-bit arguments, and all memory that it accesses is

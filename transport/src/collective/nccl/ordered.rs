@@ -48,6 +48,7 @@ pub(super) fn reduce_scatter_tree(
     let nodes: Vec<_> = (0..splits.len()).flat_map(|rank| shares.pieces(rank)).collect();
     let tree = Tree::new(shares.total(), &nodes)?;
     let kernels = &launch.context.kernels;
+    // A block is a buffer for an intermediate sum. The first is `out`, and the others are scratch.
     let spare = tree.blocks().saturating_sub(1);
     exchange(launch, &pieces, &counts, splits, spare, |stream, range, inputs, scratch| {
         let out = out.slice(range);
@@ -79,11 +80,11 @@ pub(super) fn exchange(
     combine: impl Fn(&Stream, Range<usize>, &[Cuda], &Scratch) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let (rank, rows) = (launch.rank(), counts.iter().sum::<usize>() + spare);
-    let step = launch.row_limit(rows);
-    let scratch = launch.scratch(rows, splits[rank].len().min(step))?;
+    let round_bytes = launch.row_limit(rows);
+    let scratch = launch.scratch(rows, splits[rank].len().min(round_bytes))?;
     let longest = splits.iter().map(Range::len).max().unwrap_or(0);
-    for offset in (0..longest).step_by(step) {
-        let part = |rank: usize| window(&splits[rank], offset, step);
+    for offset in (0..longest).step_by(round_bytes) {
+        let part = |rank: usize| window(&splits[rank], offset, round_bytes);
         let (bytes, mut inputs) = (part(rank).len(), Vec::with_capacity(rows));
         launch.group(|calls| {
             for (peer, &count) in counts.iter().enumerate() {

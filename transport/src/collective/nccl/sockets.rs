@@ -29,7 +29,6 @@ use rustix::fs::{OFlags, fcntl_getfl};
 /// and the SYN and FIN, which Linux counts as bytes.
 const HANDSHAKE_BYTES: u64 = 15;
 
-/// Some of NCCL's sockets in this process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sockets(BTreeSet<Descriptor>);
 

@@ -65,7 +65,7 @@ pub(super) fn all_gather(
 ) -> Result<(), Error> {
     let (rank, ranks) = (launch.rank(), splits.len());
     // Gaps between splits keep their content, so each contiguous run has its own grid.
-    let grids: Vec<_> = runs(splits).into_iter().map(|run| Grid::new(run, ranks, dtype)).collect();
+    let grids: Vec<_> = merged(splits).into_iter().map(|it| Grid::new(it, ranks, dtype)).collect();
     launch.group(|calls| {
         for grid in &grids {
             for peer in (0..ranks).filter(|peer| *peer != rank) {
@@ -109,11 +109,11 @@ pub(super) fn reduce_scatter(
     // Longer chunks take several rounds, each of which packs a window of every chunk.
     let packs = grid.chunk > launch.row_limit(1);
     let rows = if packs { ranks } else { 1 };
-    let step = launch.row_limit(rows);
-    let scratch = launch.scratch(rows, grid.chunk.min(step))?;
+    let round_bytes = launch.row_limit(rows);
+    let scratch = launch.scratch(rows, grid.chunk.min(round_bytes))?;
     let output = |part| out.slice(relative(part, &splits[rank]));
-    for offset in (0..grid.chunk.max(1)).step_by(step) {
-        let part = |rank| window(&grid.chunk(rank), offset, step);
+    for offset in (0..grid.chunk.max(1)).step_by(round_bytes) {
+        let part = |rank| window(&grid.chunk(rank), offset, round_bytes);
         let bytes = part(rank).len();
         let row = |row: usize| scratch.all().slice(row * bytes..(row + 1) * bytes);
         let (from, reduced) = if packs {
@@ -132,6 +132,7 @@ pub(super) fn reduce_scatter(
                 calls.reduce(from, if root == rank { output(tail) } else { from }, how, dtype, root)
             })
         })?;
+        // Each rank now has its reduced chunk, and passes the bytes to the owners of the splits.
         let result = |range| reduced.slice(relative(range, &part(rank)));
         if let Some(own) = overlap(&splits[rank], &part(rank)) {
             launch.stream()?.copy(output(own.clone()), result(own))?;
@@ -151,8 +152,7 @@ pub(super) fn reduce_scatter(
     Ok(())
 }
 
-/// The splits, with adjacent ones merged.
-fn runs(splits: &[Range<usize>]) -> Vec<Range<usize>> {
+fn merged(splits: &[Range<usize>]) -> Vec<Range<usize>> {
     let runs = splits.chunk_by(|left, right| left.end == right.start);
     runs.map(|run| run[0].start..run[run.len() - 1].end).collect()
 }

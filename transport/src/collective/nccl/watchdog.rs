@@ -2,7 +2,7 @@
 //! thread computes, or is blocked behind a hung collective.
 //!
 //! The poller queries CUDA events, so the driver can block it too. The watchdog never calls CUDA:
-//! it serves abort requests, and stands in for a blocked poller.
+//! it serves abort requests, and checks errors and deadlines (`poll_blind`) for a blocked poller.
 
 use std::{
     sync::{
