@@ -299,6 +299,7 @@ impl Recorder {
     }
 }
 
+/// `map_variants!` is a `match` in which the variants in brackets map to those of the same name.
 fn live(input: AnyInput) -> LiveInput {
     match input {
         Envelope::Base(input) => map_variants!(input, Input => LiveInput,
@@ -358,6 +359,7 @@ fn released(effect: LiveEffect) -> Option<AnyEffect> {
             let previous = released_state(&previous);
             Effect::BeginEra(NewEra { era, members, last_pulse, previous })
         }
+        // A released driver cannot search for layouts on another thread, so that happens here.
         LiveEffect::Search(search) => {
             search.run();
             Effect::Flush

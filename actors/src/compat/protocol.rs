@@ -92,6 +92,7 @@ impl Protocol {
     }
 }
 
+/// `map_variants!` is a `match` in which the variants in brackets map to those of the same name.
 fn live(input: AnyInput) -> Option<LiveInput> {
     Some(match input {
         Envelope::Base(input) => map_variants!(input, Input => LiveInput,

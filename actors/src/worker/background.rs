@@ -36,7 +36,8 @@ pub(super) struct Connecting {
 }
 
 impl Dialer {
-    /// `report` is told whether the attempt has succeeded.
+    /// Connects the ranks' hosts, and has the trainer's `connector` build the communicators for
+    /// tensors on top of that. `report` is told whether the attempt has succeeded.
     pub(super) fn start(
         self,
         (plan, rank, timeout): (Arc<Plan>, u32, Duration),

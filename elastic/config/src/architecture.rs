@@ -34,6 +34,7 @@ impl Config {
         let Pretrained { shape, features, .. } = self.description()?;
         let mut extensions = features.extensions(&shape, self.training.seq_len as usize)?;
         if let Some(moe) = &mut extensions.moe {
+            // This is true if the experts are spread over more ranks than the tensor-parallel ones.
             moe.expert_parallel = self.expert_batches() > 1;
             moe.tensor_parallel = self.parallelism.tensor_parallel_degree as usize;
         }

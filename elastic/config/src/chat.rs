@@ -124,6 +124,7 @@ impl<'a> Prompter<'a> {
     pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>> {
         if self.style == PromptStyle::Plain && !instruction.is_empty() {
             let ids = self.tokenizer.encode_one(instruction)?;
+            // Add the token that transformers puts before a plain text, unless it is there already.
             let prefix = verbatim::prefix(self.tokenizer).filter(|id| ids.first() != Some(id));
             return Ok(prefix.into_iter().chain(ids).map(i64::from).collect());
         }
@@ -133,8 +134,9 @@ impl<'a> Prompter<'a> {
                 if self.style == PromptStyle::Plain { String::new() } else { record.alpaca() };
             return Ok(self.tokenizer.prompt(&text)?);
         };
-        let tokens = self.tokenize(&template.render(&record.messages(), None, true)?)?;
-        Ok(tokens.into_iter().map(|(id, _)| id.into()).collect())
+        let add_generation_prompt = true;
+        let rendered = template.render(&record.messages(), None, add_generation_prompt)?;
+        Ok(self.tokenize(&rendered)?.into_iter().map(|(id, _)| id.into()).collect())
     }
 
     /// Everything besides the tokenizer that the tokens depend on; `None` for Alpaca's prompt.

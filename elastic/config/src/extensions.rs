@@ -1,4 +1,5 @@
 //! Checks the keys for LoRA, quantization and fine-tuning, and builds the model's [`Extensions`].
+//! A *foreign* model is not built in: only the user's worker program knows it.
 
 mod frozen;
 mod targets;
@@ -244,6 +245,7 @@ impl Config {
                  each rank: change training.seq_len"
             );
         }
+        // Skip the first unit, which is the embedding.
         let converts =
             |whole: Outline| whole.units().skip(1).flatten().any(|param| float8.converts(&param));
         if self.outline().is_ok_and(|whole| !converts(whole)) {
@@ -315,12 +317,14 @@ impl Resolved {
                  training.global_batch_size: leave that unset"
             );
         }
+        // `origins` lacks the keys that nobody has set.
         if sft.enable
             && !self.origins.contains_key("training.seq_len")
             && let Some(positions) = self.config.shape().ok().and_then(|shape| shape.max_seq_len)
         {
             self.config.training.seq_len = default.training.seq_len.min(positions as u32);
         }
+        // The default number of steps must not cut the epochs short.
         if self.config.training.epochs.is_some() && !self.origins.contains_key("training.steps") {
             self.config.training.steps =
                 self.config.lr_scheduler.total_steps.unwrap_or(u32::MAX.into());

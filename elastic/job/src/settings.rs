@@ -76,6 +76,7 @@ impl JobSettings {
         let checkpoint = &config["checkpoint"];
         let elastic = &config["elastic"];
         let time = |value: &Value, unit| Duration::try_from_secs_f64(value.as_f64()? * unit).ok();
+        let number = |value: &Value, default: u32| value.as_u64().map_or(default, |it| it as u32);
         let sizes = config["job"]["script_sizes"].as_str().unwrap_or_default();
         let sizes = serde_json::from_str(sizes).unwrap_or(Value::Null);
         Self {
@@ -89,9 +90,7 @@ impl JobSettings {
             background_connect: elastic["background_connect"]
                 .as_bool()
                 .unwrap_or(default.background_connect),
-            min_growth: elastic["min_growth"]
-                .as_u64()
-                .map_or(default.min_growth, |percent| percent as u32),
+            min_growth: number(&elastic["min_growth"], default.min_growth),
             probe_links: match elastic["probe_links"].as_str() {
                 Some("always") => Mode::Always,
                 Some("off") => Mode::Off,
@@ -99,16 +98,14 @@ impl JobSettings {
             },
             storage_timeout: time(&elastic["storage_timeout_s"], 1.0)
                 .unwrap_or(default.storage_timeout),
-            max_node_failures: elastic["max_node_failures"]
-                .as_u64()
-                .map_or(default.max_node_failures, |limit| limit as u32),
+            max_node_failures: number(&elastic["max_node_failures"], default.max_node_failures),
             health_command: elastic["health_command"].as_str().map(Into::into),
             health_timeout: time(&elastic["health_timeout_s"], 1.0)
                 .unwrap_or(default.health_timeout),
             uses_gpus: elastic["device"] == "cuda",
             rotate_mib: config["metrics"]["rotate_mib"].as_u64().or(default.rotate_mib),
-            rollout_batches: sizes["rollout_batches"].as_u64().unwrap_or(0) as u32,
-            rollout_steps: sizes["rollout_steps"].as_u64().unwrap_or(0) as u32,
+            rollout_batches: number(&sizes["rollout_batches"], default.rollout_batches),
+            rollout_steps: number(&sizes["rollout_steps"], default.rollout_steps),
         }
     }
 }

@@ -119,6 +119,7 @@ impl<'a> Content<'a> {
     /// Converts UTF-16 to UTF-8, and removes a byte order mark.
     pub(super) fn decode(mut self) -> Result<Self, Error> {
         let encoding = match self.head[..] {
+            // Without a byte order mark, UTF-16 shows as ASCII that alternates with zero bytes.
             [0xff, 0xfe, ..] | [1..=127, 0, 1..=127, 0, 1..=127, 0, ..] => encoding_rs::UTF_16LE,
             [0xfe, 0xff, ..] | [0, 1..=127, 0, 1..=127, 0, 1..=127, ..] => encoding_rs::UTF_16BE,
             [0xef, 0xbb, 0xbf, ..] => {

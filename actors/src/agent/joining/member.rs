@@ -59,9 +59,10 @@ pub(super) fn start(home: Home, control: &Control, timeouts: &Timeouts) -> Resul
         control.set_identity(identity).map_err(Error::control)?;
     }
     let id = store.id();
+    let (fewest_ticks, _most) = timeouts.election_ticks;
     let options = Options {
         tick: timeouts.tick,
-        election_ticks: timeouts.election_ticks.0 as usize,
+        election_ticks: fewest_ticks as usize,
         read_deadline: timeouts.lease,
         ..Options::default()
     };
@@ -77,7 +78,7 @@ impl Started {
         Arc::clone(&self.group.state().borrow().state.0)
     }
 
-    /// Begins to admit other nodes. Also returns the token with which they can join.
+    /// Begins to admit nodes that have one of the job's valid tokens. Also returns the first token.
     pub(super) fn open_gate(
         self,
         control: &Control,
@@ -134,8 +135,8 @@ async fn answer_joiners(
                 tracing::info!(addr = %request.addr, peer = %request.node, "a node joins");
                 let founding = codec::encode(group.founding());
                 let voters = group.status().borrow().voters.clone();
-                let votes = job.live_nodes().filter(|(_, n)| voters.contains(&n.store.raft_id()));
-                let voters = votes.map(|(_, node)| node.address).collect();
+                let voting = job.live_nodes().filter(|(_, n)| voters.contains(&n.store.raft_id()));
+                let voters = voting.map(|(_, node)| node.address).collect();
                 Ok(codec::encode(&Welcome { founding, voters }))
             }
         };

@@ -104,6 +104,7 @@ pub(crate) fn spawn(
             let (kind, why) = match problem {
                 Problem::Unhealthy(why) => (FailureKind::Unhealthy, why),
                 Problem::GpuFault(why) => (FailureKind::GpuFault, why),
+                // This may fail a new job. Once the job has trained, it only excludes the node.
                 Problem::Misconfigured(why) if !has_trained => (FailureKind::Other, why),
                 Problem::Misconfigured(why) | Problem::Unchecked(why) => {
                     (FailureKind::Unchecked, why)

@@ -21,7 +21,8 @@ impl Listener {
         // The number of the call is the first word of `seccomp_data`.
         let mut filter = vec![op(BPF_LD | BPF_W | BPF_ABS, 0, 0)];
         for (index, call) in calls.iter().enumerate() {
-            filter.push(op(BPF_JMP | BPF_JEQ | BPF_K, (calls.len() - index) as u8, *call as u32));
+            let jump_to_notify = (calls.len() - index) as u8;
+            filter.push(op(BPF_JMP | BPF_JEQ | BPF_K, jump_to_notify, *call as u32));
         }
         filter.push(op(BPF_RET | BPF_K, 0, libc::SECCOMP_RET_ALLOW));
         filter.push(op(BPF_RET | BPF_K, 0, libc::SECCOMP_RET_USER_NOTIF));

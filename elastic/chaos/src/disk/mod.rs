@@ -116,6 +116,7 @@ impl Disk {
             return None;
         }
         let (thread, number) = (call.pid, c_long::from(call.data.nr));
+        // `copy_file_range` writes to its third argument. The other calls act on their first.
         let fd = call.data.args[if number == libc::SYS_copy_file_range { 2 } else { 0 }] as i32;
         let file = fs::read_link(format!("/proc/{thread}/fd/{fd}")).ok()?;
         if !file.starts_with(&self.folder) || self.spared.iter().any(|own| file.starts_with(own)) {

@@ -78,23 +78,14 @@ impl Injected {
 
     /// Whether it killed a process or corrupted state between two timestamps.
     pub(crate) fn destroyed_state(&self, from: u64, to: u64) -> bool {
-        use Kind::{
-            DamageShard, FlipGradient, KillAll, KillLeader, KillNode, KillWorker, Preempt,
-            RemoveNode, Stop,
-        };
-        let destroys = matches!(
+        use Kind::{KillAll, KillLeader, KillNode, KillWorker, Preempt, RemoveNode, Stop};
+        let ends_processes = matches!(
             self.kind,
-            KillWorker
-                | KillNode
-                | KillLeader
-                | KillAll
-                | Preempt
-                | RemoveNode
-                | FlipGradient
-                | Stop
+            KillWorker | KillNode | KillLeader | KillAll | Preempt | RemoveNode | Stop
         );
+        let destroys = ends_processes || self.kind == Kind::FlipGradient;
         // `DamageShard` kills all nodes, even if its damage has no effect.
-        ((destroys && self.took_effect) || self.kind == DamageShard)
+        ((destroys && self.took_effect) || self.kind == Kind::DamageShard)
             && self.timestamp.is_some_and(|fired| fired <= to)
             && (self.ended == 0 || self.ended >= from || self.is_undetected)
     }

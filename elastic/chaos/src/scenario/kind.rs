@@ -151,7 +151,7 @@ impl Kind {
         self.is_outage() || matches!(self, PauseWorkers | PauseAgents | Starve | NetworkDown | Stop)
     }
 
-    /// Whether a paced scenario delays this kind until no disk or bucket fault is active.
+    /// Whether a scenario that fires its faults in turn delays this kind until no outage is active.
     pub(crate) fn waits_for_outage(self) -> bool {
         self.hits_all() || matches!(self, Self::PauseWorker | Self::PauseAgent | Self::PacketLoss)
     }

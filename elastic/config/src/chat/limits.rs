@@ -82,6 +82,7 @@ pub(super) fn tags(
     for (count, token) in (1..).zip(tokenize(source, false, syntax).map_while(Result::ok)) {
         branches += usize::from(matches!(token.0, Token::Ident("elif")));
         if let Token::Ident(name) = token.0 {
+            // Count the attributes that are assigned, as in `{% set namespace.name = … %}`.
             let sets = matches!(tag[..], [_, (Token::Ident("set"), _), .., (Token::Dot, _)]);
             let is_target = sets && !tag.iter().any(|(it, _)| matches!(it, Token::Assign));
             attributes.extend(is_target.then_some(name));
@@ -111,7 +112,8 @@ pub(super) fn namespace(defaults: Option<ValueOrKwargs>) -> Result<Value, Error>
 }
 
 /// Runs before each index or slice, as a method: minijinja then charges fuel for the length of a
-/// string and of the result. Indexing does not scan a list, so that result is `[value]`.
+/// string and of the result. An index must not pay for a whole list, so it gets `[value]`, which
+/// the rewritten template unwraps with `[0]`.
 pub(super) fn subscripted(state: &State, value: &Value, is_slice: bool) -> Result<Value, Error> {
     let is_lazy = value.kind() == ValueKind::Iterable;
     let value =
@@ -121,6 +123,7 @@ pub(super) fn subscripted(state: &State, value: &Value, is_slice: bool) -> Resul
 
 /// The filter for values that a template stores, compares or passes on. minijinja compares, hashes
 /// and frees them recursively and without fuel, so they are paid for here, and must be shallow.
+/// `in_namespace` is given only if the value is assigned to an attribute of a namespace.
 pub(super) fn bounded(
     state: &State,
     value: Value,
@@ -154,7 +157,8 @@ fn measure(state: &State, value: &Value, in_namespace: bool) -> Result<u64, Erro
         }
         let length = value.as_str().map_or(0, str::len) as u64;
         bytes += length;
-        state.consume_fuel(if bytes / 16 > left { u64::MAX } else { 1 + length / 64 })
+        let is_unaffordable = bytes / 16 > left;
+        state.consume_fuel(if is_unaffordable { u64::MAX } else { 1 + length / 64 })
     })?;
     Ok(bytes)
 }

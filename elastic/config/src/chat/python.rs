@@ -46,13 +46,11 @@ pub(super) fn install(environment: &mut Environment<'static>) {
         ("float", Value::from_function(filters::float), Value::from(0.0)),
     ];
     for (name, filter, zero) in numbers {
-        environment.add_filter(
-            name,
-            move |state: &mut State, value: Value, rest: Rest<ValueOrKwargs>| {
-                let default = if rest.is_empty() { vec![zero.clone()] } else { rest.into_values() };
-                filter.call(state, &[vec![value], default].concat())
-            },
-        );
+        let or_zero = move |state: &mut State, value: Value, rest: Rest<ValueOrKwargs>| {
+            let default = if rest.is_empty() { vec![zero.clone()] } else { rest.into_values() };
+            filter.call(state, &[vec![value], default].concat())
+        };
+        environment.add_filter(name, or_zero);
     }
 
     let unchanged: Conversion = |_, value| Ok(value);
@@ -64,6 +62,7 @@ pub(super) fn install(environment: &mut Environment<'static>) {
         let items = iterable(state, items)?.try_iter()?;
         items.map(|it| state.consume_fuel(1).and_then(|()| item(it))).collect()
     };
+    // Installs `filter` with its fuel charges. `before` converts its input, and `after` its result.
     let mut adapt = |name, before: Conversion, filter: Value, after: Conversion| {
         let adapter = move |state: &mut State, value: Value, rest: Rest<ValueOrKwargs>| {
             let arguments = [vec![before(state, value)?], rest.into_values()].concat();
@@ -182,7 +181,7 @@ fn repr(state: &State, value: &Value, depth: usize, out: &mut String) -> Result<
 fn quote(string: &Value, out: &mut String) {
     for character in format!("{string:?}").chars() {
         match u32::from(character) {
-            // A combining mark is escaped only at the start.
+            // It is printable if Rust leaves it as is. A combining mark needs the space for that.
             code if code < 0x80 || format!(" {character}").escape_debug().count() == 2 => {
                 out.push(character);
             }
@@ -203,6 +202,7 @@ fn stripped(characters: Option<&str>) -> impl Fn(char) -> bool + Copy {
 
 fn method(state: &mut State, value: &Value, name: &str, args: &[Value]) -> Result<Value, Error> {
     match name {
+        // The `rewrite` module inserts these calls before a template's slices and indexes.
         "__sliced__" | "__indexed__" => return subscripted(state, value, name == "__sliced__"),
         "count" | "index" => _ = charge(state, std::slice::from_ref(value))?,
         _ => {}

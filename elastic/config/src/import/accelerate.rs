@@ -1,4 +1,5 @@
-//! Converts the YAML file that `accelerate config` writes to our keys.
+//! Converts the YAML file that `accelerate config` writes to our keys. `take`, `rename` and `skip`
+//! consume its keys, and `skip` tells the user why. `get` and `set` act on ours.
 
 use anyhow::{Result, bail};
 
@@ -7,7 +8,7 @@ use super::Import;
 const MEGATRON: &str = "megatron_lm_config.megatron_lm_";
 const SHARDING: &str = "parallelism.sharding";
 
-/// Values that ask for what elastic does anyway.
+/// Values that ask for what elastic does anyway. The YAML reader turns `NO` into `false`.
 const IMPLIED: [(&str, &str); 15] = [
     ("compute_environment", "LOCAL_MACHINE"),
     ("debug", "false"),

@@ -134,7 +134,8 @@ impl Import {
     /// Sets one of our keys, checked like a flag.
     fn set(&mut self, name: &str, text: impl ToString) -> Result<()> {
         let key = Key::find(name).with_context(|| format!("there is no key {name}"))?;
-        let value = Value::from_argument(&text.to_string(), key.kind, false);
+        let may_unset = false;
+        let value = Value::from_argument(&text.to_string(), key.kind, may_unset);
         let mut config = Config::default();
         resolve::set(&mut config, key, &value, &Origin::Default)
             .map_err(|_| anyhow!("{name} = {value}, which must be {}", resolve::expected(key)))?;

@@ -39,8 +39,9 @@ pub(super) fn convert(module: &str, function: &str) -> Result<(String, Vec<Strin
     };
     let mut import = Import { skipped, ..Import::default() };
     for (key, value) in &keys {
+        // Replace a pipeline schedule that is not implemented with the nearest one that is.
         let schedule = SCHEDULES.iter().find(|it| key.ends_with("_schedule") && it.0 == value);
-        import.set(key, schedule.map_or(value.as_str(), |it| it.1))?;
+        import.set(key, schedule.map_or(value.as_str(), |&(_, nearest)| nearest))?;
     }
     if let Some(flavor) = flavor(&import) {
         import.set("model.flavor", flavor)?;

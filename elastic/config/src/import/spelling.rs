@@ -37,7 +37,8 @@ pub fn flag_advice(flag: &str, finetunes: bool, others: &[&str]) -> String {
     let synonyms = SYNONYMS.iter().chain(own).flat_map(|(names, ours)| {
         names.split(' ').map(move |name| (name.to_owned(), (*ours).to_owned()))
     });
-    let switches = super::finetune::TARGETS.iter().filter(|_| finetunes).map(|target| target.0);
+    let lora_targets: &[_] = if finetunes { &super::finetune::TARGETS } else { &[] };
+    let switches = lora_targets.iter().map(|&(switch, ..)| switch);
     let flags = flags_by_key(finetunes).map(|(_, flag)| flag);
     let flags = flags.chain(switches.chain(others.iter().copied()).map(|name| format!("--{name}")));
     // The flag itself may exist, but not together with the others that were given.

@@ -19,6 +19,7 @@ pub(crate) fn standbys(state: &JobState, view: &View) -> Vec<Standby> {
     if training.is_empty() || !state.is_going() {
         return Vec::new();
     }
+    // The pool has the workers that a mesh may use, and `pool.ranks` is their best mesh.
     let pool = exclusion::fastest(state, view);
     let ready: BTreeSet<&NodeId> = pool.workers.iter().map(|member| &member.worker.node).collect();
     let (spare_cause, spare_reason) = surplus(state, view, &pool, training.len());

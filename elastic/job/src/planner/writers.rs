@@ -1,4 +1,5 @@
-//! Gives ranks to *writers*: nodes that can write to the checkpoint folder (STORE-2).
+//! Gives ranks to *writers*: nodes that can write to the checkpoint folder (STORE-2). Nodes probe
+//! the folder, and `View::has_written_for` tells whether their probes have succeeded for so long.
 //!
 //! A non-writer stands by. If only non-writers hold some shard, a generation with all of them first
 //! copies it to the others, as before a departure. Until that has worked, they keep their ranks: an
@@ -47,11 +48,13 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         };
         (is_member || state.may_return(name)) && !view.has_written_for(name, probation)
     });
+    // Add the nodes whose probes have failed for the seal timeout, while another's succeeded.
     for (name, why) in view.failing_alone(limits.seal) {
         if state.nodes.get(name).is_some_and(|node| node.is_live()) {
             nodes.entry(name.clone()).or_insert_with(|| why.clone());
         }
     }
+    // A preemption notice leaves no time to wait for a slow writer.
     if state.has_notice() {
         for name in view.much_slower_to_write(state) {
             let why = state.non_writers().get(name).map_or(MUCH_SLOWER, String::as_str);
@@ -105,6 +108,7 @@ pub(super) fn partner(state: &JobState, view: &View, workers: &[Member]) -> Opti
     let pair =
         layout::of(state, view, ranks).filter(|mesh| mesh.ranks() as usize > writers.len())?;
     let has_copies = match view.pricing.known() {
+        // The state must survive the loss of one node.
         Some((costs, _)) => costs.price(pair).tolerance.nodes > 0,
         None => pair.copies() > 1 || view.has_copies(),
     };
@@ -151,9 +155,9 @@ pub(super) fn savers(state: &JobState, view: &View, usual: Vec<Member>) -> Vec<M
     if has_writer(state, &usual) {
         return usual;
     }
-    let wanted = mesh::wanted(state, view);
-    if has_writer(state, &wanted) && lose_nothing(state, view, &wanted) {
-        return wanted;
+    let best_to_train = mesh::wanted(state, view);
+    if has_writer(state, &best_to_train) && lose_nothing(state, view, &best_to_train) {
+        return best_to_train;
     }
     // All writers stand by and leave. They take ranks, so that the others can hand over to them.
     let ready = mesh::ready(state, view);
@@ -257,6 +261,7 @@ fn lose_nothing(state: &JobState, view: &View, writers: &[Member]) -> bool {
         return true;
     }
     if !state.is_sealed() {
+        // The writers' answers to the plan decide. Until all have come, their reported shards do.
         return sealing::hold_newest(state, view, writers)
             .unwrap_or_else(|| handover::hold_every_shard(state, view, plan, writers));
     }

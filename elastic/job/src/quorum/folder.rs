@@ -167,6 +167,7 @@ impl FolderWatch {
             // Some leader has written it, even if this node does not hear that leader.
             self.missed_since = None;
         }
+        // A later pulse from the process that wrote the named one is proof too.
         let follows = |pulse: Pulse| self.named.back().is_some_and(|named| pulse.follows(named));
         if pulse.is_some_and(|pulse| self.named.contains(&pulse) || follows(pulse)) {
             self.is_shared = Some(true);

@@ -1,4 +1,5 @@
 //! When a node writes the storage heartbeat, which shows that its group has a quorum (LG-3).
+//! The leader *names* its latest one in its answers to the nodes. [`Host`] describes this node.
 
 use std::time::Duration;
 
@@ -85,6 +86,7 @@ impl Quorum {
         let is_due = (is_unwritten || is_unseen)
             && host.since(self.writer.tried_at) > overdue
             && self.writer.in_flight < MAX_IN_FLIGHT;
+        // A group is overtaken once the ledger has a newer era.
         let has_lease = host.now < self.lease_until && !self.is_overtaken();
         if is_due && has_lease && host.prober.has_worked() && is_deputy(host) {
             self.write_heartbeat(host, next_seal);

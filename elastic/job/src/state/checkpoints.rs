@@ -1,4 +1,5 @@
-//! The committed checkpoints, and the commands that add and remove them.
+//! The committed checkpoints, and the commands that add and remove them. *Recovery* checkpoints
+//! rotate outside `checkpoint.keep_latest_k`. A step is *official* if no rollback has undone it.
 
 use std::collections::BTreeSet;
 
@@ -38,11 +39,9 @@ impl JobState {
             return BTreeSet::new();
         }
         let regular = self.checkpoints.keys().filter(|step| !self.is_recovery_checkpoint(**step));
-        let mut period = 0;
-        regular
-            .filter(|step| std::mem::replace(&mut period, step.0 / interval) < step.0 / interval)
-            .copied()
-            .collect()
+        let mut seen_periods = BTreeSet::from([0]);
+        let begins_period = |step: &Step| seen_periods.insert(step.0 / interval);
+        regular.copied().filter(begins_period).collect()
     }
 
     pub(super) fn commit_checkpoint(

@@ -1,4 +1,5 @@
-//! The commands that stop, start and end the job.
+//! The commands that stop, start and end the job. Each returns `None` in the wrong phase. At an
+//! end, the last checkpoint is *promoted*: it becomes regular, even if it was saved for recovery.
 
 use super::Phase;
 use crate::{

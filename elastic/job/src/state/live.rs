@@ -105,10 +105,12 @@ pub struct JobState {
     /// Failures and exclusions by node name. They outlast eras, unlike the records in `nodes`.
     pub(crate) hosts: Hosts,
     pub(crate) worker_errors: WorkerErrors,
+    /// The failures in `failures_in_a_row` that were only suspicions.
     pub(crate) excused: Option<Excused>,
     /// Nodes that were leaving when they were evicted for silence or broken links.
     pub(crate) evicted_leavers: BTreeSet<Incarnation>,
     pub(crate) non_writers: NonWriters,
+    /// How this era was started, or has adopted a newer state. It lasts until the next seal.
     pub(crate) origin: Option<Origin>,
 
     // Not replicated: an agent sets these in the copy that it reports.

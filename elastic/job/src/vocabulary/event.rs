@@ -108,6 +108,7 @@ pub enum Event {
         era: Era,
         generation: Generation,
         restore: Step,
+        /// Where the state comes from: `initial`, `live` or `checkpoint`.
         tier: String,
         reason: String,
         at: Timestamp,

@@ -88,7 +88,7 @@ impl Columns {
         FIELDS.iter().filter_map(|field| self.mapped(field)).filter(|it| !it.is_empty()).collect()
     }
 
-    /// Every column that is read.
+    /// Every column that this version of `training.dataset_reader` reads.
     pub(super) fn all(&self, reader: Reader) -> Vec<&str> {
         let mut all = Vec::from_iter(FIELDS.into_iter().filter_map(|field| self.of(field)));
         if reader > Reader::Fourth {

@@ -54,8 +54,9 @@ impl Kind {
         let scratch = std::env::temp_dir();
         let mut stored = Stored::open(input, &progress)?;
         let fields = forms.columns.all(forms.reader);
-        let first = fields.first().copied().unwrap_or_default();
-        let (format, content) = format::detect(stored.content(&scratch)?, input.format, first)?;
+        let csv_column = fields.first().copied().unwrap_or_default();
+        let (format, content) =
+            format::detect(stored.content(&scratch)?, input.format, csv_column)?;
         let Format::Records(table) = format else { return Ok(None) };
         let mut kind = None;
         let read =

@@ -1,5 +1,5 @@
 //! Reduces a job's logs to the data that the dashboard and the report show. Times are microseconds
-//! since the Unix epoch.
+//! since the Unix epoch, and a step's `seen` is its end. The job's record fills gaps in the logs.
 
 mod nodes;
 mod recorded;
@@ -117,11 +117,12 @@ impl Journal {
             }
         }
         let observed = &self.events.observations;
-        let last = view.validation_loss.map(|loss| (u64::MAX, Some(loss)));
+        let at_end = view.validation_loss.map(|loss| (u64::MAX, Some(loss)));
         let mut steps: Vec<&Step> = generations.iter().copied().flatten().collect();
         self.add_recorded_steps(&mut steps);
         let mut validations = self.recorded_validations(&steps);
-        validations.extend(observed.validations.iter().map(|(at, loss)| (*at, *loss)).chain(last));
+        validations
+            .extend(observed.validations.iter().map(|(&at, &loss)| (at, loss)).chain(at_end));
         validations.sort_by_key(|(at, _)| *at);
         view.series = Series::of(&steps, &validations);
         view.series_by_step = Series::without_rolled_back(&steps, &validations);

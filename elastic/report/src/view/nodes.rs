@@ -93,9 +93,8 @@ impl<'a> Nodes<'a> {
             return;
         }
         let incidents = history.incidents.list();
-        let first = incidents
-            .first()
-            .map_or(Timeline::of(&history.incidents).ranks(), |first| &first.mesh_before);
+        let latest_mesh = Timeline::of(&history.incidents).ranks();
+        let first = incidents.first().map_or(latest_mesh, |first| &first.mesh_before);
         first.iter().for_each(|node| self.set(node, history.founded.0, State::Training, ""));
         for incident in incidents {
             let after = BTreeSet::from_iter(&incident.mesh_after);

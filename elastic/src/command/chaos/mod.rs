@@ -147,22 +147,19 @@ fn shrink(
     bucket: Option<String>,
 ) -> Result<(), Error> {
     let (file, scratch) = (folder.join("shrunk.toml"), folder.join("shrinking"));
+    // Pin each fault to the node that it hit.
     let mut scenario = scenario.replay(&outcome.faults);
-    let mut results = outcome.faults.iter();
     let bucket = bucket.map(|url| format!("{url}/shrinking"));
     if outcome.faults.iter().any(|fault| fault.at_s.is_some()) {
         // Drop the faults that never fired, except added nodes: other faults may name those.
         let is_added = |kind| kind == Kind::AddNode;
-        scenario
-            .faults
-            .retain(|_| results.next().is_some_and(|f| f.at_s.is_some() || is_added(f.kind)));
+        let mut kept = outcome.faults.iter().map(|it| it.at_s.is_some() || is_added(it.kind));
+        scenario.faults.retain(|_| kept.next() == Some(true));
     }
     scenario.write(&file)?;
     let smallest = unstable::shrink(scenario, |smaller| {
-        let found = promises(
-            &unstable::run(experiment, smaller, &scratch, bucket.as_deref())?,
-            Verdict::Fail,
-        );
+        let rerun = unstable::run(experiment, smaller, &scratch, bucket.as_deref())?;
+        let found = promises(&rerun, Verdict::Fail);
         fs::remove_dir_all(&scratch)?;
         if let Some(url) = &bucket {
             let removed = dcp::Dir::at(Path::new(url)).and_then(|dir| dir.remove(""));

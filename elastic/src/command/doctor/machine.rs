@@ -35,6 +35,7 @@ pub(super) fn gpus(config: &Config) -> Finding {
     if config.elastic.device == Device::Cpu {
         bail!("{found}, not tested because elastic.device is cpu");
     }
+    // This fails if the machine has too few GPUs for the workers of one node.
     crate::launch::gpus::assign(1, config.elastic.nproc_per_node, "--standalone")?;
     Ok(found)
 }
@@ -42,7 +43,7 @@ pub(super) fn gpus(config: &Config) -> Finding {
 /// Whether the installed torch can use the GPUs that the driver sees.
 pub(super) fn torch() -> Finding {
     let code = "import torch; print(torch.version.cuda, torch.cuda.is_available())";
-    let [answer, _] = ask(python(), &["-c", code])?;
+    let [answer, _stderr] = ask(python(), &["-c", code])?;
     match answer.split_once(' ') {
         Some((version, "True")) => Ok(format!("torch uses the GPUs, with CUDA {version}")),
         Some(("None", _)) => bail!("torch is a build for CPUs: install one with CUDA"),

@@ -163,7 +163,7 @@ fn literal(value: &str) -> String {
     json!(path.as_deref().and_then(Path::to_str).unwrap_or(value)).to_string()
 }
 
-/// Every sum of two numbers below 100, shuffled.
+/// Every sum of two numbers below 100, shuffled by stepping through them with a prime stride.
 pub(super) fn sums() -> String {
     let pairs = (0..10_000).map(|index| index * 7919 % 10_000).map(|pair| (pair / 100, pair % 100));
     pairs.map(|(a, b)| format!("{a} plus {b} is {}.\n", a + b)).collect()
@@ -174,10 +174,8 @@ fn examples() -> String {
     let record = |line: &str| {
         let question = format!("What is {}?", line.split(" is ").next().unwrap_or_default());
         let turns = [("user", &*question), ("assistant", line)];
-        format!(
-            "{}\n",
-            json!({"messages": turns.map(|(role, text)| json!({"role": role, "content": text}))})
-        )
+        let messages = turns.map(|(role, text)| json!({"role": role, "content": text}));
+        format!("{}\n", json!({"messages": messages}))
     };
     sums().lines().take(100).map(record).collect()
 }

@@ -36,6 +36,7 @@ impl Recorded {
 
 impl Unanswered {
     /// Reads the job's record, and marks it silent if the job has neither ended nor a heartbeat.
+    /// Without a record, the `dump` folder is used instead, unless `flags` say where the job is.
     pub(in crate::command) fn look_up(self, dump: &Path, flags: &RemoteArgs) -> Recorded {
         let without_record = |why| Recorded::new(why, None);
         match self.remote {

@@ -75,6 +75,7 @@ async fn check_gpus(slots: u32, timeout: Duration) -> Result<(), Problem> {
             let (cuda, nvml) = (Path::new("libcuda.so.1"), Path::new("libnvidia-ml.so.1"));
             *gpus = gpus.take().or_else(|| Gpus::open(cuda, nvml, slots));
             let result = gpus.as_mut().map_or(Ok(()), Gpus::check);
+            // An Xid is an error event of NVIDIA's driver.
             let is_dead = matches!(result, Err(Problem::Unhealthy(_)))
                 || gpus.as_ref().is_some_and(Gpus::has_had_xid);
             HAS_DEAD_GPU.fetch_or(is_dead, Ordering::Relaxed);

@@ -1,5 +1,6 @@
 //! Reports the fields of a fine-tuning record that were not read, and suggests an `sft.columns`
 //! value that reads them. A "pair" is a preference pair: a chosen and a rejected answer.
+//! `decoded` parses JSON in a string, and `Search::lacks` finds text that the example left out.
 
 use anyhow::{Result, bail};
 use minijinja::Value;
@@ -66,6 +67,7 @@ impl Record<'_> {
         let has_system =
             self.has(&["system"]) || example.turns().iter().any(|turn| turn.role() == "system");
         let document = if is_chat || self.has(&RESPONSE) { None } else { self.name_of(&["text"]) };
+        // Each change is a `FIELD=COLUMN` entry of `sft.columns`.
         let (place, changes) = match (messages, document) {
             (Some(messages), _) if is_answer && example.is_unanswered() => {
                 ("the answer", vec![("prompt", messages), ("output", name)])
@@ -111,6 +113,7 @@ impl Record<'_> {
         let columns = &self.forms.columns;
         let after = |prompt| columns.advice(&[("prompt", prompt), ("output", name)]);
         match prompts.into_iter().find_map(|fields| self.find(fields)) {
+            // The chosen side begins with the prompt, so it is a whole conversation.
             _ if first.as_ref().is_some_and(|turn| turn.role() != "assistant") => {
                 columns.advice(&[("messages", name)])
             }

@@ -83,6 +83,7 @@ impl Job {
         job.add("--job", file)?;
         args.include.iter().try_for_each(|path| job.add("--include", path))?;
         job.add_inputs()?;
+        // If the engine cannot read the model's architecture, a script fine-tunes it instead.
         if job.config.sft.enable
             && let Some(name) = &job.config.model.pretrained
             && let Ok(model) =

@@ -134,7 +134,7 @@ fn limits(args: &SpotArgs) -> Result<String> {
     ))
 }
 
-/// The output of `elastic plan`, which also checks the job.
+/// The output of `elastic plan`, which also checks the job. Its rows begin with the smallest fleet.
 fn estimate(args: &SpotArgs, job: &Job) -> Result<String> {
     let keys = &job.config.elastic;
     let mut arguments = job.arguments.clone();

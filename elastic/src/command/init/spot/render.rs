@@ -102,6 +102,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     };
     let mut files = Vec::from(templates.map(|(name, template)| (name, values.fill(template))));
     files.push(("run.sh", values.fill(include_str!("run.sh"))));
+    // `pack.sh` compares the job file with this copy, to notice changes since the plan.
     let planned = std::fs::read_to_string(&job_path);
     files.push((".planned", planned.with_context(|| job_path.display().to_string())?));
     Ok(files)
