@@ -1,1 +1,1 @@
-"""Accelerate's training loop on elastic's steps. Start with `accelerator`."""
+"""`elastic.Accelerator`. Read `phases`, `driver` and `iterations` first, in that order."""

@@ -1,4 +1,8 @@
-"""The methods of Accelerate's `Accelerator` that elastic overrides."""
+"""The methods of Accelerate's `Accelerator` that elastic overrides.
+
+`prepare` wraps the script's objects (`parts`, `loaders`), and `epochs` creates the `Driver`. In the
+loop, `backward` and clipping go to `Iterations`, and ranks exchange values in `_meet` and `once`.
+"""
 
 import math
 import shutil
@@ -24,13 +28,13 @@ from .._process import device, warn
 from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER
 from .._training.loop import Loop
 from . import plugins
-from .checks import next_folder
 from .counts import ProcessCounts
 from .driver import Driver
 from .iterations import GUARD
 from .loaders import Loader, OtherLoader
 from .parts import Flags, Optimizer, Scheduler
 from .phases import Phase
+from .setup import next_folder
 
 SAVING = "accelerator.save_state"
 Result = TypeVar("Result")
@@ -108,7 +112,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self.processes.adopt(self)
         self._loader: Loader | None = None
         self._other_loaders: list[OtherLoader] = []
-        self._is_accumulating = self._has_trackers = False
+        self._is_accumulating = False
+        self._has_trackers = False
         self.gradient_state: Flags = Flags()
         self.gradient_state.on_read = self._on_flag_read
         self.processes.on_collective = self._counts.note
@@ -190,18 +195,18 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     @property
     def _body(self) -> Loop | None:
-        """The loop, while all ranks run the same code."""
-        return self._loop if self._driver and self._driver.turn else None
+        """The loop, if the script is in a step's body. Only there can ranks exchange values."""
+        return self._loop if self._driver and self._driver.is_in_body() else None
 
     def _on_flag_read(self) -> None:
         if self._driver:
             self._driver.iterations.on_flag_read()
 
     def _is_training(self) -> bool:
-        return self._driver is not None and self._driver.message is not None
+        return self._driver is not None and self._driver.request is not None
 
     def _enter_body(self) -> Loop | None:
-        """Precedes a call that needs the other ranks."""
+        """Completes a pending update, and returns `_body`."""
         if self._driver:
             with untraced():
                 self._driver.iterations.complete_update()
@@ -218,11 +223,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             return prepared
         if self._loader is not None:
             known = [self._loader.whole, *(one.whole for one in self._other_loaders)]
-            # One that is prepared in the loop cannot become part of the state.
+            # A loader that is prepared in the loop cannot become part of the state.
             if not (self._driver or any(prepared is one for one in known)):
-                self._other_loaders.append(
-                    OtherLoader(prepared, len(known), self.processes.devices)
-                )
+                other = OtherLoader(prepared, len(known), self.processes.devices)
+                self._other_loaders.append(other)
             return prepared
         if not is_indexed(prepared):
             raise TypeError(
@@ -254,7 +258,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def prepare_scheduler(self, scheduler: Any) -> Any:
         self._check_not_started("prepare a scheduler")
         prepared = super().prepare_scheduler(scheduler)
-        prepared.__class__, prepared.devices = Scheduler, self.processes.devices
+        prepared.__class__ = Scheduler
+        prepared.devices = self.processes.devices
         prepared.is_step = lambda: self.sync_gradients
         return prepared
 
@@ -283,7 +288,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return nullcontext()
 
     def backward(self, loss: Tensor, **options: Any) -> None:
-        if self._driver is None or self._driver.message is None:
+        if self._driver is None or self._driver.request is None:
             raise RuntimeError(
                 "the training loop must be inside `for epoch in accelerator.epochs(count):`, so "
                 "that a rank which joins later can begin at the job's epoch"
@@ -318,7 +323,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """True on every rank, at the end of the step in which one has called `set_trigger`."""
         if self._is_training() and not self._enter_body():
             return False
-        is_set, self.flag_tensor = getattr(self, "flag_tensor", None) is not None, None
+        is_set = getattr(self, "flag_tensor", None) is not None
+        self.flag_tensor = None
         return any(self._meet("accelerator.check_trigger", is_set))
 
     def once(self, function: Callable[[], Result]) -> Result:
@@ -353,7 +359,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._meet("accelerator.wait_for_everyone")
 
     def _meet(self, purpose: str, value: object = None) -> list[Any]:
-        """The values of the ranks that are at the same call. The main rank may save by itself."""
+        """All-gathers `value` from the ranks at this call. The main rank may first save alone."""
         while loop := self._body:
             everyone = loop.gather("a call of the accelerator", (purpose, value)).values()
             self.set_rank(loop.rank)
@@ -371,11 +377,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """As in Accelerate, but another rank repeats a failed save. The job saves that step too."""
         if self._driver and self._is_training():
             if not self._enter_body():
+                is_before_backward = self._driver.iterations.phase is Phase.FORWARD
                 # Without accumulation, the iteration that ends the step makes the same call.
-                if (
-                    self.gradient_accumulation_steps > 1
-                    or self._driver.iterations.phase is Phase.FORWARD
-                ):
+                if self.gradient_accumulation_steps > 1 or is_before_backward:
                     self._driver.warn(
                         f"{place_of(sys._getframe(1))}: save_state does nothing in the middle of "
                         f"a step. Call it after optimizer.step(), under {GUARD}"
@@ -383,18 +387,15 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 return output_dir
             if self._driver.is_replaying:
                 return output_dir
-        run, numbered = launch.current, next_folder(self.project_configuration)
-        if (
-            run
-            and (run.worker or run.stored)
-            and not self._driver
-            and numbered
-            and numbered.exists()
-        ):
+        run = launch.current
+        numbered = next_folder(self.project_configuration)
+        repeats_setup = run and (run.worker or run.stored) and not self._driver
+        if repeats_setup and numbered and numbered.exists():
             # Each process of the job runs the code before the loop.
             self.project_configuration.iteration += 1
             return str(numbered)
-        iteration, saved = self.project_configuration.iteration, list[Any]()
+        iteration = self.project_configuration.iteration
+        saved: list[Any] = []
         while not any(saved):
             folder = None
             if self.is_main_process:
@@ -429,14 +430,16 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def init_trackers(self, *arguments: Any, **options: Any) -> None:
         """As in Accelerate. The trackers start again in each process that becomes the main one."""
-        self._tracker_arguments, self._has_trackers = (arguments, options), False
+        self._tracker_arguments = (arguments, options)
+        self._has_trackers = False
         if self._loop and self.is_main_process:
             self._start_trackers()
 
     def _start_trackers(self) -> None:
-        if (given := self._tracker_arguments) and not self._has_trackers:
+        if self._tracker_arguments and not self._has_trackers:
             self._has_trackers = True
-            super().init_trackers(*given[0], **given[1])
+            arguments, options = self._tracker_arguments
+            super().init_trackers(*arguments, **options)
 
     def log(self, *arguments: Any, **options: Any) -> None:
         """As in Accelerate. It logs nothing in the extra iterations that elastic adds."""

@@ -1,15 +1,16 @@
-"""Warns of code that divides work, or a gathered value, by the number of processes.
+"""Warns of code that relies on the number of processes, or on a rank's number of iterations.
 
 Outside a micro-batch, every rank has all of the data, but `num_processes` is still `devices`,
-because scripts also size their schedules by it.
+because scripts also size their schedules by it. So dividing work or a gathered value is a mistake.
 """
 
+import ast
 import linecache
 import re
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from .._base.source import is_library, place_of
+from .._base.source import LOOPS, enclosing, is_library, place_of, variables
 from .._inspection.processes import COLLECTIVES
 
 if TYPE_CHECKING:
@@ -21,32 +22,45 @@ COMPARISON = re.compile(r"num_processes\s*[<>=!]")
 class ProcessCounts:
     def __init__(self, accelerator: "Accelerator") -> None:
         self.accelerator = accelerator
-        # Where the current function has used each name, since the last training batch.
-        self.stretch: object = None
+        # The function and iteration of the last `note`, and the line that used each name there.
+        self.scope: object = None
         self.places: dict[str, str] = {}
 
     def note(self, name: str, caller: FrameType) -> None:
-        processes, driver = self.accelerator.processes, self.accelerator._driver
+        """Records a use of `num_processes`, `process_index` or one of `COLLECTIVES`."""
+        processes = self.accelerator.processes
+        driver = self.accelerator._driver
         if processes.size() == 1 or processes.tape or is_library(caller):
             return
         line = linecache.getline(caller.f_code.co_filename, caller.f_lineno)
         if name == "num_processes" and COMPARISON.search(line):
             return
-        stretch = caller.f_code, driver and id(driver.iterations.iteration)
-        self.places = self.places if stretch == self.stretch else {}
-        self.stretch = stretch
+        scope = caller.f_code, driver and id(driver.iterations.iteration)
+        self.places = self.places if scope == self.scope else {}
+        self.scope = scope
         self.places[name] = place_of(caller)
-        count = self.places.get("num_processes")
-        if count and count == self.places.get("process_index"):
+        place = self.places.get("num_processes")
+        if place and place == self.places.get("process_index"):
             processes.warn_once(
-                f"{count}: num_processes is {processes.devices}, but no rank may have the other "
+                f"{place}: num_processes is {processes.devices}, but no rank may have the other "
                 "values of process_index. Do not divide data or work by them: elastic divides the "
                 "training data, and every rank evaluates all of the rest"
             )
-        for collective in COLLECTIVES if count and driver else ():
+        for collective in COLLECTIVES if place and driver else ():
             if collective in self.places:
                 processes.warn_once(
                     f"{self.places[collective]}: outside a micro-batch, {collective} returns one "
-                    f"rank's values, but num_processes at {count} is {processes.devices}. Every "
+                    f"rank's values, but num_processes at {place} is {processes.devices}. Every "
                     "rank evaluates all of the data, so take a mean, and do not divide by that"
                 )
+
+
+def used_index(frame: FrameType) -> str | None:
+    """The index variable of `enumerate` in the frame's innermost loop, if the loop uses it."""
+    loops = [one for one in enclosing(frame.f_code, frame.f_lineno) if isinstance(one, LOOPS)]
+    loop = loops[-1] if loops else None
+    if not (isinstance(loop, ast.For) and isinstance(loop.target, ast.Tuple)):
+        return None
+    index = ast.unparse(loop.target.elts[0])
+    is_used = any(index in variables(statement) for statement in loop.body)
+    return index if is_used and "enumerate(" in ast.unparse(loop.iter) else None

@@ -1,7 +1,7 @@
-"""What each iteration does to the script's own state.
+"""Finds and undoes an iteration's changes to the script's variables, by comparing `Walk`s of them.
 
-An iteration that Accelerate would not run is undone. A slot is named if two iterations of one step
-leave different values in it, because each rank runs only some of them.
+`begin` records the values, and `undo` restores them after an iteration that Accelerate would not
+run. For the other iterations, `digests` and `differing` find the variables that depend on a rank.
 """
 
 import math
@@ -16,7 +16,7 @@ from .._state.tracker import Tracker
 from .._state.views import Locals
 from .._state.walk import GENERATORS, Path, Walk
 
-# A checksum of each changed slot, by its name.
+# A checksum of each changed variable, by name.
 Digests = dict[str, object]
 
 
@@ -27,15 +27,17 @@ class Effects:
         self.base: Walk | None = None
         # The changes of the last step's counted iterations, to compare with its last iteration.
         self.earlier: list[Digests] = []
-        # When the previous and the current iteration began.
-        self.began = [local.STARTED, local.STARTED]
-        self.named = tracker.reports.of_one_rank
+        # When the previous and the current iteration began, to recognize the script's timers.
+        self.previous_began = local.STARTED
+        self.began = local.STARTED
+        self.reported = tracker.reports.rank_dependent
 
-    def look(self) -> Walk:
-        """Walks without the model's layers, which `Isolation` restores. Returns the last walk."""
+    def rescan(self) -> Walk:
+        """Walks all but the model's layers, which `Isolation` restores. Returns the walk before."""
         tracker = self.tracker
         if self.base is not tracker.walk:
-            self.base = self.walk = tracker.walk
+            self.base = tracker.walk
+            self.walk = tracker.walk
             self.roots: dict[Any, object] = {
                 name: root for name, root in tracker.roots.items() if name not in tracker.settings
             }
@@ -52,43 +54,44 @@ class Effects:
         return previous
 
     def check_loading(self) -> dict[int, nodes.Node]:
-        """Names what the data loader has changed since the last walk, and returns its nodes."""
-        previous = self.look()
+        """Warns of what the data loader has changed since the last walk. Returns the new nodes."""
+        previous = self.rescan()
         for change in self.walk.changes_since(previous):
             if self.tracker.is_unshared(change, self.tracker.walk, previous.time):
                 self.tracker.reports.add(Reason.UNSHARED, self.tracker.walk, change.path)
-        return {
-            key: one for key, one in self.walk.nodes.items() if previous.nodes.get(key) is not one
-        }
+        current = self.walk.nodes.items()
+        return {key: one for key, one in current if previous.nodes.get(key) is not one}
 
     def begin(self) -> None:
         self.check_loading()
         self.start = self.walk
-        self.began = [self.began[1], self.start.time]
+        self.previous_began = self.began
+        self.began = self.start.time
         self.resources = local.resources()
         for root in self.roots.values():
             if isinstance(root, Locals):
                 root.release()
 
     def after_loading(self) -> None:
-        """The next batch is loaded within `backward`, and that must not be undone."""
+        """Exempts from `undo` the loading of the next batch, which happens within `backward`."""
         self.start.nodes |= self.check_loading()
 
     def digests(self, loss: float | None, since: Walk | None = None) -> Digests:
-        """Of the slots that the script has changed since a walk, by default the last one."""
-        last = self.look()
+        """Checksums of the variables that have changed since a walk, by default the last one."""
+        last = self.rescan()
         previous = since or last
         base = self.tracker.walk
         found: Digests = {}
         for change in self.walk.changes_since(previous):
             # A loss of 2.5 may look like the seconds of an iteration.
             is_loss = loss is not None and math.isclose(local.increase(change), loss)
-            if self.tracker.is_unshared(change, base, self.walk.time if is_loss else self.began[0]):
+            timer_start = self.walk.time if is_loss else self.previous_began
+            if self.tracker.is_unshared(change, base, timer_start):
                 found[base.label(change.path)] = self.walk.checksum(change.new)
         return found
 
     def differing(self, iterations: list[Digests], must_all_change: bool = False) -> list[str]:
-        """The slots that these iterations disagree on, and that have not been named yet."""
+        """The variables that these iterations disagree on, and that no warning has named yet."""
         values = defaultdict(list)
         for digests in iterations:
             for name, value in digests.items():
@@ -97,34 +100,34 @@ class Effects:
             name
             for name, seen in values.items()
             if len(set(seen)) > 1 or (must_all_change and len(seen) < len(iterations))
-            if name not in self.named
+            if name not in self.reported
         ]
-        self.named.update(names)
+        self.reported.update(names)
         return names
 
     def scalars_at_start(self) -> dict[Path, Any]:
-        """Of those that this iteration has changed."""
-        self.after_backward = self.look()
+        """The old values of the scalars that this iteration has changed."""
+        self.after_backward = self.rescan()
         changes = self.walk.changes_since(self.start)
         return {path: old for path, old, _ in changes if type(old) in SCALARS}
 
     def write(self, values: dict[Path, Any]) -> None:
         for path, value in values.items():
             entries.put(self.tracker.walk, path, value)
-        self.look()
+        self.rescan()
 
     def undo(self) -> None:
-        """Leaves what the iteration has set up for this process, with the flags that say so."""
-        self.look()
+        """Restores the variables, but keeps a new resource, such as a file, and its flags."""
+        self.rescan()
         changes = list(self.walk.changes_since(self.start))
         is_set_up = local.resources() - self.resources or any(map(local.is_opened, changes))
         for path, old, new in changes:
-            # Otherwise several micro-batches of one device would get the same random numbers.
-            if isinstance(old, GENERATORS) and self.tracker.walk.label(path) in self.named:
+            # A restored generator would give several micro-batches the same random numbers.
+            if isinstance(old, GENERATORS) and self.tracker.walk.label(path) in self.reported:
                 self.start.nodes.pop(id(new), None)
 
         def keeps(old: object, new: object) -> bool:
             return bool(is_set_up) and (old is None or old is ABSENT or type(new) is bool)
 
         self.start.restore(keeps)
-        self.look()
+        self.rescan()

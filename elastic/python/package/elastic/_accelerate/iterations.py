@@ -1,13 +1,15 @@
-"""Takes each iteration of the script's loop through its phases.
+"""Takes each iteration of the script's loop through its phases (see `phases`).
 
-A rank makes any number of iterations in a step. One of them ends the step: it sees the gradient,
-makes the update, and goes on with the step's body. The others leave no trace in the state.
+A rank makes any number of iterations in a step. One iteration ends the step: it sees the gradient,
+makes the update, and goes on with the step's body. The others leave no trace in the training state:
+
+    begin_iteration -> backward -> begin_update -> step -> end_update -> end_iteration
+                                -> begin_no_sync -> end_iteration -> end_no_sync
 """
 
-import dataclasses
 from collections import Counter
-from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -20,14 +22,14 @@ from .._process import device, reseed
 from .._sharding.passes import Interrupted
 from .._state.nodes import is_number
 from .._training.loop import Turn
-from . import checks
+from .counts import used_index
 from .effects import Digests, Effects
 from .loaders import Loader
-from .parts import Optimizer
+from .parts import Optimizer, parameters_of, settings_of
 from .phases import Iteration, Metrics, MicroBatch, Phase, Purpose
 from .position import Ending
 from .rewind import DroppingWrites, Rewind
-from .update import CLEARING, SHARDED, Update, attach, refusing, zeros
+from .update import CLEARING, SHARDED, Resolve, Update, attach, refusing, zeros
 
 if TYPE_CHECKING:
     from .accelerator import Accelerator
@@ -49,7 +51,7 @@ class Iterations:
         self.accumulation = accelerator.gradient_accumulation_steps
         self.warn = accelerator.processes.warn_once
         self.phase = Phase.BODY
-        # The current or last one, and what surrounds the script's code in this phase.
+        # The current or last iteration, and the context managers around its current phase.
         self.iteration: Iteration | None = None
         self.contexts = ExitStack()
         self.writes: DroppingWrites | None = None
@@ -57,13 +59,13 @@ class Iterations:
         self.is_marked = False
         # What this step's counted iterations have changed, and the optimizers yet to step.
         self.counted: list[Digests] = []
-        self.waiting: list[Optimizer] = []
-        # For each epoch, how often the script has looked at a batch and begun again.
-        self.looks = Counter[int]()
-        self.loaders_at_look: list[list[int]] | None = None
+        self.unstepped: list[Optimizer] = []
+        # The peeks of each epoch (see `end_peek`), and the other loaders' positions at the last.
+        self.peeks = Counter[int]()
+        self.loaders_at_peek: list[list[int]] | None = None
 
     def attach(self) -> None:
-        """The driver has built the job."""
+        """Completes `__init__`, once the driver has built the job."""
         self.script = self.driver.script
         self.sharded = self.driver.sharded
         self.loop = self.driver.loop
@@ -73,15 +75,15 @@ class Iterations:
         self.effects = Effects(self.tracker)
 
     @property
-    def message(self) -> MicroBatch | Update | Turn | None:
-        return self.driver.message
+    def request(self) -> MicroBatch | Update | Turn | None:
+        return self.driver.request
 
     def forget_step(self) -> None:
         self.is_marked = False
         self.counted = []
 
-    def end_look(self) -> None:
-        """The script starts the training loader, of which it may have taken a batch to look at."""
+    def end_peek(self) -> None:
+        """Ends an iteration that has only peeked at a batch, as `next(iter(loader))` does."""
         if self.phase is Phase.FORWARD:
             self.warn_on_main(
                 f"{self.place}: the script takes a training batch, and starts the loader again "
@@ -91,31 +93,31 @@ class Iterations:
             )
             self.contexts.close()
             self.rewind.unwatch_rates()
-            # The trainer has begun a micro-batch, and would undo a `model.train()` with it.
+            # Otherwise the end of the trainer's open micro-batch would undo a `model.train()`.
             self.script.isolation.keep_attributes()
             self.phase = Phase.BODY
-            self.loaders_at_look = [loader.state_dict() for loader in self.position.loaders]
+            self.loaders_at_peek = [loader.state_dict() for loader in self.position.loaders]
 
-    def keep_code_since_look(self, loaders: list[list[int]]) -> None:
+    def keep_code_since_peek(self, loaders: list[list[int]]) -> None:
         epoch = self.driver.epoch or 0
-        self.looks[epoch] += 1
-        look = [epoch, self.looks[epoch]]
-        if look <= self.position.last_look:
-            # This rank has joined, and the state has the effects of that code already.
+        self.peeks[epoch] += 1
+        peek = [epoch, self.peeks[epoch]]
+        if peek <= self.position.last_peek:
+            # This rank has joined, and the state has the effects of the code since the peek.
             self.rewind.undo()
             self.tracker.apply(self.tracker.saved)
             for loader, saved in zip(self.position.loaders, loaders, strict=True):
                 loader.load_state_dict(saved)
-        self.position.last_look = max(look, self.position.last_look)
+        self.position.last_peek = max(peek, self.position.last_peek)
 
     def begin_epoch(self, frame: FrameType) -> None:
-        """`frame` takes the batches."""
-        if self.loaders_at_look is not None:
-            self.keep_code_since_look(self.loaders_at_look)
-            self.loaders_at_look = None
+        """`frame` runs the script's loop over the training loader."""
+        if self.loaders_at_peek is not None:
+            self.keep_code_since_peek(self.loaders_at_peek)
+            self.loaders_at_peek = None
         self.forget_step()
         self.place = place_of(frame)
-        if index := checks.used_index(checks.loader_loop(frame)):
+        if index := used_index(frame):
             self.warn_on_main(
                 f"{self.place}: {index} counts the iterations of one rank, which depend on the "
                 "number of nodes. Use accelerator.completed_steps"
@@ -125,37 +127,37 @@ class Iterations:
         if self.loop.rank == 0:
             self.warn(text)
 
-    def rounds(self) -> int:
-        """The iterations of the trainer's current step under Accelerate."""
+    def micro_steps(self) -> int:
+        """How many iterations Accelerate would make on each device in the current step."""
         return max(1, -(-len(self.script.counts) // self.devices))
 
-    def mark(self) -> None:
+    def mark_step_start(self) -> None:
         if not self.is_marked:
             self.is_marked = True
             snapshot = self.rewind.mark()
-            if isinstance(self.message, MicroBatch):
+            if isinstance(self.request, MicroBatch):
                 # A stop or a join may take the state while the script waits in `backward`.
                 self.script.state.pinned = snapshot
 
     def begin_iteration(self) -> Any:
-        message, accelerator = self.message, self.accelerator
-        self.mark()
-        if isinstance(message, MicroBatch):
-            batch = message.batch
-            message.generators.restore()
+        self.mark_step_start()
+        if isinstance(self.request, MicroBatch):
+            batch = self.request.batch
+            self.request.generators.restore()
         else:
             batch = self.begin_extra_pass()
-        self.iteration = iteration = self.next_iteration(batch)
+        iteration = self.next_iteration(batch)
+        self.iteration = iteration
         self.effects.begin()
         if self.accumulation > 1:
             self.rewind.watch_rates()
         if iteration.purpose is Purpose.REACH_BODY:
-            # It then takes the same branches as the iteration that it repeats.
+            # With the old scalars, the script takes the branches of the iteration that it repeats.
             self.effects.write(self.position.before_step)
         self.phase = Phase.FORWARD
-        self.show_round(iteration.round)
-        accelerator.sync_gradients = iteration.round == 0
-        self.contexts.enter_context(accelerator.processes.micro_batch())
+        self.show_micro_step(iteration.micro_step)
+        self.accelerator.sync_gradients = iteration.micro_step == 0
+        self.contexts.enter_context(self.accelerator.processes.micro_batch())
         return batch
 
     def begin_extra_pass(self) -> Any:
@@ -167,44 +169,46 @@ class Iterations:
         return to_device(batch, self.script.device)
 
     def next_iteration(self, batch: Any) -> Iteration:
-        message, counts = self.message, self.script.counts
-        if isinstance(message, Update):
-            iteration = Iteration(Purpose.REACH_UPDATE, 0, self.rounds() - 1, self.rounds())
-        elif isinstance(message, MicroBatch) and not message.is_trial:
-            round, slot = divmod(self.script.index, self.devices)
-            iteration = Iteration(Purpose.TRAIN, slot, round, self.rounds())
+        counts = self.script.counts
+        if isinstance(self.request, Update):
+            last = self.micro_steps() - 1
+            iteration = Iteration(Purpose.REACH_UPDATE, 0, last, self.micro_steps())
+        elif isinstance(self.request, MicroBatch) and not self.request.is_trial:
+            micro_step, device_index = divmod(self.script.index, self.devices)
+            iteration = Iteration(Purpose.TRAIN, device_index, micro_step, self.micro_steps())
         else:
-            purpose = Purpose.REACH_BODY if self.driver.owes_body else Purpose.TRIAL
+            purpose = Purpose.REACH_BODY if self.driver.is_body_pending else Purpose.TRIAL
             iteration = Iteration(purpose, 0, self.accumulation - 1, self.accumulation)
             counts = [self.driver.count(batch)] * self.accumulation * self.devices
         iteration.items = sum(filter(None, counts))
         return iteration
 
-    def show_round(self, round: int) -> None:
-        """Sets what Accelerate tells of the place in the epoch."""
+    def show_micro_step(self, micro_step: int) -> None:
+        """Sets `accelerator.step` and `end_of_dataloader` as Accelerate has them before a batch."""
         assert self.iteration
         turn = self.loop.turn
         is_past = self.iteration.purpose is Purpose.REACH_BODY
-        batches = turn.batches[0] - 1 if is_past else turn.batches[1]
+        batches = turn.consumed - 1 if is_past else turn.next_batch
         before = self.driver.data.position(batches)[1] * self.accumulation
-        index = min(before + round, len(self.loader) - 1)
+        index = min(before + micro_step, len(self.loader) - 1)
         self.loader.end_of_dataloader = index == len(self.loader) - 1
         self.accelerator.step = index
 
     def accumulate(self) -> None:
         if self.iteration and self.phase is Phase.FORWARD:
-            self.accelerator.sync_gradients = self.iteration.is_last_round
-            self.show_accumulated(self.iteration.round)
+            self.accelerator.sync_gradients = self.iteration.is_last_micro_step
+            self.show_accumulated(self.iteration.micro_step)
 
-    def show_accumulated(self, round: int) -> None:
-        self.show_round(round)
+    def show_accumulated(self, micro_step: int) -> None:
+        self.show_micro_step(micro_step)
         self.accelerator.step = 0 if self.loader.end_of_dataloader else self.accelerator.step + 1
 
     def on_flag_read(self) -> None:
         if self.iteration and self.phase is Phase.FORWARD:
-            self.iteration.has_read_flag = True
+            self.iteration.has_read_sync = True
 
     def backward(self, loss: Tensor, **options: Any) -> None:
+        """Hands the gradient to the trainer, whose next request decides on UPDATE or NO_SYNC."""
         iteration = self.iteration
         if iteration is None or self.phase is not Phase.FORWARD:
             raise RuntimeError(
@@ -219,55 +223,56 @@ class Iterations:
                 "Batches that it has kept, as itertools.cycle does, depend on the number of nodes: "
                 "call iter(loader) again"
             )
-        self.driver.has_passed = True
-        answer = self.differentiate(iteration, loss, options)
-        self.phase = Phase.SURPLUS
+        self.driver.has_called_backward = True
+        answer = self.run_backward(iteration, loss, options)
+        self.phase = Phase.NO_SYNC
         if not isinstance(answer, Metrics):
-            self.effects.look()
-        if isinstance(self.message, MicroBatch):
-            self.driver.advance(answer)
+            self.effects.rescan()
+        if isinstance(self.request, MicroBatch):
+            self.driver.resume_trainer(answer)
             self.effects.after_loading()
-        is_committed = isinstance(self.message, Update) and iteration.purpose is not Purpose.TRIAL
+        is_committed = isinstance(self.request, Update) and iteration.purpose is not Purpose.TRIAL
         if iteration.purpose is Purpose.REACH_BODY or (is_committed and iteration.can_end_step):
             self.begin_update(iteration, loss)
         else:
-            self.begin_surplus(iteration)
+            self.begin_no_sync(iteration)
 
-    def differentiate(self, iteration: Iteration, loss: Tensor, options: dict[str, Any]) -> object:
-        """Returns the trainer's answer. It must learn if the mesh has failed under this pass."""
-        message = self.message
+    def run_backward(self, iteration: Iteration, loss: Tensor, options: dict[str, Any]) -> object:
+        """Returns the answer to a `MicroBatch`: `Metrics`, or `Interrupted` if the mesh failed."""
+        request = self.request
         # The backward pass may repeat the forward pass, or have collectives of its own.
         with self.contexts:
-            if not isinstance(message, MicroBatch):
+            if not isinstance(request, MicroBatch):
                 return None
             if not (self.sharded and self.sharded.passes.is_void):
                 self.accelerator.processes.check_loss(loss)
             scaled = loss / self.accumulation
             try:
-                message.backward(
-                    scaled if message.is_trial else self.driver.scaler.scale(scaled), **options
-                )
+                scaled = scaled if request.is_trial else self.driver.scaler.scale(scaled)
+                request.backward(scaled, **options)
             except Interrupted:
                 return Interrupted()
         iteration.loss = loss.item()
         changes = self.effects.digests(iteration.loss)
         return Metrics(iteration.loss, self.driver.data.skipped, dict(iteration.draws), changes)
 
-    def begin_surplus(self, iteration: Iteration) -> None:
-        self.phase = Phase.SURPLUS
+    def begin_no_sync(self, iteration: Iteration) -> None:
+        self.phase = Phase.NO_SYNC
         self.accelerator.sync_gradients = False
+        has_seen_sync = iteration.has_read_sync and iteration.is_last_micro_step
         if not self.is_marked:
-            # The state has been replaced.
+            # The trainer has replaced the state, so a later undo must return to the new one.
             iteration.is_counted = False
             self.rewind.unwatch_rates()
-            self.mark()
+            self.mark_step_start()
             self.effects.begin()
-        elif iteration.purpose is Purpose.TRAIN and not iteration.has_run_step_code:
-            iteration.is_counted = len(self.counted) < iteration.rounds - 1
+        elif iteration.purpose is Purpose.TRAIN and not has_seen_sync:
+            iteration.is_counted = len(self.counted) < iteration.micro_steps - 1
         self.contexts.enter_context(self.script.isolation.restoring())
         self.drop_effects(self.partial_gradient)
 
-    def drop_effects(self, resolve: Callable[[Tensor, str], Tensor]) -> None:
+    def drop_effects(self, resolve: Resolve) -> None:
+        """Until this phase ends, `resolve` gives the gradients, and the state is not written."""
         attach(self.script.parameters, resolve)
         self.contexts.callback(self.script.drop_gradients)
         if self.sharded:
@@ -286,16 +291,16 @@ class Iterations:
         self.phase = Phase.UPDATE
         self.rewind.unwatch_rates()
         self.accelerator.sync_gradients = True
-        self.show_accumulated(iteration.rounds - 1)
-        self.waiting = list(self.accelerator._optimizers)
-        if isinstance(self.message, Update):
-            step, mean, grad_norm, _, applies, _ = self.message.committed
-            info = self.loop.info
-            self.loop.info = dataclasses.replace(info, step=step, loss=mean, grad_norm=grad_norm)
-            for optimizer in self.waiting:
-                optimizer._is_overflow = bool(self.driver.scaler.inner) and not applies
+        self.show_accumulated(iteration.micro_steps - 1)
+        self.unstepped = list(self.accelerator._optimizers)
+        if isinstance(self.request, Update):
+            committed = self.request.committed
+            info = replace(self.loop.info, step=committed.step, loss=committed.loss)
+            self.loop.info = replace(info, grad_norm=committed.grad_norm)
+            for optimizer in self.unstepped:
+                optimizer._is_overflow = bool(self.driver.scaler.inner) and not committed.applies
             self.tracker.begin_step()
-            self.message.offer()
+            self.request.attach_placeholders()
         else:
             self.contexts.enter_context(self.script.isolation.restoring())
             self.drop_effects(zeros)
@@ -304,11 +309,11 @@ class Iterations:
         reseed(self.loop.info.step, "loop")
 
     def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
-        if self.phase is Phase.UPDATE and isinstance(self.message, Update):
-            if len(self.waiting) < len(self.accelerator._optimizers) and self.sharded:
+        if self.phase is Phase.UPDATE and isinstance(self.request, Update):
+            if len(self.unstepped) < len(self.accelerator._optimizers) and self.sharded:
                 raise RuntimeError(SHARDED)
-            return self.message.clip(parameters, max_norm, norm_type)
-        if self.phase is Phase.SURPLUS and not self.is_dropped():
+            return self.request.clip(parameters, max_norm, norm_type)
+        if self.phase is Phase.NO_SYNC and not self.is_dropped():
             self.warn(
                 "elastic clips only the gradient of a whole step, and not after each pass: call "
                 f"clip_grad_norm_ under {GUARD}"
@@ -320,18 +325,18 @@ class Iterations:
     def is_dropped(self) -> bool:
         """Whether Accelerate would not run the script's current code at all."""
         if self.phase is Phase.UPDATE:
-            return not isinstance(self.message, Update)
-        return self.phase is Phase.SURPLUS and not (self.iteration and self.iteration.is_counted)
+            return not isinstance(self.request, Update)
+        return self.phase is Phase.NO_SYNC and not (self.iteration and self.iteration.is_counted)
 
     def is_applied_early(self) -> bool:
         """Whether the update has been made before the script has called `optimizer.step()`."""
-        return self.phase is Phase.BODY and bool(self.waiting)
+        return self.phase is Phase.BODY and bool(self.unstepped)
 
     def before_zero_grad(self) -> bool:
         """Returns whether the gradient is about to be applied."""
         iteration = self.iteration
         if iteration and self.phase is Phase.FORWARD and self.accelerator._is_accumulating:
-            if iteration.is_last_round and iteration.round:
+            if iteration.is_last_micro_step and iteration.micro_step:
                 self.warn(
                     f"{self.place}: under Accelerate, zero_grad() before backward drops all but "
                     "the last batch of a step. elastic keeps them: call it after optimizer.step()"
@@ -339,31 +344,32 @@ class Iterations:
         return self.phase is Phase.UPDATE
 
     def step(self, optimizer: Optimizer) -> None:
-        if optimizer not in self.waiting:
+        """Implements `optimizer.step()`. The last optimizer to step ends the update."""
+        if optimizer not in self.unstepped:
             return
         if self.is_applied_early():
-            has_lost = any(p.grad is None for p in self.with_gradient)
-            if has_lost or checks.settings_of(self.script.state.optimizer) != self.applied_settings:
+            was_cleared = any(p.grad is None for p in self.with_gradient)
+            if was_cleared or settings_of(self.script.state.optimizer) != self.applied_settings:
                 raise RuntimeError(TOO_EARLY)
-        self.waiting.remove(optimizer)
+        self.unstepped.remove(optimizer)
         if self.phase is not Phase.UPDATE:
             return
-        if isinstance(self.message, Update):
-            self.message.step(optimizer.optimizer)
-        if not self.waiting and (
-            isinstance(self.message, Update) or self.position.ending is Ending.STEP
-        ):
+        if isinstance(self.request, Update):
+            self.request.step(optimizer.optimizer)
+        # A repeated update ends here only if the original one did.
+        ends_here = isinstance(self.request, Update) or self.position.ending is Ending.STEP
+        if ends_here and not self.unstepped:
             self.end_update(Ending.STEP)
 
     def complete_update(self) -> None:
-        """Precedes a call that needs the other ranks, which they cannot serve during an update."""
+        """Makes the update early, because a call that needs the other ranks must be in a body."""
         if self.phase is not Phase.UPDATE:
             return
-        if isinstance(self.message, Update):
-            for optimizer in self.waiting:
-                self.message.step(optimizer.optimizer)
+        if isinstance(self.request, Update):
+            for optimizer in self.unstepped:
+                self.request.step(optimizer.optimizer)
         self.end_update(Ending.CALL)
-        self.applied_settings = checks.settings_of(self.script.state.optimizer)
+        self.applied_settings = settings_of(self.script.state.optimizer)
         if self.is_applied_early() and self.with_gradient:
             attach(self.with_gradient, refusing(TOO_EARLY))
             self.warn(
@@ -371,30 +377,34 @@ class Iterations:
                 "optimizer.step(), so elastic makes the update there"
             )
         else:
-            self.waiting = []
+            self.unstepped = []
+
+    def leave_update(self) -> None:
+        if self.phase is Phase.UPDATE:
+            self.end_update(Ending.LEAVING)
 
     def end_update(self, ending: Ending) -> None:
-        """The script is then in the step's body, unless the trainer has replaced the state."""
+        """Moves on to the step's body, or to NO_SYNC if the trainer has replaced the state."""
         assert self.iteration
         generators = Generators.save()
         gradients = {p: p.grad for p in self.script.parameters if p.grad is not None}
         self.with_gradient = list(gradients)
-        if isinstance(self.message, Update):
+        if isinstance(self.request, Update):
             if ending is Ending.LEAVING:
-                self.message.leave_out([one.optimizer for one in self.waiting])
+                self.request.leave_out([one.optimizer for one in self.unstepped])
             self.position.ending = ending
             self.position.before_step = self.effects.scalars_at_start()
             self.effects.earlier = self.counted
-            self.driver.advance()
+            self.driver.resume_trainer()
         else:
             self.end_repeated_update(ending)
-        if ending is not Ending.CALL or not self.driver.owes_body:
-            self.waiting = []
-        if not self.driver.owes_body:
+        if ending is not Ending.CALL or not self.driver.is_body_pending:
+            self.unstepped = []
+        if not self.driver.is_body_pending:
             self.is_marked = False
-            return self.begin_surplus(self.iteration)
+            return self.begin_no_sync(self.iteration)
         self.phase = Phase.BODY
-        self.driver.owes_body = False
+        self.driver.is_body_pending = False
         generators.restore()
         if self.sharded:
             attach(gradients, refusing(SHARDED))
@@ -414,6 +424,7 @@ class Iterations:
         return zeros(parameter)
 
     def end_repeated_update(self, ending: Ending) -> None:
+        """Undoes a REACH_BODY iteration, because the state has that step's update already."""
         self.contexts.close()
         self.rewind.undo()
         # The script may go on to use the tensors and other objects that this pass has made.
@@ -436,29 +447,29 @@ class Iterations:
                 "multiply its loss by 0"
             )
         if self.phase is Phase.UPDATE:
-            unused = checks.parameters_of(self.waiting)
-            if isinstance(self.message, Update) and any(p.grad is not None for p in unused):
+            unused = parameters_of(self.unstepped)
+            if isinstance(self.request, Update) and any(p.grad is not None for p in unused):
                 raise RuntimeError(
                     "the script did not call optimizer.step() after a step's last backward. To "
                     "accumulate, pass gradient_accumulation_steps= and use accelerator.accumulate. "
                     "To skip the step, call optimizer.zero_grad()"
                 )
             self.end_update(Ending.LEAVING)
-        if self.phase is Phase.SURPLUS:
-            self.end_surplus(self.iteration)
+        if self.phase is Phase.NO_SYNC:
+            self.end_no_sync(self.iteration)
         elif any(earlier := self.effects.earlier):
             last = self.effects.digests(self.position.loss, self.effects.after_backward)
             self.warn_of_sums([*earlier, last])
         self.effects.earlier = []
         self.phase = Phase.BODY
-        self.waiting = []
+        self.unstepped = []
 
-    def end_surplus(self, iteration: Iteration) -> None:
+    def end_no_sync(self, iteration: Iteration) -> None:
         zeros_read = self.sharded.access.placeholders if self.sharded else None
         self.contexts.close()
         assert self.writes
-        changed, lost = self.rewind.undo()
-        for name in lost:
+        undone = self.rewind.undo()
+        for name in undone.lost:
             self.warn(
                 f"{self.place}: the loop changes {name} in an iteration that ends no step, and "
                 "elastic cannot undo that. The result depends on the number of nodes: change it "
@@ -466,7 +477,7 @@ class Iterations:
             )
         if not iteration.is_counted:
             return self.effects.undo()
-        places = dict.fromkeys(changed, self.place) | self.writes.places
+        places = dict.fromkeys(undone.changed, self.place) | self.writes.places
         for name, place in places.items():
             self.warn(
                 f"{place}: the loop changes {name} for each batch, but that takes effect only "

@@ -1,8 +1,11 @@
-"""The prepared data loaders. The first has the training data, and others may go along with it."""
+"""The prepared data loaders. In each class, `whole` is Accelerate's loader of all devices' batches.
+
+The first has the training data: the job reads it through `Padded`, and the script iterates over a
+`Loader`, which takes batches from the driver. An `OtherLoader` takes over any other's `__iter__`.
+"""
 
 import ast
 import sys
-from array import array
 from collections.abc import Callable, Iterator
 from itertools import accumulate, chain
 from types import FrameType
@@ -13,18 +16,13 @@ from accelerate.data_loader import BatchSamplerShard
 
 from .._base.source import enclosing, place_of
 from .._data.batches import Generators, fetch, loading, to_device
-from .._data.sampled import Sampled, is_indexed, list_batches, seed_sampler
+from .._data.sampled import Listing, Sampled, is_indexed, list_batches, seed_sampler
 from .._inspection.leaving import consumer, is_generator
 from .._process import device
 from .phases import Iteration, Phase, Purpose
 
 if TYPE_CHECKING:
     from .iterations import Iterations
-
-# All indices of an epoch, and where each batch starts, followed by their count.
-Listing = tuple["array[int]", "array[int]"]
-# The positions of a loader before and after the script has asked it for a new iterator.
-Restart = tuple[list[int], list[int]]
 
 
 def length_per_device(whole: Any, devices: int) -> int:
@@ -36,14 +34,16 @@ class Loader:
     """The training data. Its length is that of one device's loader."""
 
     def __init__(self, whole: Any, devices: int, batches: Callable[[], Iterator[Any]]) -> None:
-        self.whole, self.devices, self.batches = whole, devices, batches
+        self.whole = whole
+        self.devices = devices
+        self.batches = batches
         self.epoch_of_script: int | None = None
-        # Accelerate's `GradientState` reads these. No gather has padding to drop.
+        # Accelerate's `GradientState` reads both attributes. No gather has padding to drop.
         self.end_of_dataloader = False
         self.remainder = 0
 
     def set_epoch(self, epoch: int) -> None:
-        """The job sets the epoch of the sampler."""
+        """Only records the call, for `Driver.check_order`. The job sets the sampler's epoch."""
         self.epoch_of_script = epoch
 
     def __len__(self) -> int:
@@ -60,28 +60,28 @@ class Loader:
         return getattr(vars(self).get("whole"), name)
 
 
-class Listed(list[list[int]]):
+class ListSampler(list[list[int]]):
     batch_size: int | None
 
 
 def pad(listing: Listing, sampler: Any, devices: int) -> Listing:
     """Fills an epoch's last batches with its first samples, by Accelerate's own rule."""
-    indices, starts = listing
+    starts = listing.starts
     count = len(starts) - 1
     if devices == 1 or not count or getattr(sampler, "drop_last", False):
-        return indices, starts
+        return listing
     # Only the first and the last batch of each device matter.
     last = (count - 1) // devices * devices
     ends = [*range(devices if last else 0), *range(last, count)]
     tail = []
     for index in range(devices):
-        listed = Listed(indices[starts[at] : starts[at + 1]].tolist() for at in ends)
+        listed = ListSampler(listing.batch(at) for at in ends)
         listed.batch_size = getattr(sampler, "batch_size", None)
         tail.append([*BatchSamplerShard(listed, devices, index)][-1])
-    del indices[starts[last] :], starts[last + 1 :]
+    del listing.indices[starts[last] :], starts[last + 1 :]
     starts.extend(starts[last] + size for size in accumulate(map(len, tail)))
-    indices.extend(chain(*tail))
-    return indices, starts
+    listing.indices.extend(chain(*tail))
+    return listing
 
 
 class Padded(Sampled):
@@ -92,7 +92,7 @@ class Padded(Sampled):
 
 
 def is_cycle(frame: FrameType) -> bool:
-    """Whether it is a generator that may start a loader more than once."""
+    """Whether the frame is a generator that may start a loader more than once."""
     if not is_generator(frame):
         return False
     function, *around = enclosing(frame.f_code, frame.f_lineno)
@@ -102,10 +102,9 @@ def is_cycle(frame: FrameType) -> bool:
 
 
 class OtherLoader:
-    """Any further loader. In evaluation it gives all of its batches.
+    """In a training iteration, gives the batch that Accelerate would give to that micro-batch.
 
-    In a training iteration it gives the batch that Accelerate would give to that micro-batch. Its
-    position is part of the training state, and its iterators have none of their own.
+    The position is training state, which all iterators share. An evaluation gets all batches.
     """
 
     def __init__(self, whole: Any, number: int, devices: int) -> None:
@@ -113,10 +112,10 @@ class OtherLoader:
         self.number = number
         self.devices = devices
         self.iterations: Iterations | None = None
-        # How often the script has started it anew, and each device's batches since then.
+        # How often the script has restarted the loader, and each device's batches since then.
         self.restarts = 0
         self.drawn = 0
-        self.listing: tuple[object, Listing] | None = None
+        self.listing_key: object = None
         stock = type(whole)
         self.stock_iter = stock.__iter__
         own = type(stock.__name__, (stock,), {"__iter__": lambda one: self.iterate(one)})
@@ -139,35 +138,39 @@ class OtherLoader:
         return iterations.iteration if iterations and is_training else None
 
     def iterate(self, loader: Any) -> Iterator[Any]:
-        iterations, created = self.iterations, self.current()
-        position = self.state_dict()
+        iterations = self.iterations
+        created_in = self.current()
+        before = self.state_dict()
         is_between = iterations and iterations.phase in (Phase.BODY, Phase.UPDATE)
         if self.drawn and is_between and torch.is_grad_enabled():
             # Accelerate counts an epoch when the script asks for a batch beyond its end.
             self.whole.iteration += (self.drawn - 1) // self.length()
             self.restarts += 1
             self.drawn = 0
-        # A generator that cycles through it, or the code that catches its end, goes on with it.
-        continues = created is None or self.number in created.ended
-        follows = continues or is_cycle(sys._getframe(2))
-        return self.batches(loader, created, follows, (position, self.state_dict()))
+        # A generator that cycles through the loader, or code that catches its end, still trains.
+        continues = created_in is None or self.number in created_in.ended
+        may_train = continues or is_cycle(sys._getframe(2))
+        after = self.state_dict()
+
+        def batches() -> Iterator[Any]:
+            """Only the first `next` shows whether the iterator is for training."""
+            if may_train and self.current() and is_indexed(loader) and self.length():
+                assert self.iterations
+                yield from self.training_batches(self.iterations, created_in)
+                return
+            if self.state_dict() == after:
+                # An iterator for evaluation does not restart the one for training.
+                self.load_state_dict(before)
+            yield from self.all_batches(loader)
+
+        return batches()
 
     def length(self) -> int:
         return length_per_device(self.whole, self.devices)
 
-    def batches(
-        self, loader: Any, created: Iteration | None, follows: bool, restart: Restart
-    ) -> Iterator[Any]:
-        if follows and self.current() and is_indexed(loader) and self.length():
-            assert self.iterations
-            yield from self.training_batches(self.iterations, created)
-            return
-        before, after = restart
-        if self.state_dict() == after:
-            # This iterator is not for training, so it has not replaced the one that is.
-            self.load_state_dict(before)
+    def all_batches(self, loader: Any) -> Iterator[Any]:
         first = None
-        for count, batch in enumerate(self.stock_batches(loader)):
+        for count, batch in enumerate(self.stock_iter(loader)):
             latest = self.iterations and self.iterations.iteration
             first = latest if count == 0 else first
             if self.iterations and latest is not first:
@@ -178,30 +181,28 @@ class OtherLoader:
                     "training loader's"
                 )
             yield batch
-
-    def stock_batches(self, loader: Any) -> Iterator[Any]:
-        yield from self.stock_iter(loader)
         if self.is_used():
             # Accelerate has counted an epoch, which would change the order of the training batches.
             self.whole.iteration -= 1
 
     def training_batches(
-        self, iterations: "Iterations", created: Iteration | None
+        self, iterations: "Iterations", created_in: Iteration | None
     ) -> Iterator[Any]:
-        given = None
+        last_served = None
         while iteration := self.current():
             draws = iteration.draws[self.number]
-            position = self.drawn + draws * iteration.rounds + iteration.round
+            position = self.drawn + draws * iteration.micro_steps + iteration.micro_step
             epoch, index = divmod(position, self.length())
             is_real = iteration.purpose in (Purpose.TRAIN, Purpose.REACH_UPDATE)
-            if epoch and not index and is_real and created is not iteration:
+            is_past_end = epoch > 0 and index == 0
+            if is_past_end and is_real and created_in is not iteration:
                 iteration.ended.add(self.number)
                 return
-            if draws and not draws % self.length() and given is iteration:
-                # The script has read all of it in one iteration.
+            if draws and not draws % self.length() and last_served is iteration:
+                # The script has read the whole loader in one iteration.
                 return
-            given = iteration
-            if draws and iteration.rounds > 1:
+            last_served = iteration
+            if draws and iteration.micro_steps > 1:
                 iterations.warn(
                     f"{place_of(consumer())}: an iteration takes several batches of another "
                     "loader, so a step has Accelerate's batches in another order"
@@ -217,16 +218,15 @@ class OtherLoader:
     def load(self, epoch: int, index: int) -> Any:
         whole = self.whole
         key = (self.restarts, whole.iteration, epoch)
-        if self.listing is None or self.listing[0] != key:
-            # Ranks get here in different micro-batches, whose random numbers must not depend on it.
-            generators, first_epoch = Generators.save(), whole.iteration
+        if self.listing_key != key:
+            # Ranks shuffle in different micro-batches, whose random numbers must stay the same.
+            generators = Generators.save()
+            first_epoch = whole.iteration
             whole.set_epoch(first_epoch + epoch)
             seed_sampler(whole, "loader", self.number, *key)
-            listing = list_batches(whole)
-            self.listing = key, pad(listing, whole.batch_sampler, self.devices)
+            self.listing = pad(list_batches(whole), whole.batch_sampler, self.devices)
+            self.listing_key = key
             whole.iteration = first_epoch
             generators.restore()
-        indices, starts = self.listing[1]
-        samples = indices[starts[index] : starts[index + 1]].tolist()
-        batch = whole.collate_fn(fetch(whole.dataset, samples))
+        batch = whole.collate_fn(fetch(whole.dataset, self.listing.batch(index)))
         return batch if whole.device is None else to_device(batch, device())

@@ -1,7 +1,6 @@
-"""The models, optimizers and schedulers that `prepare` returns, and how the job sees them."""
+"""Wraps optimizers and schedulers for the script, and schedulers and other models for `State`."""
 
 import copy
-import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -14,21 +13,19 @@ from torch import Tensor, nn
 from .._base.tensors import digest, sample
 from .._inspection.leaving import untraced
 from .._model.absent import storage_id
-from .._model.state import State, uncompiled
+from .._model.state import State, fast_forward, uncompiled
 
 if TYPE_CHECKING:
     from .iterations import Iterations
 
-# The key of the driver's own part of the state.
-POSITION = "train_state.user.position"
-# Bytes of registered objects that are copied at every step, and not only at the end of an epoch.
-SMALL_STATE = 16 << 20
+# Registered objects and other models up to this size are copied at every step, to undo changes.
+SMALL_STATE_BYTES = 16 << 20
 
 
 class Flags(GradientState):  # type: ignore[misc]
-    """Tells the driver when the script asks for `sync_gradients`."""
+    """Calls `on_read` when the script reads `sync_gradients`."""
 
-    # Its `__dict__` is shared with all of Accelerate's instances.
+    # All instances of `GradientState` share one `__dict__`, so `on_read` needs a slot.
     __slots__ = ("on_read",)
     on_read: Callable[[], None]
 
@@ -43,7 +40,7 @@ class Flags(GradientState):  # type: ignore[misc]
 
 
 class Optimizer(AcceleratedOptimizer):  # type: ignore[misc]
-    # Before the loop there is none.
+    # The driver sets this attribute when the loop starts.
     iterations: "Iterations | None" = None
 
     def step(self, closure: object = None) -> None:
@@ -63,9 +60,8 @@ class Optimizer(AcceleratedOptimizer):  # type: ignore[misc]
                 parameter.grad = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return {
-            name: value for name, value in super().__getstate__().items() if name != "iterations"
-        }
+        state = super().__getstate__()
+        return {name: value for name, value in state.items() if name != "iterations"}
 
 
 class Scheduler(AcceleratedScheduler):  # type: ignore[misc]
@@ -90,7 +86,8 @@ class Schedule:
     """A scheduler that the script steps, as training state."""
 
     def __init__(self, scheduler: Any) -> None:
-        self.scheduler, self.initial = scheduler, copy.deepcopy(scheduler.state_dict())
+        self.scheduler = scheduler
+        self.initial = copy.deepcopy(scheduler.state_dict())
         self.settings = digest(self.initial)
 
     def state_dict(self) -> dict[str, Any]:
@@ -103,16 +100,13 @@ class Schedule:
             return
         # After --job.reconfigure, the new schedule is replayed.
         self.scheduler.load_state_dict(copy.deepcopy(self.initial))
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            for _ in range(saved["state"]["last_epoch"] - self.initial["last_epoch"]):
-                self.scheduler.step()
+        fast_forward(self.scheduler, saved["state"]["last_epoch"] - self.initial["last_epoch"])
 
 
-class Companion:
+class OtherModel:
     """A prepared model that no optimizer trains, such as a teacher.
 
-    Every process makes the same one, so it is part of the state only once it has changed.
+    Every process builds the same model, so it is part of the state only once it has changed.
     """
 
     state: State
@@ -134,7 +128,7 @@ class Companion:
         ]
         self.initial = self.fingerprint()
         self.has_changed = False
-        # The job has gone back to values that this process no longer has.
+        # Whether the job has rolled back to the initial values, which this process has overwritten.
         self.is_stale = False
 
     def tensors(self) -> dict[str, Tensor]:
@@ -143,7 +137,7 @@ class Companion:
         return {uncompiled(name): found[name] for name in self.names if name in found}
 
     def fingerprint(self) -> object:
-        """Writes through `data` change no version, and sparse ones may miss the sample."""
+        """Versions miss a write through `data`, and a sample may miss a sparse write: take both."""
         tensors = self.tensors().values()
         versions = [one._version for one in tensors if isinstance(one, nn.Parameter)]
         return versions, sample(tensors)
@@ -160,3 +154,15 @@ class Companion:
             own[name].data.copy_(values)
         self.is_stale = self.has_changed and not saved["tensors"]
         self.has_changed |= bool(saved["tensors"])
+
+
+def settings_of(optimizer: Any) -> list[dict[str, Any]]:
+    return [
+        {name: float(value) if torch.is_tensor(value) else value for name, value in group.items()}
+        | {"params": None}
+        for group in optimizer.param_groups
+    ]
+
+
+def parameters_of(optimizers: list[Any]) -> set[Tensor]:
+    return {p for one in optimizers for group in one.param_groups for p in group["params"]}

@@ -1,4 +1,7 @@
-"""Where the script's loop is, and what it exchanges with the trainer."""
+"""The phases of an iteration of the script's loop, and what the script and the trainer exchange.
+
+An iteration that ends a step goes FORWARD, UPDATE, BODY. Any other goes FORWARD, NO_SYNC.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -10,16 +13,14 @@ from .._training.script import Backward
 
 
 class Phase(Enum):
-    """Where the script is."""
-
     # From a step's update to the next batch. All ranks run this code once for each step.
     BODY = auto()
     # From a batch to `backward`.
     FORWARD = auto()
     # From the `backward` that ends a step to `optimizer.step()`.
     UPDATE = auto()
-    # From any other `backward` to the next batch. Its changes to the training state are undone.
-    SURPLUS = auto()
+    # From any other `backward` to the next batch. Changes to the training state are undone.
+    NO_SYNC = auto()
 
 
 class Purpose(Enum):
@@ -27,7 +28,7 @@ class Purpose(Enum):
     TRAIN = auto()
     # A pass whose gradient is dropped, as for an integrity check.
     TRIAL = auto()
-    # It only leads a rank to the update, or to the body of a step that the state has already.
+    # Dropped passes, which only take the script to `optimizer.step()` or to a step's body.
     REACH_UPDATE = auto()
     REACH_BODY = auto()
 
@@ -35,33 +36,29 @@ class Purpose(Enum):
 @dataclass
 class Iteration:
     purpose: Purpose
-    # Under Accelerate, this device would run the micro-batch, in this of the step's iterations.
+    # Under Accelerate, `device` would run the micro-batch in iteration `micro_step` of the step.
     device: int
-    round: int
-    rounds: int
-    # Of the whole step, as `count_items` counts them.
+    micro_step: int
+    micro_steps: int
+    # The sum of `count_items` over the whole step.
     items: int = 0
     loss: float | None = None
-    has_read_flag: bool = False
-    # Whether the script's variables and logs keep its effects, although it ends no step.
+    # Whether the script has read `sync_gradients` before `backward`.
+    has_read_sync: bool = False
+    # Whether the script's variables and logs keep the effects of this NO_SYNC iteration.
     is_counted: bool = False
-    # The batches that it has taken from each other loader, and the loaders that ended in it.
+    # By the number of an `OtherLoader`: the batches taken in this iteration, and which have ended.
     draws: Counter[int] = field(default_factory=Counter)
     ended: set[int] = field(default_factory=set)
 
     @property
-    def is_last_round(self) -> bool:
-        return self.round == self.rounds - 1
-
-    @property
-    def has_run_step_code(self) -> bool:
-        """Whether it has seen `sync_gradients` true before `backward`."""
-        return self.has_read_flag and self.is_last_round
+    def is_last_micro_step(self) -> bool:
+        return self.micro_step == self.micro_steps - 1
 
     @property
     def can_end_step(self) -> bool:
-        """Otherwise it has skipped code before `backward` that the end of a step must run."""
-        return self.is_last_round or not self.has_read_flag
+        """False if the script has skipped code because `sync_gradients` was false in FORWARD."""
+        return self.is_last_micro_step or not self.has_read_sync
 
 
 class MicroBatch(NamedTuple):
@@ -72,7 +69,7 @@ class MicroBatch(NamedTuple):
 
 
 class Metrics(NamedTuple):
-    """What every rank learns of a micro-batch."""
+    """What every rank learns of a micro-batch. `wire.encode` sends tuples, but no dataclass."""
 
     loss: float
     skipped: int

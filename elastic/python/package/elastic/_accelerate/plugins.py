@@ -22,27 +22,26 @@ def take_request(options: dict[str, Any]) -> Request:
             "run the unchanged script with `elastic torchrun`"
         )
     if fsdp := options.pop("fsdp_plugin", None):
-        return of_fsdp(fsdp)
+        return from_fsdp(fsdp)
     if deepspeed := options.pop("deepspeed_plugin", None):
-        return of_deepspeed(deepspeed, options)
+        return from_deepspeed(deepspeed, options)
     return Request()
 
 
-def of_fsdp(plugin: Any) -> Request:
+def from_fsdp(plugin: Any) -> Request:
     if not hasattr(plugin, "sharding_strategy"):
         raise TypeError(f"fsdp_plugin must be a FullyShardedDataParallelPlugin, not {plugin!r}")
     if "NO_SHARD" in f"{plugin.sharding_strategy} {plugin.reshard_after_forward}":
         return Request()
     names = ("activation_checkpointing", "mixed_precision_policy", "ignored_modules")
     ignored = [name for name in names if getattr(plugin, name)]
-    offloads = getattr(
-        plugin.cpu_offload, "offload_params", hasattr(plugin.cpu_offload, "pin_memory")
-    )
+    policy = plugin.cpu_offload
+    offloads = getattr(policy, "offload_params", hasattr(policy, "pin_memory"))
     warn_of_ignored("fsdp_plugin", ignored + ["cpu_offload"] * offloads)
-    return Request(True, plugin.transformer_cls_names_to_wrap or None)
+    return Request(shard=True, units=plugin.transformer_cls_names_to_wrap or None)
 
 
-def of_deepspeed(plugin: Any, options: dict[str, Any]) -> Request:
+def from_deepspeed(plugin: Any, options: dict[str, Any]) -> Request:
     """DeepSpeed clips and accumulates by its own configuration."""
     config = getattr(plugin, "deepspeed_config", None)
     if config is None:
@@ -60,9 +59,8 @@ def of_deepspeed(plugin: Any, options: dict[str, Any]) -> Request:
     used = [name for name in offloads if zero[name].get("device", "none") not in ("none", None)]
     warn_of_ignored("deepspeed_plugin", used)
     clipping = config.get("gradient_clipping", "auto")
-    return Request(
-        zero.get("stage", 0) != 0, None, None if clipping == "auto" else clipping or None
-    )
+    max_norm = None if clipping == "auto" else clipping or None
+    return Request(shard=zero.get("stage", 0) != 0, max_norm=max_norm)
 
 
 def warn_of_ignored(plugin: str, settings: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""Where the script's loop is, as part of the training state."""
+"""Where the script's loop is: the training state with which a joining rank finds its place."""
 
 from contextlib import suppress
 from enum import Enum
@@ -23,7 +23,7 @@ class Ending(Enum):
 
 
 class Position:
-    # Set once the job exists.
+    # `setup.build` sets the tracker.
     tracker: Tracker
 
     def __init__(self, accelerator: "Accelerator", data: Padded) -> None:
@@ -33,12 +33,12 @@ class Position:
         self.trackers = encode_call(accelerator._tracker_arguments)
         # The last epoch whose start the script has run. Older jobs did not store it.
         self.epoch: int | None = None
-        # The epoch and the number of the last batch that the script took only to look at it.
-        self.last_look: list[int] = []
-        # Of the last step: the loss of the first device's last micro-batch.
+        # The epoch and the number of the last peek at a batch. See `Iterations.end_peek`.
+        self.last_peek: list[int] = []
+        # The loss of the first device's last micro-batch in the last step.
         self.loss = 0.0
         self.ending = Ending.STEP
-        # The script's scalars at the start of the iteration that ended that step.
+        # The old values of the scalars that the last step's final iteration has changed.
         self.before_step: dict[Path, Any] = {}
         # See `Scopes.integers`.
         self.at_epoch_start: dict[Path, int] = {}
@@ -49,7 +49,7 @@ class Position:
             "loss": self.loss,
             "trackers": self.trackers,
             "epoch": self.epoch,
-            "last_look": self.last_look,
+            "last_look": self.last_peek,
             "ending": self.ending.name,
             "before_step": encode(self.before_step),
             "at_epoch_start": encode(self.at_epoch_start),
@@ -60,7 +60,7 @@ class Position:
         self.data.skipped = state["skipped"]
         self.loss = state["loss"]
         self.epoch = state.get("epoch")
-        self.last_look = state.get("last_look", [])
+        self.last_peek = state.get("last_look", [])
         self.ending = Ending[state.get("ending", Ending.STEP.name)]
         for path, (value, on_gpu) in decode(state.get("counters", encode({}))).items():
             self.tracker.migrate({path: value.to(device()) if on_gpu else value})
@@ -78,8 +78,9 @@ def encode_call(call: Any) -> bytes | None:
     """The arguments of `init_trackers`, without its `config` if that is not plain data."""
     if call:
         arguments, options = call
-        bare = {name: value for name, value in options.items() if name != "config"}
-        for attempt in (call, ((*arguments[:1], None, *arguments[2:])[: len(arguments)], bare)):
+        keywords = {name: value for name, value in options.items() if name != "config"}
+        positional = tuple(None if at == 1 else value for at, value in enumerate(arguments))
+        for attempt in (call, (positional, keywords)):
             with suppress(TypeError):
                 return encode(attempt)
     return None

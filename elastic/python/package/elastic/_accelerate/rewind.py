@@ -1,11 +1,13 @@
-"""Undoes what an iteration has done to the training state, unless it ends a step.
+"""Undoes an iteration's changes to models, the optimizer, schedulers and registered objects.
 
-Each rank makes another number of iterations, so only the one that all make may leave a trace.
+Ranks make different numbers of iterations, so only the one that ends a step may change the state.
+`mark` records the state, `dropping_writes` skips in-place operations, and `undo` restores the rest.
 """
 
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
@@ -21,21 +23,22 @@ from .._model.state import LOOP, Snapshot, Stateful, map_leaves
 from .._sharding.sharded import Sharded
 from .._state.tracker import SLOTS
 from .._training.script import Script
-from .checks import settings_of
-from .parts import POSITION, SMALL_STATE, Companion
+from .parts import SMALL_STATE_BYTES, OtherModel, settings_of
 
-# The tensors of one object whose values are compared after each iteration.
+# The key of `Position` in the state.
+POSITION = "train_state.user.position"
+# After each iteration, at most this many tensors of an object are compared.
 COMPARED = 32
 
 
 class DroppingWrites(TorchDispatchMode):
-    """Skips the operations that would change some tensors, which are too large to copy."""
+    """Skips in-place operations on the training state, whose tensors may be too large to copy."""
 
     def __init__(self, names: dict[int, str]) -> None:
-        """`names` says, for each storage, what it belongs to."""
+        """`names` has the name of each protected storage's owner."""
         super().__init__()  # type: ignore[no-untyped-call]
         self.names = names
-        # The place of the first write to each.
+        # For each owner, the script's line that first wrote to it.
         self.places: dict[str, str] = {}
 
     @classmethod
@@ -60,7 +63,7 @@ class DroppingWrites(TorchDispatchMode):
         return func(*args, **kwargs)
 
 
-def noting(operation: Callable[[float, Any], Any]) -> Any:
+def marks_used(operation: Callable[[float, Any], Any]) -> Any:
     def method(rate: "Rate", other: object) -> Any:
         rate.is_used = True
         return operation(rate, other)
@@ -69,17 +72,17 @@ def noting(operation: Callable[[float, Any], Any]) -> Any:
 
 
 class Rate(float):
-    """A setting of the optimizer, which notes whether the script computes another from it."""
+    """A setting such as `lr`, which records whether the script does arithmetic with it."""
 
     is_used = False
-    __add__ = __radd__ = noting(float.__add__)
-    __mul__ = __rmul__ = noting(float.__mul__)
-    __sub__ = noting(float.__sub__)
-    __truediv__ = noting(float.__truediv__)
+    __add__ = __radd__ = marks_used(float.__add__)
+    __mul__ = __rmul__ = marks_used(float.__mul__)
+    __sub__ = marks_used(float.__sub__)
+    __truediv__ = marks_used(float.__truediv__)
 
 
 class Summary(NamedTuple):
-    """Of a state dict."""
+    """A cheap fingerprint of a state dict, and the storages of its tensors."""
 
     values: tuple[str, bytes]
     storages: list[int]
@@ -91,7 +94,7 @@ class Summary(NamedTuple):
 
 
 def outline(value: Any) -> Any:
-    """Without its tensors, and with only the length and the ends of a long history."""
+    """The value without its tensors. A long list keeps its length, its ends and a numeric hash."""
     if isinstance(value, dict):
         return {key: outline(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -105,6 +108,14 @@ def sample_of(tensors: list[Tensor]) -> bytes:
     return sample(tensors[:: len(tensors) // COMPARED + 1])
 
 
+@dataclass
+class Undone:
+    """The names of the objects that had changed, and of those that could not be restored."""
+
+    changed: list[str]
+    lost: list[str]
+
+
 class Parameters:
     """The tensors of a model, which the script may change in place or by assigning to `data`."""
 
@@ -113,40 +124,39 @@ class Parameters:
         self.tensors = tensors
         self.data = [tensor.data for tensor in tensors]
         self.sample = sample_of(self.data)
-        is_small = may_copy and sum(tensor.nbytes for tensor in tensors) <= SMALL_STATE
+        is_small = may_copy and sum(tensor.nbytes for tensor in tensors) <= SMALL_STATE_BYTES
         self.copies = [data.clone() for data in self.data] if is_small else None
 
-    def undo(self) -> tuple[bool, bool]:
-        """Returns whether they had changed, and whether they still have."""
-        has_changed = False
+    def undo(self, undone: Undone) -> None:
         for tensor, data in zip(self.tensors, self.data, strict=True):
             is_moved = (tensor.device, tensor.dtype) != (data.device, data.dtype)
             if storage_id(tensor) != storage_id(data) and not is_moved:
                 tensor.data = data
-                has_changed = True
-        is_written = sample_of(self.data) != self.sample
-        if is_written and self.copies:
-            torch._foreach_copy_(self.data, self.copies)
-        return has_changed or is_written, is_written and not self.copies
+                undone.changed.append(self.name)
+        if sample_of(self.data) != self.sample:
+            undone.changed.append(self.name)
+            if self.copies:
+                torch._foreach_copy_(self.data, self.copies)
+            else:
+                undone.lost.append(self.name)
 
 
 class Rewind:
     def __init__(self, script: Script) -> None:
         self.state = script.state
-        self.weights: list[Tensor] = (
-            [] if isinstance(script, Sharded) else list(script.model.parameters())
-        )
+        is_sharded = isinstance(script, Sharded)
+        self.weights: list[Tensor] = [] if is_sharded else list(script.model.parameters())
         others = {"", "optimizer", LOOP, POSITION, SLOTS}
         parts = {key: part for key, part in self.state.parts.items() if key not in others}
-        self.companions = [part for part in parts.values() if isinstance(part, Companion)]
-        self.parts = {key: part for key, part in parts.items() if not isinstance(part, Companion)}
+        self.other_models = [part for part in parts.values() if isinstance(part, OtherModel)]
+        self.parts = {key: part for key, part in parts.items() if not isinstance(part, OtherModel)}
         # The settings that an undone iteration has changed, by their group and name.
         self.suspected: set[tuple[int, str]] = set()
-        # Those that are watched, until one is set without regard to its old value.
+        # The suspected settings, until the script assigns one without using its old value.
         self.rates: dict[tuple[int, str], Rate] = {}
 
     def watch_rates(self) -> None:
-        """To set a rate for each batch is harmless, unless it depends on the one before."""
+        """Setting a rate for each batch is harmless, unless the new value depends on the old."""
         for index, name in self.rates:
             group = self.state.optimizer.param_groups[index]
             group[name] = self.rates[index, name] = Rate(group[name])
@@ -157,24 +167,24 @@ class Rewind:
                 group[name] = float(rate)
 
     def mark(self) -> Snapshot:
-        """`undo` returns to the current state."""
+        """Records the state that `undo` returns to."""
         self.snapshot = self.state.snapshot()
         size = sum(tensor.nbytes for tensor in tensors_in(self.snapshot.trees))
-        self.has_copies = 0 < size <= SMALL_STATE
+        self.has_copies = 0 < size <= SMALL_STATE_BYTES
         self.summaries = {key: Summary.of(self.snapshot.trees[key]) for key in self.parts}
         if self.has_copies:
             self.snapshot = self.state.snapshot(copies=True)
         self.settings = settings_of(self.state.optimizer)
         # A stop may save the weights before an iteration is undone, so copies would not help.
         self.models = [Parameters("the weights", self.weights, may_copy=False)]
-        for companion in self.companions:
-            tensors = list(companion.tensors().values())
-            self.models.append(Parameters(name_of(companion), tensors, may_copy=True))
+        for other in self.other_models:
+            tensors = list(other.tensors().values())
+            self.models.append(Parameters(name_of(other), tensors, may_copy=True))
         # A script may also replace a buffer.
         self.tables = [
-            (name_of(companion), module._buffers, dict(module._buffers))
-            for companion in self.companions
-            for module in companion.model.modules()
+            (name_of(other), module._buffers, dict(module._buffers))
+            for other in self.other_models
+            for module in other.model.modules()
             if module._buffers
         ]
         self.storages = {storage_id(data): one.name for one in self.models for data in one.data}
@@ -193,44 +203,46 @@ class Rewind:
         with set_stance("force_eager"), DroppingWrites(names) as mode:
             yield mode
 
-    def undo(self) -> tuple[list[str], list[str]]:
-        """Returns what had changed, and what of that could not be restored."""
-        changed: list[str] = []
-        lost: list[str] = []
+    def undo(self) -> Undone:
+        undone = Undone(changed=[], lost=[])
         for name, buffers, saved_buffers in self.tables:
-            changed += [name] if restore([buffers], [saved_buffers]) else []
+            if restore([buffers], [saved_buffers]):
+                undone.changed.append(name)
         for model in self.models:
-            has_changed, is_lost = model.undo()
-            changed += [model.name] if has_changed else []
-            lost += [model.name] if is_lost else []
-        optimizer = self.state.optimizer
-        self.unwatch_rates()
-        if (settings := settings_of(optimizer)) != self.settings:
-            for index, (new, old) in enumerate(zip(settings, self.snapshot.groups, strict=False)):
-                for name in old:
-                    if new.get(name) == old[name]:
-                        continue
-                    rate = self.rates.get((index, name))
-                    if isinstance(old[name], float) and (index, name) not in self.suspected:
-                        self.suspected.add((index, name))
-                        self.rates[index, name] = Rate()
-                    elif not isinstance(old[name], float) or (rate is not None and rate.is_used):
-                        changed.append("the learning rate or another setting of the optimizer")
-                    else:
-                        self.rates.pop((index, name), None)
-            for group, saved in zip(optimizer.param_groups, self.snapshot.groups, strict=False):
-                group.update(map_leaves(saved, "", clone))
+            model.undo(undone)
+        self.undo_settings(undone)
         for key, part in self.parts.items():
-            before, now = self.summaries[key], Summary.of(part.state_dict())
+            before = self.summaries[key]
+            now = Summary.of(part.state_dict())
             if now == before:
                 continue
-            changed += [name_of(part)] if now.values != before.values else []
-            # The object may keep what it is given, and change that.
+            undone.changed += [name_of(part)] if now.values != before.values else []
+            # `load_state_dict` may keep the given tensors, and the script may then change them.
             convert = clone if self.has_copies else lambda _, leaf: leaf
             part.load_state_dict(map_leaves(self.snapshot.trees[key], "", convert))
             self.summaries[key] = Summary.of(part.state_dict())
-            lost += [name_of(part)] if self.summaries[key].values != before.values else []
-        return changed, lost
+            undone.lost += [name_of(part)] if self.summaries[key].values != before.values else []
+        return undone
+
+    def undo_settings(self, undone: Undone) -> None:
+        optimizer = self.state.optimizer
+        self.unwatch_rates()
+        if (settings := settings_of(optimizer)) == self.settings:
+            return
+        for index, (new, old) in enumerate(zip(settings, self.snapshot.groups, strict=False)):
+            for name in old:
+                if new.get(name) == old[name]:
+                    continue
+                rate = self.rates.get((index, name))
+                if isinstance(old[name], float) and (index, name) not in self.suspected:
+                    self.suspected.add((index, name))
+                    self.rates[index, name] = Rate()
+                elif not isinstance(old[name], float) or (rate is not None and rate.is_used):
+                    undone.changed.append("the learning rate or another setting of the optimizer")
+                else:
+                    self.rates.pop((index, name), None)
+        for group, saved in zip(optimizer.param_groups, self.snapshot.groups, strict=False):
+            group.update(map_leaves(saved, "", clone))
 
 
 def clone(_: str, leaf: Any) -> Any:
@@ -238,5 +250,5 @@ def clone(_: str, leaf: Any) -> Any:
 
 
 def name_of(part: Stateful) -> str:
-    inner = getattr(part, "scheduler", part.model if isinstance(part, Companion) else part)
+    inner = getattr(part, "scheduler", part.model if isinstance(part, OtherModel) else part)
     return f"a {type(inner).__name__}"

@@ -1,4 +1,4 @@
-"""The variables that last for all epochs, and those that each epoch's start assigns anew."""
+"""Tells the tracker which variables last for all epochs, and which each epoch's start assigns."""
 
 from types import FrameType
 
@@ -30,7 +30,7 @@ class Scopes:
         }
 
     def compare(self, first: dict[Path, int]) -> None:
-        """They are not sent, because they may come from the rank or from a new argument."""
+        """Warns where `integers` differ. They may depend on the rank, so no rank receives them."""
         for path, value in self.integers().items():
             if first.get(path, value) != value and path not in self.tracker.saved:
                 warn(
@@ -40,7 +40,7 @@ class Scopes:
                 )
 
     def begin_epoch(self) -> None:
-        """Precedes the first batch."""
+        """Saves what the epoch's start has changed, except what a joining rank can recompute."""
         tracker = self.tracker
         began = tracker.walk.time
         known = tracker.walk.paths
@@ -49,11 +49,8 @@ class Scopes:
             """A rank that joins runs the epoch's start too, but with later weights."""
             root, *names = change.path
             is_variable = isinstance(tracker.roots[root], Variables) and len(names) == 1
-            if (
-                not is_variable
-                or change.old is not ABSENT
-                or names[0] in self.lasting.get(root, ())
-            ):
+            is_new_variable = is_variable and change.old is ABSENT
+            if not is_new_variable or names[0] in self.lasting.get(root, ()):
                 return False
             if type(change.new) is float:
                 return is_reading(change.new, began)

@@ -1,4 +1,8 @@
-"""The gradient that the script sees after `backward`, and the update that it makes with it."""
+"""The gradient that the script sees after `backward`, and the update that the script makes.
+
+Each `grad` starts as a `Placeholder`, and `Update.clip` usually only records the limit. The first
+use of a gradient, or `Update.step`, computes the true values. A sharded model never has them.
+"""
 
 import math
 from collections.abc import Callable, Iterable
@@ -19,7 +23,7 @@ from .._sharding.sharded import Sharded
 from .._sharding.updates import is_muon
 from .._training.replica import Replica
 from .._training.script import Committed, Script
-from .checks import parameters_of, settings_of
+from .parts import parameters_of, settings_of
 
 # What `zero_grad(set_to_none=False)` does to a gradient.
 CLEARING = ("detach_", "requires_grad_", "zero_")
@@ -55,7 +59,7 @@ class Placeholder(Tensor):
 
 
 def attach(parameters: Iterable[Tensor], resolve: Resolve) -> dict[Tensor, Tensor]:
-    """Gives each a placeholder. `None` would make the script's own clipping do nothing."""
+    """Sets each `grad` to a placeholder. `None` would make the script's own clipping do nothing."""
     placeholders = {}
     with unguarded():
         for parameter in parameters:
@@ -93,7 +97,7 @@ class Update:
         self.gradients: dict[Tensor, Tensor] | None = None
         self.generators: Generators | None = None
 
-    def offer(self) -> None:
+    def attach_placeholders(self) -> None:
         self.placeholders = attach(self.script.used_parameters(), self.resolve)
 
     def coefficient(self) -> float:
@@ -114,16 +118,14 @@ class Update:
                     parameter.grad = gradient
         return self.gradients
 
-    def is_untouched(self) -> bool:
-        return all(p.grad is placeholder for p, placeholder in self.placeholders.items())
-
     def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
         if self.committed.max_norm != self.declared_max_norm:
             # The command line has set training.max_norm.
             max_norm = self.committed.max_norm
         is_whole = norm_type == 2 and self.placeholders.keys() <= set(parameters)
-        is_repeated = self.is_clipped and max_norm == self.max_norm
-        if is_whole and self.is_untouched() and (is_repeated or not self.is_clipped):
+        is_untouched = all(p.grad is placeholder for p, placeholder in self.placeholders.items())
+        is_only_limit = not self.is_clipped or max_norm == self.max_norm
+        if is_whole and is_untouched and is_only_limit:
             self.max_norm = max_norm
             self.is_clipped = True
             return torch.tensor(self.committed.grad_norm, device=device())
@@ -141,8 +143,8 @@ class Update:
         self.compute_gradients(self.script)
         if not self.committed.applies:
             return
-        # A random optimizer has a stream of its own.
-        of_script = Generators.save()
+        # An optimizer that draws random numbers must not use up the script's.
+        script_generators = Generators.save()
         if self.generators:
             self.generators.restore()
         else:
@@ -150,10 +152,10 @@ class Update:
         with torch.autocast(device().type, enabled=False):
             optimizer.step()
         self.generators = Generators.save()
-        of_script.restore()
+        script_generators.restore()
 
     def plan_step(self, sharded: Sharded, optimizer: Optimizer) -> None:
-        """Rust updates the shards of all optimizers together, after the last has stepped."""
+        """Records the settings. Rust updates all shards after the last optimizer has stepped."""
         own = parameters_of([optimizer])
         if any(p.grad is not None and p.grad is not self.placeholders.get(p) for p in own):
             raise RuntimeError(SHARDED)
@@ -169,6 +171,6 @@ class Update:
             )
 
     def leave_out(self, optimizers: list[Optimizer]) -> None:
-        """The script has not stepped them."""
+        """Keeps Rust from updating the shards of optimizers that the script has not stepped."""
         if isinstance(self.script, Sharded):
             self.script.skip(self.placeholders.keys() & parameters_of(optimizers))

@@ -134,9 +134,8 @@ def read(name: str, given: Any) -> dict[str, Any]:
 def flatten(config: dict[str, Any], prefix: str = "") -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for key, value in config.items():
-        flat |= (
-            flatten(value, f"{prefix}{key}.") if isinstance(value, dict) else {prefix + key: value}
-        )
+        is_nested = isinstance(value, dict)
+        flat |= flatten(value, f"{prefix}{key}.") if is_nested else {prefix + key: value}
     return flat
 
 
@@ -146,10 +145,8 @@ class Request:
     def __init__(self, args: Any) -> None:
         request = getattr(args, REQUEST, {})
         self.args, self.given = args, list(request)
-        self.fsdp, self.deepspeed = (
-            dict(request.get("fsdp", {})),
-            dict(request.get("deepspeed", {})),
-        )
+        self.fsdp = dict(request.get("fsdp", {}))
+        self.deepspeed = dict(request.get("deepspeed", {}))
 
     def shards(self) -> bool | None:
         """`None` if there is no request."""
@@ -163,9 +160,8 @@ class Request:
         if recomputes and getattr(model, "supports_gradient_checkpointing", False):
             del self.fsdp["activation_checkpointing"]
             is_new = hasattr(self.args, "activation_checkpointing")
-            setattr(
-                self.args, "activation_checkpointing" if is_new else "gradient_checkpointing", True
-            )
+            argument = "activation_checkpointing" if is_new else "gradient_checkpointing"
+            setattr(self.args, argument, True)
         if kind := SCHEDULERS.get(self.deepspeed.get("scheduler.type", "")):
             self.args.lr_scheduler_type = type(self.args.lr_scheduler_type)(kind)
 

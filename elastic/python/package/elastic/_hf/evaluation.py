@@ -88,10 +88,10 @@ def run(
         seed_as_stock(loader, 0)
     else:
         seed_sampler(loader, "evaluation")
-    indices, starts = list_batches(loader)
+    listing = list_batches(loader)
 
     def compute(index: int) -> object:
-        rows = fetch(loader.dataset, indices[starts[index] : starts[index + 1]].tolist())
+        rows = fetch(loader.dataset, listing.batch(index))
         inputs = to_device(loader.collate_fn(rows), device())
         size = find_batch_size(inputs)  # type: ignore[no-untyped-call]
         with trl_metrics(trainer) as of_trl, patched(trainer, **hooks):
@@ -102,7 +102,7 @@ def run(
             inputs = {"size": torch.empty(size or 0, 0)}
         return inputs, (loss, logits, labels), of_trl
 
-    count = len(starts) - 1
+    count = len(listing.starts) - 1
     purpose = f"{description.lower()} of {count} batches"
     results = training.loop.distribute(purpose, compute, count, has_long_parts=generates)
     with closing(Replay(trainer, loader, results, count)) as replay:

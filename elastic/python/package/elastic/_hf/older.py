@@ -20,9 +20,8 @@ class Older(Stock):  # type: ignore[misc]
     ) -> None:
         callbacks = [*self.callback_handler.callbacks, self.control]
         kind: Any = TrainerState
-        state = kind(
-            stateful_callbacks=[one for one in callbacks if isinstance(one, ExportableState)]
-        )
+        stateful = [one for one in callbacks if isinstance(one, ExportableState)]
+        state = kind(stateful_callbacks=stateful)
         state.train_batch_size, state.epoch = self._train_batch_size, 0
         state.compute_steps(self.args, max_steps)
         self.state = kind.load_from_json(f"{folder}/{checkpoints.STATE}") if folder else state

@@ -45,7 +45,7 @@ class Owners:
         # `on_train_begin` expects new objects.
         tracker.is_waiting = True
         tracker.reports.advice = "keep it in a callback that implements ExportableState"
-        tracker.reports.body = "in a callback's on_step_begin or on_step_end"
+        tracker.reports.where_to_change = "in a callback's on_step_begin or on_step_end"
 
     def is_local(self, change: Change) -> bool:
         """Whether each process gets its own value from `on_train_begin`."""

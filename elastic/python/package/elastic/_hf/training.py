@@ -53,10 +53,8 @@ class Training:
 
     def run(self) -> None:
         handler, optimizer = self.trainer.callback_handler, self.setup.optimizer
-        with (
-            patched(handler, call_event=partial(self.call_event, handler.call_event)),
-            ExitStack() as hooks,
-        ):
+        call_event = partial(self.call_event, handler.call_event)
+        with patched(handler, call_event=call_event), ExitStack() as hooks:
             if allowed.listeners(self.trainer, allowed.OPTIMIZER_EVENTS):
                 before, after = (partial(self.fire, event) for event in allowed.OPTIMIZER_EVENTS)
                 hooks.enter_context(optimizer.register_step_pre_hook(before))
@@ -145,7 +143,7 @@ class Training:
         """Sends the events that this process has missed, for what its callbacks keep locally."""
         trainer, progress = self.trainer, self.progress
         if progress.is_migrated:
-            progress.epoch, done = self.position(turn.batches[0])
+            progress.epoch, done = self.position(turn.consumed)
             trainer.state.epoch = progress.epoch + done / (self.setup.epoch_steps or 1)
         with self.loop.replaying():
             self.start_callbacks()
@@ -180,7 +178,7 @@ class Training:
     def begin_step(self) -> None:
         progress = self.progress
         if not progress.has_begun:
-            progress.epoch, progress.micro_batches = self.position(self.loop.turn.batches[1])[0], 0
+            progress.epoch, progress.micro_batches = self.position(self.loop.turn.next_batch)[0], 0
             self.fire("on_epoch_begin")
             with self.tracker.ignoring():
                 self.set_epoch()
@@ -195,7 +193,7 @@ class Training:
         trainer, setup, data = self.trainer, self.setup, self.script.data
         count = setup.micro_batches
         if isinstance(data, Sampled):
-            count = min(count, data.remaining(self.loop.turn.batches[1]))
+            count = min(count, data.remaining(self.loop.turn.next_batch))
         self.tracker.record()
         for _ in range(1, -(-count // setup.options.devices)):
             self.fire("on_substep_end")
@@ -217,7 +215,7 @@ class Training:
             loss = trainer._tr_loss / (1 + state.global_step - trainer._globalstep_last_logged)
         trainer._tr_loss += loss
         state.global_step += 1
-        done = self.position(turn.batches[0] - 1)[1] + 1
+        done = self.position(turn.consumed - 1)[1] + 1
         progress.micro_batches += setup.step.micro_batches
         if setup.batches:
             given = data.given if isinstance(data, Sampled) else setup.batches
@@ -234,11 +232,11 @@ class Training:
         turn = self.loop.turn
         ends_epoch = trainer.control.should_epoch_stop and not trainer.control.should_training_stop
         if isinstance(data, Sampled):
-            if ends_epoch or not data.remaining(turn.batches[0]):
-                data.end_epoch(turn.batches[0])
+            if ends_epoch or not data.remaining(turn.consumed):
+                data.end_epoch(turn.consumed)
         elif ends_epoch:
             raise RuntimeError("should_epoch_stop needs a new job and a map-style dataset")
-        epoch = self.position(turn.batches[1])[0]
+        epoch = self.position(turn.next_batch)[0]
         if epoch > progress.epoch or trainer.control.should_training_stop or turn.is_last:
             progress.has_begun = False
             self.fire("on_epoch_end")
@@ -302,11 +300,8 @@ class Training:
         with patched(self.trainer, evaluate=stock):
             metrics = self.agree("the end of an evaluation", stock(**kwargs))
         # A script's own `evaluate` may compute its metrics on the main rank only.
-        if (
-            self.has_own_evaluate
-            and not self.loop.is_alone
-            and not any(self.loop.gather("evaluate", was_main).values())
-        ):
+        needs_main = self.has_own_evaluate and not self.loop.is_alone
+        if needs_main and not any(self.loop.gather("evaluate", was_main).values()):
             undo()
             self.logged = len(self.trainer.state.log_history)
             return self.evaluate(stock, **kwargs)

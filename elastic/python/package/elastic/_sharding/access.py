@@ -172,9 +172,8 @@ class Access:
             was_running = self.passes.is_running
             calls.append(ExitStack())
             calls[-1].enter_context(self.forward_pass())
-            return (
-                self.passes.cast(module, *inputs) if self.passes.is_running > was_running else None
-            )
+            has_started = self.passes.is_running > was_running
+            return self.passes.cast(module, *inputs) if has_started else None
 
         def before_state_dict(_: object) -> None:
             calls.append(ExitStack())
@@ -189,9 +188,8 @@ class Access:
         with ExitStack() as hooks, self.copying.active():
             for module in self.outer:
                 first, last = hook(module, before), hook(module, after)
-                hooks.enter_context(
-                    module.register_forward_pre_hook(first, prepend=True, with_kwargs=True)
-                )
+                pre_hook = module.register_forward_pre_hook(first, prepend=True, with_kwargs=True)
+                hooks.enter_context(pre_hook)
                 hooks.enter_context(module.register_forward_hook(last, always_call=True))
             for optimizer in members(self.owner.state.optimizer):
                 hooks.enter_context(optimizer.register_state_dict_pre_hook(before_state_dict))

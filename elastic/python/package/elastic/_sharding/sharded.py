@@ -119,18 +119,15 @@ class Sharded(Script):
         self.changes: list[Change] = []
 
     def outline(self) -> Outline:
-        trained, frozen = (
-            [
-                Declared(
-                    w.name, w.unit, list(w.shape), str(w.dtype).split(".")[1], w.dtype.itemsize
-                )
-                for w in weights
-            ]
-            for weights in self.weights
-        )
+        def declare(weight: Weight) -> Declared:
+            dtype = str(weight.dtype).removeprefix("torch.")
+            shape = list(weight.shape)
+            return Declared(weight.name, weight.unit, shape, dtype, weight.dtype.itemsize)
+
+        trained, frozen = (list(map(declare, weights)) for weights in self.weights)
         return Outline(trained, frozen, len(self.units), self.updates.slots)
 
-    def keys(self) -> dict[str, str]:
+    def config_keys(self) -> dict[str, str]:
         units = [
             [sum(w.nbytes for w in u.weights), sum(w.nbytes for w in u.weights if w.is_trained)]
             for u in self.units
@@ -476,9 +473,8 @@ class Sharded(Script):
             buffers = self.isolation.buffers()
             sums = [torch.zeros(buffer.shape) for buffer in buffers]
             for _, at, values in self.changes:
-                sums[at] += torch.frombuffer(bytearray(values), dtype=torch.float32).view_as(
-                    sums[at]
-                )
+                change = torch.frombuffer(bytearray(values), dtype=torch.float32)
+                sums[at] += change.view_as(sums[at])
             self.isolation.apply([total.to(self.device) for total in sums], micro_batches)
         self.end_step()
         return lr, self.end_update(step, scale is not None), self.gpu_memory()

@@ -95,9 +95,8 @@ class Sources:
         if on_meta and init is None:
             cure = "weights lacks it: pass init= too" if files else "pass init= or weights="
             raise ValueError(f"{on_meta[0]} is on the meta device, and has no values: {cure}")
-        if init is not None and not any(
-            t.is_meta for t in (*self.model.parameters(), *self.model.buffers())
-        ):
+        has_meta = any(t.is_meta for t in (*self.model.parameters(), *self.model.buffers()))
+        if init is not None and not has_meta:
             raise ValueError("init is for a model on the meta device, and this one has its values")
         if files and lacking and not (launch.current and launch.current.worker):
             warn(f"weights lacks {len(lacking)} parameters, such as {lacking[0].name}")
@@ -154,9 +153,8 @@ class Sources:
         for table in tables:
             for name, old in table.items():
                 if old is not None and old not in stand_ins:
-                    new = blank(
-                        old, dtypes.get(old, old.dtype), self.device if old in dtypes else "meta"
-                    )
+                    new_device = self.device if old in dtypes else "meta"
+                    new = blank(old, dtypes.get(old, old.dtype), new_device)
                     is_parameter = isinstance(old, nn.Parameter)
                     stand_ins[old] = nn.Parameter(new, old.requires_grad) if is_parameter else new
                 table[name] = stand_ins.get(old)

@@ -10,7 +10,7 @@ from torch.utils._pytree import tree_map_only
 
 from ..._base.patching import patched
 from ..._data.batches import fetch
-from ..._data.sampled import Sampled, sampler_of, seed_sampler
+from ..._data.sampled import Listing, Sampled, sampler_of, seed_sampler
 from ..._process import reseed
 
 MicroBatch = dict[str, Any]
@@ -58,7 +58,7 @@ class Prompts(Sampled):
         # A micro-batch of the last committed step, for integrity checks.
         self.trial: MicroBatch = {}
 
-    def list_epoch(self, epoch: int) -> tuple["array[int]", "array[int]"]:
+    def list_epoch(self, epoch: int) -> Listing:
         seed_as_stock(self.loader, epoch)
         indices = array("q")
         for batch in self.generation_batches():
@@ -68,7 +68,7 @@ class Prompts(Sampled):
                     f"batch has {self.per_generation * self.batch_size}: keep TRL's batch sizes"
                 )
             indices.extend(list(batch) * self.iterations)
-        return indices, array("q", range(0, len(indices) + 1, self.batch_size))
+        return Listing(indices, array("q", range(0, len(indices) + 1, self.batch_size)))
 
     def generation_batches(self) -> Iterable[list[int]]:
         """The loader repeats each for a whole period, which can make billions of indices."""
@@ -81,7 +81,8 @@ class Prompts(Sampled):
     def prompts(self, number: int) -> Any:
         """Of the generation batch with this number in the current epoch."""
         first = number * self.period
-        indices = self.indices[self.starts[first] : self.starts[first + self.per_generation]]
+        starts = self.listing.starts
+        indices = self.listing.indices[starts[first] : starts[first + self.per_generation]]
         return self.collate(fetch(self.data, indices.tolist()))
 
     def get(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:

@@ -66,9 +66,8 @@ class RolloutStep(TrainingStep):
         loop.script.state.parts[ROLLOUT] = self
         trainer = self.trainer
         loop.tracker.add_settings("generation_config", trainer.generation_config)
-        loop.tracker.roots["rollouts"] = SomeAttributes(
-            trainer, "trainer.", lambda name, _: name in SCHEDULED
-        )
+        scheduled = SomeAttributes(trainer, "trainer.", lambda name, _: name in SCHEDULED)
+        loop.tracker.roots["rollouts"] = scheduled
         scorers = [getattr(trainer, "ref_model", None), *getattr(trainer, "reward_funcs", ())]
         scorers += getattr(trainer, "teacher_models", {}).values()
         models = [one for one in scorers if isinstance(one, torch.nn.Module)]
@@ -124,7 +123,7 @@ class RolloutStep(TrainingStep):
     def needs_rollout(self) -> bool:
         """Ends each turn of the loop, which knows where the next step is in the data."""
         data = self.data
-        epoch, steps = data.position(self.loop.turn.batches[1])
+        epoch, steps = data.position(self.loop.turn.next_batch)
         number, data.offset = divmod(steps * data.micro_batches, data.period)
         self.position = (epoch, number)
         if not self.loop.turn.is_rollout:

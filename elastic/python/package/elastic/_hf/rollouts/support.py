@@ -107,9 +107,8 @@ def check_arguments(given: dict[str, Any]) -> None:
 def refusals(trainer: Any, rollout_batches: int, wants_shards: bool) -> Iterator[str]:
     args = trainer.args
     # A subclass may have added them in its constructor.
-    check_arguments(
-        vars(trainer) | {"environment_factory": vars(trainer).get("environment_factories")}
-    )
+    factories = vars(trainer).get("environment_factories")
+    check_arguments(vars(trainer) | {"environment_factory": factories})
     if wants_shards:
         yield f"fsdp or deepspeed: {WHOLE_MODEL}"
     for name, _ in overrides(trainer, "_prepare_inputs"):
