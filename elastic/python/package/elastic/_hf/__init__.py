@@ -1,4 +1,4 @@
-"""transformers' `Trainer` between elastic's steps. transformers is imported only by the script."""
+"""The entry point `elastic.hf`. Importing this module must not import transformers."""
 
 import functools
 from collections.abc import Callable, Iterable
@@ -15,7 +15,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def shard_is_none_if_omitted(function: Function) -> Function:
-    """Tells the released default, `shard=True`, from a script that insists on it."""
+    """Passes `None` for an omitted `shard`, whose default in the public signature stays `True`."""
 
     @functools.wraps(function)
     def call(*args: Any, shard: bool | None = None, **kwargs: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The versions, classes, arguments, overrides and callbacks that work. All others are named."""
+"""The `Trainer` features that `elastic.hf` supports, and errors and warnings for the others."""
 
 import dataclasses
 import inspect
@@ -10,7 +10,7 @@ from transformers import TrainerCallback, TrainingArguments
 
 from .._base.source import names_in, names_of, names_used, package
 
-# Of transformers. The tests run both.
+# The oldest and newest tested versions of transformers.
 OLDEST, NEWEST = (4, 51), (5, 27)
 VERSION = tuple(map(int, transformers.__version__.split(".")[:2]))
 # Older versions divide a loss by `gradient_accumulation_steps`, also in an epoch's short last step.
@@ -18,9 +18,9 @@ COUNTS_MICRO_BATCHES = "current_gradient_accumulation_steps" in names_in(
     transformers.Trainer.training_step.__code__
 )
 
-# They generate their own samples.
+# TRL trainers that generate their own samples.
 WITH_ROLLOUTS = ("GRPOTrainer", "RLOOTrainer", "GMPOTrainer", "DistillationTrainer")
-# Their batches or their losses depend on the number of processes.
+# Trainers that need `devices=1`: their batches or losses depend on the number of processes.
 FOR_ONE_DEVICE = ("KTOTrainer", *WITH_ROLLOUTS)
 TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "RewardTrainer", *FOR_ONE_DEVICE)
 TRL_CALLBACKS = ("RichProgressCallback", "LogCompletionsCallback", "WeaveCallback")
@@ -46,7 +46,7 @@ ARGUMENTS = """
     resume_from_checkpoint local_rank fsdp_config fp16 overwrite_output_dir save_safetensors
     group_by_length include_inputs_for_metrics
 """.split()
-# They tune machinery that elastic replaces, and get a warning.
+# Arguments that only tune machinery that elastic replaces. Setting one gives a warning.
 WITHOUT_EFFECT = """
     ddp_find_unused_parameters ddp_bucket_cap_mb ddp_broadcast_buffers ddp_static_graph ddp_backend
     ddp_timeout accelerator_config log_on_each_node log_level_replica save_on_each_node
@@ -88,14 +88,14 @@ METHODS = """
     get_sp_size _prepare_context_parallel_inputs
 """.split()
 # A `training_step` that uses these expects the gradients of earlier micro-batches.
-OF_GRADIENTS = {"grad", "clip_grad_norm_", "clip_grad_value_", "zero_grad", "sync_gradients"}
+GRADIENT_NAMES = {"grad", "clip_grad_norm_", "clip_grad_value_", "zero_grad", "sync_gradients"}
 
 OPTIMIZER_EVENTS = ["on_pre_optimizer_step", "on_optimizer_step"]
 EVENTS = """
     on_init_end on_train_begin on_train_end on_epoch_begin on_epoch_end on_step_begin on_step_end
     on_evaluate on_predict on_save on_log on_prediction_step on_push_begin on_substep_end
 """.split()
-# Code that uses one of these, or an index and a count of processes, divides work among them.
+# Code divides work among processes if it uses a name in `COUNTS`, and one here or in `INDICES`.
 DIVIDING = """
     gather gather_for_metrics gather_object reduce all_gather all_reduce split_between_processes
     all_gather_object barrier broadcast broadcast_object_list DistributedSampler
@@ -142,10 +142,10 @@ def check_class(kind: object) -> None:
         )
     if not (isinstance(kind, type) and issubclass(kind, transformers.Trainer)):
         raise TypeError(f"elastic.hf takes the class Trainer or a subclass, not {kind!r}")
-    of_trl = trl_trainer(kind)
-    if of_trl and of_trl not in TRL_TRAINERS:
+    trl_name = trl_trainer(kind)
+    if trl_name and trl_name not in TRL_TRAINERS:
         raise TypeError(
-            f"{of_trl} is not supported: of TRL's trainers, only {', '.join(TRL_TRAINERS)} "
+            f"{trl_name} is not supported: of TRL's trainers, only {', '.join(TRL_TRAINERS)} "
             "are. Run the unchanged script with `elastic torchrun`"
         )
 
@@ -166,7 +166,7 @@ def changed(args: Any) -> dict[str, Any]:
 
 
 def refusals(trainer: Any, devices: int) -> Iterator[str]:
-    """The arguments of a subclass are left to its own code."""
+    """Yields each unsupported argument, override or callback, with advice."""
     args = trainer.args
     check_class(type(trainer))
     if trl_trainer(type(trainer)) == "KTOTrainer" and hasattr(trainer, "_stored_metrics"):
@@ -182,7 +182,7 @@ def refusals(trainer: Any, devices: int) -> Iterator[str]:
         for name, _ in overrides(trainer, method):
             yield f"{name}: elastic replaces that method, so {TORCHRUN}"
     for name, function in overrides(trainer, "training_step"):
-        if used := OF_GRADIENTS & names_in(getattr(inspect.unwrap(function), "__code__", None)):
+        if used := GRADIENT_NAMES & names_in(getattr(inspect.unwrap(function), "__code__", None)):
             yield (
                 f"{name}: it uses {min(used)}, but gradients accumulate outside the model. Do "
                 "that in a callback's on_pre_optimizer_step"
@@ -208,8 +208,8 @@ def notes(trainer: Any, devices: int) -> Iterator[str]:
         trainer.args.average_tokens_across_devices = True
         yield "average_tokens_across_devices is turned on: a loss is the mean of the global batch"
     stock = changed(trainer.args).keys() & TrainingArguments.__dataclass_fields__.keys()
-    if idle := sorted(stock & set(WITHOUT_EFFECT)):
-        yield f"these arguments have no effect on training: {', '.join(idle)}"
+    if ignored := sorted(stock & set(WITHOUT_EFFECT)):
+        yield f"these arguments have no effect on training: {', '.join(ignored)}"
     if unknown := sorted(stock - {*ARGUMENTS, *WITHOUT_EFFECT}):
         yield f"these arguments are not tested, and may have no effect: {', '.join(unknown)}"
     for method, _ in inspect.getmembers(transformers.Trainer, inspect.isfunction):

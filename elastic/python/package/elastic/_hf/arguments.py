@@ -20,7 +20,7 @@ from _elastic.imports import when_imported
 from .._base.patching import patched
 from .._gpus import foreign_gpus, redirect
 
-# The attribute of the arguments that has the request, as plain data because they get pickled.
+# The attribute of `TrainingArguments` that holds the request, as plain data so that it pickles.
 REQUEST = "_elastic_request"
 # Keys of a DeepSpeed file that must be "auto" or equal the argument, as transformers demands.
 MATCHING = {
@@ -73,7 +73,7 @@ def wrap_arguments(module: ModuleType) -> None:
         take_request(args)
         averages = args.average_tokens_across_devices
         post_init(args)
-        # transformers 4 turns it off in a single process.
+        # transformers 4 turns this option off in a single process.
         args.average_tokens_across_devices = averages
 
     @wraps(main_process_first)
@@ -89,7 +89,7 @@ def wrap_arguments(module: ModuleType) -> None:
 
 
 def keep_own_gpu(kind: Any) -> None:
-    """Without a launcher, the arguments select the first GPU when they are made."""
+    """Stops `TrainingArguments` from selecting the first GPU, as it does without a launcher."""
     post_init = kind.__post_init__
     stock_device = kind.device.fget
 
@@ -149,13 +149,13 @@ class Request:
         self.deepspeed = dict(request.get("deepspeed", {}))
 
     def shards(self) -> bool | None:
-        """`None` if there is no request."""
+        """Whether the request is to shard the model, or `None` if there is no request."""
         stage = self.deepspeed.get("zero_optimization.stage", 0)
         is_off = self.fsdp.get("no_shard") or ("deepspeed" in self.given and stage == 0)
         return not is_off if self.given else None
 
     def apply(self, model: torch.nn.Module) -> None:
-        """Sets the arguments that do the same."""
+        """Maps the request's activation checkpointing and scheduler to `TrainingArguments`."""
         recomputes = str(self.fsdp.get("activation_checkpointing")).lower() in ("true", "1")
         if recomputes and getattr(model, "supports_gradient_checkpointing", False):
             del self.fsdp["activation_checkpointing"]
@@ -190,13 +190,8 @@ class Request:
             yield "fsdp_config's xla: remove it, since elastic runs on CPUs and CUDA"
 
     def notes(self, devices: int) -> Iterator[str]:
-        kept = {
-            *self.expected(devices),
-            "zero_optimization.stage",
-            "optimizer.type",
-            "scheduler.type",
-        }
-        kept |= {"full_shard", "auto_wrap", "no_shard"}
+        kept = {"zero_optimization.stage", "optimizer.type", "scheduler.type"}
+        kept |= {"full_shard", "auto_wrap", "no_shard", *self.expected(devices)}
         for name in self.given:
             config = self.fsdp if name == "fsdp" else self.deepspeed
             set_keys = [key for key, value in config.items() if value not in (False, None, "none")]

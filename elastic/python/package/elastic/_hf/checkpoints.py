@@ -20,11 +20,11 @@ from .._process import warn
 if TYPE_CHECKING:
     from .setup import Setup
 
-# It is written last, so a folder without it is incomplete.
+# This file is written last, so a folder without it is incomplete.
 STATE = "trainer_state.json"
 # Marks a folder that a job wrote, and points to that job's own checkpoints.
 POINTER = "elastic.json"
-# In the job's checkpoint folder. It has the best weights, since `output_dir` may be a node's own.
+# A copy of the best weights in the job's checkpoint folder, since `output_dir` may be node-local.
 BEST = "best-model"
 
 
@@ -35,7 +35,7 @@ class Origin(NamedTuple):
     step: int = 0
 
 
-def complete(output_dir: str) -> list[Path]:
+def list_complete(output_dir: str) -> list[Path]:
     folders = (path.parent for path in Path(output_dir).glob(f"checkpoint-*/{STATE}"))
     numbered = {folder.name.removeprefix("checkpoint-"): folder for folder in folders}
     return [numbered[number] for number in sorted(filter(str.isdecimal, numbered), key=int)]
@@ -49,12 +49,12 @@ def find_origin(resume: Any, output_dir: str) -> Origin:
     known = Origin(facts.get("resumed_from", ""), int(facts.get("resumed_step", 0)))
     if run and run.worker:
         return known
-    folders = complete(output_dir)
+    folders = list_complete(output_dir)
     folder = (folders[-1] if folders else None) if resume is True else resume and Path(resume)
     if run and stored:
         if str(folder) == known.folder or (stored.has_trained and (resume is True or not folder)):
             return known
-        if folder and is_of_job(folder, output_dir):
+        if folder and was_written_by_job(folder, output_dir):
             # A node that joins later repeats a command line that has become outdated.
             if folder.name not in [last.name for last in folders[-1:]]:
                 warn(
@@ -70,18 +70,18 @@ def find_origin(resume: Any, output_dir: str) -> Origin:
     return read_origin(folder) if folder else Origin()
 
 
-def is_of_job(folder: Path, output_dir: str) -> bool:
-    """Whether a job wrote it there. `save_total_limit` may have deleted it since."""
+def was_written_by_job(folder: Path, output_dir: str) -> bool:
+    """Whether a job wrote `folder` in `output_dir`. `save_total_limit` may have deleted it."""
     if folder.resolve().parent != Path(output_dir).resolve():
         return False
-    if folder.exists() or not (folders := complete(output_dir)):
+    if folder.exists() or not (folders := list_complete(output_dir)):
         return (folder / POINTER).exists()
     own, last = (one.name.removeprefix("checkpoint-") for one in (folder, folders[-1]))
     return own.isdecimal() and int(own) < int(last)
 
 
 def read_origin(folder: Path) -> Origin:
-    if inner := complete(str(folder)):
+    if inner := list_complete(str(folder)):
         raise ValueError(
             f"resume_from_checkpoint: {folder} holds checkpoints. Name one: {inner[-1]}"
         )
@@ -113,7 +113,7 @@ def is_saved(model: Any, weight: Weight) -> bool:
 
 
 def write(trainer: Any, save: Callable[[], None], step: int) -> None:
-    """Runs the trainer's own save. `step` is the job's."""
+    """Runs the trainer's `save`. Unlike `global_step`, `step` counts from the job's origin."""
     state, save_to_json = trainer.state, trainer.state.save_to_json
     folder = Path(trainer._get_output_dir(trial=None), f"checkpoint-{state.global_step}")
     folder.mkdir(parents=True, exist_ok=True)
@@ -127,7 +127,7 @@ def write(trainer: Any, save: Callable[[], None], step: int) -> None:
 
     with patched(state, save_to_json=atomically):
         save()
-    kept, best = kept_best(), state.best_model_checkpoint
+    kept, best = best_model_folder(), state.best_model_checkpoint
     if kept and trainer.args.load_best_model_at_end and best and Path(best).name == folder.name:
         try:
             copy_weights(folder, kept / folder.name)
@@ -137,13 +137,13 @@ def write(trainer: Any, save: Callable[[], None], step: int) -> None:
             shutil.rmtree(other, ignore_errors=True)
 
 
-def kept_best() -> Path | None:
+def best_model_folder() -> Path | None:
     folder = launch.current.checkpoint_folder() if launch.current else None
     return folder / BEST if folder else None
 
 
 def copy_weights(source: Path, target: Path) -> None:
-    """With hard links, if both are on one file system."""
+    """Copies a checkpoint without its optimizer state, with hard links where possible."""
 
     def link_or_copy(source: str, target: str) -> None:
         try:
@@ -160,7 +160,7 @@ def copy_weights(source: Path, target: Path) -> None:
 
 
 def untied(state_dict: dict[str, Any]) -> dict[str, Any]:
-    """safetensors refuses tensors that share memory, and only `save_pretrained` handles them."""
+    """Clones tied tensors: safetensors refuses them, and only `save_pretrained` handles that."""
     seen, result = set(), dict(state_dict)
     for name, value in state_dict.items():
         if isinstance(value, Tensor):
@@ -173,7 +173,6 @@ def untied(state_dict: dict[str, Any]) -> dict[str, Any]:
 def load_weights(trainer: Any, folder: str, stock: Callable[[], None]) -> None:
     """The stock loader skips weights that `save_pretrained` has renamed, such as fused experts."""
     model, report = trainer.model, trainer._issue_warnings_after_load
-
     is_pretrained = isinstance(model, PreTrainedModel)
 
     def complete_load(result: Any) -> None:
@@ -190,7 +189,7 @@ def load_weights(trainer: Any, folder: str, stock: Callable[[], None]) -> None:
 
 
 def find_best(setup: "Setup") -> None:
-    """The stock trainer would keep the last weights if it cannot find the best ones."""
+    """Provides the best weights or raises. Without them, `Trainer` would keep the last ones."""
     model, state = setup.trainer.model, setup.trainer.state
     best, step = state.best_model_checkpoint, state.best_global_step
     if not setup.args.load_best_model_at_end or step is None:
@@ -201,7 +200,7 @@ def find_best(setup: "Setup") -> None:
         tensors = {name: value for name, value in model.state_dict().items() if name in names}
         load(tensors, checkpoint_id=Path(job_folder(), f"step-{step}"), no_dist=True)
     elif best is not None and not Path(best, STATE).is_file():
-        if (kept := kept_best()) and (kept / Path(best).name).is_dir():
+        if (kept := best_model_folder()) and (kept / Path(best).name).is_dir():
             return copy_weights(kept / Path(best).name, Path(best))
         raise FileNotFoundError(
             f"load_best_model_at_end: {best} is not on this node. Put output_dir on a file system "

@@ -1,4 +1,4 @@
-"""The ranks divide the calls of `prediction_step`, and each gives the stock loop all results."""
+"""Splits evaluation batches among the ranks. Each replays all results through `Trainer`'s loop."""
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -33,21 +33,21 @@ class Replay:
     def __iter__(self) -> Iterator[Any]:
         self.trainer.callback_handler.eval_dataloader = self.loader
         if hasattr(self.loader, "gradient_state"):
-            # From this, Accelerate knows the last batch and its size.
+            # Register the loader, so that Accelerate knows the last batch and its size.
             self.loader.begin()
             self.is_open = True
         deferred = []
-        for index, (inputs, outputs, of_trl) in enumerate(self.results):
+        for index, (inputs, outputs, trl_logs) in enumerate(self.results):
             self.loader.end_of_dataloader = index == self.count - 1
             self.outputs = to_device(outputs, device())
             if table_of(self.trainer):
-                # A rank that becomes the main one between two batches restores its table.
-                deferred.append(of_trl)
+                # Add these last: a rank that becomes the main one restores its completions table.
+                deferred.append(trl_logs)
             else:
-                add_trl_metrics(self.trainer, of_trl)
+                add_trl_metrics(self.trainer, trl_logs)
             yield to_device(inputs, device())
-        for of_trl in deferred:
-            add_trl_metrics(self.trainer, of_trl)
+        for trl_logs in deferred:
+            add_trl_metrics(self.trainer, trl_logs)
         self.close()
 
     def close(self) -> None:
@@ -94,13 +94,13 @@ def run(
         rows = fetch(loader.dataset, listing.batch(index))
         inputs = to_device(loader.collate_fn(rows), device())
         size = find_batch_size(inputs)  # type: ignore[no-untyped-call]
-        with trl_metrics(trainer) as of_trl, patched(trainer, **hooks):
+        with trl_metrics(trainer) as trl_logs, patched(trainer, **hooks):
             loss, logits, labels = predict(trainer.model, inputs)
         if logits is not None and preprocess is not None:
             logits = preprocess(logits, labels)
         if "inputs" not in trainer.args.include_for_metrics:
             inputs = {"size": torch.empty(size or 0, 0)}
-        return inputs, (loss, logits, labels), of_trl
+        return inputs, (loss, logits, labels), trl_logs
 
     count = len(listing.starts) - 1
     purpose = f"{description.lower()} of {count} batches"

@@ -1,4 +1,4 @@
-"""transformers before 5.3 has one long training method. These are its parts that elastic needs."""
+"""Backports the `Trainer` methods that transformers 5.3 split out of its training loop."""
 
 import shutil
 from pathlib import Path
@@ -63,7 +63,7 @@ class Older(Stock):  # type: ignore[misc]
         self._memory_tracker.stop_and_update_metrics(metrics)
         self.log(metrics)
         if best is not None and args.save_total_limit == 1:
-            for folder in checkpoints.complete(args.output_dir):
+            for folder in checkpoints.list_complete(args.output_dir):
                 if folder.name != Path(best).name:
                     shutil.rmtree(folder, ignore_errors=True)
         self.control: Any = self.callback_handler.on_train_end(args, state, self.control)

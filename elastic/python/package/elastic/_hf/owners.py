@@ -1,4 +1,4 @@
-"""The script's own callbacks and trainer, as roots of the walk over its state."""
+"""Registers the script's callbacks and trainer with the `Tracker`, which saves their changes."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from .._state.walk import Change
 from . import allowed
 
 # Code that uses one of these computes numbers that belong to its own process.
-LOCAL = """
+PROCESS_LOCAL = """
     time time_ns monotonic perf_counter now getpid process_index local_process_index local_rank
     get_rank
 """.split()
@@ -31,7 +31,7 @@ class Owners:
             counts[name] += 1
             key = f"{name}.{counts[name]}"
             tracker.roots[key] = visible(target, hidden)
-            self.shared |= {key} if names_of(target).isdisjoint(LOCAL) else set()
+            self.shared |= {key} if names_of(target).isdisjoint(PROCESS_LOCAL) else set()
         callbacks = trainer.callback_handler.callbacks
         classes = (base for one in (trainer, *callbacks) for base in type(one).__mro__)
         tracker.roots |= {one.__name__: one for one in classes if nodes.is_own(one.__module__)}
@@ -42,7 +42,7 @@ class Owners:
         tracker.add_settings("trainer", trainer, is_trainer_setting)
         tracker.exclude(trainer, trainer.state, trainer.control, *callbacks)
         tracker.keeps_numbers = True
-        # `on_train_begin` expects new objects.
+        # Load only settings until `on_train_begin` has run: it expects freshly made objects.
         tracker.is_waiting = True
         tracker.reports.advice = "keep it in a callback that implements ExportableState"
         tracker.reports.where_to_change = "in a callback's on_step_begin or on_step_end"
@@ -57,9 +57,9 @@ class Owners:
 
 
 def is_trainer_setting(name: str, value: object) -> bool:
-    """Steps change the others too."""
-    is_of_step = name in ("current_flos", "current_gradient_accumulation_steps")
-    return is_public_scalar(name, value) and not is_of_step
+    """Whether an attribute is a public scalar that the steps themselves do not change."""
+    changes_each_step = name in ("current_flos", "current_gradient_accumulation_steps")
+    return is_public_scalar(name, value) and not changes_each_step
 
 
 def visible(target: object, hidden: set[str]) -> SomeAttributes:
@@ -76,7 +76,7 @@ def targets(trainer: Any) -> Iterator[tuple[object, set[str]]]:
 
 
 def library_names(target: object) -> set[str]:
-    """The names that the methods of its library's classes use."""
+    """The names that the library base classes of `target` define or use. They are not tracked."""
     kinds = [kind for kind in type(target).__mro__ if package(kind) in LIBRARIES]
     members = (getattr(one, "__wrapped__", one) for kind in kinds for one in vars(kind).values())
     names = {name for one in members for name in names_in(getattr(one, "__code__", None))}

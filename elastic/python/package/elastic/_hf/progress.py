@@ -1,4 +1,4 @@
-"""What the trainer's loop remembers, as a part of the training state."""
+"""Saves and loads the trainer's counters, logs and callback state with the training state."""
 
 import time
 import zlib
@@ -15,7 +15,7 @@ from .._process import warn
 from .._state.tracker import Tracker
 from .step import TrainingStep
 
-OF_TRAINER = """
+TRAINER_FIELDS = """
     _total_loss_scalar _globalstep_last_logged _initial_global_step _initial_num_input_tokens_seen
     current_flos _total_train_tokens
 """.split()
@@ -26,7 +26,7 @@ NOT_SAVED = """
 """.split()
 # Entries of `log_history` that are compressed together, once.
 CHUNK = 128
-# They are part of the header of each state transfer.
+# The limit of the compressed history, which is part of the header of each state transfer.
 MAX_HISTORY_BYTES = 24 << 20
 
 
@@ -50,12 +50,12 @@ class Progress:
         # callbacks have begun the next step.
         self.epoch, self.micro_batches, self.has_begun = 0, 0, False
         self.is_migrated = False
-        # An evaluation leaves the model so, until the next step.
+        # An evaluation leaves the model in eval mode until the next step.
         self.is_in_eval_mode = False
         self.arguments = {name: one.state().get("args", {}) for name, one in self.exportable()}
         self.fields: list[tuple[object, list[str]]] = [
             (self, ["epoch", "micro_batches", "has_begun", "is_in_eval_mode"]),
-            (trainer, OF_TRAINER),
+            (trainer, TRAINER_FIELDS),
             (step, ["learning_rate", "micro_batches"]),
             (data, ["skipped"] if isinstance(data, Sampled) else []),
         ]
@@ -68,7 +68,7 @@ class Progress:
         return [(f"{name}.{at}", one) for name, of in by_class.items() for at, one in enumerate(of)]
 
     def attributes_of(self, name: str, callback: Any) -> dict[str, Any]:
-        """Constructor arguments count once they change, so that a restart can pass others."""
+        """The state to save. It omits unchanged arguments, so that a restart can pass others."""
         state, initial = callback.state(), self.arguments.get(name, {})
         changed = {k: v for k, v in state.get("args", {}).items() if v != initial.get(k)}
         return changed | dict(state.get("attributes", {}))

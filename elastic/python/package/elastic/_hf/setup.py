@@ -1,4 +1,8 @@
-"""Prepares the trainer with its own methods, and makes a job of it."""
+"""Checks a `Trainer`, prepares it with its own methods, and builds the `Job` that trains it.
+
+This runs in the launching process and again in each worker (`run.worker`). "Stock" means plain
+transformers. A "legacy" job was created by the first release, and keeps its data order and loss.
+"""
 
 import inspect
 import json
@@ -64,14 +68,14 @@ class Setup:
         if refused:
             raise ValueError("elastic.hf cannot honor " + "\n  and ".join(refused))
         request.apply(trainer.model)
-        is_open = options.shard is None and options.dtype is None and options.units is None
-        if request.shards() is False and is_open:
+        is_default = options.shard is None and options.dtype is None and options.units is None
+        if request.shards() is False and is_default:
             options = options._replace(shard=False)
         self.trainer, self.args, self.options, self.resume = trainer, args, options, resume
         self.stored = run.stored if run else None
         self.is_legacy = bool(self.stored and self.stored.is_legacy)
         if run and run.worker and self.stored:
-            # It may have the time in its name.
+            # Use the job's `output_dir`: the script may put the current time in its name.
             output_dir = self.stored.facts.get("output_dir", args.output_dir)
             if os.path.normpath(output_dir) != os.path.normpath(args.output_dir):
                 args.output_dir = output_dir
@@ -93,12 +97,12 @@ class Setup:
         self.progress = Progress(trainer, self.step, self.data)
         self.progress.reset_loss()
         if not (run and run.worker):
-            for note in (*self.notes, *self.differences(), *self.of_processes()):
+            for note in (*self.notes, *self.differences(), *self.rank_warnings()):
                 warn(note)
         self.script, self.keys = self.job().build()
         self.progress.tracker = self.script.tracker
         self.owners = Owners(trainer, self.script.tracker)
-        self.keys |= {key: json.dumps(value) for key, value in self.further_keys()}
+        self.keys |= {key: json.dumps(value) for key, value in self.extra_config_keys()}
         self.script.facts, self.script.state.first_step = self.facts(), self.origin.step
         self.script.load_initial = self.load_origin if self.origin.folder else None
         if isinstance(self.data, Sampled) and not (run and run.worker or self.has_stock_order):
@@ -134,8 +138,8 @@ class Setup:
         # The micro-batches and the steps of an epoch. A stream has none.
         self.batches = self.epoch_steps = 0
         if is_indexed(loader):
-            spare = self.micro_batches if self.is_legacy else self.options.devices
-            self.batches = len(loader) - (len(loader) % spare if args.dataloader_drop_last else 0)
+            group = self.micro_batches if self.is_legacy else self.options.devices
+            self.batches = len(loader) - (len(loader) % group if args.dataloader_drop_last else 0)
             self.epoch_steps = -(-self.batches // self.micro_batches)
             self.has_stock_order = type(sampler_of(loader)).__name__ in STOCK_ORDER
             if not self.batches:
@@ -166,7 +170,7 @@ class Setup:
     def prepare_trainer(self) -> None:
         trainer, args, run = self.trainer, self.args, launch.current
         with patched(args, gradient_accumulation_steps=self.micro_batches):
-            sized = Length(self.loader.dataset, self.batches) if self.batches else self.loader
+            sized = LoaderLength(self.loader.dataset, self.batches) if self.batches else self.loader
             plan = self.processes.for_one(trainer.set_initial_training_values)
             needs_size = "total_train_batch_size" in inspect.signature(plan).parameters
             values = plan(args, sized, *[self.global_size] * needs_size)
@@ -199,7 +203,7 @@ class Setup:
         trainer._init_training_state(self.planned, self.epoch_steps or 1, self.epochs, folder, None)
         trainer.state.max_steps = self.origin.step + self.steps
         if folder:
-            # Ranks that join later go by the arguments too.
+            # Take the intervals from the arguments and not the folder, as ranks that join later do.
             for name in ("logging_steps", "eval_steps", "save_steps"):
                 setattr(trainer.state, name, getattr(before, name))
             exported = trainer.state.stateful_callbacks
@@ -288,7 +292,7 @@ class Setup:
             state={"trainer": self.progress} | plateau | self.step.scaler.state(),
         )
 
-    def further_keys(self) -> Iterator[tuple[str, object]]:
+    def extra_config_keys(self) -> Iterator[tuple[str, object]]:
         if self.shard and self.options.max_round:
             yield ROUND_KEY, self.options.max_round
         if isinstance(self.data, Prompts):
@@ -333,7 +337,7 @@ class Setup:
         return facts
 
     def differences(self) -> Iterator[str]:
-        """From the stock loop's results and files."""
+        """Yields warnings where results or files will differ from those of the stock loop."""
         model, args, devices = self.trainer.model, self.args, self.options.devices
         steps = self.stored.steps if self.stored and self.stored.has_trained else None
         # `identity` reports the change of a schedule that the script has made itself.
@@ -363,7 +367,7 @@ class Setup:
         if not (self.saves_optimizer or args.save_only_model or args.save_strategy == "no"):
             yield "checkpoint-N folders get no optimizer.pt: the job's own checkpoints have it"
 
-    def of_processes(self) -> Iterator[str]:
+    def rank_warnings(self) -> Iterator[str]:
         run, devices = launch.current, self.options.devices
         ranks = run["elastic.min_nodes"] * run["elastic.nproc_per_node"] if run else 1
         if run and run.is_finetune and "elastic.max_nodes" in run.overrides:
@@ -385,9 +389,7 @@ class Setup:
             yield f"SyncBatchNorm normalizes each micro-batch alone, and not over {devices} devices"
 
 
-class Length:
-    """What the trainer needs of a data loader to count its steps."""
-
+class LoaderLength:
     def __init__(self, dataset: object, batches: int) -> None:
         self.dataset, self.batches = dataset, batches
 
@@ -396,7 +398,7 @@ class Length:
 
 
 def check_fits(model: nn.Module, why: str) -> None:
-    """A lower bound: the weights, and the gradients in float32."""
+    """Raises if the weights and float32 gradients alone exceed one device's memory."""
     trained = [p for p in model.parameters() if p.requires_grad]
     needed = sum(p.nbytes for p in model.parameters()) + sum(4 * p.numel() for p in trained)
     if device().type == "cuda":

@@ -1,4 +1,8 @@
-"""The trainer's `training_step` as a micro-batch."""
+"""Runs the trainer's `training_step` as one micro-batch.
+
+"Items" are transformers' `num_items_in_batch`, usually the labeled tokens. `counts` has the items
+of each micro-batch of the step, and is `None` in a trial pass.
+"""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -17,7 +21,7 @@ from .._inspection.processes import Processes
 from .._model.isolation import restore
 from .._model.units import is_compiled
 from .._process import device
-from .._sharding.passes import graph_of
+from .._sharding.passes import autograd_nodes
 from .._state.nodes import MAX_COPIED_BYTES, MODULE_FIELDS
 from .._state.walk import Bounds, Walk
 from .._training.scaler import Scaler
@@ -30,7 +34,7 @@ CONSTANT = ("train_dataset", "eval_dataset", "ref_model")
 
 
 class OwnBackward(TorchFunctionMode):
-    """For a `training_step` that calls `loss.backward()`: a sharded model has to be told of it."""
+    """Redirects a script's own `loss.backward()` to the backward pass of the sharded model."""
 
     def __init__(self, model: torch.nn.Module, backward: Backward) -> None:
         super().__init__()
@@ -43,7 +47,7 @@ class OwnBackward(TorchFunctionMode):
         return func(*args, **options)
 
     def reaches_model(self, loss: Tensor) -> bool:
-        leaves = (getattr(node, "variable", None) for node in graph_of(loss))
+        leaves = (getattr(node, "variable", None) for node in autograd_nodes(loss))
         return not self.parameters.isdisjoint(map(id, leaves))
 
 
@@ -56,7 +60,7 @@ class TrainingStep(Accumulating):
     # Jobs of the first release average their micro-batches' means, weighted by items.
     is_legacy: bool
     is_sharded: bool
-    # Of the last step.
+    # The learning rate and the number of micro-batches of the last committed step.
     learning_rate: float = 0.0
     micro_batches: int = 0
 
@@ -68,7 +72,7 @@ class TrainingStep(Accumulating):
         self.has_own_backward = self.is_sharded and "backward" in uses
         # The number of devices that the script sees in a micro-batch.
         self.devices = 1 if self.is_legacy else self.processes.devices
-        # Of the latest micro-batch: what it has passed to its first backward pass.
+        # The loss that the latest micro-batch passed to its first backward pass.
         self.first_loss: Tensor | None = None
         # Undoes the running micro-batch, for as long as it may be restarted.
         self.undo: Callable[[], None] | None = None
@@ -84,7 +88,7 @@ class TrainingStep(Accumulating):
         return None if items is None else int(items)
 
     def samples(self, batch: Any, target: torch.device) -> Any:
-        """elastic adds up the items of all devices, so the trainer must not."""
+        """Returns `([batch], items)` as for one process: elastic sums the items of all devices."""
         with self.processes.showing(num_processes=1):
             return self.trainer.get_batch_samples(iter([batch]), 1, target)
 
@@ -117,7 +121,7 @@ class TrainingStep(Accumulating):
         return [*map(vars, owners), *self.processes.states]
 
     def snapshot(self, batch: Any = None) -> Callable[[], None]:
-        """Returns what undoes a pass. `Isolation` restores the model's attributes and buffers."""
+        """Returns a function that undoes a pass. `Isolation` restores the model itself."""
         trainer, model = self.trainer, self.trainer.model
         attributes = vars(trainer).copy()
         modules = list(model.modules())
@@ -126,16 +130,16 @@ class TrainingStep(Accumulating):
         for module in modules:
             if package(type(module)) not in LIBRARIES:
                 roots += [one for name, one in vars(module).items() if name not in MODULE_FIELDS]
-        of_job = [trainer.optimizer, trainer.state, *model.parameters(), *model.buffers()]
-        excluded = {id(one): one for one in (trainer, *modules, *of_job)}
+        job_state = [trainer.optimizer, trainer.state, *model.parameters(), *model.buffers()]
+        excluded = {id(one): one for one in (trainer, *modules, *job_state)}
         bounds = Bounds(excluded, max_tensor_bytes=MAX_COPIED_BYTES, has_checksums=False)
         wanted = (one for one in roots if id(one) not in excluded)
-        held = Walk({("trainer", at): one for at, one in enumerate(wanted)}, bounds)
+        saved = Walk({("trainer", at): one for at, one in enumerate(wanted)}, bounds)
         generators = Generators.save()
 
         def undo() -> None:
             restore([vars(trainer)], [attributes])
-            held.restore()
+            saved.restore()
             generators.restore()
 
         return undo
@@ -146,21 +150,21 @@ class TrainingStep(Accumulating):
         trainer, devices = self.trainer, self.devices
         self.first_loss = None
         (batch,), items = self.samples(batch, device())
-        own = None if items is None else int(items)
+        own_items = None if items is None else int(items)
         is_trial = counts is None
         if counts is None or self.is_legacy:
-            counts = [own] * devices
+            counts = [own_items] * devices
         total = sum(count or 0 for count in counts)
         if items is not None and total == 0:
             return 0.0, 0, (0.0, 0, {})
         if items is not None:
             items = torch.full_like(items, total) if isinstance(items, Tensor) else total
-        # The step's loss is the mean of these means, by their weights.
+        # Turns a micro-batch's share of the loss into its mean times its weight.
         scale = sum(map(self.weight, counts)) / devices
 
         def note_loss(loss: Tensor) -> None:
             if self.first_loss is None:
-                # The answer to its question is not settled, so this pass must not count.
+                # The loss asked for a process group. Restart, so `before_run` chooses the answer.
                 if self.processes.asking_names is not None:
                     raise Restart
                 self.first_loss = loss.detach().clone()
@@ -173,7 +177,7 @@ class TrainingStep(Accumulating):
 
         def own_backward(loss: Tensor, **options: Any) -> None:
             self.processes.check_loss(loss)
-            # As Accelerate's own `backward`. Only some versions of transformers set it above 1.
+            # Divide as Accelerate's `backward` does. Only some transformers versions set steps > 1.
             if (steps := trainer.accelerator.gradient_accumulation_steps) > 1:
                 loss = loss / steps
             loss = loss.float() * scale if self.is_legacy else loss
@@ -189,7 +193,7 @@ class TrainingStep(Accumulating):
                 stack.enter_context(patched(trainer.args, gradient_accumulation_steps=1))
             if self.has_own_backward:
                 stack.enter_context(OwnBackward(trainer.model, counted))
-            of_trl = stack.enter_context(trl_metrics(trainer))
+            trl_logs = stack.enter_context(trl_metrics(trainer))
             loss = self.training_step(batch, items)
         if self.first_loss is None:
             note_loss(loss)
@@ -199,8 +203,8 @@ class TrainingStep(Accumulating):
             trainer._track_num_input_tokens(batch)
             tokens = trainer.state.num_input_tokens_seen
         with patched(trainer.model, **self.cached_counts):
-            metrics = float(trainer.floating_point_ops(batch)), tokens, of_trl
-        return loss.item() * (scale / self.weight(own)), self.weight(own), metrics
+            metrics = float(trainer.floating_point_ops(batch)), tokens, trl_logs
+        return loss.item() * (scale / self.weight(own_items)), self.weight(own_items), metrics
 
     def training_step(self, batch: Any, items: Any) -> Tensor:
         loss: Tensor = self.trainer.training_step(self.trainer.model, batch, items)
@@ -224,8 +228,8 @@ class TrainingStep(Accumulating):
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         self.learning_rate, self.micro_batches = self.trainer._get_learning_rate(), len(metrics)
-        for flops, tokens, of_trl in metrics:
+        for flops, tokens, trl_logs in metrics:
             self.trainer.current_flos += flops
             self.trainer.state.num_input_tokens_seen += tokens
-            add_trl_metrics(self.trainer, of_trl)
+            add_trl_metrics(self.trainer, trl_logs)
         return not self.scaler.update(applied)

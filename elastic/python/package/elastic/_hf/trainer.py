@@ -28,7 +28,7 @@ from .training import Training
 
 Stock: Any = transformers.Trainer
 Parent: Any = Stock if hasattr(Stock, "_init_training_state") else Older
-# They see one process: data loaders must give all batches, and the model needs no DDP wrapper.
+# These methods see one process: loaders must give all batches, and the model needs no DDP wrapper.
 FOR_ONE = ("get_train_dataloader", "get_eval_dataloader", "get_test_dataloader", "_wrap_model")
 
 
@@ -60,7 +60,7 @@ class Base(Parent):  # type: ignore[misc]
         return model
 
     def _move_model_to_device(self, model: nn.Module, target: torch.device) -> None:
-        # With that argument, DPOTrainer's constructor runs the model.
+        # With `precompute_ref_log_probs`, DPOTrainer's constructor runs the model.
         if self._options.shard is False or getattr(self.args, "precompute_ref_log_probs", False):
             super()._move_model_to_device(model, target)
 
@@ -78,11 +78,11 @@ class Base(Parent):  # type: ignore[misc]
         return output
 
     def _inner_training_loop(self, *_: Any, **given: Any) -> Any:
-        is_again = self.optimizer is not None and self.optimizer is self._used_optimizer
+        reuses_optimizer = self.optimizer is not None and self.optimizer is self._used_optimizer
         # The script may have made another trainer since this one.
         self._processes.activate()
         setup = Setup(self, self._options, given["resume_from_checkpoint"] or self._resume)
-        if is_again and setup.shard:
+        if reuses_optimizer and setup.shard:
             warn("a second train() of a sharded model starts with a new optimizer state")
         self._used_optimizer = self.optimizer
         training = Training(setup, given["ignore_keys_for_eval"])
@@ -160,11 +160,11 @@ def subclass(kind: Any, options: Options) -> type[Any]:
                 if config.model_init_kwargs.get("device_map", "auto") in STRATEGIES:
                     config.model_init_kwargs["device_map"] = None
             elif isinstance(given.get("model"), nn.Module):
-                # Before the trainer wraps `forward`, which removing the hooks would undo.
+                # Remove the hooks now: later, that would also undo the trainer's `forward` wrapper.
                 remove_device_map(given["model"])
             self._processes = Processes(options.devices)
             if isinstance(config, transformers.TrainingArguments):
-                # They may be older than `import elastic`.
+                # The arguments may have been created before `import elastic` wrapped their class.
                 take_request(config)
                 config.distributed_state = self._processes.copy(config.distributed_state)
             # A fine-tune's `output_dir` is in the checkpoint folder, which only the job may create.
@@ -175,7 +175,7 @@ def subclass(kind: Any, options: Options) -> type[Any]:
                 self._processes.show(num_processes=1)
 
     def for_one_process(name: str) -> None:
-        """It surrounds the script's own override too."""
+        """Wraps a method, including the script's override, so that it sees a single process."""
 
         @wraps(getattr(kind, name), ("__doc__", "__name__"))
         def method(self: Any, *args: Any, **kwargs: Any) -> Any:

@@ -1,4 +1,7 @@
-"""The trainer's callbacks, logging, evaluation and saving, as the body of elastic's loop."""
+"""The trainer's callbacks, logging, evaluation and saving, as the body of elastic's loop.
+
+Every rank runs `body` between steps. Rank 0 is the main rank, and may change after a failure.
+"""
 
 import math
 from collections.abc import Callable
@@ -44,7 +47,7 @@ class Training:
         }
         # Whether this process has sent `on_train_begin`, and has done so as the main one.
         self.has_started = self.has_started_as_main = False
-        # The entries of `log_history` that all ranks agree on.
+        # The number of `log_history` entries that all ranks agree on.
         self.logged = 0
         callbacks = self.trainer.callback_handler.callbacks
         self.dividing = {type(one) for one in callbacks if allowed.divides_work(names_of(one))}
@@ -93,11 +96,11 @@ class Training:
         trainer.control = send(trainer.args, trainer.state, trainer.control)
 
     def call_event(self, stock: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """The main rank changes only between two events."""
+        """Sends an event to the callbacks. They see a change of rank only between two events."""
         if self.loop.is_inside:
             self.set_rank(self.loop.rank)
         everyone, processes = self.trainer.callback_handler.callbacks, self.setup.processes
-        # Also inside an evaluation, which itself sees one process.
+        # Callbacks see `devices` processes even inside an evaluation, which itself sees one.
         with processes.showing(num_processes=processes.devices), ExitStack() as patches:
             for callback in (one for one in everyone if type(one) in self.dividing):
                 method = processes.as_one()(getattr(callback, args[0]))
@@ -162,7 +165,7 @@ class Training:
             self.begin_step()
 
     def position(self, batches: int) -> tuple[int, int]:
-        """The epoch after so many global batches, and its steps so far."""
+        """The epoch after `batches` global batches, and the steps done in that epoch."""
         data = self.script.data
         if isinstance(data, Streams):
             return data.epoch, 0
@@ -171,7 +174,7 @@ class Training:
         return divmod(batches, self.setup.epoch_steps)
 
     def set_epoch(self) -> None:
-        """Between steps, since a large dataset may take longer than the step timeout."""
+        """Orders the epoch's data between steps: a large dataset may exceed the step timeout."""
         if isinstance(self.script.data, Sampled):
             self.script.data.set_epoch(self.progress.epoch)
 
@@ -186,10 +189,10 @@ class Training:
         reseed(self.loop.info.step, "begin")
         self.fire("on_step_begin")
         if self.has_substeps and self.send_substeps():
-            self.go_on()
+            self.advance()
 
     def send_substeps(self) -> bool:
-        """Sends them ahead of the step. Returns whether a callback has called that step off."""
+        """Sends each `on_substep_end` before the step. Returns whether a callback cancelled it."""
         trainer, setup, data = self.trainer, self.setup, self.script.data
         count = setup.micro_batches
         if isinstance(data, Sampled):
@@ -224,9 +227,9 @@ class Training:
         trainer.model.train()
         self.fire("on_step_end")
         self.log_evaluate_save()
-        self.go_on()
+        self.advance()
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Ends the epoch or training if that is due, and otherwise begins the next step."""
         trainer, setup, progress, data = self.trainer, self.setup, self.progress, self.script.data
         turn = self.loop.turn
@@ -258,9 +261,9 @@ class Training:
         everyone = self.loop.gather(purpose, own)
         for flags, _, _ in everyone.values():
             vars(control).update(dict.fromkeys(flags, True))
-        main, (_, logs, of_main) = next(iter(everyone.items()))
+        main, (_, logs, main_metrics) = next(iter(everyone.items()))
         if main != self.loop.id:
-            history[self.logged :], (metrics,) = decode(logs), decode(of_main)
+            history[self.logged :], (metrics,) = decode(logs), decode(main_metrics)
         self.logged = len(history)
         return metrics
 

@@ -1,4 +1,4 @@
-"""What TRL's trainers record for their logs in code that only one rank runs."""
+"""Captures the metrics and completions that TRL logs on one rank, so all ranks can add them."""
 
 import json
 from collections import defaultdict, deque

@@ -1,4 +1,8 @@
-"""How the script's own code reaches sharded weights, between steps and after the last one."""
+"""Lets the script's own code read sharded weights, between steps and after the last one.
+
+A sharded parameter is a `StandIn`: a tensor without values, which fetches them from its `source`
+when it is used. An `Alias` is a view of a stand-in. See `_model/absent.py`.
+"""
 
 import gc
 import mmap
@@ -45,8 +49,8 @@ from .sources import move_buffers
 if TYPE_CHECKING:
     from .sharded import Sharded
 
-# Rust's parts of the state: trained weights, frozen weights, and then the optimizer's slots.
-FROZEN, FIRST_SLOT = 1, 2
+# Rust numbers the parts of the state: trained weights, frozen weights, each optimizer slot.
+TRAINED, FROZEN, FIRST_SLOT = range(3)
 
 Key = tuple[int, Weight]
 
@@ -58,7 +62,7 @@ class Reader:
     access: "Access"
     weight: Weight
     dtype: torch.dtype
-    # Of a state dict, whose tensors are on the CPU.
+    # True for the tensors of a state dict, which are on the CPU.
     on_host: bool = False
     # The latest values on the CPU. A thread that saves a state dict reads these.
     kept: Tensor | None = None
@@ -122,14 +126,14 @@ class Access:
         self.weights = {w.parameter: w for unit in owner.units for w in unit.weights}
         self.thread, self.copying = threading.get_ident(), Copying(self.lend)
         self.is_serving = self.is_differentiating = False
-        # For code whose effects are dropped, and that runs while no weights can be gathered.
+        # Set while no weights can be gathered, for code whose effects are dropped. Reads get zeros.
         self.placeholders: Placeholders | None = None
-        # The error that ends this step, unless its body saves the true weights over the zeros.
+        # The error to raise because the script has saved those zeros. A real read clears it.
         self.saved_zeros: str | None = None
-        # Whole tensors on the CPU, by part and weight.
+        # Gathered tensors on the CPU, by part and weight. `final` has the trained model's.
         self.copies: dict[Key, Tensor] = {}
         self.final: dict[Key, Tensor] = {}
-        # What the script has read of the latest unit, and what it has taken the address of.
+        # The weights read from the latest unit, and the tensors whose address the script has taken.
         self.recent: dict[tuple[Weight, torch.dtype], Tensor] = {}
         self.pinned: dict[int, Tensor] = {}
         self.aliases: Any = WeakIdKeyDictionary()
@@ -172,7 +176,7 @@ class Access:
             was_running = self.passes.is_running
             calls.append(ExitStack())
             calls[-1].enter_context(self.forward_pass())
-            has_started = self.passes.is_running > was_running
+            has_started = self.passes.is_running and not was_running
             return self.passes.cast(module, *inputs) if has_started else None
 
         def before_state_dict(_: object) -> None:
@@ -220,16 +224,16 @@ class Access:
     def forget_reads(self) -> None:
         self.recent.clear()
         self.pinned.clear()
-        self.take_back()
+        self.empty_lent_aliases()
 
     def lend(self, alias: Alias) -> None:
-        """Puts its values into its own memory, for as long as this rank has them anyway."""
+        """Backs the alias with real values, for as long as this rank holds them anyway."""
         with unguarded():
             alias.data = alias.plain()
         if isinstance(alias.source, Reader) and not alias.source.on_host:
             self.lent[alias] = None
 
-    def take_back(self) -> None:
+    def empty_lent_aliases(self) -> None:
         with unguarded():
             for alias in list(self.lent):
                 if isinstance(alias, Alias):
@@ -285,13 +289,13 @@ class Access:
         if (weight, dtype) not in self.recent:
             if any(other.unit != weight.unit for other, _ in self.recent):
                 self.recent.clear()
-                self.take_back()
+                self.empty_lent_aliases()
             with torch.inference_mode(False):
                 self.export_unit(weight) if needs_export else self.fetch_weight(weight, dtype)
         return self.recent[weight, dtype]
 
     def fetch_weight(self, weight: Weight, dtype: torch.dtype) -> None:
-        """Ranks that read the same units share the all-gathers."""
+        """Copies a weight from its unit. Ranks that read the same units share the all-gathers."""
         if not self.passes.is_running:
             self.passes.current, self.passes.ahead = weight.unit, None
         self.passes.fetch(weight.unit)
@@ -299,7 +303,7 @@ class Access:
         self.recent[weight, dtype] = unit.views[weight].to(dtype, copy=True)
 
     def export_unit(self, weight: Weight) -> None:
-        """Reads the optimizer's float32 values of the trained weights beside this one."""
+        """Reads the float32 master values of all trained weights in the unit of `weight`."""
         keys = [key_of(one) for one in self.owner.units[weight.unit].weights if one.is_trained]
         new = [key for key in keys if key not in self.copies]
         self.gather(new, in_memory=True)
@@ -312,7 +316,7 @@ class Access:
         self.owner.loop.request(pause)
 
     def allocate(self, keys: list[Key], in_memory: bool = False) -> None:
-        """By default in a mapped file, so that the model need not fit in memory."""
+        """Allocates `copies`, by default in a mapped file: the model may not fit in memory."""
         dtypes = [w.own_dtype if part < FIRST_SLOT else torch.float32 for part, w in keys]
         sizes = [w.shape.numel() * t.itemsize for (_, w), t in zip(keys, dtypes, strict=True)]
         total, folder = sum(size + -size % ALIGNMENT for size in sizes), self.owner.folder
@@ -391,7 +395,7 @@ class Access:
                 self.reshard()
 
     def unshard(self, values: dict[Weight, Tensor]) -> None:
-        """Makes it an ordinary model on the CPU."""
+        """Turns the model into an ordinary one on the CPU, with `values` as its weights."""
         self.passes.detach()
         for weight, tensor in values.items():
             weight.show(tensor)
@@ -400,14 +404,14 @@ class Access:
     def hand_back(self) -> None:
         """After the last step, gives the script an ordinary model. Rust then fills its weights."""
         keys = [key_of(weight) for weight in self.weights.values()]
-        # A failure repeats this, and views have settled in the first buffers.
+        # This runs again after a failure. Reuse the buffers, since views already point into them.
         if not self.final:
             self.allocate(keys)
             self.final = {key: self.copies[key] for key in keys}
         self.copies |= self.final
         self.unshard({key[1]: self.copies[key] for key in keys})
         for alias in list(self.aliases):
-            # One in the compute dtype cannot share the weight's memory.
+            # An alias in the compute dtype cannot share the weight's memory.
             if isinstance(alias, Alias) and alias.source.dtype == alias.source.weight.own_dtype:  # type: ignore[attr-defined]
                 alias.settle()
 
@@ -422,11 +426,11 @@ class Access:
 
 
 def key_of(weight: Weight) -> Key:
-    return (0 if weight.is_trained else FROZEN), weight
+    return (TRAINED if weight.is_trained else FROZEN), weight
 
 
 def place_within(view: Tensor, whole: Tensor) -> Layout | None:
-    """Where a tensor with the same storage lies in a contiguous one, if it does."""
+    """The layout of `view` in `whole`, whose storage it shares, or `None` if it does not fit."""
     place = Layout.of(view, int(whole.storage_offset()))
     last = place.offset + sum((n - 1) * step for n, step in zip(*place[:2], strict=True))
     fits = view.dtype == whole.dtype and whole.is_contiguous() and view.numel()

@@ -1,4 +1,7 @@
-"""Gives sharded weights to code that does not call a tensor's `__torch_function__`."""
+"""Gives the values of sharded weights to code that skips a tensor's `__torch_function__`.
+
+Such code (constructors, TorchScript, `x.data = weight`) would see a `StandIn`, which is empty.
+"""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -28,7 +31,7 @@ class Copying(TorchFunctionMode):
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Surrounds the code between steps."""
+        """Turns this mode on, for the script's code between steps."""
         stock = ScriptFunction.__call__
 
         def run_script(function: Any, *args: Any, **kwargs: Any) -> Any:
@@ -48,7 +51,7 @@ class Copying(TorchFunctionMode):
         if func == SET_DATA and isinstance(args[1], StandIn) and not isinstance(args[0], StandIn):
             args = args[0], self.snapshot(args[1])
         result = func(*args, **kwargs)
-        # The script may pass it to C++. Libraries also take views whose values they never read.
+        # Fill a view that the script may pass to C++. Libraries also take views they never read.
         if isinstance(result, Alias) and not is_library(sys._getframe(1)):
             self.lend(result)
         return result
@@ -64,7 +67,7 @@ class Copying(TorchFunctionMode):
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """For the model's own code, where it would slow down every operation."""
+        """Turns this mode off while the model runs, where it would slow down every operation."""
         is_active = _get_current_function_mode() is self  # type: ignore[no-untyped-call]
         with _pop_mode_temporarily() if is_active else nullcontext():
             yield

@@ -34,10 +34,10 @@ class Lane(Generic[Result]):
         self.number = number
         self.wanted = Place(is_backward=False, unit=0)
         self.is_cancelled = False
-        # Its own view of the process, while it is paused.
+        # The lane's process state and its changes to attribute dicts (tables), while it is paused.
         self.state = round.initial_state
         self.tables: Changes = {}
-        # The units whose tables it is expected to use until its next pause.
+        # The units whose tables the lane is expected to use until its next pause.
         self.scope = round.tables.everything
         self.gradients: dict[Weight, Tensor] = {}
         context = contextvars.copy_context()
@@ -64,7 +64,7 @@ class Lane(Generic[Result]):
             raise
 
     def pause(self, wanted: Place) -> bool:
-        """Returns whether other lanes may have run."""
+        """Waits for this lane's turn at `wanted`. Returns whether other lanes may have run."""
         if self.is_cancelled:
             raise Interrupted
         if wanted == self.wanted:
@@ -82,12 +82,12 @@ class Lane(Generic[Result]):
         return True
 
     def next_scope(self) -> frozenset[int]:
-        """Between two units, those and the root. After a pass, the loss may use any."""
+        """The root and the adjacent units, or all at the end of a pass: the loss may use any."""
         script = self.round.script
         ahead = script.passes.ahead
         if ahead is None or script.compares_all_units:
             return self.round.tables.everything
-        # An earlier unit begins another pass.
+        # If the next unit is an earlier one, another pass is about to begin.
         if self.wanted._replace(unit=ahead).order() <= self.wanted.order():
             return self.round.tables.everything
         return frozenset([0, self.wanted.unit, ahead, script.passes.current])
@@ -96,7 +96,7 @@ class Lane(Generic[Result]):
         script = self.round.script
         self.gradients = take_gradients(script.differentiated)
         # Autograd sets a gradient once, unless reentrant checkpointing nests backward passes. So
-        # the head's can be added now, which saves its size for each lane.
+        # the root's gradients can be summed now, instead of each lane holding its own.
         if not script.passes.is_reentrant:
             for weight in [w for w in self.gradients if w.unit == 0 and w.is_trained]:
                 gradient = self.gradients.pop(weight).to_dense()
@@ -115,7 +115,7 @@ class Lane(Generic[Result]):
             self.state = ProcessState(self.round.parameters)
             self.round.current_state = self.state
             self.tables = tables.take_changes(scope, self.tables)
-            # All threads share it, and its casts belong to one lane's graph.
+            # All threads share the cache, but its casts belong to one lane's graph.
             torch.clear_autocast_cache()
 
 
@@ -129,7 +129,7 @@ class Round(Generic[Result]):
         self.work = work
         self.parameters = list(script.access.weights)
         self.initial_state: ProcessState = ProcessState(self.parameters)
-        # As the lane that ran last has left it.
+        # The state that the most recent lane left behind.
         self.current_state: ProcessState = self.initial_state
         self.enter_thread_state: ThreadState = thread_state(script.device)
         self.tables: ModelTables = ModelTables(script.micro_batch_tables())
@@ -144,14 +144,14 @@ class Round(Generic[Result]):
         """Calls `before_backward` once, when no lane is in a forward pass any more."""
         waiting = list(self.lanes)
         current = waiting[0].wanted
-        has_turned = False
+        has_begun_backward = False
         try:
             while waiting:
-                # As between ranks, the earliest unit is next. But first all use the gathered one.
+                # Lanes that want the gathered unit go first, then those that want the earliest.
                 lane = min(waiting, key=lambda lane: (lane.wanted != current, lane.wanted.order()))
                 current = lane.wanted
-                if current.is_backward and not has_turned:
-                    has_turned = True
+                if current.is_backward and not has_begun_backward:
+                    has_begun_backward = True
                     before_backward()
                 lane.resume()
                 if lane.thread.has_ended:
@@ -159,7 +159,7 @@ class Round(Generic[Result]):
         finally:
             for lane in waiting:
                 lane.is_cancelled = True
-                # The first exception is already on its way.
+                # The exception that ended the round is already propagating.
                 with suppress(BaseException):
                     lane.resume()
             lanes, self.lanes = self.lanes, []

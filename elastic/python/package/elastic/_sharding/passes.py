@@ -1,6 +1,6 @@
 """Hooks that gather a unit's weights when a pass reaches it, and hand over its gradient.
 
-A rank has the root's weights, those of the unit that runs, and those of the next one. If it
+A rank holds the weights of the root (unit 0), the running unit and the next one. If it
 has room, it keeps all of them instead. Rust negotiates each gather with the other ranks, so their
 control flow may differ.
 """
@@ -24,12 +24,12 @@ from .._model.units import Unit
 from .._process import check_stream
 
 ON_STREAM = "with shard=True, call each unit and compute its outputs"
-# Every weight of a void pass. With zeros, a model that divides by a norm would give NaN.
+# Each weight's value in a pass that is discarded. With zeros, dividing by a norm would give NaN.
 VOID_WEIGHT = 1e-3
 
 
 class Interrupted(BaseException):
-    """The mesh has failed. Rust knows why."""
+    """Unwinds a pass after the mesh has failed. Rust holds the cause."""
 
 
 class Place(NamedTuple):
@@ -43,18 +43,17 @@ class Place(NamedTuple):
 
 
 def nodes_of(value: object) -> set[Any]:
-    """Changing a view in place bypasses its own autograd node, but not that of its base."""
+    """The autograd nodes of tensors and their bases: an in-place change bypasses a view's node."""
     both = (one for tensor in tensors_in(value) for one in (tensor, tensor._base))
     return {one.grad_fn for one in both if one is not None} - {None}
 
 
-def next_node() -> int:
+def next_sequence_number() -> int:
     """The sequence number that autograd gives to this thread's next node."""
     return torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
 
 
-def graph_of(loss: Tensor) -> Iterator[Any]:
-    """Each of its autograd nodes."""
+def autograd_nodes(loss: Tensor) -> Iterator[Any]:
     waiting: list[Any] = [loss.grad_fn] if loss.grad_fn else []
     seen = {None, *waiting}
     while waiting:
@@ -66,9 +65,9 @@ def graph_of(loss: Tensor) -> Iterator[Any]:
 
 
 def newest_nodes(loss: Tensor, spans: list[range]) -> dict[int, Any]:
-    """Of each span of sequence numbers, the node of the loss's graph that runs first."""
+    """For each span of sequence numbers, the node of the loss's graph that runs first."""
     ends, newest = [span.stop for span in spans], dict[int, Any]()
-    for node in graph_of(loss):
+    for node in autograd_nodes(loss):
         at = bisect_right(ends, number := node._sequence_nr())
         is_inside = at < len(spans) and number in spans[at]
         if is_inside and (at not in newest or number > newest[at]._sequence_nr()):
@@ -96,7 +95,7 @@ class Stopwatch:
 
     def __init__(self, device: torch.device) -> None:
         self.is_gpu = device.type == "cuda"
-        # Starts and stops, in turn.
+        # Alternating start and stop times, or CUDA events.
         self.marks: list[Any] = []
 
     def toggle(self) -> None:
@@ -120,42 +119,42 @@ class Passes:
     def __init__(self, units: list[Unit], device: torch.device, dtype: torch.dtype | None) -> None:
         self.units, self.device, self.dtype = units, device, dtype
         self.stopwatch = Stopwatch(device)
-        # They have the compute dtype only during a pass.
+        # The weights that have the compute dtype only during a pass.
         self.cast_weights = [w for unit in units for w in unit.weights if w.dtype != w.own_dtype]
         self.handles: list[RemovableHandle] = []
         # The units that have memory. Their gather may be under way.
         self.resident: set[int] = set()
-        # No unit is freed during a step, and frozen weights stay from one step to the next.
+        # If true, no unit is freed during a step, and frozen weights also stay between steps.
         self.keeps = False
-        # Whether a training pass has run on copies, and so shown which frozen weights it changes.
+        # Allows `Unit.borrow`, once a training pass has shown which frozen weights it changes.
         self.may_borrow = False
-        # After each unit, the one that ran next the last time.
+        # Each unit's successor in the previous forward pass, for prefetching.
         self.following: dict[int, int | None] = {at - 1: at for at in range(1, len(units))}
         self.is_running = False
-        # Between steps, it waits for a new mesh after a failure.
+        # Set between steps: waits for a new mesh after a failure.
         self.recover: Callable[[], None] | None = None
         # False while the forward pass is the script's own loop, which an exception would end.
         self.can_unwind = True
-        # In a lane, it lets the round's other micro-batches run, and returns whether they have.
+        # Set in a lane: lets the round's other micro-batches run, and returns whether any may have.
         self.pause: Callable[[Place], bool] | None = None
         self.reset()
 
     def reset(self) -> None:
-        # The units whose forward has not returned, with their inputs' nodes and their first one.
+        # For each forward call in progress: its unit, input nodes and first sequence number.
         self.entered: list[tuple[int, set[Any], int]] = []
-        # The calls whose backward has not ended, and the nodes that each has made.
+        # For each call whose backward has not ended: its unit, and its nodes' sequence numbers.
         self.calls: list[int] = []
         self.spans: list[range] = []
         # The unit of the latest call or backward pass, and the one that should come next.
         self.current = 0
         self.ahead = self.following.get(0)
-        # Set in the backward pass. It takes a unit's gradients, once they are complete.
+        # Set only in the backward pass: collects a unit's gradients, once they are complete.
         self.take: Callable[[int], None] | None = None
         # Whether the backward pass of a unit is nested in that of the loss.
         self.is_reentrant = False
         # Whether a unit has run under autocast, with its cache of weights.
         self.has_cast_cache = False
-        # The rest of this forward pass gets constants for weights, and has no backward pass.
+        # If true, the rest of this forward pass uses `VOID_WEIGHT`, and no backward pass follows.
         self.is_void = False
 
     def attach(self, fill_state_dict: Callable[..., None]) -> None:
@@ -185,7 +184,7 @@ class Passes:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """A micro-batch or round. It begins with `need(0)`, and ends early if the mesh fails."""
+        """Wraps a micro-batch or round, which must call `need(0)`. A mesh failure ends it."""
         self.reset()
         self.is_running, self.stopwatch.marks = True, []
         for weight in self.cast_weights:
@@ -205,7 +204,7 @@ class Passes:
                 weight.hide(weight.own_dtype)
 
     def free(self) -> None:
-        """Between micro-batches, when the weights may change."""
+        """Frees the gathered units. Call it between micro-batches, when the weights may change."""
         while self.resident:
             self.units[self.resident.pop()].free(keeps_frozen=self.keeps)
 
@@ -217,7 +216,7 @@ class Passes:
         self.keeps = keeps
 
     def release(self) -> None:
-        """Between micro-batches, when the shards may be replaced."""
+        """Also drops kept and borrowed weights, between micro-batches, so shards can change."""
         self.set_keeping(False)
         self.free()
         for unit in self.units:
@@ -225,30 +224,30 @@ class Passes:
 
     def need(self, at: int) -> None:
         if self.pause and self.pause(Place(self.take is not None, at)):
-            # The other lanes may have freed the units that this one is in.
+            # The other lanes may have freed the units that this lane is running.
             for unit in {self.current, *(entry[0] for entry in self.entered)} - {0, at}:
-                self.fetch(unit, keeps=at)
+                self.fetch(unit, also_keep=at)
                 self.units[unit].show()
         self.fetch(at)
         self.units[at].show()
 
-    def fetch(self, at: int, keeps: int = 0) -> None:
+    def fetch(self, at: int, also_keep: int = 0) -> None:
         """Makes a unit's weights ready, and starts to gather those of the next one."""
         check_stream(self.device, ON_STREAM)
-        kept = {0, at, keeps, self.current, self.ahead, *(entry[0] for entry in self.entered)}
+        kept = {0, at, also_keep, self.current, self.ahead, *(entry[0] for entry in self.entered)}
         if self.recover:
             self.stopwatch.marks.clear()
         if self.is_void:
             return self.fill_with_constants(at, kept)
         self.stopwatch.toggle()
         for other in () if self.keeps else self.resident - kept:
-            # A failed gather has ended too.
+            # Ignore the result: a failed gather no longer writes to the unit either.
             self.collectives.wait(other)
             self.resident.remove(other)
             self.units[other].free()
         self.start_gather(at)
         if self.keeps and self.is_running and len(self.resident) < len(self.units):
-            # All at once, so that no rank waits for the others again before its round ends.
+            # Gather all units now, so that no rank waits for the others again in this round.
             for other in range(len(self.units)):
                 self.start_gather(other)
         elif self.ahead is not None:
@@ -297,7 +296,7 @@ class Passes:
             self.following[self.current] = at
             self.current, self.ahead = at, self.following.get(at)
         self.need(at)
-        self.entered.append((at, nodes_of(inputs), next_node()))
+        self.entered.append((at, nodes_of(inputs), next_sequence_number()))
 
     def after(self, at: int, module: nn.Module, args: object, output: object) -> None:
         if not self.entered or self.entered[-1][0] != at:
@@ -310,7 +309,7 @@ class Passes:
         else:
             check_output(self.units[at], output)
             self.units[at].hide()
-            call, span = len(self.calls), range(first, next_node())
+            call, span = len(self.calls), range(first, next_sequence_number())
             is_reentrant = is_recomputed_later()
             self.is_reentrant |= is_reentrant
             if span or is_reentrant:
@@ -320,7 +319,7 @@ class Passes:
             node.register_prehook(partial(self.reached, at, call, is_recomputed))
 
     def reached(self, at: int, call: int, is_recomputed: bool, _: object) -> None:
-        """Autograd runs the newest nodes first, so all later calls are done."""
+        """Backward has reached `call`. Later calls are done: autograd runs newer nodes first."""
         if self.take is None:
             raise RuntimeError(
                 "with shard=True, the script cannot call backward() or autograd.grad() through the "
@@ -366,11 +365,11 @@ class Passes:
 
 
 def check_casts(loss: Tensor, units: list[Unit]) -> None:
-    """Alone, all uses of a weight share one cached cast, and their gradients meet in its dtype."""
+    """Refuses a weight cast twice: outside a round, its gradients would add in one cached cast."""
     weights = (weight for unit in units for weight in unit.weights)
     names = {id(w.parameter): w.name for w in weights if w.is_trained and w.dtype == torch.float32}
     cast: set[int] = set()
-    for node in graph_of(loss) if names else ():
+    for node in autograd_nodes(loss) if names else ():
         if node.name() == "ToCopyBackward0":
             source = id(getattr(node.next_functions[0][0], "variable", None))
             if source in names and source in cast:
@@ -382,7 +381,7 @@ def check_casts(loss: Tensor, units: list[Unit]) -> None:
 
 
 def check_output(unit: Unit, output: object) -> None:
-    """The weights are freed when the unit returns."""
+    """Refuses an output that is a view of the unit's weights, which are freed after it returns."""
     own = {id(weight.parameter) for weight in unit.weights}
     if any(id(tensor) in own or id(tensor._base) in own for tensor in tensors_in(output)):
         name = type(unit.module).__name__

@@ -1,4 +1,4 @@
-"""In an iteration that ends no step, no rank serves weights, and they read as zeros.
+"""Sharded weights read as zeros in an iteration of an `Accelerator` loop that ends no step.
 
 That is harmless while the results stay in tensors that are dropped or undone. This module
 follows the zeros, to see whether they leave as a number, go into a file or stay in a variable.
@@ -20,7 +20,7 @@ NUMBERS = set("item __float__ __int__ __bool__ __format__ __repr__ equal allclos
 
 class Placeholders(TorchFunctionMode):
     def __init__(self, on_escape: Callable[[bool], None]) -> None:
-        """`on_escape` learns whether a whole tensor has left."""
+        """`on_escape` is called when zeros escape, with `True` if a whole tensor is exported."""
         super().__init__()
         self.on_escape = on_escape
         self.storages = WeakSet[torch.UntypedStorage]()
@@ -32,7 +32,7 @@ class Placeholders(TorchFunctionMode):
         return zeros
 
     def check_kept(self, values: Iterable[object]) -> None:
-        """Of an iteration whose changes to the script's variables are not undone."""
+        """Reports zeros left in `values`: variables of the script that are not rolled back."""
         tensors = [value for value in values if type(value) is torch.Tensor]
         if any(storage in self.storages for storage in storages_of(tensors)):
             self.on_escape(False)

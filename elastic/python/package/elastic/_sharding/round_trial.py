@@ -1,4 +1,4 @@
-"""Finds out whether a script gives the same result in a round, and how much memory that takes."""
+"""Tests that micro-batches give the same result in a round as alone, and measures their memory."""
 
 import ctypes
 from collections.abc import Callable
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-SIZE = 2
-# A changed result counts as lasting only if it recurs so often, because it may also be noise.
+LANES = 2
+# A changed result may be noise, so it counts as lasting only if it recurs this many times.
 CONFIRMATIONS = 3
 SHARED_STATE = (
     "two micro-batches gave another result together than alone. The script keeps state of a "
@@ -36,7 +36,7 @@ NOT_REPEATABLE = (
 
 
 class RoundTrial(NamedTuple):
-    """See `Activations` in the cost model."""
+    """A micro-batch holds `kept` bytes until backward, and `working` more while it computes."""
 
     kept: int
     working: int
@@ -51,9 +51,7 @@ UNREPEATABLE = RoundTrial(0, 0, obstacle=NOT_REPEATABLE)
 
 
 class Outcome(NamedTuple):
-    """Of each micro-batch."""
-
-    # As text, so that NaN equals itself.
+    # One entry per micro-batch. The losses are text, so that NaN equals itself.
     losses: list[str]
     checksums: list[int]
 
@@ -83,14 +81,13 @@ def allocated(passes: Passes) -> int:
 
 
 class Trial:
-    def __init__(self, script: "Sharded", first: int) -> None:
-        """It runs the trial micro-batches from `first` on."""
+    def __init__(self, script: "Sharded", first_index: int) -> None:
         self.script = script
         self.passes = script.passes
-        self.indices = [first + lane for lane in range(SIZE)]
+        self.indices = [first_index + lane for lane in range(LANES)]
         self.kept = 0
         self.peak = 0
-        # It outlasts a mesh that fails in the trial, by which time a round may have done harm.
+        # The outcome without a round. It survives a mesh failure, since a round may corrupt state.
         self.reference: Outcome | None = None
 
     def micro_batch(self, gradients: Checksums, lane: int) -> tuple[float, int]:
@@ -105,7 +102,7 @@ class Trial:
 
     def alone(self) -> Outcome:
         gradients = Checksums(self.passes)
-        lanes = range(SIZE)
+        lanes = range(LANES)
         losses = [self.run_pass(partial(self.micro_batch, gradients, lane)) for lane in lanes]
         return Outcome(list(map(repr, losses)), list(map(gradients.of, lanes)))
 
@@ -114,23 +111,23 @@ class Trial:
 
         def run_round() -> list[tuple[float, int]]:
             def measure() -> None:
-                self.kept = max(0, allocated(self.passes) - before) // SIZE
+                self.kept = max(0, allocated(self.passes) - before) // LANES
 
             before = allocated(self.passes)
             work = partial(self.micro_batch, gradients)
-            return Round(self.script, gradients, work, SIZE).run(measure)
+            return Round(self.script, gradients, work, LANES).run(measure)
 
         try:
             losses = self.run_pass(run_round)
         except UnseenChange:
-            # Lanes compare all units from now on, so it cannot recur.
+            # Lanes compare all units from now on, so the retry cannot raise this again.
             losses = None
         if losses is None:
             return self.together()
-        return Outcome(list(map(repr, losses)), list(map(gradients.of, range(SIZE))))
+        return Outcome(list(map(repr, losses)), list(map(gradients.of, range(LANES))))
 
     def measured_alone(self) -> Outcome:
-        """Also measures the most bytes that a micro-batch takes on a GPU."""
+        """Like `alone`, and also measures a micro-batch's peak GPU memory."""
         device = self.passes.device
         if device.type != "cuda":
             return self.alone()
@@ -143,13 +140,13 @@ class Trial:
         return outcome
 
     def take_reference(self) -> Outcome | None:
-        """`None` if a micro-batch does not even repeat itself."""
+        """Runs the micro-batches alone, twice. Returns `None` if the two runs' losses differ."""
         alone = None
         with suppress(Exception):
             alone = self.measured_alone()
         if alone is None:
-            # The job may never train on those samples. Its integrity checks run these.
-            self.indices = [0] * SIZE
+            # The job may never train on the failing samples. Use those of its integrity checks.
+            self.indices = [0] * LANES
             alone = self.measured_alone()
         return alone if self.alone().losses == alone.losses else None
 

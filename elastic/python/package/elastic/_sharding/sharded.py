@@ -1,4 +1,8 @@
-"""A replica whose parameters and optimizer state are in Rust, divided among the ranks."""
+"""A replica whose parameters and optimizer state are in Rust, sharded across the ranks.
+
+Rust drives it through the methods in `_calls.py`. `Passes` gathers units as the model runs,
+`Access` serves the script's other reads of weights, and `Sources` has the initial values.
+"""
 
 import os
 from collections import Counter
@@ -60,7 +64,7 @@ class Outline(NamedTuple):
 
 
 class Buffers:
-    """The part of the model's state dict that every rank has."""
+    """The model's persistent buffers: the part of its state dict that is not sharded."""
 
     def __init__(self, model: nn.Module, owners: list[tuple[nn.Module, str]]) -> None:
         paths = {module: f"{path}." if path else "" for path, module in model.named_modules()}
@@ -87,19 +91,20 @@ class Sharded(Script):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.device = self.sources.device
-        every = [weight for unit in self.units for weight in unit.weights]
-        # The trained ones, and the frozen ones.
-        self.weights = [[w for w in every if w.is_trained == kind] for kind in (True, False)]
+        all_weights = [weight for unit in self.units for weight in unit.weights]
+        self.trained = [weight for weight in all_weights if weight.is_trained]
+        self.frozen = [weight for weight in all_weights if not weight.is_trained]
+        self.weights = [self.trained, self.frozen]
         for weights in self.weights:
             for index, weight in enumerate(weights):
                 weight.index = index
-        self.differentiated = [w for w in every if w.is_trained or w.parameter.requires_grad]
+        self.differentiated = [w for w in all_weights if w.is_trained or w.parameter.requires_grad]
         self.sum_dtype = torch.float32
         # PyTorch builds cuDNN's plans for each thread and never frees them, so lanes reuse threads.
         self.idle_threads: list[Thread] = []
         # An unfinished trial. Its reference holds until the state or the script's variables change.
         self.trial: Trial | None = None
-        self.updates = Updates(self.state.optimizer, [w.parameter for w in self.weights[0]])
+        self.updates = Updates(self.state.optimizer, [w.parameter for w in self.trained])
         self.state.parts[""] = Buffers(self.model, self.isolation.owners)
         self.state.parts["train_state.updates"] = self.updates
         self.passes = Passes(self.units, self.device, self.dtype)
@@ -133,7 +138,7 @@ class Sharded(Script):
             for u in self.units
         ]
         whole = [sum(unit[at] for unit in units) for at in (0, 1)]
-        masters = 4 * (1 + len(self.updates.slots)) * sum(w.shape.numel() for w in self.weights[0])
+        masters = 4 * (1 + len(self.updates.slots)) * sum(w.shape.numel() for w in self.trained)
         head = max((w.nbytes for w in self.units[0].weights if w.is_trained), default=0)
         # The script's one thread runs the micro-batches of a loop that steps its optimizer.
         has_rounds = not self.steps_optimizer()
@@ -149,8 +154,8 @@ class Sharded(Script):
     ) -> None:
         """Takes the offsets of the trained and of the frozen weights, and the units' lengths."""
         self.passes.collectives = collectives
-        # The frozen weights are counted in words.
-        sizes = self.weights[0][0].dtype.itemsize, 4
+        # Trained weights are measured in elements, and frozen weights in 4-byte words.
+        sizes = self.trained[0].dtype.itemsize, 4
         for weights, size, (offsets, _) in zip(self.weights, sizes, places, strict=True):
             for weight, offset in zip(weights, offsets, strict=True):
                 weight.offset = offset * size
@@ -161,7 +166,7 @@ class Sharded(Script):
         return self.sources.values.values()
 
     def initialize(self) -> None:
-        """The loader gets an ordinary model and optimizer, whose state the shards then take."""
+        """Runs `load_initial` on the unsharded model and optimizer, to get the initial state."""
         if self.load_initial is None:
             return
         self.access.unshard(self.sources.values)
@@ -179,16 +184,16 @@ class Sharded(Script):
         self.state.optimizer.state.clear()
 
     def write_initial(self, unit: int, parts: list[tuple[int, int, int, Part]]) -> None:
-        """Each is of one weight, from a float32 element or, if it is frozen, a word on."""
+        """Fills this rank's shards. `start` counts elements, or 4-byte words if frozen."""
         values = self.sources.of_unit(unit) if parts else {}
         for part, index, start, memory in parts:
-            weight, to = self.weights[part == FROZEN][index], tensor_of(memory)
+            weight, target = self.weights[part == FROZEN][index], tensor_of(memory)
             if part == FROZEN:
-                to, start = to.view(weight.dtype), start * 4 // weight.dtype.itemsize
+                target, start = target.view(weight.dtype), start * 4 // weight.dtype.itemsize
             whole = values[weight] if part < FIRST_SLOT else self.initial_slots.get((part, weight))
             if whole is not None:
-                own = whole.reshape(-1)[start : start + len(to)]
-                to[: len(own)].copy_(own)
+                own = whole.reshape(-1)[start : start + len(target)]
+                target[: len(own)].copy_(own)
 
     def forget_sources(self) -> None:
         self.sources.values.clear()
@@ -222,9 +227,9 @@ class Sharded(Script):
 
     def probe(self, index: int) -> str:
         reseed("probe")
-        values = torch.randn(64, 64, device=self.device).to(self.weights[0][0].dtype)
+        values = torch.randn(64, 64, device=self.device).to(self.trained[0].dtype)
         if any(type(one).__name__ == "Muon" for one in self.updates.members):
-            # It orthogonalizes in bfloat16.
+            # Muon orthogonalizes in bfloat16.
             return digest([values @ values, values.bfloat16() @ values.bfloat16()])
         return digest((values @ values).softmax(1))
 
@@ -250,12 +255,12 @@ class Sharded(Script):
 
     def frozen_versions(self) -> list[int]:
         with unguarded():
-            return [weight.parameter._version for weight in self.weights[1]]
+            return [weight.parameter._version for weight in self.frozen]
 
     def check_frozen(self, versions: list[int]) -> None:
-        """A change to borrowed weights would be stored, and one to kept weights would last."""
+        """Warns of in-place changes to frozen weights, which last if those are borrowed or kept."""
         names = []
-        for weight, old, new in zip(self.weights[1], versions, self.frozen_versions(), strict=True):
+        for weight, old, new in zip(self.frozen, versions, self.frozen_versions(), strict=True):
             unit = self.units[weight.unit]
             if old != new and not unit.rewrites_frozen:
                 unit.rewrites_frozen = True
@@ -301,7 +306,7 @@ class Sharded(Script):
             mean, weight = self.forward_backward(step, index, samples, backward)
             loss = float(mean)
             with unguarded():
-                late = next((w.name for w in self.weights[0] if w.parameter.grad is not None), None)
+                late = next((w.name for w in self.trained if w.parameter.grad is not None), None)
             if late:
                 raise RuntimeError(
                     f"{late} got a gradient after its unit's backward pass had ended, as from a "
@@ -317,7 +322,7 @@ class Sharded(Script):
         return loss, weight
 
     def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
-        sums = Sums(self.passes, [Wave(1, self.weights[0][0].dtype)])
+        sums = Sums(self.passes, [Wave(1, self.trained[0].dtype)])
         loss = self.run_differentiating(partial(self.differentiate, step, index, samples, sums))
         self.used |= sums.used
         return loss or (0.0, 0)
@@ -325,9 +330,9 @@ class Sharded(Script):
     def backward_round(
         self, step: int, waves: list[tuple[bool, list[tuple[int, list[int]]]]]
     ) -> list[tuple[float, int]]:
-        """Each wave says whether it is a sum, and has this rank's micro-batches and samples."""
+        """A wave is `(is_summed, micro_batches)`, and a micro-batch is `(index, samples)`."""
         micro_batches = [micro_batch for _, own in waves for micro_batch in own]
-        dtypes = [self.weights[0][0].dtype, self.sum_dtype]
+        dtypes = [self.trained[0].dtype, self.sum_dtype]
         sums = Sums(self.passes, [Wave(len(own), dtypes[is_summed]) for is_summed, own in waves])
         if isinstance(self.data, Batches):
             self.data.round_size = len(micro_batches)
@@ -337,7 +342,7 @@ class Sharded(Script):
 
         with closing(sums):
             if self.keeps_weights:
-                losses = self.run_in_turn(work, len(micro_batches))
+                losses = self.run_sequentially(work, len(micro_batches))
             else:
                 losses = self.run_differentiating(
                     lambda: Round(self, sums, work, len(micro_batches)).run()
@@ -345,7 +350,7 @@ class Sharded(Script):
         self.used |= sums.used
         return losses or []
 
-    def run_in_turn(self, work: Callable[[int], Result], size: int) -> list[Result] | None:
+    def run_sequentially(self, work: Callable[[int], Result], size: int) -> list[Result] | None:
         """A round with kept weights has no all-gathers to share, so it needs no lanes."""
         results = []
         marks = []
@@ -373,7 +378,7 @@ class Sharded(Script):
 
     @cached_property
     def module_tables(self) -> list[list[Table]]:
-        """Those of each unit's modules. The root has the modules of no unit, or of several."""
+        """The attribute dicts of each unit's modules. Modules of no or many units go to unit 0."""
         inner = [list(unit.module.modules()) for unit in self.units[1:]]
         counts = Counter(module for modules in inner for module in modules)
         root = [module for module in dict.fromkeys(self.isolation.modules) if counts[module] != 1]
@@ -382,9 +387,9 @@ class Sharded(Script):
 
     def micro_batch_tables(self) -> list[list[Table]]:
         """For each unit, the dicts in which a micro-batch may keep state."""
-        of_loss = self.loss.namespaces() if isinstance(self.loss, Accumulating) else []
+        loss_tables = self.loss.namespaces() if isinstance(self.loss, Accumulating) else []
         root, *others = self.module_tables
-        unique = {id(table): table for table in (vars(self.passes), *root, *of_loss)}
+        unique = {id(table): table for table in (vars(self.passes), *root, *loss_tables)}
         return [list(unique.values()), *others]
 
     def sum_in_bfloat16(self) -> None:
@@ -430,16 +435,16 @@ class Sharded(Script):
         return self.passes.stopwatch.seconds()
 
     def take_notes(self) -> tuple[bytes, list[Change]]:
-        return self.used.to_bytes(len(self.weights[0]) // 8 + 1, "little"), self.changes
+        return self.used.to_bytes(len(self.trained) // 8 + 1, "little"), self.changes
 
     def stage_notes(self, used: bytes, changes: list[Change]) -> None:
         self.used, self.changes = int.from_bytes(used, "little"), sorted(changes)
 
     def used_parameters(self) -> list[Tensor]:
-        return [weight.parameter for weight in self.weights[0] if self.used >> weight.index & 1]
+        return [weight.parameter for weight in self.trained if self.used >> weight.index & 1]
 
     def skip(self, parameters: Iterable[Tensor]) -> None:
-        """Leaves them out of the committed step's update."""
+        """Leaves `parameters` out of the committed step's update."""
         for parameter in parameters:
             self.used &= ~(1 << self.access.weights[parameter].index)  # type: ignore[index]
 
@@ -464,7 +469,7 @@ class Sharded(Script):
     def update(
         self, step: int, scale: float | None, micro_batches: int
     ) -> tuple[float, int, tuple[int, int] | None]:
-        """Follows Rust's optimizer step. Returns learning rate, data time and memory."""
+        """Runs after Rust's optimizer step. Returns learning rate, data time and GPU memory."""
         self.check_micro_batches()
         reseed(step, "update")
         self.trial = None
@@ -535,7 +540,7 @@ def shard_model(
             raise ValueError(f"{name.split('.', 2)[2]} in state has weights of the model: {ABSENT}")
     sources = Sources(units, device(), init, folder)
     if not (launch.current and launch.current.worker):
-        # The other units are like the first, and a large model would take minutes.
+        # Check `init` on the root and one layer only: all of a large model would take minutes.
         for unit in range(min(2, len(units))):
             sources.of_unit(unit)
     return Sharded(*parts, units, sources, dtype)  # type: ignore[call-arg]

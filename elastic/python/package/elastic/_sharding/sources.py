@@ -1,4 +1,4 @@
-"""The initial weights of a sharded model. A rank reads only its own rows of them."""
+"""A sharded model's initial weights: from `weights=` files, else its parameters, else `init=`."""
 
 import json
 import math
@@ -17,9 +17,9 @@ from .._model.state import uncompiled
 from .._model.units import Unit, Weight
 from .._process import reseed, warn
 
-# Of a GPU's memory, for initial weights. Gradients and activations need as much later.
+# The share of GPU memory that initial weights may use. Gradients and activations need it later.
 MAX_GPU_SHARE = 0.25
-STORED = {
+SAFETENSORS_DTYPES = {
     "F64": torch.float64,
     "F32": torch.float32,
     "F16": torch.float16,
@@ -34,7 +34,7 @@ STORED = {
 
 
 def map_safetensors(folder: str | os.PathLike[str]) -> dict[str, Tensor]:
-    """Their tensors, whose pages are read when they are used."""
+    """Memory-maps the folder's tensors, so that a rank reads only the rows that it uses."""
     paths = sorted(Path(folder).glob("*.safetensors"))
     if not paths:
         raise ValueError(f"weights={os.fspath(folder)!r} is not a folder with safetensors files")
@@ -50,7 +50,7 @@ def map_safetensors(folder: str | os.PathLike[str]) -> dict[str, Tensor]:
                     if name in tensors:
                         raise ValueError(f"another file has {name} too")
                     count, offset = math.prod(entry["shape"]), start + entry["data_offsets"][0]
-                    dtype = STORED[entry["dtype"]]
+                    dtype = SAFETENSORS_DTYPES[entry["dtype"]]
                     flat = torch.frombuffer(memory, dtype=dtype, count=count, offset=offset)
                     tensors[name] = flat.view(entry["shape"])
         except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -93,8 +93,8 @@ class Sources:
                 f"weights has none of the model's parameters, such as {lacking[0].name}"
             )
         if on_meta and init is None:
-            cure = "weights lacks it: pass init= too" if files else "pass init= or weights="
-            raise ValueError(f"{on_meta[0]} is on the meta device, and has no values: {cure}")
+            advice = "weights lacks it: pass init= too" if files else "pass init= or weights="
+            raise ValueError(f"{on_meta[0]} is on the meta device, and has no values: {advice}")
         has_meta = any(t.is_meta for t in (*self.model.parameters(), *self.model.buffers()))
         if init is not None and not has_meta:
             raise ValueError("init is for a model on the meta device, and this one has its values")
@@ -118,7 +118,7 @@ class Sources:
             torch.cuda.empty_cache()
 
     def forget_host_values(self) -> None:
-        """For a forked process, in which freeing GPU memory could call CUDA."""
+        """Frees only CPU values: in a forked process, freeing GPU memory could call CUDA."""
         self.values = {weight: values for weight, values in self.values.items() if values.is_cuda}
 
     def place_buffers(self, files: Mapping[str, Tensor]) -> None:
@@ -165,7 +165,7 @@ class Sources:
             reseed("init", purpose)
             with torch.no_grad():
                 self.init(self.model)
-            # It may have assigned new parameters.
+            # `init` may have assigned new parameters.
             pairs = zip(saved, tables, strict=True)
             now = {old: table[name] for before, table in pairs for name, old in before.items()}
             return {weight: now[weight.parameter].detach() for weight in real}
@@ -174,10 +174,10 @@ class Sources:
                 table.clear()
                 table.update(before)
 
-    def of_unit(self, at: int) -> dict[Weight, Tensor]:
-        """Each unit has its own seed, so its values do not depend on the rank that asks."""
-        lacking = [weight for weight in self.units[at].weights if weight not in self.values]
-        made = self.run_init(at, lacking) if lacking else {}
+    def of_unit(self, unit: int) -> dict[Weight, Tensor]:
+        """Initial values that cover a unit. `init` is seeded by unit, so all ranks agree."""
+        lacking = [weight for weight in self.units[unit].weights if weight not in self.values]
+        made = self.run_init(unit, lacking) if lacking else {}
         for weight, values in made.items():
             if values.is_meta or values.isnan().any():
                 raise ValueError(f"init leaves {weight.name} without values: fill it in place")

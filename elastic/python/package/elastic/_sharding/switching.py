@@ -1,4 +1,4 @@
-"""The state that a micro-batch may change or depend on, in a form that a lane can switch."""
+"""Saves and restores Python state when a round switches between lanes (micro-batch threads)."""
 
 import random
 import sys
@@ -43,21 +43,21 @@ class ProcessState:
 
     def __init__(self, parameters: list[nn.Parameter]) -> None:
         generators = [torch.default_generator, *torch.cuda.default_generators]
-        self.of_torch = [(generator, generator.get_state()) for generator in generators]
-        self.of_python = random.getstate()
-        self.of_numpy = np.random.get_state()
+        self.torch_rngs = [(generator, generator.get_state()) for generator in generators]
+        self.python_rng = random.getstate()
+        self.numpy_rng = np.random.get_state()
         self.settings = [read() for read, _ in SETTINGS]
         self.parameters = parameters
-        # PEFT's `disable_adapter` changes them for the time of a forward pass.
+        # PEFT's `disable_adapter` changes `requires_grad` during a forward pass.
         with unguarded():
             self.requires_grad = list(map(REQUIRES_GRAD, parameters))
 
     def restore(self, current: "ProcessState") -> None:
-        """Replaces the `current` state, which saves reading every parameter again."""
-        for generator, state in self.of_torch:
+        """Restores this state. Comparing with `current` avoids reading every parameter again."""
+        for generator, state in self.torch_rngs:
             generator.set_state(state)
-        random.setstate(self.of_python)
-        np.random.set_state(self.of_numpy)
+        random.setstate(self.python_rng)
+        np.random.set_state(self.numpy_rng)
         for (read, write), value in zip(SETTINGS, self.settings, strict=True):
             if read() != value:
                 write(value)
@@ -68,10 +68,7 @@ class ProcessState:
 
 
 class Tables(Copies):
-    """Dicts, such as the attributes of modules, of which each lane sees only its own changes.
-
-    A lane's changes are copies of the dicts that it has changed, by their position.
-    """
+    """Dicts, such as the attributes of modules, of which each lane sees only its own changes."""
 
     def take_changes(self, likely: Iterable[int]) -> dict[int, Table]:
         """Undoes the changes and returns them. Usually only the `likely` tables have any."""
@@ -123,7 +120,7 @@ class ModelTables:
         return {unit: tables for unit, tables in changes.items() if tables}
 
     def has_unseen_change(self, scope: frozenset[int], own: Changes) -> bool:
-        """Precedes `apply`, which would overwrite it."""
+        """Finds and undoes changes that no switch saw. Call it before `apply` overwrites them."""
         unchecked = {unit: own[unit] for unit in own.keys() - self.clean}
         return bool(self.undo(scope - self.clean, unchecked))
 
@@ -149,7 +146,7 @@ def thread_state(device: torch.device) -> ThreadState:
     threads = torch.get_num_threads()
     # PyTorch has no function that reads this mode of the CPU.
     flushes_denormals = sys.float_info.min / 2 == 0
-    # `torch.set_default_device` is one of them.
+    # `torch.set_default_device` is implemented as such a mode.
     modes = torch.overrides._get_current_function_mode_stack()  # type: ignore[no-untyped-call]
 
     @contextmanager

@@ -18,7 +18,7 @@ from .._base.patching import patched
 from .._base.tensors import tensors_in
 from .._process import warn
 
-# The modules of the trained model, and what watches their calls.
+# The modules of the trained model, and the hooks that watch their calls.
 waiting: WeakSet[nn.Module] = WeakSet()
 hooks = ExitStack()
 
@@ -44,7 +44,7 @@ def stop_waiting() -> None:
 def before_forward(module: nn.Module, args: object) -> None:
     if not torch.compiler.is_compiling() and module in waiting:
         # PyTorch does not pass the keyword arguments to a global hook.
-        follow(module, (args, sys._getframe(1).f_locals.get("kwargs")))
+        move_to_inputs(module, (args, sys._getframe(1).f_locals.get("kwargs")))
 
 
 def wrap_generate(stock: Callable[..., Any]) -> Callable[..., Any]:
@@ -54,7 +54,7 @@ def wrap_generate(stock: Callable[..., Any]) -> Callable[..., Any]:
     def generate(model: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         try:
             if model in waiting:
-                follow(model, (args, kwargs))
+                move_to_inputs(model, (args, kwargs))
         except TooLarge as error:
             warn(f"generate() runs on the CPU: {error}")
         return stock(model, *args, **kwargs)
@@ -62,7 +62,7 @@ def wrap_generate(stock: Callable[..., Any]) -> Callable[..., Any]:
     return generate
 
 
-def follow(module: nn.Module, inputs: object) -> None:
+def move_to_inputs(module: nn.Module, inputs: object) -> None:
     if any(parameter.is_cuda for parameter in module.parameters()):
         # The script has placed the model itself, or trains it again.
         return stop_waiting()
@@ -73,7 +73,7 @@ def follow(module: nn.Module, inputs: object) -> None:
 
 
 def move_whole(modules: Iterable[nn.Module], gpu: torch.device) -> None:
-    """If they do not fit, all their tensors stay where they are."""
+    """Moves all tensors of the modules to `gpu`, or moves none and raises `TooLarge`."""
     tensors = {
         tensor: None
         for module in modules

@@ -1,7 +1,4 @@
-"""Takes the gradients of a round's micro-batches, one unit at a time.
-
-Each micro-batch has a *lane*, which is its number in the round.
-"""
+"""Collects a round's gradients, unit by unit. `lane` is a micro-batch's number in the round."""
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
@@ -18,7 +15,6 @@ from .passes import Passes
 
 
 def take_gradients(weights: list[Weight]) -> dict[Weight, Tensor]:
-    """Removes them from their parameters."""
     with unguarded():
         found = {w: gradient for w in weights if (gradient := w.parameter.grad) is not None}
         for weight in found:
@@ -36,10 +32,10 @@ class Gradients(ABC):
     def add(self, lane: int, weight: Weight, gradient: Tensor) -> None:
         """Takes a weight's whole gradient of one micro-batch."""
 
-    def finish(self, lane: int, at: int) -> None:
+    def finish(self, lane: int, unit: int) -> None:
         """Takes the rest of a unit's gradients. A weight that has none by now has none at all."""
-        self.finished[at].add(lane)
-        for weight, gradient in take_gradients(self.passes.units[at].weights).items():
+        self.finished[unit].add(lane)
+        for weight, gradient in take_gradients(self.passes.units[unit].weights).items():
             if weight.is_trained:
                 self.add(lane, weight, gradient.to_dense())
 
@@ -59,7 +55,7 @@ class Checksums(Gradients):
 
 
 class Partial(NamedTuple):
-    """The sum of so many consecutive gradients. `None` stands for zeros."""
+    """The sum of `leaves` consecutive gradients. `None` stands for zeros."""
 
     leaves: int
     values: Tensor | None
@@ -71,7 +67,7 @@ class Tree:
     def __init__(self, dtype: torch.dtype) -> None:
         self.dtype = dtype
         self.count = 0
-        # Those that have come before their turn.
+        # Gradients that arrived out of order, by position.
         self.waiting: dict[int, Tensor | None] = {}
         self.stack: list[Partial] = []
 
@@ -106,7 +102,7 @@ class Tree:
         self.stack.append(Partial(leaves, total))
 
     def total(self) -> Tensor | None:
-        """The step's last wave may have a number of gradients that is no power of two."""
+        """Merges the subtrees that remain if the wave's size is not a power of two."""
         while len(self.stack) > 1:
             self.merge()
         return self.stack[0].values if self.stack else None
@@ -116,7 +112,7 @@ class Wave(NamedTuple):
     """The micro-batches of this rank that make up one subtree of the reduction."""
 
     size: int
-    # In which Rust takes their sum.
+    # The dtype of the sum that Rust receives.
     dtype: torch.dtype
 
 
@@ -127,7 +123,7 @@ class Sums(Gradients):
         super().__init__(passes)
         self.waves = waves
         # For each lane, its wave and its position there.
-        self.places = [(at, lane) for at, wave in enumerate(waves) for lane in range(wave.size)]
+        self.places = [(i, place) for i, wave in enumerate(waves) for place in range(wave.size)]
         self.trees: dict[tuple[int, Weight], Tree] = {}
         # A bit for each trained weight that has a gradient.
         self.used = 0
@@ -149,20 +145,20 @@ class Sums(Gradients):
         tree.put(position, gradient)
         self.used |= 1 << weight.index
 
-    def finish(self, lane: int, at: int) -> None:
-        if lane in self.finished[at]:
+    def finish(self, lane: int, unit: int) -> None:
+        if lane in self.finished[unit]:
             return
-        super().finish(lane, at)
-        trained = [weight for weight in self.passes.units[at].weights if weight.is_trained]
+        super().finish(lane, unit)
+        trained = [weight for weight in self.passes.units[unit].weights if weight.is_trained]
         wave, position = self.places[lane]
         for tree in (self.tree(wave, weight) for weight in trained):
             if not tree.has(position):
                 tree.put(position, None)
-        if len(self.finished[at]) == len(self.places):
-            sums = [self.pack(wave, at, trained) for wave in range(len(self.waves))]
-            self.passes.collectives.finish(at, sums)
+        if len(self.finished[unit]) == len(self.places):
+            sums = [self.pack(wave, unit, trained) for wave in range(len(self.waves))]
+            self.passes.collectives.finish(unit, sums)
 
-    def pack(self, wave: int, at: int, trained: list[Weight]) -> Memory | None:
+    def pack(self, wave: int, unit: int, trained: list[Weight]) -> Memory | None:
         """Moves a wave's sums of a unit into one buffer."""
         dtype = self.waves[wave].dtype
         empty = Tree(dtype)
@@ -171,7 +167,7 @@ class Sums(Gradients):
         if not sums:
             return None
         itemsize = trained[0].dtype.itemsize
-        length = self.passes.units[at].sizes[0] // itemsize
+        length = self.passes.units[unit].sizes[0] // itemsize
         flat = uninitialized(length * dtype.itemsize, self.passes.device)
         if len(sums) < len(trained):
             flat.zero_()

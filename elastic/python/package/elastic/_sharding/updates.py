@@ -12,8 +12,7 @@ from _elastic.native import OPTIMIZER_STATE
 from .._model.blocks import Muon
 from .._model.optimizers import members
 
-# Options that the kernels do not have.
-OPTIONS = ("amsgrad", "maximize", "nesterov", "dampening", "differentiable")
+UNSUPPORTED = ("amsgrad", "maximize", "nesterov", "dampening", "differentiable")
 NEWTON_SCHULZ = ("ns_coefficients", "ns_steps", "eps")
 
 
@@ -28,7 +27,7 @@ class Settings(NamedTuple):
 
 class Plan(NamedTuple):
     groups: list[Settings]
-    # For each trained parameter, its group and the number of its update. 0 skips it.
+    # For each trained parameter: its group's index, and its update count or 0 to skip the update.
     parameters: list[tuple[int, int]]
     muon: dict[int, Muon]
 
@@ -53,7 +52,7 @@ def muon(group: dict[str, Any], shape: torch.Size, is_used: bool) -> Muon:
 
 
 def settings(optimizer: Optimizer, group: dict[str, Any]) -> Settings:
-    if not is_muon(optimizer) and (option := next(filter(group.get, OPTIONS), None)):
+    if not is_muon(optimizer) and (option := next(filter(group.get, UNSUPPORTED), None)):
         raise ValueError(f"shard=True does not support {option} in {type(optimizer).__name__}")
     name = "AdamW" if group.get("decoupled_weight_decay") else type(optimizer).__name__
     beta1, beta2 = map(float, group.get("betas", (0, 0)))
@@ -106,19 +105,19 @@ class Updates:
     def plan(self, used: int) -> Plan:
         """`used` has a bit for each parameter that has a gradient."""
         groups = [(one, group) for one in self.members for group in self.groups_of(one)]
-        numbers = {p: at for at, (_, group) in enumerate(groups) for p in group["params"]}
+        group_index = {p: at for at, (_, group) in enumerate(groups) for p in group["params"]}
         plan = Plan([settings(*group) for group in groups], [], self.plan_muon(used))
         for at, parameter in enumerate(self.parameters):
             is_used = used >> at & 1
             self.counts[at] += is_used
-            plan.parameters.append((numbers[parameter], self.counts[at] * is_used))
+            plan.parameters.append((group_index[parameter], self.counts[at] * is_used))
         return plan
 
     def groups_of(self, optimizer: Optimizer) -> list[dict[str, Any]]:
         return self.stepped.get(optimizer, optimizer.param_groups)
 
     def plan_muon(self, used: int) -> dict[int, Muon]:
-        """For each parameter that Muon has. Unlike `plan`, it counts no update."""
+        """The settings of each Muon parameter, by index. Unlike `plan`, it counts no update."""
         groups = [group for one in filter(is_muon, self.members) for group in self.groups_of(one)]
         own = {p: group for group in groups for p in group["params"]}
         numbered = enumerate(self.parameters)

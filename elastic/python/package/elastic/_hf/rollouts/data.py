@@ -17,7 +17,7 @@ MicroBatch = dict[str, Any]
 
 
 def steps_per_generation(args: Any) -> int:
-    """The micro-batches of a generation batch."""
+    """The number of micro-batches in a generation batch."""
     return int(getattr(args, "steps_per_generation", args.gradient_accumulation_steps))
 
 
@@ -35,7 +35,7 @@ def is_repeat_sampler(sampler: object) -> bool:
 
 
 def seed_as_stock(loader: Any, epoch: int) -> None:
-    """TRL's sampler draws one permutation an epoch from a generator of its own."""
+    """Seeds the sampler and skips to `epoch`: TRL's own generator draws one permutation each."""
     sampler = sampler_of(loader)
     seed_sampler(loader, epoch)
     if is_repeat_sampler(sampler) and sampler.shuffle and sampler.seed is not None:
@@ -50,7 +50,7 @@ class Prompts(Sampled):
         super().__init__(loader, size, args.gradient_accumulation_steps, len(loader), num_workers=0)
         self.per_generation = steps_per_generation(args)
         self.iterations = num_iterations(args)
-        # The micro-batches that are trained on between two rollouts.
+        # The number of micro-batches that are trained on between two rollouts.
         self.period = self.per_generation * self.iterations
         self.generated: list[MicroBatch] = []
         # How far into the period the next step begins.
@@ -71,7 +71,7 @@ class Prompts(Sampled):
         return Listing(indices, array("q", range(0, len(indices) + 1, self.batch_size)))
 
     def generation_batches(self) -> Iterable[list[int]]:
-        """The loader repeats each for a whole period, which can make billions of indices."""
+        """Each batch once. The loader repeats it `period` times, which can be billions of rows."""
         sampler = sampler_of(self.loader)
         if getattr(sampler, "repeat_count", None) != self.period:
             return islice(self.loader.batch_sampler, 0, None, self.period)
@@ -79,7 +79,7 @@ class Prompts(Sampled):
             return list(self.loader.batch_sampler)
 
     def prompts(self, number: int) -> Any:
-        """Of the generation batch with this number in the current epoch."""
+        """The collated prompts of generation batch `number` in the current epoch."""
         first = number * self.period
         starts = self.listing.starts
         indices = self.listing.indices[starts[first] : starts[first + self.per_generation]]

@@ -1,4 +1,4 @@
-"""Cuts a trainer's generation, scoring and rewards into numbered parts (RL-1, RL-2)."""
+"""Splits generation, scoring and rewards by rows into parts that the ranks share (RL-1, RL-2)."""
 
 import inspect
 import json
@@ -61,8 +61,6 @@ class Call:
 
 
 class Parts:
-    """Divides the calls of one rollout."""
-
     def __init__(self, trainer: Any, loop: Loop, count: int, seed: tuple[object, ...]) -> None:
         self.trainer = trainer
         self.loop = loop
@@ -87,7 +85,7 @@ class Parts:
                 method = partialmethod(intercept, name, vars(owner)[name])
                 patches.enter_context(patched(owner, **{name: method}))
             yield
-        # Otherwise each rank has made its own completions or rewards, and they may differ.
+        # If a method was bypassed, each rank made its own completions or rewards, which may differ.
         for name in sorted(set(names) - {SCORE, *self.called}):
             raise unsupported(f"the trainer has made a batch without calling {name}")
 
@@ -144,7 +142,7 @@ class Parts:
 
 @contextmanager
 def watched(loop: Loop) -> Iterator[None]:
-    """A model that hangs is found as soon as in a micro-batch. A void rollout ends early."""
+    """Reports each forward pass to the hang detector, and ends an abandoned rollout early."""
 
     def before_pass(*_: object) -> None:
         native.report_progress()

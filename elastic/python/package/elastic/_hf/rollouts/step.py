@@ -1,4 +1,4 @@
-"""A step that begins with a rollout, unless it reuses the completions of an earlier one."""
+"""A training step that first generates completions (a rollout), unless it reuses earlier ones."""
 
 import json
 import time
@@ -28,10 +28,10 @@ from .support import trl_version, unsupported
 ROLLOUT = f"{OPTIONAL}rollout"
 # The parts of the training state that a rollout changes.
 CHANGED = (ROLLOUT, "train_state.user.trainer", SLOTS)
-# What callbacks may change, apart from the trainer's numbers.
+# The trainer's attributes that callbacks may change, in addition to its scalar settings.
 SCHEDULED = ("reward_funcs", "reward_weights", "generation_kwargs")
 PIECE_BYTES = 64 << 20
-# It is part of the header of each state transfer.
+# The limit of `RolloutStep.evaluated`, which is part of the header of each state transfer.
 MAX_EVALUATED_BYTES = 8 << 20
 
 
@@ -44,7 +44,7 @@ class RolloutStep(TrainingStep):
         super().__post_init__()
         # The epoch of the next step, and the number of its generation batch in that epoch.
         self.position = (0, 0)
-        # The position of `data.generated`.
+        # The `position` for which `data.generated` was made.
         self.held: tuple[int, int] | None = None
         data = self.data
         args = self.trainer.args
@@ -57,7 +57,7 @@ class RolloutStep(TrainingStep):
         self.stored_settings = self.settings
         # The table of `log_completions` after the latest rollout, as JSON.
         self.table = as_tensor("{}")
-        # The same after an evaluation, compressed: a loop body must not resize a saved tensor.
+        # That table after an evaluation, compressed: a loop body must not resize a saved tensor.
         self.evaluated: bytes | None = None
         self.began = time.monotonic()
 
@@ -101,13 +101,12 @@ class RolloutStep(TrainingStep):
         if table := table_of(self.trainer):
             for column in table.values():
                 column.clear()
-            rows = (
-                zlib.decompress(self.evaluated) if self.evaluated else self.table.numpy().tobytes()
-            )
+            compressed = self.evaluated
+            rows = zlib.decompress(compressed) if compressed else self.table.numpy().tobytes()
             extend_table(table, json.loads(rows))
 
     def drop_outdated_table(self) -> None:
-        """Precedes new rows, which may have other columns. Until then, TRL may log the old ones."""
+        """Clears rows made under other settings, just before new rows bring other columns."""
         if self.stored_settings != self.settings:
             self.stored_settings = self.settings
             self.evaluated = zlib.compress(b"{}")
@@ -121,7 +120,7 @@ class RolloutStep(TrainingStep):
                 self.evaluated = rows
 
     def needs_rollout(self) -> bool:
-        """Ends each turn of the loop, which knows where the next step is in the data."""
+        """Updates `position` after each loop body. Returns whether its rollout is missing."""
         data = self.data
         epoch, steps = data.position(self.loop.turn.next_batch)
         number, data.offset = divmod(steps * data.micro_batches, data.period)
@@ -169,7 +168,7 @@ class RolloutStep(TrainingStep):
         self.held = self.position
 
     def copy_from(self, sender: bytes) -> None:
-        """For the ranks that have joined since the rollout began (RL-4)."""
+        """Copies the rollout from `sender` to the ranks that have joined since it began (RL-4)."""
         parts = [self.loop.script.state.parts[key] for key in CHANGED]
         data = encode([part.state_dict() for part in parts]) if sender == self.loop.id else b""
         received = bytearray()
@@ -225,5 +224,5 @@ class RolloutStep(TrainingStep):
 
 
 def as_tensor(text: str) -> Tensor:
-    """It may be too large for the part of the state that is not tensors."""
+    """Stores text as a tensor, since it may be too large for the header of a state transfer."""
     return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)

@@ -1,4 +1,4 @@
-"""The versions of TRL and the arguments with which rollouts work. All others are named."""
+"""Checks that TRL's version, private methods and arguments let the ranks share a rollout."""
 
 import ast
 import inspect
@@ -27,11 +27,11 @@ HOOKS = {
     SCORE: ["model", "input_ids", "attention_mask", "logits_to_keep", "batch_size"],
     REWARD: ["inputs", "prompts", "completions", "completion_ids_list"],
 }
-# The private attributes that its constructor must set.
+# The private attributes that the trainer's constructor must set.
 ATTRIBUTES = ["_buffered_inputs", "_step", "_metrics", "_total_train_tokens", "_logs"]
-OF_REWARDS = [SCORE, REWARD, *PENDING]
+REWARD_MEMBERS = [SCORE, REWARD, *PENDING]
 
-# Arguments of the configuration or of the trainer.
+# Unsupported arguments of the trainer or its configuration, each with the reason.
 REFUSED = {
     "use_vllm": "only transformers' `generate` is known to repeat its samples",
     "use_transformers_continuous_batching": "its batches depend on timing",
@@ -43,7 +43,7 @@ REFUSED = {
 WHOLE_MODEL = f"each rank generates with the whole model, so {TORCHRUN}"
 IMAGES = "images in the prompts: run the script with `elastic torchrun`"
 
-# Arguments that change the result. Those that are floats count anyway.
+# Arguments that change the result. `Setup.facts` records these, and TRL's float arguments too.
 EXPERIMENT = """
     num_generations num_iterations steps_per_generation max_completion_length scale_rewards top_k
     importance_sampling_level reward_weights multi_objective_aggregation mask_truncated_completions
@@ -65,9 +65,9 @@ def unsupported(what: str) -> RuntimeError:
 
 
 def signature_of(kind: type, name: str) -> inspect.Signature:
-    """Of TRL's own method, since an override may take `*args`."""
-    of_trl = next(base for base in kind.__mro__ if package(base) == "trl")
-    return inspect.signature(getattr(of_trl, name, None) or getattr(kind, name))
+    """The signature of TRL's own method, since an override may take `*args`."""
+    trl_class = next(base for base in kind.__mro__ if package(base) == "trl")
+    return inspect.signature(getattr(trl_class, name, None) or getattr(kind, name))
 
 
 def check_options(name: str, rollout_batches: object, sharding: dict[str, Any]) -> None:
@@ -88,7 +88,7 @@ def check_hooks(kind: type) -> None:
     for base in classes:
         known |= names_in(inspect.unwrap(inspect.getattr_static(base, "__init__")).__code__)
     needed = ["_prepare_inputs", GENERATE, *ATTRIBUTES]
-    for name in needed + OF_REWARDS if "reward_funcs" in known else needed:
+    for name in needed + REWARD_MEMBERS if "reward_funcs" in known else needed:
         if name not in known:
             raise unsupported(f"it has no {name}")
         if name in HOOKS:
@@ -98,7 +98,7 @@ def check_hooks(kind: type) -> None:
 
 
 def check_arguments(given: dict[str, Any]) -> None:
-    """Precedes the trainer's constructor, which would start vLLM."""
+    """Raises for a `REFUSED` argument. Call it before the trainer's constructor starts vLLM."""
     for name, why in REFUSED.items():
         if given.get(name) or getattr(given.get("args"), name, None):
             raise ValueError(f"elastic.hf cannot honor {name}: {why}, so {TORCHRUN}")
@@ -106,7 +106,7 @@ def check_arguments(given: dict[str, Any]) -> None:
 
 def refusals(trainer: Any, rollout_batches: int, wants_shards: bool) -> Iterator[str]:
     args = trainer.args
-    # A subclass may have added them in its constructor.
+    # A subclass may have set refused arguments in its constructor.
     factories = vars(trainer).get("environment_factories")
     check_arguments(vars(trainer) | {"environment_factory": factories})
     if wants_shards:
@@ -137,7 +137,7 @@ def refusals(trainer: Any, rollout_batches: int, wants_shards: bool) -> Iterator
 
 
 def name_reward_models(trainer: Any, job_names: str) -> None:
-    """TRL's logs name them after their folders, which may differ between processes."""
+    """Applies the job's stored names. TRL uses the models' folders, which may vary by process."""
     rewards = zip(getattr(trainer, "reward_funcs", ()), ast.literal_eval(job_names), strict=False)
     for index, (reward, name) in enumerate(rewards):
         if isinstance(reward, nn.Module):
