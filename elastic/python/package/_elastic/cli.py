@@ -11,7 +11,7 @@ ENGINE_TORCH = "2.11"
 
 
 def find_torch() -> tuple[str, str] | None:
-    """The folder and version of torch, which takes seconds to import."""
+    """Finds torch's folder and version without importing it, which would take seconds."""
     spec = find_spec("torch")
     if not spec or not spec.origin:
         return None

@@ -1,4 +1,4 @@
-"""Runs the script up to `elastic.fit`, which prints the job's keys and exits."""
+"""Describes a job to `elastic run`: runs the script up to `fit`, which prints its config keys."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The script's files, in processes that all run it and that do not exit as Python would."""
+"""Flushes the script's files in workers that never exit normally, and reports file overwrites."""
 
 import gc
 import io
@@ -10,7 +10,7 @@ from typing import IO, Any
 
 from _elastic.imports import when_imported
 
-# Their `flush` leaves a complete file. That of a compressed file does not.
+# The file types whose `flush` leaves a complete file. A compressed file must be closed instead.
 PLAIN = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
 IN_MEMORY = (io.BytesIO, io.StringIO)
 # For each operation that `watch_writes` reports, the index of the path among its arguments.
@@ -19,7 +19,7 @@ PATH_ARGUMENT |= {"_open_zipfile_writer": 0, "serialize_file": 1, "move": 0, "os
 
 
 def writable() -> list[IO[Any]]:
-    """All files that are open for writing, each before those that it may write into."""
+    """All files that are open for writing. A wrapper precedes the file that it writes into."""
     everything = gc.get_objects()
     # `isinstance` would wake up lazy objects.
     kinds = {kind for kind in set(map(type, everything)) if issubclass(kind, io.IOBase)}
@@ -47,7 +47,7 @@ def flush(files: Iterable[IO[Any]]) -> None:
 
 
 def complete() -> None:
-    """Writes out what the interpreter would at its exit."""
+    """Flushes or closes all writable files, as the interpreter would at its exit."""
     for file in writable():
         if file is sys.stdout or file is sys.stderr or isinstance(file, PLAIN):
             flush([file])

@@ -8,7 +8,7 @@ from types import ModuleType
 
 
 def when_imported(name: str, action: Callable[[ModuleType], object]) -> None:
-    """`name` is a module inside a package."""
+    """Calls `action` once `name`, a module inside a package, is imported, or now if it was."""
     if name in sys.modules:
         action(sys.modules[name])
     else:

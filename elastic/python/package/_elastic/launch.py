@@ -1,4 +1,4 @@
-"""Runs the user's script for `elastic run`."""
+"""Runs the user's script for `elastic run`: first to describe the job, then in each worker."""
 
 import atexit
 import contextlib
@@ -23,7 +23,7 @@ from urllib.parse import unquote
 from _elastic import files, native
 
 DEFINITIONS = (type, FunctionType, ModuleType)
-# Characters of an exception's message in its summary.
+# The most characters of an exception's message that its summary keeps.
 MAX_MESSAGE = 500
 CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".py", ".gin")
 FINETUNE = os.path.join(os.path.dirname(__file__), "scripts", "finetune.py")
@@ -31,14 +31,14 @@ FINETUNE = os.path.join(os.path.dirname(__file__), "scripts", "finetune.py")
 
 @dataclass
 class Stored:
-    """The job that this process would resume or join."""
+    """What is stored about the job to resume or join. `_training/identity.py` defines facts."""
 
     fingerprint: str
     # `job.script_facts`. The jobs of 0.2.0 have their facts at the end of the fingerprint.
     recorded: str | None = None
     has_trained: bool = True
     steps: int | None = None
-    # The step at which an early stop finished it, and the last stop that it continued from.
+    # The step at which an early stop ended the job, and the last stop that the job resumed from.
     stopped_at: int | None = None
     resumed_at: int = 0
 
@@ -54,7 +54,7 @@ class Stored:
 
     @property
     def is_legacy(self) -> bool:
-        """Whether a release created it that stored no facts."""
+        """Whether the job was created by a release that stored no facts."""
         return self.has_trained and not self.facts
 
 
@@ -71,21 +71,21 @@ class Launch:
     worker: native.Worker | None = None
     # The paths that the script has written or removed before training, with the first audit event.
     overwrites: dict[Path, str] = field(default_factory=dict)
-    # The script may change the working directory.
+    # The script's path, which is absolute because the script may change the working directory.
     path: str = ""
     source: bytes = b""
     home: str = field(default_factory=os.getcwd)
     stored: Stored | None = None
     # The configuration files that the arguments name, and whether the script has read each.
     configurations: dict[str, bool] = field(default_factory=dict)
-    # Set once training has begun.
+    # The `Script` that Rust trains. It is set once training has begun.
     replica: Any = None
-    # What ended the script.
+    # The exception that ended the script.
     error: BaseException | None = None
     has_called_exit: bool = False
     # What to do about an exception that one of elastic's settings has caused.
     advise: Callable[[BaseException], str | None] | None = None
-    # The worker's log, while the code after `fit` prints to the terminal, and how that code failed.
+    # The log's descriptor while the code after `fit` prints to the terminal, and that code's error.
     log: int = 2
     failure: str | None = None
     # Whether the command only prints something about the job. `Pretrained` then loads no weights.
@@ -104,12 +104,12 @@ class Launch:
         return self.config[section][name]
 
     def checkpoint_folder(self) -> Path | None:
-        """`None` for a bucket."""
+        """The local checkpoint folder, or `None` if checkpoints go to a bucket."""
         folder = self["checkpoint.folder"]
         return None if "://" in folder else Path(self.home, self["job.dump_folder"], folder)
 
     def local_files(self) -> list[str]:
-        """Of the modules beside the script, or in folders below it, that it has imported."""
+        """The paths of the imported modules that are in or below the script's folder."""
         root = os.path.join(os.path.dirname(os.path.realpath(self.path)), "")
         paths = (names.get("__file__") for names in imported_namespaces())
         installed = (sys.prefix + os.sep, sys.base_prefix + os.sep)
@@ -122,7 +122,7 @@ class Launch:
         )
 
     def watch_configurations(self, arguments: list[str]) -> None:
-        """An argument may also name a file that the script writes."""
+        """Records which of the named configuration files the script reads. Some may be outputs."""
         named = (os.path.abspath(word.rpartition("=")[2]) for word in arguments)
         self.configurations = {path: False for path in named if path.endswith(CONFIGURATIONS)}
 
@@ -146,7 +146,7 @@ current: Launch | None = None
 
 
 def run_script(launch: Launch) -> str | None:
-    """Runs it as `python SCRIPT` would. Returns how it failed, after printing that."""
+    """Runs the script as `python SCRIPT` would. Prints a failure, and returns its summary."""
     global current
     current = launch
     script = FINETUNE if launch.is_finetune else launch["job.script"]
@@ -233,7 +233,7 @@ def end_description(code: int) -> NoReturn:
 
 
 def serve(launch: Launch, replica: object) -> None:
-    """Trains. It returns for the loop body, and in one worker for the rest of the script."""
+    """Lets Rust train. Returns for each loop body, and in one worker for the rest of the script."""
     assert launch.worker
     launch.replica = replica
     launch.worker.serve(replica)
@@ -256,7 +256,7 @@ def conclude(launch: Launch, failure: str | None) -> None:
     """Does what the interpreter would at its exit, but stays a worker until the job ends."""
     assert launch.worker
     if launch.replica.on_exit(launch.error, launch.has_called_exit):
-        # It serves its shards until the other ranks have ended the body.
+        # This rank serves its shards until the other ranks have ended the loop body.
         launch.worker.serve(launch.replica)
         print_to_terminal(launch)
     launch.error = None

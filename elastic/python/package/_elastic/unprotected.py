@@ -1,4 +1,4 @@
-"""Stops a script that trains by itself, which would run to its end without fault tolerance."""
+"""Stops a script that trains without calling elastic, and so would have no fault tolerance."""
 
 import re
 import sys
@@ -12,7 +12,7 @@ CALLS_ELASTIC = re.compile(
     rb"\belastic\s*\.\s*(fit|steps|hf|Accelerator)\b|\bfrom\s+elastic\s+import\b"
     rb"|\bimport\s[^\n#]*\belastic\s+as\b"
 )
-WAYS_IN = """\
+ENTRY_POINTS = """\
   transformers' Trainer: build it with elastic.hf(Trainer)(...)
   Accelerate:            use elastic.Accelerator(...) and `for epoch in accelerator.epochs(n)`
   your own loop:         use `for step in elastic.steps(...)`, or elastic.fit(...)
@@ -27,7 +27,7 @@ def stop_at_first_update(run: launch.Launch) -> None:
         # A script may take some steps of its own first, as a search for a learning rate does.
         if not has_checked and not mentions_elastic(run):
             script = run["job.script"]
-            print(f"elastic: {script} trains without elastic:\n{WAYS_IN}", file=run.stderr)
+            print(f"elastic: {script} trains without elastic:\n{ENTRY_POINTS}", file=run.stderr)
             launch.end_description(1)
         has_checked = True
 

@@ -65,7 +65,7 @@ class Callbacks:
             if callback is not None and not callable(callback):
                 raise TypeError(f"{name} must be a function, not {callback!r}")
         self.may_stop = any(given[name] is not None for name in given if name != "on_end")
-        # None, or whether the stop that Rust has yet to hear of was a `sys.exit(0)`.
+        # The stop request that Rust has yet to take: True for `sys.exit(0)`, False for `stop()`.
         self.stop: bool | None = None
         self.logs: list[IO[Any]] | None = None
 
@@ -85,7 +85,7 @@ class Callbacks:
     def report(
         self, steps: int, callback: Callable[..., object] | None, *arguments: object
     ) -> None:
-        """Calls one of rank 0's callbacks. `steps` is what an `on_start` before it is told."""
+        """Calls one of rank 0's callbacks. The first call in a process runs `on_start(steps)`."""
         if callback is None and (self.on_start is None or self.logs is not None):
             return
         with console():

@@ -1,7 +1,7 @@
 """Every call that Rust makes into Python. `calls.rs` has the same lists, and a test compares them.
 
 Rust calls the functions of `BlockCalls` on any thread, and all others on the main thread,
-unless that is busy with a long part (`Distribution.serving`).
+unless that is in a long computation of the loop body (see `Distribution.serving`).
 """
 
 from os import PathLike
@@ -25,13 +25,11 @@ from ._training.script import Scaling, Sizes
 Loss = tuple[float, int]
 # A stream's number, and its count of samples, whether it has ended, and its source's state.
 Position = tuple[int, tuple[int, bool, bytes]]
-# Whether Rust takes it in the dtype of sums, and this rank's micro-batches with their samples.
+# Whether the wave's gradient is in the reduction dtype, and each micro-batch's index and samples.
 Wave = tuple[bool, list[tuple[int, list[int]]]]
 
 
 class BlockCalls(Protocol):
-    """Allocation and arithmetic."""
-
     def empty(self, nbytes: int, gpu: int | None) -> Memory: ...
     def zero(self, part: Part) -> None: ...
     def copy(self, to: Part, source: Part) -> None: ...
@@ -47,7 +45,7 @@ class BlockCalls(Protocol):
 
 
 class ScriptCalls(Protocol):
-    """Of every model."""
+    """The calls for every model, sharded or not."""
 
     # The start of a worker, and of a generation.
     def sizes(self) -> Sizes: ...
@@ -115,7 +113,7 @@ class ScriptCalls(Protocol):
 
 
 class ReplicatedCalls(ScriptCalls, Protocol):
-    """Of a model whose `outline` is `None`."""
+    """The calls for an unsharded model, whose `outline` is `None`."""
 
     def gradient_length(self) -> int: ...
     def partial_sums(self) -> list[tuple[bool, list[Memory]]]: ...
@@ -124,7 +122,7 @@ class ReplicatedCalls(ScriptCalls, Protocol):
 
 
 class ShardedCalls(ScriptCalls, Protocol):
-    """Of a model that has an `outline`."""
+    """The calls for a sharded model, which has an `outline`."""
 
     def bind(self, collectives: Collectives, places: list[tuple[list[int], list[int]]]) -> None: ...
     def write_initial(self, unit: int, parts: list[tuple[int, int, int, Part]]) -> None: ...
@@ -142,7 +140,7 @@ class ShardedCalls(ScriptCalls, Protocol):
 
 
 class LoopCalls(Protocol):
-    """Of the `loop` of a script that `has_loop`."""
+    """The calls on `Script.loop`, for a script that has its own training loop."""
 
     def resume(self, turn: TurnFields, /) -> bool: ...
     def pause(self) -> Pause: ...

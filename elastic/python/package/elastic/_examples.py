@@ -14,10 +14,10 @@ import torch
 
 from _elastic import launch, native
 
-# The readers of raw files are in the program, and not in the extension module.
+# The readers of raw files are in the `elastic` binary, and not in the extension module.
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
 NEWEST_READER = 5
-# The program's messages name the engine's keys, which a script cannot set.
+# The argument to show for each engine key in the binary's messages. A script cannot set keys.
 ARGUMENTS = {
     "--text-key or training.dataset_text_key": "columns",
     "sft.chat_template": "tokenizer.chat_template",
@@ -131,7 +131,7 @@ def read_examples(
     if reader is None and (run := launch.current):
         run.reader = NEWEST_READER
         if run.stored and run.stored.has_trained:
-            # 0.3.0 did not record it.
+            # 0.3.0 did not record the reader's version.
             run.reader = int(run.stored.facts.get("reader", 4))
         reader = run.reader
     flags = [f"--data={os.fspath(data)}", f"--max-length={max_length}"]
@@ -148,7 +148,7 @@ def read_examples(
 
 
 def note_other_tokens(tokenizer: Any) -> None:
-    """The classes of transformers 5 may replace parts of the file that the engine follows."""
+    """Prints a note if the tokenizer differs from its tokenizer.json, as in transformers 5."""
     import tokenizers
     from transformers.utils.hub import cached_file
 
@@ -190,7 +190,7 @@ def prepare(command: list[str]) -> dict[str, Any]:
 
 def translated(message: str) -> str:
     if launch.current and launch.current.is_finetune:
-        # Its keys are the engine's, but it unpacks the examples and holds some out afterwards.
+        # `elastic finetune` has the engine's keys. But it unpacks and splits the examples later.
         return re.sub(r" in \S+ sequences? of .* held out", "", message)
     for key, argument in ARGUMENTS.items():
         message = message.replace(key, argument)

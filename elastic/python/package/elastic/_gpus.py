@@ -23,7 +23,7 @@ from ._process import device, setting, warn
 
 
 def foreign_gpus() -> set[int]:
-    """Those of the other workers on this node."""
+    """The indices of the GPUs that belong to this node's other workers."""
     own = device()
     if own.type != "cuda":
         return set()
@@ -61,7 +61,7 @@ def redirect(place: Any) -> Any:
 
 
 def redirect_request(place: Any) -> Any:
-    """For a place that the script has named."""
+    """Like `redirect`, but warns if the script has named another worker's GPU."""
     own = redirect(place)
     if own != place and str(place) != "cuda":
         warn_of_redirection()
@@ -98,8 +98,8 @@ def wrap_max_memory(module: ModuleType) -> None:
 
 
 def free_memory() -> dict[int | str, int]:
-    """Of this worker's GPU and the host. Asking about another GPU would make a context on it."""
-    # Accelerate depends on it.
+    """The free bytes of this GPU and the host. Querying another GPU would make a context on it."""
+    # psutil is installed with Accelerate.
     import psutil
 
     own = device().index
@@ -107,7 +107,7 @@ def free_memory() -> dict[int | str, int]:
 
 
 def wrap_load_file(module: ModuleType) -> None:
-    """PEFT loads adapters with it."""
+    """Redirects safetensors' `load_file`, with which PEFT loads adapters."""
     stock = module.load_file
 
     @wraps(stock)
@@ -130,10 +130,10 @@ def wrap_from_pretrained(module: ModuleType) -> None:
         else:
             options["device_map"] = redirect_request(given)
         loaded = stock(kind, *arguments, **options)
-        # With `output_loading_info`, it is a pair.
+        # With `output_loading_info`, the result is a pair.
         model = loaded[0] if isinstance(loaded, tuple) else loaded
         for part in model.modules():
-            if place_of(part) is not None:
+            if device_of(part) is not None:
                 ForeignInputs(part)
         return loaded
 
@@ -154,12 +154,12 @@ def wrap_pipeline(module: ModuleType) -> None:
     module.Pipeline.__init__ = construct
 
 
-def place_of(module: nn.Module) -> torch.device | None:
+def device_of(module: nn.Module) -> torch.device | None:
     return next((tensor.device for tensor in chain(module.parameters(), module.buffers())), None)
 
 
 class ForeignInputs:
-    """Lets a script call a module on the GPU that it asked for, although it is on its own."""
+    """Hooks that move a module's inputs from another worker's GPU, and its outputs back there."""
 
     def __init__(self, model: nn.Module) -> None:
         self.own = device()
@@ -177,7 +177,7 @@ class ForeignInputs:
         if not places or places[0] not in self.foreign:
             return None
         # The script may have moved the model since.
-        if place_of(model) != self.own:
+        if device_of(model) != self.own:
             return None
         self.origin = places[0]
         return move((args, kwargs), self.origin, self.own)

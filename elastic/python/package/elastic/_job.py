@@ -1,4 +1,4 @@
-"""Checks the arguments of `fit` and `steps`, and makes a replica and the job's keys of them."""
+"""Checks the arguments of `fit` and `steps`, and builds the `Script` and the job's config keys."""
 
 import json
 import math

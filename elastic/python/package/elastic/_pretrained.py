@@ -129,7 +129,7 @@ class Pretrained:
         if activation_checkpointing is None:
             activation_checkpointing = model.supports_gradient_checkpointing
         if activation_checkpointing:
-            # transformers has renamed it.
+            # The method's name depends on the version of transformers.
             enable = getattr(model, "activation_checkpointing_enable", None)
             (enable or model.gradient_checkpointing_enable)({"use_reentrant": False})
         return model
@@ -230,7 +230,7 @@ class Pretrained:
 
 
 def published_class(config: Any, library: Any) -> Any:
-    """`AutoModelForCausalLM` would drop the vision model of some checkpoints."""
+    """The checkpoint's own class. `AutoModelForCausalLM` would drop some vision models."""
     mappings = library.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, library.MODEL_FOR_CAUSAL_LM_MAPPING
     classes = [mapping[type(config)] for mapping in mappings if type(config) in mapping]
     published = [name for name in config.architectures or () if hasattr(library, name)]
@@ -255,7 +255,7 @@ def is_linear(module: nn.Module) -> bool:
 
 
 def linear_layers(model: Any) -> dict[str, nn.Module]:
-    """Those of the text model that an adapter or a quantized layer can replace."""
+    """The text model's linear layers that an adapter or a quantized layer can replace."""
     layers = {}
     for name, module in text_modules(model).items():
         parent, _, own = name.rpartition(".")

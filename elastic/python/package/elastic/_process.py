@@ -1,4 +1,4 @@
-"""Process-wide settings on which equal results depend."""
+"""This process's device, seeds and other global settings on which reproducibility depends."""
 
 import hashlib
 import os
@@ -13,7 +13,7 @@ from _elastic import launch, native
 
 from ._base import flash_attention
 
-# The `seed` of `fit`, which varies a run beside `training.seed`.
+# The `seed` argument of `fit`. `derive_seed` combines it with `training.seed`.
 script_seed: int | None = None
 
 

@@ -177,7 +177,7 @@ class Step(StepInfo):
 
 @dataclass
 class Steps:
-    """It keeps no reference to its iterator, so that leaving a `for` statement finalizes that."""
+    """The result of `steps`. It does not hold its iterator, so leaving a `for` finalizes that."""
 
     pending: list[Job]
     step_zero: bool
@@ -190,7 +190,7 @@ class Steps:
 
 
 class Stepping:
-    """See `Training`. The job is built when the script asks for the first step."""
+    """Implements `leaving.Training`. The job is built when the script asks for the first step."""
 
     def __init__(self, job: Job, step_zero: bool) -> None:
         self.items = self.run(job, step_zero)

@@ -1,4 +1,4 @@
-"""Two threads of which one runs at a time."""
+"""Coroutines on threads: the caller and the coroutine take turns, and never run together."""
 
 import threading
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Thread:
-    """Runs one function after the other."""
+    """A reusable thread that runs queued tasks in order."""
 
     def __init__(self) -> None:
         self.tasks: SimpleQueue[Callable[[], bool]] = SimpleQueue()
@@ -24,7 +24,7 @@ class Coroutine:
     """A function that can pause at any depth, also below Rust, which a generator cannot."""
 
     def __init__(self, function: Callable[[], None], idle: list[Thread] | None = None) -> None:
-        """It takes its thread from `idle`, and returns it there unless the function raises."""
+        """Takes a thread from the pool `idle`, and puts it back unless `function` raises."""
         self.inward: SimpleQueue[Any] = SimpleQueue()
         self.outward: SimpleQueue[Any] = SimpleQueue()
         self.has_ended = False
@@ -33,7 +33,7 @@ class Coroutine:
         self.thread.tasks.put(partial(self.run, function))
 
     def run(self, function: Callable[[], None]) -> bool:
-        last = None
+        failure = None
         is_reused = False
         try:
             receive(self.inward)
@@ -42,20 +42,20 @@ class Coroutine:
                 self.idle.append(self.thread)
                 is_reused = True
         except BaseException as error:
-            last = error
+            failure = error
         self.has_ended = True
-        self.outward.put(last)
+        self.outward.put(failure)
         return is_reused
 
     def resume(self, answer: object = None) -> Any:
-        """Returns its next message, or `None` at its end. An exception is raised in it."""
+        """Sends `answer`, or throws it if an exception. Returns the next message, or `None`."""
         if self.has_ended:
             return None
         self.inward.put(answer)
         return receive(self.outward)
 
     def pause(self, message: object) -> Any:
-        """Returns the next answer. Only the function calls this."""
+        """Called by the coroutine: yields `message`, and returns the next `resume`'s answer."""
         self.outward.put(message)
         return receive(self.inward)
 

@@ -1,4 +1,4 @@
-"""Describes an exception of the script for Rust, which compares those of the ranks."""
+"""Describes the script's exception for Rust, which checks if other ranks raise the same one."""
 
 import traceback
 from typing import NamedTuple
@@ -26,7 +26,7 @@ def describe(error: BaseException) -> Raised:
     summary = launch.summarize(error)
     if is_out_of_memory(error):
         summary = f"{summary.rstrip('. ')}. {LESS_MEMORY}"
-        # Where it happens depends on how much memory a GPU has free.
+        # The signature omits the failing line, which depends on how much memory a GPU has free.
         signature = native.OUT_OF_MEMORY
     else:
         frames = traceback.extract_tb(error.__traceback__)[-1:]

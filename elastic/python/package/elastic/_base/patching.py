@@ -59,7 +59,7 @@ def suspended_patches() -> Iterator[None]:
 
 
 def replace_function(owner: ModuleType, name: str, replacement: object) -> None:
-    """For good, and also in the modules that have imported it by name already."""
+    """Replaces a function permanently, also in the modules that have imported it by name."""
     stock = getattr(owner, name)
     for module in list(sys.modules.values()):
         if isinstance(module, ModuleType):

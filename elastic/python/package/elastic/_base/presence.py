@@ -1,7 +1,7 @@
 """Decides whether a starting process runs the set-up that the script keeps for the main process.
 
-Any process may become the main one, so each does. But one that joins a running job must not destroy
-that job's files, so it skips a set-up that is known to overwrite any.
+Any process may become the main one, so each runs the set-up. But a process that joins a running job
+skips it if it has a known hazard: an action that could destroy that job's files.
 
 Each rank locks one byte of a file in the job's shared folder, and its exit releases the lock.
 The file is empty, or says why joining processes skip the set-up.

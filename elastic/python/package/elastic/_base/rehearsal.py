@@ -1,4 +1,4 @@
-"""Records a script's files and variables for `elastic chaos`. See outputs.rs."""
+"""Records digests of a script's files and variables for `elastic chaos` (see its outputs.rs)."""
 
 import json
 import os
@@ -21,7 +21,7 @@ def is_late() -> bool:
 
 
 def note_write(_: str, path: Path) -> None:
-    # A Trainer records `training.steps` there, which the rehearsal changes.
+    # A Trainer records `training.steps` in this file, and `elastic chaos` changes that key.
     if path.name != "trainer_state.json":
         with open(Path(FOLDER, "written"), "ab") as journal:
             journal.write(bytes(path) + b"\0")
@@ -38,7 +38,7 @@ def write_digests(variables: dict[str, str]) -> None:
 
 
 def digest_file(path: bytes) -> str:
-    """The bytes of a pickle depend on which objects are shared, and a restart changes that."""
+    """Hashes a `torch.save` file by value: a restart changes which objects its pickle shares."""
     with open(path, "rb") as file:
         with suppress(Exception):
             if _is_zipfile(file):

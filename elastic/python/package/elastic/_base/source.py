@@ -1,4 +1,4 @@
-"""What the script's source says. Code without a source file gives empty answers."""
+"""Queries on the script's syntax tree and bytecode. Code without a source file has no tree."""
 
 import ast
 import dis
@@ -27,7 +27,7 @@ def is_library(frame: FrameType) -> bool:
 
 
 def script_frame() -> FrameType:
-    """The innermost caller that is no library, or the outermost one."""
+    """The innermost calling frame outside the known libraries, or else the outermost frame."""
     frame = sys._getframe(1)
     while frame.f_back and (
         is_library(frame) or frame.f_globals.get("__package__") == "safetensors"
@@ -116,7 +116,7 @@ def literal_comparisons(code: CodeType) -> set[int]:
 
 
 def in_scope(node: ast.AST) -> Iterator[ast.AST]:
-    """Its nodes in the order of evaluation, without the bodies of nested functions."""
+    """The descendants of `node` in evaluation order, without the bodies of nested functions."""
     children = list(ast.iter_child_nodes(node))
     if isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr) and node.value:
         children.sort(key=lambda child: child is not node.value)
@@ -142,7 +142,7 @@ def names_in(code: object) -> set[str]:
 
 
 def names_used(*functions: object) -> set[str]:
-    """The same for functions, and for the script's global functions that they call."""
+    """The attributes and globals used by `functions` and the global functions that they call."""
     names, seen, waiting = set[str](), set[object](), list(functions)
     while waiting:
         function = waiting.pop()

@@ -1,4 +1,4 @@
-"""Raw access to tensors."""
+"""Exposes tensors' memory to Rust, and finds, hashes and samples tensors in nested data."""
 
 import dataclasses
 import hashlib
@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 NUMBERS = {bool, int, float}
-# The values of each tensor that `sample` reads.
+# How many values of each tensor `sample` reads.
 SAMPLED = 64
 
 
@@ -65,7 +65,7 @@ def digest(value: object) -> str:
 
 
 def sample(tensors: Iterable[torch.Tensor]) -> bytes:
-    """The first values of each, exactly, with one copy from each device."""
+    """The bytes of each tensor's first values, read with one copy from each device."""
     by_device: dict[torch.device, list[torch.Tensor]] = {}
     for tensor in tensors:
         if type(tensor.data) is torch.Tensor and tensor.layout == torch.strided:

@@ -59,7 +59,7 @@ class Decoder(pickle.Unpickler):
 
 
 def encode(value: object, is_exact: bool = False) -> bytes:
-    """Unless `is_exact`, subclasses of dict and tuple lose their type."""
+    """Subclasses of dict and tuple lose their type, or are refused if `is_exact`."""
     file = io.BytesIO()
     encoder = Encoder(file, 5)
     encoder.is_exact = is_exact
@@ -90,7 +90,7 @@ def rebuild(module: str, name: str, message: str, errno: int | None) -> Exceptio
 
 
 def decode_all(data: bytes) -> list[Any]:
-    """Of several encoded values in a row."""
+    """Decodes a concatenation of encoded values."""
     file, values = io.BytesIO(data), []
     while file.tell() < len(data):
         values.append(Decoder(file).load())

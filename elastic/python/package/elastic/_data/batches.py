@@ -31,7 +31,7 @@ class Samples(Protocol):
 
 
 class Order(NamedTuple):
-    """See `Order` in data.rs."""
+    """Tells Rust how to choose samples. `Order` in data.rs documents the fields."""
 
     seed: int | None
     sequential: bool
@@ -50,7 +50,7 @@ def to_device(value: Any, device: torch.device) -> Any:
     return value.to(device) if isinstance(value, Tensor) else value
 
 
-# Sets what the script's datasets, samplers and collators learn about other processes.
+# The context in which data is loaded. `Processes` sets it, so that loaders see a single process.
 script_view: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
@@ -70,10 +70,10 @@ def rng_state() -> tuple[Any, Any, Any]:
     return torch.get_rng_state().numpy(), random.getstate(), np.random.get_state()
 
 
-def set_rng_state(of_torch: Any, of_python: Any, of_numpy: Any) -> None:
-    torch.set_rng_state(torch.from_numpy(of_torch))
-    random.setstate(of_python)
-    np.random.set_state(of_numpy)
+def set_rng_state(torch_state: Any, python_state: Any, numpy_state: Any) -> None:
+    torch.set_rng_state(torch.from_numpy(torch_state))
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)
 
 
 class Generators(NamedTuple):
@@ -106,7 +106,7 @@ class Batches:
         self.upcoming: deque[Key] = deque()
         self.loading: dict[Key, Future[bytes]] = {}
         self.submitted = 0
-        # The micro-batches that begin together.
+        # The number of micro-batches in a round. They are all needed at once.
         self.round_size = 1
         self.held: dict[Key, tuple[Any, Any]] = {}
 
@@ -129,7 +129,7 @@ class Batches:
 
     @loading()
     def load(self, step: int, index: int, samples: tuple[int, ...]) -> tuple[Any, Any]:
-        """Also returns the random generators' states, from which the forward pass continues."""
+        """Returns a batch, and the RNG states from which its forward pass continues."""
         reseed(step, index)
         batch = self.collate(fetch(self.data, list(samples)))
         return batch, rng_state()
@@ -143,7 +143,7 @@ class Batches:
         self.refill()
 
     def bypass_workers(self) -> None:
-        """Their copies of the dataset or the collator are outdated."""
+        """Stops using the loader workers, whose copies of the dataset or collator are outdated."""
         if self.num_workers:
             warn("the dataset or the collator has changed, so loader workers are no longer used")
         self.num_workers = 0
@@ -156,7 +156,7 @@ class Batches:
             self.loading[key] = self.workers.submit(self.submitted, *key)
 
     def peek(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
-        """`get`, which then keeps the micro-batch for the next `get`."""
+        """Like `get`, but keeps the micro-batch for the next `get`."""
         batch, size = self.get(step, index, samples)
         self.held[step, index, tuple(samples)] = batch, rng_state()
         return batch, size

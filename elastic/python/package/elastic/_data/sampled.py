@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from .._process import derive_seed, reseed
 from .batches import Batches, Order, loading
 
-# Their order follows from the epoch alone, so it is the stock loop's.
+# These samplers depend only on the epoch, so they give the same order as without elastic.
 STOCK_ORDER = ("SeedableRandomSampler", "SequentialSampler")
 
 
@@ -26,7 +26,7 @@ class Listing:
 
 
 def is_indexed(loader: Any) -> bool:
-    """Whether any rank can make any of its batches, from indices."""
+    """Whether any rank can build any of the loader's batches from sample indices."""
     plain = getattr(loader, "base_dataloader", loader)
     return (
         getattr(type(plain), "__iter__", None) is DataLoader.__iter__
@@ -63,17 +63,17 @@ class Sampled(Batches):
         batches: int,
         num_workers: int | None = None,
     ) -> None:
-        """An epoch has the loader's first `batches`."""
+        """An epoch is the loader's first `batches` batches, and a step takes `micro_batches`."""
         self.loader, self.micro_batches, self.batches = loader, micro_batches, batches
         self.steps = -(-batches // micro_batches)
         workers = loader.num_workers if num_workers is None else num_workers
         super().__init__(loader.dataset, loader.collate_fn, size, workers, True, self.steps)
-        # Global batches that the job has not counted: those before it, and of epochs cut short.
+        # Global batches that the job has not counted: before its start, or in epochs cut short.
         self.skipped = 0
         self.epoch: int | None = None
-        # The micro-batches of the current epoch.
+        # The number of micro-batches in the current epoch.
         self.given = batches
-        # Loader workers read it too.
+        # The current epoch, in shared memory for the loader workers.
         self.shared_epoch = torch.zeros((), dtype=torch.int64, device="cpu").share_memory_()  # type: ignore[no-untyped-call]
         self.epoch_of_worker: int | None = None
 
@@ -100,16 +100,16 @@ class Sampled(Batches):
         return list_batches(self.loader)
 
     def position(self, batches: int) -> tuple[int, int]:
-        """The epoch after so many global batches, and its steps so far."""
+        """The epoch, and the step within it, after `batches` global batches."""
         return divmod(batches + self.skipped, self.steps)
 
     def remaining(self, batches: int) -> int:
-        """The micro-batches that the current epoch has left after so many global batches."""
+        """The micro-batches that the current epoch has left after `batches` global batches."""
         epoch, done = self.position(batches)
         return max(0, self.given - done * self.micro_batches) if epoch == self.epoch else 0
 
     def end_epoch(self, batches: int) -> None:
-        """Skips what is left of the current epoch after so many global batches."""
+        """Skips what is left of the current epoch after `batches` global batches."""
         epoch, done = self.position(batches)
         self.skipped += self.steps - done if epoch == self.epoch else 0
 
@@ -124,7 +124,7 @@ class Sampled(Batches):
             )
 
     def sample(self, batch: int, later: int, index: int) -> list[int]:
-        """Nothing of the next epoch is loaded ahead, because a callback may change it."""
+        """See `Script.sample`. It is empty past the epoch: a callback may change the next one."""
         epoch, step = divmod(batch + self.skipped, self.steps)
         self.set_epoch(epoch)
         at = (step + later) * self.micro_batches + index

@@ -1,7 +1,7 @@
 """Micro-batches of a streaming dataset.
 
 The dataset is split into a fixed number of streams, whatever the ranks. In each step, the
-micro-batches are dealt to the streams that have not ended. A rank reads the streams of its own
+micro-batches are assigned to the streams that have not ended. A rank reads the streams of its own
 micro-batches, all ranks learn the new positions, and the update commits them.
 """
 
@@ -26,13 +26,13 @@ from .workers import Workers
 SHUFFLE_WINDOW = 1000
 # Without shuffling, the samples between two calls of the source's `state_dict`.
 PLAIN_WINDOW = 64
-# Micro-batches that share a stream, from which on `fit` warns.
+# `fit` warns if at least this many micro-batches share a stream.
 MANY_READERS = 8
 
 
 @runtime_checkable
 class Stream(Protocol):
-    """It may also have `num_shards`, `shard(count, index)` and `set_epoch(epoch)`."""
+    """A resumable dataset. It may have `num_shards`, `shard(count, index)` and `set_epoch`."""
 
     def __iter__(self) -> Iterator[Any]: ...
     def state_dict(self) -> Any: ...
@@ -137,7 +137,7 @@ class Streams:
         self.move(0, [Position()] * max(1, min(self.shards, self.micro_batches)))
 
     def __len__(self) -> int:
-        """Unknown."""
+        """0 stands for an unknown length."""
         return 0
 
     def order(self) -> Order:
@@ -163,7 +163,7 @@ class Streams:
 
     @loading()
     def check(self) -> None:
-        """A source that resumes inexactly would lose or repeat samples at each failure."""
+        """Refuses a source that resumes inexactly: each failure would lose or repeat samples."""
         if (sharing := self.micro_batches // len(self.positions)) >= MANY_READERS:
             warn(
                 f"data has {self.shards} shards for {self.micro_batches} micro-batches, so a rank "
@@ -189,7 +189,7 @@ class Streams:
         self.epoch, self.positions, self.staged = epoch, positions, positions
         self.loaded.clear()
         active = [stream for stream, position in enumerate(positions) if not position.ended]
-        # For each micro-batch, its stream and its place among that stream's.
+        # For each micro-batch, its stream and its index among that stream's micro-batches.
         self.deal: list[tuple[int, int]] = []
         self.counts = dict.fromkeys(active, 0)
         for index in range(self.micro_batches):
@@ -208,7 +208,7 @@ class Streams:
             reader = Reader(self, request, state)
         result = reader.read(request.size)
         self.readers[request.stream] = reader
-        # Streams that went to other ranks have fallen behind, and hold a window each.
+        # Drops the readers of streams that went to other ranks, since each holds a window.
         for stream, other in list(self.readers.items()):
             other.idle = 0 if other is reader else other.idle + 1
             if other.idle > 4 * self.micro_batches:

@@ -1,4 +1,4 @@
-"""Loader workers. They only save time: whatever they fail to do, the training process does."""
+"""Forked data loader processes. If one fails, the training process loads the data itself."""
 
 import ctypes
 import multiprocessing
@@ -70,12 +70,11 @@ class Workers:
             return failed
 
     def send_change(self, change: bytes) -> None:
-        """Calls `on_change` in each worker."""
         for future in [pool.submit(receive_change, change) for pool in self.pools]:
             future.result()
 
     def result(self, future: Future[bytes] | None, *arguments: object) -> Any:
-        """Of the submitted call, or else of the same call in this process."""
+        """The result of `future`. If that is missing or has failed, this process makes the call."""
         error = future.exception() if future else None
         if future and error is None:
             return pickle.loads(future.result())

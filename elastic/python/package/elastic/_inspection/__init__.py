@@ -1,1 +1,1 @@
-"""Code that inspects the script's frames, source and objects. Start with `source`."""
+"""Inspects the script's frames, source and objects, and emulates the processes that it expects."""

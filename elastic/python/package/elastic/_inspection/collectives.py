@@ -1,4 +1,4 @@
-"""`torch.distributed` for a script that was written for `devices` processes.
+"""Emulates `torch.distributed` for a script that was written for `devices` processes.
 
 Micro-batches run at different times on different ranks, so they cannot exchange anything. Each
 collective answers as if every device had passed the caller's values. That is exact for what all
@@ -29,9 +29,9 @@ from .dependence import Source, Tape
 
 
 class World(Protocol):
-    """What the script is told about its processes."""
+    """What the script is told about its processes. `Processes` implements it."""
 
-    # Set in a micro-batch.
+    # Records the uses of collectives' results. It is set only during a micro-batch.
     tape: Tape | None
 
     def size(self) -> int: ...
@@ -57,7 +57,7 @@ class Group:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        # Of the current call.
+        # The name and source location of the current collective, for messages.
         self.site = ""
         # What this process has last scattered to itself. Other devices would send the same.
         self.scattered: Tensor | None = None
@@ -161,17 +161,17 @@ def own_slots(world: World, count: int) -> list[bool]:
     return [index == world.index() for index in range(count)]
 
 
-# They pass no values.
+# These functions transfer no values, so they need no warning.
 QUIET = """
     get_world_size get_rank get_backend new_group destroy_process_group barrier monitored_barrier
 """.split()
 
-# Of the script's latest trainer or accelerator.
+# The emulated group of the script's latest trainer or accelerator.
 current: Group | None = None
 
 
 def answer_for(world: World | None) -> None:
-    """With `None`, the functions are the stock ones again."""
+    """Emulates the collectives for `world`. With `None`, calls reach the original functions."""
     global current
     current = Group(world) if world else None
     if current:
@@ -180,17 +180,17 @@ def answer_for(world: World | None) -> None:
 
 @cache
 def replacements() -> dict[int, Callable[..., Any]]:
-    """By the `id` of the stock function."""
+    """Maps the `id` of each original function to its replacement."""
     names = [name for name in vars(Group) if not name.startswith("__") and hasattr(dist, name)]
-    found = {id(getattr(dist, name)): answered(name, getattr(dist, name)) for name in names}
+    found = {id(getattr(dist, name)): emulated(name, getattr(dist, name)) for name in names}
     for name in ("gather", "gather_object", "reduce"):
         stock = getattr(accelerate.utils, name)
-        found[id(stock)] = noted(f"accelerate.utils.{name}", stock)
+        found[id(stock)] = with_warnings(f"accelerate.utils.{name}", stock)
     return found
 
 
 def rebind(functions: dict[int, Callable[..., Any]]) -> None:
-    """The script may have imported them by name."""
+    """Installs the replacements, also in modules that have imported the originals by name."""
     for name, module in list(sys.modules.items()):
         is_wanted = name.partition(".")[0] not in LIBRARIES or module in (dist, accelerate.utils)
         if is_wanted and issubclass(type(module), ModuleType):
@@ -201,7 +201,7 @@ def rebind(functions: dict[int, Callable[..., Any]]) -> None:
             namespace.update({key: functions[id(value)] for key, value in found})
 
 
-def answered(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
+def emulated(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(stock)
     def call(*args: Any, **kwargs: Any) -> Any:
         # The script may have made a process group of its own.
@@ -227,7 +227,7 @@ def is_probe(caller: FrameType) -> bool:
     return "world_size" not in guards and "num_processes" not in guards
 
 
-def noted(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
+def with_warnings(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(stock)
     def call(*args: Any, **kwargs: Any) -> Any:
         caller = sys._getframe(1)
@@ -254,7 +254,7 @@ def asking(world: World) -> Iterator[None]:
 
     def default_group(owner: object) -> object:
         group = stock.fget(owner)
-        # Between the two is the property `GroupMember.WORLD`.
+        # Frame 1 is the property `GroupMember.WORLD`, and frame 2 is the function that reads it.
         function = sys._getframe(2)
         caller = function.f_back if function.f_code is c10d.is_initialized.__code__ else None
         if group is None and caller and not is_library(caller) and world.has_group(caller):

@@ -1,6 +1,6 @@
 """Finds out whether a micro-batch's gradient depends on what other devices would have sent.
 
-The operations on the results of collectives are recorded. If they lead to the loss, they are
+A `Tape` records the operations on the results of collectives. If they lead to the loss, they are
 repeated with other values for the other devices, and the gradients are compared.
 """
 
@@ -16,7 +16,7 @@ from .._base.tensors import tensors_in
 from .._model.absent import ABSENT, StandIn, unguarded
 from .._process import device
 
-# Of the change of a gradient, relative to its norm.
+# The largest change of a gradient, relative to its norm, that counts as no change.
 TOLERANCE = 1e-3
 BACKWARD = (Tensor.backward, torch.autograd.backward)
 TO_NUMBER = (Tensor.item, Tensor.__float__, Tensor.__int__, Tensor.__bool__)
@@ -70,12 +70,12 @@ class Received(Tensor):
 
 
 class Source(NamedTuple):
-    """A tensor that has one copy of `value` for each sender."""
+    """The result of a collective: `tensor` has one copy of `value` for each sender."""
 
     tensor: Tensor
     value: Tensor
     is_own: list[bool]
-    # It lacks the other devices' parts, so even a count is wrong.
+    # Whether `tensor` lacks the other devices' parts, so that even a count is wrong.
     is_incomplete: bool = False
 
 
@@ -114,7 +114,7 @@ class Tape:
         self.patch.__exit__(None, None, None)
 
     def own_number(self, tensor: Tensor) -> Tensor:
-        """A script that has only run in one process takes a gathered number for a single one."""
+        """Takes the first of one number per device: a single-process script expects a scalar."""
         return tensor.detach().flatten()[0] if tensor.numel() == self.devices else tensor.detach()
 
     def mark(self, tensor: Tensor, site: str) -> None:
@@ -149,7 +149,7 @@ class Tape:
             self.mark(tensor, sites[0])
 
     def check(self, loss: Tensor) -> None:
-        """Raises unless other devices leave the gradient as it is. A passed loss is unmarked."""
+        """Raises if the gradient depends on other devices' values. Otherwise unmarks the loss."""
         if id(loss) not in self.marked:
             return
         site = self.marked[id(loss)][1]
@@ -165,9 +165,9 @@ class Tape:
         loss.__class__ = Tensor
 
     def is_dependent(self, loss: Tensor) -> bool | None:
-        """`None` if that cannot be found out."""
+        """Whether other devices' values change the gradient, or `None` if a replay cannot tell."""
         if not loss.requires_grad:
-            # It consists of received values alone.
+            # The loss consists of received values alone.
             return True
         replay = Replay(self, is_varied=False)
         try:
@@ -246,7 +246,7 @@ def copy_generator(generator: torch.Generator) -> torch.Generator:
 
 
 def varied(values: Tensor) -> Tensor:
-    """Whole numbers stay. They are counts, masks or labels, on which devices may well agree."""
+    """Perturbs fractions. Whole numbers are counts, masks or labels, on which devices may agree."""
     if not values.is_floating_point():
         return values
     factors = torch.linspace(0.5, 0.9, len(values), device=values.device).to(values.dtype)
@@ -254,6 +254,6 @@ def varied(values: Tensor) -> Tensor:
 
 
 def is_close(one: Tensor, other: Tensor) -> bool:
-    """A gradient that has overflowed shows nothing."""
+    """Compares two gradients. An overflow in the first proves nothing, so it counts as close."""
     norm = one.float().norm()
     return bool(not norm.isfinite() or (one - other).float().norm() <= TOLERANCE * norm)

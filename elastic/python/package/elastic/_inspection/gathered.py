@@ -1,4 +1,4 @@
-"""Between steps, a gather has one device's values. Only their mean can stand for all devices."""
+"""A gather between steps has only one device's values. Warns of any use but taking their mean."""
 
 import sys
 from collections.abc import Callable

@@ -22,7 +22,7 @@ from _elastic import files
 from .._base.source import LOOPS, enclosing, in_scope, variables
 
 Item = TypeVar("Item", covariant=True)
-# A line of one run of a function.
+# A call site: the `id` of a frame, and a line number.
 Site = tuple[int, int]
 
 
@@ -74,7 +74,7 @@ class Iteration(Iterator[Item]):
         return item
 
     def find_loop(self, frame: FrameType) -> None:
-        """The outermost one, unless this object ends with it or the script iterates it later."""
+        """Finds the outermost loop to trace, unless it drops the iterator or later code uses it."""
         self.lines = range(0)
         scope, *chain = enclosing(frame.f_code, frame.f_lineno)
         loop = next((node for node in chain if isinstance(node, LOOPS)), None)
@@ -83,7 +83,7 @@ class Iteration(Iterator[Item]):
         lines = range(loop.lineno, (loop.body[-1].end_lineno or 0) + 1)
         is_anonymous = self.created[0] == id(frame) and self.created[1] in lines
         own = {name for source in iterated(chain[-1], frame.f_lineno) for name in sources(source)}
-        if not is_anonymous and own.isdisjoint(passed_on(scope, lines.stop)):
+        if not is_anonymous and own.isdisjoint(read_later(scope, lines.stop)):
             ends = (one for one in in_scope(loop) if isinstance(one, ast.Break | ast.Return))
             self.lines, self.exits = lines, {loop.lineno, *(one.lineno for one in ends)}
 
@@ -92,7 +92,7 @@ class Iteration(Iterator[Item]):
             if argument[0] is not StopIteration:
                 self.kind, _, self.error = argument
         elif event == "line" and frame.f_lineno in (self.lines or ()):
-            is_exit = frame.f_lineno in self.exits and not is_passed_by(frame, self.kind)
+            is_exit = frame.f_lineno in self.exits and not is_unmatched_handler(frame, self.kind)
             self.error = None if is_exit else self.error
         else:
             frame.f_trace = None
@@ -102,7 +102,7 @@ class Iteration(Iterator[Item]):
         return self.trace
 
     def close(self) -> None:
-        """As a generator's. `contextlib.closing` calls it while it handles an exception."""
+        """Like a generator's `close`. `contextlib.closing` may call it during an exception."""
         self.leave(sys._getframe(1), sys.exc_info()[2])
 
     def __del__(self) -> None:
@@ -124,7 +124,7 @@ class Iteration(Iterator[Item]):
             self.training.finish() if is_orderly else self.training.abort()
 
 
-def is_passed_by(frame: FrameType, kind: type) -> bool:
+def is_unmatched_handler(frame: FrameType, kind: type) -> bool:
     """Whether the frame is at an `except X: break` that does not name this kind of exception."""
     line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
     words = re.findall(r"\w+", line.partition(":")[0])
@@ -133,12 +133,12 @@ def is_passed_by(frame: FrameType, kind: type) -> bool:
 
 
 def ignore(*_: object) -> None:
-    """The trace function of all other frames."""
+    """The global trace function: it enables tracing, but traces no new frame."""
 
 
 @contextmanager
 def untraced() -> Iterator[None]:
-    """For long calls in a loop body, which tracing would slow down."""
+    """Suspends tracing, which would slow down long calls in a loop body."""
     if is_traced := sys.gettrace() is ignore:
         sys.settrace(None)
     try:
@@ -161,7 +161,7 @@ def consumer() -> FrameType:
     return frame
 
 
-def passed_on(scope: ast.AST, first_line: int) -> set[str]:
+def read_later(scope: ast.AST, first_line: int) -> set[str]:
     """The variables that are read from this line on, other than for an attribute."""
     nodes = list(in_scope(scope))
     owners = {node.value for node in nodes if isinstance(node, ast.Attribute)}
@@ -179,7 +179,7 @@ def iterated(root: ast.AST, line: int) -> Iterator[ast.expr]:
 
 
 def sources(expression: ast.expr) -> set[str]:
-    """Its variables, without the functions that it calls."""
+    """The variables in `expression`, without the functions that it calls."""
     calls = (node for node in ast.walk(expression) if isinstance(node, ast.Call))
     return variables(expression) - {name for call in calls for name in variables(call.func)}
 
@@ -222,7 +222,7 @@ def may_yield(error: TracebackType) -> bool:
 
 
 def is_control_flow(error: TracebackType, frame: FrameType) -> bool:
-    """Whether it is a `raise X` that an `except X` around the loop ends, in place of a `break`."""
+    """Whether the error acts as a `break`: a `raise X` caught by an `except X` around the loop."""
     *_, (origin, line) = traceback.walk_tb(error)
     statement = enclosing(origin.f_code, line)[-1]
     if not isinstance(statement, ast.Raise) or statement.exc is None:
@@ -230,10 +230,10 @@ def is_control_flow(error: TracebackType, frame: FrameType) -> bool:
     raised = statement.exc.func if isinstance(statement.exc, ast.Call) else statement.exc
     places = [(error.tb_frame, error.tb_lineno), *traceback.walk_stack(frame)]
     around = (node for at, line in places for node in enclosing(at.f_code, line))
-    return any(ast.unparse(raised) in map(ast.unparse, ended_by(node)) for node in around)
+    return any(ast.unparse(raised) in map(ast.unparse, swallowed_by(node)) for node in around)
 
 
-def ended_by(node: ast.AST) -> Iterator[ast.expr]:
+def swallowed_by(node: ast.AST) -> Iterator[ast.expr]:
     """The exception classes that a statement catches and does not raise again."""
     for handler in node.handlers if isinstance(node, ast.Try) else ():
         if handler.type and not any(isinstance(one, ast.Raise) for one in ast.walk(handler)):

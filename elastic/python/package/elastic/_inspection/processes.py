@@ -1,6 +1,6 @@
-"""What a script learns from Accelerate about other processes.
+"""Controls the process count, the rank and the collectives that a script sees in Accelerate.
 
-It was written for `devices` processes, and is told that number. But elastic divides the work
+The script was written for `devices` processes, and is told that number. But elastic divides work
 itself, so code that would divide it sees one process.
 """
 
@@ -100,7 +100,7 @@ def is_same(one: float, other: float) -> bool:
     return math.isclose(one, other, rel_tol=1e-5) or not math.isfinite(one + other)
 
 
-def times(loss: float, base: float) -> str:
+def ratio(loss: float, base: float) -> str:
     return f"{loss / base:.6g} times as large" if base else f"{loss:.6g} instead of 0"
 
 
@@ -112,15 +112,15 @@ class Processes:
         # Set in a micro-batch, if the script sees several processes.
         self.tape: Tape | None = None
         self.kept = WeakIdKeyDictionary()
-        # `None` until it trains.
+        # `None` until training starts.
         self.rank: int | None = None
         self.warnings: set[str] = set()
         # The names used by code that has asked for a process group in a micro-batch, if any has.
         self.asking_names: set[str] | None = None
         self.has_judged = False
-        # The answer to that question.
+        # Whether `is_initialized()` tells a micro-batch that there is a process group.
         self.finds_group = False
-        # Learns of the accelerator's collectives in and after an evaluation.
+        # Called for each of the accelerator's collectives in and after an evaluation.
         self.on_collective: Callable[[str, FrameType], None] = lambda *_: None
         # Whether the script has started a prepared loader since the last micro-batch.
         self.has_evaluated = False
@@ -136,7 +136,7 @@ class Processes:
         batches.script_view = self.alone if self.devices > 1 else nullcontext
 
     def copy(self, state: State) -> State:
-        """Accelerate shares its state, but other objects of the script must not see `devices`."""
+        """A private copy of Accelerate's shared state, so that only its owner sees `devices`."""
         if any(vars(state) is known for known in self.states):
             return state
         own = object.__new__(type(state))
@@ -165,7 +165,7 @@ class Processes:
 
     @contextmanager
     def as_one(self) -> Iterator[None]:
-        """For code that would divide work among processes. Only the main rank stays that."""
+        """Shows one process to code that would divide work. Only rank 0 counts as the main one."""
 
         def switch(is_one: bool) -> None:
             self.is_one = is_one
@@ -188,7 +188,7 @@ class Processes:
                 state.update(old)
 
     def alone(self) -> AbstractContextManager[None]:
-        """For code that makes or loads data. It must give all samples, on any rank."""
+        """Shows process 0 of 1 to code that loads data, so that any rank gets all samples."""
         return self.showing(num_processes=1, process_index=0)
 
     def for_one(self, function: Callable[..., Any]) -> Any:
@@ -205,7 +205,7 @@ class Processes:
         return call
 
     def undivide(self, sampler: Any) -> None:
-        """The script may have made the sampler earlier, when it saw `devices` processes."""
+        """Makes a `DistributedSampler` that was built for `devices` processes give all samples."""
         replicas = getattr(sampler, "num_replicas", 1)
         if type(sampler) is DistributedSampler and replicas == self.devices:
             sampler.num_replicas, sampler.rank = 1, 0
@@ -240,7 +240,7 @@ class Processes:
             if tape is None:
                 return self.between_steps(name, caller, result, reduction)
             site = self.note(caller, f"accelerator.{name}", result)
-            # It gives no copies, because elastic adds up TRL's metrics of all micro-batches.
+            # This gather adds no copies, because elastic sums TRL's metrics of all micro-batches.
             is_incomplete = name == "gather_for_metrics"
             is_own = own_slots(self, self.size()) if name == "gather" else [False]
 
@@ -312,7 +312,7 @@ class Processes:
             )
 
     def has_group(self, caller: FrameType) -> bool:
-        """Answers the script's question. Outside a micro-batch, there is never a group."""
+        """Answers the script's `is_initialized()`. Outside a micro-batch, there is no group."""
         if self.tape and not self.finds_group:
             # The question may be in a helper of the function that would use the answer.
             users = [one for one in (caller, caller.f_back) if one and not is_library(one)]
@@ -374,7 +374,7 @@ class Processes:
         if grouped is None:
             if alone is not None and not is_same(alone, plain):
                 warn(
-                    f"the loss would be {times(alone, plain)} in one process. If it should not "
+                    f"the loss would be {ratio(alone, plain)} in one process. If it should not "
                     "depend on devices, test num_processes > 1 instead of asking for a group"
                 )
             return
@@ -386,7 +386,7 @@ class Processes:
             else "Training runs without one, so its result may not be that of DDP"
         )
         warn(
-            f"the loss would be {times(grouped, plain)} with a process group. {choice}. To leave "
+            f"the loss would be {ratio(grouped, plain)} with a process group. {choice}. To leave "
             "no doubt, test num_processes > 1 instead of asking for a group"
         )
 
@@ -403,7 +403,7 @@ class Processes:
 
     @contextmanager
     def micro_batch(self) -> Iterator[None]:
-        """Its code is that of the first device, on any rank."""
+        """Surrounds a micro-batch, which runs as if on the first device, whatever the rank."""
         with ExitStack() as stack:
             if self.devices > 1:
                 is_other = bool(self.states and self.states[0]["process_index"])

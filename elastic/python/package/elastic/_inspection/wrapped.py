@@ -1,4 +1,4 @@
-"""Under DDP, a script finds its model in the `module` of a wrapper.
+"""Emulates the `module` and `no_sync` attributes of a DDP wrapper on the unwrapped model.
 
 There is no wrapper here, and names of parameters have no prefix. A script that asks, as with
 `hasattr`, learns that. One that takes the wrapper for granted gets the model itself.
@@ -21,7 +21,7 @@ wrapped: Any = WeakIdKeyDictionary()
 
 
 class Assumed:
-    """An attribute of those models. Other objects of their class lack it."""
+    """A descriptor for an attribute that only the models in `wrapped` have, not their class."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -29,12 +29,12 @@ class Assumed:
     def __get__(self, owner: object, kind: object = None) -> Any:
         if owner is None:
             return self
-        if self.name not in wrapped.get(owner, ()) or is_question(sys._getframe(1)):
+        if self.name not in wrapped.get(owner, ()) or is_probe(sys._getframe(1)):
             raise AttributeError(f"{type(owner).__name__!r} object has no attribute {self.name!r}")
         return owner if self.name == "module" else nullcontext
 
 
-def is_question(caller: FrameType) -> bool:
+def is_probe(caller: FrameType) -> bool:
     """Whether the caller reads an attribute to find out if there is a wrapper."""
     is_call = "CALL" in dis.opname[caller.f_code.co_code[caller.f_lasti]]
     if is_call and is_library(caller):
@@ -49,7 +49,7 @@ def is_question(caller: FrameType) -> bool:
             return True
     if not expects_error(caller, AttributeError):
         return False
-    # A script that has already decided by something else does not ask.
+    # A script that has already tested another condition is not probing for a wrapper.
     earlier_ifs = (one for one in nodes if isinstance(one, ast.If) and one.lineno < line)
     tests = [ast.unparse(one.test) for one in earlier_ifs]
     has_tested_size = any("world_size" in test or "num_processes" in test for test in tests)

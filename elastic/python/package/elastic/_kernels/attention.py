@@ -23,7 +23,7 @@ from .varlen import attend
 DTYPES = (torch.bfloat16, torch.float16)
 # Some GPUs have no backward kernel for the head widths in between.
 WIDTHS = (*range(8, 193, 8), 256)
-# Of the self-check, relative to a tensor's largest element. bfloat16 rounds by up to 0.004.
+# The self-check's error limit, relative to the largest element. bfloat16 rounds by up to 0.004.
 TOLERANCE = 0.03
 
 Attention = Callable[..., tuple[Tensor, None]]
@@ -61,7 +61,7 @@ def use_varlen_attention(model: nn.Module, device: torch.device) -> None:
 
 
 def head_width(module: nn.Module) -> int:
-    """0 for any other module than causal attention under SDPA."""
+    """The head width of a causal attention module that uses SDPA, or 0 for any other module."""
     attributes = vars(module)
     kernel = getattr(attributes.get("config"), "_attn_implementation", None)
     width = attributes.get("head_dim", attributes.get("head_size"))
@@ -75,7 +75,7 @@ def with_varlen(plain: Attention) -> Attention:
         if not torch.compiler.is_compiling() and len(arguments) == 5:
             module, *inputs, mask = arguments
             dtype = compute_dtype(inputs)
-            if dtype and suits(module, inputs, mask, dtype) and has_plain_options(options):
+            if dtype and can_use(module, inputs, mask, dtype) and has_plain_options(options):
                 if layout := layout_of(mask):
                     inputs = [one.to(dtype) for one in inputs]
                     return attend(inputs, layout, options.get("scaling")), None
@@ -93,8 +93,8 @@ def compute_dtype(inputs: list[Tensor]) -> torch.dtype | None:
     return dtypes.pop() if len(dtypes) == 1 else None
 
 
-def suits(module: nn.Module, inputs: list[Tensor], mask: Any, dtype: torch.dtype) -> bool:
-    """Grad mode is not asked: a recomputation or a reference model must round as training does."""
+def can_use(module: nn.Module, inputs: list[Tensor], mask: Any, dtype: torch.dtype) -> bool:
+    """Ignores grad mode, because a recomputation or reference model must round as training does."""
     query, key, value = inputs
     if any(type(one) is not Tensor or one.ndim != 4 for one in (mask, *inputs)):
         return False
@@ -114,7 +114,7 @@ def suits(module: nn.Module, inputs: list[Tensor], mask: Any, dtype: torch.dtype
 
 
 def can_read(mask: Tensor) -> bool:
-    """Whether its values may decide what runs, and its version shows when they change."""
+    """Whether code may branch on the mask's values, and its version counter tracks changes."""
     return not (
         mask.is_inference()
         or torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
@@ -172,7 +172,7 @@ def self_check(
 
 
 def sample_masks(device: torch.device) -> Iterator[tuple[str, Tensor]]:
-    """Two rows that span several of the kernel's tiles."""
+    """Named masks for the self-check. Each has two rows that span several kernel tiles."""
     keys = torch.arange(300, device=device)
     queries = keys[:, None]
     causal = keys <= queries

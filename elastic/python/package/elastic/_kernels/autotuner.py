@@ -48,7 +48,7 @@ def pin(module: ModuleType) -> None:
         return times
 
     def check_disk_cache(self: Any, key: Any, configs: Any, search: Callable[[], None]) -> bool:
-        """The cache has the timings of other processes, and must not get these."""
+        """Bypasses the disk cache: it has other processes' timings, and must not get fake ones."""
         search()
         return False
 
@@ -65,7 +65,7 @@ def launch_once(kernel: Callable[[], object], **_: object) -> list[float]:
 
 @cache
 def announce() -> None:
-    """Once for each node. The process that describes the job may never run the model."""
+    """Warns in each node's first worker. The process that describes the job may run no model."""
     run = launch.current
     if run is None or (run.worker and run.worker.slot == 0):
         warn(

@@ -8,20 +8,20 @@ from _elastic import launch
 
 from .._process import device, setting
 
-# The name of the job's fact that lists its choices.
+# The entry of `job.script_facts` that lists the job's choices.
 FACT = "kernels"
 DEFAULT_WORKSPACE = "default_cublas_workspace"
 PINNED_AUTOTUNER = "pinned_autotuner"
 VARLEN_ATTENTION = "varlen_attention"
 CHOICES = (DEFAULT_WORKSPACE, PINNED_AUTOTUNER, VARLEN_ATTENTION)
-# Any value of this environment variable turns the first choice off, and 0 in theirs the others.
+# Any value of this variable disables `DEFAULT_WORKSPACE`. 0 in one of `VARIABLES` disables its key.
 WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 VARIABLES = {
     PINNED_AUTOTUNER: "ELASTIC_PIN_AUTOTUNER",
     VARLEN_ATTENTION: "ELASTIC_VARLEN_ATTENTION",
 }
 
-# What this process really uses. It is part of the canary, so a node that has fallen back, or that
+# The choices that this process uses. `Script.canary` covers them, so a node that has fallen back or
 # has another environment, is refused instead of changing the job's bits.
 in_effect: set[str] = set()
 

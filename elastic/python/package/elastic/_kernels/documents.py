@@ -34,7 +34,7 @@ class Order(NamedTuple):
 
 
 class Call(NamedTuple):
-    """Consecutive documents. The offsets say where each begins, and where the last one ends."""
+    """The consecutive documents of one kernel call. The offsets are their starts, then the end."""
 
     query_offsets: Tensor
     key_offsets: Tensor
@@ -46,9 +46,9 @@ class Call(NamedTuple):
 @dataclass
 class Layout:
     calls: list[Call]
-    # How many tokens each one sees, itself included.
+    # The sliding window: how many tokens each token sees, itself included.
     window: int | None
-    # Of the queries and of the keys, if there is padding. Both list the tokens that take part from
+    # With padding, the query and key permutations. Both list the tokens that take part from
     # last to first, and then the others. FlashAttention aligns a document's last query with its
     # last key, but with padding after the document, it is the first ones that correspond.
     orders: tuple[Order, Order] | None
@@ -60,7 +60,7 @@ layouts: WeakKeyDictionary[object, tuple[object, Layout | None]] = WeakKeyDictio
 
 
 def layout_of(mask: Tensor) -> Layout | None:
-    """For a boolean mask of `[batch, 1, time, time]`. `None` if it has any other pattern."""
+    """The cached layout of a boolean `[batch, 1, time, time]` mask, or `None` if unsupported."""
     storage = mask.untyped_storage()
     view = (mask.storage_offset(), mask.shape, mask.stride(), mask._version)
     if storage not in layouts or layouts[storage][0] != view:
@@ -72,7 +72,7 @@ def layout_of(mask: Tensor) -> Layout | None:
 
 
 def summarize(mask: Tensor) -> Integers:
-    """Downloads three numbers for each token, as `[3, batch, time]`.
+    """Copies three numbers for each token to the host, as `[3, batch, time]`.
 
     They are the first key that it sees (`time` for none), whether it is padding, and whether it
     sees anything else than the keys from that one up to itself, less the padding.
@@ -120,7 +120,7 @@ def find_layout(summary: Integers, device: torch.device) -> Layout | None:
 
 
 def calls(queries: Integers, keys: Integers, device: torch.device) -> Iterator[Call]:
-    """Groups documents that have these numbers of queries and keys."""
+    """Groups documents into kernel calls, given each document's numbers of queries and keys."""
     begin = 0
     for end in range(1, len(queries) + 1):
         has_long = queries[end - 1 : end + 1].max() > LONG_DOCUMENT

@@ -53,7 +53,7 @@ def attend(inputs: Sequence[Tensor], layout: Layout, scale: float | None) -> Ten
 
 
 def split(tokens: Tensor, sizes: list[int]) -> Sequence[Tensor]:
-    """Drops the tokens that remain."""
+    """Splits `tokens` into chunks of `sizes`, and drops the remainder."""
     if sizes == [len(tokens)]:
         return [tokens]
     return tokens.split_with_sizes([*sizes, len(tokens) - sum(sizes)])[:-1]
@@ -65,7 +65,7 @@ def permute(tokens: Tensor, order: Order) -> Tensor:
 
 
 class Permute(torch.autograd.Function):
-    """The deterministic backward pass of `index_select` would sort the indices in every layer."""
+    """An `index_select` whose deterministic backward pass need not sort the indices."""
 
     @staticmethod
     def forward(context: Any, tokens: Tensor, order: Order) -> Tensor:

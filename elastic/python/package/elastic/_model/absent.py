@@ -36,14 +36,14 @@ METADATA = set(
     """.split()
 )
 LAYOUT = {"stride", "storage_offset", "is_contiguous"}
-# Of all attributes, only these do.
+# The only attributes that need values.
 VALUE_ATTRIBUTES = {"data", "T", "mT", "H", "mH", "real", "imag", "__cuda_array_interface__"}
 # Operations that need only the values of their first argument.
 LIKE_OTHER = {"to", "type_as", "view_as", "reshape_as", "expand_as"}
-# Their result does not keep the memory alive.
+# Operations whose result does not keep the memory alive.
 POINTERS = {"data_ptr", "untyped_storage", "_typed_storage", "storage", "__cuda_array_interface__"}
 
-# Inside it, a stand-in is an ordinary tensor without values, and its metadata is cheap to read.
+# In this context, a stand-in is an ordinary tensor without values, and its metadata is cheap.
 unguarded: Any = torch._C.DisableTorchFunctionSubclass
 
 
@@ -53,7 +53,7 @@ def hole(dtype: torch.dtype, device: torch.device) -> Tensor:
     with torch.inference_mode(False):
         fill = math.nan if dtype.is_floating_point else 0
         value = torch.full((), fill, dtype=dtype, device=device)
-    # Only the CUDA builds of PyTorch have it. Elsewhere, such code reads NaN.
+    # Only CUDA builds of PyTorch can forbid the access. Elsewhere, such C++ code reads NaN.
     if forbid := getattr(torch._C, "_set_storage_data_ptr_access_error_msg", None):
         forbid(storage_id(value), ABSENT)
     return value
@@ -95,7 +95,7 @@ class Layout(NamedTuple):
 
 class StandIn:
     source: Source
-    # `None` for the whole weight.
+    # The view's position within the weight, or `None` for the whole weight.
     place: Layout | None = None
 
     @classmethod
@@ -123,7 +123,7 @@ class StandIn:
 
 
 class Absent(StandIn, nn.Parameter):
-    """A parameter has a subclass of this while it is absent."""
+    """The base of a parameter's class while this rank does not hold its values."""
 
     def __deepcopy__(self, memo: dict[int, Any]) -> nn.Parameter:
         return memo.setdefault(id(self), nn.Parameter(self.data.clone(), self.requires_grad))  # type: ignore[no-any-return]
@@ -152,7 +152,7 @@ class Alias(StandIn, Tensor):
         return self.plain().__dlpack__(*args, **kwargs)
 
     def settle(self) -> None:
-        """Makes it an ordinary view, once the weight is whole again."""
+        """Turns this alias into an ordinary view, once the weight is whole again."""
         values = self.plain()
         self.__class__ = Tensor  # type: ignore[assignment]
         self.data = values
@@ -160,7 +160,7 @@ class Alias(StandIn, Tensor):
 
 
 def make_alias(view: Any, source: Source, place: Layout | None) -> Any:
-    """Changes the tensor itself, which keeps its place in the autograd graph."""
+    """Turns `view` into an `Alias` in place, so that it stays in the autograd graph."""
     hollow(view)
     view.__class__, view.source, view.place = Alias, source, place
     source.track(view)
@@ -184,7 +184,7 @@ def filled(stand_in: Any, whole: Tensor) -> Iterator[None]:
     try:
         yield
     finally:
-        # Its source keeps a copy on the CPU anyway.
+        # Offloaded values can stay, since the source keeps that copy on the CPU anyway.
         if not stand_in.source.is_offloaded():
             stand_in.data = empty
 

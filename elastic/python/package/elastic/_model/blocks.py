@@ -1,4 +1,4 @@
-"""Allocation and arithmetic for Rust's `Block`. Any thread may call these functions."""
+"""Allocation and arithmetic for `Block`, Rust's handle to tensor memory. Any thread may call."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -15,7 +15,7 @@ Part = tuple[Tensor | None, int, int, str]
 DTYPES = {"f32": torch.float32, "f64": torch.float64, "bf16": torch.bfloat16, "u8": torch.uint8}
 # In bytes. Kernels may round differently at another alignment.
 ALIGNMENT = 256
-# Elements of one integer sum. A GPU widens them first.
+# The most elements in one integer sum, because a GPU first widens them to int64.
 CHUNK = 1 << 24
 
 
@@ -27,7 +27,7 @@ def tensor_of(part: Part) -> Tensor:
 
 
 def resizable(nbytes: int, device: torch.device) -> Tensor:
-    """Unlike `torch.empty`, it is not filled when deterministic algorithms are on."""
+    """Allocates bytes. `torch.empty` would fill them when deterministic algorithms are on."""
     storage = torch.UntypedStorage(nbytes, device=device)  # type: ignore[no-untyped-call]
     return torch.empty(0, dtype=torch.uint8, device=device).set_(storage)
 
@@ -81,7 +81,7 @@ def word_sums(parts: list[Part]) -> list[int]:
 
 
 class Muon(NamedTuple):
-    """The settings of one matrix in one step."""
+    """The Muon optimizer's settings for one matrix in one step."""
 
     is_used: bool
     momentum: float
@@ -109,7 +109,7 @@ def muon_input(muon: Muon, factors: list[float], parts: list[Part]) -> None:
 def muon_direction(muon: Muon, shape: list[int], parts: list[Part]) -> None:
     """Orthogonalizes the matrix that has these rows, in place."""
     if muon.is_used:
-        # It applies the process's thread count to this thread, which a matmul alone does not.
+        # This call applies the process's thread count to this thread, which a matmul does not.
         torch.get_num_threads()
         rows = [tensor_of(part) for part in parts]
         direction = muon.orthogonalize(torch.cat(rows).view(shape)).flatten()
@@ -117,7 +117,7 @@ def muon_direction(muon: Muon, shape: list[int], parts: list[Part]) -> None:
 
 
 def muon_apply(muon: Muon, factors: list[float], parts: list[Part]) -> None:
-    """Uses up the gradient, and allocates nothing."""
+    """Updates the weights and momentum. It overwrites the gradient, and allocates nothing."""
     weights, momentum, gradient, direction = map(tensor_of, parts)
     muon.advance(factors, momentum, gradient)
     weights.mul_(muon.weight_factor).add_(gradient.copy_(direction).mul_(-muon.adjusted_lr))

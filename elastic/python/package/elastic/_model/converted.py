@@ -1,6 +1,6 @@
 """Moves the weights that transformers converts while loading into files that all ranks map.
 
-It stacks a layer's experts and dequantizes FP8, which would leave the model in each rank's memory.
+transformers stacks experts and dequantizes FP8, which would leave the model in each rank's memory.
 """
 
 import fcntl
@@ -53,7 +53,7 @@ def identity(config_file: Path) -> str:
 
 
 def mapped(weight: Tensor, path: Path) -> Tensor:
-    """The first rank writes the file. Changes to the result stay private."""
+    """Returns `weight` as a copy-on-write map of `path`. The first rank writes the file."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.with_name("lock").open("a") as lock:

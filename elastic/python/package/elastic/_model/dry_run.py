@@ -16,7 +16,7 @@ KEPT_WIDTHS = 3
 
 
 def empty_model(skeleton: Any, dtype: torch.dtype, quantized: list[str]) -> Any:
-    """Its memory is never written, so the system does not allocate it."""
+    """Copies a meta-device model to CPU memory that is never written, and so never resident."""
     model = copy.deepcopy(skeleton).to(dtype).to_empty(device="cpu")
     model.tie_weights()
     for layer in map(model.get_submodule, quantized):

@@ -21,7 +21,7 @@ HOOKS = (
 
 
 def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
-    """Returns whether any had changed."""
+    """Resets each dict in `tables` to its saved copy. Returns whether any had changed."""
     changed = False
     for now, before in zip(tables, saved, strict=True):
         if len(now) != len(before) or not all(map(is_, now.values(), before.values())):
@@ -32,7 +32,7 @@ def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
 
 
 class Copies:
-    """Some dicts as they are now. Comparing them is much cheaper than copying them again."""
+    """A snapshot of some dicts. Comparing them is much cheaper than copying them again."""
 
     def __init__(self, tables: list[dict[Any, Any]]) -> None:
         self.tables = tables
@@ -53,12 +53,11 @@ class Copies:
         )
 
     def restore(self) -> bool:
-        """Returns whether any had changed."""
+        """Resets the dicts to the snapshot. Returns whether any had changed."""
         return not self.is_current() and restore(self.tables, self.saved)
 
 
 def tables_of(module: nn.Module) -> list[dict[Any, Any]]:
-    """The dicts of its attributes, buffers and hooks."""
     return [vars(module), module._buffers, *(getattr(module, name) for name in HOOKS)]
 
 
@@ -69,7 +68,7 @@ class Isolation:
         self.namespaces: list[dict[str, Any]] = []
         self.hooks: list[dict[Any, Any]] = []
         self.add_attributes(modules)
-        # Of the namespaces and of the hooks, when `restoring` last began.
+        # Snapshots of the namespaces and of the hooks, from when `restoring` last began.
         self.copies = [Copies(self.namespaces), Copies(self.hooks)]
         persistent = {
             id(buffer): (module, name)
@@ -80,7 +79,7 @@ class Isolation:
         self.owners = list(persistent.values())
         # Returns to the start of the innermost `restoring`.
         self.rewind: Callable[[], None] = lambda: None
-        # Exempts the changes of attributes and hooks so far from it.
+        # Makes the innermost `restoring` keep the changes of attributes and hooks so far.
         self.keep_attributes: Callable[[], None] = lambda: None
 
     def add_attributes(self, modules: list[nn.Module]) -> None:
@@ -120,7 +119,7 @@ class Isolation:
             rewind()
 
     def changes(self, before: list[Tensor], micro_batch: int) -> Iterator[Tensor | None]:
-        """Integer buffers follow the first micro-batch alone."""
+        """Each buffer's change since `before`. Only micro-batch 0 changes integer buffers."""
         for new, old in zip(self.buffers(), before, strict=True):
             if new.is_floating_point():
                 # A mask may hold infinities.

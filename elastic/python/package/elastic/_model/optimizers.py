@@ -12,7 +12,7 @@ from .state import Scheduler
 
 class JointState(ChainMap[Tensor, Any]):
     def __getitem__(self, parameter: Tensor) -> Any:
-        # An optimizer's state makes up an entry for any key.
+        # An optimizer's state is a defaultdict, so a plain lookup would insert the key.
         return next((state[parameter] for state in self.maps if parameter in state), {})
 
     def clear(self) -> None:
@@ -26,7 +26,7 @@ class Optimizers(Optimizer):
     def __init__(self, members: Sequence[Optimizer]) -> None:
         self.members = list(members)
 
-    # Loading replaces the members' groups and state.
+    # These are properties, because loading replaces the members' groups and state.
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
         return [group for member in self.members for group in member.param_groups]

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from .._base.tensors import Memory, digest, memory_of
 from .._process import warn
 
-# The part of a script with its own loop. A job may gain or lose it.
+# The key in `State.parts` of the script's own loop. Either the script or a checkpoint may lack it.
 LOOP = "train_state.loop"
-# The prefix of other parts that it may gain or lose.
+# The key prefix of other parts that either may lack.
 OPTIONAL = "train_state.optional."
 
 
@@ -103,7 +103,7 @@ class State:
         self.opened: list[tuple[Tensor, Tensor]] = []
         # While a loop body runs, the state from before it. A restart runs that body again.
         self.pinned: Snapshot | None = None
-        # Whether the next body may change tensors of `extra` with so many bytes, and then pause.
+        # Given the snapshot's tensor bytes, whether to copy: a body may change them, then pause.
         self.needs_copies: Callable[[int], bool] | None = None
 
     def snapshot(self, copies: bool = False) -> Snapshot:
@@ -230,7 +230,7 @@ class State:
         trees["optimizer"]["state"] = by_index
         for prefix, part in self.parts.items():
             if prefix == "" and isinstance(part, nn.Module) and is_quantized(part):
-                # Its state dict has scales that it does not load. They were filled in place.
+                # A quantized model saves scales that it does not load. They were filled in place.
                 part.load_state_dict(trees[prefix], strict=trees[""].keys() != set(keys.values()))
             elif prefix in trees:
                 part.load_state_dict(trees[prefix])

@@ -31,7 +31,7 @@ class Trainable:
         self.find_names()
 
     def find_names(self) -> None:
-        """They hold for as long as the model has the same submodules and parameters."""
+        """Caches the parameters' names, which are valid until the model's structure changes."""
         self.names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
         self.modules = list(self.model.modules())
         self.structure = Copies(self.current_tables())

@@ -22,14 +22,14 @@ COMPUTE_DTYPES = (torch.float32, torch.bfloat16)
 
 @dataclass(eq=False)
 class Weight:
-    # More than one if it is tied.
+    # A tied weight has several names.
     names: list[str]
     parameter: nn.Parameter
     unit: int
     is_trained: bool
-    # In which the model computes.
+    # The dtype in which the model computes.
     dtype: torch.dtype
-    # Among the trained or the frozen weights, and in bytes among those of its unit.
+    # The index among the trained or the frozen weights, and the byte offset in the unit's buffer.
     index: int = 0
     offset: int = 0
     # The parameter's class while it has no values.
@@ -63,12 +63,12 @@ class Weight:
         self.parameter.__class__ = self.absent
 
     def within(self, memory: Tensor) -> Tensor:
-        """Its place among the bytes of its unit's trained or frozen weights."""
+        """This weight's view of `memory`, the buffer of its unit's trained or frozen weights."""
         return memory[self.offset : self.offset + self.nbytes].view(self.dtype).view(self.shape)
 
 
 class Room:
-    """Bytes that come and go. Autograd's saved views share the storage, so it stays the same."""
+    """A buffer that can be freed and refilled. It keeps its storage, which autograd's views use."""
 
     def __init__(self, nbytes: int, device: torch.device) -> None:
         self.nbytes, self.pages = nbytes, None
@@ -98,9 +98,9 @@ class Room:
 class Unit:
     module: nn.Module
     weights: list[Weight] = field(default_factory=list)
-    # Bytes of its trained and of its frozen weights, with padding.
+    # The bytes of the trained and of the frozen weights, with padding.
     sizes: tuple[int, int] = (0, 0)
-    # By whether they are for the trained weights.
+    # The buffers of the trained (`True`) and the frozen (`False`) weights.
     rooms: dict[bool, Room] = field(default_factory=dict)
     views: dict[Weight, Tensor] = field(default_factory=dict)
     # Whether the frozen weights have memory, and whether that is the rank's own shard.
@@ -131,7 +131,7 @@ class Unit:
         self.views |= {w: w.within(memory) for w in self.weights if w.is_trained == is_trained}
 
     def borrow(self, frozen: Part) -> None:
-        """Computes on the rank's own frozen weights from now on. They are aligned like a room."""
+        """Uses the rank's shard, which is aligned like a `Room`, as the frozen weights."""
         self.rooms.pop(False, None)
         with torch.inference_mode(False):
             self.place(tensor_of(frozen).view(torch.uint8), is_trained=False)
@@ -169,7 +169,7 @@ def count(module: nn.Module) -> int:
 
 
 def find_layers(module: nn.Module, total: int) -> list[nn.Module]:
-    """The members of the outermost lists. One with a third of the model is divided if it can be."""
+    """The members of the outermost module lists. Tries to split any over a third of `total`."""
     children = list(module.children())
     is_uniform = isinstance(module, nn.ModuleDict) and len(set(map(type, children))) == 1
     is_list = is_uniform or isinstance(module, nn.ModuleList | nn.Sequential)
@@ -187,7 +187,7 @@ def divide(
     trained: set[Tensor],
     dtype: torch.dtype | None,
 ) -> list[Unit]:
-    """Unit 0, the root, has the weights that are outside the layers or in several of them."""
+    """Groups weights into units. Unit 0, the root, has those in no layer or in several layers."""
     if dtype is not None and dtype not in COMPUTE_DTYPES:
         raise ValueError(f"dtype must be torch.bfloat16 or torch.float32, not {dtype!r}")
     chosen = list(find_layers(model, count(model)) if layers is None else layers)

@@ -1,1 +1,1 @@
-"""The state that a script keeps outside its model and optimizer."""
+"""The state that a script keeps outside its model and optimizer. Start with `walk`."""

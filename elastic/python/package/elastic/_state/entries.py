@@ -1,4 +1,4 @@
-"""The saved form of a slot. Loading it runs no code that it names."""
+"""Saves and restores a slot: a script's variable, attribute or item. Loading runs no saved code."""
 
 import copy
 import io
@@ -24,7 +24,7 @@ class Entry(NamedTuple):
     into: str | None = None
     # The script has replaced that object, so others that refer to it must not see the contents.
     is_replaced: bool = False
-    # If set, the slot has the same object as this other one.
+    # If set, the slot refers to the same object as the slot at this path.
     alias: Path | None = None
 
 
@@ -32,7 +32,7 @@ DELETED = Entry(b"")
 
 
 def find_class(module: str, name: str) -> Any:
-    """One of the script's classes whose instances are nothing but their attributes."""
+    """Looks up one of the script's classes. Accepts only enums and plain holders of attributes."""
     kind = nodes.attributes_of(sys.modules.get(module)).get(name)
     if isinstance(kind, type) and nodes.is_own(module):
         is_plain = all(nodes.is_own(base.__module__) for base in kind.__mro__[:-1])
@@ -59,7 +59,7 @@ class Encoder(wire.Encoder):
         if kind in wire.PLAIN:
             return None
         if issubclass(kind, Tensor):
-            # A copy of a weight would not follow it.
+            # A saved copy of a weight would miss the weight's later updates.
             is_trained = kind not in nodes.TENSORS or (value.requires_grad and value.is_leaf)
             if is_trained or self.walk.bounds.is_of_job(value):
                 raise TypeError("a weight")
@@ -110,7 +110,7 @@ def encode(walk: Walk, value: object) -> bytes | None:
 
 
 def entry_of(walk: Walk, change: Change, was_replaced: bool = False) -> Entry | None:
-    """`None` if the slot's new value is too large, or is not data."""
+    """Encodes the slot's new value. Returns `None` if that is too large, or is not data."""
     path, old, new = change
     node = walk.nodes.get(id(new))
     if new is ABSENT:
@@ -130,7 +130,6 @@ def entry_of(walk: Walk, change: Change, was_replaced: bool = False) -> Entry | 
 
 
 def get(walk: Walk, path: Path) -> Any:
-    """The value that a path now leads to."""
     value = walk.roots.get(path[0], ABSENT)
     for name in path[1:]:
         holder = walk.node_of(value)
@@ -146,7 +145,7 @@ def put(walk: Walk, path: Path, value: object) -> None:
 
 
 def apply(walk: Walk, path: Path, entry: Entry) -> None:
-    """Does nothing if the script has yet to make the slot's holder."""
+    """Restores the slot at `path`, unless the script has yet to create the object that holds it."""
     value = Decoder(io.BytesIO(entry.data)).load() if entry.data else ABSENT
     if entry.alias and (value := get(walk, entry.alias)) is ABSENT:
         return

@@ -1,4 +1,4 @@
-"""Tells the variables that a loop carries from its temporaries, as a compiler would."""
+"""Liveness analysis of bytecode: finds the variables that a loop carries between iterations."""
 
 import dis
 from functools import lru_cache
@@ -18,7 +18,7 @@ def globals_of(code: CodeType) -> tuple[str, ...]:
 
 
 def accesses(instruction: dis.Instruction) -> list[tuple[str, bool]]:
-    """The variables that it uses, in order, and whether it reads each."""
+    """The variables that the instruction uses, in order, and whether it reads each."""
     words = instruction.opname.split("_")
     argument = instruction.argval
     if isinstance(argument, CodeType):
@@ -31,7 +31,7 @@ def accesses(instruction: dis.Instruction) -> list[tuple[str, bool]]:
 
 @lru_cache(64)
 def live_variables(code: CodeType, offset: int) -> frozenset[str]:
-    """Those that the code after `offset` may read before it assigns them.
+    """The variables that the code after `offset` may read before it assigns them.
 
     Each `for` loop is assumed to run at least once.
     """

@@ -10,7 +10,7 @@ from .walk import Bounds, Walk
 
 class LoaderState:
     def __init__(self, data: Batches, tracker: Tracker) -> None:
-        """Precedes the start of the workers, which copy this process."""
+        """Must run before the loader workers fork, so that they inherit this object."""
         self.data = data
         self.tracker = tracker
         roots = {name: tracker.roots.get(name) for name in ("dataset", "collate_fn", "collator")}
@@ -20,7 +20,7 @@ class LoaderState:
         data.workers.on_change = self.receive
 
     def known(self, own: dict[int, nodes.Node]) -> Walk:
-        """Has the tracker's nodes, whose checksums are verified, but none of its paths."""
+        """A walk to reuse: the tracker's nodes, whose checksums are verified, without its paths."""
         walk = Walk({}, Bounds())
         walk.nodes = own | self.tracker.walk.nodes
         return walk

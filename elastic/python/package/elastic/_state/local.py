@@ -1,4 +1,4 @@
-"""Recognizes values that belong to one process: timers, caches, and flags for its resources."""
+"""Heuristics for `Tracker`: which values are a process's own timers, caches or resource flags."""
 
 import logging
 import math
@@ -19,7 +19,7 @@ from .walk import Change, is_handle
 STARTED = time.monotonic()
 # How long a process may have run before it imported this module.
 STARTUP_SECONDS = 600
-# A resource that a flag may stand for, but not a name or a count. Any save makes a folder.
+# Any save makes a folder, so this event only marks booleans as local, and not names or counts.
 MINOR = "os.mkdir"
 # Audit events whose effects last, and which another process would lack.
 EVENTS = {
@@ -51,7 +51,7 @@ def resources() -> Counter[str]:
 
 
 def backward_hooks(model: nn.Module) -> int:
-    """Counts those of the script."""
+    """Counts the backward hooks that the script's own code has registered."""
     owners: list[Any] = [*model.modules(), *model.parameters()]
     with unguarded():
         tables = [owner._backward_hooks or {} for owner in owners]
@@ -79,7 +79,7 @@ def increase(change: Change) -> float:
 
 
 def is_duration(seconds: object, since: float) -> bool:
-    """Whether it can be the difference of two readings, which is a whole number of ticks."""
+    """Whether `seconds` can be the difference of two clock readings: a whole number of ticks."""
     if type(seconds) is not float or not 0 < seconds <= time.monotonic() - since:
         return False
     if not seconds % math.ulp(time.time()):
@@ -91,7 +91,7 @@ def is_duration(seconds: object, since: float) -> bool:
 
 
 def is_timer(change: Change, since: float) -> bool:
-    """Whether it stores a clock's reading, stores a duration or adds one."""
+    """Whether the change stores a clock reading, stores a duration or adds a duration."""
     durations = (change.new, increase(change))
     return is_reading(change.new, since) or any(is_duration(one, since) for one in durations)
 
@@ -101,6 +101,6 @@ def is_opened(change: Change) -> bool:
 
 
 def is_cache(change: Change) -> bool:
-    """Whether it fills an empty slot with an object, as a cache does."""
+    """Whether the change replaces a missing value or `None` with an object, as a cache does."""
     is_empty = change.old is ABSENT or change.old is None
     return is_empty and type(change.new) not in SCALARS and not is_number(change.new)

@@ -1,4 +1,8 @@
-"""Reads, compares and writes each kind of mutable object. This file has all limits of a walk."""
+"""Copies, compares and restores each kind of mutable object, and has all limits of a `Walk`.
+
+A walk is a snapshot of the script's objects, with one `Node` for each. A slot is a variable,
+attribute or item that holds a value. "Own" code is the script's, as opposed to a library's.
+"""
 
 import pickle
 import random
@@ -21,13 +25,13 @@ from .._base.tensors import sample
 from .liveness import globals_of
 
 MAX_OBJECTS = 200_000
-# The items of a container that is copied, and of one whose items are walked too.
+# A container is not copied above `MAX_ITEMS` items, nor searched above `MAX_ENTERED` objects.
 MAX_ITEMS = 10_000
 MAX_ENTERED = 256
 # The bytes of one saved value, and of all of them.
 MAX_VALUE_BYTES = 256 << 10
 MAX_SAVED_BYTES = 8 << 20
-# The bytes of tensors that one walk copies. A module with more than its share is not entered.
+# The tensor bytes that one walk copies, and the size above which it does not enter a module.
 MAX_COPIED_BYTES = 64 << 20
 MAX_MODULE_BYTES = 16 << 20
 # The bytes that one checksum reads.
@@ -56,7 +60,6 @@ def is_installed(module: str) -> bool:
 
 
 def is_own(module: object) -> bool:
-    """Whether the module with this name is the script's code, and not a library's."""
     package = str(module).partition(".")[0]
     return package not in LIBRARIES and (package in own_packages or not is_installed(str(module)))
 
@@ -151,7 +154,7 @@ class Node:
     # Whether the object is compared by a checksum, because the walk does not enter it.
     is_summarized = False
     checksum: tuple[int, int] | None = None
-    # A large object that has been named is not compared again.
+    # Set once a large object is known to be unsavable. It is then not compared again.
     is_abandoned = False
 
     def __init__(self, value: Any) -> None:
@@ -174,7 +177,7 @@ class Node:
         raise NotImplementedError
 
     def write(self, contents: Any) -> None:
-        """Changes the object in place."""
+        """Restores the object to `contents` in place."""
 
     def slots(self) -> Iterable[tuple[Any, Any]]:
         return ()
@@ -184,7 +187,7 @@ class Node:
 
 
 class Large(Node):
-    """It can be neither restored nor saved."""
+    """An object that is too large to copy, so it can be neither restored nor saved."""
 
     is_summarized = True
 
@@ -198,14 +201,14 @@ class Large(Node):
 
 
 class Opaque(Node):
-    """A library's object. Its changes are no slots, but a flag of the script may stand for them."""
+    """A library's object. It is not saved, but its change may mark a script's flag as local."""
 
     def read(self) -> list[int]:
         return list(map(id, list(attributes_of(self.value).values())))
 
 
 def own_attributes(container: object) -> list[tuple[str, object]]:
-    """Those of the script's subclass of a container."""
+    """The `__dict__` slot of a container whose class the script defines."""
     has_any = is_own(type(container).__module__) and type(container).__dictoffset__
     return [("__dict__", attributes_of(container))] if has_any else []
 
@@ -276,8 +279,6 @@ class SharedValue(Node):
 
 
 class RandomState(Node):
-    """A random generator of Python, NumPy or PyTorch."""
-
     def read(self) -> Any:
         if isinstance(self.value, np.random.Generator):
             return self.value.bit_generator.state
@@ -344,7 +345,7 @@ class Entries(Table):
 
 @lru_cache(1024)
 def members_of(kind: type) -> dict[str, MemberDescriptorType]:
-    """The descriptors of its `__slots__`."""
+    """The descriptors of the class's `__slots__`."""
     bases = (vars(base) for base in kind.__mro__ if "__slots__" in vars(base))
     members = (member for base in bases for member in base.values())
     return {one.__name__: one for one in members if type(one) is MemberDescriptorType}
@@ -398,7 +399,7 @@ class Layer(Attributes):
 
 
 class Module(Layer):
-    """Any other module."""
+    """A module outside the job's models. Its parameters, buffers and submodules are slots too."""
 
     def read(self) -> dict[str, Any]:
         module = self.value

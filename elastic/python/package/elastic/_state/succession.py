@@ -1,4 +1,4 @@
-"""Passes what only the main rank changes in a loop body to the rank that replaces it."""
+"""Passes variables that only the main rank changes in a loop body to the next main rank."""
 
 import zlib
 
@@ -11,13 +11,13 @@ from .tracker import Tracker
 class Succession:
     def __init__(self, tracker: Tracker) -> None:
         self.tracker = tracker
-        # Once the ranks have differed, the main one reports after every body.
+        # Once the ranks have changed different variables, the main rank reports after every body.
         self.is_reporting = False
-        # Whether it has reported the latest body. Otherwise it may have been lost in it.
+        # Whether the main rank has reported the latest body. Otherwise it may have died in it.
         self.has_report = False
 
     def summary(self, is_main: bool) -> int:
-        """The main rank reports its changes if this differs between ranks."""
+        """A checksum of the changed paths. If the ranks' differ, the main rank sends a `report`."""
         paths = sorted(map(repr, self.tracker.recent))
         return zlib.crc32(repr([paths, is_main and self.is_reporting]).encode())
 

@@ -1,4 +1,7 @@
-"""Keeps every slot that the script changes as training state, or names it in a warning."""
+"""Saves each slot that the script changes as training state, or warns that it cannot.
+
+A slot is a variable, attribute or item. Changes are found by comparing two snapshots (`Walk`).
+"""
 
 import inspect
 import time
@@ -52,7 +55,7 @@ class Tracker:
         self.steps = 0
         self.next_check = 0.0
         self.saved: dict[Path, Entry] = {}
-        # What each changed slot was at first, for a rollback.
+        # The initial value of each changed slot, for a rollback.
         self.originals: dict[Path, Entry | None] = {}
         # The changed slots that are not saved, and the containers that micro-batches fill.
         self.lost: set[Path] = set()
@@ -64,7 +67,7 @@ class Tracker:
         self.is_waiting = False
 
     def add_model(self, name: str, model: nn.Module) -> None:
-        """For a model whose tensors are training state."""
+        """Tracks a model's attributes, but not its tensors, which are training state already."""
         modules = {uncompiled(f"{name}.{path}."): one for path, one in model.named_modules()}
         self.roots |= modules
         self.settings |= modules.keys()
@@ -83,7 +86,7 @@ class Tracker:
         self.settings.add(name)
 
     def add_variables(self, frame: FrameType) -> None:
-        """Those that the loop in this frame carries from one of its iterations to the next."""
+        """Tracks the variables that the loop in `frame` carries between its iterations."""
         module = frame.f_globals.get("__name__", "")
         nodes.own_packages.add(module.partition(".")[0])
         scopes: dict[str, Variables] = {module: Variables(frame.f_globals)}
@@ -115,7 +118,7 @@ class Tracker:
             self.next_check = 0.0
 
     def look(self) -> Walk:
-        """Walks anew, and returns the previous walk. By itself, it ignores what has changed."""
+        """Takes a new walk without recording any change, and returns the previous walk."""
         previous = self.walk
         self.exclude(*self.state.parts.values(), *self.state.optimizer.param_groups)
         is_due = time.monotonic() >= self.next_check
@@ -127,12 +130,12 @@ class Tracker:
         return previous
 
     def expand(self, changes: Iterable[Change], previous: Walk) -> Iterator[Change]:
-        """A new object in the place of one of its class counts by the attributes that differ."""
+        """Splits an object's replacement by one of the same class into changes of attributes."""
         waiting = list(changes)
         changed = {change.path for change in waiting}
         targets = {entry.alias or path for path, entry in self.saved.items() if self.walk.moved}
         homes = {path[:end] for path in targets for end in range(2, len(path) + 1)}
-        # An object whose changes were saved under its old path is saved anew under the next.
+        # An object whose changes were saved under its old path is saved again under its new path.
         for key, path in self.walk.moved.items():
             if previous.paths[key] in homes and path not in changed and key in self.walk.nodes:
                 if all(path[:end] not in changed for end in range(len(path))):
@@ -153,7 +156,7 @@ class Tracker:
             yield change
 
     def record(self, is_ignored: Filter = lambda _: False) -> list[Change]:
-        """Saves what has changed since the last walk, and names what cannot be saved."""
+        """Saves what has changed since the last walk, and warns of what cannot be saved."""
         before = self.resources
         previous = self.look()
         acquired = set(self.resources - before)
@@ -203,7 +206,7 @@ class Tracker:
         return has_changed or hooks != self.hooks
 
     def may_stand_for(self, change: Change, resources: set[str]) -> bool:
-        """Whether it may say that this process has set those up, so that another would skip it."""
+        """Whether the value may mean "`resources` are set up", so others would skip that set-up."""
         kind = type(change.new)
         if change.path in self.saved or self.is_setting(change) or self.is_temporary(change.path):
             return False
@@ -232,13 +235,13 @@ class Tracker:
                 del self.saved[path]
 
     def end_scope(self, prefix: Path) -> None:
-        """The next variables with these names are new ones."""
+        """Forgets a variable that has left its scope. A later one with its name is unrelated."""
         self.forget(prefix)
         for path in [path for path in self.originals if path[: len(prefix)] == prefix]:
             del self.originals[path]
 
     def lose(self, change: Change, reason: Reason) -> bool:
-        """Names a slot, unless a registered object has it. Returns whether that is news."""
+        """Marks a slot as unsaved. Returns whether it warns: once, not of caches or `state=`."""
         node = self.walk.nodes.get(id(change.new))
         if node and node.is_summarized and reason is Reason.NOT_SAVED:
             node.is_abandoned = True
@@ -264,7 +267,7 @@ class Tracker:
             return any(storage_id(one) in own for state in states for one in state)
 
     def is_unshared(self, change: Change, walk: Walk, since: float) -> bool:
-        """Whether a change matters that only some ranks make. Those of caches and timers do not."""
+        """Whether a change on only some ranks needs a warning. Caches and timers need none."""
         if isinstance(change.new, dict) and change.new is change.old:
             if change.path in self.caches and len(change.new) > nodes.MAX_ENTERED:
                 self.exclude(change.new)
@@ -278,7 +281,7 @@ class Tracker:
         return not (is_harmless or local.is_timer(change, since))
 
     def check(self) -> None:
-        """Follows a step's micro-batches, and names what they have changed."""
+        """Runs after a step's micro-batches, and warns of the slots that they have changed."""
         since = self.walk.time
 
         def is_ignored(change: Change) -> bool:
@@ -291,7 +294,7 @@ class Tracker:
 
     @contextmanager
     def checking(self, roots: dict[str, object]) -> Iterator[None]:
-        """Names what these objects change in a part of a loop body that only some ranks run."""
+        """Warns of changes under `roots` in a part of a loop body that only some ranks run."""
         roots = {name: one for name, one in roots.items() if id(one) not in self.bounds.excluded}
         before = Walk(roots, self.bounds, None, nodes.MAX_VALUE_BYTES)
         yield
@@ -301,7 +304,7 @@ class Tracker:
                 self.reports.add(Reason.UNSHARED, after, change.path)
 
     def check_layers(self, reason: Reason) -> None:
-        """Names the attributes of the model that were set since the last walk."""
+        """Warns of the model's attributes that were set since the last walk."""
         for key in self.bounds.layers & self.walk.nodes.keys():
             node = self.walk.nodes[key]
             module = type(node.value).__module__
@@ -313,7 +316,7 @@ class Tracker:
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
-        """For the start of an epoch in the data loader, which every process runs for itself."""
+        """Ignores changes in the block: the loader's start of an epoch, which each process runs."""
         self.next_check = 0.0
         self.record()
         yield
@@ -326,7 +329,7 @@ class Tracker:
         self.load({path: Entry(*one) for path, one in decode(state["entries"]).items()})
 
     def load(self, saved: dict[Path, Entry]) -> None:
-        """The slots that had not changed yet in that state get their first values back."""
+        """Restores `saved`. Slots that only changed after that state get their initial values."""
         later = self.saved.keys() - saved.keys()
         reverted = [
             (path, original)
@@ -366,7 +369,7 @@ class Tracker:
         self.look()
 
     def digests(self) -> dict[str, str]:
-        """Of each slot that training has changed, by its name."""
+        """The checksum of each slot that training has changed, by the slot's name."""
         paths = sorted({*self.saved, *self.lost}, key=repr)
         values = {path: entries.get(self.walk, path) for path in paths}
         return {

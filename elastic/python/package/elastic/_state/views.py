@@ -1,4 +1,4 @@
-"""Roots of the walk that are no ordinary objects."""
+"""Presents globals, locals, chosen attributes and `requires_grad` flags as roots for a `Walk`."""
 
 import ctypes
 import sys
@@ -16,7 +16,7 @@ from .._model.state import uncompiled
 from .nodes import ABSENT, SCALARS, View, assign, is_number
 from .walk import is_handle
 
-# Stands for a file or an iterator, which must be finalized when the script drops it.
+# A placeholder for a file or iterator. A reference to the real one would delay its finalizer.
 HANDLE = nullcontext()
 
 
@@ -43,7 +43,7 @@ class Variables(View):
 
 
 class Locals(Variables):
-    """Those of a function. It does not hold the frame, which would keep them alive."""
+    """A function's local variables. Holding its frame would keep them alive, so it is looked up."""
 
     def __init__(self, frame: FrameType) -> None:
         super().__init__({})

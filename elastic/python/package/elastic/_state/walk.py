@@ -1,4 +1,4 @@
-"""Finds every slot that some roots lead to: variables, attributes, items, tensors and generators.
+"""A `Walk` is a snapshot of all slots (variables, attributes, items) that some roots lead to.
 
 Saving a script's state, undoing its code and warning of what it loses all compare two walks.
 """
@@ -38,7 +38,7 @@ DATA = (*SCALARS, *CONTAINERS, Tensor, np.ndarray, torch.dtype, torch.device, En
 
 
 def is_handle(value: object, depth: int = 4) -> bool:
-    """Whether each process has its own, as of a file, a progress bar or a prepared loader."""
+    """Whether `value` is a per-process resource, like a file, progress bar or prepared loader."""
     kind = type(value)
     if package(kind) in ("elastic", "accelerate", "logging", "threading", "concurrent", "datetime"):
         return True
@@ -61,11 +61,11 @@ class Bounds:
     layers: set[int] = field(default_factory=set)
     storages: dict[int, Tensor] = field(default_factory=dict)
     max_tensor_bytes: int = nodes.MAX_VALUE_BYTES
-    # A walk that only undoes has no need of them.
+    # Whether large values get checksums. A walk that only undoes changes needs none.
     has_checksums: bool = True
 
     def is_of_job(self, tensor: Tensor) -> bool:
-        """The owner may have got another storage, and this one its address."""
+        """Whether `tensor` shares a job tensor's storage. Rechecks, since addresses are reused."""
         with unguarded():
             owner = self.storages.get(storage_id(tensor))
             return owner is not None and storage_id(owner) == storage_id(tensor)
@@ -103,13 +103,13 @@ class Walk:
         earlier: "Walk | None" = None,
         checked_bytes: int = 0,
     ) -> None:
-        """Reuses the `earlier` nodes that are current. Verifies checksums of up to that size."""
+        """Reuses unchanged `earlier` nodes. Verifies checksums of values up to `checked_bytes`."""
         self.roots = dict(roots)
         self.bounds = bounds
         self.time = time.monotonic()
         self.room = nodes.MAX_COPIED_BYTES
         self.nodes: dict[int, Node] = {}
-        # The values that it cannot look into, although they may change.
+        # The values that the walk cannot inspect, although they may change.
         self.uninspected: list[object] = []
         # An object keeps its earlier path while that leads to it, or else gets the shortest.
         self.paths: dict[int, Path] = {}
@@ -131,7 +131,7 @@ class Walk:
     def visit(
         self, keys: list[int], values: list[Any], earlier: "Walk", limit: int
     ) -> list[tuple[int, object, Path]]:
-        """Returns, without visiting them, the objects that it has met on a new path."""
+        """Searches breadth-first. Returns, unvisited, the objects whose path has changed."""
         moved: list[tuple[int, object, Path]] = []
         # Two lists, because so many pairs would cause full garbage collections.
         for key, value in zip(keys, values, strict=True):
@@ -167,7 +167,7 @@ class Walk:
         return moved
 
     def kind_of(self, value: Any) -> type[Node] | None:
-        """`None` for an object that is only compared by its identity."""
+        """The node class for `value`, or `None` if it is only compared by identity."""
         kind = type(value)
         is_root = len(self.paths.get(id(value), ())) == 1
         if issubclass(kind, type | ModuleType):
@@ -227,7 +227,7 @@ class Walk:
         return size > max(nodes.MAX_MODULE_BYTES, self.bounds.max_tensor_bytes)
 
     def changes_since(self, earlier: "Walk") -> Iterator[Change]:
-        """A holder's changes come before those of its values."""
+        """Yields the changes since `earlier`, a container's before those of its values."""
         for key, node in self.nodes.items():
             old = earlier.nodes.get(key)
             if old is node or (old is None and type(node) is not nodes.Viewed):
@@ -268,7 +268,7 @@ class Walk:
         return nodes.Checksum.of(node.contents if node and has_contents else value, is_tree=True)
 
     def has_tensors(self, value: object) -> bool:
-        """Whether it leads to tensors or arrays that no shorter path leads to."""
+        """Whether `value` leads to tensors or arrays that no shorter path leads to."""
         path = self.paths.get(id(value))
         if not path or id(value) not in self.nodes:
             return False
@@ -296,7 +296,7 @@ class Walk:
 
 
 def has_separate_slots(old: Node, new: Node) -> bool:
-    """Otherwise the object changes as a whole, as a list does, or a dict that loses a key."""
+    """Whether slots change one by one. A list, or a dict that loses a key, changes as a whole."""
     if type(old) is not type(new) or not isinstance(new, Table):
         return False
     if type(new) is not nodes.Entries:

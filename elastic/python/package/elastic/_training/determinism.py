@@ -1,4 +1,4 @@
-"""Makes kernels deterministic, and names the key that undoes that in the errors that it causes."""
+"""Makes kernels deterministic. Errors that this causes get advice on how to turn it off."""
 
 import sys
 import traceback
@@ -15,7 +15,7 @@ from .._kernels import choices
 from .._kernels.attention import has_flash_attention, use_varlen_attention
 from .._process import setting, warn
 
-KEY = "`elastic run --elastic.reduction=fast` turns that off, and gives up bit-identical results"
+HINT = "`elastic run --elastic.reduction=fast` turns that off, and gives up bit-identical results"
 
 # Whether PyTorch's strict mode is on although the script has not asked for it.
 is_strict_by_default = False
@@ -29,7 +29,7 @@ def require_determinism(model: nn.Module, model_device: torch.device) -> None:
     if warning and not (launch.current and launch.current.worker):
         warn(warning)
     if model_device.type == "cuda":
-        # A script that has turned it on has also chosen `warn_only`.
+        # A script that has enabled deterministic algorithms keeps its own choice of `warn_only`.
         if not torch.are_deterministic_algorithms_enabled():
             torch.use_deterministic_algorithms(True)
             # That mode would also fill every new tensor, which costs a kernel each.
@@ -60,10 +60,10 @@ def allows_nondeterminism(model_device: torch.device) -> bool:
 
 
 def advise(error: BaseException) -> str | None:
-    """Kernels raise plain exceptions, so only their text tells. It decides nothing but advice."""
+    """Advice for an error caused by determinism. Kernels' errors differ only in their text."""
     # torch 2.6 has the older name.
     if type(error).__name__ in ("FailOnRecompileLimitHit", "FailOnCacheLimitHit"):
-        return f"Compile with dynamic=True: elastic makes the recompile limit an error. {KEY}"
+        return f"Compile with dynamic=True: elastic makes the recompile limit an error. {HINT}"
     text = str(error).lower()
     if "use_deterministic_algorithms" in text:
         is_ours = is_strict_by_default
@@ -73,7 +73,7 @@ def advise(error: BaseException) -> str | None:
         is_ours = (
             "deterministic" in text and is_in_flash_attention and flash_attention.is_our_default
         )
-    return f"elastic asks for deterministic kernels. {KEY}" if is_ours else None
+    return f"elastic asks for deterministic kernels. {HINT}" if is_ours else None
 
 
 class AdvisingHook:

@@ -1,4 +1,4 @@
-"""Divides numbered parts of some work among the ranks of a loop body."""
+"""Divides the calls `compute(index)`, here called parts, among the ranks, as for `step.map`."""
 
 import sys
 import threading
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 ROUND_SECONDS = 2.0
 ROUND_BYTES = 16 << 20
 POLL_SECONDS = 0.05
-# A save takes the interpreter's lock thousands of times, and a part may never release it.
+# The GIL's switch interval. A save takes the GIL thousands of times, and a part may never yield.
 SWITCH_SECONDS = 1e-4
 
 
@@ -40,7 +40,7 @@ class Distribution:
         self.label = (loop.info.step, "loop", loop.calls)
         self.nodes = self.gather(purpose, str(loop.script.folder))
         if len(set(self.nodes.values())) == 1:
-            # Without another node, another rank has to do.
+            # On a single node, each rank counts as a node, so that another retries a failed part.
             self.nodes = {member: member.hex() for member in self.nodes}
         # What all ranks know from the latest exchange.
         self.round = 0
@@ -48,7 +48,7 @@ class Distribution:
         self.idle = list(self.nodes)
         self.running: set[int] = set()
         self.failed: dict[str | None, Any] = {}
-        # What this rank adds to the next one.
+        # What this rank sends in the next exchange.
         self.unsent: dict[int, bytes] = {}
         self.error: Exception | None = None
         # The others made the latest exchange without this rank, and have given its part away.
@@ -94,7 +94,7 @@ class Distribution:
                 return
 
     def exchange(self, running: int | None) -> None:
-        """`running` is the part that this rank is still computing."""
+        """All-gathers results and errors. `running` is the part that this rank still computes."""
         own = (self.unsent, running, self.error and describe(self.error))
         everyone = self.gather(f"the results of {self.purpose}", own)
         self.round += 1

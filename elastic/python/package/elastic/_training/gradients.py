@@ -1,4 +1,4 @@
-"""Partial sums of the reduction tree, in flat buffers."""
+"""Accumulates an unsharded model's gradients in flat buffers, in the reduction tree's order."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

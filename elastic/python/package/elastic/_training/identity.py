@@ -1,10 +1,9 @@
 """The keys by which a restart or a joining node is recognized as the same job.
 
 `job.script_fingerprint` has the data and the hyperparameters, which must be equal.
-`job.script_facts` has what else tells two experiments apart. Those may differ if the program is the
-same, because a script can compute them anew at each start.
-They also list the job's kernel choices.
-The first releases stored no facts, and their jobs get none.
+`job.script_facts` has the facts: other values that tell experiments apart, such as dropout. They
+may differ for the same program, because a script can compute them anew at each start. They also
+list the job's kernel choices. The first releases stored no facts, and their jobs get none.
 """
 
 import math
@@ -25,7 +24,7 @@ from .._process import warn
 if TYPE_CHECKING:
     from .script import Script
 
-# Elements from each end of a parameter. A mapped model must not be read in full.
+# The elements that `sketch` reads at each end of a weight. A mapped model must not be read whole.
 SAMPLE = 256
 # Another CPU may round a random initialization differently.
 TOLERANCE = 2e-5
@@ -61,9 +60,9 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
 def reconcile(
     own: dict[str, str], stored: Stored, steps: int, may_change: bool
 ) -> tuple[dict[str, str], str]:
-    """The facts that an existing job goes on with, and the end of its fingerprint.
+    """The facts that an existing job continues with, and the suffix of its fingerprint.
 
-    For another experiment that end is new, so the job needs `--job.reconfigure`.
+    Another experiment gets a new suffix, so the job needs `--job.reconfigure`.
     """
     old, suffix = stored.facts, "".join(stored.fingerprint.partition("; ")[1:])
     changed, is_same = differing(own, old), own["program"] == old.get("program")
@@ -88,7 +87,7 @@ def reconcile(
 
 
 def check_experiment(script: "Script", run: Launch) -> None:
-    """For a worker. Its node may have started before the job existed, or without its folder."""
+    """Rechecks in a worker, whose node may have started before the job, or without its folder."""
     old = run.stored.facts if run.stored else {}
     if "program" in old and old["program"] != program_of(run):
         own = facts_of(script)
@@ -147,7 +146,7 @@ def dropout_rates(model: torch.nn.Module) -> list[float]:
 
 
 def settings_of(model: torch.nn.Module) -> dict[str, object]:
-    """What sweeps often vary, and the weights do not show."""
+    """The dropout and LoRA settings, which sweeps often vary and the weights do not show."""
     config = getattr(model, "peft_config", None)
     adapters = list(config.values()) if isinstance(config, dict) else [config]
     facts = {"dropout": dropout_rates(model)}
@@ -162,7 +161,7 @@ def schedule_of(schedulers: Iterable[object]) -> dict[str, object]:
     for scheduler in schedulers:
         for function in getattr(scheduler, "lr_lambdas", ()):
             for power in range(12):
-                # It may not be defined after the last step.
+                # The function may be undefined after the last step.
                 with suppress(Exception):
                     values.append(f"{function(3**power):.6g}")
     return {"schedule": digest(values)[:8]} if values else {}

@@ -1,4 +1,7 @@
-"""The script's side of body.rs: enters the loop body, and pauses it where it needs other ranks."""
+"""Runs the body of the script's own training loop between steps. body.rs is the Rust side.
+
+Rust offers a `Turn`. The body answers with a `Pause` when it ends or needs other ranks.
+"""
 
 import os
 import sys
@@ -32,11 +35,9 @@ TurnFields = dict[str, Any]
 
 
 class Turn(NamedTuple):
-    """What Rust tells the body each time that it may run."""
-
-    # Among the ranks that run it.
+    # This process's index among the ranks that run the body.
     rank: int = 0
-    # Otherwise the state already includes the effects of this step's body.
+    # Whether this step's body has yet to run. Otherwise the state already includes its effects.
     is_due: bool = False
     # The state came from another rank or from a checkpoint.
     is_loaded: bool = False
@@ -77,7 +78,7 @@ class Loop:
         self.succession = Succession(self.tracker)
         self.info = StepInfo(0, float("nan"), float("nan"), float("nan"), 0, 0)
         self.user_state: dict[str, Any] = {}
-        # As the body began, and the one that the script has yet to take.
+        # The turn with which the body began, and the turn that the script has yet to take.
         self.turn, self.offered = Turn(), list[Turn]()
         self.paused = self.outcome = Pause()
         self.rank, self.calls, self.id = 0, 0, os.urandom(16)
@@ -209,7 +210,7 @@ class Loop:
                 self.console.enter_context(_callbacks.console())
 
     def request(self, pause: Pause) -> None:
-        """Returns when it is done, which may be in a later generation."""
+        """Pauses the body until Rust has served the request, perhaps in a later generation."""
         self.paused = pause
         with self.script.serving():
             if not self.is_abandoned:
@@ -224,7 +225,7 @@ class Loop:
         self.request(Pause())
 
     def gather(self, purpose: str, value: object = None) -> dict[bytes, Any]:
-        """The values of the ranks that are in the body, by their `id` and the main rank's first."""
+        """All-gathers `value` among the ranks in the body. Keys are their `id`, in rank order."""
         return {self.id: value} if self.is_alone else self.gather_from_all(purpose, value)
 
     def gather_from_all(self, purpose: str, value: object = None) -> dict[bytes, Any]:
@@ -265,7 +266,7 @@ class Loop:
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """For code that the other ranks do not run. This rank does all of its work."""
+        """Surrounds code that only this rank runs: `gather` and `distribute` then stay local."""
         before, self.is_alone = (self.is_alone, self.calls), True
         try:
             yield
@@ -286,7 +287,7 @@ class Loop:
 
     @contextmanager
     def replaying(self) -> Iterator[None]:
-        """For code whose effects the training state already has. What else it sets up stays."""
+        """Reruns code for its set-up only: the training state already has that code's effects."""
         undo = self.mark(lambda change: not self.tracker.is_setting(change))
         with self.alone():
             yield

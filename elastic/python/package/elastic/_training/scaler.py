@@ -27,7 +27,7 @@ class Scaler:
         return Scaling(divisor / factor, factor > 1)
 
     def update(self, applied: bool) -> bool:
-        """Follows a step. Returns whether it was skipped because of an overflow."""
+        """Updates the scale after a step. Returns whether an overflow has skipped the step."""
         if not self.inner:
             return False
         # `GradScaler` learns of an overflow only from an optimizer's gradients.

@@ -1,4 +1,8 @@
-"""What every kind of replica shares: the script's data, loss and callbacks."""
+"""`Script`, the object that Rust trains: the user's model, data, loss and callbacks.
+
+`Replica` and `Sharded` add the gradients. `_calls.py` lists the methods that Rust calls. A trial
+pass (step 0) updates nothing. The canary is a digest that must be equal on all workers.
+"""
 
 import ast
 import json
@@ -53,7 +57,7 @@ class Sizes(NamedTuple):
 
 
 class Scaling(NamedTuple):
-    """See `Scaling` in step.rs."""
+    """How the script has scaled a step's gradients. `Scaling` in step.rs documents the fields."""
 
     divisor: float = 1.0
     may_overflow: bool = False
@@ -83,16 +87,16 @@ class Restart(BaseException):
 class Accumulating(ABC):
     """A loss that scales itself for gradient accumulation, and starts its own backward pass."""
 
-    # Whether it gets `before_update`, and there steps the optimizer of a model that is not sharded.
+    # Whether the loss gets `before_update`, and there steps the optimizer of an unsharded model.
     steps_optimizer = False
 
     @abstractmethod
     def count(self, batch: Any) -> int | None:
-        """The items in a micro-batch, if the loss goes by them."""
+        """The number of items, such as tokens, in a micro-batch, if they weight the loss."""
 
     @abstractmethod
     def scaling(self, counts: list[int | None]) -> Scaling:
-        """Of the step with these micro-batches."""
+        """The scaling of a step whose micro-batches have these item counts."""
 
     @abstractmethod
     def run(
@@ -102,14 +106,14 @@ class Accumulating(ABC):
 
     @abstractmethod
     def commit(self, metrics: list[Any], applied: bool) -> bool:
-        """Takes the metrics of a committed step. Returns whether the scheduler follows it."""
+        """Takes the metrics of a committed step. Returns whether to step the scheduler."""
 
     def before_update(self, committed: Committed, metrics: list[Any]) -> float | None:
         """May return a clip coefficient, which replaces that of `training.max_norm`."""
         return None
 
     def can_run(self) -> bool:
-        """Whether it can compute a trial pass now."""
+        """Whether the loss can run a trial pass now."""
         return True
 
     def before_run(self, rehearse: Callable[[], None]) -> None:
@@ -117,7 +121,7 @@ class Accumulating(ABC):
         return None
 
     def namespaces(self) -> list[dict[str, Any]]:
-        """The attributes that a micro-batch may change, which a round switches with its lane."""
+        """The attribute dicts that a micro-batch may change. A round swaps them between lanes."""
         return []
 
     def on_exit(self, error: BaseException | None) -> None:
@@ -127,8 +131,6 @@ class Accumulating(ABC):
 
 @dataclass
 class Script:
-    """A subclass adds gradients and state. `_calls.py` lists the methods that Rust calls."""
-
     model: nn.Module
     state: State
     data: Batches | Streams
@@ -137,7 +139,7 @@ class Script:
     callbacks: Callbacks
 
     def __post_init__(self) -> None:
-        # Further fields of `ScriptSizes`.
+        # Further fields of Rust's `ScriptSizes`, for `report_sizes`.
         self.estimates: dict[str, object] = {}
         self.device: torch.device = self.state.parameters[0].device
         self.parameters = [p for p in self.state.parameters if p.requires_grad]
@@ -145,22 +147,21 @@ class Script:
         self.trainable = Trainable(self.model, self.state.optimizer)
         self.isolation = Isolation(self.model, *self.state.other_norms)
         self.data_seconds = 0.0
-        # Nodes whose canaries differ are refused.
         self.has_model_canary = self.can_run() and not allows_nondeterminism(self.device)
-        # What else the canary covers.
+        # Further values that the canary covers.
         self.also_equal: list[object] = []
         # Whether `fit` ends with `sys.exit(0)`.
         self.exits = False
         self.loop: Loop | None = None
-        # What else identifies the experiment, and what loads its initial state.
+        # Values that identify the experiment (see `identity.py`), and the initial state's loader.
         self.facts: dict[str, object] | None = None
         self.load_initial: Callable[[], None] | None = None
-        # This node's, for scratch files.
+        # This node's folder for scratch files.
         self.folder: os.PathLike[str] | None = None
-        # Of the micro-batches of this step, if the loss is `Accumulating`.
+        # The item counts and metrics of this step's micro-batches, if the loss is `Accumulating`.
         self.counts: list[int | None] = []
         self.metrics: dict[int, object] = {}
-        # Of the micro-batch that runs.
+        # The index of the running micro-batch.
         self.index = 0
         self.checked_step = 0
         self.tracker = Tracker(self.model, self.state)
@@ -175,7 +176,7 @@ class Script:
         self.loader_state: LoaderState | None = None
 
     def start(self) -> None:
-        """From here on, the script's changes are training state."""
+        """Starts the loader workers, and tracks the script's changes as training state."""
         self.state.parts[SLOTS] = self.tracker
         self.tracker.look()
         if isinstance(self.data, Batches) and self.data.num_workers:
@@ -225,14 +226,14 @@ class Script:
             self.load_initial()
 
     def probe(self, index: int) -> str:
-        """The digest of a micro-batch's result, which is then dropped."""
+        """Runs a trial pass of micro-batch `index`, and returns the digest of its result."""
         raise NotImplementedError
 
     def can_run(self) -> bool:
         return not isinstance(self.loss, Accumulating) or self.loss.can_run()
 
     def canary_runs_model(self) -> bool:
-        """Otherwise `probe` only tests the arithmetic, and an integrity check precedes step 1."""
+        """If false, `probe` only tests the arithmetic, and an integrity check precedes step 1."""
         return self.has_model_canary
 
     def config_keys(self) -> dict[str, str]:
@@ -280,7 +281,7 @@ class Script:
         return None
 
     def gpu_memory(self) -> tuple[int, int] | None:
-        """The most that was in use, and the capacity."""
+        """The peak reserved bytes and the capacity of the GPU."""
         if self.device.type != "cuda":
             return None
         capacity = torch.cuda.get_device_properties(self.device).total_memory
@@ -315,14 +316,14 @@ class Script:
         return self.data.fingerprint()
 
     def data_identity(self) -> int:
-        # Not the epochs: a new batch size changes their length, and may itself explode the loss.
+        # Omits the epoch length, which a new batch size changes. That may itself explode the loss.
         return int(digest(self.data_fingerprint.partition(" in epochs of ")[0])[:16], 16)
 
     def fingerprint(self) -> str:
         return f"{self.data_fingerprint}, hyperparameters {self.state.fingerprint}{seed_label()}"
 
     def canary(self) -> str:
-        """What must be equal on all workers. It also triggers compilation before the first step."""
+        """A node with another canary is refused. This also compiles the model before step 1."""
         assert launch.current
         own, expected = self.fingerprint(), setting("job.script_fingerprint", "").partition(";")[0]
         if own != expected:
@@ -353,7 +354,7 @@ class Script:
         self.data.stage(positions)
 
     def sample(self, batch: int, later: int, index: int) -> list[int]:
-        """Of micro-batch `index`, `later` steps after global batch `batch`."""
+        """The sample indices of micro-batch `index`, `later` steps after global batch `batch`."""
         samples: list[int] = self.data.sample(batch, later, index)  # type: ignore[union-attr]
         return samples
 
@@ -364,7 +365,7 @@ class Script:
         return isinstance(self.loss, Accumulating) and self.loss.steps_optimizer
 
     def count(self, step: int, index: int, samples: list[int]) -> tuple[float, int]:
-        """A micro-batch's items, or -1, and its size."""
+        """A micro-batch's item count (-1 if the loss counts none), and its number of samples."""
         assert isinstance(self.loss, Accumulating)
         started = time.perf_counter()
         batch, size = self.data.peek(step, index, samples)
@@ -431,7 +432,7 @@ class Script:
             self.check_layers(Reason.UNDONE)
 
     def check_micro_batches(self) -> None:
-        """Precedes the update. An `Accelerator` checks each iteration instead."""
+        """Warns of variables that micro-batches changed. `Accelerator` checks each iteration."""
         if not self.steps_optimizer():
             self.tracker.begin_step()
             self.tracker.check()
@@ -477,14 +478,14 @@ class Script:
         return self.loss.before_update(Committed(*committed), self.ordered_metrics())
 
     def used_parameters(self) -> list[Tensor]:
-        """Those that have a gradient in the committed step."""
+        """The parameters that have a gradient in the committed step."""
         raise NotImplementedError
 
     def end_update(self, step: int, applied: bool) -> int:
-        """Follows the optimizer, also in a skipped step. Returns the microseconds of loading."""
+        """Runs after the optimizer, also in a skipped step. Returns data loading microseconds."""
         metrics = self.ordered_metrics()
-        follows = not isinstance(self.loss, Accumulating) or self.loss.commit(metrics, applied)
-        if self.state.scheduler and follows:
+        advances = not isinstance(self.loss, Accumulating) or self.loss.commit(metrics, applied)
+        if self.state.scheduler and advances:
             self.state.scheduler.step()
         if isinstance(self.data, Streams) and self.data.advance():
             self.callbacks.stop = bool(self.callbacks.stop)
