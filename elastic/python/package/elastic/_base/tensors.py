@@ -70,7 +70,9 @@ def sample(tensors: Iterable[torch.Tensor]) -> bytes:
     for tensor in tensors:
         if type(tensor.data) is torch.Tensor and tensor.layout == torch.strided:
             values = tensor.data.reshape(-1)[:SAMPLED]
-            copy = torch.empty(len(values), dtype=values.dtype, device=values.device).copy_(values)
-            by_device.setdefault(tensor.device, []).append(copy.view(torch.uint8))
+            buffer = torch.empty(len(values), dtype=values.dtype, device=values.device)
+            # Rebinding frees the full copy that `reshape` makes of a non-contiguous tensor.
+            values = buffer.copy_(values)
+            by_device.setdefault(tensor.device, []).append(values.view(torch.uint8))
     by_device.pop(torch.device("meta"), None)
     return b"".join(torch.cat(parts).cpu().numpy().tobytes() for parts in by_device.values())

@@ -22,7 +22,7 @@ VARIABLES = {
 }
 
 # The choices that this process uses. `Script.canary` covers them, so a node that has fallen back or
-# has another environment, is refused instead of changing the job's bits.
+# has another environment is refused instead of changing the job's bits.
 in_effect: set[str] = set()
 
 
