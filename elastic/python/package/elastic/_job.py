@@ -103,8 +103,8 @@ class Job:
 
         model.train()
         streams = batches if isinstance(batches, Streams) else None
-        held = State(model, optimizer, scheduler, self.state or {}, streams, other_norms)
-        parts = model, held, batches, self.validation, self.loss, callbacks
+        state = State(model, optimizer, scheduler, self.state or {}, streams, other_norms)
+        parts = model, state, batches, self.validation, self.loss, callbacks
         if self.shard:
             return shard_model(parts, self.dtype, self.units, self.init, self.weights), keys
         return Replica(*parts), keys

@@ -40,6 +40,7 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
         if not run.has_weights:
             # The plan may be for another machine.
             del keys["elastic.device"]
+        # This prints the script's calling line and the job's keys for the agent, and exits.
         launch.answer(run, [run.line_of(sys._getframe()), keys])
     return turns(script, keys)
 
@@ -48,6 +49,7 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     run, loop = launch.current, script.loop
     warn_of_foreign_memory()
     if rehearsal.FOLDER:
+        # `elastic chaos` compares the files that the script writes.
         files.watch_writes(rehearsal.note_write)
     script.start()
     with ExitStack() as cleanup:
@@ -65,6 +67,7 @@ def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
         if loop and run:
             threading.Thread(target=loop.watch, name="elastic-progress", daemon=True).start()
         serve()
+        # `serve` runs Rust's calls until training ends, or Rust offers a run of the loop body.
         while loop and loop.offered:
             loop.enter()
             yield loop.turn

@@ -199,6 +199,7 @@ class Stepping:
         script, keys = job.build()
         self.loop = loop = script.add_loop()
         script.tracker.reports.where_to_change = "in the body of the loop"
+        # `consumer` finds the frame of the script's `for` loop.
         script.tracker.add_variables(consumer())
         with closing(train(script, keys)) as turns:
             for turn in turns:

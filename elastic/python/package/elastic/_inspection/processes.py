@@ -70,7 +70,8 @@ NOT_MAIN = NotMain()
 
 def comparing(compare: Callable[[Any, Any], Any]) -> Any:
     def method(_: int, other: object) -> Any:
-        return compare(int(compares_with_literal(sys._getframe(1))), other)
+        index = 1 if compares_with_literal(sys._getframe(1)) else 0
+        return compare(index, other)
 
     return method
 
@@ -109,7 +110,8 @@ class Processes:
         self.devices = devices
         self.states: list[dict[str, Any]] = []
         self.is_one = False
-        # Set in a micro-batch, if the script sees several processes.
+        # Set in a micro-batch, if the script sees several processes. It follows the results of
+        # collectives into the loss. `kept` has the tensors that hold them between micro-batches.
         self.tape: Tape | None = None
         self.kept = WeakIdKeyDictionary()
         # `None` until training starts.
@@ -149,6 +151,7 @@ class Processes:
         if device().type == "cuda":
             torch.cuda.set_device(device())
         accelerator.state = self.copy(accelerator.state)
+        # A process that is joining, and so holds no rank's lock yet, may have to skip the set-up.
         self.show(process_index=NOT_MAIN if presence.held is None and presence.skips_setup() else 0)
         accelerator.prepare_data_loader = self.for_one(accelerator.prepare_data_loader)
         for name in COLLECTIVES if self.devices > 1 else ():
@@ -282,6 +285,7 @@ class Processes:
         elif reduction is None:
             if isinstance(result, list) and len(result) == 1 and not isinstance(result[0], Tensor):
                 warn()
+            # A marked tensor warns later, of any use but taking its mean.
             return tree_map_only(Tensor, lambda tensor: mark(tensor, warn), result)
         return result
 

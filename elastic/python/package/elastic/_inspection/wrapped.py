@@ -45,6 +45,7 @@ def is_probe(caller: FrameType) -> bool:
     if is_call:
         call_nodes = (one for one in here if isinstance(one, ast.Call))
         calls = {(ast.unparse(one.func), len(one.args)) for one in call_nodes}
+        # Only `getattr` with two arguments, so without a default, takes the attribute for granted.
         if ("getattr", 2) not in calls or calls & {("hasattr", 2), ("getattr", 3)}:
             return True
     if not expects_error(caller, AttributeError):

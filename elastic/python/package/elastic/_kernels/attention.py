@@ -45,6 +45,7 @@ def use_varlen_attention(model: nn.Module, device: torch.device) -> None:
         return
     source = sys.modules.get("transformers.integrations.sdpa_attention")
     plain = getattr(source, "sdpa_attention_forward", None)
+    # Another library's replacement stays. Once `checked` has entries, ours has been installed.
     if plain is None or not (functions["sdpa"] is plain or checked):
         return
     for dtype, width in product(DTYPES, sorted(widths)):

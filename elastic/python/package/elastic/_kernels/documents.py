@@ -101,9 +101,11 @@ def find_layout(summary: Integers, device: torch.device) -> Layout | None:
     first = (first + time * np.arange(batch)[:, None]).ravel()
     is_start = is_key & (first == tokens)
     start = np.maximum.accumulate(np.where(is_start, tokens, 0))
+    # Each query must see back to its document's start, or as far as one common window reaches.
     reach = int((tokens - first)[is_query].max()) + 1
     if (first != np.maximum(start, tokens - reach + 1))[is_query].any():
         return None
+    # A document must have no holes, so only a new one may follow a gap.
     for flags in (is_query, is_key):
         follows_gap = flags[1:] & ~flags[:-1]
         if (follows_gap & ~is_start[1:]).any():

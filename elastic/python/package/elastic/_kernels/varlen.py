@@ -23,6 +23,7 @@ def attend(inputs: Sequence[Tensor], layout: Layout, scale: float | None) -> Ten
         query = permute(query, query_order)
         key = permute(key, key_order)
         value = permute(value, key_order)
+        # These orders reverse the tokens, so the earlier ones are now on the right.
         left, right = 0, earlier
 
     queries = split(query, [call.queries for call in layout.calls])

@@ -190,7 +190,7 @@ def filled(stand_in: Any, whole: Tensor) -> Iterator[None]:
 
 
 def call(func: Callable[..., Any], name: str, args: Any, kwargs: dict[str, Any]) -> Any:
-    """Runs an operation on the values of its stand-ins."""
+    """Runs an operation on its stand-ins' values. Writes raise, and new views become aliases."""
     operands = tensors_in(args[:1] if name in LIKE_OTHER else (args, kwargs))
     given: list[Any] = [*{id(one): one for one in operands if isinstance(one, StandIn)}.values()]
     # Reading may run the trainer, which must find every parameter empty.

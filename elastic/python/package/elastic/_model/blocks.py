@@ -91,7 +91,7 @@ class Muon(NamedTuple):
     adjusted_lr: float
 
     def advance(self, factors: list[float], momentum: Tensor, gradient: Tensor) -> None:
-        """Turns `gradient` into its share of the new momentum, and adds that to `momentum`."""
+        """Scales `gradient` by `factors` and to its share of the momentum, and updates that."""
         # Unlike `lerp_` and `alpha=`, these round alike at any offset and on any device (TRAJ-1).
         for factor in (*factors, 1 - self.momentum):
             gradient.mul_(factor)

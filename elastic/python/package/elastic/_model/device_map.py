@@ -10,7 +10,7 @@ STRATEGIES = ("auto", "balanced", "balanced_low_0", "sequential")
 
 
 def remove_device_map(model: nn.Module) -> None:
-    """Offloaded weights return to the CPU. The others stay where they are."""
+    """Removes the hooks. Offloaded weights return to the CPU, and the others do not move."""
     for module in list(model.modules()):
         places = set(vars(module).get("hf_device_map", {}).values())
         if "disk" in places:

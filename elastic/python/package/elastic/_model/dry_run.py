@@ -42,6 +42,7 @@ def activation_bytes(model: Any, args: Any, longest: int) -> int:
     is_new = hasattr(model, "is_activation_checkpointing")
     recomputes = model.is_activation_checkpointing if is_new else model.is_gradient_checkpointing
     if recomputes or args.gradient_checkpointing:
+        # Only one layer's activations remain, and the input of each layer.
         kept = kept // config.num_hidden_layers + config.num_hidden_layers * config.hidden_size
     per_token = kept * (2 if args.bf16 else 4) + LOGIT_BYTES * len(head.weight)
     return int(per_token * longest * args.per_device_train_batch_size)

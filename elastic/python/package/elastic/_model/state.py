@@ -41,6 +41,7 @@ class Snapshot(NamedTuple):
 
     trees: dict[str, Any]
     groups: list[dict[str, Any]]
+    # The name, tensor and in-place change counter of each parameter, then of the other tensors.
     versions: list[tuple[str, Tensor, int]]
 
 
@@ -147,6 +148,7 @@ class State:
                 )
 
     def collect(self) -> dict[str, Any]:
+        """Moves the tensors of all state dicts (trees) to `tensors`, and returns the skeleton."""
         pinned = self.pinned.trees if self.pinned else {}
         trees: Any = {key: pinned.get(key) or part.state_dict() for key, part in self.parts.items()}
         if self.pinned:
@@ -174,7 +176,7 @@ class State:
     def entries(self, skeleton: dict[str, Any]) -> list[Entry]:
         return [
             Entry(name, str(dtype).removeprefix("torch."), shape, self.tensors[name].nbytes, own)
-            for name, (dtype, shape, _, _, own) in sorted(skeleton["specs"].items())
+            for name, (dtype, shape, _strides, _on_cpu, own) in sorted(skeleton["specs"].items())
         ]
 
     def export(self) -> tuple[bytes, list[Entry]]:
@@ -195,7 +197,7 @@ class State:
         self.pinned = None
         own = self.collect()["specs"]
         for name, spec in skeleton["specs"].items():
-            dtype, shape, strides, on_cpu, _ = spec
+            dtype, shape, strides, on_cpu, _in_model = spec
             is_setting = name.startswith(("optimizer.", "lr_scheduler."))
             if is_setting or name not in own or own[name][:2] != (dtype, shape):
                 device = "cpu" if on_cpu else self.parameters[0].device
@@ -221,6 +223,7 @@ class State:
         keys = {uncompiled(key): key for key in self.parts[""].state_dict()}
         for key in list(trees[""]):
             trees[""][keys.get(uncompiled(key), key)] = trees[""].pop(key)
+        # Changed hyperparameters replace the saved ones, and their schedule is replayed below.
         reconfigured = skeleton["fingerprint"] != self.fingerprint
         if reconfigured:
             initial = copy.deepcopy(self.hyperparameters)

@@ -32,7 +32,7 @@ class Weight:
     # The index among the trained or the frozen weights, and the byte offset in the unit's buffer.
     index: int = 0
     offset: int = 0
-    # The parameter's class while it has no values.
+    # The parameter's class while it has no values. Its data is then a hole: one shared element.
     absent: type[nn.Parameter] = nn.Parameter
 
     def __post_init__(self) -> None:
@@ -75,7 +75,7 @@ class Room:
         if device.type != "cpu" or nbytes < HUGE_PAGE // 4:
             self.tensor = resizable(nbytes, device)
             return
-        # On the heap, the nodes that each forward pass leaves would keep freed units from merging.
+        # On the heap, a forward pass's autograd nodes would keep freed buffers from merging.
         self.pages = mmap.mmap(-1, nbytes + HUGE_PAGE, mmap.MAP_PRIVATE)
         whole = torch.frombuffer(self.pages, dtype=torch.uint8)
         start = -whole.data_ptr() % HUGE_PAGE

@@ -2,6 +2,9 @@
 
 A sharded parameter is a `StandIn`: a tensor without values, which fetches them from its `source`
 when it is used. An `Alias` is a view of a stand-in. See `_model/absent.py`.
+
+`passes.handles` (its hooks) is empty while the model is unsharded, and `passes.recover` is set only
+between steps. `passes.need(unit)` gathers a unit's weights. Unit 0, the root, is always needed.
 """
 
 import gc
@@ -255,7 +258,7 @@ class Access:
             yield
         # A new generation has freed all units.
         if self.passes.is_running:
-            for unit in (0, *(entry[0] for entry in self.passes.entered)):
+            for unit in (0, *(called for called, _, _ in self.passes.entered)):
                 self.passes.need(unit)
 
     def can_gather(self) -> bool:
@@ -312,6 +315,7 @@ class Access:
             self.recent[key[1], values.dtype] = values.to(self.owner.device)
 
     def request(self, pause: Pause) -> None:
+        """Waits until Rust has put `pause.tensors` into `copies`, or else for a new mesh."""
         assert self.owner.loop
         self.owner.loop.request(pause)
 
@@ -366,16 +370,17 @@ class Access:
 
     @contextmanager
     def optimizer_state(self) -> Iterator[None]:
+        """Gives the optimizers read-only state for each weight that has had an update."""
         counts = self.owner.updates.counts
-        slots = [slot for slot in self.slots() if counts[slot[2][1].index]]
+        slots = [(one, name, (part, w)) for one, name, (part, w) in self.slots() if counts[w.index]]
         self.gather(key for _, _, key in slots)
-        for one, name, key in slots:
-            state = one.state[key[1].parameter]
-            values = self.copies[key]
+        for one, name, (part, weight) in slots:
+            state = one.state[weight.parameter]
+            values = self.copies[part, weight]
             state[name] = make_alias(values.data, Snapshot(values), None)
             self.lend(state[name])
             if "betas" in one.defaults:
-                state["step"] = torch.tensor(float(counts[key[1].index]))
+                state["step"] = torch.tensor(float(counts[weight.index]))
         yield
         self.owner.state.optimizer.state.clear()
 
@@ -409,7 +414,7 @@ class Access:
             self.allocate(keys)
             self.final = {key: self.copies[key] for key in keys}
         self.copies |= self.final
-        self.unshard({key[1]: self.copies[key] for key in keys})
+        self.unshard({weight: self.copies[part, weight] for part, weight in keys})
         for alias in list(self.aliases):
             # An alias in the compute dtype cannot share the weight's memory.
             if isinstance(alias, Alias) and alias.source.dtype == alias.source.weight.own_dtype:  # type: ignore[attr-defined]

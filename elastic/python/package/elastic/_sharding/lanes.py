@@ -103,6 +103,7 @@ class Lane(Generic[Result]):
                 self.round.gradients.add(self.number, weight, gradient)
 
     def resume(self) -> None:
+        """Swaps this lane's state in, runs it until it pauses or ends, and saves its state."""
         tables = self.round.tables
         scope = tables.everything if self.is_cancelled else self.scope
         if not self.is_cancelled:

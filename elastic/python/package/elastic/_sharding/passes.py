@@ -223,9 +223,10 @@ class Passes:
             unit.give_back()
 
     def need(self, at: int) -> None:
+        """Gives unit `at`'s parameters their values. In a round, other lanes may run first."""
         if self.pause and self.pause(Place(self.take is not None, at)):
             # The other lanes may have freed the units that this lane is running.
-            for unit in {self.current, *(entry[0] for entry in self.entered)} - {0, at}:
+            for unit in {self.current, *(one for one, _, _ in self.entered)} - {0, at}:
                 self.fetch(unit, also_keep=at)
                 self.units[unit].show()
         self.fetch(at)
@@ -234,7 +235,7 @@ class Passes:
     def fetch(self, at: int, also_keep: int = 0) -> None:
         """Makes a unit's weights ready, and starts to gather those of the next one."""
         check_stream(self.device, ON_STREAM)
-        kept = {0, at, also_keep, self.current, self.ahead, *(entry[0] for entry in self.entered)}
+        kept = {0, at, also_keep, self.current, self.ahead, *(one for one, _, _ in self.entered)}
         if self.recover:
             self.stopwatch.marks.clear()
         if self.is_void:
@@ -253,6 +254,7 @@ class Passes:
         elif self.ahead is not None:
             self.start_gather(self.ahead)
         if not self.collectives.wait(at):
+            # The mesh has failed: wait for the next one, unwind, or finish the pass on constants.
             if self.recover is not None:
                 self.recover()
                 return self.fetch(at)
@@ -268,6 +270,7 @@ class Passes:
         if at in self.resident:
             return
         unit = self.units[at]
+        # Frozen weights (`sizes[1]` bytes) need no gather if this rank's shard has all of them.
         lacks_frozen = unit.sizes[1] and not (unit.has_frozen or unit.rewrites_frozen)
         if lacks_frozen and self.may_borrow and (own := self.collectives.whole_frozen(at)):
             unit.borrow(own)
@@ -299,6 +302,7 @@ class Passes:
         self.entered.append((at, nodes_of(inputs), next_sequence_number()))
 
     def after(self, at: int, module: nn.Module, args: object, output: object) -> None:
+        """Records a unit's forward call, and hooks its outputs so that backward gathers it."""
         if not self.entered or self.entered[-1][0] != at:
             return
         _, inputs, first = self.entered.pop()

@@ -135,6 +135,7 @@ class Trial:
         torch.cuda.reset_peak_memory_stats(device)
         outcome = self.alone()
         root, *units = (sum(unit.sizes) for unit in self.passes.units)
+        # A rank holds the root, the running unit and the next one, at worst the two largest.
         gathered = root + sum(sorted(units)[-2:])
         self.peak = torch.cuda.max_memory_allocated(device) - before - gathered
         return outcome

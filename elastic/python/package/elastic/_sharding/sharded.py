@@ -2,6 +2,7 @@
 
 Rust drives it through the methods in `_calls.py`. `Passes` gathers units as the model runs,
 `Access` serves the script's other reads of weights, and `Sources` has the initial values.
+Unit 0 is the root, which has the weights outside the layers. A pass of step 0 is only a trial.
 """
 
 import os
@@ -137,7 +138,8 @@ class Sharded(Script):
             [sum(w.nbytes for w in u.weights), sum(w.nbytes for w in u.weights if w.is_trained)]
             for u in self.units
         ]
-        whole = [sum(unit[at] for unit in units) for at in (0, 1)]
+        weight_bytes, trained_bytes = whole = [sum(unit[at] for unit in units) for at in (0, 1)]
+        # Each trained element has a float32 master value, and a float32 in each optimizer slot.
         masters = 4 * (1 + len(self.updates.slots)) * sum(w.shape.numel() for w in self.trained)
         head = max((w.nbytes for w in self.units[0].weights if w.is_trained), default=0)
         # The script's one thread runs the micro-batches of a loop that steps its optimizer.
@@ -145,7 +147,7 @@ class Sharded(Script):
         run = launch.current
         if not has_rounds and run and ROUND_KEY in run.overrides and run[ROUND_KEY] > 1:
             warn(f"{ROUND_KEY} has no effect on an Accelerator's loop: use a larger batch size")
-        state = masters + whole[0] - whole[1]
+        state = masters + weight_bytes - trained_bytes
         sizes = self.report_sizes(state, whole, units, head=head, has_rounds=has_rounds)
         return sizes | {"parallelism.sharding": "zero3"}
 
@@ -313,6 +315,7 @@ class Sharded(Script):
                     "backward() in a hook. A sharded micro-batch has one backward pass: pass "
                     "shard=False"
                 )
+            # Without a backward pass, as in an empty micro-batch, Rust still awaits each unit.
             if self.passes.take is None:
                 for at in range(len(self.units)):
                     take(at)
@@ -429,12 +432,14 @@ class Sharded(Script):
         with self.running():
             self.passes.need(0)
             return super().evaluate(samples)
+        # `running` has swallowed a failure of the mesh.
         return 0.0, 0
 
     def compute_seconds(self) -> float:
         return self.passes.stopwatch.seconds()
 
     def take_notes(self) -> tuple[bytes, list[Change]]:
+        """The `used` bits and buffer changes of this rank. `stage_notes` gets those of all."""
         return self.used.to_bytes(len(self.trained) // 8 + 1, "little"), self.changes
 
     def stage_notes(self, used: bytes, changes: list[Change]) -> None:

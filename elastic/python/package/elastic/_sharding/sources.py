@@ -43,6 +43,7 @@ def map_safetensors(folder: str | os.PathLike[str]) -> dict[str, Tensor]:
         try:
             with path.open("rb") as file:
                 memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+            # The file has 8 bytes of header length, a JSON header, and then the tensors.
             start = 8 + int.from_bytes(memory[:8], "little")
             header = json.loads(memory[8 : min(start, 100 << 20)])
             for name, entry in header.items():

@@ -122,6 +122,7 @@ def entry_of(walk: Walk, change: Change, was_replaced: bool = False) -> Entry | 
     is_replaced = was_replaced or (new is not old and type(new) is not nn.Parameter)
     if is_replaced and (data := encode(walk, new)):
         return Entry(data, None, True)
+    # Otherwise save only the contents, which a load writes into an object of the same class.
     has_contents = type(node) is nodes.Entries or not isinstance(node, Table | nodes.Wrapper)
     if node and has_contents and type(old) is type(new) and not isinstance(new, tuple):
         if data := encode(walk, node.contents):

@@ -55,6 +55,7 @@ def live_variables(code: CodeType, offset: int) -> frozenset[str]:
             elif name not in assigned:
                 live.add(name)
         if instruction.opname == "GET_ITER":
+            # Skip the first `FOR_ITER`, and with it the jump that an empty loop would take.
             following = next(one for one in instructions[index + 1 :] if "_ARG" not in one.opname)
             index = index_of[following.offset] if following.opname == "FOR_ITER" else index
         is_jump = instruction.opcode in (*dis.hasjrel, *dis.hasjabs)

@@ -32,6 +32,7 @@ class LoaderState:
         self.walk = Walk(previous.roots, previous.bounds, self.known(previous.nodes))
         changes = []
         for path, old, new in self.walk.changes_since(previous):
+            # A change in place cannot be sent for a root, or for an object with only a checksum.
             if new is old and (len(path) == 1 or self.walk.nodes[id(new)].is_summarized):
                 return self.data.bypass_workers()
             changes.append((path, new is old, [] if new is nodes.ABSENT else [new]))

@@ -60,7 +60,7 @@ def backward_hooks(model: nn.Module) -> int:
 
 
 def is_reading(value: object, since: float) -> bool:
-    """Whether a clock has shown this value after `since`, a monotonic time."""
+    """Whether a clock has shown this value (an int is in ns) after the monotonic time `since`."""
     if type(value) is not float and type(value) is not int:
         return False
     seconds = value / 1e9 if type(value) is int else value
@@ -83,6 +83,7 @@ def is_duration(seconds: object, since: float) -> bool:
     if type(seconds) is not float or not 0 < seconds <= time.monotonic() - since:
         return False
     if not seconds % math.ulp(time.time()):
+        # A multiple of 1/256, such as 0.5, is more likely a constant of the script.
         return bool(seconds * 256 % 1)
     tolerance = 4 * math.ulp(time.monotonic())
     # A constant of the script has few digits.

@@ -117,6 +117,7 @@ class Checksum(pickle.Pickler):
         self.crc = zlib.crc32(data, self.crc)
 
     def reducer_override(self, value: Any) -> Any:
+        """Pickles an object as a dummy `int` whose state summarizes it. It is never loaded."""
         kind = type(value)
         summary: object = kind.__name__
         if value is int:

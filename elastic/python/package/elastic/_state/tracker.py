@@ -1,6 +1,8 @@
 """Saves each slot that the script changes as training state, or warns that it cannot.
 
 A slot is a variable, attribute or item. Changes are found by comparing two snapshots (`Walk`).
+A slot's path is the name of a root, then each name on the way. A resource is something that only
+this process has set up, such as a folder, a connection or a handle (a file or a progress bar).
 """
 
 import inspect
@@ -114,6 +116,7 @@ class Tracker:
     def begin_step(self) -> None:
         self.steps += 1
         self.recent = {}
+        # Large values are also compared in full at steps 1, 2, 4, 8 and so on.
         if self.steps.bit_count() == 1:
             self.next_check = 0.0
 
@@ -134,10 +137,10 @@ class Tracker:
         waiting = list(changes)
         changed = {change.path for change in waiting}
         targets = {entry.alias or path for path, entry in self.saved.items() if self.walk.moved}
-        homes = {path[:end] for path in targets for end in range(2, len(path) + 1)}
+        prefixes = {path[:end] for path in targets for end in range(2, len(path) + 1)}
         # An object whose changes were saved under its old path is saved again under its new path.
         for key, path in self.walk.moved.items():
-            if previous.paths[key] in homes and path not in changed and key in self.walk.nodes:
+            if previous.paths[key] in prefixes and path not in changed and key in self.walk.nodes:
                 if all(path[:end] not in changed for end in range(len(path))):
                     waiting.append(Change(path, None, self.walk.nodes[key].value))
                     changed.add(path)
@@ -177,6 +180,7 @@ class Tracker:
                     acquired.add("object")
         flags = (one for one, _ in found if type(one.new) is bool and one.path not in self.saved)
         if any(flags) and self.has_hidden_effects(previous):
+            # This kind of resource keeps only booleans from being saved.
             acquired.add(local.MINOR)
         room = nodes.MAX_SAVED_BYTES - sum(len(one.data) for one in self.saved.values())
         for change, entry in sorted(found, key=lambda pair: bool(pair[1].alias)):
@@ -256,6 +260,7 @@ class Tracker:
         return True
 
     def is_registered(self, value: object) -> bool:
+        """Whether an object in the script's `state=` holds `value`, or one of its tensors."""
         parts = [part for key, part in self.state.parts.items() if ".user." in key]
         held = (one for part in parts for one in nodes.attributes_of(part).values())
         if type(value) in SCALARS or any(value is one for one in held):
@@ -271,6 +276,7 @@ class Tracker:
         if isinstance(change.new, dict) and change.new is change.old:
             if change.path in self.caches and len(change.new) > nodes.MAX_ENTERED:
                 self.exclude(change.new)
+            # A dict that has changed in place is judged by its newest value.
             change = Change((*change.path, ""), ABSENT, next(reversed(change.new.values()), 0))
         if local.is_cache(change):
             is_item = isinstance(entries.get(walk, change.path[:-1]), dict)

@@ -118,7 +118,7 @@ class Walk:
         for key, name in zip(keys, roots, strict=True):
             self.paths.setdefault(key, name if type(name) is tuple else (name,))
         for thread in threading.enumerate():
-            # What another thread works on must not be rewound.
+            # What another thread works on must not be rewound. An empty path marks it as visited.
             worker = getattr(getattr(thread, "_target", None), "__self__", thread)
             self.paths |= {id(one): () for one in (worker, thread) if id(one) not in self.paths}
         with torch._C.DisableTorchFunction():
@@ -133,7 +133,7 @@ class Walk:
     ) -> list[tuple[int, object, Path]]:
         """Searches breadth-first. Returns, unvisited, the objects whose path has changed."""
         moved: list[tuple[int, object, Path]] = []
-        # Two lists, because so many pairs would cause full garbage collections.
+        # The queue is two growing lists, since so many pairs would cause full garbage collections.
         for key, value in zip(keys, values, strict=True):
             if len(self.nodes) == nodes.MAX_OBJECTS:
                 self.uninspected.append(value)
@@ -142,6 +142,7 @@ class Walk:
             if node and node.is_abandoned:
                 self.nodes[key] = node
                 continue
+            # A checksum is (bytes read, CRC). If it has changed, the earlier node is not reused.
             if node and node.checksum and node.checksum[0] <= limit:
                 is_due = limit > nodes.MAX_VALUE_BYTES or type(node) is not nodes.Large
                 node = None if is_due and node.checksum != nodes.Checksum.of(value) else node

@@ -38,11 +38,12 @@ class Distribution:
         self.gather = loop.gather if loop.is_alone else loop.gather_from_all
         self.serves_during_parts = bool(has_long_parts and launch.current and not loop.is_alone)
         self.label = (loop.info.step, "loop", loop.calls)
+        # Each rank's node, by the rank's ID. A node's scratch folder serves as its name.
         self.nodes = self.gather(purpose, str(loop.script.folder))
         if len(set(self.nodes.values())) == 1:
             # On a single node, each rank counts as a node, so that another retries a failed part.
             self.nodes = {member: member.hex() for member in self.nodes}
-        # What all ranks know from the latest exchange.
+        # What all ranks know from the latest exchange. `failed` has the errors by node.
         self.round = 0
         self.results: dict[int, bytes] = {}
         self.idle = list(self.nodes)
@@ -59,6 +60,7 @@ class Distribution:
         while first < count:
             members = [one for one in self.idle if self.nodes.get(one) not in self.failed]
             if not self.running and (len(self.failed) > 1 or not members):
+                # Two nodes have failed, or none is left to retry, so every rank raises.
                 raise self.error or rebuild(*self.failed.popitem()[1])
             self.was_absent = False
             if self.loop.id in members:

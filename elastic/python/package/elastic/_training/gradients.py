@@ -65,6 +65,7 @@ class Sums:
             yield
 
     def push(self, leaf: list[Tensor | None], merges: int) -> None:
+        """Pushes a micro-batch's values, and merges the top two sums `merges` times."""
         if merges == 0:
             self.stack.append(self.spare())
         top = self.stack[-1]

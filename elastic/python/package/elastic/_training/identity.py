@@ -65,7 +65,8 @@ def reconcile(
     Another experiment gets a new suffix, so the job needs `--job.reconfigure`.
     """
     old, suffix = stored.facts, "".join(stored.fingerprint.partition("; ")[1:])
-    changed, is_same = differing(own, old), own["program"] == old.get("program")
+    changed = differing(own, old)
+    is_same_program = own["program"] == old.get("program")
     if stored.steps != steps and stored.has_trained and "schedule" in changed:
         warn(f"the job goes from {stored.steps} to {steps} steps, and follows the new schedule")
         changed.remove("schedule")
@@ -73,7 +74,7 @@ def reconcile(
         old |= {"schedule": own["schedule"]} if "schedule" in own else {}
     if not changed:
         return old | {"program": own["program"]}, suffix
-    if not is_same:
+    if not is_same_program:
         if stored.has_trained and not may_change:
             warn(f"this is another experiment than the job's: {describe(changed, own, old)}")
         return own, f"; changed {', '.join(changed)} in program {own['program']}"
@@ -106,7 +107,7 @@ def differing(own: dict[str, str], old: dict[str, str]) -> list[str]:
     weights = (float(facts.get("initial_weights", math.nan)) for facts in (own, old))
     # 0.2.0 stored `max_steps`, which only extends a job.
     same = {"program", "max_steps"}
-    # The job decides on its kernels and its default reader, and the script does not.
+    # The job decides on its kernels and its reader (the version of the rules for reading data).
     same |= {choices.FACT, "reader"}
     same |= {"initial_weights"} if math.isclose(*weights, abs_tol=TOLERANCE) else set()
     return sorted(name for name in (own | old).keys() - same if own.get(name) != old.get(name))

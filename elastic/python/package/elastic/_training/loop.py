@@ -54,6 +54,7 @@ class Pause(NamedTuple):
     """Why the body has stopped. With no field set, it waits for a new mesh."""
 
     ended: bool = False
+    # A value to all-gather, and the sharded tensors to fetch, by part of the state and index.
     value: bytes | None = None
     tensors: list[tuple[int, int]] | None = None
     raised: "Raised | None" = None
@@ -80,6 +81,7 @@ class Loop:
         self.user_state: dict[str, Any] = {}
         # The turn with which the body began, and the turn that the script has yet to take.
         self.turn, self.offered = Turn(), list[Turn]()
+        # The pause that Rust reads next, and the one with which this body will end.
         self.paused = self.outcome = Pause()
         self.rank, self.calls, self.id = 0, 0, os.urandom(16)
         self.is_inside = self.is_alone = self.is_abandoned = self.is_closed = False
@@ -135,6 +137,7 @@ class Loop:
             # Trial passes have run, and so has whatever made the initial state.
             self.tracker.look()
         if not (self.turn.is_rollout and self.script.state.pinned):
+            # A save during the body must get the state from before it, since a restart reruns it.
             self.script.state.pin()
         self.modes = {module: module.training for module in self.script.model.modules()}
         self.contexts.enter_context(self.script.between_steps())
@@ -182,6 +185,7 @@ class Loop:
 
     def depart(self) -> None:
         """Ends this body, and training with it."""
+        # `stop` is `None` to go on, `False` to stop, and `True` to stop and exit the script.
         self.script.callbacks.stop = bool(self.script.callbacks.stop)
         self.has_departed = True
 

@@ -304,10 +304,10 @@ class Script:
 
     def end_load(self, step: int) -> None:
         assert self.state.loading
-        if is_older := SLOTS not in self.state.loading["trees"]:
+        if predates_slots := SLOTS not in self.state.loading["trees"]:
             self.tracker.load({})
         self.state.end_load(step)
-        if is_older:
+        if predates_slots:
             self.tracker.apply(self.tracker.saved)
 
     @cached_property
@@ -423,6 +423,7 @@ class Script:
         return (mean.detach() if weight else 0.0), weight
 
     def check_layers(self, reason: Reason) -> None:
+        """Warns of the modules' attributes that have changed since `isolation` copied them."""
         if not self.isolation.copies[0].is_current():
             self.tracker.check_layers(reason)
 
@@ -488,6 +489,7 @@ class Script:
         if self.state.scheduler and advances:
             self.state.scheduler.step()
         if isinstance(self.data, Streams) and self.data.advance():
+            # The last epoch has ended. `False` asks for a stop, and `True` also for an exit.
             self.callbacks.stop = bool(self.callbacks.stop)
         if isinstance(self.data, Batches):
             self.data.held.clear()
