@@ -11,10 +11,10 @@ from _elastic.unprotected import stop_at_first_update
 if __name__ == "__main__":
     config, overrides, stored = json.loads(sys.argv[1])
     answer = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)
+    os.dup2(2, 1)  # The script's own output must not mix with the answer.
     # `elastic run` reads until the pipe closes.
     os.register_at_fork(after_in_child=answer.close)
-    print(file=answer, flush=True)
+    print(file=answer, flush=True)  # The blank line shows that the package has loaded.
     launch = Launch(config, overrides, answer, sys.stderr)
     seen = launch.overwrites
     watch_writes(lambda event, path: len(seen) < 10_000 and seen.setdefault(path, event))

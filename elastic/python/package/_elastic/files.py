@@ -13,13 +13,14 @@ from _elastic.imports import when_imported
 # The file types whose `flush` leaves a complete file. A compressed file must be closed instead.
 PLAIN = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
 IN_MEMORY = (io.BytesIO, io.StringIO)
-# For each operation that `watch_writes` reports, the index of the path among its arguments.
+# The events that `watch_writes` reports, each with the index of its path argument. They are audit
+# events, two wrapped functions, "create" for a new path, and "move" for the source of a rename.
 PATH_ARGUMENT = {"create": 0, "open": 0, "os.remove": 0, "os.rename": 1, "shutil.rmtree": 0}
 PATH_ARGUMENT |= {"_open_zipfile_writer": 0, "serialize_file": 1, "move": 0, "os.truncate": 0}
 
 
 def writable() -> list[IO[Any]]:
-    """All files that are open for writing. A wrapper precedes the file that it writes into."""
+    """All files that are open for writing. The order is text, compressed, plain binary."""
     everything = gc.get_objects()
     # `isinstance` would wake up lazy objects.
     kinds = {kind for kind in set(map(type, everything)) if issubclass(kind, io.IOBase)}
@@ -30,7 +31,8 @@ def writable() -> list[IO[Any]]:
                 found.append(file)
         except (ValueError, AttributeError):
             pass  # Closed, or never opened.
-    return sorted(found, key=lambda file: (type(file) is not PLAIN[0], type(file) in PLAIN))
+    # A wrapper must be flushed before the file that it writes into.
+    return sorted(found, key=lambda file: (type(file) is not io.TextIOWrapper, type(file) in PLAIN))
 
 
 def is_open(file: IO[Any]) -> bool:
@@ -56,7 +58,7 @@ def complete() -> None:
 
 
 def watch_writes(report: Callable[[str, Path], object]) -> None:
-    """Reports the audit event and the path before a file is written anew, replaced or removed.
+    """Reports the event and the path before a file is written anew, replaced or removed.
 
     It leaves out hidden folders, such as caches, and what `tempfile` has made.
     """
@@ -68,12 +70,13 @@ def watch_writes(report: Callable[[str, Path], object]) -> None:
             ignored.add(Path(os.fsdecode(arguments[0])))
         if event == "os.rename":
             hook("move", arguments)
-        if event == "os.mkdir" or (event == "open" and arguments[2] & os.O_EXCL):
-            event = "" if os.path.exists(arguments[0]) else "create"
-        if event not in PATH_ARGUMENT or (event == "open" and not arguments[2] & os.O_TRUNC):
+        open_flags = arguments[2] if event == "open" else 0
+        if event == "os.mkdir" or (event == "open" and open_flags & os.O_EXCL):
+            event = "" if os.path.exists(arguments[0]) else "create"  # The empty event is ignored.
+        if event not in PATH_ARGUMENT or (event == "open" and not open_flags & os.O_TRUNC):
             return
         if event == "os.remove" and arguments[1] != -1:
-            return  # Relative to a folder that `rmtree` has opened.
+            return  # The path is relative to a `dir_fd`, which `rmtree` has opened.
         if isinstance(name := arguments[PATH_ARGUMENT[event]], str | bytes | os.PathLike):
             path = Path(os.path.abspath(os.fsdecode(name)))
             short = path.relative_to(home) if path.is_relative_to(home) else path
@@ -84,9 +87,9 @@ def watch_writes(report: Callable[[str, Path], object]) -> None:
     def wrap(module: object, name: str) -> None:
         def call(*args: Any, **kwargs: Any) -> Any:
             hook(name, args)
-            return stock(*args, **kwargs)
+            return original(*args, **kwargs)
 
-        stock = getattr(module, name)
+        original = getattr(module, name)
         setattr(module, name, call)
 
     sys.addaudithook(hook)

@@ -218,6 +218,7 @@ def refuse(launch: Launch, error: Exception) -> NoReturn:
     message = str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
     if isinstance(error, ModuleNotFoundError):
         message += f": run `{shlex.quote(sys.executable)} -m pip install transformers peft`"
+    # `elastic run` reads "?" as a failed download, and "!" as bad input.
     mark = "?" if isinstance(error, ConnectionError) else "!"
     print(f"{mark}{message} {advice_for(error) or ''}", file=launch.stdout, flush=True)
     end_description(1)
@@ -278,7 +279,7 @@ def conclude(launch: Launch, failure: str | None) -> None:
             stream.reconfigure(write_through=True)
     os.dup2(launch.log, 1)
     os.dup2(launch.log, 2)
-    launch.failure = failure
+    launch.failure = failure  # Rust asks for it in `serve`.
     launch.worker.serve(launch.replica)
 
 

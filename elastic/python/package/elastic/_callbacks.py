@@ -67,6 +67,7 @@ class Callbacks:
         self.may_stop = any(given[name] is not None for name in given if name != "on_end")
         # The stop request that Rust has yet to take: True for `sys.exit(0)`, False for `stop()`.
         self.stop: bool | None = None
+        # The open files to flush after each report. It is `None` until `on_start` has run.
         self.logs: list[IO[Any]] | None = None
 
     def call(self, callback: Callable[..., object] | None, *arguments: object) -> None:
@@ -117,7 +118,7 @@ def stop() -> None:
     """
     if running is None:
         raise RuntimeError("call elastic.stop() in a callback of fit, or in a loop over steps")
-    running.stop = bool(running.stop)
+    running.stop = bool(running.stop)  # An earlier `sys.exit(0)` keeps its True.
 
 
 @contextmanager

@@ -109,7 +109,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if not self.gradient_state.sync_with_dataloader:
             raise ValueError("sync_with_dataloader=False: remove it, since an epoch ends a step")
         self.dataloader_config.dispatch_batches = False
-        self.processes.adopt(self)
+        self.processes.adopt(self)  # From here on, the script sees `devices` processes.
         self._loader: Loader | None = None
         self._other_loaders: list[OtherLoader] = []
         self._is_accumulating = False
@@ -246,7 +246,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             device_placement = False
         prepared = super().prepare_model(model, device_placement, *more, **kw)
         if self.processes.devices > 1:
-            assume_wrapper(prepared)
+            assume_wrapper(prepared)  # The script may expect DDP's `module` and `no_sync`.
         return prepared
 
     def prepare_optimizer(self, optimizer: Any, device_placement: Any = None) -> Any:
@@ -298,7 +298,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 f"gradient_accumulation_steps={self.gradient_accumulation_steps} needs "
                 "`with accelerator.accumulate(model):` around backward and optimizer.step"
             )
-        self.processes.allow_gathering(loss)
+        self.processes.allow_gathering(loss)  # Gathering the loss to log it needs no warning.
         with untraced():
             self._driver.iterations.backward(loss, **options)
 
@@ -360,7 +360,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def _meet(self, purpose: str, value: object = None) -> list[Any]:
         """All-gathers `value` from the ranks at this call. The main rank may first save alone."""
-        while loop := self._body:
+        while loop := self._body:  # A rank that meets a saving one gathers again.
             everyone = loop.gather("a call of the accelerator", (purpose, value)).values()
             self.set_rank(loop.rank)
             purposes = {theirs for theirs, _ in everyone}
@@ -396,7 +396,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             return str(numbered)
         iteration = self.project_configuration.iteration
         saved: list[Any] = []
-        while not any(saved):
+        while not any(saved):  # If the main rank is lost, its successor saves again.
             folder = None
             if self.is_main_process:
                 if run and self._driver and numbered:

@@ -30,6 +30,7 @@ class ProcessCounts:
         """Records a use of `num_processes`, `process_index` or one of `COLLECTIVES`."""
         processes = self.accelerator.processes
         driver = self.accelerator._driver
+        # `tape` is set only during a micro-batch.
         if processes.size() == 1 or processes.tape or is_library(caller):
             return
         line = linecache.getline(caller.f_code.co_filename, caller.f_lineno)

@@ -9,6 +9,7 @@ until it has the answer and calls `resume_trainer`. A step has these requests:
     Update                   clipping and the optimizer            optimizer.step()
     Turn                     the step's body: logging, saving...   taking the next batch
 
+A `Turn` is "due" if its body has yet to run, and "loaded" if the state has just been replaced.
 `epochs` and `micro_batches` are the generators behind the two loops: start reading there.
 """
 
@@ -143,7 +144,7 @@ class Driver(Accumulating):
 
     def micro_batches(self) -> Iterator[Any]:
         """Yields a batch whenever the trainer needs an iteration, until the epoch ends."""
-        frame = consumer()
+        frame = consumer()  # The frame of the script's loop.
         self.script.tracker.add_variables(frame)
         if self.is_replaying:
             self.scopes.compare(self.position.at_epoch_start)
@@ -177,7 +178,7 @@ class Driver(Accumulating):
         self.request = self.trainer.resume(answer)
         if not isinstance(self.request, Turn):
             return
-        presence.announce()
+        presence.announce()  # Processes that start from now on know that they are joining.
         self.has_checked_main = False
         self.iterations.forget_step()
         self.is_body_pending = self.request.is_due and self.loop.info.step > 0
@@ -294,7 +295,7 @@ class Driver(Accumulating):
             self.position.loss = last_of_first_device.loss
         update = Update(self.script, committed, self.accelerator.max_norm)
         self.trainer.pause(update)
-        self.script.state.pinned = None
+        self.script.state.pinned = None  # This undoes the pin of `Iterations.mark_step_start`.
         for loader in self.position.loaders:
             draws = max((one.draws.get(loader.number, 0) for one in results), default=0)
             loader.drawn += draws * self.iterations.micro_steps()
@@ -302,7 +303,7 @@ class Driver(Accumulating):
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         self.scaler.update(applied)
-        return False
+        return False  # The script steps its schedulers itself.
 
     def needs_copies(self, size: int) -> bool:
         """Whether to copy objects such as an EMA before a body, since a stop may save mid-body."""
@@ -340,7 +341,7 @@ class Driver(Accumulating):
         if self.job_epoch() is not None:
             return warn(f"{LOST_MAIN} of epoch {epoch}, {MAY_BE_MISSING}")
         warn(f"{LOST_MAIN} of the last epoch, so this rank runs that code again")
-        before = sketch(self.iterations.rewind.weights)
+        before = sketch(self.iterations.rewind.weights)  # A cheap fingerprint.
         self.has_called_backward = False
         self.begin_replay()
         self.is_repeating_end = True
@@ -358,7 +359,7 @@ class Driver(Accumulating):
         self.check_in_body("left its loop")
         self.replay.close()
         if self.loop.turn.is_due and not self.loop.turn.is_last:
-            self.loop.depart()
+            self.loop.depart()  # This ends the job early.
         self.epoch = None
         may_replace_main = self.loop.turn.rank > 0 and not self.has_checked_main
         while self.request is not None:

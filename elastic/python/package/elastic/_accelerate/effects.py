@@ -1,5 +1,8 @@
 """Finds and undoes an iteration's changes to the script's variables, by comparing `Walk`s of them.
 
+A `Walk` is a snapshot of all that some roots reach. A change is "unshared" if other ranks lack it
+and it is no cache, timer or temporary value.
+
 `begin` records the values, and `undo` restores them after an iteration that Accelerate would not
 run. For the other iterations, `digests` and `differing` find the variables that depend on a rank.
 """
@@ -41,6 +44,7 @@ class Effects:
             self.roots: dict[Any, object] = {
                 name: root for name, root in tracker.roots.items() if name not in tracker.settings
             }
+            # The objects that the layers hold become roots, since the walk skips the layers.
             for key in tracker.bounds.layers:
                 if type(self.walk.nodes[key].value).__module__.startswith("peft."):
                     continue
@@ -70,7 +74,7 @@ class Effects:
         self.resources = local.resources()
         for root in self.roots.values():
             if isinstance(root, Locals):
-                root.release()
+                root.release()  # The frame's copy of its locals would keep tensors alive.
 
     def after_loading(self) -> None:
         """Exempts from `undo` the loading of the next batch, which happens within `backward`."""
@@ -120,14 +124,14 @@ class Effects:
         """Restores the variables, but keeps a new resource, such as a file, and its flags."""
         self.rescan()
         changes = list(self.walk.changes_since(self.start))
-        is_set_up = local.resources() - self.resources or any(map(local.is_opened, changes))
+        new_resources = local.resources() - self.resources or any(map(local.is_opened, changes))
         for path, old, new in changes:
             # A restored generator would give several micro-batches the same random numbers.
             if isinstance(old, GENERATORS) and self.tracker.walk.label(path) in self.reported:
                 self.start.nodes.pop(id(new), None)
 
         def keeps(old: object, new: object) -> bool:
-            return bool(is_set_up) and (old is None or old is ABSENT or type(new) is bool)
+            return bool(new_resources) and (old is None or old is ABSENT or type(new) is bool)
 
         self.start.restore(keeps)
         self.rescan()

@@ -5,6 +5,9 @@ makes the update, and goes on with the step's body. The others leave no trace in
 
     begin_iteration -> backward -> begin_update -> step -> end_update -> end_iteration
                                 -> begin_no_sync -> end_iteration -> end_no_sync
+
+`rewind` undoes changes to the training state, and `effects` those to the script's variables. A
+"counted" iteration stands for one that Accelerate would run too, so its variables are not undone.
 """
 
 from collections import Counter
@@ -164,11 +167,13 @@ class Iterations:
         """The script can reach the update or the body only through a pass, which is dropped."""
         self.contexts.enter_context(self.script.isolation.restoring())
         if self.sharded:
-            self.contexts.enter_context(self.sharded.void_pass())
+            self.contexts.enter_context(self.sharded.void_pass())  # It needs no other rank.
+        # Any batch will do. Step 0 stands for a trial pass.
         batch, _ = self.driver.data.get(0, 0, self.driver.data.trial_samples(0))
         return to_device(batch, self.script.device)
 
     def next_iteration(self, batch: Any) -> Iteration:
+        """Describes the next iteration. A dropped pass poses as the last one of device 0."""
         counts = self.script.counts
         if isinstance(self.request, Update):
             last = self.micro_steps() - 1
@@ -189,8 +194,8 @@ class Iterations:
         turn = self.loop.turn
         is_past = self.iteration.purpose is Purpose.REACH_BODY
         batches = turn.consumed - 1 if is_past else turn.next_batch
-        before = self.driver.data.position(batches)[1] * self.accumulation
-        index = min(before + micro_step, len(self.loader) - 1)
+        _, steps_in_epoch = self.driver.data.position(batches)
+        index = min(steps_in_epoch * self.accumulation + micro_step, len(self.loader) - 1)
         self.loader.end_of_dataloader = index == len(self.loader) - 1
         self.accelerator.step = index
 
@@ -406,6 +411,7 @@ class Iterations:
         self.phase = Phase.BODY
         self.driver.is_body_pending = False
         generators.restore()
+        # The body may still read the gradients, if this rank has them.
         if self.sharded:
             attach(gradients, refusing(SHARDED))
         elif self.iteration.purpose is Purpose.REACH_BODY or self.loop.turn.is_loaded:

@@ -97,8 +97,8 @@ def is_cycle(frame: FrameType) -> bool:
         return False
     function, *around = enclosing(frame.f_code, frame.f_lineno)
     nodes = ast.walk(function) if isinstance(function, ast.FunctionDef) else ()
-    is_in_body = any(isinstance(one, ast.For) for one in around[:-1])
-    return is_in_body or any(isinstance(node, ast.While) for node in nodes)
+    is_nested_loop = any(isinstance(one, ast.For) for one in around[:-1])
+    return is_nested_loop or any(isinstance(node, ast.While) for node in nodes)
 
 
 class OtherLoader:
@@ -141,15 +141,15 @@ class OtherLoader:
         iterations = self.iterations
         created_in = self.current()
         before = self.state_dict()
-        is_between = iterations and iterations.phase in (Phase.BODY, Phase.UPDATE)
-        if self.drawn and is_between and torch.is_grad_enabled():
+        is_between_steps = iterations and iterations.phase in (Phase.BODY, Phase.UPDATE)
+        if self.drawn and is_between_steps and torch.is_grad_enabled():
             # Accelerate counts an epoch when the script asks for a batch beyond its end.
             self.whole.iteration += (self.drawn - 1) // self.length()
             self.restarts += 1
             self.drawn = 0
         # A generator that cycles through the loader, or code that catches its end, still trains.
         continues = created_in is None or self.number in created_in.ended
-        may_train = continues or is_cycle(sys._getframe(2))
+        may_train = continues or is_cycle(sys._getframe(2))  # Frame 2 has called `iter`.
         after = self.state_dict()
 
         def batches() -> Iterator[Any]:
@@ -191,6 +191,7 @@ class OtherLoader:
         last_served = None
         while iteration := self.current():
             draws = iteration.draws[self.number]
+            # Each draw takes one batch for each micro-step, from this device's share.
             position = self.drawn + draws * iteration.micro_steps + iteration.micro_step
             epoch, index = divmod(position, self.length())
             is_real = iteration.purpose in (Purpose.TRAIN, Purpose.REACH_UPDATE)
@@ -214,7 +215,7 @@ class OtherLoader:
             "it. Use another iterator for evaluation"
         )
 
-    @loading()
+    @loading()  # The dataset sees a single process.
     def load(self, epoch: int, index: int) -> Any:
         whole = self.whole
         key = (self.restarts, whole.iteration, epoch)

@@ -79,7 +79,7 @@ class Scheduler(AcceleratedScheduler):  # type: ignore[misc]
                 super().step(*args, **kwargs)
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"is_step": bool}
+        return vars(self) | {"is_step": bool}  # A lambda cannot be pickled. `bool()` is false.
 
 
 class Schedule:

@@ -62,6 +62,7 @@ class Position:
         self.epoch = state.get("epoch")
         self.last_peek = state.get("last_look", [])
         self.ending = Ending[state.get("ending", Ending.STEP.name)]
+        # Releases up to 0.3.0 stored the script's variables here.
         for path, (value, on_gpu) in decode(state.get("counters", encode({}))).items():
             self.tracker.migrate({path: value.to(device()) if on_gpu else value})
         self.before_step = decode(state["before_step"]) if "before_step" in state else {}

@@ -52,13 +52,13 @@ class DroppingWrites(TorchDispatchMode):
         if schema.is_mutable:
             given = dict(zip((one.name for one in schema.arguments), args, strict=False)) | kwargs
             written = [given.get(one.name) for one in schema.arguments if one.is_write]
-            with unguarded():
+            with unguarded():  # This bypasses tensor subclasses' `__torch_function__`.
                 storages = self.names.keys() & set(map(storage_id, tensors_in(written)))
             if storages:
                 frames = (frame for frame, _ in walk_stack(sys._getframe()))
                 caller = next((frame for frame in frames if not is_library(frame)), None)
                 self.places.setdefault(self.names[min(storages)], caller and place_of(caller) or "")
-                results = written[: len(schema.returns)]
+                results = written[: len(schema.returns)]  # It would return what it has written.
                 return tuple(results) if len(results) > 1 else next(iter(results), None)
         return func(*args, **kwargs)
 
@@ -146,7 +146,7 @@ class Rewind:
         self.state = script.state
         is_sharded = isinstance(script, Sharded)
         self.weights: list[Tensor] = [] if is_sharded else list(script.model.parameters())
-        others = {"", "optimizer", LOOP, POSITION, SLOTS}
+        others = {"", "optimizer", LOOP, POSITION, SLOTS}  # The empty key is the model.
         parts = {key: part for key, part in self.state.parts.items() if key not in others}
         self.other_models = [part for part in parts.values() if isinstance(part, OtherModel)]
         self.parts = {key: part for key, part in parts.items() if not isinstance(part, OtherModel)}
@@ -197,7 +197,7 @@ class Rewind:
         names = dict(self.storages)
         for key, part in self.parts.items():
             names |= dict.fromkeys(self.summaries[key].storages, name_of(part))
-        names.pop(0, None)
+        names.pop(0, None)  # 0 is the `storage_id` of all sparse tensors.
         # A compiled kernel writes without the dispatcher. Older versions of torch have no stances.
         set_stance = getattr(torch.compiler, "set_stance", nullcontext)
         with set_stance("force_eager"), DroppingWrites(names) as mode:
@@ -225,6 +225,7 @@ class Rewind:
         return undone
 
     def undo_settings(self, undone: Undone) -> None:
+        """Restores the optimizer's settings. A float's first change only makes it watched."""
         optimizer = self.state.optimizer
         self.unwatch_rates()
         if (settings := settings_of(optimizer)) == self.settings:

@@ -16,6 +16,7 @@ class Scopes:
         self.tracker = tracker
         tracker.add_variables(frame)
         roots = tracker.roots.items()
+        # For each scope, the variables that the loop over epochs carries between iterations.
         self.lasting = {name: root.live for name, root in roots if isinstance(root, Variables)}
 
     def integers(self) -> dict[Path, int]:
@@ -53,10 +54,10 @@ class Scopes:
             if not is_new_variable or names[0] in self.lasting.get(root, ()):
                 return False
             if type(change.new) is float:
-                return is_reading(change.new, began)
+                return is_reading(change.new, began)  # Whether it is a recent clock reading.
             return id(change.new) in known or not tracker.walk.has_tensors(change.new)
 
-        tracker.next_check = 0.0
+        tracker.next_check = 0.0  # This makes it compare large values too.
         tracker.record(is_recomputed)
 
     def end_epoch(self) -> None:

@@ -50,7 +50,7 @@ class Placeholder(Tensor):
         if is_attribute:
             name = getattr(func.__self__, "__name__", "")
         if name in METADATA or (is_attribute and name not in VALUE_ATTRIBUTES):
-            with unguarded():
+            with unguarded():  # This bypasses `__torch_function__`.
                 return func(*args, **(kwargs or {}))
         args, kwargs = tree_map_only(
             Placeholder, lambda one: one.resolve(one.parameter, name), (args, kwargs or {})
@@ -119,6 +119,7 @@ class Update:
         return self.gradients
 
     def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
+        """Returns the norm. If the known norm of the whole gradient applies, it clips later."""
         if self.committed.max_norm != self.declared_max_norm:
             # The command line has set training.max_norm.
             max_norm = self.committed.max_norm

@@ -34,6 +34,7 @@ def lock_file(run: launch.Launch) -> Path:
 
 
 def announce() -> None:
+    """Takes this process's lock, once, so that later processes see that the job is training."""
     global held
     if launch.current and held is None:
         held = -1
@@ -63,7 +64,7 @@ def is_late(run: launch.Launch) -> bool:
             os.lockf(file.fileno(), os.F_TEST, 0)
         except (BlockingIOError, PermissionError):
             return True
-        return rehearsal.is_late()
+        return rehearsal.is_late()  # `elastic chaos` can make a process act as a late one.
     return False
 
 
@@ -89,7 +90,7 @@ def guard_setup(run: launch.Launch, is_joining: bool) -> None:
     created = set[Path]()
 
     def note(hazard: str) -> None:
-        if run.replica is None:
+        if run.replica is None:  # Training has not begun.
             hazards.append(hazard)
             if is_joining or is_late(run):
                 publish_hazard(run)

@@ -75,7 +75,7 @@ def spans(node: ast.stmt | ast.expr, line: int) -> bool:
 def expects_error(frame: FrameType, error: type[Exception]) -> bool:
     """Whether the frame's statement stands directly in a block that would swallow the error."""
     line, names = frame.f_lineno, {kind.__name__ for kind in error.__mro__}
-    block = enclosing(frame.f_code, line)[-2:][0]
+    block = enclosing(frame.f_code, line)[-2:][0]  # The parent statement, if there is one.
     if isinstance(block, ast.With):
         contexts = [item.context_expr for item in block.items]
         return any("suppress(" in ast.unparse(one) and variables(one) & names for one in contexts)

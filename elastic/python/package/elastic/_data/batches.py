@@ -108,6 +108,7 @@ class Batches:
         self.submitted = 0
         # The number of micro-batches in a round. They are all needed at once.
         self.round_size = 1
+        # The batches that `peek` has loaded, each with its RNG states.
         self.held: dict[Key, tuple[Any, Any]] = {}
 
     def __len__(self) -> int:
@@ -115,7 +116,8 @@ class Batches:
 
     def order(self) -> Order:
         ahead = PREFETCH_FACTOR * self.num_workers
-        return Order(order_seed(), not self.shuffle, self.epoch_steps, False, ahead)
+        is_stream = False
+        return Order(order_seed(), not self.shuffle, self.epoch_steps, is_stream, ahead)
 
     @loading()
     def fingerprint(self) -> str:

@@ -1,4 +1,8 @@
-"""Micro-batches in the order of the script's own data loader."""
+"""Micro-batches in the order of the script's own data loader.
+
+A loader's batch is a micro-batch, and a global batch is a step's. Under `@loading()`, the script's
+code sees a single process, so that it gives all samples.
+"""
 
 from array import array
 from dataclasses import dataclass
@@ -67,7 +71,8 @@ class Sampled(Batches):
         self.loader, self.micro_batches, self.batches = loader, micro_batches, batches
         self.steps = -(-batches // micro_batches)
         workers = loader.num_workers if num_workers is None else num_workers
-        super().__init__(loader.dataset, loader.collate_fn, size, workers, True, self.steps)
+        shuffle = True
+        super().__init__(loader.dataset, loader.collate_fn, size, workers, shuffle, self.steps)
         # Global batches that the job has not counted: before its start, or in epochs cut short.
         self.skipped = 0
         self.epoch: int | None = None
@@ -87,7 +92,7 @@ class Sampled(Batches):
         if hasattr(self.loader, "set_epoch"):
             self.loader.set_epoch(epoch)
         self.listing = self.list_epoch(epoch)
-        # A sampler's `len()` may be an estimate. The stock trainer drops the batches beyond it.
+        # A sampler's `len()` may be an estimate. transformers' Trainer drops the batches beyond it.
         self.given = min(len(self.listing.starts) - 1, self.batches)
         if not self.given:
             name = type(sampler_of(self.loader)).__name__
@@ -115,7 +120,8 @@ class Sampled(Batches):
 
     def check(self) -> None:
         self.set_epoch(0)
-        first, self.epoch = self.listing.indices, None
+        first = self.listing.indices
+        self.epoch = None  # This makes `set_epoch` list the epoch again.
         self.set_epoch(0)
         if first != self.listing.indices:
             raise ValueError(
@@ -124,10 +130,11 @@ class Sampled(Batches):
             )
 
     def sample(self, batch: int, later: int, index: int) -> list[int]:
-        """See `Script.sample`. It is empty past the epoch: a callback may change the next one."""
+        """The samples of micro-batch `index`, `later` steps after global batch `batch`."""
         epoch, step = divmod(batch + self.skipped, self.steps)
         self.set_epoch(epoch)
         at = (step + later) * self.micro_batches + index
+        # Prefetching stops at the end of the epoch, because a callback may change the next one.
         return self.listing.batch(at) if at < self.given else []
 
     @loading()

@@ -2,7 +2,8 @@
 
 The dataset is split into a fixed number of streams, whatever the ranks. In each step, the
 micro-batches are assigned to the streams that have not ended. A rank reads the streams of its own
-micro-batches, all ranks learn the new positions, and the update commits them.
+micro-batches, all ranks learn the new positions, and the update commits them. A "window" is a
+run of samples that is read and shuffled at once. Under `@loading()`, the data sees one process.
 """
 
 import copy
@@ -141,6 +142,7 @@ class Streams:
         return 0
 
     def order(self) -> Order:
+        # The order has no seed, is sequential, has epochs of unknown length, and is a stream.
         return Order(None, True, None, True, self.num_workers)
 
     @cached_property
@@ -238,7 +240,7 @@ class Streams:
     @loading()
     def get(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
         """A micro-batch and its size, which may be 0. It seeds the forward pass."""
-        if step == 0:
+        if step == 0:  # A trial pass, which must not move the streams.
             first = self.head[: self.batch_size]
             rows = (self.head[self.batch_size :] or first) if index % 2 else first
         else:

@@ -23,7 +23,7 @@ def begin(workers: "Workers", parent: int, free_memory: Callable[[], None]) -> N
     global inherited
     inherited = workers
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
+    if os.getppid() != parent:  # The parent died before `prctl`.
         os._exit(0)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     torch.set_num_threads(1)
@@ -59,7 +59,7 @@ class Workers:
         arguments = (self, os.getpid(), free_memory)
         for _ in range(self.count):
             self.pools.append(ProcessPoolExecutor(1, context, begin, arguments))
-            self.pools[-1].submit(int).result()
+            self.pools[-1].submit(int).result()  # A pool forks only when it gets a task.
 
     def submit(self, worker: int, *arguments: object) -> Future[bytes]:
         try:

@@ -59,7 +59,7 @@ def wrap_state(module: ModuleType) -> None:
         if is_first:
             from .._inspection.processes import mark_if_late
 
-            mark_if_late()
+            mark_if_late()  # A joining process may have to skip the main process's set-up.
 
     kind.__init__ = construct
 
@@ -84,7 +84,7 @@ def wrap_arguments(module: ModuleType) -> None:
         return main_process_first(args, *rest, **options)
 
     kind.__post_init__, kind.main_process_first = construct, in_any_order
-    if foreign_gpus():
+    if foreign_gpus():  # Other workers own some of this node's GPUs.
         keep_own_gpu(kind)
 
 

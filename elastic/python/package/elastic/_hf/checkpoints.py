@@ -106,6 +106,7 @@ def read_origin(folder: Path) -> Origin:
 def is_saved(model: Any, weight: Weight) -> bool:
     """PEFT saves adapters, and may save embeddings and biases, but no frozen layer's matrices."""
     adapters = getattr(model, "peft_config", None)
+    # Unit 0 has the weights outside the layers, such as the embeddings.
     is_frozen_layer_matrix = not weight.is_trained and weight.unit != 0 and len(weight.shape) >= 2
     if not (isinstance(adapters, dict) and is_frozen_layer_matrix):
         return True

@@ -85,7 +85,7 @@ def run(
     if training.rollouts:
         training.rollouts.drop_outdated_table()
         hooks[GENERATE] = watched(training.loop)(getattr(trainer, GENERATE))
-        seed_as_stock(loader, 0)
+        seed_as_stock(loader, 0)  # This gives the order of TRL's first epoch.
     else:
         seed_sampler(loader, "evaluation")
     listing = list_batches(loader)
@@ -99,6 +99,7 @@ def run(
         if logits is not None and preprocess is not None:
             logits = preprocess(logits, labels)
         if "inputs" not in trainer.args.include_for_metrics:
+            # The loop needs only the batch size, so the other ranks get an empty tensor.
             inputs = {"size": torch.empty(size or 0, 0)}
         return inputs, (loss, logits, labels), trl_logs
 

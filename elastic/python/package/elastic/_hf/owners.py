@@ -67,6 +67,7 @@ def visible(target: object, hidden: set[str]) -> SomeAttributes:
 
 
 def targets(trainer: Any) -> Iterator[tuple[object, set[str]]]:
+    """Yields each object to track, with the names of the attributes to leave out."""
     for callback in trainer.callback_handler.callbacks:
         kind = type(callback)
         is_known = package(kind) in LIBRARIES and not allowed.has_state_in_trl(callback)

@@ -97,7 +97,7 @@ class Progress:
         }
 
     def load_state_dict(self, state_dict: dict[str, Any], /) -> None:
-        if "patience" in state_dict:
+        if "patience" in state_dict:  # The format of the first release.
             return self.migrate(state_dict)
         trainer, values = self.trainer, decode(state_dict["values"])
         for (owner, _), saved in zip(self.fields, values["fields"], strict=True):
@@ -109,7 +109,7 @@ class Progress:
         vars(trainer.control).update(values["control"])
         for name, callback in self.exportable():
             vars(callback).update(values["callbacks"].get(name, {}))
-        for owner, saved in values.get("attributes", {}).items():
+        for owner, saved in values.get("attributes", {}).items():  # Saved up to 0.3.0.
             self.tracker.migrate({(owner, name): decode(one) for name, one in saved.items()})
         for mode, metrics in values["trl"].items():
             trainer._metrics[mode] = defaultdict(list, metrics)

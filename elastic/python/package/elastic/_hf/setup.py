@@ -2,6 +2,8 @@
 
 This runs in the launching process and again in each worker (`run.worker`). "Stock" means plain
 transformers. A "legacy" job was created by the first release, and keeps its data order and loss.
+The "origin" is the `checkpoint-N` folder that the job started from. "Facts" are settings that are
+stored with a job, to compare when it resumes. `for_one(f)` makes `f` see a single process.
 """
 
 import inspect
@@ -234,6 +236,7 @@ class Setup:
         return int(steps.get(getattr(strategy, "value", strategy)) or 0)
 
     def follow_validation_keys(self) -> None:
+        """Checks the `validation` keys at the launch, and applies them to a worker's trainer."""
         run, interval = launch.current, self.interval("eval")
         if run and not run.worker:
             if run["validation.enable"] and not interval:
@@ -246,13 +249,14 @@ class Setup:
             self.args.eval_strategy, self.trainer.state.eval_steps = "steps", run["validation.freq"]
 
     def choose_sharding(self) -> bool:
-        model, (_, shard, dtype, units, *_) = self.trainer.model, self.options
+        model = self.trainer.model
+        _, shard, dtype, units, *_ = self.options
         self.dtype = dtype or (torch.bfloat16 if self.args.bf16 else None)
         if shard is not False:
             try:
                 for name in allowed.listeners(self.trainer, allowed.OPTIMIZER_EVENTS):
                     raise ValueError(f"{name} needs the whole gradient, so it needs shard=False")
-                find_units(model, self.optimizer, self.dtype, units)
+                find_units(model, self.optimizer, self.dtype, units)  # Only its checks matter.
                 return True
             except (TypeError, ValueError) as error:
                 if shard or dtype or units:

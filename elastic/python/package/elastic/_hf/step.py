@@ -2,6 +2,9 @@
 
 "Items" are transformers' `num_items_in_batch`, usually the labeled tokens. `counts` has the items
 of each micro-batch of the step, and is `None` in a trial pass.
+
+If the loss asks whether there is a process group (`asking_names`), its micro-batch is undone and
+restarted. `before_run` then chooses the answer with trial passes, once (`has_judged`).
 """
 
 from collections.abc import Callable
@@ -156,7 +159,7 @@ class TrainingStep(Accumulating):
             counts = [own_items] * devices
         total = sum(count or 0 for count in counts)
         if items is not None and total == 0:
-            return 0.0, 0, (0.0, 0, {})
+            return 0.0, 0, (0.0, 0, {})  # The loss, its weight, and FLOPs, tokens and TRL logs.
         if items is not None:
             items = torch.full_like(items, total) if isinstance(items, Tensor) else total
         # Turns a micro-batch's share of the loss into its mean times its weight.
@@ -171,28 +174,28 @@ class TrainingStep(Accumulating):
                 # Frees the previous micro-batch's tensors before the backward pass.
                 self.undo = None
 
-        def counted(loss: Tensor, /, **options: Any) -> None:
+        def noted_backward(loss: Tensor, /, **options: Any) -> None:
             note_loss(loss)
             backward(loss, **options)
 
-        def own_backward(loss: Tensor, **options: Any) -> None:
+        def accelerator_backward(loss: Tensor, **options: Any) -> None:
             self.processes.check_loss(loss)
             # Divide as Accelerate's `backward` does. Only some transformers versions set steps > 1.
             if (steps := trainer.accelerator.gradient_accumulation_steps) > 1:
                 loss = loss / steps
             loss = loss.float() * scale if self.is_legacy else loss
-            counted(loss if is_trial else self.scaler.scale(loss), **options)
+            noted_backward(loss if is_trial else self.scaler.scale(loss), **options)
 
         per_device = len(counts) / devices if len(counts) % devices else len(counts) // devices
         with ExitStack() as stack:
             stack.enter_context(patched(trainer, current_gradient_accumulation_steps=per_device))
-            stack.enter_context(patched(trainer.accelerator, backward=own_backward))
+            stack.enter_context(patched(trainer.accelerator, backward=accelerator_backward))
             stack.enter_context(self.processes.showing(num_processes=devices))
             stack.enter_context(self.processes.micro_batch())
             if not allowed.COUNTS_MICRO_BATCHES and self.is_legacy:
                 stack.enter_context(patched(trainer.args, gradient_accumulation_steps=1))
             if self.has_own_backward:
-                stack.enter_context(OwnBackward(trainer.model, counted))
+                stack.enter_context(OwnBackward(trainer.model, noted_backward))
             trl_logs = stack.enter_context(trl_metrics(trainer))
             loss = self.training_step(batch, items)
         if self.first_loss is None:
@@ -232,4 +235,4 @@ class TrainingStep(Accumulating):
             self.trainer.current_flos += flops
             self.trainer.state.num_input_tokens_seen += tokens
             add_trl_metrics(self.trainer, trl_logs)
-        return not self.scaler.update(applied)
+        return not self.scaler.update(applied)  # The scheduler steps unless float16 overflowed.

@@ -87,7 +87,7 @@ class Base(Parent):  # type: ignore[misc]
         self._used_optimizer = self.optimizer
         training = Training(setup, given["ignore_keys_for_eval"])
         if self._options.devices > 1:
-            assume_wrapper(self.model)
+            assume_wrapper(self.model)  # The script may expect DDP's `module` and `no_sync`.
         with patched(self, _training=training):
             training.run()
         checkpoints.find_best(setup)
@@ -171,6 +171,7 @@ def subclass(kind: Any, options: Options) -> type[Any]:
             is_finetune = launch.current and launch.current.is_finetune
             with patched(config, output_dir=".") if is_finetune else nullcontext():
                 super().__init__(*args, **kwargs)
+            # If the calling code divides work among processes, it must see only one.
             if allowed.divides_work(names_in(sys._getframe(1).f_code)):
                 self._processes.show(num_processes=1)
 

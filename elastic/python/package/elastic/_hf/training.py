@@ -1,6 +1,8 @@
 """The trainer's callbacks, logging, evaluation and saving, as the body of elastic's loop.
 
 Every rank runs `body` between steps. Rank 0 is the main rank, and may change after a failure.
+A `Turn` is "due" if its body has yet to run, and "loaded" if the state came from another rank or a
+checkpoint. Code under `loop.replaying()` runs on this rank alone, and the state is then restored.
 """
 
 import math
@@ -70,7 +72,7 @@ class Training:
             self.trainer.model.eval()
 
     def body(self, turn: Turn) -> None:
-        presence.announce()
+        presence.announce()  # Processes that start from now on know that they are joining.
         self.progress.trim_history()
         self.logged = len(self.trainer.state.log_history)
         if self.rollouts and turn.is_rollout:
@@ -126,8 +128,9 @@ class Training:
         if not self.has_started:
             self.has_started, self.has_started_as_main = True, self.loop.rank == 0
             self.fire("on_train_begin")
+            # `record` saves the callbacks' changes, except those that its argument selects.
             self.tracker.is_waiting = False
-            if self.loop.is_alone:
+            if self.loop.is_alone:  # This rank is catching up, so the saved values win.
                 self.tracker.record(lambda change: not self.tracker.is_setting(change))
                 self.tracker.apply(self.tracker.saved)
             else:
@@ -158,7 +161,8 @@ class Training:
             return
         # The job continues after a stop, or from a checkpoint of the first release.
         trainer.control.should_training_stop = False
-        interval, progress.is_migrated = progress.is_migrated and self.setup.interval("eval"), False
+        interval = progress.is_migrated and self.setup.interval("eval")
+        progress.is_migrated = False
         with self.loop.alone():
             if interval and trainer.state.global_step % interval == 0 and not turn.is_validated:
                 trainer._determine_best_metric(trainer._evaluate(None, self.ignore_keys), None)
@@ -297,6 +301,7 @@ class Training:
             trainer.control.should_training_stop = False
 
     def evaluate(self, stock: Callable[..., Any], **kwargs: Any) -> Any:
+        """Evaluates, and starts over if an override needs the main rank and that was lost."""
         undo = self.loop.mark()
         self.set_rank(self.loop.rank)
         was_main = self.loop.rank == 0

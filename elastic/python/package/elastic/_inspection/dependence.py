@@ -1,7 +1,8 @@
 """Finds out whether a micro-batch's gradient depends on what other devices would have sent.
 
 A `Tape` records the operations on the results of collectives. If they lead to the loss, they are
-repeated with other values for the other devices, and the gradients are compared.
+repeated with other values for the other devices, and the gradients are compared. To "mark" a
+tensor is to make it a `Received`. Under `unguarded()`, operations on it are not recorded.
 """
 
 from collections.abc import Callable
@@ -223,7 +224,7 @@ class Replay:
         self.copies[id(source.tensor)] = torch.cat(parts).view(source.tensor.shape)
 
     def operand(self, tensor: Tensor) -> Tensor:
-        if isinstance(tensor, StandIn):
+        if isinstance(tensor, StandIn):  # A sharded weight whose values are not here.
             raise RuntimeError(ABSENT)
         if id(tensor) not in self.copies:
             self.copies[id(tensor)] = self.copy(tensor, tensor.requires_grad)

@@ -29,7 +29,7 @@ class Gathered(Tensor):
         operands = [one for one in tensors_in((args, kwargs)) if isinstance(one, cls)]
         modules = (str(at.f_globals.get("__name__")) for at, _ in walk_stack(sys._getframe(1)))
         caller = next((one for one in modules if not one.startswith("torch.")), "")
-        with unguarded():
+        with unguarded():  # This bypasses `__torch_function__`.
             # Copies and pickles are ordinary tensors.
             if name in ("__deepcopy__", "__reduce_ex__", "__format__", "__repr__"):
                 args = args[0].detach(), *args[1:]
@@ -41,7 +41,7 @@ class Gathered(Tensor):
         return result
 
 
-TENSORS.add(Gathered)
+TENSORS.add(Gathered)  # The script's variables of this class are saved as ordinary tensors.
 
 
 def mark(value: Any, warn: Callable[[], None]) -> Any:

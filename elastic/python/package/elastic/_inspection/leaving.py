@@ -47,7 +47,7 @@ class Iteration(Iterator[Item]):
     def __init__(self, training: Training[Item], created: Site) -> None:
         """`created` is where the script has called elastic."""
         self.training, self.created, self.owner = training, created, id(consumer())
-        self.is_open = self.has_left = False
+        self.is_open = self.has_left = False  # It is open while the loop's body runs.
         # The lines of the traced loop, and those that leave it without an exception.
         self.lines: range | None = None
         self.exits: set[int] = set()
@@ -81,13 +81,15 @@ class Iteration(Iterator[Item]):
         if loop is None or id(frame) != self.owner:
             return
         lines = range(loop.lineno, (loop.body[-1].end_lineno or 0) + 1)
-        is_anonymous = self.created[0] == id(frame) and self.created[1] in lines
+        created_frame, created_line = self.created
+        is_anonymous = created_frame == id(frame) and created_line in lines
         own = {name for source in iterated(chain[-1], frame.f_lineno) for name in sources(source)}
         if not is_anonymous and own.isdisjoint(read_later(scope, lines.stop)):
             ends = (one for one in in_scope(loop) if isinstance(one, ast.Break | ast.Return))
             self.lines, self.exits = lines, {loop.lineno, *(one.lineno for one in ends)}
 
     def trace(self, frame: FrameType, event: str, argument: Any) -> Any:
+        """Calls `leave` when the frame leaves the loop, with the exception that caused it."""
         if event == "exception":
             if argument[0] is not StopIteration:
                 self.kind, _, self.error = argument
@@ -114,7 +116,7 @@ class Iteration(Iterator[Item]):
             # Python would ignore an exception here, and run the rest of the script.
             if not isinstance(error, SystemExit):
                 traceback.print_exc()
-                files.complete()
+                files.complete()  # This flushes the script's files.
                 os._exit(1)
 
     def leave(self, frame: FrameType, error: TracebackType | None) -> None:

@@ -87,7 +87,7 @@ class Prompts(Sampled):
 
     def get(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
         reseed(step, index)
-        if step:
+        if step:  # Step 0 stands for a trial pass.
             batch = self.generated[(self.offset + index) % self.per_generation]
         else:
             batch = self.trial or self.generated[0]

@@ -122,6 +122,7 @@ class Parts:
         return call.join([rewards for rewards, _, _ in results])
 
     def divide(self, purpose: str, compute: Callable[[slice], Any], bounds: list[int]) -> list[Any]:
+        """Shares the row ranges between `bounds` among the ranks. Each gets all results."""
         parts = [slice(start, end) for start, end in pairwise(bounds) if start < end]
         seed = (*self.seed, len(self.called))
 

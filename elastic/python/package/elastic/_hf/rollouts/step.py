@@ -75,6 +75,7 @@ class RolloutStep(TrainingStep):
         for model in models:
             loop.script.isolation.add_attributes(list(model.modules()))
         if launch.current and launch.current.worker:
+            # The canary, a digest that the workers compare, covers these too.
             loop.script.also_equal = [trl_version(), *(sample(one.parameters()) for one in models)]
 
     def state_dict(self) -> dict[str, Any]:
@@ -214,7 +215,7 @@ class RolloutStep(TrainingStep):
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         data = self.data
-        self.loop.script.state.pinned = None
+        self.loop.script.state.pinned = None  # From now on, checkpoints include the rollout.
         data.trial = copy_to_host(data.generated[0])
         if data.offset + data.micro_batches >= data.period:
             data.generated = []
