@@ -54,6 +54,7 @@ impl Context {
     }
 
     /// Takes a storage heartbeat's result, or a bucket's outage. Warns of the first error in a row.
+    /// Saves may be hours apart, so their errors alone would show an outage too late.
     pub(super) fn on_folder_result(&mut self, error: Option<String>) {
         let Some(why) = error else {
             self.errors.folder = None;

@@ -84,7 +84,8 @@ impl Verifications {
             .insert(step, Check { generation: cx.job.generation(), record, folder_exists, state });
     }
 
-    /// Drops outdated checks, which the planner then repeats. A new plan may have removed readers.
+    /// Drops outdated checks, which the planner then repeats. After a new plan, readers may be gone
+    /// and their answers may be stale.
     pub(super) fn discard_stale(&mut self, cx: &Context, planner: &mut Leader) {
         let newest_over_limit = self.checks.keys().nth_back(MAX_PENDING).copied();
         self.checks.retain(|step, check| {

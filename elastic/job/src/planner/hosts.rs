@@ -25,7 +25,7 @@ pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &View) 
     decision.add(next, commands.into());
 }
 
-/// Records the machine behind each node ID, so that a replacement does not inherit its failures.
+/// Ties a node's records to its machine, so that a replacement does not inherit them.
 fn track_machines(state: &JobState, view: &View) -> Vec<Command> {
     let runs_on = |name: NodeId| {
         let heartbeat = view.heartbeat(&name)?;
