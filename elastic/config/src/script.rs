@@ -19,7 +19,8 @@ use super::{
 /// Names the interpreter. The `elastic` command of the Python package sets it to its own.
 const PYTHON: &str = "ELASTIC_PYTHON";
 
-/// Keys that need `shard=True`. A script reports that argument by setting [`SHARDING`].
+/// Keys that need `shard=True`: otherwise every rank is a copy of all others.
+/// A script reports that argument by setting [`SHARDING`].
 pub(super) const SHARDING_KEYS: [&str; 8] = [
     "elastic.peer_copies",
     "elastic.max_peer_copies",

@@ -308,7 +308,7 @@ fn with_aliases(message: &Value) -> Value {
     let Some(reasoning) = REASONING.iter().find_map(field) else { return message.clone() };
     let [last, first] = [0, 1].map(|index| (Value::from(REASONING[index]), reasoning.clone()));
     let fields = message.as_object().and_then(|it| it.try_iter_pairs()).into_iter().flatten();
-    // Later pairs win: the message keeps its own `thinking`, but not its `reasoning_content`.
+    // Later pairs win: a message keeps any `thinking`, but a null `reasoning_content` is replaced.
     Value::from_pairs([first].into_iter().chain(fields).chain([last]))
 }
 

@@ -8,6 +8,7 @@
 //!
 //! A unit is a part of the model that is gathered at once, such as a layer. A wave is the
 //! micro-batches of a [`Round`] that share a reduce-scatter. Kept weights stay gathered after use.
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,

@@ -106,7 +106,7 @@ pub(super) fn conclude(
 }
 
 /// Whether `--restart` must not start this node again, whatever its exit code. That includes a job
-/// that failed while it saved for a stop, unless this node's own fault caused the stop.
+/// that failed while it saved for a stop, unless it was a `Departure` and this node is faulty.
 pub(super) fn stays_out(ended: Option<&Ended>, kind: FailureKind, received: &Received) -> bool {
     let job = ended.and_then(|ended| ended.state.as_ref());
     let outcome = ended.map(|ended| &ended.outcome);

@@ -13,6 +13,7 @@ ONE_CALL = "`elastic run` trains one call of fit, and a second one fails: run ea
 
 def check_is_only_call(frame: FrameType | None) -> None:
     """Warns if a calling line of the script is in a loop, or another call of `fit` follows it."""
+    # A second call fails anyway, but only after the first has trained.
     while frame and not frame.f_code.co_filename.endswith("_elastic/launch.py"):
         file, line = frame.f_code.co_filename, frame.f_lineno
         is_library, frame = "-packages/" in file or file.startswith(PACKAGE), frame.f_back
