@@ -163,7 +163,8 @@ impl Verdict {
     }
 }
 
-fn in_order<T>(total: u32, pieces: impl Iterator<Item = (TreeNode, T)>) -> Vec<(TreeNode, T)> {
+/// Sorts partial sums by their first leaf.
+fn by_leaf<T>(total: u32, pieces: impl Iterator<Item = (TreeNode, T)>) -> Vec<(TreeNode, T)> {
     let mut pieces: Vec<_> = pieces.collect();
     pieces.sort_by_key(|(node, _)| node.range(total).start);
     pieces
