@@ -35,7 +35,7 @@ pub(super) fn kill_rank_0(node: &Path) -> Option<String> {
     let Ok(Response::Status(status)) = request_blocking(node, &Request::Status) else {
         return None;
     };
-    let pid = status.workers.iter().find(|worker| worker.rank == Some(0))?.pid;
+    let pid = status.workers.iter().find(|worker| worker.rank == Some(0) && worker.pid > 0)?.pid;
     kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok()?;
     Some(format!("worker {pid} of node {} ", status.node))
 }
