@@ -8,7 +8,7 @@ from threading import Thread
 import pytest
 from harness import ELASTIC, Process
 
-WHEEL = "elastic_train-0.3.0-cp310-abi3-manylinux_2_28_x86_64.whl"
+WHEEL = "elastic_train-0.4.0-cp310-abi3-manylinux_2_28_x86_64.whl"
 COMMAND = (
     f"init fleet --spot aws --job job.toml --wheel {WHEEL} --zone us-east-1a --gpu L4 "
     "--instance-type g6.xlarge --checkpoint.folder s3://bucket/run --elastic.max_nodes 2"
@@ -56,7 +56,7 @@ def bucket(monkeypatch):
         ("aws", "aws --email me", "expected an address"),
         ("aws", "aws --nodes 1:2", "set --elastic.min_nodes"),
         ("2_28", "2_39", "AWS Lambda needs"),
-        ("0.3.0", "0.0.0", "that you installed"),
+        ("0.4.0", "0.0.0", "that you installed"),
         ("aws", "aws --training.dataset_path /data", "would not exist on the nodes"),
         ("aws", "aws --job.dump_folder out", "remove --job.dump_folder"),
         ("aws", "aws --include missing", 'cannot copy --include "missing"'),
