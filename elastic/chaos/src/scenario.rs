@@ -1,4 +1,4 @@
-//! A schedule of faults, and its TOML form.
+//! The node names and times in a scenario's TOML. The submodules have its faults and schedule.
 
 pub(crate) mod fault;
 pub(crate) mod kind;
@@ -19,7 +19,7 @@ pub const MAX_NODES: usize = 50;
 /// The most faults of a generated scenario.
 pub const MAX_FAULTS: usize = 100_000;
 
-/// A node by index. `n1` is 0.
+/// A node by index. `n1` is 0. The name of a replacement, such as `n2.1`, does not parse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Node(pub usize);

@@ -46,13 +46,13 @@ pub(crate) fn set_operations(operations: Py<PyAny>) {
     *OPERATIONS.lock().unwrap_or_else(PoisonError::into_inner) = Some(operations);
 }
 
-/// Python's `_model.blocks` module.
+/// Python's `_model.blocks` module. `calls.rs` generates a method for each of its functions.
 pub(crate) struct Blocks;
 
 impl Blocks {
     pub(crate) fn call<R>(
         &self,
-        ((), name): ((), &str),
+        ((), name): ((), &str), // `calls!` passes a target object, but there is only one here.
         arguments: impl for<'py> PyCallArgs<'py>,
     ) -> Result<R>
     where

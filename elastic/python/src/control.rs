@@ -1,7 +1,8 @@
 //! Makes the ranks agree on a script's validation callbacks, early stops and the code after `fit`.
 //!
 //! Ranks may have got differently far when a generation ended, so each decision is gathered again
-//! in the generation that acts on it.
+//! in the generation that acts on it. `attempt` and `note` store the script's exception. `settle`
+//! then fails if any rank has one. It may rerun the task, to blame the script or the machine.
 
 use std::{
     path::PathBuf,
@@ -103,7 +104,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         };
         let (step, validation) = (self.progress().step.0, &self.config.validation);
         let is_due = self.validates() && step > 0 && step.is_multiple_of(validation.freq);
-        if is_due && all.iter().any(|(_, validated)| validated.is_none()) {
+        if is_due && all.iter().any(|(_, validation_loss)| validation_loss.is_none()) {
             self.validate_and_settle(mesh, abort, deadline)?;
             return self.agree_on_callbacks(mesh, abort, deadline);
         }
@@ -177,7 +178,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         deadline: Instant,
     ) -> Result<FinalReport> {
         let mut all = gather(&(self.body.runs(), report), MAX_BYTES, mesh, deadline)?;
-        let main = (0..all.len()).rev().max_by_key(|rank| all[*rank].0).unwrap_or(0);
+        let bodies_run = |rank: &usize| all[*rank].0;
+        let main = (0..all.len()).rev().max_by_key(bodies_run).unwrap_or(0); // Ties: lowest rank.
         let (_, report) = all.swap_remove(0);
         S::export(self, main, mesh, deadline)?;
         if self.rank == main {
@@ -187,7 +189,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         self.settle(mesh, deadline)?;
         if self.rank == main && self.control.checkpoint_folder.is_some() {
-            // The code after `fit` has no timeout, as under plain Python.
+            // This runs the code after `fit` to its end, with no timeout, as under plain Python.
             if let Some(why) = self.replica.hand_over(None).failure()? {
                 self.await_commit(report.step);
                 let why = format!("{SCRIPT_FAILED} after fit, on node {}: {why}", self.node);
@@ -199,7 +201,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             // This barrier keeps rank 0 from reporting before the main rank has ended the script.
             gather(&true, MAX_BYTES, mesh, deadline)?;
         }
-        Ok(report_of(self.rank, report))
+        Ok(report_of(self.rank, report)) // Only rank 0 keeps the digests and other results.
     }
 
     /// A failed job commits nothing more, and a typo after `fit` must not cost the last steps.
@@ -208,7 +210,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let folder = folder.filter(|_| self.config.checkpoint.enable).map(dcp::Dir::at);
         let Some(Ok(folder)) = folder else { return };
         let (path, since) = (dcp::Folder::look(folder).step(step.0), Instant::now());
-        let is_missing = || dcp::unstable::open_part(&path, &|_, _| false).is_err();
+        let is_missing = || dcp::unstable::open_part(&path, /* wanted */ &|_, _| false).is_err();
         while is_missing() && since.elapsed() < COMMIT_TIMEOUT {
             self.replica.monitor.iter().for_each(Monitor::progress);
             std::thread::sleep(POLL);

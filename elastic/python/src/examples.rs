@@ -4,7 +4,7 @@ use std::{ops::Range, path::PathBuf};
 
 use datasets::{
     Split, TokenFile,
-    examples::{MASKED, STARTS, split},
+    examples::{MASKED, STARTS, split as id_and_flags},
 };
 use pyo3::{
     exceptions::{PyIndexError, PyOSError},
@@ -19,7 +19,7 @@ const IGNORED: i64 = -100;
 pub(crate) struct Examples {
     file: TokenFile,
     max_length: u64,
-    /// The token range of each packed example. `None` for text.
+    /// The token range of each packed example. `None` for text, whose file has no `seq_len`.
     ranges: Option<Vec<Range<u64>>>,
 }
 
@@ -96,7 +96,7 @@ fn unpack(
 fn decode(file: &TokenFile, first: u64, count: u64) -> Result<Vec<(i64, u32)>, datasets::Error> {
     let mut stored = Vec::new();
     file.decode(first, &file.read_bytes(first, count as usize)?, &mut stored)?;
-    Ok(stored.into_iter().map(split).collect())
+    Ok(stored.into_iter().map(id_and_flags).collect())
 }
 
 fn unreadable(error: datasets::Error) -> PyErr {

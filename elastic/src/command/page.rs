@@ -130,18 +130,20 @@ fn serve(listener: TcpListener, journal: Journal, dump: &Path, flags: &RemoteArg
     let address = listener.local_addr()?;
     listener.set_nonblocking(true)?;
     print_line(&format!("dashboard: http://{address}/"));
-    let (sender, polled) = watch::channel(Polled::new());
+    let began = Instant::now();
+    let (sender, polled) = watch::channel(Polled::default());
     if journal.has_logs() {
         follow_nodes(dump, sender.clone())?;
     }
     follow_record(flags.folder(dump)?, sender)?;
     let journal = Arc::new(Mutex::new(journal));
-    let get = move |request| {
+    let get = move |request: Request<Incoming>| {
         std::future::ready(if address.ip().is_loopback() && !names_local_host(&request) {
             http::error(StatusCode::FORBIDDEN, "open this page as localhost or by IP address")
         } else {
             let polled = polled.borrow().clone();
-            respond(&mut journal.lock().unwrap_or_else(PoisonError::into_inner), polled, &request)
+            let mut journal = journal.lock().unwrap_or_else(PoisonError::into_inner);
+            respond(&mut journal, polled, began, request.uri().path())
         })
     };
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -151,32 +153,18 @@ fn serve(listener: TcpListener, journal: Journal, dump: &Path, flags: &RemoteArg
 }
 
 /// What the dashboard's polling threads have learned, beyond the job's logs.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Polled {
-    began: Instant,
     /// When a node last answered or wrote a heartbeat.
     last_heard: Option<Instant>,
     storage_warning: Option<String>,
+    /// The current activity, according to the heartbeat file.
     doing: Option<String>,
     live: Option<Overview>,
     /// The latest record, and whether the checkpoint folder showed a sign of life with it.
     record: Option<(JobRecord, bool)>,
     /// Since when the record cannot be read, and why.
     unreadable: Option<(Instant, String)>,
-}
-
-impl Polled {
-    fn new() -> Self {
-        Self {
-            began: Instant::now(),
-            last_heard: None,
-            storage_warning: None,
-            doing: None,
-            live: None,
-            record: None,
-            unreadable: None,
-        }
-    }
 }
 
 fn follow_record(folder: Folder, sender: watch::Sender<Polled>) -> io::Result<()> {
@@ -251,8 +239,7 @@ fn names_local_host(request: &Request<Incoming>) -> bool {
     host.is_none_or(|host| host.is_ok_and(|host| is_local(host.host().trim_matches(['[', ']']))))
 }
 
-fn respond(journal: &mut Journal, polled: Polled, request: &Request<Incoming>) -> http::Response {
-    let path = request.uri().path();
+fn respond(journal: &mut Journal, polled: Polled, began: Instant, path: &str) -> http::Response {
     if !["/", "/data.json"].contains(&path) {
         return http::error(StatusCode::NOT_FOUND, "the dashboard is served at /");
     }
@@ -266,7 +253,7 @@ fn respond(journal: &mut Journal, polled: Polled, request: &Request<Incoming>) -
         return http::error(StatusCode::SERVICE_UNAVAILABLE, why);
     }
     journal.set_live(polled.live);
-    let mut silence = polled.last_heard.unwrap_or(polled.began).elapsed();
+    let mut silence = polled.last_heard.unwrap_or(began).elapsed();
     if let Some((mut record, is_running)) = polled.record {
         if is_running && !journal.has_logs() {
             // A slow bucket may take longer than the limit to show the next heartbeat.

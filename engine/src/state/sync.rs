@@ -1,5 +1,6 @@
 //! Recovery without a checkpoint: after a mesh change, ranks send each other the shards that they
-//! now need (GN-3, HEAL-1). A rank without any state is *fresh*.
+//! now need (GN-3, HEAL-1). A rank without any state is *fresh*. `state.replace` lends out the
+//! store of shards, and frees the weights that were gathered from it.
 
 use std::time::Instant;
 
@@ -39,12 +40,12 @@ impl Engine {
     ) -> Result<(), Error> {
         self.check_mesh(comm)?;
         self.discard();
-        let place = (self.place()?.mesh, self.protection.cluster.as_ref());
+        let target = (self.place()?.mesh, self.protection.cluster.as_ref());
         // A fresh rank also adopts another's position in the data, and its choice of CPU matmuls.
         let own = (self.cursor.clone(), self.state.compute.model().upcasts);
         let (cursor, upcasts) = self
             .state
-            .replace(|store| store.stage_sync(comm, place, (sources, receivers), own, deadline))?;
+            .replace(|store| store.stage_sync(comm, target, (sources, receivers), own, deadline))?;
         self.cursor = cursor;
         self.state.compute.choose_kernels(Some(upcasts));
         Ok(())
@@ -52,9 +53,7 @@ impl Engine {
 
     /// Frees the old shards, and trains with the new ones from now on. A lost rank costs no state
     /// if all ranks have completed [`Self::stage_sync`] before any calls this.
-    ///
-    /// # Errors
-    /// [`Error::Model`] when the new shard does not fit the device. The rank is fresh then.
+    /// Fails with [`Error::Model`], and leaves the rank fresh, if its new shard does not fit.
     pub fn commit_sync(&mut self) -> Result<(), Error> {
         let mesh = self.place()?.mesh;
         let rank = self.place()?.rank;

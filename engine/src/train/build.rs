@@ -37,13 +37,13 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
     let adapters = adapters.map_err(|rule| invalid("model.name", &config.model.name, rule))?;
     let trained = adapters.as_ref().unwrap_or(&whole);
 
-    let lanes = config.parallelism.mesh.tensor.max(1) as usize;
-    let tp_groups = expert_batches(extensions, lanes);
+    let lanes = config.parallelism.mesh.tensor.max(1) as usize; // TP, or EP if that is on.
+    let tp_groups = expert_batches(extensions, lanes); // EP / TP or 1, as `layout.batches()`.
     let balance_step = extensions.moe.as_ref().and_then(|moe| moe.load_balance_coeff);
     let layout = expert_parallel_layout(trained.parameters(), lanes, tp_groups)?;
     let layout = Arc::new(layout.with_balance_step(balance_step));
     check(config, options, &whole, &layout)?;
-    // Runs the check now. Attention looks up its cached result.
+    // Tests FlashAttention on wide heads now. Attention looks up the cached result.
     let dtype = config.training.dtype;
     wide_attention_falls_back(config.device, dtype, &config.model, options.revision)?;
     let base = extensions.lora.as_ref().map(|lora| {
@@ -61,6 +61,7 @@ pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> 
             Placement::new(Arc::clone(layout), units(layout, outline), min_bucket, stages);
         if shards_dense { placement.with_dense_shards() } else { placement }
     };
+    // `packed` is the layout in which the frozen weights are stored, quantized or not.
     let placement = placement_of(&layout, trained)
         .with_base(base.as_ref().map(|base| placement_of(&base.packed, &whole)));
     let model = Chain::of(model, &whole, adapters.as_ref(), config, options);

@@ -16,6 +16,7 @@ impl AgentCore {
         if self.is_exiting() {
             return;
         }
+        // An era is overtaken once the ledger has a newer one.
         if !self.quorum.is_overtaken() {
             self.workers.reconcile(&mut self.cx);
         }
@@ -60,24 +61,26 @@ impl AgentCore {
     fn follow_membership(&mut self) {
         let Some(me) = self.cx.myself() else { return };
         let job = &self.cx.job;
-        let is_drained = me.standing == Standing::Leaving && !self.shutdown.is_leaving;
+        let is_told_to_leave = me.standing == Standing::Leaving && !self.shutdown.is_leaving;
         let has_undone_stop =
             job.is_restarted_by(me.incarnation) && job.stop_cause() == Some(StopCause::Request);
         if !std::mem::replace(&mut self.was_admitted, true) {
-            // RES-1: the stop ended, or lost its last node, while this node was joining.
+            // RES-1: this admission has restarted a job that the user stopped. Only a node that a
+            // launcher restarted lacks `may_resume`, and it stops the job again.
             if has_undone_stop && !self.may_resume {
                 self.shutdown.stops_job = true;
                 self.heartbeat();
             }
             self.cx.emit(Effect::Notice(Notice::Admitted));
         }
-        if is_drained && !std::mem::replace(&mut self.was_drained, true) {
+        if is_told_to_leave && !std::mem::replace(&mut self.was_drained, true) {
             self.cx.emit(Effect::Notice(Notice::Drained));
         }
     }
 
     /// STORE-1: a node whose Raft store fails leaves gracefully, or exits if that takes too long.
     pub(super) fn on_raft_store(&mut self, error: Option<String>) {
+        // It leaves after the storage timeout, or sooner if the other nodes' stores work.
         let Some(why) = self.cx.on_raft_store(error) else { return };
         if self.is_exiting() {
             return;

@@ -69,7 +69,7 @@ pub(crate) struct Entered {
     pub(crate) may_resume: bool,
 }
 
-/// Makes this node a member of its job's control group. Breaks if there is no job to take part in.
+/// Makes this node a member of its job's control group, or breaks with the agent's outcome.
 pub(crate) async fn enter(
     options: &Options,
     policy: &dyn EntryPolicy,
@@ -82,7 +82,7 @@ pub(crate) async fn enter(
         Occasion::NewEra(checkpoints) => Arc::clone(checkpoints),
         _ => match checkpoint_folder::open(&options.checkpoint_folder, notices)? {
             Some(checkpoints) => Arc::new(checkpoints),
-            None => return Ok(ControlFlow::Break(Outcome::Left)),
+            None => return Ok(ControlFlow::Break(Outcome::Left)), // The storage has an outage.
         },
     };
     // Checkpoints that were verified earlier may be damaged by now, so forget those results.
@@ -90,10 +90,12 @@ pub(crate) async fn enter(
 
     let mut home = Home::open(&node_folder, &options.node)?;
     let was_member = home.is_member();
-    // Before the ports open: copying a checkpoint may take longer than joining nodes wait.
+    // A founder takes the founder lock and copies the initial checkpoint before the ports open,
+    // because that may take longer than joining nodes wait.
     let prepared =
         if was_member { None } else { found::prepare(options, &checkpoints, notices).await? };
-    let endpoint = Endpoint::open(options, !matches!(occasion, Occasion::Start)).await?;
+    let is_reopening = !matches!(occasion, Occasion::Start);
+    let endpoint = Endpoint::open(options, is_reopening).await?;
 
     let stored = if occasion.is_new_era() { None } else { home.stored_job()? };
     let arrival = Arrival {
@@ -125,7 +127,7 @@ pub(crate) async fn enter(
     let seeds = options.join.iter().cloned().chain(home.founder()).collect();
     let started = member::start(home, &endpoint.control, &options.timeouts)?;
     let state = started.job();
-    policy::check_configuration(options, policy, &state)?;
+    policy::check_configuration(options, policy, &state)?; // This also covers `Route::Stored`.
     endpoint.record_address(&options.node, &checkpoints, notices, occasion.is_new_era());
     let (member, token) = started.open_gate(&endpoint.control, &state, node_folder)?;
 

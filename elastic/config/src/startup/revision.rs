@@ -43,7 +43,7 @@ impl Start {
     #[must_use]
     pub fn with_revision(&self, config: &Config) -> Config {
         let recorded = match self.earlier().and_then(|earlier| earlier.job.as_ref()) {
-            Some(job) => job.job.revision,
+            Some(earlier_config) => earlier_config.job.revision,
             None => config.has_revisions().then_some(CURRENT),
         };
         let mut config = config.clone();

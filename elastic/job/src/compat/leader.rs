@@ -114,7 +114,7 @@ impl Leader {
 
     /// Begins a round in which a quorum confirms this leader, and returns the heartbeats to answer
     /// after it. Rounds run one at a time, and less often in a large group. The leader's own
-    /// heartbeat waits for a second one, unless the leader is alone.
+    /// heartbeat waits for any further heartbeat, unless the leader is alone.
     pub fn begin_round(&mut self, now: Duration) -> Option<Vec<Beat>> {
         self.live_mut().begin_round(now)
     }
@@ -221,7 +221,7 @@ impl Leader {
         let decision = leader.decide(&state.to_live(), limits, at, entropy)?;
         let commands = released(decision.commands);
         if commands.is_empty() {
-            self.proposal_ended();
+            self.proposal_ended(); // The caller has nothing to propose, so it will not call this.
         }
         Some((commands, decision.effects, decision.waiting))
     }

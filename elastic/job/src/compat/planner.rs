@@ -86,7 +86,8 @@ impl View {
 
     pub(crate) fn to_live(&self, state: &live::JobState) -> live::View {
         let heard = self.heard.iter().map(|(name, heard)| {
-            (name.clone(), view::Heard::new(legacy::heartbeat(0, heard.report.clone()), heard.at))
+            let heartbeat = legacy::heartbeat(/* sent_micros */ 0, heard.report.clone());
+            (name.clone(), view::Heard::new(heartbeat, heard.at))
         });
         let settings = JobSettings::parse(&state.spec.config);
         let at = Moment { now: self.now, clock: self.clock };
@@ -144,7 +145,7 @@ impl<C: Into<AnyCommand>> From<Vec<C>> for DecisionExt {
 
 /// Decides what the leader does next. `entropy` becomes the connection key of a new plan.
 ///
-/// It sees neither health nor failure kinds, unlike [`Leader::decide_any`].
+/// Unlike [`Leader::decide_any`], it sees no health or failure kinds, and drops `ext` commands.
 #[must_use]
 pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
     let state = &state.to_live();

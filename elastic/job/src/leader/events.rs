@@ -1,4 +1,5 @@
 //! Updates the leader's unreplicated state with each event that the Raft log commits.
+//! The wait for old leases and the grace for unheard nodes count from `evicted_at`.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +15,8 @@ impl Leader {
                 self.on_removal(node, kind, at);
             }
             Event::NodeAdmitted { .. } => {
-                self.view.evicted_at = at.now;
-                self.view.quiet_since = at.now;
+                self.view.evicted_at = at.now; // The node may replace an earlier process.
+                self.view.quiet_since = at.now; // The set of ready workers is about to change.
             }
             Event::Planned { generation, mesh, failure, .. } => {
                 let before = std::mem::replace(&mut self.mesh, mesh.clone());
@@ -26,10 +27,10 @@ impl Leader {
                     self.record_losses(before, at);
                 }
             }
-            // The mesh has made a step, which clears its nodes' records of broken links.
+            // Forgives the mesh's nodes their broken links, and notes at which step each entered.
             Event::Resumed { step, .. } => self.reputation.hold(&self.mesh, *step),
             Event::CheckpointCommitted { step, .. } => {
-                self.assembled.retain(|(saved, ..)| saved > step);
+                self.assembled.retain(|(saved_step, ..)| saved_step > step);
                 self.view.verified.remove(step);
             }
             Event::CheckpointRetired { step } => {
@@ -62,6 +63,7 @@ impl Leader {
         self.view.evicted_at = at.now;
         if kind == Some(FailureKind::BrokenLinks) {
             self.reputation.broke(node, at.now);
+            // `planned` is the generation that the planner last ran in. No event sets it.
             if let Some(diagnosis) = &self.view.diagnosis
                 && diagnosis.generation == self.planned
                 && diagnosis.broken.iter().any(|link| link.contains(node))

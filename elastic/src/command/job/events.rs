@@ -10,7 +10,7 @@ use job::{
     unstable::{Event, Timeline, record::Pause},
 };
 
-use super::{Agents, no_job, records, stacks};
+use super::{Agents, no_job, records as read_log_lines, stacks};
 use crate::{
     cli::EventsArgs,
     command::{
@@ -33,31 +33,31 @@ pub(in crate::command) fn run(
     remote: &RemoteArgs,
     details: &DetailArgs,
 ) -> Result<Exit, ExitError> {
-    let mut job = Agents::new(&args.target.dump_folder, remote);
+    let mut agents = Agents::new(&args.target.dump_folder, remote);
     if args.json && !remote.names_job() {
-        return raw_events(&records(job.dump), &no_job(job.dump));
+        return raw_events(&read_log_lines(agents.dump), &no_job(agents.dump));
     }
-    let answer = job.status();
-    let log_lines = job.records().map_err(ExitError::no_job)?;
-    let known = match answer {
+    let answer = agents.status();
+    let log_lines = agents.records().map_err(ExitError::no_job)?;
+    let latest = match answer {
         Ok(_) if args.json => return raw_events(&log_lines, "the node has recorded no event yet"),
         Ok(status) => Some(status.job.incidents),
         Err(unanswered) => {
-            let recorded = job.look_up(unanswered);
-            if log_lines.is_empty() && recorded.record.is_none() {
-                return Err(ExitError::msg(Exit::NoJob, recorded.why));
+            let found = agents.look_up(unanswered);
+            if log_lines.is_empty() && found.record.is_none() {
+                return Err(ExitError::msg(Exit::NoJob, found.why));
             }
-            eprintln!("elastic: {}", recorded.why);
-            let shared = recorded.record.and_then(|record| record.history);
-            let local = if remote.names_job() { None } else { report::latest_history(job.dump) };
+            eprintln!("elastic: {}", found.why);
+            let shared = found.record.and_then(|record| record.history);
+            let local = if remote.names_job() { None } else { report::latest_history(agents.dump) };
             let newest =
                 local.into_iter().chain(shared).max_by_key(job::incident::History::version);
             newest.map(|history| Timeline::of(&history.incidents).clone())
         }
     };
-    let incidents = merge_incidents(&log_lines, known.as_ref());
+    let incidents = merge_incidents(&log_lines, latest.as_ref());
     if args.json {
-        // The folder holds no event log.
+        // The flags name a job whose nodes do not answer. Its checkpoint folder has no event log.
         for (incident, pause) in &incidents {
             let line =
                 serde_json::json!({"kind": "incident", "incident": incident, "pause": pause});
@@ -95,11 +95,11 @@ pub(in crate::command) fn run(
 }
 
 /// The job's state has only the latest incidents, and a log only those since its node joined.
-fn merge_incidents(log_lines: &[String], known: Option<&Timeline>) -> Vec<(Arc<Incident>, Pause)> {
-    let known = known.into_iter().flat_map(Timeline::with_pauses);
-    let known = known.map(|(incident, pause)| (Arc::clone(incident), pause));
+fn merge_incidents(log_lines: &[String], latest: Option<&Timeline>) -> Vec<(Arc<Incident>, Pause)> {
+    let latest = latest.into_iter().flat_map(Timeline::with_pauses);
+    let latest = latest.map(|(incident, pause)| (Arc::clone(incident), pause));
     // Logged incidents win: they have ended, while an old history may still show them as open.
-    let all = known.chain(log_lines.iter().filter_map(|line| logged_incident(line)));
+    let all = latest.chain(log_lines.iter().filter_map(|line| logged_incident(line)));
     let keyed = all.map(|(incident, pause)| ((incident.noticed, incident.from), (incident, pause)));
     BTreeMap::from_iter(keyed).into_values().collect()
 }

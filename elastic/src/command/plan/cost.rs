@@ -48,12 +48,12 @@ impl PriceArgs {
     ) -> Option<Cost> {
         let nodes_per_hour = self.price? * f64::from(args.nodes);
         let step_traffic = self.traffic_price * planned.layout.bytes_between_zones() / 1e9;
-        let step = step_seconds.map(|seconds| nodes_per_hour * seconds / 3600.0 + step_traffic);
+        let per_step = step_seconds.map(|seconds| nodes_per_hour * seconds / 3600.0 + step_traffic);
         let all_steps = |each: f64| steps.map(|steps| steps as f64 * each);
         Some(Cost {
             nodes_per_hour,
             traffic: all_steps(step_traffic),
-            total: step.and_then(all_steps),
+            total: per_step.and_then(all_steps),
         })
     }
 

@@ -23,17 +23,17 @@ impl Choice<'_> {
         config: &Config,
         prepare: impl Fn(Reader, Leeway) -> Result<PathBuf, E>,
     ) -> Result<PathBuf, E> {
-        let chosen = Reader::chosen(config);
+        let configured = Reader::chosen(config);
         let mut kept = self.leeway;
         // DATA-2: keep the stored batch, even if this start has another number of nodes.
         if config.sft.examples_per_step.is_some()
             && let Some(batch) = self.start.batch(config)
         {
-            kept.batch_unit = batch as usize;
+            kept.batch_unit = batch as usize; // Packing takes the smallest multiple that fits.
         }
         if let Some(job) = self.start.own_job() {
-            let reader = chosen.unwrap_or_else(|| Reader::of_job(job));
-            note_if_legacy(chosen, reader);
+            let reader = configured.unwrap_or_else(|| Reader::of_job(job));
+            note_if_legacy(configured, reader);
             return prepare(reader, kept);
         }
         // When continuing another job's checkpoint, keep its reader and batch only if they
@@ -41,18 +41,18 @@ impl Choice<'_> {
         if let Some(position) = self.start.position()
             && !position.datasets.is_empty()
         {
-            let readers = chosen.map_or(Reader::ALL.to_vec(), |reader| vec![reader]);
+            let readers = configured.map_or(Reader::ALL.to_vec(), |reader| vec![reader]);
             for reader in readers {
                 if let Ok(folder) = prepare(reader, kept)
                     && let Some(dataset) = fingerprint(&folder, config)
                     && position.datasets.contains_key(&dataset)
                 {
-                    note_if_legacy(chosen, reader);
+                    note_if_legacy(configured, reader);
                     return Ok(folder);
                 }
             }
         }
-        prepare(chosen.unwrap_or(Reader::Current), self.leeway)
+        prepare(configured.unwrap_or(Reader::Current), self.leeway)
     }
 }
 
@@ -62,10 +62,10 @@ fn fingerprint(folder: &Path, config: &Config) -> Option<u64> {
     Some(file.fingerprint(file.seq_len().unwrap_or(config.training.seq_len).into()))
 }
 
-/// Says so if the job keeps the legacy reader, unless the user has `chosen` it.
-fn note_if_legacy(chosen: Option<Reader>, reader: Reader) {
+/// Says so if the job keeps the legacy reader, unless the user has `configured` it.
+fn note_if_legacy(configured: Option<Reader>, reader: Reader) {
     // Under `--standalone`, the launcher has already printed this.
-    if chosen.is_none() && reader == Reader::Legacy && std::env::var_os(STANDALONE).is_none() {
+    if configured.is_none() && reader == Reader::Legacy && std::env::var_os(STANDALONE).is_none() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
              jobs have 5, which honors more fields of records and more names of held-out files; to \

@@ -25,7 +25,7 @@ pub(super) fn unused(resolved: &Resolved, uses: Uses) -> Vec<&str> {
     resolved.origins.keys().map(String::as_str).filter(is_unused).collect()
 }
 
-/// Prints the configuration's own notes and the `unused` keys, each once for all variants.
+/// Prints the configuration's own notes and the `unused` keys, each once in this process.
 pub(super) fn note(resolved: &Resolved, mut unused: Vec<&str>) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);

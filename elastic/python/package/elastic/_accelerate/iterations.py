@@ -1,13 +1,22 @@
-"""Takes each iteration of the script's loop through its phases (see `phases`).
+"""Fits the iterations of an Accelerate script's loop to elastic's steps.
 
-A rank makes any number of iterations in a step. One iteration ends the step: it sees the gradient,
-makes the update, and goes on with the step's body. The others leave no trace in the training state:
+Accelerate makes `accumulation` iterations per step, but a rank here makes any number. So one of
+them ends the step, and the others leave no trace in the training state. The trainer is a coroutine
+that waits with a `driver.request`, until `driver.resume_trainer` replaces that with the next one:
 
-    begin_iteration -> backward -> begin_update -> step -> end_update -> end_iteration
-                                -> begin_no_sync -> end_iteration -> end_no_sync
+    phase    the script runs                                  request     the phase ends in
+    FORWARD  from taking a batch to `backward`                MicroBatch  backward
+    UPDATE   on to `optimizer.step()`, if this ends the step  Update      end_update
+    BODY     on to the next batch: logging, saving...         Turn        begin_iteration
+    NO_SYNC  the code of UPDATE and BODY, if it ends no step  (any)       end_no_sync
 
-`rewind` undoes changes to the training state, and `effects` those to the script's variables. A
-"counted" iteration stands for one that Accelerate would run too, so its variables are not undone.
+After NO_SYNC, `rewind` restores the training state, and `effects` the script's variables. A
+"counted" iteration stands for one that Accelerate would run too, so it keeps its variables.
+
+The script cannot jump. If it takes a batch while the request is no `MicroBatch`, it makes a dummy
+pass: REACH_UPDATE if no iteration could end the step, or REACH_BODY if the rank has loaded a state
+whose body has yet to run. A `Turn` also follows each load, and then need not ask for a body.
+A `MicroBatch` is for TRAIN, or for a TRIAL whose gradient is dropped, as in an integrity check.
 """
 
 from collections import Counter
@@ -24,7 +33,6 @@ from .._data.batches import Generators, to_device
 from .._process import device, reseed
 from .._sharding.passes import Interrupted
 from .._state.nodes import is_number
-from .._training.loop import Turn
 from .counts import used_index
 from .effects import Digests, Effects
 from .loaders import Loader
@@ -32,7 +40,8 @@ from .parts import Optimizer, parameters_of, settings_of
 from .phases import Iteration, Metrics, MicroBatch, Phase, Purpose
 from .position import Ending
 from .rewind import DroppingWrites, Rewind
-from .update import CLEARING, SHARDED, Resolve, Update, attach, refusing, zeros
+from .update import CLEARING, SHARDED, Resolve, Update, refusing, zeros
+from .update import attach as set_lazy_gradients
 
 if TYPE_CHECKING:
     from .accelerator import Accelerator
@@ -50,7 +59,7 @@ class Iterations:
         self.accelerator = accelerator
         self.driver = driver
         self.loader = loader
-        self.devices = accelerator.processes.devices
+        self.devices = accelerator.processes.devices  # How many the script was written for.
         self.accumulation = accelerator.gradient_accumulation_steps
         self.warn = accelerator.processes.warn_once
         self.phase = Phase.BODY
@@ -58,10 +67,10 @@ class Iterations:
         self.iteration: Iteration | None = None
         self.contexts = ExitStack()
         self.writes: DroppingWrites | None = None
-        # Whether `rewind` has the state that this step started from.
-        self.is_marked = False
+        # Whether `rewind` has marked the state that this step started from. A `Turn` clears it.
+        self.is_mark_current = False
         # What this step's counted iterations have changed, and the optimizers yet to step.
-        self.counted: list[Digests] = []
+        self.counted_changes: list[Digests] = []
         self.unstepped: list[Optimizer] = []
         # The peeks of each epoch (see `end_peek`), and the other loaders' positions at the last.
         self.peeks = Counter[int]()
@@ -72,54 +81,23 @@ class Iterations:
         self.script = self.driver.script
         self.sharded = self.driver.sharded
         self.loop = self.driver.loop
-        self.position = self.driver.position
+        self.position = self.driver.position  # Where the loop is. Joining ranks load it.
         self.rewind = Rewind(self.script)
-        self.tracker = self.script.tracker
+        self.tracker = self.script.tracker  # Saves the script's variables as training state.
         self.effects = Effects(self.tracker)
 
-    @property
-    def request(self) -> MicroBatch | Update | Turn | None:
-        return self.driver.request
-
     def forget_step(self) -> None:
-        self.is_marked = False
-        self.counted = []
-
-    def end_peek(self) -> None:
-        """Ends an iteration that has only peeked at a batch, as `next(iter(loader))` does."""
-        if self.phase is Phase.FORWARD:
-            self.warn_on_main(
-                f"{self.place}: the script takes a training batch, and starts the loader again "
-                "without a backward pass. Each rank has got another batch, and a restart may "
-                "repeat or lose the effects of the code in between. To look at a batch, take it "
-                "before the loop over the epochs, or under torch.no_grad()"
-            )
-            self.contexts.close()
-            self.rewind.unwatch_rates()
-            # Otherwise the end of the trainer's open micro-batch would undo a `model.train()`.
-            self.script.isolation.keep_attributes()
-            self.phase = Phase.BODY
-            self.loaders_at_peek = [loader.state_dict() for loader in self.position.loaders]
-
-    def keep_code_since_peek(self, loaders: list[list[int]]) -> None:
-        epoch = self.driver.epoch or 0
-        self.peeks[epoch] += 1
-        peek = [epoch, self.peeks[epoch]]
-        if peek <= self.position.last_peek:
-            # This rank has joined, and the state has the effects of the code since the peek.
-            self.rewind.undo()
-            self.tracker.apply(self.tracker.saved)
-            for loader, saved in zip(self.position.loaders, loaders, strict=True):
-                loader.load_state_dict(saved)
-        self.position.last_peek = max(peek, self.position.last_peek)
+        """`resume_trainer` calls this around each `Turn`, where the state may have changed."""
+        self.is_mark_current = False
+        self.counted_changes = []
 
     def begin_epoch(self, frame: FrameType) -> None:
         """`frame` runs the script's loop over the training loader."""
         if self.loaders_at_peek is not None:
-            self.keep_code_since_peek(self.loaders_at_peek)
+            self.count_peek(self.loaders_at_peek)
             self.loaders_at_peek = None
         self.forget_step()
-        self.place = place_of(frame)
+        self.place = place_of(frame)  # The loop's file and line, for warnings.
         if index := used_index(frame):
             self.warn_on_main(
                 f"{self.place}: {index} counts the iterations of one rank, which depend on the "
@@ -132,28 +110,29 @@ class Iterations:
 
     def micro_steps(self) -> int:
         """How many iterations Accelerate would make on each device in the current step."""
-        return max(1, -(-len(self.script.counts) // self.devices))
+        micro_batches = len(self.script.counts)
+        return max(1, -(-micro_batches // self.devices))
 
     def mark_step_start(self) -> None:
-        if not self.is_marked:
-            self.is_marked = True
+        if not self.is_mark_current:
+            self.is_mark_current = True
             snapshot = self.rewind.mark()
-            if isinstance(self.request, MicroBatch):
+            if isinstance(self.driver.request, MicroBatch):
                 # A stop or a join may take the state while the script waits in `backward`.
                 self.script.state.pinned = snapshot
 
     def begin_iteration(self) -> Any:
         self.mark_step_start()
-        if isinstance(self.request, MicroBatch):
-            batch = self.request.batch
-            self.request.generators.restore()
+        if isinstance(self.driver.request, MicroBatch):
+            batch = self.driver.request.batch
+            self.driver.request.generators.restore()
         else:
-            batch = self.begin_extra_pass()
+            batch = self.begin_dummy_pass()
         iteration = self.next_iteration(batch)
         self.iteration = iteration
         self.effects.begin()
         if self.accumulation > 1:
-            self.rewind.watch_rates()
+            self.rewind.watch_rates()  # Notices `lr *= x`, which would compound per batch.
         if iteration.purpose is Purpose.REACH_BODY:
             # With the old scalars, the script takes the branches of the iteration that it repeats.
             self.effects.write(self.position.before_step)
@@ -163,38 +142,39 @@ class Iterations:
         self.contexts.enter_context(self.accelerator.processes.micro_batch())
         return batch
 
-    def begin_extra_pass(self) -> Any:
-        """The script can reach the update or the body only through a pass, which is dropped."""
+    def begin_dummy_pass(self) -> Any:
+        """Returns any batch. Sharded weights are "void": constants, gathered from nobody."""
         self.contexts.enter_context(self.script.isolation.restoring())
         if self.sharded:
-            self.contexts.enter_context(self.sharded.void_pass())  # It needs no other rank.
-        # Any batch will do. Step 0 stands for a trial pass.
-        batch, _ = self.driver.data.get(0, 0, self.driver.data.trial_samples(0))
+            self.contexts.enter_context(self.sharded.void_pass())
+        batch, _ = self.driver.data.get(step=0, index=0, samples=self.driver.data.trial_samples(0))
         return to_device(batch, self.script.device)
 
     def next_iteration(self, batch: Any) -> Iteration:
-        """Describes the next iteration. A dropped pass poses as the last one of device 0."""
-        counts = self.script.counts
-        if isinstance(self.request, Update):
-            last = self.micro_steps() - 1
-            iteration = Iteration(Purpose.REACH_UPDATE, 0, last, self.micro_steps())
-        elif isinstance(self.request, MicroBatch) and not self.request.is_trial:
-            micro_step, device_index = divmod(self.script.index, self.devices)
-            iteration = Iteration(Purpose.TRAIN, device_index, micro_step, self.micro_steps())
+        """A dummy or trial pass poses as the last micro-step of device 0."""
+        item_counts = self.script.counts
+        if isinstance(self.driver.request, Update):
+            purpose = Purpose.REACH_UPDATE
+            micro_steps = self.micro_steps()
+        elif isinstance(self.driver.request, MicroBatch) and not self.driver.request.is_trial:
+            purpose = Purpose.TRAIN
+            micro_steps = self.micro_steps()
         else:
             purpose = Purpose.REACH_BODY if self.driver.is_body_pending else Purpose.TRIAL
-            iteration = Iteration(purpose, 0, self.accumulation - 1, self.accumulation)
-            counts = [self.driver.count(batch)] * self.accumulation * self.devices
-        iteration.items = sum(filter(None, counts))
-        return iteration
+            micro_steps = self.accumulation
+            item_counts = [self.driver.count(batch)] * micro_steps * self.devices
+        index = self.script.index if purpose is Purpose.TRAIN else (micro_steps - 1) * self.devices
+        micro_step, device_index = divmod(index, self.devices)
+        items = sum(filter(None, item_counts))
+        return Iteration(purpose, device_index, micro_step, micro_steps, items)
 
     def show_micro_step(self, micro_step: int) -> None:
         """Sets `accelerator.step` and `end_of_dataloader` as Accelerate has them before a batch."""
         assert self.iteration
         turn = self.loop.turn
-        is_past = self.iteration.purpose is Purpose.REACH_BODY
-        batches = turn.consumed - 1 if is_past else turn.next_batch
-        _, steps_in_epoch = self.driver.data.position(batches)
+        repeats_last_step = self.iteration.purpose is Purpose.REACH_BODY
+        global_batch = turn.consumed - 1 if repeats_last_step else turn.next_batch
+        _, steps_in_epoch = self.driver.data.position(global_batch)
         index = min(steps_in_epoch * self.accumulation + micro_step, len(self.loader) - 1)
         self.loader.end_of_dataloader = index == len(self.loader) - 1
         self.accelerator.step = index
@@ -222,7 +202,7 @@ class Iterations:
             )
         if self.accelerator.gradient_accumulation_steps != self.accumulation:
             raise RuntimeError("gradient_accumulation_steps cannot change: it sets the job's batch")
-        if iteration.ended - iteration.draws.keys():
+        if iteration.ended - iteration.draws.keys():  # Other loaders that ended and gave no batch.
             self.warn(
                 f"{self.place}: another loader has ended, and the script has not started it anew. "
                 "Batches that it has kept, as itertools.cycle does, depend on the number of nodes: "
@@ -233,20 +213,21 @@ class Iterations:
         self.phase = Phase.NO_SYNC
         if not isinstance(answer, Metrics):
             self.effects.rescan()
-        if isinstance(self.request, MicroBatch):
-            self.driver.resume_trainer(answer)
+        if isinstance(self.driver.request, MicroBatch):
+            self.driver.resume_trainer(answer)  # This changes the request, and may load a state.
             self.effects.after_loading()
-        is_committed = isinstance(self.request, Update) and iteration.purpose is not Purpose.TRIAL
-        if iteration.purpose is Purpose.REACH_BODY or (is_committed and iteration.can_end_step):
+        is_due = isinstance(self.driver.request, Update) and iteration.purpose is not Purpose.TRIAL
+        # An iteration cannot end the step if it has already read `sync_gradients` as false.
+        if iteration.purpose is Purpose.REACH_BODY or (is_due and iteration.can_end_step):
             self.begin_update(iteration, loss)
         else:
             self.begin_no_sync(iteration)
 
     def run_backward(self, iteration: Iteration, loss: Tensor, options: dict[str, Any]) -> object:
         """Returns the answer to a `MicroBatch`: `Metrics`, or `Interrupted` if the mesh failed."""
-        request = self.request
+        request = self.driver.request
         # The backward pass may repeat the forward pass, or have collectives of its own.
-        with self.contexts:
+        with self.contexts:  # Leaving this closes the contexts of FORWARD.
             if not isinstance(request, MicroBatch):
                 return None
             if not (self.sharded and self.sharded.passes.is_void):
@@ -265,20 +246,21 @@ class Iterations:
         self.phase = Phase.NO_SYNC
         self.accelerator.sync_gradients = False
         has_seen_sync = iteration.has_read_sync and iteration.is_last_micro_step
-        if not self.is_marked:
-            # The trainer has replaced the state, so a later undo must return to the new one.
+        if not self.is_mark_current:
+            # The trainer may have replaced the state, so a later undo must return to the new one.
             iteration.is_counted = False
             self.rewind.unwatch_rates()
             self.mark_step_start()
             self.effects.begin()
         elif iteration.purpose is Purpose.TRAIN and not has_seen_sync:
-            iteration.is_counted = len(self.counted) < iteration.micro_steps - 1
-        self.contexts.enter_context(self.script.isolation.restoring())
-        self.drop_effects(self.partial_gradient)
+            # Under Accelerate, all but one of a step's iterations see `sync_gradients` as false.
+            iteration.is_counted = len(self.counted_changes) < iteration.micro_steps - 1
+        self.protect_state(self.partial_gradient)
 
-    def drop_effects(self, resolve: Resolve) -> None:
+    def protect_state(self, resolve: Resolve) -> None:
         """Until this phase ends, `resolve` gives the gradients, and the state is not written."""
-        attach(self.script.parameters, resolve)
+        self.contexts.enter_context(self.script.isolation.restoring())
+        set_lazy_gradients(self.script.parameters, resolve)
         self.contexts.callback(self.script.drop_gradients)
         if self.sharded:
             self.contexts.enter_context(self.sharded.access.reading_zeros(self.warn))
@@ -298,26 +280,25 @@ class Iterations:
         self.accelerator.sync_gradients = True
         self.show_accumulated(iteration.micro_steps - 1)
         self.unstepped = list(self.accelerator._optimizers)
-        if isinstance(self.request, Update):
-            committed = self.request.committed
+        if isinstance(self.driver.request, Update):
+            committed = self.driver.request.committed
             info = replace(self.loop.info, step=committed.step, loss=committed.loss)
             self.loop.info = replace(info, grad_norm=committed.grad_norm)
             for optimizer in self.unstepped:
                 optimizer._is_overflow = bool(self.driver.scaler.inner) and not committed.applies
             self.tracker.begin_step()
-            self.request.attach_placeholders()
+            self.driver.request.attach_placeholders()
         else:
-            self.contexts.enter_context(self.script.isolation.restoring())
-            self.drop_effects(zeros)
+            self.protect_state(zeros)  # REACH_BODY repeats an update that the state already has.
         # What the script logs and decides must not depend on the rank.
         loss.data = torch.full_like(loss.data, self.position.loss)
         reseed(self.loop.info.step, "loop")
 
     def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
-        if self.phase is Phase.UPDATE and isinstance(self.request, Update):
+        if self.phase is Phase.UPDATE and isinstance(self.driver.request, Update):
             if len(self.unstepped) < len(self.accelerator._optimizers) and self.sharded:
                 raise RuntimeError(SHARDED)
-            return self.request.clip(parameters, max_norm, norm_type)
+            return self.driver.request.clip(parameters, max_norm, norm_type)
         if self.phase is Phase.NO_SYNC and not self.is_dropped():
             self.warn(
                 "elastic clips only the gradient of a whole step, and not after each pass: call "
@@ -330,7 +311,7 @@ class Iterations:
     def is_dropped(self) -> bool:
         """Whether Accelerate would not run the script's current code at all."""
         if self.phase is Phase.UPDATE:
-            return not isinstance(self.request, Update)
+            return not isinstance(self.driver.request, Update)
         return self.phase is Phase.NO_SYNC and not (self.iteration and self.iteration.is_counted)
 
     def is_applied_early(self) -> bool:
@@ -359,10 +340,10 @@ class Iterations:
         self.unstepped.remove(optimizer)
         if self.phase is not Phase.UPDATE:
             return
-        if isinstance(self.request, Update):
-            self.request.step(optimizer.optimizer)
+        if isinstance(self.driver.request, Update):
+            self.driver.request.step(optimizer.optimizer)
         # A repeated update ends here only if the original one did.
-        ends_here = isinstance(self.request, Update) or self.position.ending is Ending.STEP
+        ends_here = isinstance(self.driver.request, Update) or self.position.ending is Ending.STEP
         if ends_here and not self.unstepped:
             self.end_update(Ending.STEP)
 
@@ -370,13 +351,13 @@ class Iterations:
         """Makes the update early, because a call that needs the other ranks must be in a body."""
         if self.phase is not Phase.UPDATE:
             return
-        if isinstance(self.request, Update):
+        if isinstance(self.driver.request, Update):
             for optimizer in self.unstepped:
-                self.request.step(optimizer.optimizer)
+                self.driver.request.step(optimizer.optimizer)
         self.end_update(Ending.CALL)
         self.applied_settings = settings_of(self.script.state.optimizer)
         if self.is_applied_early() and self.with_gradient:
-            attach(self.with_gradient, refusing(TOO_EARLY))
+            set_lazy_gradients(self.with_gradient, refusing(TOO_EARLY))
             self.warn(
                 f"{self.place}: the loop calls save_state, once or check_trigger before "
                 "optimizer.step(), so elastic makes the update there"
@@ -394,28 +375,29 @@ class Iterations:
         generators = Generators.save()
         gradients = {p: p.grad for p in self.script.parameters if p.grad is not None}
         self.with_gradient = list(gradients)
-        if isinstance(self.request, Update):
+        if isinstance(self.driver.request, Update):
             if ending is Ending.LEAVING:
-                self.request.leave_out([one.optimizer for one in self.unstepped])
+                self.driver.request.leave_out([one.optimizer for one in self.unstepped])
             self.position.ending = ending
             self.position.before_step = self.effects.scalars_at_start()
-            self.effects.earlier = self.counted
-            self.driver.resume_trainer()
+            self.effects.earlier = self.counted_changes  # `end_iteration` compares them.
+            self.driver.resume_trainer()  # A `Turn` that asks for the body sets `is_body_pending`.
         else:
             self.end_repeated_update(ending)
+        # After `complete_update`, the body has yet to call `optimizer.step()`, which `step` checks.
         if ending is not Ending.CALL or not self.driver.is_body_pending:
             self.unstepped = []
         if not self.driver.is_body_pending:
-            self.is_marked = False
+            self.is_mark_current = False
             return self.begin_no_sync(self.iteration)
         self.phase = Phase.BODY
         self.driver.is_body_pending = False
         generators.restore()
         # The body may still read the gradients, if this rank has them.
         if self.sharded:
-            attach(gradients, refusing(SHARDED))
+            set_lazy_gradients(gradients, refusing(SHARDED))
         elif self.iteration.purpose is Purpose.REACH_BODY or self.loop.turn.is_loaded:
-            attach(gradients, self.lost_gradient)
+            set_lazy_gradients(gradients, self.lost_gradient)
         else:
             for parameter, gradient in gradients.items():
                 parameter.grad = gradient
@@ -433,7 +415,7 @@ class Iterations:
         """Undoes a REACH_BODY iteration, because the state has that step's update already."""
         self.contexts.close()
         self.rewind.undo()
-        # The script may go on to use the tensors and other objects that this pass has made.
+        # Only numbers are reset: the script may go on to use the objects that this pass has made.
         self.effects.start.restore(keeps=lambda old, _: not is_number(old))
         self.tracker.apply(self.tracker.saved)
         if ending is not self.position.ending:
@@ -454,7 +436,7 @@ class Iterations:
             )
         if self.phase is Phase.UPDATE:
             unused = parameters_of(self.unstepped)
-            if isinstance(self.request, Update) and any(p.grad is not None for p in unused):
+            if isinstance(self.driver.request, Update) and any(p.grad is not None for p in unused):
                 raise RuntimeError(
                     "the script did not call optimizer.step() after a step's last backward. To "
                     "accumulate, pass gradient_accumulation_steps= and use accelerator.accumulate. "
@@ -471,6 +453,7 @@ class Iterations:
         self.unstepped = []
 
     def end_no_sync(self, iteration: Iteration) -> None:
+        """Undoes the iteration, and warns where the result then differs from that of Accelerate."""
         zeros_read = self.sharded.access.placeholders if self.sharded else None
         self.contexts.close()
         assert self.writes
@@ -489,14 +472,43 @@ class Iterations:
                 f"{place}: the loop changes {name} for each batch, but that takes effect only "
                 f"once for each step of {self.accumulation} batches: put it under {GUARD}"
             )
-        self.counted.append(self.effects.digests(iteration.loss))
+        self.counted_changes.append(self.effects.digests(iteration.loss))
         if zeros_read and zeros_read.reads:
             zeros_read.check_kept(node.value for node in self.effects.walk.nodes.values())
 
     def warn_of_sums(self, changes: list[Digests], must_all_change: bool = False) -> None:
+        """Warns of variables, such as a running loss, that these iterations changed differently."""
         if names := self.effects.differing(changes, must_all_change):
             self.warn_on_main(
                 f"{self.place}: {', '.join(names)} depends on the batches of one rank, which vary "
                 f"with the number of nodes. Count under {GUARD}, after optimizer.step(). For a "
                 "mean loss, add up accelerator.step_loss there, and divide by the number of steps"
             )
+
+    def end_peek(self) -> None:
+        """Ends an iteration that has only peeked at a batch, as `next(iter(loader))` does."""
+        if self.phase is Phase.FORWARD:
+            self.warn_on_main(
+                f"{self.place}: the script takes a training batch, and starts the loader again "
+                "without a backward pass. Each rank has got another batch, and a restart may "
+                "repeat or lose the effects of the code in between. To look at a batch, take it "
+                "before the loop over the epochs, or under torch.no_grad()"
+            )
+            self.contexts.close()
+            self.rewind.unwatch_rates()
+            # Otherwise the end of the trainer's open micro-batch would undo a `model.train()`.
+            self.script.isolation.keep_attributes()
+            self.phase = Phase.BODY
+            self.loaders_at_peek = [loader.state_dict() for loader in self.position.loaders]
+
+    def count_peek(self, loader_states: list[list[int]]) -> None:
+        """Undoes the code since the peek, if a state that this rank has loaded has its effects."""
+        epoch = self.driver.epoch or 0
+        self.peeks[epoch] += 1
+        epoch_and_count = [epoch, self.peeks[epoch]]
+        if epoch_and_count <= self.position.last_peek:
+            self.rewind.undo()
+            self.tracker.apply(self.tracker.saved)
+            for loader, saved in zip(self.position.loaders, loader_states, strict=True):
+                loader.load_state_dict(saved)
+        self.position.last_peek = max(epoch_and_count, self.position.last_peek)

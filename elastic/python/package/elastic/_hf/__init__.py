@@ -71,10 +71,10 @@ def hf(
     check_class(trainer)
     if not isinstance(devices, int) or devices < 1:
         raise ValueError(f"devices must be a positive integer, not {devices!r}")
-    most = fsdp_max_micro_batches
-    if most is not None and not (type(most) is int and 1 <= most <= MAX_ROUND):
+    limit = fsdp_max_micro_batches
+    if limit is not None and not (type(limit) is int and 1 <= limit <= MAX_ROUND):
         raise ValueError(
-            f"fsdp_max_micro_batches must be an integer from 1 to {MAX_ROUND}, not {most!r}"
+            f"fsdp_max_micro_batches must be an integer from 1 to {MAX_ROUND}, not {limit!r}"
         )
     name = trl_trainer(trainer)
     if devices > 1 and name in FOR_ONE_DEVICE:
@@ -84,7 +84,8 @@ def hf(
             f"by {devices}"
         )
     if name in WITH_ROLLOUTS:
-        sharding = {"shard": shard, "dtype": dtype, "units": units, "fsdp_max_micro_batches": most}
+        sharding = {"shard": shard, "dtype": dtype, "units": units, "fsdp_max_micro_batches": limit}
+        # These trainers require `rollout_batches`, and refuse sharding, also `shard=True`.
         check_options(name, rollout_batches, sharding)
         check_hooks(trainer)
         shard = False
@@ -93,5 +94,5 @@ def hf(
     from .setup import Options
     from .trainer import subclass
 
-    layers = None if units is None else [*units]
-    return subclass(trainer, Options(devices, shard, dtype, layers, most, rollout_batches))
+    unit_list = None if units is None else [*units]
+    return subclass(trainer, Options(devices, shard, dtype, unit_list, limit, rollout_batches))

@@ -1,7 +1,14 @@
 """`Script`, the object that Rust trains: the user's model, data, loss and callbacks.
 
-`Replica` and `Sharded` add the gradients. `_calls.py` lists the methods that Rust calls. A trial
-pass (step 0) updates nothing. The canary is a digest that must be equal on all workers.
+Its subclasses `Replica` and `Sharded` add the gradients. `_calls.py` lists what Rust calls, and a
+`stage_*` call delivers what all ranks have contributed. A trial pass (step 0) updates nothing. The
+canary is a digest that must be equal on all workers. Three helpers keep the ranks' states equal:
+
+- `isolation` undoes a pass's changes to the modules' attributes and buffers.
+- `trainable.check` raises if the script has changed which parameters train.
+- `tracker` watches "slots": the script's variables, attributes and items. `look` takes a baseline,
+  and `record` saves the changes since then as training state. `check` is a `record` after code
+  that only some ranks run: it warns of changes, and saves none unless `keeps_numbers` is set.
 """
 
 import ast
@@ -47,6 +54,8 @@ if TYPE_CHECKING:
     from .._sharding.sharded import Outline
 
 Loss = Tensor | tuple[Tensor, int | Tensor]
+# Follows a stream's number: its samples consumed, whether it has ended, and its source's state.
+StreamPosition = tuple[int, bool, bytes]
 
 
 class Sizes(NamedTuple):
@@ -81,7 +90,7 @@ class Backward(Protocol):
 
 
 class Restart(BaseException):
-    """A micro-batch has ended before its backward pass. It needs `before_run`, and another run."""
+    """The loss has asked for a process group. `before_run` picks the answer, and it runs again."""
 
 
 class Accumulating(ABC):
@@ -258,7 +267,8 @@ class Script:
     def report_sizes(
         self, state: int, whole: list[int], units: list[list[int]], **more: object
     ) -> dict[str, str]:
-        """See `ScriptSizes`. `whole` and each unit have bytes of weights and of gradients."""
+        """See `ScriptSizes`. `whole` and each unit are [weight bytes, gradient bytes]."""
+        root, *others = units or [[0, 0]]
         # bitsandbytes packs two parameters into an element.
         shapes = (getattr(p, "quant_state", None) or p for p in self.model.parameters())
         sizes = self.estimates | {
@@ -268,8 +278,8 @@ class Script:
             "state": state,
             "weights": whole[0],
             "gradients": whole[1],
-            "root": units[0] if units else [0, 0],
-            "unit": [max((unit[at] for unit in units[1:]), default=0) for at in (0, 1)],
+            "root": root,
+            "unit": [max((unit[at] for unit in others), default=0) for at in (0, 1)],
         }
         return {"job.script_sizes": json.dumps(sizes | more, separators=(",", ":"))}
 
@@ -345,11 +355,11 @@ class Script:
             self.loader_state.send()
         self.data.prefetch(upcoming)
 
-    def stream_positions(self, indices: list[int]) -> list[tuple[int, tuple[int, bool, bytes]]]:
+    def stream_positions(self, indices: list[int]) -> list[tuple[int, StreamPosition]]:
         assert isinstance(self.data, Streams)
         return [*self.data.reached(indices)]
 
-    def stage_positions(self, positions: list[tuple[int, tuple[int, bool, bytes]]]) -> None:
+    def stage_positions(self, positions: list[tuple[int, StreamPosition]]) -> None:
         assert isinstance(self.data, Streams)
         self.data.stage(positions)
 
@@ -377,8 +387,8 @@ class Script:
         assert isinstance(self.loss, Accumulating)
         self.counts = [None if items < 0 else int(items) for items, size in counts if size]
         self.metrics = {}
-        # Counting has loaded the micro-batches.
-        self.check_layers(Reason.UNSHARED)
+        # Counting has run the data loader, whose changes to the model the other ranks lack.
+        self.warn_of_attributes(Reason.UNSHARED)
         return self.loss.scaling(self.counts)
 
     def take_metrics(self) -> bytes:
@@ -414,23 +424,24 @@ class Script:
                 result = self.loss.run(batch, counts, backward)
             loss, weight, self.metrics[index] = result
             self.trainable.check()
-            self.check_first_pass(step)
+            self.check_once_per_step(step)
             return loss, weight
-        mean, weight = self.weigh(batch, size)
-        self.check_first_pass(step)
+        mean, weight = self.mean_and_weight(batch, size)
+        self.check_once_per_step(step)
         if weight:
             backward(mean.float() * weight)
         return (mean.detach() if weight else 0.0), weight
 
-    def check_layers(self, reason: Reason) -> None:
+    def warn_of_attributes(self, reason: Reason) -> None:
         """Warns of the modules' attributes that have changed since `isolation` copied them."""
-        if not self.isolation.copies[0].is_current():
+        attributes, _hooks = self.isolation.copies
+        if not attributes.is_current():
             self.tracker.check_layers(reason)
 
-    def check_first_pass(self, step: int) -> None:
+    def check_once_per_step(self, step: int) -> None:
         if step and self.checked_step != step:
             self.checked_step = step
-            self.check_layers(Reason.UNDONE)
+            self.warn_of_attributes(Reason.UNDONE)  # `isolation` will revert them.
 
     def check_micro_batches(self) -> None:
         """Warns of variables that micro-batches changed. `Accelerator` checks each iteration."""
@@ -440,7 +451,7 @@ class Script:
 
     def rehearse(self, backward: Callable[..., None] = torch.autograd.backward) -> None:
         assert isinstance(self.loss, Accumulating)
-        batch, _ = self.data.get(0, 0, self.data.trial_samples(0))
+        batch, _ = self.data.get(step=0, index=0, samples=self.data.trial_samples(0))
         try:
             with self.isolation.restoring():
                 self.loss.run(to_device(batch, self.device), None, backward)
@@ -451,7 +462,7 @@ class Script:
         """Lets the current micro-batch start another pass."""
         self.drop_gradients()
 
-    def weigh(self, batch: Any, size: int) -> tuple[Tensor, int]:
+    def mean_and_weight(self, batch: Any, size: int) -> tuple[Tensor, int]:
         assert callable(self.loss)
         result = self.loss(self.model, batch)
         self.trainable.check()
@@ -468,7 +479,7 @@ class Script:
         reseed("validation", samples[0])
         with self.evaluating():
             batch = to_device(self.data.collate(fetch(self.validation, samples)), self.device)
-            mean, weight = self.weigh(batch, len(samples))
+            mean, weight = self.mean_and_weight(batch, len(samples))
         return (mean.item() if weight else 0.0), weight
 
     def ordered_metrics(self) -> list[Any]:
@@ -489,7 +500,7 @@ class Script:
         if self.state.scheduler and advances:
             self.state.scheduler.step()
         if isinstance(self.data, Streams) and self.data.advance():
-            # The last epoch has ended. `False` asks for a stop, and `True` also for an exit.
+            # The last epoch has ended, so ask for a stop, but keep an exit (see `take_stop`).
             self.callbacks.stop = bool(self.callbacks.stop)
         if isinstance(self.data, Batches):
             self.data.held.clear()
@@ -505,6 +516,7 @@ class Script:
         return self.callbacks.may_stop or self.has_loop() or isinstance(self.data, Streams)
 
     def take_stop(self) -> bool | None:
+        """`None` to train on, `False` to stop, and `True` to stop and exit the script."""
         stop, self.callbacks.stop = self.callbacks.stop, None
         return stop
 
@@ -518,11 +530,11 @@ class Script:
     def report(self, steps: int, callback: Callable[[Any], object] | None, info: object) -> None:
         if callback is not None or self.callbacks.on_start is not None:
             # A logger may watch the model from `on_start` on.
-            is_first = self.callbacks.logs is None
+            is_first = self.callbacks.logs is None  # This process has yet to run `on_start`.
             with self.isolation.restoring(keeps_hooks=is_first):
                 self.callbacks.report(steps, callback, info)
                 if not is_first:
-                    self.check_layers(Reason.UNDONE)
+                    self.warn_of_attributes(Reason.UNDONE)
             if is_first and self.callbacks.on_start:
                 self.tracker.look()
             self.drop_gradients()

@@ -18,7 +18,7 @@ pub(super) struct Job {
     pub(super) is_script: bool,
     /// `aws` or `gcp`, as SkyPilot and `elastic.preemption_notice` name them.
     pub(super) cloud: &'static str,
-    /// The arguments of `elastic run`, without the device. The first is the job file or script.
+    /// The arguments of `elastic run`, from the job file or script on. `run.sh` adds the device.
     pub(super) arguments: Vec<String>,
     /// Paths below the current folder, each starting with `./`.
     pub(super) files: BTreeSet<String>,
@@ -173,7 +173,7 @@ fn read(file: &str, overrides: &[String]) -> Result<Config> {
     let config = if file.ends_with(".py") {
         Resolved::unchecked(None, &[&[format!("--job.script={file}")], overrides].concat())
     } else {
-        Resolved::unchecked_file(path)?;
+        Resolved::unchecked_file(path)?; // Reports the file's errors, which `unchecked` drops.
         Resolved::unchecked(Some(path), overrides)
     };
     match config {

@@ -50,8 +50,8 @@ use crate::{
     launch::stop_signals,
 };
 
-/// The supervisors learn of a signal at their next vote, so the script's grace period begins up to
-/// this much later.
+/// The supervisors regularly exchange their processes' states in a vote, and act on a signal only
+/// then. So the script's grace period begins up to this much later.
 const MAX_VOTE_DELAY: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(args: TorchrunArgs) -> Result<Exit> {
@@ -103,7 +103,7 @@ async fn serve(
     for stale in [supervisor::SIGNAL, supervisor::RUNNING] {
         let _ = fs::remove_file(folder.join(stale));
     }
-    let preempted = Arc::new(OnceLock::new());
+    let preempted = Arc::new(OnceLock::<()>::new()); // A flag, which the cloud's notice sets.
     for &kind in signals {
         // `nohup` keeps its effect.
         if kind == Signal::SIGHUP && !stop_signals().contains(&kind) {
@@ -119,6 +119,7 @@ async fn serve(
             let leave = wish.clone();
             tokio::spawn(async move {
                 end_script(kind, &folder, grace).await;
+                // The node always leaves. `on_signal` asks the cloud whether it has a deadline.
                 let _ = leave.send(on_signal(source.as_ref(), &preempted).await).await;
             });
             // A second Ctrl-C does not wait for the script.
@@ -162,15 +163,16 @@ async fn serve(
         }
         std::future::pending().await
     };
+    let save_command = None; // There is no `checkpoint.command` to run.
     tokio::select! {
-        ending = actors::unstable::serve(options, &policy, wishes, notices, None) => {
+        ending = actors::unstable::serve(options, &policy, wishes, notices, save_command) => {
             Ok(match ending?.ended.outcome {
                 // Nobody asked for this stop, so the node should be replaced.
                 Outcome::Stopped if preempted.get().is_some() => Outcome::Left,
                 outcome => outcome,
             })
         }
-        why = timed_out => Ok(Outcome::Failed(why, false)),
+        why = timed_out => Ok(Outcome::Failed(why, /* is_final */ false)),
     }
 }
 
@@ -212,7 +214,7 @@ fn notice_line(notice: Notice, last_call: Duration, min_growth: u32) -> Option<S
     }
 }
 
-/// Like torchrun, the same command runs the script again after it has finished.
+/// Like torchrun, the same command runs the script again, so a finished job always `differs`.
 struct RunAgain(Proposal);
 
 impl EntryPolicy for RunAgain {

@@ -47,11 +47,11 @@ impl Run {
     pub(super) fn new(name: &str, state: &JobState) -> Self {
         let mut config: Value = serde_json::from_str(&state.spec.config).unwrap_or_default();
         report::redact(&mut config);
-        // A script's job has the built-in model's defaults, which would mislead.
-        let unused = json!(config["job"]["script"].is_string().then(Config::default));
+        // A script's job has the built-in model's defaults, which would mislead. Others hide none.
+        let hidden = json!(config["job"]["script"].is_string().then(Config::default));
         let settings = KEYS.iter().filter(|key| key.scope != Scope::Node).filter_map(|key| {
-            let [value, unused] = [&config, &unused].map(|all| &all[key.section][key.name]);
-            (!value.is_null() && value != unused).then(|| (key.full_name(), value.clone()))
+            let [value, hidden] = [&config, &hidden].map(|all| &all[key.section][key.name]);
+            (!value.is_null() && value != hidden).then(|| (key.full_name(), value.clone()))
         });
         let (id, name) = (state.spec.job.0.simple().to_string(), name.to_owned());
         Self { id, name, created: state.founded, settings: settings.collect() }

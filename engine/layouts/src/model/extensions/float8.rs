@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Declaration, Outline, Split};
 
-/// In [`Float8::filter_fqns`], leaves out matrices that are too small to gain.
+/// In [`Float8::filter_fqns`], leaves out matrices with too few inputs (k) or outputs (n) to gain.
 const AUTO_FILTER: &str = "auto_filter_small_kn";
 
 /// torchtitan's `[quantize.linear.float8]`.
@@ -53,6 +53,7 @@ impl Float8 {
 /// Checks that the converted matrices stay multiples of 16 when `tensor` ranks divide them.
 /// Skipping the misaligned matrices would make the model depend on the tensor-parallel degree.
 pub fn check_float8_shards(float8: &Float8, model: &Outline, tensor: usize) -> Result<(), String> {
+    // The first unit is the embedding.
     for param in model.units().skip(1).flatten().filter(|param| float8.converts(param)) {
         let (size, what) = match param.split {
             Split::Copied => continue,
