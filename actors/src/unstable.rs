@@ -5,7 +5,7 @@ pub use crate::agent::core::duration::format_duration;
 pub use crate::agent::core::notice::Notice;
 pub use crate::agent::core::status::{Leader, Vitals};
 pub use crate::agent::driver::serve::serve;
-pub use crate::agent::ending::{Ended, Ending};
+pub use crate::agent::ending::Ended;
 pub use crate::agent::folder::preparing::{Preparations, announced};
 pub use crate::agent::folder::record::JobRecord;
 pub use crate::agent::joining::policy::EntryPolicy;
@@ -19,8 +19,8 @@ pub const UNKNOWN_DEADLINE: std::time::Duration = std::time::Duration::MAX;
 /// What runs `checkpoint.command` for the agent core.
 pub mod command {
     pub use crate::agent::core::backlog::{Backlog, Exit, MAX_WAITING, Task, TaskResult};
-    pub use crate::agent::driver::command_queue::{Client, Executor, Server, queue};
-    pub use crate::agent::folder::command_position::{Checkpoint, Position, Scan, Scanned};
+    pub use crate::agent::driver::command_queue::{Client, Executor, queue};
+    pub use crate::agent::folder::command_position::{Checkpoint, Position, Scan};
 }
 
 /// The stacks of a worker that hangs or crashes.
@@ -60,7 +60,7 @@ pub mod agent {
     pub use crate::agent::{
         folder::job_status::{Fate, look_up as look_up_fate},
         folder::new_era::{NewEra, restart_as},
-        folder::probe::{ProbeError, probe},
+        folder::probe::probe,
         folder::storage::Task as StorageTask,
     };
 

@@ -1,12 +1,10 @@
 //! What the workspace's crates share beyond the stable API. It may change in any release.
 
 pub use job_types::{backoff, finish::FinalDigests};
-pub use layouts::unstable::{
-    all_reduce_groups, check_float8_shards, is_tied, median, set_lora_tokens,
-};
+pub use layouts::unstable::{all_reduce_groups, check_float8_shards, median, set_lora_tokens};
 
 pub use crate::{
-    access::{Access, ProbeTime, patience as storage_patience},
+    access::{ProbeTime, patience as storage_patience},
     deadlines::{BUCKET_INTERVAL, Deadline},
     incident::timeline::Timeline,
     leader::{
@@ -61,7 +59,6 @@ pub mod era {
 pub mod quorum {
     pub use crate::quorum::{
         Action, Exit, Host, Quorum,
-        folder::FolderWatch,
         heartbeat::StorageHeartbeat,
         outage::Circumstances,
         prober::{Prober, is_stall},

@@ -12,7 +12,7 @@ use super::{
     suspicion::Excused,
 };
 use crate::{
-    Era, Generation, Incarnation, NodeId, Step, StoreId, Token,
+    Era, Generation, Incarnation, NodeId, Step, StoreId,
     access::NonWriters,
     admission::{FOUNDING, TokenRecord},
     era::Origin,
@@ -197,12 +197,6 @@ impl JobState {
         shares.map_or(Mesh::SOLO, |(plan, shares)| {
             self.parallel().over(self.spec.sharding, plan.width(), shares.ranks() as u32)
         })
-    }
-
-    /// The fencing token of the newest generation.
-    #[must_use]
-    pub fn token(&self) -> Token {
-        Token { job: self.spec.job, era: self.era, generation: self.generation() }
     }
 
     /// Whether the newest plan is sealed.
