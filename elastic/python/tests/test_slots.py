@@ -58,6 +58,7 @@ def train(setup, steps, monkeypatch):
         ("best = None", ["best = copy.deepcopy(model.state_dict())"], "best"),
         ("q = None", ["q = collections.deque([1], 2)", "q.extend([2, 3])"], "q"),
         ("f = g = lambda: 1\nh = lambda: 2", ["f = h"], "f()"),
+        ("def f(*, seen=[]): return seen", ["f().append(1)"], "f()"),
         ("done = False", ["os.makedirs('.', exist_ok=True); done = True"], "done"),
     ],
 )

@@ -440,6 +440,7 @@ class Function(Table):
                 found[name] = cell.cell_contents
         found["__code__"] = function.__code__
         found["__defaults__"] = function.__defaults__
+        found["__kwdefaults__"] = function.__kwdefaults__
         return {**found, **vars(function)}
 
     def put(self, name: str, value: object) -> None:
