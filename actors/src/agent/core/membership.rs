@@ -65,8 +65,8 @@ impl AgentCore {
         let has_undone_stop =
             job.is_restarted_by(me.incarnation) && job.stop_cause() == Some(StopCause::Request);
         if !std::mem::replace(&mut self.was_admitted, true) {
-            // RES-1: this admission has restarted a job that the user stopped. Only a node that a
-            // launcher restarted lacks `may_resume`, and it stops the job again.
+            // RES-1: admission undoes a stop that ended, or lost its last node, during the join.
+            // A node that a launcher restarted lacks `may_resume`, so it stops the job again.
             if has_undone_stop && !self.may_resume {
                 self.shutdown.stops_job = true;
                 self.heartbeat();
