@@ -103,7 +103,6 @@ impl Monitor {
         self.stages().active = None;
     }
 
-    /// Stops the previous generation's stages.
     pub(super) fn replace_stages(&self, actors: Vec<ActorRef<stage::Message>>) {
         let old = std::mem::replace(&mut *self.stages(), Stages { actors, active: None });
         old.actors.iter().for_each(|stage| stage.stop(None));

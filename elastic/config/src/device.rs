@@ -61,7 +61,8 @@ impl Config {
     pub fn precision_note(&self, ranks: u32, gpu: Option<GpuModel>) -> Option<String> {
         let gpu = gpu.unwrap_or(GPUS[0]);
         let is_float32 = self.training.mixed_precision_param == ComputePrecision::Float32;
-        if !self.uses_gpus() {
+        // A script chooses its own dtype, whatever the key says.
+        if !self.uses_gpus() || !(is_float32 || self.is_script()) {
             return None;
         }
         if self.is_script() {
@@ -77,15 +78,18 @@ impl Config {
                 )
             });
         }
-        let (parallel, mut faster) = (self.parallel(), is_float32.then(|| self.clone())?);
+        let parallel = self.parallel();
+        let mut faster = self.clone();
         faster.training.mixed_precision_param = ComputePrecision::Bfloat16;
         let mesh =
             parallel.fit(self.sharding(), ranks.max(parallel.team()), self.micro_batches())?;
         let rate = |config: &Self| {
             let costs = config.costs(mesh, gpu_machine(&gpu, self.elastic.nproc_per_node)).ok()?;
+            // A node's bytes per second, assuming that each of its GPUs has an H100's network.
             let link = Rates::H100.network * f64::from(costs.machine.ranks);
-            let step = costs.price(mesh).seconds(Speeds { turn: costs.model.turn?, link });
-            Some(costs.model.run.tokens_per_rank(mesh) / step)
+            let turn = costs.model.turn?; // The seconds of compute for one micro-batch.
+            let step_seconds = costs.price(mesh).seconds(Speeds { turn, link });
+            Some(costs.model.run.tokens_per_rank(mesh) / step_seconds)
         };
         let cost = match (rate(self)?, rate(&faster)?) {
             (float32, bfloat16) if bfloat16 < 1.2 * float32 => {
@@ -118,7 +122,7 @@ impl Config {
         Ok(())
     }
 
-    /// The path of the worker program.
+    /// The path of the worker program. The engine's is by default in this executable's folder.
     pub fn worker_program(&self) -> Result<PathBuf> {
         match &self.elastic.worker_bin {
             Some(path) => Ok(path.into()),

@@ -110,7 +110,6 @@ impl View {
         !self.has_written_for(name, Duration::ZERO) && self.has_writer_besides(name)
     }
 
-    /// Whether the node's probes have succeeded for this `time`.
     pub(crate) fn has_written_for(&self, name: &NodeId, time: Duration) -> bool {
         let probes = self.heard.get(name).and_then(|heard| heard.probes.as_ref());
         probes.is_some_and(|Probes { access, .. }| {

@@ -255,7 +255,6 @@ impl JobState {
         Some(events)
     }
 
-    /// The machine that a node's records belong to, if it is known.
     pub(crate) fn recorded_machine(&self, name: &NodeId) -> Option<MachineId> {
         self.hosts.machines.get(name).copied()
     }

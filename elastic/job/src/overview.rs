@@ -20,7 +20,6 @@ use crate::{
     unstable::JobState,
 };
 
-/// Characters of a reason that are kept.
 const MAX_REASON: usize = 2000;
 /// How long a job wants nodes after a failure that a restart may mend, in microseconds.
 const RESTART_TIMEOUT: u64 = 30 * 60 * 1_000_000;

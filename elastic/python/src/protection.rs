@@ -74,13 +74,13 @@ impl<S: Strategy> Rank for ScriptTrainer<S> {
         let mut own = Vec::new();
         if cx.comm.size() > 1 {
             own = S::state_checksums(self)?;
-            own.extend(self.trial_checksum(cx.comm, cx.deadline)?);
+            own.extend(self.trial_checksum(cx)?);
         }
         Ok(own)
     }
 
     fn drop_state(&mut self) {
-        (self.progress, self.modified) = (None, true);
+        (self.progress, self.modified) = (None, true); // Nor is the script's initial state left.
     }
 
     fn can_rebalance(&mut self, cx: &mut Context) -> Result<bool> {
@@ -98,17 +98,17 @@ impl<S: Strategy> Rank for ScriptTrainer<S> {
 
 impl<S: Strategy> ScriptTrainer<S> {
     /// Exchanges the ranks' nodes and memory, places the peer copies, and connects the strategy.
-    pub(crate) fn meet(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let gpu_bytes = self.free_gpu_memory.map(|free| self.config.beside_nccl(free));
-        let own =
-            self.config.worker_node(NodeId::new(self.node.clone()).map_err(fatal)?, gpu_bytes);
-        let ranks = all_gather(mesh, &own, deadline).map_err(failed)?;
+    pub(crate) fn meet(&mut self, comm: &mut dyn Communicator, deadline: Instant) -> Result<()> {
+        let bytes_after_nccl = self.free_gpu_memory.map(|free| self.config.beside_nccl(free));
+        let name = NodeId::new(self.node.clone()).map_err(fatal)?;
+        let own = self.config.worker_node(name, bytes_after_nccl);
+        let ranks = all_gather(comm, &own, deadline).map_err(failed)?;
         let plan = self.config.rank_plan((self.mesh, self.shares.total()), &ranks, self.rank);
         let host = plan.map_err(describe).map_err(fatal)?.host;
-        let (policy, detects) = (&self.peers, self.config.elastic.stragglers != Stragglers::Off);
-        let cluster = Cluster::introduce(mesh, (self.mesh, &host), policy, detects, deadline);
+        let detects = self.config.elastic.stragglers != Stragglers::Off;
+        let cluster = Cluster::introduce(comm, (self.mesh, &host), &self.peers, detects, deadline);
         self.protection.cluster = Some(cluster.map_err(failed)?);
-        S::connect(self, &ranks, mesh, deadline)
+        S::connect(self, &ranks, comm, deadline)
     }
 
     pub(crate) fn record_compute_time(&mut self, busy: Duration) {
@@ -128,21 +128,18 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     /// Runs the same micro-batch on every rank, and returns this rank's checksum. `None` if a rank
     /// cannot run it, or if most ranks get another result on a second run (nondeterminism).
-    fn trial_checksum(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        deadline: Instant,
-    ) -> Result<Option<Checksum>> {
+    fn trial_checksum(&mut self, cx: &mut Context) -> Result<Option<Checksum>> {
         let mut trial = |this: &mut Self| -> Result<_> {
-            let own = this.run_together(Some(Task::Trial), deadline)?;
-            this.settle(mesh, deadline)?;
+            let own = this.run_together(Some(Task::Trial), cx.deadline)?;
+            this.settle(cx.comm, cx.deadline)?; // Assigns the blame if any rank's script raised.
             let value = own.map(|(loss, sum)| loss.to_bits() ^ sum);
-            all_gather(mesh, &value, deadline).map_err(failed)
+            all_gather(cx.comm, &value, cx.deadline).map_err(failed)
         };
         let first = trial(self)?;
         let Some(value) = first[self.rank].filter(|_| !first.contains(&None)) else {
             return Ok(None);
         };
+        // A bad state would explain a bad trial, so it sorts first. One slice compares all ranks.
         let checksum = Checksum { order: STATE + 1, slice: 0, value };
         let ranks_agree = first.iter().all(|value| *value == first[0]);
         if !ranks_agree {
@@ -157,7 +154,8 @@ impl<S: Strategy> ScriptTrainer<S> {
                 self.replica.show(text.into())?;
             }
         }
-        S::after_integrity_check(self, mesh, deadline)?;
+        // This may run further trial passes, so it needs ranks that can run them and are sound.
+        S::after_integrity_check(self, cx.comm, cx.deadline)?;
         Ok(ranks_agree.then_some(checksum))
     }
 }

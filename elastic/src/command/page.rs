@@ -1,5 +1,5 @@
 //! `elastic dashboard` serves a job's HTML page, and `elastic report` writes it to a file. Both
-//! render a `Journal`, which holds the job's logs and its record.
+//! render a `Journal`, which holds the job's record, and its logs if a dump folder has them.
 
 use std::{
     io,
@@ -57,7 +57,7 @@ pub(super) fn report(args: &ReportArgs, flags: &RemoteArgs) -> Result<Exit, Exit
                 journal.set_live(Some(Overview::of(&status.job)));
             }
             Err(unanswered) => {
-                // Only now is it known whether the job has fallen silent.
+                // No agent answers. This rereads the record, marked silent if it has no heartbeat.
                 if let Some(record) = job.look_up(unanswered).record {
                     journal.set_record(record);
                 }
@@ -86,7 +86,8 @@ fn save(view: &report::View<'_>, out: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads the job's record, and the logs in `dump` unless they belong to another job.
+/// Reads the job's record and the logs in `dump`. If they are of different jobs, the record wins if
+/// `flags` name the job or `dump` has no nodes. Otherwise `set_record` drops it.
 fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, ExitError> {
     let folder = flags.folder(dump).map_err(ExitError::no_job)?;
     let record = match JobRecord::read(&folder) {
@@ -160,6 +161,7 @@ struct Polled {
     storage_warning: Option<String>,
     /// The current activity, according to the heartbeat file.
     doing: Option<String>,
+    /// A local agent's answer, which is newer than the logs and the record.
     live: Option<Overview>,
     /// The latest record, and whether the checkpoint folder showed a sign of life with it.
     record: Option<(JobRecord, bool)>,
@@ -259,13 +261,14 @@ fn respond(journal: &mut Journal, polled: Polled, began: Instant, path: &str) ->
             // A slow bucket may take longer than the limit to show the next heartbeat.
             silence = Duration::ZERO;
         } else if !is_running && (polled.last_heard.is_none() || silence > MAX_SILENCE) {
-            record.overview.mark_silent();
+            record.overview.mark_silent(); // The job's condition becomes "silent".
         }
         journal.set_record(record);
     }
     let mut view = journal.view();
     view.storage = polled.storage_warning;
-    set_liveness(&mut view, (silence > MAX_SILENCE).then_some(silence), polled.doing);
+    let silent_for = (silence > MAX_SILENCE).then_some(silence);
+    set_liveness(&mut view, silent_for, polled.doing);
     match path {
         "/" => http::ok("text/html; charset=utf-8", report::html(&view, /* live */ true)),
         _ => http::ok("application/json", report::json(&view)),

@@ -45,6 +45,7 @@ pub struct Plan<B: Buffer> {
     memory: (B::Kind, B::Device),
 }
 
+/// The matrices that are gathered at once, to bound memory. Unrelated to a round of micro-batches.
 #[derive(Debug, Default)]
 struct Round {
     /// The pieces that this rank sends, as `(gathering rank, piece)`, sorted by rank.
@@ -155,7 +156,7 @@ impl<B: Buffer> Plan<B> {
 
     /// Computes the directions. All ranks call it together. `partners` are for the peer copies.
     ///
-    /// `input` writes a piece, from the state and the piece's gradient. `transform` replaces all
+    /// `input(piece, state, gradient, out)` writes a piece to `out`. `transform` replaces all
     /// pieces of one matrix, in the order of their rows, by those of its direction.
     pub fn directions<P: Copy>(
         &self,
@@ -167,16 +168,16 @@ impl<B: Buffer> Plan<B> {
     ) -> Result<Directions<B>> {
         let layout = store.placement().layout().clone();
         let (kind, device) = self.memory;
-        let chosen = |portion: &Portion| {
+        let chosen_part = |portion: &Portion| {
             let slices = portion.slices(&layout).map(|(_, slice)| slice);
             Portion::new(slices.filter(|of| self.chosen[of.param]).map(|of| of.elements))
         };
-        let transform = |Packed { parts, .. }: &mut Packed<B>| {
+        let transform_all = |Packed { parts, .. }: &mut Packed<B>| {
             parts.sort_by_key(|(piece, _)| (piece.matrix, piece.rows.start));
             let mut matrices = parts.chunk_by(|a, b| a.0.matrix == b.0.matrix);
             matrices.try_for_each(|parts| Error::poll(abort).and_then(|()| transform(parts)))
         };
-        let portion = chosen(gradient.portion());
+        let portion = chosen_part(gradient.portion());
         let allocate = |range: &Range<usize>| B::empty(range.len(), kind, device);
         let parts = portion.ranges().iter().map(allocate).collect::<Result<_>>()?;
         let own = Sharded::new(portion, parts);
@@ -189,35 +190,39 @@ impl<B: Buffer> Plan<B> {
             if *communicates {
                 let mut taken = Packed::new(taken, comm.size(), self.memory)?;
                 given.send(&mut taken, comm, deadline)?;
-                transform(&mut taken)?;
+                transform_all(&mut taken)?;
                 taken.send(&mut given, comm, deadline)?;
                 if store.device() != device {
                     // With CPU offload, the next round's upload blocks, without a deadline.
                     comm.synchronize(deadline)?;
                 }
             } else {
-                transform(&mut given)?;
+                transform_all(&mut given)?;
             }
             for (piece, part) in &given.parts {
                 own.at(&piece.elements)?.copy_from(part)?;
             }
         }
         let held = (&*layout, gradient.portion());
-        let spares = &mut store.spares;
-        let exchange = Exchange::new(partners, held, spares, (self.mesh, device), false, deadline)?;
-        // ST-2: this exchange does not overlap with compute, and also waits for the all-to-alls.
-        let copies = exchange.directions((&own, kind), chosen, spares, comm)?;
+        let spares = &mut store.spares; // The peer copies that this rank keeps for others.
+        let overlaps_compute = false;
+        let exchange =
+            Exchange::new(partners, held, spares, (self.mesh, device), overlaps_compute, deadline)?;
+        // This also waits for the all-to-alls, so the directions are whole before the vote (ST-2).
+        let copies = exchange.directions((&own, kind), chosen_part, spares, comm)?;
         Ok(Directions { own, copies })
     }
 }
 
 /// The pieces of the `chosen` parameters within `portion`, split at expert boundaries.
+/// The layout lists all parameters once for each tensor-parallel lane. A lane's part begins at
+/// `origin` in the whole parameter, whose rows stack the experts' matrices of `shape`.
 fn pieces(chosen: &[bool], layout: &Layout, portion: &Portion) -> Vec<Piece> {
     let mut pieces = Vec::new();
     for (param, slice) in portion.slices(layout).filter(|(_, slice)| chosen[slice.param]) {
         let Some(&shape) = param.declared_shape().last_chunk::<2>() else { continue };
         let columns = param.origin[1]..param.origin[1] + param.shape[1];
-        let duplicate = param.lane / param.parts();
+        let duplicate = param.lane / param.parts(); // With more lanes than parts, the parts repeat.
         let mut row = slice.rows.start;
         while row < slice.rows.end {
             let expert = (param.origin[0] + row) / shape[0];

@@ -13,11 +13,11 @@ use transport::collective::Communicator;
 
 use crate::Result;
 
-/// Bytes for a leg's losses and digests, and the norm's partial sums of about 10,000 units.
+/// Enough bytes for a leg's losses and digests, and the partial norms of a model of 10,000 layers.
 const MESSAGE_LIMIT: usize = 8 << 20;
 
-/// Returns this rank's message. `leaves` is `(micro-batches, losses of each)`, and `blocks` the
-/// number of norm blocks. All ranks call it together, while they prepare (ST-1).
+/// Returns this rank's message. All ranks call it together, while they prepare (ST-1). `leaves`
+/// counts `(micro-batches, losses in each)`. The gradient's squared norm is a sum over `blocks`.
 pub fn cast(
     ballot: &Ballot,
     leaves: (u32, u32),
@@ -28,12 +28,13 @@ pub fn cast(
     let Some(relay) = Relay::new(ballot.step, leaves, blocks, comm.size()) else {
         return Ok(codec::encode(ballot));
     };
-    let mut count = None;
-    for (leg, counter) in relay.legs() {
-        let mut parts = vec![Vec::new(); comm.size()];
-        parts[counter] = relay.message(leg, comm.rank(), ballot, count);
-        let received = comm.all_to_all_bytes(&parts, MESSAGE_LIMIT, deadline)?;
-        count = (counter == comm.rank()).then(|| relay.count(&received)).transpose()?;
+    // Only a leg's tallier holds the tally, and sends it on in the next leg. The last is rank 0.
+    let mut tally = None;
+    for (leg, tallier) in relay.legs() {
+        let mut outgoing = vec![Vec::new(); comm.size()];
+        outgoing[tallier] = relay.message(leg, comm.rank(), ballot, tally);
+        let received = comm.all_to_all_bytes(&outgoing, MESSAGE_LIMIT, deadline)?;
+        tally = (tallier == comm.rank()).then(|| relay.count(&received)).transpose()?;
     }
-    Ok(Count::ballot(count))
+    Ok(Count::ballot(tally))
 }

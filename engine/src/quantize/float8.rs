@@ -1,6 +1,7 @@
 //! Linear layers in float8 (arXiv 2209.05433), scaled dynamically as torchao does.
 //!
 //! A scale covers all tensor-parallel shards of its operand, and nothing of other micro-batches.
+//! `cuda::fused(x, suits)` returns our fused kernels if `x` is on a GPU and `suits(x)` holds.
 
 use std::{
     mem::take,
@@ -27,6 +28,7 @@ const PRECISE: bool = false;
 pub(crate) struct Linear {
     pub(crate) recipe: Float8Recipe,
     pub(crate) emulate: bool,
+    /// How ranks divide the weight: by `Rows` (outputs) or by `Columns` (inputs).
     pub(crate) split: Split,
     pub(crate) group: Group,
     /// The weight's values and their scale, if it was all-gathered in float8.
@@ -51,7 +53,8 @@ impl Cast {
     fn get_or(&self, cast: impl FnOnce() -> Result<Operand, Error>) -> Result<Operand, Error> {
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Operand { values, scale } = cached.take().map_or_else(cast, Ok)?;
-        if Arc::strong_count(&self.0) > 1 {
+        let another_layer_needs_it = Arc::strong_count(&self.0) > 1;
+        if another_layer_needs_it {
             *cached = Some(Operand { values: values.shallow_clone(), scale: scale.clone() });
         }
         Ok(Operand { values, scale })
@@ -86,7 +89,7 @@ enum Extent {
 }
 
 impl Linear {
-    /// `x · weightᵀ`.
+    /// `x · weightᵀ`. It is computed outside autograd, and [`link`] attaches the backward pass.
     pub(crate) fn apply(
         self,
         x: &Tensor,
@@ -136,18 +139,19 @@ impl Linear {
         let kind = if self.recipe == Float8Recipe::Tensorwise { E5M2 } else { E4M3 };
         let peaks = if let Some(Peaks::Gradient(peaks)) = &self.peaks { peaks } else { &gradient };
         let scale = self.scale(peaks, kind, extent)?;
-        let d_input = |gradient, weight_scale| -> Result<Tensor, Error> {
+        let input_gradient = |gradient, weight_scale| -> Result<Tensor, Error> {
             let operands = [gradient, self.cast_transposed_weight(&weight, weight_scale)?];
             Ok(self.matmul(&operands, x.kind(), PRECISE)?.f_reshape(x.size())?)
         };
         if self.recipe == Float8Recipe::RowwiseWithGwHp {
             // This recipe computes the weight's gradient in high precision.
             let weight_scale = self.scale(&weight, E4M3, Extent::Tensor)?;
-            let d_input = d_input(cast(&gradient, kind, scale)?, weight_scale)?;
+            let d_input = input_gradient(cast(&gradient, kind, scale)?, weight_scale)?;
             return Ok(vec![d_input, gradient.f_tr()?.f_mm(&input)?]);
         }
+        // Tensorwise scales also hold for the transposes. Rowwise ones must be computed anew.
         let (input_scale, weight_scale, transposed_scale) = match scales {
-            Some([input, weight]) => (Some(input), weight, scale.clone()),
+            Some([input_scale, weight_scale]) => (Some(input_scale), weight_scale, scale.clone()),
             None => (
                 None,
                 self.scale(&weight, E4M3, extent)?,
@@ -155,13 +159,13 @@ impl Linear {
             ),
         };
         let [straight, transposed] = cast_both(&gradient, kind, [scale, transposed_scale])?;
-        let d_input = d_input(straight, weight_scale)?;
-        let input = transposed_input.get_or(|| {
+        let d_input = input_gradient(straight, weight_scale)?;
+        let cast_input = transposed_input.get_or(|| {
             let input = input.f_tr()?;
             let scale = input_scale.map_or_else(|| self.scale(&input, E4M3, Extent::Row), Ok)?;
             cast(&input, E4M3, scale)
         })?;
-        Ok(vec![d_input, self.matmul(&[transposed, input], x.kind(), PRECISE)?])
+        Ok(vec![d_input, self.matmul(&[transposed, cast_input], x.kind(), PRECISE)?])
     }
 
     fn extent(&self, contracts_sharded_dim: bool) -> Extent {
@@ -174,7 +178,7 @@ impl Linear {
 
     fn cast_transposed_weight(&self, weight: &Tensor, scale: Scale) -> Result<Operand, Error> {
         let Some([values, _]) = &self.gathered else { return cast(weight, E4M3, scale) };
-        // The strides are those that `cast` gives (TRAJ-1).
+        // The strides match those of `cast`, so gathering in float8 changes no result (TRAJ-1).
         let values = match cuda::fused(weight, Kernels::casts)? {
             Some(kernels) => kernels.transpose(values)?,
             None => values.f_tr()?,
@@ -222,6 +226,7 @@ impl Linear {
         }
         let one = Tensor::f_ones([1, 1], (Kind::Float, left.device()))?;
         let mut product = scaled(&one, &one, Kind::Float)?;
+        // The fused kernel handles 8 elements of a row at a time.
         let suits = |x: &Tensor| kind == Kind::BFloat16 && x.numel() > 0 && x.size()[1] % 8 == 0;
         Ok(match cuda::fused(&product, suits)? {
             Some(kernels) => kernels.rescale(&product, rows, columns)?,

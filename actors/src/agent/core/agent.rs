@@ -16,7 +16,6 @@ use super::{
 pub struct AgentCore {
     pub(super) cx: Context,
     pub(super) workers: Workers,
-    /// Set while this node is the Raft leader.
     pub(super) leadership: Option<Leadership>,
     pub(super) quorum: Quorum,
     pub(super) failure_domain: Option<String>,

@@ -115,7 +115,6 @@ impl Context {
         self.job.nodes.get(&self.me.node).filter(|node| node.boot == self.me.boot)
     }
 
-    /// The step of the newest committed checkpoint, or 0.
     pub(super) fn newest_checkpoint(&self) -> Step {
         self.job.checkpoints.keys().next_back().copied().unwrap_or_default()
     }

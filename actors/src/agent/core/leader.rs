@@ -85,7 +85,6 @@ impl Leadership {
         }
     }
 
-    /// Whether the job's end is waiting for a write to the ledger.
     pub(super) fn awaits_ledger(&self) -> bool {
         self.ending_since.is_some()
     }

@@ -13,7 +13,6 @@ use job::{
 use super::{Context, io::Effect};
 
 const MAX_PENDING: usize = 16;
-/// The longest that an answer may wait for the group.
 const LONGEST_ANSWER: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug)]

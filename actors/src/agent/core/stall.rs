@@ -98,7 +98,8 @@ impl Detector {
             self.last_step = Some(step);
             let previous = self.last_generation.replace(sample.generation);
             // A node that was cut off hears late of the last steps before the stall.
-            if self.report.is_none_or(|report| report.at + age < sample.now) {
+            let stepped_at = sample.now.saturating_sub(age);
+            if self.report.is_none_or(|report| report.at < stepped_at) {
                 let is_comparable = previous == Some(sample.generation);
                 return self.on_progress(timeouts, sample, is_comparable);
             }
@@ -110,9 +111,9 @@ impl Detector {
         if self.report.is_some() || !self.is_overdue(timeouts, sample.leader) {
             return None;
         }
-        let turn = if is_halted { sample.turn } else { None };
-        self.deferred = if turn.is_some() { self.deferred + 1 } else { 0 };
-        let is_my_turn = turn.is_some_and(|turn| self.deferred > turn);
+        let ticks_to_wait = if is_halted { sample.turn } else { None };
+        self.deferred = if ticks_to_wait.is_some() { self.deferred + 1 } else { 0 };
+        let is_my_turn = ticks_to_wait.is_some_and(|ticks| self.deferred > ticks);
         (sample.leader.is_reporter() || is_my_turn).then(|| {
             self.report = Some(Report { at: sample.now, is_own: true });
             Change::Stalled
@@ -145,6 +146,7 @@ impl Detector {
         let short = Deadline::Stall.of(timeouts).max(timeouts.reform);
         // At the start, nodes arrive one by one and build their models.
         let halt_limit = if self.last_step.is_some() { short } else { long };
+        // Ranks at work, as in a load, get the most time. `idle` is the time since any rank worked.
         let busy_limit = Deadline::BusyStall.of(timeouts).max(self.longest_gap * 3);
         let is_idle = matches!(leader, Leader::Here { idle } if idle.min(self.since_step) > long);
         self.halted > halt_limit || is_idle || self.since_step > busy_limit
@@ -161,7 +163,7 @@ impl AgentCore {
             step: latest_step(cx),
             generation: (cx.job.era, cx.job.generation()),
             seal: cx.job.seal.as_ref().map(|seal| (seal.restore.step(), seal.at)),
-            has_mesh: has_mesh(cx) && !self.quorum.is_overtaken(),
+            has_mesh: has_mesh(cx) && !self.quorum.is_overtaken(), // A newer era ends the mesh.
             leader,
             turn: self.turn_to_alert(leader),
         };
@@ -181,6 +183,7 @@ impl AgentCore {
 
     /// Notes that another node alerted `age` ago, unless the job has trained since.
     pub(super) fn on_alerted(&mut self, age: Duration) {
+        // A stall's last step precedes its alert by a whole deadline. Half allows for late news.
         let min_step_age = age + Deadline::Stall.of(&self.cx.timeouts) / 2;
         if latest_step(&self.cx).is_none_or(|(_, step_age)| step_age > min_step_age) {
             let at = self.cx.now().saturating_sub(age);
@@ -195,6 +198,7 @@ impl AgentCore {
         let phase = activity.map(|activity| activity.phase);
         let has_rank = activity.is_some_and(|activity| activity.place.is_some());
         let is_in_step = matches!(phase, Some(Phase::Computing | Phase::Voting | Phase::Applying));
+        // A node without a rank sees no step in progress, and can judge only by earlier gaps.
         let keeps_pace = is_in_step || (!has_rank && stall.since_step < stall.longest_gap * 2);
         let is_training =
             stall.last_step.is_some() && stall.halted.is_zero() && stall.report.is_none();
@@ -208,6 +212,7 @@ impl AgentCore {
         let me = &cx.me.node;
         let ahead = match leader {
             Leader::Missing { .. } => cx.links.values().filter(|peer| *peer < me).count(),
+            // Without a lease this node may be cut off from a job that has a mesh again.
             _ if has_mesh(cx) || cx.now() >= self.lease_until() => return None,
             _ => cx.job.live_nodes().take_while(|(name, _)| *name < me).count(),
         };

@@ -42,7 +42,6 @@ impl StorageErrors {
 }
 
 impl Context {
-    /// Writing a part of the checkpoint of `step` failed.
     pub(super) fn on_save_error(&mut self, step: Step, line: String) {
         let is_superseded = self.job.checkpoints.range(step.next()..).next().is_some();
         if !is_superseded {

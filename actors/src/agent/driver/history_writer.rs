@@ -35,7 +35,6 @@ use crate::{
 };
 
 const LAST_STEP_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the job's condition is checked for a change.
 const CONDITION_INTERVAL: Duration = Duration::from_millis(200);
 /// The status is rewritten even without new steps, so that readers can tell when the job died.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(60);

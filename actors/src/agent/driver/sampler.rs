@@ -28,7 +28,6 @@ impl Sampler {
         })
     }
 
-    /// Records the start and the end of a storage outage in the event log.
     pub(super) fn record_outage(&mut self, agent: &AgentCore, recorder: &mut Recorder) {
         match (agent.storage_error(), self.outage) {
             (Some(error), None) if agent.speaks() => {

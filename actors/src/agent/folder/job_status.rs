@@ -9,7 +9,6 @@ use job::{
 
 use super::{ledger, restart::End, settings::Settings, storage::SharedFolder};
 
-/// What a restarted member says when it finds the job stopped.
 pub(crate) const STOPPED_MEANWHILE: &str =
     "the job was stopped while this node restarted; the same command resumes it";
 

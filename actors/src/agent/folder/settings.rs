@@ -25,7 +25,6 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// The settings with which `job` runs.
     pub(crate) fn of(job: &JobState) -> Self {
         Self {
             config: serde_json::from_str(&job.spec.config).unwrap_or_default(),

@@ -11,7 +11,6 @@ pub(super) struct Admission {
     pub(super) identity: Identity,
     /// The first Raft snapshot of the era.
     pub(super) founding: Founding,
-    /// The addresses of the Raft voters.
     pub(super) voters: Vec<SocketAddr>,
 }
 

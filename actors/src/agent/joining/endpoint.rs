@@ -16,7 +16,6 @@ use crate::{
     clock,
 };
 
-/// The file in the node's folder that holds the address of its last start.
 const ADDRESS_FILE: &str = "address";
 /// How long to wait for the previous endpoint's sockets to close. They need far less.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

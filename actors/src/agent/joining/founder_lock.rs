@@ -17,7 +17,6 @@ use crate::agent::{
     folder::{ledger, pulse, restart, sidecar},
 };
 
-/// What a node says while another one holds the lock.
 pub(super) const WAITING: &str = "waiting for another node, which is preparing the job";
 
 /// The holder's heartbeat thread, and a sender whose drop makes it remove the lock file and end.

@@ -27,7 +27,6 @@ const GPU_NOISE: f64 = 5e9;
 /// A pair's communicator may take this many exchange timeouts to initialize.
 const INIT_TIMEOUTS: u32 = 6;
 
-/// Limits the size of one rank's message in [`gather`].
 const MESSAGE_BYTES: usize = 4096;
 const MAX_ERROR_CHARS: usize = 400;
 

@@ -13,7 +13,6 @@ pub(in crate::worker) struct Upload {
 #[derive(Default)]
 pub(super) struct Uploads {
     count: Arc<()>,
-    /// When the next probe first became due.
     due_since: Option<Instant>,
 }
 

@@ -11,7 +11,7 @@ use job::{
     unstable::FromWorker,
 };
 
-use super::{Operation, Protocol, State, io::Effect};
+use super::{Operation, Protocol, State, io::Effect, restore::Question};
 
 #[derive(Debug, Default)]
 pub(super) struct Background {
@@ -98,29 +98,26 @@ impl Protocol {
     /// all current ranks, and add ranks or follow the failure of added ones. Then no node is
     /// waiting to leave, and every rank learns when the attempt ends.
     pub(super) fn trains_until_connected(&self) -> bool {
-        let (Some(member), Some(Attempt { plan, .. })) = (&self.member, &self.background.attempt)
-        else {
+        let Some(member) = &self.member else { return false };
+        let Some(Attempt { plan, succeeded: None, .. }) = &self.background.attempt else {
             return false;
         };
-        let (old, new) = (&member.plan.members, &plan.members);
-        self.background.is_running() && !member.aborted && !member.hurried && {
-            let staying: BTreeSet<_> = new.iter().collect();
-            (old.len() < new.len() || plan.failure)
-                && old.iter().all(|member| staying.contains(member))
-        }
+        let keeps_all =
+            BTreeSet::from_iter(&member.plan.members).is_subset(&plan.members.iter().collect());
+        let adds_ranks = member.plan.members.len() < plan.members.len();
+        keeps_all && (adds_ranks || plan.failure) && !member.aborted && !member.hurried
     }
 
     pub(super) fn start_backend(&mut self) {
-        let Some(member) = &mut self.member else { return };
+        let Some(member) = &self.member else { return };
         if !self.background.applies_to(&member.plan) {
-            return self.proceed(Operation::StartBackend);
+            return self.run_or_leave(Operation::StartBackend);
         }
         if self.background.is_running() {
             self.state = State::AwaitingBackground;
         } else {
-            member.asks_for_backend = true;
             let succeeded = self.background.attempt.as_ref().and_then(|attempt| attempt.succeeded);
-            self.proceed(Operation::Agree(succeeded == Some(true)));
+            self.ask(Question::UseBackgroundCommunicators, succeeded == Some(true));
         }
     }
 

@@ -82,13 +82,11 @@ struct Membership {
     restore: Option<Arc<Restore>>,
     /// The ranks whose shards get a copy on the others, because they leave or cannot write.
     leavers: Vec<u32>,
-    /// When the interval that is being timed began.
-    mark: Duration,
+    lap_began: Duration,
     /// The rank has computed a whole gradient, so its memory use has reached its peak.
     has_prepared: bool,
     has_stepped: bool,
-    /// The running [`Operation::Agree`] asks whether all have their communicators.
-    asks_for_backend: bool,
+    question: Option<restore::Question>,
     /// A newer plan, or a timeout, aborted the generation.
     aborted: bool,
     timed_out: bool,
@@ -130,7 +128,6 @@ pub struct Protocol {
     committed: Option<Step>,
     background: background::Background,
     save_timer: save_timer::SaveTimer,
-    /// The kind of the save that training has stopped for.
     save_kind: save_timer::Kind,
     step_times: step_times::StepTimes,
     operations: u64,
@@ -436,7 +433,7 @@ impl Protocol {
             // STOP-3: training resumes without waiting for a slow save that it no longer needs.
             State::AwaitingWriter(_) if trains_next && !self.trains() => self.leave(),
             State::Flushing if !self.writing => self.on_flushed(),
-            // A write goes on in the background.
+            // A running write goes on in the background, so leaving does not lose it.
             State::Flushing
             | State::AwaitingRetry(_)
             | State::AwaitingCommit(_)
@@ -471,10 +468,10 @@ impl Protocol {
             timing: ResumeTiming { generation, ..ResumeTiming::default() },
             restore: None,
             leavers: Vec::new(),
-            mark: self.now,
+            lap_began: self.now,
             has_prepared: false,
             has_stepped: false,
-            asks_for_backend: false,
+            question: None,
             aborted: false,
             timed_out: false,
             hurried: false,
@@ -545,8 +542,7 @@ impl Protocol {
         self.state = State::Running(operation);
     }
 
-    /// Runs `operation`, unless the generation is over.
-    fn proceed(&mut self, operation: Operation) {
+    fn run_or_leave(&mut self, operation: Operation) {
         if self.is_over() { self.leave() } else { self.run(operation) }
     }
 
@@ -593,9 +589,9 @@ impl Protocol {
 }
 
 impl Membership {
-    /// Returns the microseconds since `mark`, and moves `mark` to `now`.
+    /// Returns the microseconds that the phase being timed has taken, and starts timing the next.
     fn lap(&mut self, now: Duration) -> u64 {
-        crate::clock::micros(now.saturating_sub(std::mem::replace(&mut self.mark, now)))
+        crate::clock::micros(now.saturating_sub(std::mem::replace(&mut self.lap_began, now)))
     }
 }
 

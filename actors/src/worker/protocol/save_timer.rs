@@ -108,8 +108,8 @@ impl SaveTimer {
     /// for no recovery checkpoint shortly before the next scheduled save, which is `steps` away.
     pub(super) fn vote(&self, writing: bool, steps: u64, now: Duration) -> u64 {
         let age = self.own_age(now);
-        let retry = self.retry.filter(|retry| now >= retry.due);
-        let failed = retry.map(|_| self.latest.as_ref().map_or(Kind::Regular, |save| save.1));
+        let latest_kind = self.latest.as_ref().map_or(Kind::Regular, |(_, kind, _)| *kind);
+        let failed = self.retry.filter(|retry| now >= retry.due).map(|_| latest_kind);
         let by_user = self.interval.filter(|interval| age >= *interval).map(|_| Kind::Regular);
         let timed = self.recovery_interval().filter(|time| age >= *time).map(|_| Kind::Recovery);
         let to_next_save = self.step_time.saturating_mul(steps.try_into().unwrap_or(u32::MAX));

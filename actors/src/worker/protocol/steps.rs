@@ -1,4 +1,9 @@
 //! What follows a step: its report, a save, validation, and the next step or the end (ST-4).
+//!
+//! A save runs `CheckIntegrity` and `Snapshot`. [`Protocol::advance`] ends the waits around them:
+//! - `AwaitingWriter` leads to `snapshot` when the previous write ends.
+//! - `Flushing` leads to `on_flushed` when this save's write ends.
+//! - `AwaitingRetry` leads to `snapshot` again, and `AwaitingCommit` to `Finish`.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -21,26 +26,27 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 impl Protocol {
     pub(super) fn next_step(&mut self) {
         if let Some(member) = &mut self.member {
-            member.mark = self.now;
+            member.lap_began = self.now;
         }
         match self.held.step >= self.last_step() {
             true => self.finish(),
+            // A newer plan ends the generation, unless its ranks are connecting in the background.
             false if self.trains_until_connected() => self.run(Operation::Prepare),
-            false => self.proceed(Operation::Prepare),
+            false => self.run_or_leave(Operation::Prepare),
         }
     }
 
     /// Waits for the last checkpoint's commit before the final digests, which may take minutes
-    /// (ST-4). The wait is short: the leader may learn of an early stop only from the final report,
-    /// and other ranks must not time out in a collective. It is longer if a save from before the
-    /// stop may have to be repeated, because finishing may change the state.
+    /// (ST-4). The wait is short, because the leader may learn of an early stop only from the final
+    /// report, and other ranks must not time out in a collective.
     fn finish(&mut self) {
         let short = self.settings.map_or(Duration::ZERO, |settings| settings.step / 4);
+        // A new generation may have to repeat such a save, and finishing may change the state.
         let may_repeat = self.member.as_ref().is_some_and(|member| member.saved_before_stop);
         let timeout = if may_repeat { short + self.job.storage_timeout } else { short };
         match self.awaits_commit() {
             true => self.state = State::AwaitingCommit(self.now + timeout),
-            false => self.proceed(Operation::Finish),
+            false => self.run_or_leave(Operation::Finish),
         }
     }
 
@@ -111,35 +117,31 @@ impl Protocol {
         }
     }
 
+    /// STOP-3: first cancels an earlier stop's save if one of its ranks has died or cannot write,
+    /// because that save would only delay this one.
     fn await_writer(&mut self) {
-        self.cancel_replaced_save();
         self.state = State::AwaitingWriter(self.now);
-    }
-
-    /// STOP-3: cancels a stop's save that is now repeated without a rank that died or cannot write,
-    /// because the first attempt would only delay the second.
-    /// Ranks that merely made room for a handover still write their shards, so their save goes on.
-    fn cancel_replaced_save(&mut self) {
         let Some(member) = &self.member else { return };
-        let replaced = self.upload.take_if(|(_, plan)| {
-            let old = BTreeSet::from_iter(&plan.members);
-            let new = BTreeSet::from_iter(&member.plan.members);
-            let makes_room = !member.leavers.is_empty() && !new.is_subset(&old);
-            plan.purpose == Purpose::SaveAndStop && !old.is_subset(&new) && !makes_room
+        let doomed = self.upload.take_if(|(_, plan)| {
+            let writers = BTreeSet::from_iter(&plan.members);
+            let ranks = BTreeSet::from_iter(&member.plan.members);
+            // Ranks that gave their place to a newcomer in a handover still write their shards.
+            let hands_over_to_newcomer = !member.leavers.is_empty() && !ranks.is_subset(&writers);
+            let has_lost_writer = !writers.is_subset(&ranks) && !hands_over_to_newcomer;
+            plan.purpose == Purpose::SaveAndStop && has_lost_writer
         });
-        self.effects.extend(replaced.map(|(save, _)| Effect::CancelWrite(save)));
+        self.effects.extend(doomed.map(|(save, _)| Effect::CancelWrite(save)));
     }
 
-    /// Goes on to the save, or skips it. No rank repeats a committed last checkpoint (ST-4). A
-    /// leaver's write may never end (STORE-4), so a leaver also skips a save that the others have
-    /// committed, or for which training would have to wait on its previous write.
+    /// Goes on to the save, or skips it. No rank repeats a committed last checkpoint (ST-4).
     pub(super) fn on_integrity_checked(&mut self) {
-        let is_stuck = self.writing && !self.is_last_save();
-        let is_saved = self.committed >= Some(self.held.step);
-        // A job without a checkpoint reports step 0.
-        let is_repeated = is_saved && self.is_last_save() && self.held.step > Step(0);
-        let leaver_skips = self.is_leaver() && (is_stuck || is_saved);
-        if !is_repeated && !leaver_skips {
+        let is_committed = self.committed.is_some_and(|saved| saved >= self.held.step);
+        // A job without a checkpoint reports step 0 as committed.
+        let repeats_last_save = is_committed && self.is_last_save() && self.held.step > Step(0);
+        // STORE-4: a leaver may be unable to write, so nobody should wait needlessly for its write.
+        let would_block_training = self.writing && !self.is_last_save();
+        let leaver_skips = self.is_leaver() && (would_block_training || is_committed);
+        if !repeats_last_save && !leaver_skips {
             return self.await_writer();
         }
         // What follows must be the same as on the ranks that save.
@@ -199,24 +201,24 @@ impl Protocol {
         // The write's result may arrive before the snapshot's.
         let awaits_write =
             matches!(self.state, State::Flushing | State::Running(Operation::Snapshot { .. }));
-        let (is_last, max_pause) = (self.is_last_save(), self.max_retry_pause());
-        let member = self.member.as_mut().filter(|member| !member.saved_before_stop);
-        if let Some(member) = member.filter(|_| awaits_write && is_last) {
+        let awaits_last_write = awaits_write && self.is_last_save();
+        let max_pause = self.max_retry_pause();
+        // If the save began before an early stop, a callback may have changed the state since.
+        let unchanged = self.member.as_mut().filter(|member| !member.saved_before_stop);
+        if awaits_last_write && let Some(member) = unchanged {
             let retry = *member.retry.insert(Retry::after(member.retry, self.now, max_pause));
             if self.now.saturating_sub(retry.since) < self.job.storage_timeout {
                 self.interrupted = true;
-                let (step, why) = (failed.step, failed.why.clone());
-                return self.report(FromWorker::SaveInterrupted(step, why));
+                return self.report(FromWorker::SaveInterrupted(failed.step, failed.why.clone()));
             }
         }
         self.report(report);
     }
 
     pub(super) fn on_flushed(&mut self) {
-        let retry = self.member.as_ref().and_then(|member| member.retry);
-        match retry.filter(|_| self.interrupted) {
-            Some(retry) => self.state = State::AwaitingRetry(retry.due),
-            None => self.resume(),
+        match self.member.as_ref().and_then(|member| member.retry) {
+            Some(retry) if self.interrupted => self.state = State::AwaitingRetry(retry.due),
+            _ => self.resume(),
         }
     }
 
@@ -232,6 +234,7 @@ impl Protocol {
 
     pub(super) fn after_save(&mut self) {
         let Some(member) = &self.member else { return };
+        // A rank is `hurried` when a leaving node cannot wait for a validation or another step.
         if member.plan.purpose == Purpose::SaveAndStop || member.aborted || member.hurried {
             self.leave();
         } else if self.validates(self.held.step) {
@@ -241,13 +244,14 @@ impl Protocol {
         }
     }
 
+    /// Saves if the trainer asked for that while it validated, and the step has no save yet.
     pub(super) fn after_validation(&mut self) {
         let Some(member) = &mut self.member else { return };
-        let is_wanted = member.wanted.take() > member.saved;
-        match is_wanted && !(member.has_stepped && self.save_timer.try_postpone()) {
-            true => self.save(Kind::Regular),
-            false => self.next_step(),
-        }
+        let requested = member.wanted.take();
+        let is_due = requested.is_some_and(|step| member.saved.is_none_or(|saved| saved < step));
+        // All ranks must postpone alike, and only a step's vote tells them whether any is writing.
+        let is_postponed = is_due && member.has_stepped && self.save_timer.try_postpone();
+        if is_due && !is_postponed { self.save(Kind::Regular) } else { self.next_step() }
     }
 
     /// The last step is validated by [`Operation::Finish`].

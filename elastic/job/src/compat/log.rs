@@ -116,6 +116,7 @@ pub enum Stored {
     LossRise(Option<Rise>),
     RecordChecksums([String; 2]),
     ChangeHost(NodeId, HostChange),
+    /// The failure that caused this plan is only a suspicion (GRAY-1).
     Excuse {
         generation: Generation,
         at: Timestamp,
@@ -139,7 +140,7 @@ pub enum Stored {
     Adopt(Inheritance),
 }
 
-/// A [`Stored`] command with a field that it lacks. `LossRise` was first stored in this enum too.
+/// A [`Stored`] command with a field that it lacks. Entries also store `LossRise` in this form.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename = "CommandExt")]
 #[allow(missing_docs, reason = "the released `CommandExt` documents them")]
@@ -182,7 +183,7 @@ impl From<Command> for Stored {
 }
 
 impl Stored {
-    /// Like [`JobState::execute`], with the fields that were stored beside the command.
+    /// Executes the command with its [`Annotated`] fields. Returns events, or `None` if rejected.
     pub(crate) fn apply(
         self,
         state: &mut JobState,
@@ -206,8 +207,8 @@ impl Stored {
         state.execute(command)
     }
 
-    /// Applies a detail whose own plan was rejected. If another leader has planned the same
-    /// generation, it counts for that plan, and every release must replay it alike.
+    /// Details are joined only to an accepted plan, so those of a rejected one arrive here singly.
+    /// They count for another leader's plan of that generation, as all releases must replay alike.
     fn amend_newest_plan(self, state: &mut JobState) -> Option<Vec<Event>> {
         let newest = state.generation();
         let is_open = |generation| generation == newest && !state.is_sealed();
@@ -230,17 +231,15 @@ impl Stored {
 }
 
 impl Annotated {
-    /// Like [`JobState::execute`].
     pub(crate) fn apply(self, state: &mut JobState) -> Option<Vec<Event>> {
         match self {
             Self::WithKind(kind, command) => command.apply(state, Some(kind), false),
-            Self::Recovery(command) => command.apply(state, None, true),
+            Self::Recovery(command) => command.apply(state, None, /* recovery */ true),
             Self::LossRise(rise) => state.execute(Command::LossRise(rise)),
         }
     }
 }
 
-/// The plan, and the commands that follow it in the log.
 pub(crate) fn split_plan(new: NewPlan) -> (Plan, Vec<Stored>) {
     let NewPlan { plan, shards, cause, is_excused } = new;
     let generation = plan.generation;

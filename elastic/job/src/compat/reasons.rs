@@ -17,7 +17,6 @@ pub fn without_layout(reasons: &str) -> String {
     text
 }
 
-/// Appends a cause to those of an incident, unless it is their last one.
 pub(crate) fn append_cause(causes: &mut String, cause: &str) {
     if !causes.ends_with(cause) {
         causes.push_str(", then ");

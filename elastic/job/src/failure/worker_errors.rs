@@ -78,12 +78,10 @@ impl WorkerErrors {
         self.nodes.iter().filter(|(_, counts)| counts.has_fatal).map(|(node, _)| node).collect()
     }
 
-    /// The number of nodes with more than `limit` failures.
     pub(crate) fn nodes_beyond(&self, limit: u32) -> usize {
         self.nodes.values().filter(|counts| counts.all > limit).count()
     }
 
-    /// Whether a fatal error at `step` would repeat an earlier one.
     pub(crate) fn has_fatal_error_at(&self, step: Step) -> bool {
         self.step == step && !self.with_fatal_errors().is_empty()
     }

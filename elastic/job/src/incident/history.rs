@@ -52,7 +52,6 @@ pub struct History {
     era: Era,
     generation: Generation,
     committed: Step,
-    /// Why it failed, if it did.
     failure: Option<String>,
     #[serde(default, skip_serializing_if = "WorkerErrors::is_empty")]
     worker_errors: WorkerErrors,

@@ -77,7 +77,6 @@ impl Timeline {
         self.doing == Doing::Startup
     }
 
-    /// Adds a further cause to the open incident, if there is one.
     pub(crate) fn add_cause(&mut self, cause: &str) {
         if let Some(open) = self.open_incident() {
             crate::compat::reasons::append_cause(&mut open.cause, cause);

@@ -114,7 +114,6 @@ impl Leader {
         standby.into_iter().chain(hints).collect()
     }
 
-    /// Brings the view up to now.
     pub(super) fn refresh(&mut self, state: &JobState, at: Moment) {
         self.view.now = at.now;
         self.view.clock = at.clock;

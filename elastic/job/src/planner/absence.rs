@@ -143,7 +143,6 @@ pub(super) fn forbids_rollback(state: &JobState, view: &View, limits: &Limits) -
     })
 }
 
-/// Whether a lost worker is only suspected, and not known to be dead.
 pub(super) fn is_suspected(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
     state.may_be_alive(worker) && (!state.is_current(worker) || view.is_unresponsive(worker))
 }

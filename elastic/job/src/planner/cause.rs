@@ -48,9 +48,7 @@ struct Situation<'a> {
     state: &'a JobState,
     view: &'a View,
     limits: &'a Limits,
-    /// The newest plan.
     plan: &'a Plan,
-    /// The plan's members whose nodes are leaving.
     leaving: Vec<&'a Member>,
     /// The progress of the plan's save, if it was made to save.
     save: Option<Save<'a>>,
@@ -459,7 +457,6 @@ fn joiners(situation: &Situation) -> Option<Cause> {
 }
 
 impl Situation<'_> {
-    /// The ranks of the next mesh that the plan lacks.
     fn joiners(&self) -> Vec<&Member> {
         let planned: BTreeSet<&WorkerRef> = workers_of_plan(self.state).collect();
         self.next.ranks.iter().filter(|member| !planned.contains(&member.worker)).collect()
@@ -495,7 +492,6 @@ fn stop_reason(state: &JobState) -> &'static str {
     state.stop_cause().unwrap_or(StopCause::Request).reason()
 }
 
-/// Names each node of these members once.
 pub(super) fn node_names(mut members: Vec<&Member>) -> String {
     members.sort_by_key(|member| &member.worker.node);
     members.dedup_by_key(|member| &member.worker.node);

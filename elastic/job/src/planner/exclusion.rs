@@ -68,7 +68,6 @@ enum Condition {
 pub(super) struct Pool {
     /// In the order of their nodes.
     pub(super) workers: Vec<Member>,
-    /// The exclusions that were applied.
     pub(super) exclusions: Vec<Exclusion>,
     /// The best mesh of the workers, which is costly to find.
     ranks: OnceCell<Vec<Member>>,
@@ -110,7 +109,6 @@ impl Pool {
         self.ranks.get_or_init(|| mesh::best(state, view, self.workers.clone(), with_leavers))
     }
 
-    /// The reason why a node was taken out of the pool.
     pub(super) fn reason(&self, name: &NodeId) -> Option<&Reason> {
         let exclusion = self.exclusions.iter().find(|exclusion| exclusion.node == *name)?;
         Some(&exclusion.reason)

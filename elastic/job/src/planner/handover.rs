@@ -98,7 +98,6 @@ pub(super) fn givers(state: &JobState, view: &View, heirs: &[Member]) -> Option<
     (helps && !has_tried).then_some(givers)
 }
 
-/// Whether one of these ranks has had a preemption notice.
 pub(super) fn has_notice(state: &JobState, ranks: &[Member]) -> bool {
     ranks.iter().any(|member| state.is_preempted(&member.worker.node))
 }
@@ -159,7 +158,6 @@ pub(super) fn restores_from_memory(state: &JobState) -> bool {
     state.seal.as_ref().is_some_and(|seal| matches!(seal.restore, Restore::Live { .. }))
 }
 
-/// Whether a rank of `plan` has begun to leave since the plan was committed.
 pub(super) fn has_new_leavers(state: &JobState, plan: &Plan) -> bool {
     (0..).zip(&plan.members).any(|(rank, member)| {
         is_leaving(state, &member.worker.node) && state.leavers().binary_search(&rank).is_err()

@@ -1,4 +1,5 @@
 //! Records the failures of nodes, and excludes those that keep failing or fail their health check.
+//! An *excluded* node stands by, and a *quarantined* one was removed for computing wrong results.
 
 use crate::{
     NodeId,
@@ -25,21 +26,21 @@ pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &View) 
     decision.add(next, commands.into());
 }
 
-/// Ties a node's records to its machine, so that a replacement does not inherit them.
+/// Names the machine behind each node ID. `RunsOn` clears the records if that machine has changed.
 fn track_machines(state: &JobState, view: &View) -> Vec<Command> {
     let runs_on = |name: NodeId| {
         let heartbeat = view.heartbeat(&name)?;
         let report = &heartbeat.report;
         let machine = heartbeat.machine?;
-        let owns_id = state.nodes.get(&name)?.boot == report.boot
-            || state.replaces_quarantined(report, machine);
+        let is_admitted_process = state.nodes.get(&name)?.boot == report.boot;
+        let owns_id = is_admitted_process || state.replaces_quarantined(report, machine);
         (owns_id && state.recorded_machine(&name) != Some(machine))
             .then_some(Command::ChangeHost(name, HostChange::RunsOn { machine, at: view.clock }))
     };
     state.tracked_nodes().into_iter().filter_map(runs_on).collect()
 }
 
-/// Counts new failures, excludes nodes, and lifts temporary exclusions after a passed health check.
+/// Records failures, excludes nodes, and lifts temporary exclusions after a passed health check.
 fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
     let limit = view.settings.max_node_failures;
     let at = view.clock;
@@ -62,6 +63,8 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
             failed.push((name, why));
         }
     }
+    // The state ignores repeated reports, and blames no node if several fail in one incident or at
+    // one step. So only a node that fails alone gains a failure, and testing the first is enough.
     for (name, _) in &failed {
         let generation = next.generation();
         let reports = workers_of_plan(next).filter_map(|worker| view.worker(next, worker));
@@ -89,7 +92,6 @@ fn update_records(decision: &mut Decision, next: &mut JobState, view: &View) {
     }
 }
 
-/// The workers of active nodes for which their agents name a kind of failure.
 fn failed_workers<'a>(
     state: &JobState,
     view: &'a View,

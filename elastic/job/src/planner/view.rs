@@ -22,12 +22,10 @@ use crate::{
 /// The planner's input beside the replicated state.
 #[derive(Debug)]
 pub struct View {
-    /// The leader's own node.
     pub(crate) me: NodeId,
     pub(crate) settings: JobSettings,
     /// One record for each node, until the node is evicted or refused.
     pub(crate) heard: BTreeMap<NodeId, Heard>,
-    /// When this node became the leader.
     pub(crate) leader_since: Duration,
     /// When the leader first saw the newest plan, or last restarted its seal timeout.
     pub(crate) planned_since: Duration,
@@ -48,7 +46,6 @@ pub struct View {
     pub(crate) trust: BTreeMap<NodeId, Trust>,
     /// When the leader last heard of a new step.
     pub(crate) last_step: Timestamp,
-    /// The results of verifying checkpoints.
     pub(crate) verified: BTreeMap<Step, Result<(), String>>,
     pub(crate) verifying: BTreeSet<Step>,
     /// Checkpoints that wait for `checkpoint.command` (CMD-1).
@@ -84,9 +81,7 @@ pub(crate) struct Heard {
     /// The newest heartbeat. Its shard indexes are in [`Self::indexes`], and its measurements in
     /// [`View::pricing`], because both outlast it.
     pub(crate) heartbeat: Heartbeat,
-    /// When this leader first heard the node.
     pub(crate) first_heard: Duration,
-    /// When the heartbeat arrived.
     pub(crate) arrived: Duration,
     /// The start of the node's silence: that arrival, or a later pause of the leader (LS-2).
     pub(crate) at: Duration,
@@ -94,7 +89,6 @@ pub(crate) struct Heard {
     pub(crate) indexes: Indexes,
     /// A node that has no lease by then does not hear the leader, and its workers are left out.
     pub(crate) deaf_at: Duration,
-    /// Since when the node has had a worker that is starting.
     pub(crate) starting_since: Option<Duration>,
     pub(crate) probes: Option<Probes>,
 }

@@ -67,7 +67,6 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     Vec::from_iter((nodes != *state.non_writers()).then_some(Command::SetNonWriters(nodes)))
 }
 
-/// The non-writers among these ranks, each once.
 pub(super) fn non_writers<'a>(state: &JobState, ranks: &'a [Member]) -> Vec<&'a NodeId> {
     if state.non_writers().is_empty() {
         return Vec::new();

@@ -33,9 +33,7 @@ pub struct FolderWatch {
     is_reading: bool,
     next_read_at: Duration,
     read_began: Duration,
-    /// When the latest successful read began.
     good_read_began: Duration,
-    /// The next record of the ledger to read.
     next_record: u64,
     /// The newest era in the ledger, if it is newer than this node's, and when it was found.
     newer_era: Option<(Begun, Duration)>,
@@ -92,7 +90,6 @@ impl FolderWatch {
         self.newer_era().map_or(own, |newer| newer.era)
     }
 
-    /// The time since `earlier`, or since this process woke up if that was later.
     pub(crate) fn awake_since(&self, earlier: Duration, now: Duration) -> Duration {
         now.saturating_sub(self.woke_at.max(earlier))
     }

@@ -1,5 +1,10 @@
 //! What a *survivor*, a node without a quorum, does: it finds the other survivors, waits for as
 //! long as [`era::decide`] says, and then claims a new era in the ledger (LG-3).
+//!
+//! The quorum is *lost* once this node's heartbeats go *unanswered* for too long. *Silence* is the
+//! time in which the checkpoint folder has shown no leader either. The node is *cut off* if a
+//! leader still writes there, and *overtaken* if the ledger has a newer era. Waits that suspect
+//! other nodes use `host.stretched`: the timeouts, lengthened during an overload.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,7 +79,7 @@ impl Quorum {
             self.actions.push(Action::LookUpStatus);
         }
         let Some(why) = self.why_lost_for_good(host) else { return true };
-        self.take_verdict();
+        self.take_verdict(); // The node no longer waits for anything.
         self.actions.push(Action::Exit(Exit::Lost(why)));
         false
     }
@@ -132,7 +137,8 @@ impl Quorum {
     /// The prober has recorded the result of a probe that `began` then.
     pub fn on_probe(&mut self, host: &Host<'_>, began: Duration) {
         let Some(outage) = &mut self.outage else { return };
-        if host.prober.troubled_at() == Some(host.now) {
+        let has_just_failed_or_stalled = host.prober.troubled_at() == Some(host.now);
+        if has_just_failed_or_stalled {
             outage.writable_since = None;
         }
         if host.prober.works() && began >= outage.began {
@@ -144,7 +150,7 @@ impl Quorum {
         self.announce_at = Some(now + self.timeouts.budget);
     }
 
-    /// Takes the result of [`Action::LookUpStatus`].
+    /// Takes the result of [`Action::LookUpStatus`]. The seal timeout serves as the poll interval.
     pub fn on_status(&mut self, has_ended: bool, now: Duration) {
         self.look_up_at = Some(now + self.timeouts.seal);
         self.has_ended = has_ended;
@@ -189,6 +195,7 @@ impl Quorum {
         matches!(self.phase, Phase::Claiming)
     }
 
+    /// Writes this node's address to the folder, so that new nodes join it and restart nothing.
     fn announce(&mut self, host: &Host<'_>) {
         if self.announce_at.take_if(|at| host.now >= *at).is_some() {
             self.actions.push(Action::Announce);
@@ -215,8 +222,9 @@ impl Quorum {
 
     /// The reason to exit, if the node lacks the job's folder and so can find no new group (RES-3).
     fn why_lost_for_good(&self, host: &Host<'_>) -> Option<String> {
-        let is_alone = host.job.non_writers().contains_key(host.name) || !host.prober.has_worked();
-        if !host.job.spec.checkpoints || !host.prober.is_other_folder() || !is_alone {
+        let is_non_writer = host.job.non_writers().contains_key(host.name);
+        let cannot_write = is_non_writer || !host.prober.has_worked();
+        if !host.job.spec.checkpoints || !host.prober.is_other_folder() || !cannot_write {
             return None;
         }
         let had_rank = host.job.sealed_members.iter().any(|worker| worker.node == *host.name);
@@ -303,6 +311,7 @@ impl Quorum {
             return false;
         };
         let troubled_at = host.prober.troubled_at();
+        // After storage trouble, a live group gets up to the join timeout to retry its requests.
         let had_outage = troubled_at.is_some_and(|at| at + self.timeouts.join > began);
         let latency = host.prober.latency();
         let window = Deadline::WritesWork { had_outage, is_bucket: host.is_bucket, latency };

@@ -26,7 +26,6 @@ impl JobState {
         }
     }
 
-    /// The step of the newest checkpoint, or 0.
     pub(crate) fn saved_step(&self) -> Step {
         self.checkpoints.keys().next_back().copied().unwrap_or_default()
     }

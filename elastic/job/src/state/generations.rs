@@ -13,7 +13,6 @@ use crate::{
 const CHAIN_LIMIT: usize = 4096;
 
 impl JobState {
-    /// Whether a plan can begin the next generation.
     pub(crate) fn accepts_plan(&self, plan: &Plan) -> bool {
         let fits_members = match &plan.shares {
             None => plan.members.is_empty(),

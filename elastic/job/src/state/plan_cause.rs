@@ -26,7 +26,6 @@ impl JobState {
         if generation == self.generation() { self.plan_cause } else { None }
     }
 
-    /// Sets the cause of the newest plan, which was made at `at`.
     pub(crate) fn record_cause(&mut self, cause: PlanCause, at: Timestamp) {
         self.plan_cause = Some(cause);
         if cause == PlanCause::FasterLayout {

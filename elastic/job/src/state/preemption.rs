@@ -34,7 +34,6 @@ impl StopCause {
 }
 
 impl JobState {
-    /// Whether a live node has a preemption notice.
     pub(crate) fn has_notice(&self) -> bool {
         self.live_nodes().any(|(name, _)| self.is_preempted(name))
     }
@@ -90,7 +89,6 @@ impl JobState {
         self.incidents.totals.awaits_replacements |= ranks.any(|name| self.is_preempted(name));
     }
 
-    /// Determines and records the cause of a stop that is beginning.
     pub(crate) fn record_stop(&mut self) {
         let all_left = self.all_writers_leave();
         let was_preempted = std::mem::take(&mut self.incidents.totals.awaits_replacements)

@@ -14,7 +14,6 @@ const MAX_SAVED: usize = 4;
 /// The most plans for which a worker's rank is kept: it may report a step after later plans.
 const MAX_RANKS: usize = 4;
 
-/// The most lost workers that are remembered.
 const MAX_LOST: usize = 16;
 
 /// The plan and the seal that the worker, called `name` in `state`, has not been told.
@@ -162,7 +161,6 @@ pub fn prune_lost(lost: &mut Lost, state: &JobState, name: impl Fn(WorkerId) -> 
     lost.0.drain(..surplus);
 }
 
-/// Drops the shards of saves that are committed or overtaken from the report.
 fn forget_saved(report: &mut WorkerReport, state: &JobState) {
     if let Some(newest) = state.checkpoints.keys().next_back() {
         report.saved.retain(|shard| shard.step > *newest);

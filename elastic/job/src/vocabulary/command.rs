@@ -138,7 +138,6 @@ impl From<Plan> for NewPlan {
 }
 
 impl Command {
-    /// Sets the kind of an eviction, a refusal or a failure.
     pub(crate) fn with_kind(mut self, new: FailureKind) -> Self {
         if let Self::Evict { kind, .. } | Self::Refuse { kind, .. } | Self::Fail { kind, .. } =
             &mut self

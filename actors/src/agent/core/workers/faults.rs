@@ -20,7 +20,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Default)]
 pub(super) struct Faults {
-    /// The latest workers that crashed.
     crashed: VecDeque<WorkerId>,
     /// A worker that the health check kept from starting, until the job has recorded the failure.
     blocked: Option<(FailureKind, WorkerReport)>,

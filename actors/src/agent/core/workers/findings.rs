@@ -17,7 +17,6 @@ const MAX_FACTOR: u32 = 32;
 pub(super) struct Findings {
     pub(super) health: Option<Health>,
     pub(super) rise: Option<job::explosion::Rise>,
-    /// When the worker last had a rank.
     ranked_at: Duration,
     retries: u32,
     /// The worker's latest mesh has several nodes, but some shard is on only one of them.
@@ -25,7 +24,6 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// Tells the user when this worker becomes slow, or recovers.
     pub(super) fn update(&mut self, cx: &mut Context, rank: Option<u32>, health: Health) {
         let own_slowdown = |health: &Health| {
             health.stragglers.iter().copied().find(|(slow, _)| Some(*slow) == rank)

@@ -17,9 +17,7 @@ pub(super) struct Suspicion {
     /// Whether a message has arrived since the previous tick.
     was_heard: bool,
     silent_ticks: u32,
-    /// The activity in which the worker hangs.
     pub(super) hang: Option<Activity>,
-    /// Why the worker is a suspect, if it is one.
     pub(super) why: Option<String>,
 }
 

@@ -118,7 +118,6 @@ impl Watchdog {
         self.activity.is_some()
     }
 
-    /// Time without progress, unless the worker is idle.
     pub(super) fn stuck_for(&self) -> Option<Duration> {
         (self.activity.as_ref()?.phase != Phase::Idle).then_some(self.without_progress)
     }

@@ -1,8 +1,8 @@
 //! Renames a job's LoRA adapters for PEFT. An adapter consists of two factors, `A` and `B`.
 //!
 //! Where transformers fuses projections, as in Phi-3, their adapters become one of a higher rank:
-//! the `A` matrices are stacked, and the `B` matrices lie on a diagonal. All other adapters are padded
-//! with zeros to that rank.
+//! the `A` matrices are stacked, and the `B` matrices lie on a diagonal. All other adapters are
+//! padded with zeros to that rank. The caller raises alpha in proportion.
 
 use std::{cell::RefCell, collections::BTreeMap, path::Path};
 
@@ -27,7 +27,7 @@ pub(in crate::command::checkpoint) fn with_peft_names<T>(
     write: impl FnOnce(&dyn Source, &[String], u64) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let names = config::weights::names(job).map_err(about(path))?;
-    let model = UpProjections::new(job, &names, adapters).map_err(about(path))?;
+    let model = ModelOfB::new(job, &names, adapters).map_err(about(path))?;
     with_hf_names(&names, &model, None, |renamed| {
         let peft = Peft::new(&model, renamed)?;
         write(&peft, &peft.modules, model.rank)
@@ -35,8 +35,9 @@ pub(in crate::command::checkpoint) fn with_peft_names<T>(
 }
 
 /// The model with each adapter's `B` in place of its weight. Exporting that gives `B` the name and
-/// the row order that the weight has in transformers. All other tensors are bfloat16 placeholders.
-struct UpProjections<'a> {
+/// the row order that the weight has in transformers, and concatenates the rows of fused weights.
+/// The export keeps dtypes, so float32 marks a `B`, and bfloat16 a placeholder without an adapter.
+struct ModelOfB<'a> {
     adapters: &'a dyn Source,
     factors: BTreeMap<String, Tensor>,
     /// For each weight, the weights of its fused projection (itself included) that have adapters.
@@ -49,7 +50,7 @@ struct UpProjections<'a> {
     last: RefCell<String>,
 }
 
-impl<'a> UpProjections<'a> {
+impl<'a> ModelOfB<'a> {
     fn new(job: &Config, names: &Names, adapters: &'a dyn Source) -> Result<Self> {
         let factors =
             BTreeMap::from_iter(adapters.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
@@ -85,6 +86,7 @@ impl<'a> UpProjections<'a> {
         region: &Region,
         into: &mut [u8],
     ) -> Result<(), convert::Error> {
+        // The overlap begins at `start` in the larger matrix, and is `part` of the factor.
         let start = [0, 1].map(|dim| at[dim].max(region.offsets[dim]));
         let end =
             |dim: usize| (at[dim] + factor.shape[dim]).min(region.offsets[dim] + region.sizes[dim]);
@@ -96,15 +98,15 @@ impl<'a> UpProjections<'a> {
         let mut bytes = vec![0; F32_BYTES * part.elements() as usize];
         let width = F32_BYTES * part.sizes[1] as usize;
         self.adapters.read(factor, &part, &mut bytes)?;
-        let [row, column] = [0, 1].map(|dim| (start[dim] - region.offsets[dim]) as usize);
-        let rows = into.chunks_exact_mut(F32_BYTES * region.sizes[1] as usize).skip(row);
+        let [into_row, into_column] = [0, 1].map(|dim| (start[dim] - region.offsets[dim]) as usize);
+        let rows = into.chunks_exact_mut(F32_BYTES * region.sizes[1] as usize).skip(into_row);
         rows.zip(bytes.chunks_exact(width))
-            .for_each(|(to, from)| to[F32_BYTES * column..][..width].copy_from_slice(from));
+            .for_each(|(to, from)| to[F32_BYTES * into_column..][..width].copy_from_slice(from));
         Ok(())
     }
 }
 
-impl Source for UpProjections<'_> {
+impl Source for ModelOfB<'_> {
     fn tensors(&self) -> Vec<Tensor> {
         self.tensors.clone()
     }
@@ -129,7 +131,7 @@ impl Source for UpProjections<'_> {
 
 /// The adapters as PEFT stores them. `renamed` is `model` under transformers' names.
 struct Peft<'a> {
-    model: &'a UpProjections<'a>,
+    model: &'a ModelOfB<'a>,
     renamed: &'a dyn Source,
     tensors: BTreeMap<String, (Tensor, Origin<'a>)>,
     modules: Vec<String>,
@@ -142,7 +144,7 @@ enum Origin<'a> {
 }
 
 impl<'a> Peft<'a> {
-    fn new(model: &'a UpProjections<'a>, renamed: &'a dyn Source) -> Result<Self, convert::Error> {
+    fn new(model: &'a ModelOfB<'a>, renamed: &'a dyn Source) -> Result<Self, convert::Error> {
         let mut peft = Self { model, renamed, tensors: BTreeMap::new(), modules: Vec::new() };
         for b in renamed.tensors().into_iter().filter(|tensor| tensor.dtype == Dtype::F32) {
             // Reading one element sets `model.last`, which reveals the weight's original name.
@@ -151,10 +153,10 @@ impl<'a> Peft<'a> {
             let inputs = model.factor(&group[0], 'A')?.shape[1];
             let name = |which| format!("base_model.model.{}", factor_name(&b.fqn, which));
             peft.modules.push(b.fqn.trim_end_matches(".weight").into());
-            let [a, up] = [('A', &[model.rank, inputs][..]), ('B', &b.shape)]
-                .map(|(which, shape)| tensor(&name(which), Dtype::F32, shape));
-            peft.tensors.insert(a.fqn.clone(), (a, Origin::Stacked(group)));
-            peft.tensors.insert(up.fqn.clone(), (up, Origin::Renamed(b)));
+            let peft_a = tensor(&name('A'), Dtype::F32, &[model.rank, inputs]);
+            let peft_b = tensor(&name('B'), Dtype::F32, &b.shape);
+            peft.tensors.insert(peft_a.fqn.clone(), (peft_a, Origin::Stacked(group)));
+            peft.tensors.insert(peft_b.fqn.clone(), (peft_b, Origin::Renamed(b)));
         }
         Ok(peft)
     }
