@@ -89,7 +89,7 @@ impl Protocol {
         let Some(member) = &mut self.member else { return };
         member.question = Some(question);
         match question {
-            // The state is restored by now, and its save goes ahead even if a newer plan has come.
+            // The restored state may still be saved despite a newer plan. `advance` decides that.
             Question::CancelUpload => self.run(Operation::Agree(yes)),
             _ => self.run_or_leave(Operation::Agree(yes)),
         }

@@ -41,7 +41,7 @@ impl Protocol {
     /// report, and other ranks must not time out in a collective.
     fn finish(&mut self) {
         let short = self.settings.map_or(Duration::ZERO, |settings| settings.step / 4);
-        // A new generation may have to repeat such a save, and finishing may change the state.
+        // A save from before the stop may have to be repeated, and finishing may change the state.
         let may_repeat = self.member.as_ref().is_some_and(|member| member.saved_before_stop);
         let timeout = if may_repeat { short + self.job.storage_timeout } else { short };
         match self.awaits_commit() {

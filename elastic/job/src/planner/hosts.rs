@@ -26,7 +26,7 @@ pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &View) 
     decision.add(next, commands.into());
 }
 
-/// Names the machine behind each node ID. `RunsOn` clears the records if that machine has changed.
+/// Ties a node's records to its machine. `RunsOn` clears them for a replacement with the same ID.
 fn track_machines(state: &JobState, view: &View) -> Vec<Command> {
     let runs_on = |name: NodeId| {
         let heartbeat = view.heartbeat(&name)?;
