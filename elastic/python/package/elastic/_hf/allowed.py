@@ -217,5 +217,12 @@ def notes(trainer: Any, devices: int) -> Iterator[str]:
             yield f"{name} is overridden, but elastic's loop may never call it"
     for callback in trainer.callback_handler.callbacks:
         name = type(callback).__name__
-        if devices > 1 and divides_work(names_of(callback)):
+        used = names_of(callback)
+        # Callbacks that were written for commit 2e5bf5e expect to run on rank 0 alone.
+        if used and used.isdisjoint(["is_world_process_zero", "is_local_process_zero"]):
+            yield (
+                f"{name} runs on every rank, as under DDP: write files and logs only if "
+                "state.is_world_process_zero"
+            )
+        if devices > 1 and divides_work(used):
             yield f"{name} divides work among processes, so it sees one process, and not {devices}"
