@@ -99,7 +99,7 @@ pub fn set_dtype(config: &mut Value, dtype: &str) {
 ///
 /// # Errors
 /// One line on an architecture that is none of ours.
-pub fn differing(config: &Value, shape: &Shape) -> Result<Vec<String>, String> {
+pub fn differing(config: &Value, shape: &Shape) -> std::result::Result<Vec<String>, String> {
     Ok(conflicts(&format::read(config)?, &flavor(shape, 0)))
 }
 

@@ -166,7 +166,7 @@ pub fn pretty(config: &Value) -> Vec<u8> {
 }
 
 /// Our name for the model family that a `config.json` describes. Fails if it is not supported.
-pub fn name(config: &Value) -> Result<&'static str, String> {
+pub fn name(config: &Value) -> std::result::Result<&'static str, String> {
     format::family(config).map(|family| family.name)
 }
 
