@@ -207,7 +207,8 @@ impl JobState {
     }
 
     /// Whether every live node that can write is leaving. Their state would be lost with them.
-    pub(crate) fn all_writers_leave(&self) -> bool {
+    #[must_use]
+    pub fn all_writers_leave(&self) -> bool {
         let mut writers = self.live_nodes().filter(|(name, _)| self.is_writer(name));
         writers.all(|(_, node)| node.standing == crate::state::Standing::Leaving)
     }

@@ -98,9 +98,11 @@ impl LeaveDeadline {
         if cx.job.is_sealed() {
             return self.last_moment;
         }
-        // The upload of a rank that cannot write may never end.
+        // The upload of a rank that cannot write may never end. Its shards need a handover and
+        // then a save, whose duration is unknown.
+        let must_save = cx.job.is_sealed_to_save() || cx.job.all_writers_leave();
         let mut nodes = cx.job.sealed_members.iter().map(|worker| &worker.node);
-        if cx.job.is_sealed_to_save() && nodes.any(|node| cx.job.non_writers().contains_key(node)) {
+        if must_save && nodes.any(|node| cx.job.non_writers().contains_key(node)) {
             return cx.now();
         }
         let generation = (plan.era, plan.generation);
