@@ -8,7 +8,7 @@ import pytest
 import torch
 
 PRELUDE = """
-import collections, copy, dataclasses, os, time, numpy, torch
+import collections, copy, dataclasses, os, subprocess, time, numpy, torch
 
 @dataclasses.dataclass
 class Meter:
@@ -60,6 +60,8 @@ def train(setup, steps, monkeypatch):
         ("f = g = lambda: 1\nh = lambda: 2", ["f = h"], "f()"),
         ("def f(*, seen=[]): return seen", ["f().append(1)"], "f()"),
         ("done = False", ["os.makedirs('.', exist_ok=True); done = True"], "done"),
+        ("done = False", ["os.environ['X'] = ''; del os.environ['X']; done = True"], "done"),
+        ("phase = 'warmup'", ["subprocess.run('true'); phase = 'decay'"], "phase"),
     ],
 )
 def test_a_load_and_a_rollback_give_the_same_objects(setup, steps, result, monkeypatch):
@@ -80,12 +82,15 @@ def test_a_load_and_a_rollback_give_the_same_objects(setup, steps, result, monke
     [
         "log = open('log', 'w')",
         "os.mkdir('samples')",
+        "subprocess.run('true')",
+        "os.environ['PHASE'] = 'decay'",
         "model.bias.register_hook(lambda gradient: gradient)",
         "model.register_forward_hook(lambda *_: None)",
         "parser.prog = 'other'",
     ],
 )
 def test_a_flag_for_something_of_one_process_is_named_and_not_sent(effect, monkeypatch):
+    monkeypatch.setenv("PHASE", "warmup")
     setup = "import argparse; parser = argparse.ArgumentParser(); done = False"
     _, tracker = train(setup, [f"{effect}; done = True"], monkeypatch)
     second, other = start(setup, monkeypatch)

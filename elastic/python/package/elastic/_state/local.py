@@ -19,17 +19,10 @@ from .walk import Change, is_handle
 STARTED = time.monotonic()
 # How long a process may have run before it imported this module.
 STARTUP_SECONDS = 600
-# Any save makes a folder, so this event only marks booleans as local, and not names or counts.
-MINOR = "os.mkdir"
+# Any save or upload causes these, so they only mark booleans as local, and not names or counts.
+MINOR = {"os.mkdir", "subprocess.Popen"}
 # Audit events whose effects last, and which another process would lack.
-EVENTS = {
-    MINOR,
-    "tempfile.mkdtemp",
-    "tempfile.mkstemp",
-    "socket.connect",
-    "subprocess.Popen",
-    "os.putenv",
-}
+EVENTS = MINOR | {"tempfile.mkdtemp", "tempfile.mkstemp", "socket.connect"}
 
 
 @cache
@@ -39,7 +32,7 @@ def event_counts() -> Counter[str]:
 
     def count(event: str, arguments: tuple[Any, ...]) -> None:
         if event in EVENTS and threading.get_ident() == thread:
-            counts[event] += event != MINOR or not os.path.exists(arguments[0])
+            counts[event] += event != "os.mkdir" or not os.path.exists(arguments[0])
 
     sys.addaudithook(count)
     return counts
@@ -47,7 +40,10 @@ def event_counts() -> Counter[str]:
 
 def resources() -> Counter[str]:
     """Counts what this process has set up so far."""
-    return event_counts() + Counter(handlers=len(logging._handlerList))  # type: ignore[attr-defined]
+    handlers = len(logging._handlerList)  # type: ignore[attr-defined]
+    # Libraries change the environment and restore it, also in threads. This read is atomic.
+    environment = repr(os.environ._data)  # type: ignore[attr-defined]
+    return event_counts() + Counter([environment], handlers=handlers)
 
 
 def backward_hooks(model: nn.Module) -> int:
