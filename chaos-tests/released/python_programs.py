@@ -135,6 +135,8 @@ def record(source: Path, release: Path) -> None:
     """Stores the programs of a checkout. One from the documentation is named by its heading."""
     files = [*source.glob("examples/python/*.py"), *source.glob("elastic/src/command/init/*.py")]
     found = [(file.stem, file.read_text()) for file in files if not file.stem.endswith("_plain")]
+    starter = source / "elastic/python/package/_elastic/scripts/finetune.py"
+    found.append(("hf_starter", starter.read_text()))
     for page in (*source.glob("*.md"), *source.glob("docs/**/*.md")):
         # That page has signatures and fragments.
         if page.name != "python-api.md":
@@ -158,7 +160,7 @@ def programs_in(page: Path) -> list[tuple[str, str]]:
         is_partial = "from transformers import pipeline" in code or "\n...\n" in code
         if language == "python" and not is_partial:
             found.append((name, code))
-        elif language == "diff" and prefix:
+        elif language == "diff" and prefix and found:
             found.append((name, patched(found.pop()[1], code)))
     return found
 
