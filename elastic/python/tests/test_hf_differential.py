@@ -4,6 +4,7 @@ import copy
 import itertools
 import os
 import random
+import shutil
 from collections import OrderedDict
 from functools import partial
 from pathlib import Path
@@ -585,3 +586,26 @@ def test_differences_are_named(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(os, "sysconf", lambda _: 10)
     with pytest.raises(ValueError, match="must be sharded.*Adafactor"):
         build(ours, "causal", optim="adafactor").train()
+
+
+def test_only_a_callback_that_may_write_on_every_rank_is_named(capsys: Any) -> None:
+    class Prunes(transformers.TrainerCallback):
+        def on_save(self, *_, **__):
+            shutil.rmtree("old", ignore_errors=True)
+
+    class PrunesOnce(transformers.TrainerCallback):
+        def on_save(self, args, state, control, **_):
+            if state.is_world_process_zero:
+                shutil.rmtree("old", ignore_errors=True)
+
+    class Stops(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = True
+
+    trainer = build(ours, "classifier", max_steps=1)
+    for callback in (Prunes, PrunesOnce, Stops):
+        trainer.add_callback(callback)
+    trainer.train()
+    warnings = capsys.readouterr().err
+    assert "Prunes runs on every rank" in warnings
+    assert warnings.count("runs on every rank") == 1

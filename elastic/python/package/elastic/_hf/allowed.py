@@ -19,7 +19,10 @@ COUNTS_MICRO_BATCHES = "current_gradient_accumulation_steps" in names_in(
 )
 
 # How the names of functions begin that write files or logs.
-OUTPUT_PREFIXES = tuple("open print write dump save log upload push post add_scalar to_csv".split())
+OUTPUT_PREFIXES = tuple(
+    "open print write dump save log upload push post put_object add_scalar add_histogram to_csv "
+    "to_json to_parquet shutil rmtree copytree unlink subprocess".split()
+)
 # TRL trainers that generate their own samples.
 WITH_ROLLOUTS = ("GRPOTrainer", "RLOOTrainer", "GMPOTrainer", "DistillationTrainer")
 # Trainers that need `devices=1`: their batches or losses depend on the number of processes.
@@ -220,7 +223,7 @@ def notes(trainer: Any, devices: int) -> Iterator[str]:
     for callback in trainer.callback_handler.callbacks:
         name = type(callback).__name__
         used = names_of(callback)
-        writes = any(one.startswith(OUTPUT_PREFIXES) for one in used)
+        writes = any(one.lower().lstrip("_").startswith(OUTPUT_PREFIXES) for one in used)
         # Callbacks that were written for commit 2e5bf5e expect to run on rank 0 alone.
         if writes and used.isdisjoint(["is_world_process_zero", "is_local_process_zero"]):
             yield (
