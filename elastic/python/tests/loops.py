@@ -97,7 +97,7 @@ HABITS = {
 }
 
 PRELUDE = """
-import argparse, collections, os, subprocess, sys, time
+import argparse, collections, os, sys, time
 from types import SimpleNamespace
 import torch
 IS_STOCK = sys.argv[1:] == ["stock"]
@@ -165,7 +165,8 @@ def disturb(accelerator, step):
         os.mkdir(f"fault-{step}")
         if faults[step] == "kill":
             os.kill(os.getpid(), 9)
-        subprocess.run([os.environ["PROGRAM"], "stop"], check=True)
+        # elastic would take a `subprocess` for a part of the loop's own set-up, and warn.
+        assert os.system('"$PROGRAM" stop') == 0
     if any(kind == "stop" and at <= step for at, kind in faults.items()):
         time.sleep(0.3)
 """

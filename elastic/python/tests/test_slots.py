@@ -61,7 +61,6 @@ def train(setup, steps, monkeypatch):
         ("def f(*, seen=[]): return seen", ["f().append(1)"], "f()"),
         ("done = False", ["os.makedirs('.', exist_ok=True); done = True"], "done"),
         ("done = False", ["os.environ['X'] = ''; del os.environ['X']; done = True"], "done"),
-        ("phase = 'warmup'", ["subprocess.run('true'); phase = 'decay'"], "phase"),
     ],
 )
 def test_a_load_and_a_rollback_give_the_same_objects(setup, steps, result, monkeypatch):
@@ -83,14 +82,13 @@ def test_a_load_and_a_rollback_give_the_same_objects(setup, steps, result, monke
         "log = open('log', 'w')",
         "os.mkdir('samples')",
         "subprocess.run('true')",
-        "os.environ['PHASE'] = 'decay'",
+        "os.putenv('PHASE', 'decay')",
         "model.bias.register_hook(lambda gradient: gradient)",
         "model.register_forward_hook(lambda *_: None)",
         "parser.prog = 'other'",
     ],
 )
 def test_a_flag_for_something_of_one_process_is_named_and_not_sent(effect, monkeypatch):
-    monkeypatch.setenv("PHASE", "warmup")
     setup = "import argparse; parser = argparse.ArgumentParser(); done = False"
     _, tracker = train(setup, [f"{effect}; done = True"], monkeypatch)
     second, other = start(setup, monkeypatch)

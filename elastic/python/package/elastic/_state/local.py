@@ -19,20 +19,26 @@ from .walk import Change, is_handle
 STARTED = time.monotonic()
 # How long a process may have run before it imported this module.
 STARTUP_SECONDS = 600
-# Any save or upload causes these, so they only mark booleans as local, and not names or counts.
-MINOR = {"os.mkdir", "subprocess.Popen"}
+# Any save makes a folder, so this event only marks booleans as local, and not names or counts.
+MINOR = "os.mkdir"
 # Audit events whose effects last, and which another process would lack.
-EVENTS = MINOR | {"tempfile.mkdtemp", "tempfile.mkstemp", "socket.connect"}
+EVENTS = {MINOR, "tempfile.mkdtemp", "tempfile.mkstemp", "socket.connect", "subprocess.Popen"}
 
 
 @cache
 def event_counts() -> Counter[str]:
     counts = Counter[str]()
     thread = threading.get_ident()
+    environment = set(os.environb.items())
 
     def count(event: str, arguments: tuple[Any, ...]) -> None:
         if event in EVENTS and threading.get_ident() == thread:
-            counts[event] += event != "os.mkdir" or not os.path.exists(arguments[0])
+            counts[event] += event != MINOR or not os.path.exists(arguments[0])
+        elif event in ("os.putenv", "os.unsetenv") and threading.get_ident() == thread:
+            # Libraries set variables and restore them, so only a lasting value counts.
+            is_restored = event == "os.unsetenv" or arguments in environment
+            name = repr(arguments[0])
+            counts[name] = 0 if is_restored else counts[name] + 1
 
     sys.addaudithook(count)
     return counts
@@ -40,10 +46,7 @@ def event_counts() -> Counter[str]:
 
 def resources() -> Counter[str]:
     """Counts what this process has set up so far."""
-    handlers = len(logging._handlerList)  # type: ignore[attr-defined]
-    # Libraries change the environment and restore it, also in threads. This read is atomic.
-    environment = repr(os.environ._data)  # type: ignore[attr-defined]
-    return event_counts() + Counter([environment], handlers=handlers)
+    return event_counts() + Counter(handlers=len(logging._handlerList))  # type: ignore[attr-defined]
 
 
 def backward_hooks(model: nn.Module) -> int:

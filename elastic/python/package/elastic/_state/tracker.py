@@ -181,7 +181,7 @@ class Tracker:
         flags = (one for one, _ in found if type(one.new) is bool and one.path not in self.saved)
         if any(flags) and self.has_hidden_effects(previous):
             # This kind of resource keeps only booleans from being saved.
-            acquired |= local.MINOR
+            acquired.add(local.MINOR)
         room = nodes.MAX_SAVED_BYTES - sum(len(one.data) for one in self.saved.values())
         for change, entry in sorted(found, key=lambda pair: bool(pair[1].alias)):
             room -= len(entry.data) - len(self.saved.get(change.path, entries.DELETED).data)
@@ -220,7 +220,7 @@ class Tracker:
         is_object = change.new is not change.old and nodes.is_own(kind.__module__)
         if change.path in self.lost and is_counter:
             return True
-        return bool(resources - local.MINOR) and (kind is str or is_counter or is_object)
+        return bool(resources - {local.MINOR}) and (kind is str or is_counter or is_object)
 
     def save(self, change: Change, entry: Entry, previous: Walk) -> None:
         path = change.path
