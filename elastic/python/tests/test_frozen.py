@@ -97,8 +97,9 @@ def test_a_round_keeps_the_bits_if_a_micro_batch_changes_a_distant_unit() -> Non
 def test_campaign_a_distant_change_that_no_trial_has_shown_repeats_one_step() -> None:
     output = job(RESHARDS, f"{KEY}=4", mode="distant-later")
     assert output.count("so that step runs without rounds") == 1, output
-    # The script's own counters do differ between ranks.
-    assert output.count("warning") == output.count("warning: counts["), output
+    # Micro-batches do change the script's counters and that attribute.
+    expected = ["warning: counts[", "warning: elastic undoes the change of model.layers.21.gain"]
+    assert output.count("warning") == sum(map(output.count, expected)), output
     assert digests(output) == alone("distant-later")
 
 
