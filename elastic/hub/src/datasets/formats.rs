@@ -22,7 +22,7 @@ const UNREADABLE_COMPRESSIONS: [&str; 5] = [".bz2", ".lz4", ".zip", ".7z", ".rar
 /// Metadata that `save_to_disk` writes beside the records.
 const STATE: &str = "state.json";
 /// The labels of images or sounds. They decide the loader only if there are no other files.
-const METADATA: [&str; 3] = ["metadata.csv", "metadata.jsonl", "metadata.parquet"];
+pub(super) const METADATA: [&str; 3] = ["metadata.csv", "metadata.jsonl", "metadata.parquet"];
 
 /// The extension of a data file with that of its compression, such as `.jsonl.gz`.
 pub(super) fn ending(path: &str) -> Option<&str> {

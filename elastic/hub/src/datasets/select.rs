@@ -335,7 +335,8 @@ fn missing_split(wanted: &Wanted, name: &str, splits: &Splits) -> String {
 fn may_have_other_loader(matched: &[&str]) -> bool {
     let mut counts = BTreeMap::<Option<&str>, usize>::new();
     for path in matched.iter().filter(|path| !is_documentation(path)) {
-        if formats::unreadable_loader(path).is_none() {
+        let is_metadata = formats::METADATA.contains(&file_name(path));
+        if !is_metadata && formats::unreadable_loader(path).is_none() {
             *counts.entry(formats::ending(path)).or_default() += 1;
         }
     }
@@ -493,6 +494,12 @@ mod tests {
             assert_eq!(files, expected);
             assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn a_metadata_file_does_not_hide_that_load_dataset_may_choose_another_format() {
+        let (_, warnings) = selected("", "a.csv metadata.csv state.json", "").unwrap();
+        assert!(warnings.iter().any(|text| text.contains("instead of a.csv")), "{warnings:?}");
     }
 
     #[test]
