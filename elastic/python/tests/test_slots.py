@@ -1,5 +1,6 @@
 """A second process that loads the saved slots has the objects of the first, or they are named."""
 
+import os
 import sys
 import types
 import weakref
@@ -83,12 +84,17 @@ def test_a_load_and_a_rollback_give_the_same_objects(setup, steps, result, monke
         "os.mkdir('samples')",
         "subprocess.run('true')",
         "os.putenv('PHASE', 'decay')",
+        "os.environ['PATH'] = os.environ['PATH'].removesuffix(':warmup')",
+        "del os.environ['PHASE']",
         "model.bias.register_hook(lambda gradient: gradient)",
         "model.register_forward_hook(lambda *_: None)",
         "parser.prog = 'other'",
     ],
 )
 def test_a_flag_for_something_of_one_process_is_named_and_not_sent(effect, monkeypatch):
+    start("", monkeypatch)  # From now on, changes of the environment are watched.
+    monkeypatch.setenv("PATH", os.environ["PATH"] + ":warmup")
+    monkeypatch.setenv("PHASE", "warmup")
     setup = "import argparse; parser = argparse.ArgumentParser(); done = False"
     _, tracker = train(setup, [f"{effect}; done = True"], monkeypatch)
     second, other = start(setup, monkeypatch)

@@ -27,21 +27,26 @@ EVENTS = {MINOR, "tempfile.mkdtemp", "tempfile.mkstemp", "socket.connect", "subp
 
 @cache
 def event_counts() -> Counter[str]:
-    counts = Counter[str]()
     thread = threading.get_ident()
-    environment = set(os.environb.items())
+    environment = dict(os.environb)
+    # Each state of the environment is a resource, so a change that is undone at once is none.
+    counts = Counter([fingerprint(environment)])
 
     def count(event: str, arguments: tuple[Any, ...]) -> None:
         if event in EVENTS and threading.get_ident() == thread:
             counts[event] += event != MINOR or not os.path.exists(arguments[0])
         elif event in ("os.putenv", "os.unsetenv") and threading.get_ident() == thread:
-            # Libraries set variables and restore them, so only a lasting value counts.
-            is_restored = event == "os.unsetenv" or arguments in environment
-            name = repr(arguments[0])
-            counts[name] = 0 if is_restored else counts[name] + 1
+            del counts[fingerprint(environment)]
+            environment.pop(arguments[0], None)
+            environment.update([arguments] if event == "os.putenv" else [])
+            counts[fingerprint(environment)] = 1
 
     sys.addaudithook(count)
     return counts
+
+
+def fingerprint(environment: dict[bytes, bytes]) -> str:
+    return str(hash(frozenset(environment.items())))
 
 
 def resources() -> Counter[str]:
