@@ -309,6 +309,8 @@ def test_campaign_model_families_follow_a_plain_loop_through_a_kill_and_a_join(f
     sizes = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 3}
     sizes |= {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}
     create: Any = AutoModelForCausalLM.from_config
+    # With about one seed in a hundred, even two plain loops differ by more than the tolerance.
+    torch.manual_seed(0)
     create(AutoConfig.for_model(family, **sizes)).save_pretrained("base")
     script = [SCRIPTS / "family.py", "--", "fit", Path("base").absolute()]
     result, output = chaos("--duration=1h", *script, scenario="kill_and_join")
