@@ -276,6 +276,9 @@ def plan(elastic: Elastic) -> Iterator[str]:
     yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, *auto)))
     gpus = ["--gpu=A100-80GB", "--zones=2", "--host-memory=500"]
     yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, *auto, *gpus)))
+    for nodes in ("--nodes=4", "--nodes=2:4"):
+        priced = elastic("plan", "--json", nodes, "--gpus-per-node=8", "--price=10", *auto, *gpus)
+        yield from fields("plan", json.loads(priced))
 
 
 def chaos(elastic: Elastic, steps: int, *faults: str) -> Any:

@@ -61,6 +61,10 @@ LORA = """finetune model --data=alpaca.json --out_dir=outputs --lora_r=2 --lora_
     --precision=32-true --train.max_steps=40 --train.global_batch_size=2 --train.save_interval=5
     --train.learning_rate=3e-3 --train.lr_warmup_steps=2 --data.val_split_fraction=0.2
     --elastic.device=cpu --training.dataset_cache_folder=cache"""
+# With these keys, the two values of `job.revision` give different digests.
+PADDED = """--model.dim=16 --sft.prompt_style=alpaca --training.seq_len=256
+    --training.local_batch_size=4 --training.global_batch_size=12
+    --training.mixed_precision_reduce=float32"""
 IN_BUCKET = ["run", "small.toml", "--checkpoint.folder=s3://bucket/run", *standalone(1)]
 ROLLBACK = [*IN_BUCKET, "--fresh", "--checkpoint.load_step=4"]
 FIRST_ROLLBACK = [*ROLLBACK, "--training.skip_batches=4:2"]
@@ -113,6 +117,11 @@ STOPPED = {
     "f820014b-sft": Stopped(
         HERE / "f820014b/sft.tar.gz", ["run", "sft.toml", *standalone(2, spares=1)], uses_hub=True
     ),
+    "d5749ace-sft": Stopped(
+        HERE / "d5749ace/sft.tar.gz",
+        ["run", "sft.toml", *PADDED.split(), *standalone(2, spares=1)],
+        uses_hub=True,
+    ),
 }
 NAMES = [*LAYOUTS, *STOPPED]
 # An exclusion ends when the node runs on another machine.
@@ -160,7 +169,7 @@ def record_stopped_jobs(elastic: Elastic) -> None:
     shutil.copy(HERE / "f358a09f/sft.toml", elastic.folder)
     elastic.environment |= SAME_MACHINE
 
-    job = STOPPED["f820014b-sft"]
+    job = STOPPED["d5749ace-sft"]
     (elastic.folder / "sick-n3").touch()
     with (
         serving_hub(elastic, main=FIRST_COMMIT),

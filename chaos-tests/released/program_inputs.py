@@ -18,6 +18,7 @@ pipeline = {
 }
 Path("words.json").write_text(json.dumps(pipeline))
 tokenizer = api.PreTrainedTokenizerFast(tokenizer_file="words.json", eos_token="<eos>")
+template = "{% for turn in messages %}{{ turn.content }} <eos> {% endfor %}"
 shape = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
 shape |= {"vocab_size": len(words), "bos_token_id": 0, "eos_token_id": 0}
 for name, config in {
@@ -27,6 +28,7 @@ for name, config in {
     ),
 }.items():
     api.AutoModelForCausalLM.from_config(config).save_pretrained(name)
+    tokenizer.chat_template = template if name.endswith("Instruct") else None
     tokenizer.save_pretrained(name)
 torch.save(torch.arange(64).view(16, 4) % len(words), "tokens.pt")
 Path("text.txt").write_text(" ".join(words * 8))

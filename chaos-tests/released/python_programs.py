@@ -46,6 +46,17 @@ turns = [{"role": "user", "content": "1 + 2 ="}, {"role": "assistant", "content"
 pathlib.Path("chats.jsonl").write_text(json.dumps({"messages": turns}))
 atexit.register(lambda: print(data[0]))
 """
+SUMS = """
+import elastic, torch
+model, data = torch.nn.Linear(2, 1), torch.linspace(0, 1, 5000).view(-1, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
+loss = lambda model, batch: (model(batch) - batch.sum(1, keepdim=True)).square().mean()
+"""
+NO_SLEEP = """
+import time
+time.sleep = lambda seconds: None
+"""
 ELIDED = "model, optimizer, data, loss, steps=9, global_batch_size=1, local_batch_size=1"
 # Without their dependencies, which would bring a second PyTorch.
 FROM_PYPI = {
@@ -104,6 +115,21 @@ GROUPS = {
             None, None, prints="'labels': [-100, -100, -100, -100, -100, 6, 0]", preamble=CHATS
         ),
         "inspect_and_convert": Program(None, None, prints="torch.Size([256, 16])"),
+    },
+    "guides": {
+        "accelerate_change_the_script": Program(writes="out/model.safetensors"),
+        "own_loop_change_the_script": Program(writes="model.pt"),
+        "own_loop_run_your_own_code_between_steps": Program(
+            f"{RUN} --training.steps=500", 500, writes="step-500.pt", preamble=SUMS
+        ),
+        "trainer_change_the_script": Program(RUN, 40, writes="out/adapter_model.safetensors"),
+        "torchrun_make_the_script_resume": Program(
+            "torchrun --standalone train.py", None, prints="saved step 600", preamble=NO_SLEEP
+        ),
+        # A random model may earn no reward, and then has a loss of zero.
+        "grpo": Program(
+            RUN, None, writes="outputs/grpo/adapter_model.safetensors", prints="mean rewards: 0."
+        ),
     },
     "compile": {"compiled": Program()},
     "diffusers": {"flux": Program()},

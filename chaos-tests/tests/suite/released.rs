@@ -152,9 +152,8 @@ fn a_stopped_job_in_a_bucket_repeats_neither_of_its_two_rollbacks() {
     assert_eq!(resume("987d6b15-rollback", 2, 19, 24).1, Some(4));
 }
 
-/// The job sums example batches in bfloat16. Its caches are gone, and the dataset has a newer
-/// commit. Its Raft log has the incidents of `released/incidents.py`, which end with an exclusion
-/// of n3.
+/// The job trains on example batches. Its caches are gone, and the dataset has a newer commit. Its
+/// Raft log has the incidents of `released/incidents.py`, which end with an exclusion of n3.
 #[track_caller]
 fn resume_sft(name: &str, stopped_at: u64) {
     let (folder, era) = resume(name, 3, stopped_at, 70);
@@ -176,6 +175,12 @@ fn a_stopped_sft_job_keeps_its_hub_commit_and_its_exclusion() {
 #[test]
 fn a_stopped_sft_job_with_a_record_keeps_its_hub_commit_and_its_exclusion() {
     resume_sft("f820014b-sft", 46);
+}
+
+/// A wider model, whose digests depend on `job.revision`.
+#[test]
+fn a_stopped_sft_job_of_revision_2_keeps_its_arithmetic() {
+    resume_sft("d5749ace-sft", 40);
 }
 
 /// It was stopped in its second epoch, and its script does not call `init_trackers` again.
@@ -201,6 +206,12 @@ fn python_examples_of_each_release_run() {
 #[test]
 fn documented_python_programs_of_each_release_run() {
     stdout(check("programs").arg("docs"));
+}
+
+#[test]
+#[ignore = "campaign: over a thousand steps, and GRPO's generation"]
+fn campaign_the_guides_programs_of_each_release_run() {
+    stdout(check("programs").arg("guides"));
 }
 
 #[test]
@@ -260,7 +271,7 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    for release in [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b"] {
+    for release in [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "d5749ace"] {
         let file = fixture(release).join("defaults.toml");
         assert_eq!(values(&[&file.to_string_lossy()]), defaults, "{release}");
     }
