@@ -30,7 +30,7 @@ pub mod stacks {
 
 /// Alerts about a job that takes no steps.
 pub mod stall {
-    pub use crate::agent::core::stall::{Alert, Change, MAX_TICK, patience};
+    pub use crate::agent::core::stall::{Alert, Change, MAX_TICK};
 }
 
 /// The job in a checkpoint folder, if it can be read.

@@ -92,3 +92,14 @@ fn alert_1_gray_faults_cause_no_false_alerts() {
 fn alert_1_long_phases_cause_no_false_alerts() {
     check(|seed| with_alerts(crate::long::scenario(seed)), seeds(0..6));
 }
+
+#[test]
+fn alert_1_a_slow_save_under_a_notice_is_no_stall() {
+    check(|seed| with_alerts(crate::long::scenario(seed)), [22, 254]);
+}
+
+/// Between two ticks, the job redoes all of its lost steps and gets a new plan.
+#[test]
+fn alert_1_redone_steps_end_a_stall_also_after_a_new_plan() {
+    check(|seed| with_alerts(crate::long::scenario(seed)), [100, 340]);
+}

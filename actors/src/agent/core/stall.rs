@@ -37,12 +37,6 @@ pub enum Change {
     Resumed,
 }
 
-/// The shortest time without a step that the console reports.
-#[must_use]
-pub fn patience(timeouts: &Timeouts) -> Duration {
-    Deadline::Stall.of(timeouts)
-}
-
 /// Detects stalls. Every node keeps its detector across eras, because any node may have to alert.
 #[derive(Default)]
 pub(super) struct Detector {
@@ -50,6 +44,8 @@ pub(super) struct Detector {
     pub(super) last_step: Option<LastStep>,
     /// The job's generation when this node learned of `last_step`.
     last_generation: Option<(Era, Generation)>,
+    /// When the latest seal went back behind `last_step`. A newer plan may soon replace that seal.
+    rolled_back_at: Option<Timestamp>,
     since_step: Duration,
     /// The part of `since_step` in which the job has had no mesh or no quorum.
     halted: Duration,
@@ -87,10 +83,15 @@ impl Detector {
         let longest = MAX_TICK.max(Deadline::SampleGap { beats: 1 }.of(timeouts));
         let elapsed = sample.now.saturating_sub(previous_tick).min(longest);
         self.since_step += elapsed;
+        if let Some((from, at)) = sample.seal
+            && self.last_step.is_some_and(|last| from < last.step)
+        {
+            self.rolled_back_at = Some(at);
+        }
         // A step that is redone after a rollback is progress. Each node stamps a step with its own
         // time, so only a seal between the two reports shows that the step was redone.
         let is_redone = |old: LastStep, new: LastStep| {
-            sample.seal.is_some_and(|(from, at)| from < new.step && (old.at..new.at).contains(&at))
+            self.rolled_back_at.is_some_and(|at| (old.at..new.at).contains(&at))
         };
         if let Some((step, age)) = sample.step
             && self.last_step.is_none_or(|old| step.step != old.step || is_redone(old, step))
@@ -250,11 +251,13 @@ impl AgentCore {
 
 /// A mesh does not count while it waits for silent ranks, or only saves while nodes are missing.
 fn has_mesh(cx: &Context) -> bool {
-    let is_graceful = cx.job.phase == job::state::Phase::Stopping || !cx.job.leavers().is_empty();
-    !cx.job.has_silent_ranks()
-        && cx.job.plan.as_ref().is_some_and(|plan| {
-            !plan.members.is_empty() && (plan.purpose == job::plan::Purpose::Train || is_graceful)
-        })
+    let Some(plan) = &cx.job.plan else { return false };
+    let mut nodes = plan.members.iter().filter_map(|member| cx.job.nodes.get(&member.worker.node));
+    let is_graceful = cx.job.phase == job::state::Phase::Stopping
+        || !cx.job.leavers().is_empty()
+        || nodes.any(|node| node.standing == job::state::Standing::Leaving);
+    let trains = plan.purpose == job::plan::Purpose::Train;
+    !cx.job.has_silent_ranks() && !plan.members.is_empty() && (trains || is_graceful)
 }
 
 fn latest_step(cx: &Context) -> Option<(LastStep, Duration)> {

@@ -10,10 +10,10 @@ use std::{
 
 use actors::unstable::{
     Vitals,
-    stall::{Alert, Change, MAX_TICK, patience},
+    stall::{Alert, Change, MAX_TICK},
 };
 use common::print::bytes;
-use job::{Step, timeouts::Timeouts};
+use job::{Step, timeouts::Timeouts, unstable::Deadline};
 
 use super::{progress::clock, watch::Watch};
 use crate::{command::heartbeat, console};
@@ -49,7 +49,7 @@ impl Silence {
             quiet: Quiet::default(),
             hang_limit: timeouts.long_phase(),
             creates_job,
-            print_interval: patience(&timeouts),
+            print_interval: Deadline::Stall.of(&timeouts),
             is_stalled: false,
             hang: None,
             heartbeat,
