@@ -117,8 +117,8 @@ STOPPED = {
     "f820014b-sft": Stopped(
         HERE / "f820014b/sft.tar.gz", ["run", "sft.toml", *standalone(2, spares=1)], uses_hub=True
     ),
-    "d5749ace-sft": Stopped(
-        HERE / "d5749ace/sft.tar.gz",
+    "19da8548-sft": Stopped(
+        HERE / "19da8548/sft.tar.gz",
         ["run", "sft.toml", *PADDED.split(), *standalone(2, spares=1)],
         uses_hub=True,
     ),
@@ -169,7 +169,7 @@ def record_stopped_jobs(elastic: Elastic) -> None:
     shutil.copy(HERE / "f358a09f/sft.toml", elastic.folder)
     elastic.environment |= SAME_MACHINE
 
-    job = STOPPED["d5749ace-sft"]
+    job = STOPPED["19da8548-sft"]
     (elastic.folder / "sick-n3").touch()
     with (
         serving_hub(elastic, main=FIRST_COMMIT),

@@ -180,7 +180,7 @@ fn a_stopped_sft_job_with_a_record_keeps_its_hub_commit_and_its_exclusion() {
 /// A wider model, whose digests depend on `job.revision`.
 #[test]
 fn a_stopped_sft_job_of_revision_2_keeps_its_arithmetic() {
-    resume_sft("d5749ace-sft", 40);
+    resume_sft("19da8548-sft", 36);
 }
 
 /// It was stopped in its second epoch, and its script does not call `init_trackers` again.
@@ -271,7 +271,7 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    for release in [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "d5749ace"] {
+    for release in [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548"] {
         let file = fixture(release).join("defaults.toml");
         assert_eq!(values(&[&file.to_string_lossy()]), defaults, "{release}");
     }

@@ -17,4 +17,4 @@ include!("2e5bf5e.rs");
 include!("987d6b15.rs");
 include!("f358a09f.rs");
 include!("f820014b.rs");
-include!("d5749ace.rs");
+include!("19da8548.rs");
