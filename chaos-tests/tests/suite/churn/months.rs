@@ -155,6 +155,18 @@ impl Job {
         })
     }
 
+    /// The agent returns its free memory every ten seconds, and gathers megabytes of it in between.
+    fn settled_resources(&self) -> Resources {
+        let samples = (0..120).map(|_| {
+            sleep(Duration::from_millis(100));
+            self.nodes.agent("n1").unwrap().resources().unwrap()
+        });
+        let mut samples = Vec::from_iter(samples);
+        let kib = samples.iter().map(|sample| sample.kib).min().unwrap();
+        // Connections to departed nodes may still be open in the first samples.
+        Resources { kib, ..samples.pop().unwrap() }
+    }
+
     fn footprint(&mut self) -> Footprint {
         let folder = self.nodes.folder();
         // The leader prunes the addresses of departed nodes every ten seconds.
@@ -164,13 +176,12 @@ impl Job {
             let addresses = names.iter().filter(|name| name.starts_with(".node-")).count();
             (addresses <= 1 + super::SPARE_ADDRESSES).then_some(names)
         });
-        // The agent returns its free memory every ten seconds.
-        sleep(Duration::from_secs(12));
+        let agent = self.settled_resources();
         let is_record = |name: &&String| name.trim_end_matches(".json").parse::<u64>().is_ok();
         let ledger_records = names.iter().filter(is_record).count();
         let stores = files(&folder.join("nodes/n1")).into_iter().filter(|it| it.0.contains("redb"));
         let footprint = Footprint {
-            agent: self.nodes.agent("n1").unwrap().resources().unwrap(),
+            agent,
             store_bytes: stores.map(|(_, bytes)| bytes).sum(),
             welcome_bytes: self.welcome_bytes(),
             ledger_records,
@@ -232,13 +243,17 @@ fn campaign_2000_mesh_changes_and_50_eras_leave_nothing_behind() {
         }
         job.footprint()
     });
-    let [early, late] = [10, 50].map(|era| {
+    // A leader first prunes addresses ten seconds into its era, and these eras are usually shorter.
+    // Without a quorum a node dials every address, so each series starts from a pruned folder.
+    let [early, .., late] = [10, 20, 30, 40, 50].map(|era| {
         while job.era < era {
             job.visit(2);
         }
         job.footprint()
     });
     assert!(job.mesh_changes >= 2000);
+    // Dialing takes about 25 MiB at its peak, and the agent must return most of that.
+    assert!(late.agent.kib < old.agent.kib + (12 << 10), "memory after lost quorums");
     for (before, after) in [(young, old), (early, late)] {
         assert_eq!(after.agent.grown(&before.agent, 8), [""; 0]);
         assert!(after.agent.kib < before.agent.kib + (4 << 10), "memory");
