@@ -26,14 +26,14 @@ UNOPTIMIZED = {
 }
 
 
-def build(commit: str, destination: Path) -> None:
+def build(commit: str, destination: Path, target: Path) -> None:
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE)
     if archive.returncode:
         sys.exit(f"{ROOT} lacks the commit {commit}: use a clone with the whole history")
     with tempfile.TemporaryDirectory(dir=CACHE) as folder:
         source = Path(folder)
-        subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
-        target = source / "target"
+        # With the commit's old file times, cargo would reuse the previous release's crates.
+        subprocess.run(["tar", "-x", "--touch"], input=archive.stdout, cwd=source, check=True)
         env = os.environ | UNOPTIMIZED | {"CARGO_TARGET_DIR": str(target), "ELASTIC_COMMIT": commit}
         command = ["cargo", "build", "--locked", "--package=python"]
         subprocess.run(command, cwd=source, env=env, check=True)
@@ -44,11 +44,11 @@ def build(commit: str, destination: Path) -> None:
 
 def main() -> None:
     CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / "lock").open("w") as lock:
+    with (CACHE / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=CACHE) as target:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for commit in RELEASES:
             if not (CACHE / commit).exists():
-                build(commit, CACHE / commit)
+                build(commit, CACHE / commit, Path(target))
             print(CACHE / commit)
 
 
