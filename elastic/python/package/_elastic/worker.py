@@ -7,6 +7,7 @@ import signal
 import sys
 
 from _elastic import native
+from _elastic.console import open_stream, protect_standard_streams
 from _elastic.launch import Launch, Stored, conclude, run_script
 
 if __name__ == "__main__":
@@ -19,7 +20,9 @@ if __name__ == "__main__":
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     os.environ.update(native.NCCL_ENVIRONMENT)
     os.environ.update(native.nccl_defaults())
-    stdout, stderr = (os.fdopen(fd, "w", buffering=1, errors="replace") for fd in console)
+    stdout, stderr = map(open_stream, console)
+    # These go to the log at first, and to the console after training.
+    protect_standard_streams()
     # The worker takes this handler over. It needs a descriptor that stays open.
     faulthandler.register(signal.SIGURG, os.dup(agent[1]), all_threads=True)
     worker = native.Worker()
