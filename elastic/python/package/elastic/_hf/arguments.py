@@ -45,7 +45,6 @@ def intercept_arguments() -> None:
     # Under torchrun, the script uses the stock trainer.
     if launch.current or "LOCAL_RANK" not in os.environ:
         when_imported("transformers.training_args", wrap_arguments)
-    if launch.current:
         when_imported("accelerate.state", wrap_state)
 
 
@@ -55,8 +54,11 @@ def wrap_state(module: ModuleType) -> None:
     @wraps(stock)
     def construct(state: Any, *args: Any, **kwargs: Any) -> None:
         is_first = not kind._shared_state
+        if not torch.distributed.is_initialized():
+            # With a backend, Accelerate would count the emulated processes as real ones.
+            kwargs.pop("backend", None)
         stock(state, *args, **kwargs)
-        if is_first:
+        if is_first and launch.current:
             from .._inspection.processes import mark_if_late
 
             mark_if_late()  # A joining process may have to skip the main process's set-up.
