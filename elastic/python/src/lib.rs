@@ -11,6 +11,7 @@ mod control;
 mod data;
 mod examples;
 mod exceptions;
+mod identities;
 mod protection;
 mod replica;
 mod replicated;
@@ -207,6 +208,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(replica::is_aborted, module)?)?;
     module.add_function(wrap_pyfunction!(step::clip_coefficient, module)?)?;
     module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
+    module.add_function(wrap_pyfunction!(identities::identities, module)?)?;
     module.add_function(wrap_pyfunction!(download, module)?)?;
     module.add_function(wrap_pyfunction!(upload, module)?)?;
     module.add_class::<examples::Examples>()?;

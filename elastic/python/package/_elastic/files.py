@@ -17,6 +17,7 @@ IN_MEMORY = (io.BytesIO, io.StringIO)
 # events, two wrapped functions, "create" for a new path, and "move" for the source of a rename.
 PATH_ARGUMENT = {"create": 0, "open": 0, "os.remove": 0, "os.rename": 1, "shutil.rmtree": 0}
 PATH_ARGUMENT |= {"_open_zipfile_writer": 0, "serialize_file": 1, "move": 0, "os.truncate": 0}
+WATCHED = {*PATH_ARGUMENT, "os.mkdir", "tempfile.mkdtemp", "tempfile.mkstemp"}
 
 
 def writable() -> list[IO[Any]]:
@@ -66,6 +67,8 @@ def watch_writes(report: Callable[[str, Path], object]) -> None:
     ignored = {Path("/dev"), Path("/proc"), Path(sys.prefix)}
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in WATCHED:  # Each call of `id` is an event too.
+            return
         if event in ("tempfile.mkdtemp", "tempfile.mkstemp"):
             ignored.add(Path(os.fsdecode(arguments[0])))
         if event == "os.rename":

@@ -50,7 +50,7 @@ def count(owner, name, key, amount) -> None:
 
 count(blocks, "copy", "copied", lambda to, _: to[2])
 count(blocks, "word_sums", "checksummed", lambda parts: sum(part[2] for part in parts))
-count(Tables, "take_changes", "tables", lambda tables, _: len(tables.tables))
+count(Tables, "changed", "tables", lambda tables: len(tables.tables))
 empty = blocks.empty
 # The memory that Rust has allocated in this step, and not yet freed.
 live = weakref.WeakValueDictionary()

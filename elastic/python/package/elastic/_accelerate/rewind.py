@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from .._base.copies import restore
 from .._base.source import is_library, place_of
 from .._base.tensors import NUMBERS, sample, tensors_in
 from .._model.absent import storage_id, unguarded
-from .._model.isolation import restore
 from .._model.state import LOOP, Snapshot, Stateful, map_leaves
 from .._sharding.sharded import Sharded
 from .._state.tracker import SLOTS

@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from .._base.copies import restore
 from .._base.patching import patched
 from .._base.source import LIBRARIES, names_of, own_methods, package
 from .._data.batches import Generators
 from .._inspection.processes import Processes
-from .._model.isolation import restore
 from .._model.units import is_compiled
 from .._process import device
 from .._sharding.passes import autograd_nodes

@@ -12,13 +12,13 @@ from functools import partial
 from typing import Any
 
 from .._base import presence
+from .._base.copies import restore
 from .._base.patching import patched
 from .._base.source import names_of
 from .._base.wire import decode
 from .._callbacks import stop
 from .._data.sampled import Sampled
 from .._data.streams import Streams
-from .._model.isolation import restore
 from .._process import reseed, warn
 from .._run import train
 from .._training.loop import Abandoned, Turn
@@ -228,7 +228,8 @@ class Training:
             given = data.given if isinstance(data, Sampled) else setup.batches
             progress.micro_batches = min(done * setup.micro_batches, given)
         state.epoch = progress.epoch + progress.micro_batches / setup.epoch_length
-        trainer.model.train()
+        if not all(module.training for module in self.script.trainable.modules):
+            trainer.model.train()
         self.fire("on_step_end")
         self.log_evaluate_save()
         self.advance()

@@ -2,13 +2,12 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import chain
-from operator import is_
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from .._base.copies import Copies
 from .._base.patching import patched
 
 HOOKS = (
@@ -18,43 +17,6 @@ HOOKS = (
     "_forward_pre_hooks",
     "_forward_pre_hooks_with_kwargs",
 )
-
-
-def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
-    """Resets each dict in `tables` to its saved copy. Returns whether any had changed."""
-    changed = False
-    for now, before in zip(tables, saved, strict=True):
-        if len(now) != len(before) or not all(map(is_, now.values(), before.values())):
-            now.clear()
-            now.update(before)
-            changed = True
-    return changed
-
-
-class Copies:
-    """A snapshot of some dicts. Comparing them is much cheaper than copying them again."""
-
-    def __init__(self, tables: list[dict[Any, Any]]) -> None:
-        self.tables = tables
-        self.saved = [dict(table) for table in tables]
-        self.lengths = list(map(len, tables))
-        self.filled = list(filter(None, tables))
-        self.keys = list(chain.from_iterable(self.filled))
-        self.values = list(self.current_values())
-
-    def current_values(self) -> Iterator[object]:
-        return chain.from_iterable(map(dict.values, self.filled))
-
-    def is_current(self) -> bool:
-        return (
-            list(map(len, self.tables)) == self.lengths
-            and list(chain.from_iterable(self.filled)) == self.keys
-            and all(map(is_, self.current_values(), self.values))
-        )
-
-    def restore(self) -> bool:
-        """Resets the dicts to the snapshot. Returns whether any had changed."""
-        return not self.is_current() and restore(self.tables, self.saved)
 
 
 def tables_of(module: nn.Module) -> list[dict[Any, Any]]:
@@ -68,8 +30,6 @@ class Isolation:
         self.namespaces: list[dict[str, Any]] = []
         self.hooks: list[dict[Any, Any]] = []
         self.add_attributes(modules)
-        # Snapshots of the namespaces and of the hooks, from when `restoring` last began.
-        self.copies = [Copies(self.namespaces), Copies(self.hooks)]
         persistent = {
             id(buffer): (module, name)
             for module in modules
@@ -87,12 +47,14 @@ class Isolation:
         self.namespaces += [vars(module) for module in modules]
         self.namespaces += [module._buffers for module in modules]
         self.hooks += [getattr(module, name) for module in modules for name in HOOKS]
+        # Snapshots of the namespaces and of the hooks, from when `restoring` last began.
+        self.copies = [Copies(self.namespaces), Copies(self.hooks)]
 
     def buffers(self) -> list[Tensor]:
         return [getattr(module, name).data for module, name in self.owners]
 
     def take_copies(self) -> list[Copies]:
-        self.copies = [old if old.is_current() else Copies(old.tables) for old in self.copies]
+        self.copies = [old.renewed() for old in self.copies]
         return list(self.copies)
 
     @contextmanager

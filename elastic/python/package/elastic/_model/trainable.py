@@ -4,13 +4,15 @@ Freezing a parameter is allowed: it then has no gradient, as one that the loss d
 """
 
 from collections.abc import Iterator
-from operator import is_
+from operator import itemgetter
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .isolation import Copies
+from _elastic import native
+
+from .._base.copies import Copies
 from .state import uncompiled
 
 ADVICE = (
@@ -28,21 +30,26 @@ class Trainable:
         self.parameters: dict[str, Tensor] = dict(model.named_parameters())
         self.requires_grad = {p for p in model.parameters() if p.requires_grad}
         self.places = self.current_places()
-        self.find_names()
+        self.frozen = {
+            name: p
+            for name, p in self.parameters.items()
+            if p in self.places and p not in self.requires_grad
+        }
+        self.accept_structure()
 
-    def find_names(self) -> None:
-        """Caches the parameters' names, which are valid until the model's structure changes."""
-        self.names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
+    def accept_structure(self) -> None:
+        """Takes a snapshot, so that `check` is cheap until the model or the groups change."""
         self.modules = list(self.model.modules())
+        self.namespaces = list(map(vars, self.modules))
         self.structure = Copies(self.current_tables())
 
-    def current_tables(self) -> list[dict[str, Any]]:
-        return [table for one in self.modules for table in (one._modules, one._parameters)]
-
-    def has_same_structure(self) -> bool:
-        # Deleting from a `ModuleList` gives it a new dict.
-        has_same_tables = all(map(is_, self.current_tables(), self.structure.tables))
-        return has_same_tables and self.structure.is_current()
+    def current_tables(self) -> list[Any]:
+        """Deleting from a `ModuleList` gives it a new dict, so the tables are looked up anew."""
+        return [
+            *map(itemgetter("_modules"), self.namespaces),
+            *map(itemgetter("_parameters"), self.namespaces),
+            *map(itemgetter("params"), self.optimizer.param_groups),
+        ]
 
     def current_places(self) -> dict[Tensor, tuple[int, int]]:
         """Each of the optimizer's parameters with its group and its index there."""
@@ -54,17 +61,15 @@ class Trainable:
             raise RuntimeError(f"{uncompiled(name)} was {change} during training, but {ADVICE}")
 
     def changes(self) -> Iterator[tuple[str, str]]:
-        if not self.has_same_structure():
-            self.find_names()
-        names = self.names
+        yield from ((name, "unfrozen") for name, p in self.frozen.items() if p.requires_grad)
+        if native.identities(self.current_tables()) == self.structure.identities:
+            return
+        names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
         places = self.current_places()
         for name, p in self.parameters.items():
-            if p not in self.places:
+            if p not in self.places or p not in self.requires_grad:
                 continue
-            if p not in self.requires_grad:
-                if p.requires_grad:
-                    yield name, "unfrozen"
-            elif p not in names:
+            if p not in names:
                 yield name, "replaced" if name in names.values() else "removed from the model"
             elif p not in places:
                 yield name, "removed from the optimizer"
@@ -72,3 +77,4 @@ class Trainable:
             if place != self.places.get(p):
                 change = "moved in" if p in self.places else "added to"
                 yield names.get(p, "a parameter"), f"{change} the optimizer's groups"
+        self.accept_structure()

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from .._base.copies import Copies, restore
 from .._model.absent import unguarded
-from .._model.isolation import Copies, restore
 
 Table = dict[Any, Any]
 # Copies of the dicts that a lane has changed, by their unit and their position in it.
@@ -70,19 +70,12 @@ class ProcessState:
 class Tables(Copies):
     """Dicts, such as the attributes of modules, of which each lane sees only its own changes."""
 
-    def take_changes(self, likely: Iterable[int]) -> dict[int, Table]:
-        """Undoes the changes and returns them. Usually only the `likely` tables have any."""
-        changes: dict[int, Table] = {}
-        self.undo(likely, changes)
-        if not self.is_current():
-            self.undo(range(len(self.tables)), changes)
-        return changes
-
-    def undo(self, positions: Iterable[int], changes: dict[int, Table]) -> None:
-        for at in positions:
-            copy = dict(self.tables[at])
-            if restore([self.tables[at]], [self.saved[at]]):
-                changes[at] = copy
+    def undo(self, positions: Iterable[int]) -> dict[int, Table]:
+        """Undoes the changes to these tables, and returns them."""
+        changes = {at: dict(self.tables[at]) for at in positions}
+        return {
+            at: one for at, one in changes.items() if restore([self.tables[at]], [self.saved[at]])
+        }
 
     def apply(self, changes: dict[int, Table]) -> None:
         restore([self.tables[at] for at in changes], list(changes.values()))
@@ -114,9 +107,8 @@ class ModelTables:
 
     def undo(self, scope: frozenset[int], likely: Changes) -> Changes:
         """Undoes and returns the changes to the units in `scope`, and to the `likely` tables."""
-        changes = {unit: self.units[unit].take_changes(likely.get(unit, ())) for unit in scope}
-        for unit in likely.keys() - scope:
-            self.units[unit].undo(likely[unit], changes.setdefault(unit, {}))
+        positions = {**likely, **{unit: self.units[unit].changed() for unit in scope}}
+        changes = {unit: self.units[unit].undo(at) for unit, at in positions.items()}
         return {unit: tables for unit, tables in changes.items() if tables}
 
     def has_unseen_change(self, scope: frozenset[int], own: Changes) -> bool:

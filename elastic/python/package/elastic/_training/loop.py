@@ -139,7 +139,7 @@ class Loop:
         if not (self.turn.is_rollout and self.script.state.pinned):
             # A save during the body must get the state from before it, since a restart reruns it.
             self.script.state.pin()
-        self.modes = {module: module.training for module in self.script.model.modules()}
+        self.modes = {module: module.training for module in self.script.trainable.modules}
         self.contexts.enter_context(self.script.between_steps())
         self.set_rank(self.turn.rank, is_new=True)
         self.succession.has_report &= self.turn.is_rollout
