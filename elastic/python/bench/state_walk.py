@@ -14,6 +14,7 @@ import torch
 import transformers
 
 import elastic
+from elastic._state.layers import Layers
 from elastic._state.walk import Walk
 
 MICRO_BATCHES = 4
@@ -37,16 +38,18 @@ def main() -> None:
     )
     seconds = [0.0] * 8
 
-    def timed(function: Callable[..., None]) -> Any:
-        def call(*arguments: Any) -> None:
+    def timed(function: Callable[..., object]) -> Any:
+        def call(*arguments: Any) -> object:
             started = time.thread_time()
-            function(*arguments)
+            result = function(*arguments)
             seconds[accelerator.completed_steps] += time.thread_time() - started
+            return result
 
         return call
 
-    for name in ("__init__", "restore"):
-        setattr(Walk, name, timed(getattr(Walk, name)))
+    for kind, method in ((Walk, "restore"), (Layers, "update")):
+        for name in ("__init__", method):
+            setattr(kind, name, timed(getattr(kind, name)))
     train(accelerator, model, optimizer, loader)
     modules = len(list(model.modules()))
     print(f"{modules} modules: {statistics.median(seconds[2:-1]) * 1e3:.1f} ms a step")

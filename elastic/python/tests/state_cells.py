@@ -55,10 +55,11 @@ KINDS = {
     "ema": Kind("frozen_layer()", "$.weight.data.lerp_(torch.ones(1), 0.01)", "$.weight.item()"),
     "mode": Kind("nn.Dropout()", "if now == 3: $.eval()", "$.training"),
 }
-# One item changes, which a sample of the items would miss.
+# One value of a tensor or an array changes, which a sample would miss. A long list or dict is
+# compared only by its start and a sample, so that a dataset in memory costs little.
 LARGE_KINDS = {
-    "long_list": Kind("[0] * 2_000_000", "$[1_234_567] += 1", "$[1_234_567]"),
-    "long_dict": Kind("dict.fromkeys(range(200_000), 0)", "$[123_457] += 1", "$[123_457]"),
+    "long_list": Kind("list(range(2_000_000))", "$[1_000_000:] = $[:999_999:-1]", "$[1_234_567]"),
+    "long_dict": Kind("dict.fromkeys(range(200_000), 0)", "$[12_345] += 1", "$[12_345]"),
     "deep_list": Kind("nest(100)", "innermost($)[0] += 1", "innermost($)"),
     "large_tensor": Kind("torch.zeros(20_000_000)", "$.data[1_234_567] += 1", "$[1_234_567]"),
     "large_array": Kind("np.zeros(10_000_000)", "$[1_234_567] += 1", "$[1_234_567]"),

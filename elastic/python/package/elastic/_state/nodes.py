@@ -8,11 +8,12 @@ import pickle
 import random
 import sys
 import zlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
-from operator import is_
+from itertools import compress
+from operator import attrgetter, is_
 from types import MemberDescriptorType, ModuleType
 from typing import Any
 
@@ -21,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from .._base.source import INSTALLED, LIBRARIES
-from .._base.tensors import sample
+from .._base.tensors import SAMPLED, sample
 from .liveness import globals_of
 
 MAX_OBJECTS = 200_000
@@ -34,8 +35,10 @@ MAX_SAVED_BYTES = 8 << 20
 # The tensor bytes that one walk copies, and the size above which it does not enter a module.
 MAX_COPIED_BYTES = 64 << 20
 MAX_MODULE_BYTES = 16 << 20
-# The bytes that one checksum reads.
-MAX_CHECKED_BYTES = 256 << 20
+# A checksum stops after these bytes of objects, which is more than any value that can be saved.
+MAX_CHECKED_BYTES = 512 << 10
+# It reads tensors and arrays whole up to this total, and samples the rest.
+MAX_FLAT_BYTES = 128 << 20
 # What each tensor adds to these counts, since even a small one is slow to read.
 TENSOR_BYTES = 256
 
@@ -87,34 +90,37 @@ def attributes_of(value: object) -> dict[str, Any]:
 
 
 class Checksum(pickle.Pickler):
-    """Summarizes a value that is too large to copy. Tensors on a GPU, or too many, are sampled."""
+    """Summarizes the start of a value that is too large to copy. Tensors on a GPU are sampled."""
 
     def __init__(self) -> None:
         self.size = 0
+        self.flat_size = 0
         self.crc = 0
         self.tensors: list[Tensor] = []
         super().__init__(self, pickle.HIGHEST_PROTOCOL)
 
     @classmethod
     def of(cls, value: object, is_tree: bool = False) -> tuple[int, int] | None:
-        """The bytes read and their CRC, or `None` if there are too many.
+        """The bytes read, up to `MAX_CHECKED_BYTES`, and their CRC. `None` if it nests too deeply.
 
         With `is_tree` it does not depend on which objects are shared, and a cycle gives `None`.
         """
         checksum = cls()
         checksum.fast = is_tree
         try:
-            checksum.dump(value)
-        except (OverflowError, RuntimeError, ValueError):
+            with suppress(OverflowError):
+                checksum.dump(value)
+        except (RuntimeError, ValueError):
             return None
         chosen = checksum.tensors[:: len(checksum.tensors) // MAX_ENTERED + 1]
-        return checksum.size, zlib.crc32(sample(chosen), checksum.crc)
+        size = min(checksum.size + checksum.flat_size, MAX_CHECKED_BYTES)
+        return size, zlib.crc32(sample(chosen), checksum.crc)
 
     def write(self, data: Any) -> None:
         self.size += memoryview(data).nbytes
+        self.crc = zlib.crc32(data, self.crc)
         if self.size > MAX_CHECKED_BYTES:
             raise OverflowError
-        self.crc = zlib.crc32(data, self.crc)
 
     def reducer_override(self, value: Any) -> Any:
         """Pickles an object as a dummy `int` whose state summarizes it. It is never loaded."""
@@ -125,17 +131,22 @@ class Checksum(pickle.Pickler):
         if issubclass(kind, Tensor):
             if not has_values(value):
                 return int, ()
-            self.size += TENSOR_BYTES
-            if value.is_cpu and self.size + value.nbytes < MAX_CHECKED_BYTES // 2:
-                flat = value.detach().resolve_conj().contiguous()
-                self.write(flat.as_strided([flat.numel()], [1]).view(torch.uint8).numpy().data)
+            summary = bytes(TENSOR_BYTES)
+            self.flat_size += value.nbytes if value.is_cpu else 0
+            if value.is_cpu and self.flat_size <= MAX_FLAT_BYTES:
+                flat = value.detach().resolve_conj().contiguous().as_strided([value.numel()], [1])
+                self.crc = zlib.crc32(flat.view(torch.uint8).numpy().data, self.crc)
             else:
                 self.tensors.append(value)
         elif issubclass(kind, np.ndarray | np.generic):
-            if value.nbytes > MAX_CHECKED_BYTES:
-                raise OverflowError
-            summary = value.tolist() if value.dtype.hasobject else zlib.crc32(value.tobytes())
-            self.size += value.nbytes
+            summary = bytes(TENSOR_BYTES if value.ndim else 0)
+            self.flat_size += value.nbytes
+            if value.ndim and self.flat_size > MAX_FLAT_BYTES:
+                value = value.flat[:: value.size // SAMPLED + 1]
+            if value.dtype.hasobject:
+                summary = value.flat[:MAX_CHECKED_BYTES].tolist()
+            else:
+                self.crc = zlib.crc32(value.tobytes(), self.crc)
         elif issubclass(kind, nn.Module):
             fields = vars(value).values() if is_own(kind.__module__) else ()
             numbers = [field for field in fields if type(field) in NUMBERS]
@@ -197,6 +208,9 @@ class Large(Node):
             return None if self.value.is_inference() else self.value._version
         if isinstance(self.value, nn.Module | np.ndarray):
             return None
+        if type(self.value) is list:
+            # The checksum covers only the start, and a shuffle or an edit may spare that.
+            return len(self.value), *map(id, self.value[:: len(self.value) // SAMPLED + 1])
         # A Hugging Face dataset has a fingerprint, which also covers its transform.
         return attributes_of(self.value).get("_fingerprint") or len(self.value)
 
@@ -257,6 +271,17 @@ class Values(Node):
         if (now.shape, now.dtype) != (self.contents.shape, self.contents.dtype):
             return False
         return torch.equal(now, self.contents) or now.allclose(self.contents, 0, 0, equal_nan=True)
+
+
+def unchanged(tensors: list[Values]) -> set[Node]:
+    """The nodes that are surely current. It waits for each device once, and not for each tensor."""
+    flags = defaultdict[torch.device, dict[Node, Tensor]](dict)
+    form = attrgetter("shape", "dtype", "device")
+    for node in tensors:
+        if has_values(node.value) and form(node.value) == form(node.contents):
+            flags[node.value.device][node] = torch.eq(node.value, node.contents).all()
+    found = (compress(own, torch.stack([*own.values()]).tolist()) for own in flags.values())
+    return set[Node]().union(*found)
 
 
 class Array(Node):

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from .._base.source import package
 from .._model.absent import storage_id, unguarded
 from . import nodes
+from .layers import Layers
 from .nodes import ABSENT, SCALARS, Node, Table, is_own
 
 # The name of a root, and then of each slot on the way.
@@ -102,18 +103,24 @@ class Walk:
         bounds: Bounds,
         earlier: "Walk | None" = None,
         checked_bytes: int = 0,
+        layers: Layers | None = None,
     ) -> None:
-        """Reuses unchanged `earlier` nodes. Verifies checksums of values up to `checked_bytes`."""
+        """Reuses unchanged `earlier` nodes. Verifies checksums of values up to `checked_bytes`.
+
+        The nodes of `layers` must be current. The walk takes them over without a visit.
+        """
         self.roots = dict(roots)
         self.bounds = bounds
         self.time = time.monotonic()
         self.room = nodes.MAX_COPIED_BYTES
-        self.nodes: dict[int, Node] = {}
+        self.nodes: dict[int, Node] = dict(layers.nodes) if layers else {}
+        self.tensors: list[nodes.Values] = []
         # The values that the walk cannot inspect, although they may change.
         self.uninspected: list[object] = []
         # An object keeps its earlier path while that leads to it, or else gets the shortest.
-        self.paths: dict[int, Path] = {}
+        self.paths: dict[int, Path] = dict(layers.paths) if layers else {}
         self.moved: dict[int, Path] = {}
+        roots = layers.other_roots if layers else roots
         keys = list(map(id, roots.values()))
         for key, name in zip(keys, roots, strict=True):
             self.paths.setdefault(key, name if type(name) is tuple else (name,))
@@ -121,12 +128,16 @@ class Walk:
             # What another thread works on must not be rewound. An empty path marks it as visited.
             worker = getattr(getattr(thread, "_target", None), "__self__", thread)
             self.paths |= {id(one): () for one in (worker, thread) if id(one) not in self.paths}
+        earlier = earlier or self
         with torch._C.DisableTorchFunction():
-            moved = self.visit(keys, list(roots.values()), earlier or self, checked_bytes)
-            for key, value, path in moved:
+            self.unchanged = nodes.unchanged(earlier.tensors)
+            waiting = list(layers.held) if layers else []
+            waiting += self.visit(keys, list(roots.values()), earlier, checked_bytes)
+            for key, value, path in waiting:
                 if self.paths.setdefault(key, path) is path:
-                    self.moved[key] = path
-                    moved += self.visit([key], [value], earlier or self, checked_bytes)
+                    self.moved |= {key: path} if earlier.paths.get(key, path) != path else {}
+                    waiting += self.visit([key], [value], earlier, checked_bytes)
+        self.unchanged.clear()
 
     def visit(
         self, keys: list[int], values: list[Any], earlier: "Walk", limit: int
@@ -146,7 +157,7 @@ class Walk:
             if node and node.checksum and node.checksum[0] <= limit:
                 is_due = limit > nodes.MAX_VALUE_BYTES or type(node) is not nodes.Large
                 node = None if is_due and node.checksum != nodes.Checksum.of(value) else node
-            if node is None or not node.is_current():
+            if node is None or not (node in self.unchanged or node.is_current()):
                 if (kind := self.kind_of(value)) is None:
                     continue
                 node = kind(value)
@@ -154,6 +165,8 @@ class Walk:
                     node.checksum = nodes.Checksum.of(value)
             if node.is_summarized and not node.checksum:
                 self.uninspected.append(value)
+            elif type(node) is nodes.Values:
+                self.tensors.append(node)
             self.nodes[key] = node
             for child_key, name, child in node.children:
                 if child_key in self.paths or child_key in self.bounds.excluded:
@@ -205,6 +218,8 @@ class Walk:
         if issubclass(kind, nodes.View):
             return nodes.Viewed
         is_immutable = issubclass(kind, Enum | PurePath | frozenset | np.generic)
+        # bitsandbytes never changes the scales of a quantized weight, and each layer has several.
+        is_immutable |= kind.__name__ == "QuantState" and package(kind) == "bitsandbytes"
         if is_immutable or (is_handle(value) and not is_root):
             return None
         if is_root or is_own(kind.__module__) or issubclass(kind, HOLDERS):
@@ -243,8 +258,9 @@ class Walk:
     def restore(self, keeps: Callable[[Any, Any], bool] = lambda old, new: False) -> None:
         """Undoes all changes since this walk, except the assignments that `keeps` chooses."""
         with torch._C.DisableTorchFunction():
+            unchanged = nodes.unchanged(self.tensors)
             for node in self.nodes.values():
-                if node.is_abandoned or node.is_current():
+                if node.is_abandoned or node in unchanged or node.is_current():
                     continue
                 if isinstance(node, Table) and has_separate_slots(
                     node, now := type(node)(node.value)
