@@ -2,14 +2,16 @@
 
 import copy
 import json
+import subprocess
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 import accelerate
 import pytest
 import safetensors.torch
 import torch
-from harness import ELASTIC, Process, run
+from harness import ELASTIC, PYTHON, Process, run
 from test_accelerator import DATA, new_state, prepared  # noqa: F401
 from torch.utils.data import DataLoader
 
@@ -137,6 +139,7 @@ def through_kills(setup: str) -> str:
 
 def test_a_late_main_process_has_the_set_up() -> None:
     own_files = "import tempfile; tempfile.tempdir = None; tempfile.TemporaryDirectory().cleanup()"
+    own_files += "; open('args.json', 'w').write(str(os.getpid()))"
     assert "warning: the script" not in through_kills(own_files)
     assert Path("out/final.pt").exists()
 
@@ -144,6 +147,24 @@ def test_a_late_main_process_has_the_set_up() -> None:
 def test_a_late_process_does_not_overwrite_the_job_s_files() -> None:
     output = through_kills("if os.path.exists('out/1.pt'): torch.save(0, 'out/1.pt')")
     assert "out/1.pt before training, so a process that joins later skips" in output
+
+
+def test_a_set_up_may_overwrite_only_what_set_ups_have_written() -> None:
+    from elastic._base.setup_files import SetupFiles
+
+    file = Path("log").absolute()
+    code = (
+        f"from elastic._base.setup_files import *; own = SetupFiles('list'); log = Path('{file}')"
+    )
+    code += "; own.add(log); log.write_text('header'); print(flush=True); input(); own.publish()"
+    joiner = SetupFiles(Path("list"))
+    with subprocess.Popen([PYTHON, "-c", code], stdin=PIPE, stdout=PIPE) as first:
+        first.stdout.readline()
+        assert joiner.is_shared(file), "while another set-up is writing it"
+        first.communicate(b"\n")
+    assert joiner.is_shared(file)
+    file.write_text("header, and step 1")
+    assert not joiner.is_shared(file)
 
 
 def test_a_late_process_does_not_move_the_job_s_files() -> None:

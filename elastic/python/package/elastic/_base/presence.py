@@ -4,7 +4,8 @@ Any process may become the main one, so each runs the set-up. But a process that
 skips it if it has a known hazard: an action that could destroy that job's files.
 
 Each rank locks one byte of a file in the job's shared folder, and its exit releases the lock.
-The file is empty, or says why joining processes skip the set-up.
+The file is empty, or says why joining processes skip the set-up. `setup_files` knows which files
+a joining process may overwrite.
 """
 
 import atexit
@@ -21,16 +22,23 @@ from _elastic import files, launch
 
 from .._process import warn
 from . import rehearsal
+from .setup_files import SetupFiles
 from .source import INSTALLED
 
 # The descriptor that holds this process's lock.
 held: int | None = None
 # What this process has done in its set-up that a joining process must not repeat.
 hazards: list[str] = []
+setup_files: list[SetupFiles] = []
 
 
 def lock_file(run: launch.Launch) -> Path:
     return (run.checkpoint_folder() or Path(run.home, run["job.dump_folder"])) / ".ranks"
+
+
+def end_setup() -> None:
+    while setup_files:
+        setup_files.pop().publish()
 
 
 def announce() -> None:
@@ -87,7 +95,7 @@ def skips_setup() -> bool:
 
 def guard_setup(run: launch.Launch, is_joining: bool) -> None:
     """A joining worker exits before a hazard takes effect, and its successor skips the set-up."""
-    created = set[Path]()
+    setup_files.append(own := SetupFiles(lock_file(run).with_name(".setup")))
 
     def note(hazard: str) -> None:
         if run.replica is None:  # Training has not begun.
@@ -97,10 +105,11 @@ def guard_setup(run: launch.Launch, is_joining: bool) -> None:
                 os._exit(1)
 
     def on_write(event: str, path: Path) -> None:
-        if run.replica is None and path not in created and not path.is_symlink():
-            if event in ("shutil.rmtree", "move") or (path.is_file() and path.stat().st_size):
+        if run.replica is None and path not in own.paths and not path.is_symlink():
+            is_overwritten = path.is_file() and path.stat().st_size and (is_joining or is_late(run))
+            if event in ("shutil.rmtree", "move") or (is_overwritten and not own.is_shared(path)):
                 note(f"overwrites or removes {path}")
-            created.add(path)
+            own.add(path)
 
     def on_command(event: str, _: object) -> None:
         if event in ("os.system", "subprocess.Popen"):
