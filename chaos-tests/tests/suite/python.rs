@@ -99,6 +99,11 @@ fn script_state() {
 }
 
 #[test]
+fn restored_variables() {
+    pytest(&["test_restored.py", "test_lost_console.py"]);
+}
+
+#[test]
 fn accelerator() {
     pytest(&["test_accelerator.py", "test_processes.py"]);
 }

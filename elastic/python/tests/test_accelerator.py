@@ -102,6 +102,40 @@ def train(
     return model.state_dict()
 
 
+@pytest.mark.parametrize("devices", [1, 2])
+def test_a_named_backend_does_not_speed_up_the_schedule(devices: int) -> None:
+    handler = accelerate.utils.InitProcessGroupKwargs(backend="gloo")
+    accelerator, model, optimizer, loader = prepared(devices=devices, kwargs_handlers=[handler])
+    scheduler = accelerator.prepare(torch.optim.lr_scheduler.LinearLR(optimizer.optimizer))
+    for _ in accelerator.epochs(1):
+        for x in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(x).mean())
+                optimizer.step()
+                scheduler.step()
+    assert scheduler.scheduler.last_epoch == devices * accelerator.completed_steps == 4
+
+
+DRAWS = SAVES_AT_THE_END.replace("total = 0", "total = 0; print('draws', torch.rand(1).item())")
+
+
+def test_an_epoch_s_start_draws_the_same_numbers_with_and_without_an_agent() -> None:
+    Path("train.py").write_text(DRAWS)
+    Path("model.pt.killed").mkdir()
+    outputs = Process(PYTHON, "train.py").finish(), run(1, "train.py").finish()
+    alone, in_job = (re.findall("draws .*", output) for output in outputs)
+    assert alone == in_job and len(set(alone)) == 2
+
+
+def test_dividing_by_completed_steps_gets_a_hint() -> None:
+    Path("train.py").write_text(
+        SAVES_AT_THE_END.replace("loss.item()", "1 / accelerator.completed_steps")
+    )
+    hint = "completed_steps is 0 until the first step ends"
+    assert hint in Process(PYTHON, "train.py").finish(1)
+    assert hint in run(1, "train.py").finish(3)
+
+
 EARLY = "accelerator.check_trigger(); "
 LOWER_RATE = "optimizer.param_groups[0]['lr'] /= 2"
 

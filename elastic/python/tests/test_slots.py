@@ -4,9 +4,12 @@ import os
 import sys
 import types
 import weakref
+from collections import Counter
+from pathlib import Path
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 PRELUDE = """
 import collections, copy, dataclasses, os, subprocess, time, numpy, torch
@@ -25,10 +28,11 @@ def start(setup, monkeypatch):
     from elastic._state.tracker import Tracker
 
     script = types.ModuleType("script")
-    script.__file__ = "script.py"
-    script.model = model = torch.nn.Linear(1, 1)
+    script.__file__ = os.path.abspath("script.py")
+    script.model = torch.nn.Linear(1, 1)
     monkeypatch.setitem(sys.modules, "script", script)
     exec(PRELUDE + setup, vars(script))
+    model = script.model
     tracker = Tracker(model, State(model, torch.optim.SGD(model.parameters()), None, {}, None))
     tracker.roots["script"] = script
     tracker.look()
@@ -36,6 +40,7 @@ def start(setup, monkeypatch):
 
 
 def train(setup, steps, monkeypatch):
+    Path("script.py").write_text("\n".join([setup, *steps]))
     script, tracker = start(setup, monkeypatch)
     for step in steps:
         exec(step, vars(script))
@@ -96,11 +101,150 @@ def test_a_flag_for_something_of_one_process_is_named_and_not_sent(effect, monke
     monkeypatch.setenv("PATH", os.environ["PATH"] + ":warmup")
     monkeypatch.setenv("PHASE", "warmup")
     setup = "import argparse; parser = argparse.ArgumentParser(); done = False"
-    _, tracker = train(setup, [f"{effect}; done = True"], monkeypatch)
+    _, tracker = train(setup, [f"if not done: {effect}; done = True"], monkeypatch)
     second, other = start(setup, monkeypatch)
     other.load_state_dict(tracker.state_dict())
     assert "script.done" in tracker.reports.named
     assert second.done is False
+
+
+OPEN = "log = open('log', 'w')"
+
+
+def after_load(setup, step, result, monkeypatch):
+    """The value in a second process, and the names in the first one's warnings by reason."""
+    from elastic._state.reports import Reports
+
+    monkeypatch.setattr(Reports, "flush", lambda _: None)
+    _, tracker = train(setup, [step], monkeypatch)
+    second, other = start(setup, monkeypatch)
+    other.load_state_dict(tracker.state_dict())
+    return eval(result, vars(second)), [reason.name for reason in tracker.reports.pending]
+
+
+@pytest.mark.parametrize(
+    ("setup", "step"),
+    [
+        ("x = 0", f"if x == 0: {OPEN}\nx += 1"),
+        ("x = 0", f"if x >= 0: {OPEN}; x += 100"),
+        ("x = True", f"if x: {OPEN}\nx = False"),
+        ("x = ''", f"if x != 'a': {OPEN}; x = 'a'"),
+        ("x = False", f"first = not x\nif first: {OPEN}\nx = True; del first"),
+        ("x = False", f"seen = x\nif not seen: {OPEN}\nx = True"),
+        ("x = False\ndef is_ready(): return x", f"if not is_ready(): {OPEN}\nx = True"),
+        ("x = 0\nis_first = lambda: x < 1", f"if is_first(): {OPEN}\nx += 1"),
+        ("x = False\ndef make():\n if x: return\n os.mkdir('a')", "make(); x = True"),
+        ("x = {}", "for key in 'a':\n if key not in x: os.mkdir(key)\n x[key] = True"),
+        ("x = {}", "if not x.get('made'): os.mkdir('a')\nx['made'] = True"),
+        ("x = Meter()", f"if x.count < 1: {OPEN}\nx.count += 1"),
+    ],
+)
+def test_a_guard_stays_with_its_process(setup, step, monkeypatch):
+    initial = start(setup, monkeypatch)[0].x
+    value, reasons = after_load(setup, step, "repr(x)", monkeypatch)
+    assert (value, reasons) == (repr(initial), ["LOCAL"])
+
+
+@pytest.mark.parametrize(
+    ("setup", "step", "expected"),
+    [
+        ("x = 0", "x += 4", 4),
+        ("x = 0", "x += 4\nif not x % 2 or x > 100: print(x)", 4),
+        ("x = False", "x = True\nif x: weight = 1", True),
+        ("x = False\ndef loss(on): return 1 if on else 0", "x = True; loss(x)", True),
+        ("x = False\ndef make(done):\n if done: return", "make(x); x = True", True),
+        ("x = 'warmup'", "x = 'decay'", "decay"),
+    ],
+)
+def test_what_guards_nothing_is_sent_and_a_flag_is_named(setup, step, expected, monkeypatch):
+    value, reasons = after_load(setup, f"{step}\nos.mkdir('save'); {OPEN}", "x", monkeypatch)
+    assert (value, reasons) == (expected, [] if expected == 4 else ["MAYBE_LOCAL"])
+
+
+def test_a_per_process_variable_is_neither_sent_nor_named(monkeypatch):
+    import elastic
+
+    monkeypatch.setattr("elastic._state.excluded.names", set())
+    elastic.per_process("meter.count", "files", "large")
+    setup = "meter = Meter(); files = {'a': []}; large = [0] * 20_000; sent = 0"
+    step = "meter.count += 1; files['a'].append(1); large.append(0); sent += 1"
+    result = after_load(setup, step, "meter.count, files, sent", monkeypatch)
+    assert result == ((0, {"a": []}, 1), [])
+    with pytest.raises(TypeError, match=r"takes the names of variables, .* not \[\]"):
+        elastic.per_process([])
+
+
+class Operations(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.counts = Counter()
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        self.counts[func.__name__.partition(".")[0]] += 1
+        return func(*args, **(kwargs or {}))
+
+
+def test_the_checksum_of_a_dataset_reads_a_bounded_part(monkeypatch):
+    reads = []
+    for records in (11_000, 22_000):
+        setup = f"x = [{{'a': torch.ones(1), 'b': 0}} for _ in range({records})]"
+        script, tracker = start(setup, monkeypatch)
+        tracker.next_check = 0
+        with Operations() as operations:
+            tracker.record()
+        reads.append(operations.counts["as_strided"])
+        assert not tracker.reports.named
+    assert 0 < reads[0] == reads[1] < 2500
+    for record in script.x:
+        record["b"] = 1
+    tracker.next_check = 0
+    tracker.record()
+    assert tracker.reports.named == {"script.x"}
+
+
+LAYERS = """
+model = torch.nn.Sequential(*(torch.nn.Dropout() for _ in range(9)), torch.nn.Linear(1, 1))
+shared = [0]
+for layer in model:
+    layer.table, layer.shared, layer.scale = {"inner": [0]}, shared, torch.ones(2)
+"""
+
+
+def test_unchanged_layers_need_no_visit_and_no_wait_for_each_tensor(monkeypatch):
+    from elastic._state import nodes
+
+    script, tracker = start(LAYERS, monkeypatch)
+    for layer in script.model:
+        layer.training = False
+    assert len(tracker.record()) == 10
+    monkeypatch.setattr(nodes.Layer, "read", lambda _: pytest.fail("a layer was read"))
+    with Operations() as operations:
+        assert not tracker.record()
+    assert operations.counts["stack"] == 1
+    assert not operations.counts.keys() & {"equal", "_local_scalar_dense"}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "model[7].p /= 2",
+        "model[7].table['inner'].append(1)",
+        "model[7].table[len(model[7].table)] = 1",
+        "model[7].table = {'inner': [*model[7].table['inner'], 1]}",
+        "model[7].scale.data[1] += 1",
+        "model[7].scale = model[7].scale + 1",
+        "model[7].shared.append(1)",
+        "model[0].shared = []; model[7].shared.append(1)",
+        "for layer in model[:-1]: layer.p /= 2",
+    ],
+)
+def test_each_change_of_a_layer_is_found(change, monkeypatch):
+    first, tracker = train(LAYERS, ["pass", change, "pass", change, change], monkeypatch)
+    second, other = start(LAYERS, monkeypatch)
+    other.load_state_dict(tracker.state_dict())
+    values = "[(layer.p, layer.table, layer.shared, layer.scale) for layer in model[:-1]]"
+    assert repr(eval(values, vars(second))) == repr(eval(values, vars(first)))
+    assert not tracker.reports.named
 
 
 @pytest.mark.parametrize(
@@ -108,7 +252,7 @@ def test_a_flag_for_something_of_one_process_is_named_and_not_sent(effect, monke
     [
         ("x = numpy.zeros(2, [('a', 'f4')])", "x['a'] = 1"),
         ("import datasets; x = datasets.Dataset.from_dict({'a': [1]})", "x.set_transform(dict)"),
-        ("x = numpy.zeros(300 << 20, 'u1')", "pass"),
+        ("x = list(range(1_000_000))", "x[200_000:] = x[200_000:][::-1]"),
     ],
 )
 def test_what_cannot_be_saved_is_named(setup, step, monkeypatch):

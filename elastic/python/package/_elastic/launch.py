@@ -83,8 +83,6 @@ class Launch:
     # The exception that ended the script.
     error: BaseException | None = None
     has_called_exit: bool = False
-    # What to do about an exception that one of elastic's settings has caused.
-    advise: Callable[[BaseException], str | None] | None = None
     # The log's descriptor while the code after `fit` prints to the terminal, and that code's error.
     log: int = 2
     failure: str | None = None
@@ -143,6 +141,8 @@ class Launch:
 
 
 current: Launch | None = None
+# Each says what to do about an exception that elastic may have caused.
+advisers: list[Callable[[BaseException], str | None]] = []
 
 
 def run_script(launch: Launch) -> str | None:
@@ -188,7 +188,7 @@ def run_script(launch: Launch) -> str | None:
 
 
 def advice_for(error: BaseException) -> str | None:
-    return current.advise(error) if current and current.advise else None
+    return ". ".join(filter(None, (advise(error) for advise in advisers))) or None
 
 
 def summarize(error: BaseException) -> str:

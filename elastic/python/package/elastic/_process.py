@@ -22,6 +22,13 @@ def warn(text: str) -> None:
     print(f"elastic: warning: {text}", file=stream, flush=True)
 
 
+def note(text: str) -> None:
+    """Prints a line under `elastic run`, from the first worker of each node."""
+    run = launch.current
+    if run and run.worker and not run.worker.slot:
+        print(f"elastic: note: {text}", file=run.stderr, flush=True)
+
+
 def setting(key: str, default: Any) -> Any:
     return launch.current[key] if launch.current else default
 

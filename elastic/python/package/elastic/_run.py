@@ -9,10 +9,11 @@ from functools import partial
 
 from _elastic import files, launch, native
 
-from ._base import rehearsal
+from ._base import presence, rehearsal
 from ._gpus import warn_of_foreign_memory
 from ._inspection.only_call import check_is_only_call
 from ._process import reseed, setting
+from ._state.excluded import warn_of_unknown_names
 from ._training.checks import check_replica
 from ._training.determinism import require_determinism
 from ._training.identity import identity
@@ -34,6 +35,7 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
         check_replica(script)
     if run and not run.worker:
         check_is_only_call(sys._getframe())
+        warn_of_unknown_names()
         keys = {key: value for key, value in keys.items() if key not in run.overrides}
         steps = int(keys.get("training.steps") or run["training.steps"])
         keys |= identity(script, run, steps)
@@ -47,6 +49,7 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
 
 def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     run, loop = launch.current, script.loop
+    presence.end_setup()
     warn_of_foreign_memory()
     if rehearsal.FOLDER:
         # `elastic chaos` compares the files that the script writes.

@@ -51,6 +51,7 @@ def run_examples_of_fit() -> None:
     job = plain_job()
     run_example(elastic.stop, held_out=job["data"], **job)
     run_example(elastic.device, **job)
+    run_example(elastic.per_process)
 
 
 def run_examples_of_steps() -> None:

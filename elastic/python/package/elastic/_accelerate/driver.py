@@ -17,6 +17,7 @@ import os
 import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, nullcontext, suppress
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -25,6 +26,7 @@ from _elastic import launch
 
 from .._base import presence
 from .._base.coroutine import Coroutine
+from .._base.exceptions import add_adviser
 from .._base.patching import patched
 from .._data.batches import Generators
 from .._data.sampled import sampler_of
@@ -98,6 +100,7 @@ class Driver(Accumulating):
     def epochs(self) -> Generator[int, None, None]:
         """Starts the trainer, and yields each epoch from the job's current one on."""
         keys = self.build()
+        add_adviser(advise_on_division)
         self.scopes = Scopes(self.script.tracker, consumer())
         turns = train(self.script, keys)
         self.trainer = Coroutine(lambda: self.serve(turns))
@@ -114,6 +117,8 @@ class Driver(Accumulating):
             self.has_loader_ended = False
             # Every process shuffles for itself, so a sampler's changes are no training state.
             with nullcontext() if self.is_replaying else self.script.tracker.ignoring():
+                # Listing an epoch anew also seeds the generators for the script's start of it.
+                self.data.epoch = None
                 self.data.set_epoch(epoch)
             yield epoch
             self.iterations.leave_update()
@@ -179,6 +184,8 @@ class Driver(Accumulating):
         if not isinstance(self.request, Turn):
             return
         presence.announce()  # Processes that start from now on know that they are joining.
+        if self.loop.info.step and advise_on_division in launch.advisers:
+            launch.advisers.remove(advise_on_division)
         self.has_checked_main = False
         self.iterations.forget_step()
         self.is_body_pending = self.request.is_due and self.loop.info.step > 0
@@ -414,6 +421,17 @@ class Driver(Accumulating):
             self.iterations.contexts.close()
             self.replay.close()
             self.torch_modes.close()
+
+
+def advise_on_division(error: BaseException) -> str | None:
+    """Applies until the job has made its first step."""
+    names = (frame.f_code.co_names for frame, _ in walk_tb(error.__traceback__))
+    if isinstance(error, ZeroDivisionError) and any("completed_steps" in one for one in names):
+        return (
+            "accelerator.completed_steps is 0 until the first step ends, which takes several "
+            f"iterations even without accumulation: divide by it only under {GUARD}"
+        )
+    return None
 
 
 def restart(why: str) -> NoReturn:

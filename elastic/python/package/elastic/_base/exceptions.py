@@ -1,6 +1,9 @@
-"""Describes the script's exception for Rust, which checks if other ranks raise the same one."""
+"""Describes the script's exceptions: for Rust, which compares the ranks', and with advice."""
 
+import sys
 import traceback
+from collections.abc import Callable
+from types import TracebackType
 from typing import NamedTuple
 
 import torch
@@ -39,3 +42,23 @@ def is_out_of_memory(error: BaseException) -> bool:
     if type(error).__name__ == "AcceleratorError":
         return getattr(error, "error_code", None) == CUDA_OUT_OF_MEMORY
     return isinstance(error, torch.OutOfMemoryError | MemoryError)
+
+
+def add_adviser(advise: Callable[[BaseException], str | None]) -> None:
+    """Adds `advise`'s text to the report of an exception, also under plain Python."""
+    if advise not in launch.advisers:
+        launch.advisers.append(advise)
+    if not (launch.current or isinstance(sys.excepthook, AdvisingHook)):
+        sys.excepthook = AdvisingHook()
+
+
+class AdvisingHook:
+    def __init__(self) -> None:
+        self.previous = sys.excepthook
+
+    def __call__(
+        self, kind: type[BaseException], error: BaseException, frames: TracebackType | None
+    ) -> None:
+        self.previous(kind, error, frames)
+        if advice := launch.advice_for(error):
+            print(advice, file=sys.stderr)

@@ -7,6 +7,7 @@ from _elastic import launch
 
 from .._process import warn
 from . import nodes
+from .excluded import is_excluded
 from .walk import Path, Walk
 
 STATEFUL = "put it in a module or another object with state_dict() and load_state_dict()"
@@ -24,8 +25,13 @@ class Reason(Enum):
     )
     LOCAL = (
         "training sets {names} along with something that only this process has, such as a file, a "
-        "folder or a hook. So a rank that joins or restarts keeps the initial value, and can set "
-        "that up again. {advice}"
+        "folder or a hook, so elastic does not save it. A rank that joins or restarts has the "
+        "initial value, and gets other weights if training depends on it. {advice}"
+    )
+    MAYBE_LOCAL = (
+        "elastic saves {names}, which training sets along with something that only this process "
+        "has, such as a file, a folder or a hook. A rank that joins or restarts gets the value "
+        "without that set-up. If it records the set-up, pass its name to elastic.per_process"
     )
     UNSHARED = (
         "{names} changes in code that only some ranks run, such as a micro-batch, a reward "
@@ -57,14 +63,16 @@ class Reports:
 
     def add(self, reason: Reason, walk: Walk, path: Path) -> None:
         name = walk.label(path)
-        if name not in self.named and len(self.named) < nodes.MAX_ITEMS:
+        if reason is Reason.MAYBE_LOCAL:  # The slot is saved, and may get another warning later.
+            self.pending[reason].append(name)
+        elif not is_excluded(path) and name not in self.named and len(self.named) < nodes.MAX_ITEMS:
             self.named.add(name)
             self.rank_dependent |= {name} if reason is Reason.UNSHARED else set()
             self.pending[reason].append(name)
 
     def flush(self) -> None:
         """Prints the pending warnings. Plain Python has no restarts, so only UNDONE applies."""
-        advice = f"If that matters, {self.advice}"
+        advice = f"If that matters, {self.advice}. If not, pass its name to elastic.per_process"
         while self.pending and self.is_main:
             reason, names = self.pending.popitem()
             if launch.current or reason is Reason.UNDONE:

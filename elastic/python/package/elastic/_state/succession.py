@@ -4,6 +4,7 @@ import zlib
 
 from .._base.wire import decode, encode
 from .entries import Entry
+from .excluded import is_excluded
 from .reports import Reason
 from .tracker import Tracker
 
@@ -29,7 +30,7 @@ class Succession:
         self.is_reporting = True
         self.has_report = True
         for path, entry in sorted(decode(report).items(), key=lambda item: len(item[0])):
-            if path not in tracker.recent:
+            if path not in tracker.recent and not is_excluded(path):
                 tracker.forget(path, keeps_prefix=True)
                 tracker.saved[path] = Entry(*entry)
                 tracker.inherited.add(path)
@@ -40,6 +41,7 @@ class Succession:
             return
         tracker.record()
         tracker.apply(tracker.inherited)
+        tracker.note_restored(tracker.inherited)
         for path in () if self.has_report else sorted(tracker.inherited, key=repr):
             tracker.reports.add(Reason.MAIN_LOST, tracker.walk, path)
         tracker.inherited = set()

@@ -20,9 +20,13 @@ from .._model.absent import storage_id, unguarded
 from .._model.state import OPTIONAL, State, uncompiled
 from . import entries, local, nodes
 from .entries import Entry
+from .excluded import is_excluded
+from .guards import is_guard
+from .layers import Layers
 from .liveness import live_variables
 from .nodes import ABSENT, SCALARS
 from .reports import Reason, Reports
+from .restored import Restored, is_argument
 from .views import Locals, RequiresGrad, SomeAttributes, Variables
 from .walk import Bounds, Change, Path, Walk, differences, is_handle
 
@@ -43,9 +47,11 @@ class Tracker:
         self.state = state
         self.hooks = local.backward_hooks(model)
         self.reports = Reports()
+        self.restored = Restored()
         # The names of the roots are part of the stored state.
         self.roots: dict[str, object] = {"": RequiresGrad(model)}
         self.bounds = Bounds()
+        self.layers: Layers | None = None
         # The roots whose scalars are settings of the job, and never belong to one process.
         self.settings = {""}
         self.add_model("model", model)
@@ -126,7 +132,11 @@ class Tracker:
         self.exclude(*self.state.parts.values(), *self.state.optimizer.param_groups)
         is_due = time.monotonic() >= self.next_check
         limit = nodes.MAX_CHECKED_BYTES if is_due else nodes.MAX_VALUE_BYTES
-        self.walk = Walk(self.roots, self.bounds, previous, limit)
+        if self.layers and self.layers.update():
+            self.walk = Walk(self.roots, self.bounds, previous, limit, self.layers)
+        else:
+            self.walk = Walk(self.roots, self.bounds, previous, limit)
+            self.layers = Layers(self.walk, self.roots, self.layers.busy if self.layers else set())
         self.resources = local.resources()
         if is_due:
             self.next_check = self.walk.time + (time.monotonic() - self.walk.time) / CHECKING_SHARE
@@ -168,7 +178,7 @@ class Tracker:
             path = change.path
             if change.new is ABSENT and isinstance(self.roots[path[0]], Variables) and not path[2:]:
                 self.end_scope(path)
-            elif is_ignored(change):
+            elif is_excluded(path) or is_ignored(change):
                 continue
             elif is_handle(change.new):
                 acquired |= {"handle"} if local.is_opened(change) else set()
@@ -188,9 +198,11 @@ class Tracker:
             is_dangling = entry.alias in self.lost and entry.alias not in self.saved
             if is_dangling or (room < 0 and type(change.new) not in SCALARS):
                 self.lose(change, Reason.NOT_SAVED)
-            elif self.may_stand_for(change, acquired):
+            elif (is_suspect := self.may_stand_for(change, acquired)) and is_guard(change):
                 self.lose(change, Reason.LOCAL)
             else:
+                if is_suspect and type(change.new) is not int:
+                    self.reports.add(Reason.MAYBE_LOCAL, self.walk, change.path)
                 self.save(change, entry, previous)
         for value in self.walk.uninspected:
             if self.walk.paths[id(value)] not in self.lost:
@@ -226,6 +238,8 @@ class Tracker:
         path = change.path
         if path not in self.originals:
             self.originals[path] = entries.entry_of(previous, Change(path, change.new, change.old))
+            if is_argument(change.old):
+                self.restored.initial.setdefault(path, change.old)
         self.saved[path] = entry
         if id(change.old) in previous.nodes:
             self.forget(path, keeps_prefix=True)
@@ -284,7 +298,7 @@ class Tracker:
             return False
         is_activation = isinstance(change.new, Tensor) and change.new.grad_fn is not None
         is_harmless = is_activation or is_handle(change.new) or self.is_temporary(change.path)
-        return not (is_harmless or local.is_timer(change, since))
+        return not (is_harmless or is_excluded(change.path) or local.is_timer(change, since))
 
     def check(self) -> None:
         """Runs after a step's micro-batches, and warns of the slots that they have changed."""
@@ -329,13 +343,18 @@ class Tracker:
         self.look()
 
     def state_dict(self) -> dict[str, Any]:
-        return {"entries": encode(self.saved)}
+        extras = {"initial": encode(self.restored.initial), "stale": sorted(self.restored.stale)}
+        return {"entries": encode(self.saved)} | extras
 
     def load_state_dict(self, state: Mapping[str, Any], /) -> None:
+        # 0.4.0 stored only the entries.
+        self.restored.add_stale(state.get("stale", []))
+        self.restored.initial |= decode(state["initial"]) if "initial" in state else {}
         self.load({path: Entry(*one) for path, one in decode(state["entries"]).items()})
 
     def load(self, saved: dict[Path, Entry]) -> None:
         """Restores `saved`. Slots that only changed after that state get their initial values."""
+        saved = {path: entry for path, entry in saved.items() if not is_excluded(path)}
         later = self.saved.keys() - saved.keys()
         reverted = [
             (path, original)
@@ -365,14 +384,25 @@ class Tracker:
         for path, entry in chosen:
             root = self.roots.get(path[0])
             is_pending = root is None or isinstance(root, Variables) and path[1] not in root.read()
-            if path not in self.originals and not is_pending:
+            if is_pending:
+                self.restored.compared.add(path)  # Its first value will depend on the epoch.
+            elif path not in self.originals:
                 old = entries.get(self.walk, path)
+                if not self.is_temporary(path):
+                    self.restored.compare(path, old, self.walk)
                 is_replaced = entry.is_replaced or not entry.into
                 unchanged = Change(path, old, old)
                 self.originals[path] = entries.entry_of(self.walk, unchanged, is_replaced)
         for path, entry in sorted(chosen, key=lambda item: (bool(item[1].alias), len(item[0]))):
             entries.apply(self.walk, path, entry)
         self.look()
+
+    def note_restored(self, paths: Iterable[Path]) -> None:
+        """Records that these slots have values from another process."""
+        for path in paths:
+            if path in self.saved and not self.is_temporary(path) and path[-1] != "training":
+                self.restored.entries[path] = self.saved[path]
+                self.restored.names.add(self.walk.label(path))
 
     def digests(self) -> dict[str, str]:
         """The checksum of each slot that training has changed, by the slot's name."""

@@ -2,7 +2,6 @@
 
 import sys
 import traceback
-from types import TracebackType
 
 import torch
 import torch.utils.deterministic
@@ -11,6 +10,7 @@ from torch import nn
 from _elastic import launch
 
 from .._base import flash_attention
+from .._base.exceptions import add_adviser
 from .._kernels import choices
 from .._kernels.attention import has_flash_attention, use_varlen_attention
 from .._process import setting, warn
@@ -44,10 +44,7 @@ def require_determinism(model: nn.Module, model_device: torch.device) -> None:
         # torch 2.6 has the older name.
         limit = "recompile" if hasattr(dynamo.config, "fail_on_recompile_limit_hit") else "cache"
         setattr(dynamo.config, f"fail_on_{limit}_limit_hit", not dynamo.config.suppress_errors)
-    if launch.current:
-        launch.current.advise = advise
-    elif not isinstance(sys.excepthook, AdvisingHook):
-        sys.excepthook = AdvisingHook()
+    add_adviser(advise)
 
 
 def allows_nondeterminism(model_device: torch.device) -> bool:
@@ -74,17 +71,3 @@ def advise(error: BaseException) -> str | None:
             "deterministic" in text and is_in_flash_attention and flash_attention.is_our_default
         )
     return f"elastic asks for deterministic kernels. {HINT}" if is_ours else None
-
-
-class AdvisingHook:
-    """The `sys.excepthook` under plain Python."""
-
-    def __init__(self) -> None:
-        self.previous = sys.excepthook
-
-    def __call__(
-        self, kind: type[BaseException], error: BaseException, frames: TracebackType | None
-    ) -> None:
-        self.previous(kind, error, frames)
-        if advice := advise(error):
-            print(advice, file=sys.stderr)

@@ -18,7 +18,7 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -28,7 +28,7 @@ from torch import Tensor, nn
 
 from _elastic import launch
 
-from .._base.exceptions import Raised, describe
+from .._base.exceptions import Raised, add_adviser, describe
 from .._base.tensors import Memory, digest
 from .._base.wire import decode, encode
 from .._callbacks import Callbacks, StepInfo, ValidationInfo, console
@@ -41,7 +41,7 @@ from .._model.optimizers import members
 from .._model.state import LOOP, Entry, State
 from .._model.trainable import Trainable
 from .._model.units import Weight
-from .._process import reseed, seed_label, setting
+from .._process import note, reseed, seed_label, setting
 from .._state.loaders import LoaderState
 from .._state.reports import Reason
 from .._state.tracker import SLOTS, Tracker
@@ -223,6 +223,8 @@ class Script:
 
     def set_folder(self, folder: os.PathLike[str]) -> None:
         self.folder = folder
+        self.tracker.restored.open(folder)
+        add_adviser(self.tracker.restored.advise)
 
     def initial_weights(self) -> Iterable[Tensor]:
         return self.model.parameters()
@@ -319,6 +321,11 @@ class Script:
         self.state.end_load(step)
         if predates_slots:
             self.tracker.apply(self.tracker.saved)
+        restored = self.tracker.restored
+        is_new = not (self.tracker.steps or restored.names)
+        self.tracker.note_restored(self.tracker.saved)
+        if is_new and restored.names:
+            note(f"restored the script's variables: {restored.listed()}")
 
     @cached_property
     def data_fingerprint(self) -> str:
@@ -435,7 +442,7 @@ class Script:
     def warn_of_attributes(self, reason: Reason) -> None:
         """Warns of the modules' attributes that have changed since `isolation` copied them."""
         attributes, _hooks = self.isolation.copies
-        if not attributes.is_current():
+        if attributes.changed():
             self.tracker.check_layers(reason)
 
     def check_once_per_step(self, step: int) -> None:
@@ -562,6 +569,7 @@ class Script:
 
     def on_exit(self, error: BaseException | None, has_called_exit: bool) -> bool:
         """The script has ended. Returns whether that was in a loop body, which Rust waits for."""
+        self.tracker.restored.restart_if_stale(error)
         if isinstance(self.loss, Accumulating) and not (self.loop and self.loop.is_inside):
             self.loss.on_exit(error)
         if self.loop and self.loop.is_inside:
@@ -578,7 +586,7 @@ class Script:
         print(line, flush=True)
 
     def show(self, text: str) -> None:
-        with suppress(OSError), console():
+        with console():
             sys.stderr.write(text)
 
     def explain(self, error: BaseException) -> Raised:
@@ -586,4 +594,5 @@ class Script:
             raise error
         raised = describe(error)
         sys.stderr.write(raised.traceback)
+        self.tracker.restored.restart_if_stale(error)
         return raised

@@ -1,0 +1,82 @@
+"""Reads from the script's source which names may guard a set-up, as in `if not done:`."""
+
+import ast
+import sys
+from collections.abc import Iterator
+from functools import lru_cache
+
+from .._base.source import parse
+from .nodes import attributes_of, is_own
+from .walk import Change
+
+
+def is_guard(change: Change) -> bool:
+    """Whether an `if` may run only until this slot changes. Without its source, one may."""
+    source = own_source()
+    names = set(change.path[1:][-2:])  # The source may name only the dict that holds the slot.
+    return change.old is True or bool(names & source.guards) or not names & source.assigned
+
+
+def name_of(node: ast.AST | None) -> str | None:
+    """The variable, attribute, key or function whose value the expression is."""
+    match node:
+        case ast.Name(name) | ast.Attribute(_, name) | ast.Constant(str(name)):
+            return name
+        case ast.Call(ast.Name("getattr" | "hasattr"), [_, key, *_]):
+            return name_of(key)
+        case ast.Subscript(holder, key) | ast.Call(ast.Attribute(holder, "get"), [key, *_]):
+            return name_of(key if isinstance(key, ast.Constant) else holder)
+        case ast.Call(inner) | ast.Lambda(_, inner):
+            return name_of(inner)
+    return None
+
+
+def tested(test: ast.AST | None, is_negated: bool = False) -> Iterator[tuple[str, bool]]:
+    """The names that a condition tests, each with whether it asks for "not yet"."""
+    match test:
+        case ast.UnaryOp(ast.Not(), operand):
+            yield from tested(operand, not is_negated)
+        case ast.Compare(left, [operator], [ast.Constant(None | False | "" | 0 | 1 | 2)]):
+            is_below = isinstance(operator, ast.Eq | ast.Is | ast.Lt | ast.LtE)
+            yield from tested(left, is_negated != is_below)
+        case ast.Compare(left, [operator, *_], others):
+            for part in (left, *others):
+                yield from tested(part, isinstance(operator, ast.NotIn))
+        case ast.BoolOp() | ast.Lambda():
+            for child in ast.iter_child_nodes(test):
+                yield from tested(child, is_negated)
+        case _ if name := name_of(test):
+            yield name, is_negated
+
+
+def assigned_in(tree: ast.AST) -> set[str | None]:
+    return {name_of(one) for one in ast.walk(tree) if type(getattr(one, "ctx", 0)) is ast.Store}
+
+
+@lru_cache(1)
+class Source:
+    def __init__(self, files: frozenset[str]) -> None:
+        tree = ast.Module([one for file in files for one in parse(file).body], [])
+        self.assigned = assigned_in(tree)
+        self.guards: set[str | None] = set()
+        # Each alias or helper function, with an expression that gives its value.
+        aliases: list[tuple[str | None, ast.AST | None]] = []
+        for node in ast.walk(tree):
+            if isinstance(node, ast.If):
+                # After an early exit, the code that follows runs while the condition is false.
+                names = tested(node.test, isinstance(node.body[-1], ast.Return | ast.Continue))
+                assigned = assigned_in(node)
+                self.guards |= {name for name, negated in names if negated or name in assigned}
+            elif isinstance(node, ast.Assign):
+                aliases.append((name_of(node.targets[0]), node.value))
+            elif isinstance(node, ast.FunctionDef) and isinstance(node.body[-1], ast.Return):
+                aliases.append((node.name, node.body[-1].value))
+        for alias, value in aliases:
+            self.guards |= {name for name, negated in tested(value) if negated}
+            self.guards |= {name_of(value)} - {None} if alias in self.guards else set()
+
+
+def own_source() -> Source:
+    modules = (module for name, module in list(sys.modules.items()) if is_own(name))
+    files = (attributes_of(module).get("__file__") for module in modules)
+    return Source(frozenset(file for file in files if isinstance(file, str)))
