@@ -3,6 +3,7 @@
 import copy
 import json
 import subprocess
+import time
 from pathlib import Path
 from subprocess import PIPE
 from typing import Any
@@ -156,7 +157,9 @@ def test_a_set_up_may_overwrite_only_what_set_ups_have_written() -> None:
     code = (
         f"from elastic._base.setup_files import *; own = SetupFiles('list'); log = Path('{file}')"
     )
-    code += "; own.add(log); log.write_text('header'); print(flush=True); input(); own.publish()"
+    code += (
+        "; own.add(log); log.write_text('header'); print(flush=True); input(); own.publish(False)"
+    )
     joiner = SetupFiles(Path("list"))
     with subprocess.Popen([PYTHON, "-c", code], stdin=PIPE, stdout=PIPE) as first:
         first.stdout.readline()
@@ -165,6 +168,11 @@ def test_a_set_up_may_overwrite_only_what_set_ups_have_written() -> None:
     assert joiner.is_shared(file)
     file.write_text("header, and step 1")
     assert not joiner.is_shared(file)
+    # Training has written it during a joiner's long set-up.
+    joiner.paths[file] = time.time() - 60
+    joiner.publish(is_late=True)
+    assert not SetupFiles(Path("list")).is_shared(file)
+    SetupFiles(Path("no/folder")).publish(is_late=False)
 
 
 def test_a_late_process_does_not_move_the_job_s_files() -> None:

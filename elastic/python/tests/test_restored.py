@@ -48,7 +48,7 @@ def test_a_list_of_lost_files_restarts_the_worker_once() -> None:
     # The checkpoint says that the list is left out, also to a machine that has never failed.
     shutil.rmtree("outputs/nodes")
     output = train(PATHS, noise=64, steps=7)
-    assert "variables: noise\n" in output and "began with" not in output
+    assert "variables: noise. No longer saved: kept\n" in output and "began with" not in output
     assert not warnings_in(output) and "result 0.5 1" in output
 
 

@@ -31,6 +31,8 @@ def start(setup, monkeypatch):
     script.__file__ = os.path.abspath("script.py")
     script.model = torch.nn.Linear(1, 1)
     monkeypatch.setitem(sys.modules, "script", script)
+    # Otherwise the tests' own source would count as the script's.
+    monkeypatch.setattr("elastic._state.guards.is_own", "script".__eq__)
     exec(PRELUDE + setup, vars(script))
     model = script.model
     tracker = Tracker(model, State(model, torch.optim.SGD(model.parameters()), None, {}, None))
@@ -44,6 +46,7 @@ def train(setup, steps, monkeypatch):
     script, tracker = start(setup, monkeypatch)
     for step in steps:
         exec(step, vars(script))
+        tracker.next_check = 0
         tracker.record()
     return script, tracker
 
@@ -148,17 +151,35 @@ def test_a_guard_stays_with_its_process(setup, step, monkeypatch):
 @pytest.mark.parametrize(
     ("setup", "step", "expected"),
     [
-        ("x = 0", "x += 4", 4),
-        ("x = 0", "x += 4\nif not x % 2 or x > 100: print(x)", 4),
+        ("x = 0", "x += 4; print(x / 2)", 4),
+        ("x = 0", "if x % 100 == 0: pass\nx += 1", 1),
+        ("x = 0\ndef make(calls):\n if calls: return", "make(x); x += 1", 1),
         ("x = False", "x = True\nif x: weight = 1", True),
-        ("x = False\ndef loss(on): return 1 if on else 0", "x = True; loss(x)", True),
         ("x = False\ndef make(done):\n if done: return", "make(x); x = True", True),
         ("x = 'warmup'", "x = 'decay'", "decay"),
     ],
 )
-def test_what_guards_nothing_is_sent_and_a_flag_is_named(setup, step, expected, monkeypatch):
+def test_other_values_are_sent_and_named_if_they_decide(setup, step, expected, monkeypatch):
     value, reasons = after_load(setup, f"{step}\nos.mkdir('save'); {OPEN}", "x", monkeypatch)
     assert (value, reasons) == (expected, [] if expected == 4 else ["MAYBE_LOCAL"])
+
+
+@pytest.mark.parametrize(
+    ("value", "file", "expected"),
+    [
+        (["out/step-1"], "out/step-1/model.pt", True),
+        (["step-1"], "out/step-1", True),
+        ("stage2", "data/stage2/shard.bin", False),
+        ({"data": 1}, "data/shard.bin", False),
+    ],
+)
+def test_only_a_path_or_a_file_s_name_counts_as_stale(value, file, expected):
+    from elastic._base.wire import encode
+    from elastic._state.entries import Entry
+    from elastic._state.restored import mentions
+
+    missing = [one.absolute() for one in (Path(file), *Path(file).parents[:-1])]
+    assert mentions(("script", "x"), Entry(encode(value)), missing) == expected
 
 
 def test_a_per_process_variable_is_neither_sent_nor_named(monkeypatch):
@@ -195,7 +216,7 @@ def test_the_checksum_of_a_dataset_reads_a_bounded_part(monkeypatch):
         reads.append(operations.counts["as_strided"])
         assert not tracker.reports.named
     assert 0 < reads[0] == reads[1] < 2500
-    for record in script.x:
+    for record in script.x[-1000:]:
         record["b"] = 1
     tracker.next_check = 0
     tracker.record()

@@ -37,8 +37,8 @@ def lock_file(run: launch.Launch) -> Path:
 
 
 def end_setup() -> None:
-    while setup_files:
-        setup_files.pop().publish()
+    if launch.current and setup_files:
+        setup_files.pop().publish(is_late(launch.current))
 
 
 def announce() -> None:

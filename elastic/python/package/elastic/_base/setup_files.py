@@ -5,12 +5,15 @@ then it locks one byte of the list for each file, since several processes may st
 """
 
 import os
+import time
 import zlib
 from contextlib import suppress
 from pathlib import Path
 
 # A larger file gets no checksum, so a joining process does not overwrite it.
 MAX_BYTES = 64 << 20
+# If a file changes later than this after a joining process has opened it, training has written it.
+WRITING_SECONDS = 2
 
 
 def checksum(path: Path) -> bytes:
@@ -22,7 +25,8 @@ def checksum(path: Path) -> bytes:
 
 class SetupFiles:
     def __init__(self, shared_list: Path) -> None:
-        self.paths: set[Path] = set()
+        # When this process began to write each file.
+        self.paths: dict[Path, float] = {}
         # Closing any descriptor of the list would release the locks. With -1, each call fails.
         self.list = -1
         with suppress(OSError):
@@ -46,9 +50,12 @@ class SetupFiles:
         return os.pread(self.list, os.fstat(self.list).st_size, 0).splitlines(keepends=True)
 
     def add(self, path: Path) -> None:
-        self.paths.add(path)
+        self.paths[path] = time.time()
         self.is_locked(path, os.F_TLOCK)
 
-    def publish(self) -> None:
-        with suppress(OSError), open(self.list, "ab") as file:
-            file.writelines(set(map(checksum, self.paths)).difference(self.known()))
+    def publish(self, is_late: bool) -> None:
+        with suppress(OSError, ValueError), open(self.list, "ab") as file:
+            known = set(self.known())
+            for path in filter(Path.is_file, self.paths):
+                if not is_late or path.stat().st_mtime < self.paths[path] + WRITING_SECONDS:
+                    file.writelines({checksum(path)} - known)

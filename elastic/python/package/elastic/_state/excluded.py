@@ -26,7 +26,7 @@ def per_process(*variables: str) -> None:
         ```
     """
     for variable in variables:
-        if not (isinstance(variable, str) and (words := re.findall(r"\w+", variable))):
+        if not (isinstance(variable, str) and (words := re.findall(r"[^][.'\"]+", variable))):
             raise TypeError(
                 f'per_process takes the names of variables, such as "exports", not {variable!r:.60}'
             )

@@ -17,6 +17,11 @@ def is_guard(change: Change) -> bool:
     return change.old is True or bool(names & source.guards) or not names & source.assigned
 
 
+def may_decide(change: Change) -> bool:
+    """Whether the script compares the slot, tests it, or passes it to a function of its own."""
+    return change.path[-1] in own_source().deciding
+
+
 def name_of(node: ast.AST | None) -> str | None:
     """The variable, attribute, key or function whose value the expression is."""
     match node:
@@ -59,10 +64,19 @@ class Source:
         tree = ast.Module([one for file in files for one in parse(file).body], [])
         self.assigned = assigned_in(tree)
         self.guards: set[str | None] = set()
+        self.deciding: set[str | None] = set()
+        functions = {one.name for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)}
         # Each alias or helper function, with an expression that gives its value.
         aliases: list[tuple[str | None, ast.AST | None]] = []
         for node in ast.walk(tree):
-            if isinstance(node, ast.If):
+            is_own_call = isinstance(node, ast.Call) and name_of(node) in functions
+            if is_own_call or isinstance(node, ast.Compare) or hasattr(node, "test"):
+                self.deciding.update(map(name_of, ast.walk(getattr(node, "test", node))))
+            if isinstance(node, ast.Dict):
+                self.assigned.update(map(name_of, node.keys))
+            elif isinstance(node, ast.keyword):
+                self.assigned.add(node.arg)
+            elif isinstance(node, ast.If):
                 # After an early exit, the code that follows runs while the condition is false.
                 names = tested(node.test, isinstance(node.body[-1], ast.Return | ast.Continue))
                 assigned = assigned_in(node)

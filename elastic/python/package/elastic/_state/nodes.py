@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
-from itertools import compress
+from itertools import compress, islice
 from operator import attrgetter, is_
 from types import MemberDescriptorType, ModuleType
 from typing import Any
@@ -90,7 +90,7 @@ def attributes_of(value: object) -> dict[str, Any]:
 
 
 class Checksum(pickle.Pickler):
-    """Summarizes the start of a value that is too large to copy. Tensors on a GPU are sampled."""
+    """Summarizes a value that is too large to copy, by its start and a sample of the rest."""
 
     def __init__(self) -> None:
         self.size = 0
@@ -108,8 +108,12 @@ class Checksum(pickle.Pickler):
         checksum = cls()
         checksum.fast = is_tree
         try:
-            with suppress(OverflowError):
-                checksum.dump(value)
+            checksum.dump(value)
+        except OverflowError:
+            items: Any = value.values() if isinstance(value, dict) else value
+            if isinstance(value, dict | list | tuple | deque) and len(value) > SAMPLED:
+                spread = islice(reversed(items), 0, None, len(value) // SAMPLED + 1)
+                checksum.crc ^= (cls.of(list(spread), is_tree) or (0, 0))[1]
         except (RuntimeError, ValueError):
             return None
         chosen = checksum.tensors[:: len(checksum.tensors) // MAX_ENTERED + 1]
@@ -208,9 +212,6 @@ class Large(Node):
             return None if self.value.is_inference() else self.value._version
         if isinstance(self.value, nn.Module | np.ndarray):
             return None
-        if type(self.value) is list:
-            # The checksum covers only the start, and a shuffle or an edit may spare that.
-            return len(self.value), *map(id, self.value[:: len(self.value) // SAMPLED + 1])
         # A Hugging Face dataset has a fingerprint, which also covers its transform.
         return attributes_of(self.value).get("_fingerprint") or len(self.value)
 

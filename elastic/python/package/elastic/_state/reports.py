@@ -63,10 +63,10 @@ class Reports:
 
     def add(self, reason: Reason, walk: Walk, path: Path) -> None:
         name = walk.label(path)
-        if reason is Reason.MAYBE_LOCAL:  # The slot is saved, and may get another warning later.
-            self.pending[reason].append(name)
-        elif not is_excluded(path) and name not in self.named and len(self.named) < nodes.MAX_ITEMS:
-            self.named.add(name)
+        # A slot that is saved may need another warning later.
+        key = f"{name} is saved" if reason is Reason.MAYBE_LOCAL else name
+        if key not in self.named and len(self.named) < nodes.MAX_ITEMS and not is_excluded(path):
+            self.named.add(key)
             self.rank_dependent |= {name} if reason is Reason.UNSHARED else set()
             self.pending[reason].append(name)
 

@@ -12,6 +12,7 @@ from .._base.exceptions import is_out_of_memory
 from .._process import note, warn
 from . import excluded, local
 from .entries import Entry
+from .nodes import ABSENT, MAX_ITEMS
 from .walk import Path, Walk
 
 # How many names a message lists, and the longest string whose initial value is stored.
@@ -24,26 +25,32 @@ class Restored:
         # The values that may come from another process, and their names in messages.
         self.entries: dict[Path, Entry] = {}
         self.names: set[str] = set()
-        # The first values that the job's scalars had, and those that this process has compared.
+        self.has_announced = False
+        # The first value of each changed scalar: in this process, and in the job.
+        self.own: dict[Path, object] = {}
         self.initial: dict[Path, object] = {}
-        self.compared: set[Path] = set()
-        # The names that the job has stopped saving, and the file that keeps them over a restart.
+        # The names that the job has stopped saving, and this node's file of them.
         self.stale: set[str] = set()
         self.file: pathlib.Path | None = None
 
-    def open(self, folder: os.PathLike[str]) -> None:
-        self.file = pathlib.Path(folder, "per-process.txt")
-        with suppress(OSError):
-            self.add_stale(self.file.read_text().split())
+    def read_stale(self, stored: Iterable[str] = ()) -> None:
+        """Adds the names from a stored state, and from the nodes that share the dump folder."""
+        self.stale.update(stored)
+        for file in self.file.parents[1].glob(f"*/{self.file.name}") if self.file else ():
+            with suppress(OSError):
+                self.stale.update(file.read_text().split())
+        excluded.names.update(self.stale)
 
-    def add_stale(self, names: Iterable[str]) -> None:
-        self.stale.update(names)
-        excluded.names.update(names)
+    def remember(self, path: Path, value: object) -> None:
+        if path not in self.own and len(self.own) < MAX_ITEMS:
+            self.own[path] = value if is_argument(value) else ABSENT
+            if self.own[path] is not ABSENT:
+                self.initial.setdefault(path, value)
 
-    def compare(self, path: Path, own: object, walk: Walk) -> None:
-        """Notes that the saved value overrides `own`, if the job began with another value."""
-        first = self.initial.get(path, own)
-        if path not in self.compared and is_argument(own) and own != first:
+    def compare(self, path: Path, walk: Walk) -> None:
+        """Notes that a saved value overrides the script's, if the job began with another one."""
+        own = self.own.get(path, ABSENT)
+        if own is not ABSENT and own != (first := self.initial[path]):
             name = walk.label(path)
             note(
                 f"the script sets {name} to {own!r}, and the job began with {first!r}. Training "
@@ -55,6 +62,12 @@ class Restored:
         names = sorted(self.names, key=lambda name: (name.count("."), name))
         more = f" and {len(names) - MAX_LISTED} more" if names[MAX_LISTED:] else ""
         return ", ".join(names[:MAX_LISTED]) + more
+
+    def announce(self) -> None:
+        if (self.names or self.stale) and not self.has_announced:
+            self.has_announced = True
+            stale = f". No longer saved: {', '.join(sorted(self.stale))}" if self.stale else ""
+            note(f"restored the script's variables: {self.listed() or 'none'}{stale}")
 
     def advise(self, error: BaseException) -> str | None:
         if not self.names or is_out_of_memory(error):
@@ -79,8 +92,8 @@ class Restored:
                 self.file.write_text("\n".join([*self.stale, *names]))
                 reason = f"this node lacks {file}, which is in the restored {' and '.join(names)}"
                 warn(
-                    f"{reason}. The worker restarts, and the job no longer saves that variable, so "
-                    "each process starts with its initial value. To avoid the restart, call "
+                    f"{reason}. The worker restarts with that variable's initial value, and no "
+                    "longer saves it. To avoid the restart, call "
                     f"elastic.per_process({', '.join(map(repr, names))})"
                 )
                 worker.record_exit_reason(reason)
@@ -99,9 +112,9 @@ def is_name(part: object) -> bool:
     return isinstance(part, str) and part.isidentifier() and not part.startswith("__")
 
 
-def mentions(path: Path, entry: Entry, files: list[pathlib.Path]) -> bool:
-    """Whether the value, or its key in a dict, has the path of a file or an end of that path."""
+def mentions(path: Path, entry: Entry, missing: list[pathlib.Path]) -> bool:
+    """Whether the value or its key is the missing file's name, or the path of it or its folder."""
     texts = [text for _, text, _ in pickletools.genops(entry.data)] if entry.data else []
     texts += [] if is_name(path[-1]) else [path[-1]]
-    ends = {os.path.normpath(text).split("../")[-1] for text in texts if isinstance(text, str)}
-    return any(f"/{file}".endswith(f"/{end}") for file in files for end in ends)
+    paths = (os.path.abspath(text) for text in texts if isinstance(text, str) and "/" in text)
+    return any(one.name in texts for one in missing[:1]) or bool({*paths} & {*map(str, missing)})

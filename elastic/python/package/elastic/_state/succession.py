@@ -4,7 +4,6 @@ import zlib
 
 from .._base.wire import decode, encode
 from .entries import Entry
-from .excluded import is_excluded
 from .reports import Reason
 from .tracker import Tracker
 
@@ -30,7 +29,7 @@ class Succession:
         self.is_reporting = True
         self.has_report = True
         for path, entry in sorted(decode(report).items(), key=lambda item: len(item[0])):
-            if path not in tracker.recent and not is_excluded(path):
+            if path not in tracker.recent:
                 tracker.forget(path, keeps_prefix=True)
                 tracker.saved[path] = Entry(*entry)
                 tracker.inherited.add(path)
@@ -39,6 +38,7 @@ class Succession:
         tracker = self.tracker
         if not tracker.inherited:
             return
+        tracker.restored.read_stale()
         tracker.record()
         tracker.apply(tracker.inherited)
         tracker.note_restored(tracker.inherited)

@@ -21,12 +21,12 @@ from .._model.state import OPTIONAL, State, uncompiled
 from . import entries, local, nodes
 from .entries import Entry
 from .excluded import is_excluded
-from .guards import is_guard
+from .guards import is_guard, may_decide
 from .layers import Layers
 from .liveness import live_variables
 from .nodes import ABSENT, SCALARS
 from .reports import Reason, Reports
-from .restored import Restored, is_argument
+from .restored import Restored
 from .views import Locals, RequiresGrad, SomeAttributes, Variables
 from .walk import Bounds, Change, Path, Walk, differences, is_handle
 
@@ -176,6 +176,7 @@ class Tracker:
         found: list[tuple[Change, Entry]] = []
         for change in self.expand(self.walk.changes_since(previous), previous):
             path = change.path
+            self.restored.remember(path, change.old)
             if change.new is ABSENT and isinstance(self.roots[path[0]], Variables) and not path[2:]:
                 self.end_scope(path)
             elif is_excluded(path) or is_ignored(change):
@@ -201,7 +202,7 @@ class Tracker:
             elif (is_suspect := self.may_stand_for(change, acquired)) and is_guard(change):
                 self.lose(change, Reason.LOCAL)
             else:
-                if is_suspect and type(change.new) is not int:
+                if is_suspect and (type(change.new) is not int or may_decide(change)):
                     self.reports.add(Reason.MAYBE_LOCAL, self.walk, change.path)
                 self.save(change, entry, previous)
         for value in self.walk.uninspected:
@@ -238,8 +239,6 @@ class Tracker:
         path = change.path
         if path not in self.originals:
             self.originals[path] = entries.entry_of(previous, Change(path, change.new, change.old))
-            if is_argument(change.old):
-                self.restored.initial.setdefault(path, change.old)
         self.saved[path] = entry
         if id(change.old) in previous.nodes:
             self.forget(path, keeps_prefix=True)
@@ -343,18 +342,18 @@ class Tracker:
         self.look()
 
     def state_dict(self) -> dict[str, Any]:
-        extras = {"initial": encode(self.restored.initial), "stale": sorted(self.restored.stale)}
-        return {"entries": encode(self.saved)} | extras
+        initial = {path: one for path, one in self.restored.initial.items() if path in self.saved}
+        stale = sorted(self.restored.stale)
+        return {"entries": encode(self.saved), "initial": encode(initial), "stale": stale}
 
     def load_state_dict(self, state: Mapping[str, Any], /) -> None:
         # 0.4.0 stored only the entries.
-        self.restored.add_stale(state.get("stale", []))
+        self.restored.read_stale(state.get("stale", []))
         self.restored.initial |= decode(state["initial"]) if "initial" in state else {}
         self.load({path: Entry(*one) for path, one in decode(state["entries"]).items()})
 
     def load(self, saved: dict[Path, Entry]) -> None:
         """Restores `saved`. Slots that only changed after that state get their initial values."""
-        saved = {path: entry for path, entry in saved.items() if not is_excluded(path)}
         later = self.saved.keys() - saved.keys()
         reverted = [
             (path, original)
@@ -380,16 +379,15 @@ class Tracker:
         """Gives these slots their saved values."""
         self.look()
         wanted = {path for path in paths if path[0] in self.settings or not self.is_waiting}
+        self.saved = {path: one for path, one in self.saved.items() if not is_excluded(path)}
         chosen = [(path, entry) for path, entry in self.saved.items() if path in wanted]
         for path, entry in chosen:
             root = self.roots.get(path[0])
             is_pending = root is None or isinstance(root, Variables) and path[1] not in root.read()
-            if is_pending:
-                self.restored.compared.add(path)  # Its first value will depend on the epoch.
-            elif path not in self.originals:
-                old = entries.get(self.walk, path)
+            self.restored.remember(path, old := entries.get(self.walk, path))
+            if path not in self.originals and not is_pending:
                 if not self.is_temporary(path):
-                    self.restored.compare(path, old, self.walk)
+                    self.restored.compare(path, self.walk)
                 is_replaced = entry.is_replaced or not entry.into
                 unchanged = Change(path, old, old)
                 self.originals[path] = entries.entry_of(self.walk, unchanged, is_replaced)

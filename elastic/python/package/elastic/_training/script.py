@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
@@ -41,7 +42,7 @@ from .._model.optimizers import members
 from .._model.state import LOOP, Entry, State
 from .._model.trainable import Trainable
 from .._model.units import Weight
-from .._process import note, reseed, seed_label, setting
+from .._process import reseed, seed_label, setting
 from .._state.loaders import LoaderState
 from .._state.reports import Reason
 from .._state.tracker import SLOTS, Tracker
@@ -223,7 +224,8 @@ class Script:
 
     def set_folder(self, folder: os.PathLike[str]) -> None:
         self.folder = folder
-        self.tracker.restored.open(folder)
+        self.tracker.restored.file = Path(folder, "per-process.txt")
+        self.tracker.restored.read_stale()
         add_adviser(self.tracker.restored.advise)
 
     def initial_weights(self) -> Iterable[Tensor]:
@@ -321,11 +323,9 @@ class Script:
         self.state.end_load(step)
         if predates_slots:
             self.tracker.apply(self.tracker.saved)
-        restored = self.tracker.restored
-        is_new = not (self.tracker.steps or restored.names)
         self.tracker.note_restored(self.tracker.saved)
-        if is_new and restored.names:
-            note(f"restored the script's variables: {restored.listed()}")
+        if not self.tracker.steps:
+            self.tracker.restored.announce()
 
     @cached_property
     def data_fingerprint(self) -> str:
