@@ -13,7 +13,7 @@ config = transformers.LlamaConfig(
 )
 lora = peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM")
 model = peft.get_peft_model(transformers.LlamaForCausalLM(config), lora)
-rows = [{"input_ids": row, "labels": row} for row in torch.randint(64, (200, 8))]
+rows = [{"input_ids": row, "labels": row} for row in torch.randint(64, (5000, 8))]
 args = transformers.TrainingArguments(
     "out", per_device_train_batch_size=1, use_cpu=True, save_strategy="no", disable_tqdm=True
 )

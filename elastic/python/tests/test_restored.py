@@ -43,7 +43,7 @@ def test_a_list_of_lost_files_restarts_the_worker_once() -> None:
     assert "restored the script's variables: kept, noise\n" in output
     assert "sets noise to 32.0, and the job began with 64.0" in output
     [warning] = warnings_in(output)
-    assert "out/step-2" in warning and "elastic.per_process('kept')" in warning
+    assert "lacks out/step-" in warning and "elastic.per_process('kept')" in warning
     assert "result 1.0 2" in output
     # The checkpoint says that the list is left out, also to a machine that has never failed.
     shutil.rmtree("outputs/nodes")

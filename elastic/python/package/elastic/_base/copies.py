@@ -19,8 +19,6 @@ def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
 
 def differing(one: bytes, other: bytes) -> list[int]:
     """The positions at which two results of `native.identities` differ."""
-    if one == other:
-        return []
     return np.flatnonzero(np.frombuffer(one, "u8") != np.frombuffer(other, "u8")).tolist()
 
 
@@ -43,11 +41,8 @@ class Copies:
     def renewed(self) -> "Copies":
         """A current snapshot, which shares the unchanged copies with this one."""
         now = native.identities(self.tables)
-        if now == self.identities:
-            return self
         new = copy.copy(self)
-        new.saved = list(self.saved)
-        new.identities = now
+        new.saved, new.identities = list(self.saved), now
         for at in differing(now, self.identities):
             new.saved[at] = shallow(self.tables[at])
         return new

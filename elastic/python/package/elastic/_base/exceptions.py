@@ -3,8 +3,7 @@
 import sys
 import traceback
 from collections.abc import Callable
-from types import TracebackType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -56,9 +55,7 @@ class AdvisingHook:
     def __init__(self) -> None:
         self.previous = sys.excepthook
 
-    def __call__(
-        self, kind: type[BaseException], error: BaseException, frames: TracebackType | None
-    ) -> None:
+    def __call__(self, kind: type[BaseException], error: BaseException, frames: Any) -> None:
         self.previous(kind, error, frames)
         if advice := launch.advice_for(error):
             print(advice, file=sys.stderr)

@@ -44,6 +44,7 @@ TENSOR_BYTES = 256
 
 NUMBERS = {int, float, np.int32, np.int64, np.float32, np.float64}
 SCALARS = {*NUMBERS, type(None), bool, np.bool_, str, bytes}
+LEAVES = {*SCALARS, torch.device, torch.dtype}
 # The classes that are saved as ordinary tensors.
 TENSORS: set[type] = {Tensor}
 MODULE_FIELDS = vars(nn.Module()).keys() - {"training"}
@@ -177,7 +178,7 @@ class Node:
         self.value = value
         self.contents = self.read()
         self.children = [
-            (id(item), name, item) for name, item in self.slots() if type(item) not in SCALARS
+            (id(item), name, item) for name, item in self.slots() if type(item) not in LEAVES
         ]
         if type(self) in (Items, Entries) and self.is_wide():
             self.is_summarized = True

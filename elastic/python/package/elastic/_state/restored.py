@@ -3,6 +3,7 @@
 import os
 import pathlib
 import pickletools
+import textwrap
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -15,9 +16,8 @@ from .entries import Entry
 from .nodes import ABSENT, MAX_ITEMS
 from .walk import Path, Walk
 
-# How many names a message lists, and the longest string whose initial value is stored.
-MAX_LISTED = 8
-MAX_ARGUMENT = 256
+# The longest list of names in a message, and the longest string whose initial value is stored.
+MAX_TEXT = 256
 
 
 class Restored:
@@ -60,8 +60,7 @@ class Restored:
 
     def listed(self) -> str:
         names = sorted(self.names, key=lambda name: (name.count("."), name))
-        more = f" and {len(names) - MAX_LISTED} more" if names[MAX_LISTED:] else ""
-        return ", ".join(names[:MAX_LISTED]) + more
+        return textwrap.shorten(", ".join(names), MAX_TEXT, placeholder=" …")
 
     def announce(self) -> None:
         if (self.names or self.stale) and not self.has_announced:
@@ -103,7 +102,7 @@ class Restored:
 def is_argument(value: object) -> bool:
     """Whether a command line could have given the value. NaN and clock readings never repeat."""
     if type(value) is str:
-        return len(value) <= MAX_ARGUMENT
+        return len(value) <= MAX_TEXT
     is_plain = type(value) in (bool, int, float, type(None)) and value == value
     return is_plain and not local.is_reading(value, local.STARTED - local.STARTUP_SECONDS)
 

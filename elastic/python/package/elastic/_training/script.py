@@ -515,7 +515,8 @@ class Script:
             self.callbacks.call(self.callbacks.after_update, step)
         if self.loop or self.callbacks.after_update:
             self.tracker.record()
-        self.trainable.check()
+        if not self.loop:  # Otherwise `check_body` follows.
+            self.trainable.check()
         seconds, self.data_seconds = self.data_seconds, 0.0
         return int(seconds * 1e6)
 
