@@ -185,7 +185,7 @@ def test_only_a_path_or_a_file_s_name_counts_as_stale(value, file, expected):
 def test_a_per_process_variable_is_neither_sent_nor_named(monkeypatch):
     import elastic
 
-    monkeypatch.setattr("elastic._state.excluded.names", set())
+    monkeypatch.setattr("elastic._state.restored.excluded", set())
     elastic.per_process("meter.count", "files", "large")
     setup = "meter = Meter(); files = {'a': []}; large = [0] * 20_000; sent = 0"
     step = "meter.count += 1; files['a'].append(1); large.append(0); sent += 1"

@@ -18,7 +18,7 @@ from ._kernels.autotuner import pin_autotuner
 from ._kernels.choices import choose_cublas_workspace
 from ._pretrained import Pretrained
 from ._process import device, prepare_process
-from ._state.excluded import per_process
+from ._state.restored import per_process
 from ._steps import Step, steps
 
 __all__ = [

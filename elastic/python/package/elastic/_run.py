@@ -13,7 +13,7 @@ from ._base import presence, rehearsal
 from ._gpus import warn_of_foreign_memory
 from ._inspection.only_call import check_is_only_call
 from ._process import reseed, setting
-from ._state.excluded import warn_of_unknown_names
+from ._state.restored import warn_of_unknown_names
 from ._training.checks import check_replica
 from ._training.determinism import require_determinism
 from ._training.identity import identity

@@ -117,8 +117,7 @@ class Driver(Accumulating):
             self.has_loader_ended = False
             # Every process shuffles for itself, so a sampler's changes are no training state.
             with nullcontext() if self.is_replaying else self.script.tracker.ignoring():
-                # Listing an epoch anew also seeds the generators for the script's start of it.
-                self.data.epoch = None
+                self.data.epoch = None  # Listing it anew seeds the script's start of the epoch.
                 self.data.set_epoch(epoch)
             yield epoch
             self.iterations.leave_update()

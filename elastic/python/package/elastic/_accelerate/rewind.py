@@ -206,7 +206,7 @@ class Rewind:
     def undo(self) -> Undone:
         undone = Undone(changed=[], lost=[])
         for name, buffers, saved_buffers in self.tables:
-            if restore([buffers], [saved_buffers]):
+            if restore(buffers, saved_buffers):
                 undone.changed.append(name)
         for model in self.models:
             model.undo(undone)

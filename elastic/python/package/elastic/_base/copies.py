@@ -8,18 +8,12 @@ import numpy as np
 from _elastic import native
 
 
-def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
-    """Resets each dict in `tables` to its saved copy. Returns whether any had changed."""
-    changed = differing(native.identities(tables), native.identities(saved))
-    for at in changed:
-        tables[at].clear()
-        tables[at].update(saved[at])
-    return bool(changed)
-
-
-def differing(one: bytes, other: bytes) -> list[int]:
-    """The positions at which two results of `native.identities` differ."""
-    return np.flatnonzero(np.frombuffer(one, "u8") != np.frombuffer(other, "u8")).tolist()
+def restore(table: dict[Any, Any], saved: dict[Any, Any]) -> bool:
+    """Resets a dict to its saved copy. Returns whether it had changed."""
+    if has_changed := native.identities([table]) != native.identities([saved]):
+        table.clear()
+        table.update(saved)
+    return has_changed
 
 
 def shallow(table: Any) -> Any:
@@ -36,18 +30,18 @@ class Copies:
         self.identities = native.identities(self.tables)
 
     def changed(self) -> list[int]:
-        return differing(native.identities(self.tables), self.identities)
+        now = np.frombuffer(native.identities(self.tables), "u8")
+        return np.flatnonzero(now != np.frombuffer(self.identities, "u8")).tolist()
 
-    def renewed(self) -> "Copies":
-        """A current snapshot, which shares the unchanged copies with this one."""
-        now = native.identities(self.tables)
+    def renewed(self, changed: list[int]) -> "Copies":
+        """A current snapshot, which shares the other tables' copies with this one."""
         new = copy.copy(self)
-        new.saved, new.identities = list(self.saved), now
-        for at in differing(now, self.identities):
+        if changed:
+            new.saved, new.identities = list(self.saved), native.identities(self.tables)
+        for at in changed:
             new.saved[at] = shallow(self.tables[at])
         return new
 
     def restore(self) -> bool:
         """Resets the dicts to the snapshot. Returns whether any had changed."""
-        changed = self.changed()
-        return restore([self.tables[at] for at in changed], [self.saved[at] for at in changed])
+        return sum(restore(self.tables[at], self.saved[at]) for at in self.changed()) > 0

@@ -17,10 +17,8 @@ WRITING_SECONDS = 2
 
 
 def checksum(path: Path) -> bytes:
-    with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= MAX_BYTES:
-            return b"%08x\n" % zlib.crc32(path.read_bytes(), zlib.crc32(bytes(path)))
-    return b""
+    is_small = path.stat().st_size <= MAX_BYTES
+    return b"%08x\n" % zlib.crc32(path.read_bytes(), zlib.crc32(bytes(path))) if is_small else b""
 
 
 class SetupFiles:

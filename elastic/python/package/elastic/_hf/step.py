@@ -141,7 +141,7 @@ class TrainingStep(Accumulating):
         generators = Generators.save()
 
         def undo() -> None:
-            restore([vars(trainer)], [attributes])
+            restore(vars(trainer), attributes)
             saved.restore()
             generators.restore()
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from .._base import presence
-from .._base.copies import restore
+from .._base.copies import Copies
 from .._base.patching import patched
 from .._base.source import names_of
 from .._base.wire import decode
@@ -118,11 +118,11 @@ class Training:
             for callback in trainer.callback_handler.callbacks:
                 if getattr(callback, "_initialized", None) is True:
                     callback._initialized = False
-            hooks = [dict(table) for table in self.script.isolation.hooks]
+            hooks = Copies(self.script.isolation.hooks)
             self.has_started_as_main = True
             with self.loop.replaying():
                 self.fire("on_train_begin")
-            restore(self.script.isolation.hooks, hooks)
+            hooks.restore()
 
     def start_callbacks(self) -> None:
         if not self.has_started:

@@ -54,7 +54,7 @@ class Isolation:
         return [getattr(module, name).data for module, name in self.owners]
 
     def take_copies(self) -> list[Copies]:
-        self.copies = [old.renewed() for old in self.copies]
+        self.copies = [old.renewed(old.changed()) for old in self.copies]
         return list(self.copies)
 
     @contextmanager

@@ -30,11 +30,8 @@ class Trainable:
         self.parameters: dict[str, Tensor] = dict(model.named_parameters())
         self.requires_grad = {p for p in model.parameters() if p.requires_grad}
         self.places = self.current_places()
-        self.frozen = {
-            name: p
-            for name, p in self.parameters.items()
-            if p in self.places and p not in self.requires_grad
-        }
+        frozen = self.places.keys() - self.requires_grad
+        self.frozen = {name: p for name, p in self.parameters.items() if p in frozen}
         self.accept_structure()
 
     def accept_structure(self) -> None:

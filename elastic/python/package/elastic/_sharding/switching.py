@@ -73,12 +73,11 @@ class Tables(Copies):
     def undo(self, positions: Iterable[int]) -> dict[int, Table]:
         """Undoes the changes to these tables, and returns them."""
         changes = {at: dict(self.tables[at]) for at in positions}
-        return {
-            at: one for at, one in changes.items() if restore([self.tables[at]], [self.saved[at]])
-        }
+        return {at: one for at, one in changes.items() if restore(self.tables[at], self.saved[at])}
 
     def apply(self, changes: dict[int, Table]) -> None:
-        restore([self.tables[at] for at in changes], list(changes.values()))
+        for at, changed in changes.items():
+            restore(self.tables[at], changed)
 
     def commit(self, changes: dict[int, Table]) -> None:
         """Keeps what a lane has left behind, such as a value that a callback logs."""

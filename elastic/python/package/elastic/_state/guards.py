@@ -14,12 +14,7 @@ def is_guard(change: Change) -> bool:
     """Whether an `if` may run only until this slot changes. Without its source, one may."""
     source = own_source()
     names = set(change.path[1:][-2:])  # The source may name only the dict that holds the slot.
-    return change.old is True or bool(names & source.guards) or not names & source.assigned
-
-
-def may_decide(change: Change) -> bool:
-    """Whether the script compares the slot, tests it, or passes it to a function of its own."""
-    return change.path[-1] in own_source().deciding
+    return change.old is True or bool(names & source.guards) or not names & source.used
 
 
 def name_of(node: ast.AST | None) -> str | None:
@@ -54,16 +49,13 @@ def tested(test: ast.AST | None, is_negated: bool = False) -> Iterator[tuple[str
             yield name, is_negated
 
 
-def assigned_in(tree: ast.AST) -> set[str | None]:
-    return {name_of(one) for one in ast.walk(tree) if type(getattr(one, "ctx", 0)) is ast.Store}
-
-
 @lru_cache(1)
 class Source:
     def __init__(self, files: frozenset[str]) -> None:
         tree = ast.Module([one for file in files for one in parse(file).body], [])
-        self.assigned = assigned_in(tree)
+        self.used = {name_of(one) for one in ast.walk(tree) if not isinstance(one, ast.Constant)}
         self.guards: set[str | None] = set()
+        # The names that the script compares, tests, or passes to a function of its own.
         self.deciding: set[str | None] = set()
         functions = {one.name for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)}
         # Each alias or helper function, with an expression that gives its value.
@@ -72,14 +64,11 @@ class Source:
             is_own_call = isinstance(node, ast.Call) and name_of(node) in functions
             if is_own_call or isinstance(node, ast.Compare) or hasattr(node, "test"):
                 self.deciding.update(map(name_of, ast.walk(getattr(node, "test", node))))
-            if isinstance(node, ast.Dict):
-                self.assigned.update(map(name_of, node.keys))
-            elif isinstance(node, ast.keyword):
-                self.assigned.add(node.arg)
-            elif isinstance(node, ast.If):
+            if isinstance(node, ast.If):
                 # After an early exit, the code that follows runs while the condition is false.
                 names = tested(node.test, isinstance(node.body[-1], ast.Return | ast.Continue))
-                assigned = assigned_in(node)
+                stores = (one for one in ast.walk(node) if type(vars(one).get("ctx")) is ast.Store)
+                assigned = set(map(name_of, stores))
                 self.guards |= {name for name, negated in names if negated or name in assigned}
             elif isinstance(node, ast.Assign):
                 aliases.append((name_of(node.targets[0]), node.value))

@@ -32,8 +32,8 @@ class Layers:
         still = {key: node for key, node in walk.nodes.items() if key not in busy}
         self.nodes: dict[int, Node] = {key: one for key, one in still.items() if type(one) is Layer}
         self.other_roots = {name: one for name, one in roots.items() if id(one) not in self.nodes}
-        # What else the layers hold: objects whose path leads through a layer, and the others.
-        owned: list[tuple[int, object, Path]] = []
+        # What else the layers hold. A walk visits each, unless it has found it elsewhere.
+        self.held: list[tuple[int, object, Path]] = []
         shared: dict[int, tuple[int, object, Path]] = {}
         waiting = list(self.nodes)
         for key in waiting:
@@ -47,8 +47,8 @@ class Layers:
                     self.nodes[child_key] = node
                     waiting.append(child_key)
                 else:
-                    owned.append((child_key, child, path))
-        self.held = [*owned, *shared.values()]
+                    self.held.append((child_key, child, path))
+        self.held += shared.values()
         self.paths = {key: walk.paths[key] for key in self.nodes}
         tables = [(key, one) for key, node in self.nodes.items() for one in tables_of(node)]
         # The paths also depend on where a walk starts and stops.
@@ -58,16 +58,13 @@ class Layers:
 
     def update(self) -> bool:
         """Renews the layers whose scalars have changed. Any other change needs a full walk."""
-        changed = {self.owners[at] for at in self.copies.changed()}
-        outdated = set[int]()
+        positions = self.copies.changed()
+        self.copies = self.copies.renewed(positions)
+        changed = {self.owners[at] for at in positions}
         for key in changed & self.nodes.keys():
             old = self.nodes[key]
-            if old.is_current():
-                continue
             if type(old) is Layer and links_of(new := Layer(old.value)) == links_of(old):
                 self.nodes[key] = new
             else:
-                outdated.add(key)
-        self.busy |= outdated
-        self.copies = self.copies.renewed() if changed else self.copies
-        return not outdated and 0 not in changed
+                self.busy.add(key)
+        return 0 not in changed and self.busy.isdisjoint(changed)

@@ -23,35 +23,28 @@ STARTUP_SECONDS = 600
 MINOR = "os.mkdir"
 # Audit events whose effects last, and which another process would lack.
 EVENTS = {MINOR, "tempfile.mkdtemp", "tempfile.mkstemp", "socket.connect", "subprocess.Popen"}
+# `os.environ` calls these too, but it is compared directly, so that a brief change counts as none.
+ENVIRONMENT_EVENTS = {"os.putenv", "os.unsetenv"}
 
 
 @cache
 def event_counts() -> Counter[str]:
-    thread = threading.get_ident()
-    environment = dict(os.environb)
-    # Each state of the environment is a resource, so a change that is undone at once is none.
-    counts = Counter([fingerprint(environment)])
+    thread, counts = threading.get_ident(), Counter[str]()
 
     def count(event: str, arguments: tuple[Any, ...]) -> None:
         if event in EVENTS and threading.get_ident() == thread:
             counts[event] += event != MINOR or not os.path.exists(arguments[0])
-        elif event in ("os.putenv", "os.unsetenv") and threading.get_ident() == thread:
-            del counts[fingerprint(environment)]
-            environment.pop(arguments[0], None)
-            environment.update([arguments] if event == "os.putenv" else [])
-            counts[fingerprint(environment)] = 1
+        elif event in ENVIRONMENT_EVENTS and threading.get_ident() == thread:
+            counts[event] += sys._getframe(1).f_globals is not vars(os)
 
     sys.addaudithook(count)
     return counts
 
 
-def fingerprint(environment: dict[bytes, bytes]) -> str:
-    return str(hash(frozenset(environment.items())))
-
-
 def resources() -> Counter[str]:
-    """Counts what this process has set up so far."""
-    return event_counts() + Counter(handlers=len(logging._handlerList))  # type: ignore[attr-defined]
+    """Counts what this process has set up so far. Each state of the environment counts as one."""
+    environment = str(hash(frozenset(os.environb.items())))
+    return event_counts() + Counter([environment], handlers=len(logging._handlerList))  # type: ignore[attr-defined]
 
 
 def backward_hooks(model: nn.Module) -> int:

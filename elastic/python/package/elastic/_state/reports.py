@@ -7,7 +7,6 @@ from _elastic import launch
 
 from .._process import warn
 from . import nodes
-from .excluded import is_excluded
 from .walk import Path, Walk
 
 STATEFUL = "put it in a module or another object with state_dict() and load_state_dict()"
@@ -65,7 +64,7 @@ class Reports:
         name = walk.label(path)
         # A slot that is saved may need another warning later.
         key = f"{name} is saved" if reason is Reason.MAYBE_LOCAL else name
-        if key not in self.named and len(self.named) < nodes.MAX_ITEMS and not is_excluded(path):
+        if key not in self.named and len(self.named) < nodes.MAX_ITEMS:
             self.named.add(key)
             self.rank_dependent |= {name} if reason is Reason.UNSHARED else set()
             self.pending[reason].append(name)

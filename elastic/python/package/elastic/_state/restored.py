@@ -1,8 +1,9 @@
-"""Says which variables a process has got from the job, and recovers if one names a lost file."""
+"""Says which variables a process gets from the job, and leaves out those that it should not get."""
 
 import os
 import pathlib
 import pickletools
+import re
 import textwrap
 from collections.abc import Iterable
 from contextlib import suppress
@@ -11,13 +12,49 @@ from _elastic import launch
 
 from .._base.exceptions import is_out_of_memory
 from .._process import note, warn
-from . import excluded, local
+from . import local
 from .entries import Entry
+from .guards import own_source
 from .nodes import ABSENT, MAX_ITEMS
 from .walk import Path, Walk
 
 # The longest list of names in a message, and the longest string whose initial value is stored.
 MAX_TEXT = 256
+# The names of the variables that each process keeps to itself.
+excluded: set[str] = set()
+
+
+def per_process(*variables: str) -> None:
+    """Keeps variables out of the training state, so a rank that joins starts them anew.
+
+    Use it for what describes one process or machine, such as a list of files on the local disk.
+    Call it before training, in every process.
+
+    Args:
+        *variables: The names, as elastic prints them. Only the last part counts, so `"self.kept"`
+            covers each variable, attribute and key that is named `kept`, with all that it holds.
+
+    Example:
+        ```python
+        exports = []
+        elastic.per_process("exports")
+        ```
+    """
+    for variable in variables:
+        if not (isinstance(variable, str) and (words := re.findall(r"[^][.'\"]+", variable))):
+            raise TypeError(
+                f'per_process takes the names of variables, such as "exports", not {variable!r:.60}'
+            )
+        excluded.add(words[-1])
+
+
+def warn_of_unknown_names() -> None:
+    for name in sorted(excluded - own_source().used) if excluded else ():
+        warn(f"per_process names {name!r}, but the script has no such variable: is it misspelt?")
+
+
+def is_excluded(path: Path) -> bool:
+    return not excluded.isdisjoint(path[1:])
 
 
 class Restored:
@@ -25,7 +62,6 @@ class Restored:
         # The values that may come from another process, and their names in messages.
         self.entries: dict[Path, Entry] = {}
         self.names: set[str] = set()
-        self.has_announced = False
         # The first value of each changed scalar: in this process, and in the job.
         self.own: dict[Path, object] = {}
         self.initial: dict[Path, object] = {}
@@ -39,7 +75,7 @@ class Restored:
         for file in self.file.parents[1].glob(f"*/{self.file.name}") if self.file else ():
             with suppress(OSError):
                 self.stale.update(file.read_text().split())
-        excluded.names.update(self.stale)
+        excluded.update(self.stale)
 
     def remember(self, path: Path, value: object) -> None:
         if path not in self.own and len(self.own) < MAX_ITEMS:
@@ -63,9 +99,8 @@ class Restored:
         return textwrap.shorten(", ".join(names), MAX_TEXT, placeholder=" …")
 
     def announce(self) -> None:
-        if (self.names or self.stale) and not self.has_announced:
-            self.has_announced = True
-            stale = f". No longer saved: {', '.join(sorted(self.stale))}" if self.stale else ""
+        stale = f". No longer saved: {', '.join(sorted(self.stale))}" if self.stale else ""
+        if self.names or stale:
             note(f"restored the script's variables: {self.listed() or 'none'}{stale}")
 
     def advise(self, error: BaseException) -> str | None:
@@ -87,7 +122,7 @@ class Restored:
         paths = (path for path, entry in self.entries.items() if mentions(path, entry, missing))
         found = {name for path in paths for name in list(filter(is_name, path[1:]))[-1:]}
         with suppress(OSError):
-            if names := sorted(found - excluded.names):
+            if names := sorted(found - excluded):
                 self.file.write_text("\n".join([*self.stale, *names]))
                 reason = f"this node lacks {file}, which is in the restored {' and '.join(names)}"
                 warn(
@@ -101,9 +136,8 @@ class Restored:
 
 def is_argument(value: object) -> bool:
     """Whether a command line could have given the value. NaN and clock readings never repeat."""
-    if type(value) is str:
-        return len(value) <= MAX_TEXT
     is_plain = type(value) in (bool, int, float, type(None)) and value == value
+    is_plain |= type(value) is str and len(value) <= MAX_TEXT
     return is_plain and not local.is_reading(value, local.STARTED - local.STARTUP_SECONDS)
 
 

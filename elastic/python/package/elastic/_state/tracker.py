@@ -20,13 +20,12 @@ from .._model.absent import storage_id, unguarded
 from .._model.state import OPTIONAL, State, uncompiled
 from . import entries, local, nodes
 from .entries import Entry
-from .excluded import is_excluded
-from .guards import is_guard, may_decide
+from .guards import is_guard, own_source
 from .layers import Layers
 from .liveness import live_variables
 from .nodes import ABSENT, SCALARS
 from .reports import Reason, Reports
-from .restored import Restored
+from .restored import Restored, is_excluded
 from .views import Locals, RequiresGrad, SomeAttributes, Variables
 from .walk import Bounds, Change, Path, Walk, differences, is_handle
 
@@ -195,15 +194,18 @@ class Tracker:
             acquired.add(local.MINOR)
         room = nodes.MAX_SAVED_BYTES - sum(len(one.data) for one in self.saved.values())
         for change, entry in sorted(found, key=lambda pair: bool(pair[1].alias)):
-            room -= len(entry.data) - len(self.saved.get(change.path, entries.DELETED).data)
+            path = change.path
+            room -= len(entry.data) - len(self.saved.get(path, entries.DELETED).data)
             is_dangling = entry.alias in self.lost and entry.alias not in self.saved
             if is_dangling or (room < 0 and type(change.new) not in SCALARS):
                 self.lose(change, Reason.NOT_SAVED)
             elif (is_suspect := self.may_stand_for(change, acquired)) and is_guard(change):
                 self.lose(change, Reason.LOCAL)
             else:
-                if is_suspect and (type(change.new) is not int or may_decide(change)):
-                    self.reports.add(Reason.MAYBE_LOCAL, self.walk, change.path)
+                if is_suspect and (
+                    type(change.new) is not int or path[-1] in own_source().deciding
+                ):
+                    self.reports.add(Reason.MAYBE_LOCAL, self.walk, path)
                 self.save(change, entry, previous)
         for value in self.walk.uninspected:
             if self.walk.paths[id(value)] not in self.lost:
@@ -267,7 +269,7 @@ class Tracker:
             return False
         self.lost.add(change.path)
         is_cache = not self.caches.isdisjoint([change.path, change.path[:-1]])
-        if is_cache or self.is_registered(change.new):
+        if is_cache or is_excluded(change.path) or self.is_registered(change.new):
             return False
         self.reports.add(reason, self.walk, change.path)
         return True

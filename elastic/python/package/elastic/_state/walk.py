@@ -105,10 +105,7 @@ class Walk:
         checked_bytes: int = 0,
         layers: Layers | None = None,
     ) -> None:
-        """Reuses unchanged `earlier` nodes. Verifies checksums of values up to `checked_bytes`.
-
-        The nodes of `layers` must be current. The walk takes them over without a visit.
-        """
+        """Reuses `layers` and unchanged `earlier` nodes. Verifies checksums to `checked_bytes`."""
         self.roots = dict(roots)
         self.bounds = bounds
         self.time = time.monotonic()
@@ -137,7 +134,7 @@ class Walk:
                 if self.paths.setdefault(key, path) is path:
                     self.moved |= {key: path} if earlier.paths.get(key, path) != path else {}
                     waiting += self.visit([key], [value], earlier, checked_bytes)
-        self.unchanged.clear()
+        del self.unchanged
 
     def visit(
         self, keys: list[int], values: list[Any], earlier: "Walk", limit: int

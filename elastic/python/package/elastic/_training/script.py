@@ -323,8 +323,9 @@ class Script:
         self.state.end_load(step)
         if predates_slots:
             self.tracker.apply(self.tracker.saved)
+        is_first = not (self.tracker.steps or self.tracker.restored.names)
         self.tracker.note_restored(self.tracker.saved)
-        if not self.tracker.steps:
+        if is_first:
             self.tracker.restored.announce()
 
     @cached_property
