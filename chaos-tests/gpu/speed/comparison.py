@@ -114,7 +114,7 @@ class Estimate:
                 examples_per_step=options.examples_per_step,
                 # One warms up, one is traced, and the job is killed during the last.
                 steps=options.timed_steps + 3,
-                devices=DEVICES,
+                devices=1 if options.one_micro_batch else DEVICES,
             )
             command = job.command(way, setting, options.elastic, options.port, folder)
             environment = self.environment | {"FINETUNE_TRACE": name, "XDG_CACHE_HOME": name}
@@ -232,6 +232,7 @@ COLUMNS = [
     ("useful", "useful_tokens", 1, 0),
     ("computed", "computed_tokens", 1, 0),
     ("launches", "launches", 1, 0),
+    ("waits", "waits", 1, 0),
     ("TFLOP", "flops", 1e12, 0),
     ("other GB", "other_bytes", 1e9, 0),
     ("fewest blocks", "fewest_blocks", 1, 0),
@@ -291,6 +292,7 @@ def parse_options() -> argparse.Namespace:
         else:
             add("--rows", nargs="+", choices=ROWS, default=ROWS)
             add("--gpu", choices=GPUS, default="H100")
+            add("--one-micro-batch", action="store_true", help="size the job for one GPU")
             add("--layers", type=int, help="instead of the models' own depth")
             add("--timed-steps", type=int, default=6, help="of which the host's fastest counts")
             add("--keep", type=Path, help="a folder for each job's log and trace")

@@ -141,7 +141,7 @@ def through_kills(setup: str) -> str:
 def test_a_late_main_process_has_the_set_up() -> None:
     own_files = "import tempfile; tempfile.tempdir = None; tempfile.TemporaryDirectory().cleanup()"
     own_files += "; open('args.json', 'w').write(str(os.getpid()))"
-    assert "joins later skips" not in through_kills(own_files)
+    assert "warning: the script" not in through_kills(own_files)
     assert Path("out/final.pt").exists()
 
 

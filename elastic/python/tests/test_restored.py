@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from harness import run
+from harness import ROOT, run
 from test_loops import warnings_in
 
 SCRIPT = """
@@ -45,11 +45,15 @@ def test_a_list_of_lost_files_restarts_the_worker_once() -> None:
     [warning] = warnings_in(output)
     assert "lacks out/step-" in warning and "elastic.per_process('kept')" in warning
     assert "result 1.0 2" in output
-    # The checkpoint says that the list is left out, also to a machine that has never failed.
-    shutil.rmtree("outputs/nodes")
-    output = train(PATHS, noise=64, steps=7)
-    assert "variables: noise. No longer saved: kept\n" in output and "began with" not in output
-    assert not warnings_in(output) and "result 0.5 1" in output
+
+
+def test_a_stored_job_keeps_its_initial_values_and_its_stale_names() -> None:
+    """The fixture is the checkpoint folder of the test above. Never record it again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/steps-stale.tar.gz")
+    output = run(1, "--min-nodes=1", "train.py", "--", 16, 7).finish()
+    assert "variables: noise. No longer saved: kept\n" in output
+    assert "sets noise to 16.0, and the job began with 64.0" in output
+    assert not warnings_in(output) and "result 0.5 2" in output
 
 
 def test_an_error_names_per_process_and_that_mends_it() -> None:
@@ -58,6 +62,7 @@ def test_an_error_names_per_process_and_that_mends_it() -> None:
     assert "has restored kept, noise" in last and "elastic.per_process" in last
     output = train(NUMBERS | {"setup": "elastic.per_process('kept', 'kpet')"}, noise=64, steps=6)
     [warning] = warnings_in(output)
+    assert "began with" not in output
     assert "'kpet'" in warning and "result 1.0 2" in output
 
 

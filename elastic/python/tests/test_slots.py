@@ -191,7 +191,7 @@ def test_a_per_process_variable_is_neither_sent_nor_named(monkeypatch):
     step = "meter.count += 1; files['a'].append(1); large.append(0); sent += 1"
     result = after_load(setup, step, "meter.count, files, sent", monkeypatch)
     assert result == ((0, {"a": []}, 1), [])
-    with pytest.raises(TypeError, match=r"takes the names of variables, .* not \[\]"):
+    with pytest.raises(TypeError, match=r"takes one name in each argument, .* not \[\]"):
         elastic.per_process([])
 
 

@@ -23,8 +23,7 @@ def checksum(path: Path) -> bytes:
 
 class SetupFiles:
     def __init__(self, shared_list: Path) -> None:
-        # When this process began to write each file.
-        self.paths: dict[Path, float] = {}
+        self.paths: dict[Path, float] = {}  # When this process began to write each.
         # Closing any descriptor of the list would release the locks. With -1, each call fails.
         self.list = -1
         with suppress(OSError):

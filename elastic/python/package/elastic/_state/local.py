@@ -44,7 +44,7 @@ def event_counts() -> Counter[str]:
 def resources() -> Counter[str]:
     """Counts what this process has set up so far. Each state of the environment counts as one."""
     environment = str(hash(frozenset(os.environb.items())))
-    return event_counts() + Counter([environment], handlers=len(logging._handlerList))  # type: ignore[attr-defined]
+    return event_counts() + Counter({environment: 1, "handlers": len(logging._handlerList)})  # type: ignore[attr-defined]
 
 
 def backward_hooks(model: nn.Module) -> int:

@@ -35,9 +35,8 @@ MAX_SAVED_BYTES = 8 << 20
 # The tensor bytes that one walk copies, and the size above which it does not enter a module.
 MAX_COPIED_BYTES = 64 << 20
 MAX_MODULE_BYTES = 16 << 20
-# A checksum stops after these bytes of objects, which is more than any value that can be saved.
+# A checksum reads these bytes of objects and of tensors, which cover any value that is saved.
 MAX_CHECKED_BYTES = 512 << 10
-# It reads tensors and arrays whole up to this total, and samples the rest.
 MAX_FLAT_BYTES = 128 << 20
 # What each tensor adds to these counts, since even a small one is slow to read.
 TENSOR_BYTES = 256

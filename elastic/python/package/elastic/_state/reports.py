@@ -30,7 +30,7 @@ class Reason(Enum):
     MAYBE_LOCAL = (
         "elastic saves {names}, which training sets along with something that only this process "
         "has, such as a file, a folder or a hook. A rank that joins or restarts gets the value "
-        "without that set-up. If it records the set-up, pass its name to elastic.per_process"
+        "without that set-up. Only if it records the set-up, pass its name to elastic.per_process"
     )
     UNSHARED = (
         "{names} changes in code that only some ranks run, such as a micro-batch, a reward "

@@ -28,7 +28,7 @@ def per_process(*variables: str) -> None:
     """Keeps variables out of the training state, so a rank that joins starts them anew.
 
     Use it for what describes one process or machine, such as a list of files on the local disk.
-    Call it before training, in every process.
+    Call it before training. The ranks' values then differ, so the weights must not depend on them.
 
     Args:
         *variables: The names, as elastic prints them. Only the last part counts, so `"self.kept"`
@@ -43,7 +43,7 @@ def per_process(*variables: str) -> None:
     for variable in variables:
         if not (isinstance(variable, str) and (words := re.findall(r"[^][.'\"]+", variable))):
             raise TypeError(
-                f'per_process takes the names of variables, such as "exports", not {variable!r:.60}'
+                f'per_process takes one name in each argument, as in "kept", not {variable!r:.60}'
             )
         excluded.add(words[-1])
 
@@ -90,8 +90,8 @@ class Restored:
             name = walk.label(path)
             note(
                 f"the script sets {name} to {own!r}, and the job began with {first!r}. Training "
-                f"has changed it since, so the saved value overrides {own!r}. To start it anew in "
-                f"each process, call elastic.per_process({name!r}). To start over, add --fresh"
+                f"has changed it since, so the saved value overrides {own!r}. To use the new "
+                "value, compute the variable from the step, or start over with --fresh"
             )
 
     def listed(self) -> str:

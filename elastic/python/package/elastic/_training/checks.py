@@ -89,7 +89,9 @@ def check_replica(replica: Script) -> None:
         )
 
 
-def check_script(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int | None) -> None:
+def check_script(
+    model: nn.Module, optimizer: torch.optim.Optimizer, seed: int | None, guards_setup: bool
+) -> None:
     """Warns of code before `fit` that does not do what it would in a plain loop."""
     owned = {p for group in optimizer.param_groups for p in group["params"]}
     left = [name for name, p in model.named_parameters() if p.requires_grad and p not in owned]
@@ -109,6 +111,7 @@ def check_script(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int |
         str(path).removeprefix(run.home + os.sep)
         for path, event in (run.overwrites.items() if run else ())
         if run and event in ("open", "shutil.rmtree") and path.exists()
+        if not (guards_setup and path.suffix in launch.CONFIGURATIONS)
         if path.is_relative_to(run.home) or not path.is_relative_to(tempfile.gettempdir())
     ]
     if paths:
