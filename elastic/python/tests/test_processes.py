@@ -2,6 +2,7 @@
 
 import copy
 import json
+import re
 import subprocess
 import time
 from pathlib import Path
@@ -141,7 +142,8 @@ def through_kills(setup: str) -> str:
 def test_a_late_main_process_has_the_set_up() -> None:
     own_files = "import tempfile; tempfile.tempdir = None; tempfile.TemporaryDirectory().cleanup()"
     own_files += "; open('args.json', 'w').write(str(os.getpid()))"
-    assert "warning: the script" not in through_kills(own_files)
+    [warning] = re.findall("warning: the script.*", through_kills(own_files))
+    assert "overwrites args.json" in warning and "joins later skips" not in warning
     assert Path("out/final.pt").exists()
 
 

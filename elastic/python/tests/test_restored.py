@@ -41,7 +41,7 @@ def test_a_list_of_lost_files_restarts_the_worker_once() -> None:
     assert "elastic: note:" not in train(PATHS, noise=64, steps=3)
     output = train(PATHS, noise=32, steps=6)
     assert "restored the script's variables: kept, noise\n" in output
-    assert "sets noise to 32.0, and the job began with 64.0" in output
+    assert "sets noise to 32.0, and an earlier run to 64.0" in output
     [warning] = warnings_in(output)
     assert "lacks out/step-" in warning and "elastic.per_process('kept')" in warning
     assert "result 1.0 2" in output
@@ -52,7 +52,7 @@ def test_a_stored_job_keeps_its_initial_values_and_its_stale_names() -> None:
     shutil.unpack_archive(ROOT / "chaos-tests/released/steps-stale.tar.gz")
     output = run(1, "--min-nodes=1", "train.py", "--", 16, 7).finish()
     assert "variables: noise. No longer saved: kept\n" in output
-    assert "sets noise to 16.0, and the job began with 64.0" in output
+    assert "sets noise to 16.0, and an earlier run to 64.0" in output
     assert not warnings_in(output) and "result 0.5 2" in output
 
 
@@ -62,7 +62,7 @@ def test_an_error_names_per_process_and_that_mends_it() -> None:
     assert "has restored kept, noise" in last and "elastic.per_process" in last
     output = train(NUMBERS | {"setup": "elastic.per_process('kept', 'kpet')"}, noise=64, steps=6)
     [warning] = warnings_in(output)
-    assert "began with" not in output
+    assert "an earlier run" not in output
     assert "'kpet'" in warning and "result 1.0 2" in output
 
 

@@ -98,7 +98,7 @@ class Job:
         }
         callbacks = Callbacks(*(getattr(self, field.name) for field in fields(Callbacks)))
         if not (run and run.worker):
-            check_script(model, optimizer, seed, isinstance(self.loss, Accumulating))
+            check_script(model, optimizer, seed)
         set_script_seed(None if seed is None else integer("seed", seed, least=0))
 
         model.train()

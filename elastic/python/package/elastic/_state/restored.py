@@ -89,7 +89,7 @@ class Restored:
         if own is not ABSENT and own != (first := self.initial[path]):
             name = walk.label(path)
             note(
-                f"the script sets {name} to {own!r}, and the job began with {first!r}. Training "
+                f"the script sets {name} to {own!r}, and an earlier run to {first!r}. Training "
                 f"has changed it since, so the saved value overrides {own!r}. To use the new "
                 "value, compute the variable from the step, or start over with --fresh"
             )

@@ -89,9 +89,7 @@ def check_replica(replica: Script) -> None:
         )
 
 
-def check_script(
-    model: nn.Module, optimizer: torch.optim.Optimizer, seed: int | None, guards_setup: bool
-) -> None:
+def check_script(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int | None) -> None:
     """Warns of code before `fit` that does not do what it would in a plain loop."""
     owned = {p for group in optimizer.param_groups for p in group["params"]}
     left = [name for name, p in model.named_parameters() if p.requires_grad and p not in owned]
@@ -111,14 +109,13 @@ def check_script(
         str(path).removeprefix(run.home + os.sep)
         for path, event in (run.overwrites.items() if run else ())
         if run and event in ("open", "shutil.rmtree") and path.exists()
-        if not (guards_setup and path.suffix in launch.CONFIGURATIONS)
         if path.is_relative_to(run.home) or not path.is_relative_to(tempfile.gettempdir())
     ]
     if paths:
         warn(
             f"the script overwrites {listing(paths)} before fit. Every worker runs that code, also "
-            "one that starts in the middle of the job: open logs in on_start, and write results "
-            "after fit"
+            "one that starts in the middle of the job. If training writes there too, open logs in "
+            "append mode, and write results after training"
         )
 
 
