@@ -11,6 +11,7 @@ import state_programs
 from harness import ELASTIC, PATIENCE, SCRIPTS
 
 PRINTS = "print('x' * 10_000, flush=True); print(1, file=sys.stderr); logging.warning('step')"
+PRINTS += "; assert (sys.stdout.mode, sys.__stderr__.name) == ('w', '<stderr>')"
 PLACES = {"module": "import sys", "setup": PRINTS, "main": PRINTS, "end": PRINTS}
 
 

@@ -27,12 +27,15 @@ class Lossy(io.FileIO):
 
 def open_stream(descriptor: int, errors: str = "replace") -> io.TextIOWrapper:
     raw = Lossy(descriptor, "w", closefd=False)
-    return io.TextIOWrapper(raw, sys.stdout.encoding, errors, line_buffering=True)
+    stream = io.TextIOWrapper(raw, sys.stdout.encoding, errors, line_buffering=True)
+    vars(stream)["mode"] = "w"  # As `open` does.
+    return stream
 
 
 def protect_standard_streams() -> None:
     for name in ("stdout", "stderr"):
         old = getattr(sys, name)
         new = open_stream(old.fileno(), old.errors)
+        vars(new.buffer)["name"] = f"<{name}>"
         new.reconfigure(write_through=old.write_through)
         vars(sys).update({name: new, f"__{name}__": new})
