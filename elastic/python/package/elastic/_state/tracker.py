@@ -384,10 +384,12 @@ class Tracker:
         self.saved = {path: one for path, one in self.saved.items() if not is_excluded(path)}
         chosen = [(path, entry) for path, entry in self.saved.items() if path in wanted]
         for path, entry in chosen:
+            if path in self.originals:
+                continue
             root = self.roots.get(path[0])
             is_pending = root is None or isinstance(root, Variables) and path[1] not in root.read()
             self.restored.remember(path, old := entries.get(self.walk, path))
-            if path not in self.originals and not is_pending:
+            if not is_pending:
                 if not self.is_temporary(path):
                     self.restored.compare(path, self.walk)
                 is_replaced = entry.is_replaced or not entry.into
