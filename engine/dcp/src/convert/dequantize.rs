@@ -10,8 +10,8 @@ use super::{Error, Reader, Source, Tensor};
 use crate::load::convert::convert;
 use crate::{Dtype, Region};
 
-/// Rows and columns that share an FP8 scale.
-const FP8_BLOCK: u64 = 128;
+/// The rows and columns that share an FP8 scale in the built-in families.
+pub(super) const FP8_BLOCK: [u64; 2] = [128; 2];
 const FP8_SCALES: &str = "_scale_inv";
 /// Values that share an MXFP4 exponent.
 const MX_BLOCK: u64 = 32;
@@ -19,7 +19,8 @@ const MX_BLOCK: u64 = 32;
 const FP4: [f32; 16] =
     [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0];
 
-pub(super) struct Dequantized<'a> {
+/// A source without its scales, whose quantized tensors are float32.
+pub struct Dequantized<'a> {
     source: Views<'a>,
     formats: Formats,
 }
@@ -33,6 +34,7 @@ enum Stored {
     Fp8 {
         values: Tensor,
         scales: Tensor,
+        block: [u64; 2],
     },
     /// `scales` has `[experts, rows, blocks]` exponents, and `values` 32 4-bit codes for each.
     Mxfp4 {
@@ -42,7 +44,8 @@ enum Stored {
 }
 
 impl<'a> Dequantized<'a> {
-    pub(super) fn new(source: Views<'a>) -> Result<Self, Error> {
+    /// `block` is the number of rows and of columns that share an FP8 scale. Neither may be 0.
+    pub fn new(source: Views<'a>, block: [u64; 2]) -> Result<Self, Error> {
         let mut remaining: BTreeMap<_, _> =
             source.tensors().into_iter().map(|tensor| (tensor.fqn.clone(), tensor)).collect();
         let has_scales = remaining.keys().any(|fqn| fqn.ends_with(FP8_SCALES));
@@ -55,7 +58,7 @@ impl<'a> Dequantized<'a> {
                 let scales = take(format!("{module}.experts.{name}_scales"))?;
                 mxfp4(&stacked_name(module, name), values, scales)?
             } else if has_scales && values.dtype == Dtype::F8E4M3Fn {
-                fp8(values, take(format!("{fqn}{FP8_SCALES}"))?)?
+                fp8(values, take(format!("{fqn}{FP8_SCALES}"))?, block)?
             } else {
                 (values, Stored::Plain)
             };
@@ -76,8 +79,8 @@ impl Formats {
         match &self.0.get(&tensor.fqn).ok_or_else(|| Error::Missing(tensor.fqn.clone()))?.1 {
             Stored::Plain => read(tensor, region, into),
             _ if region.is_empty() => Ok(()),
-            Stored::Fp8 { values, scales } => {
-                Self::read_fp8(read, values, scales, region, into.as_chunks_mut().0)
+            Stored::Fp8 { values, scales, block } => {
+                Self::read_fp8(read, values, (scales, *block), region, into.as_chunks_mut().0)
             }
             Stored::Mxfp4 { values, scales } => {
                 Self::read_mxfp4(read, values, scales, region, into.as_chunks_mut().0)
@@ -88,19 +91,20 @@ impl Formats {
     fn read_fp8(
         read: Read<'_>,
         values: &Tensor,
-        scales: &Tensor,
+        (scales, block): (&Tensor, [u64; 2]),
         region: &Region,
         into: &mut [[u8; 4]],
     ) -> Result<(), Error> {
+        let blocks_in_row = values.shape[1].div_ceil(block[1]);
         let value_of_code = floats(values.dtype, &Vec::from_iter(0..=u8::MAX));
         let factors =
             floats(scales.dtype, &read_bytes(read, scales, &Region::whole(&scales.shape))?);
         let (codes, width) = (read_bytes(read, values, region)?, region.sizes[1] as usize);
         let rows = codes.chunks_exact(width).zip(into.chunks_exact_mut(width));
         for (row, (codes, into)) in (region.offsets[0]..).zip(rows) {
-            let factors = &factors[(row / FP8_BLOCK * scales.shape[1]) as usize..];
+            let factors = &factors[(row / block[0] * blocks_in_row) as usize..];
             for (column, (code, into)) in (region.offsets[1]..).zip(codes.iter().zip(into)) {
-                let factor = factors[(column / FP8_BLOCK) as usize];
+                let factor = factors[(column / block[1]) as usize];
                 *into = (value_of_code[usize::from(*code)] * factor).to_le_bytes();
             }
         }
@@ -135,13 +139,17 @@ impl Formats {
     }
 }
 
-fn fp8(values: Tensor, scales: Tensor) -> Result<(Tensor, Stored), Error> {
-    let blocks: Vec<_> = values.shape.iter().map(|size| size.div_ceil(FP8_BLOCK)).collect();
+fn fp8(values: Tensor, scales: Tensor, block: [u64; 2]) -> Result<(Tensor, Stored), Error> {
+    let blocks = Vec::from_iter(values.shape.iter().zip(block).map(|(size, of)| size.div_ceil(of)));
     let is_float = matches!(scales.dtype, Dtype::F32 | Dtype::BF16 | Dtype::F16);
-    if blocks.len() != 2 || scales.shape != blocks || !is_float {
-        return Err(odd(&scales, "does not hold one float for each 128 × 128 block of a matrix"));
+    let is_scalar =
+        blocks == [1, 1] && scales.shape.len() < 2 && scales.shape.iter().all(|it| *it == 1);
+    if values.shape.len() != 2 || !(scales.shape == blocks || is_scalar) || !is_float {
+        let [rows, columns] = block;
+        let why = format!("does not hold one float for each {rows} × {columns} block of a matrix");
+        return Err(odd(&scales, &why));
     }
-    Ok((Tensor { dtype: Dtype::F32, ..values.clone() }, Stored::Fp8 { values, scales }))
+    Ok((Tensor { dtype: Dtype::F32, ..values.clone() }, Stored::Fp8 { values, scales, block }))
 }
 
 fn mxfp4(fqn: &str, values: Tensor, scales: Tensor) -> Result<(Tensor, Stored), Error> {

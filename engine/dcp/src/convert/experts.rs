@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::dequantize::Dequantized;
+use super::dequantize::{Dequantized, FP8_BLOCK};
 use super::hugging_face::odd;
 use super::omitted::omitted;
 use super::views::{Matrix, View, Views};
@@ -24,7 +24,7 @@ const MAX_EXPERTS: u64 = 1 << 16;
 /// encoders and multi-token prediction layers are left out. Fails if an expert or a scale is
 /// missing, or has the wrong shape.
 pub fn stack<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
-    let mut views = Views::of(Dequantized::new(language_model(source)?)?);
+    let mut views = Views::of(Dequantized::new(language_model(source)?, FP8_BLOCK)?);
     let mut expert_counts: BTreeMap<(String, String), usize> = BTreeMap::new();
     for tensor in views.tensors() {
         let Some((module, name)) = tensor.fqn.split_once(EXPERTS) else { continue };

@@ -31,8 +31,9 @@
 
 mod average;
 mod cast;
+pub(crate) mod composed;
 mod dcp;
-mod dequantize;
+pub(crate) mod dequantize;
 mod diff;
 mod error;
 pub mod experts;
