@@ -298,8 +298,8 @@ fn a_stored_job_resumes_on_the_examples_that_it_began_with() {
 /// Each job has trained for two steps, with a template that closes a conversation, and on a table
 /// with spaces after its commas. `examples.txt` is what its build printed. The cache is not stored.
 #[test]
-fn jobs_of_readers_3_to_5_keep_their_examples_on_a_new_node() {
-    for reader in [3, 4, 5] {
+fn jobs_of_readers_3_to_6_keep_their_examples_on_a_new_node() {
+    for reader in [3, 4, 5, 6] {
         let user = User::new(0);
         user.unpack(&format!("reader-{reader}.tar.gz"));
         let stored = fs::read_to_string(user.run.folder().join("examples.txt")).unwrap();

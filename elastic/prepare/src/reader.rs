@@ -26,14 +26,16 @@ pub enum Reader {
     /// It trains no stop token that the template leaves out of an answer, and reads the prompt of
     /// a preference pair as a conversation.
     Fourth = 4,
+    /// It may hold out some examples of a record, and train on the others.
+    Fifth = 5,
     /// The version for new jobs.
-    Current = 5,
+    Current = 6,
 }
 
 impl Reader {
     /// All versions, newest first.
-    pub const ALL: [Self; 5] =
-        [Self::Current, Self::Fourth, Self::Third, Self::Second, Self::Legacy];
+    pub const ALL: [Self; 6] =
+        [Self::Current, Self::Fifth, Self::Fourth, Self::Third, Self::Second, Self::Legacy];
 
     /// The version that `training.dataset_reader` asks for.
     #[must_use]

@@ -17,7 +17,15 @@ import pytest
 import tokenizers
 import torch
 import transformers
-from commands import TEMPLATE, elastic, hub_double, result, write_records, write_tokenizer
+from commands import (
+    TEMPLATE,
+    elastic,
+    hub_double,
+    result,
+    write_model,
+    write_records,
+    write_tokenizer,
+)
 from harness import ELASTIC, ROOT
 from other_models import MULTIMODAL, TEXT_ONLY, write_other_model
 
@@ -164,6 +172,36 @@ def test_a_note_says_if_the_tokenizer_differs_from_its_file(
     tokenizer.backend_tokenizer.normalizer = tokenizers.normalizers.NFKC()
     read_examples("data.jsonl", tokenizer)
     assert "otherwise than model/tokenizer.json" in capsys.readouterr().err
+
+
+def test_both_paths_hold_out_the_same_whole_records() -> None:
+    write_other_model("gpt_neox")
+    # It drops earlier answers, so each answer of a chat becomes an example.
+    template = TEMPLATE.replace("m.content", "m.content if m.role == 'user' or loop.last")
+    Path("model/chat_template.jinja").write_text(template)
+    turns = [
+        [{"role": role, "content": f"#{n}#" + "." * (n % 3)} for role in ("user", "assistant") * 3]
+        for n in range(20)
+    ]
+    Path("data.jsonl").write_text("".join(json.dumps({"messages": it}) + "\n" for it in turns))
+    elastic("init trainer --trainer model --data data.jsonl")
+
+    def chats_in(text: object) -> set[int]:
+        return set(map(int, re.findall(r"#(\d+)#", str(text))))
+
+    def split(reader: int) -> list[set[int]]:
+        given = trainer_arguments(f"--val_split_fraction 0.2 --reader {reader}")
+        parts = given["train_dataset"], given["eval_dataset"]
+        assert [len(part) for part in parts] == [48, 12]
+        return [chats_in(decoded(given | {"train_dataset": part})) for part in parts]
+
+    trained, held_out = split(reader=6)
+    assert held_out == {0, 5, 10, 15} and not trained & held_out
+    assert set.intersection(*split(reader=5))
+    write_model()
+    Path("model/chat_template.jinja").write_text(template)
+    line = "finetune model --data data.jsonl --data.val_split_fraction 0.2 --print-examples 99"
+    assert chats_in(elastic(line)) == trained
 
 
 def test_init_warns_of_what_the_script_cannot_load() -> None:

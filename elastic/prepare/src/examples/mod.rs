@@ -77,6 +77,10 @@ const NOTES_FILE: &str = "records.txt";
 /// An empty file in the dataset's folder, present if no example has a prompt format.
 pub const PLAIN_FILE: &str = "plain";
 
+/// A file in the dataset's folder. For each training example, in the order of the token file, it
+/// has the number of its record as a little-endian `u32`. Readers before 6 do not write it.
+const RECORDS_FILE: &str = "records.u32";
+
 /// The prepared datasets whose notes this process has printed.
 static REPORTED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
@@ -131,7 +135,7 @@ pub fn prepared(
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
-            "{setting} needs training.dataset_reader = 5, but this job has 1: set that key, and \
+            "{setting} needs training.dataset_reader = 6, but this job has 1: set that key, and \
              add --job.reconfigure or --fresh"
         )));
     }
@@ -194,6 +198,8 @@ pub fn prepared(
             notes: Notes::default(),
             unseen: forms.columns.named(),
             is_plain: true,
+            records: 0,
+            is_counted: false,
         };
         let (sources, mut lines) = builder.read_all(listing)?;
         let unseen = |column| format!("sft.columns names {column:?}, which no record has");
@@ -240,10 +246,15 @@ struct Builder<'a> {
     unseen: Vec<&'a str>,
     /// See [`PLAIN_FILE`].
     is_plain: bool,
+    /// The number of records that have given examples, and whether the latest is among them.
+    records: u32,
+    is_counted: bool,
 }
 
 enum Record {
     Current(Object),
+    /// A further record that `sft.litgpt_records` has made of the same row. It joins that split.
+    Part(Object),
     Legacy(legacy::Record),
 }
 
@@ -301,7 +312,10 @@ impl Builder<'_> {
                 let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };
                 let records = litgpt::records(kind, &object).context("cannot be used");
                 let records = records.map_err(|error| place.error(&input.path, describe(error)))?;
-                records.into_iter().map(Record::Current).try_for_each(|it| push(place, it, bytes))
+                records.into_iter().enumerate().try_for_each(|(at, object)| {
+                    let is_part = at > 0 && reader > Reader::Fifth;
+                    push(place, if is_part { Record::Part } else { Record::Current }(object), bytes)
+                })
             })?;
         }
         self.add(&batch, &input.path, fraction)?;
@@ -315,7 +329,7 @@ impl Builder<'_> {
         let encode = |(_, record): &(Place, Record)| {
             let mut remarks = Remarks::new();
             let encoded = match record {
-                Record::Current(fields) => {
+                Record::Current(fields) | Record::Part(fields) => {
                     encoder.encode(&forms.example(fields, &mut remarks)?, &mut remarks)?
                 }
                 Record::Legacy(record) => Encoded {
@@ -327,7 +341,8 @@ impl Builder<'_> {
         };
         let encoded: Vec<_> = batch.par_iter().map(encode).collect();
         for ((place, record), outcome) in batch.iter().zip(encoded) {
-            if let Record::Current(fields) = record {
+            self.is_counted &= matches!(record, Record::Part(_));
+            if let Record::Current(fields) | Record::Part(fields) = record {
                 self.unseen.retain(|name| !fields.iter().any(|it| records::is_named(&it.0, name)));
             }
             let outcome = outcome.map_err(|error| {
@@ -352,9 +367,12 @@ impl Builder<'_> {
             if sequences.is_empty() {
                 continue;
             }
+            if !std::mem::replace(&mut self.is_counted, true) {
+                self.records = self.records.saturating_add(1);
+            }
             // Rounding up gives even a small file a validation set.
-            let held_out = |records: usize| (records as f64 * fraction).ceil();
-            let is_held_out = held_out(self.notes.kept) < held_out(self.notes.kept + 1);
+            let held_out = |records: u32| (f64::from(records) * fraction).ceil();
+            let is_held_out = held_out(self.records - 1) < held_out(self.records);
             let split = if is_held_out { Split::Validation } else { Split::Train };
             self.notes.kept += 1;
             self.is_plain &= is_plain;
@@ -365,7 +383,7 @@ impl Builder<'_> {
                 let mut tokens: Vec<u32> = tokens.into_iter().map(flagged).collect();
                 tokens[0] |= STARTS | MASKED;
                 let spool = &mut self.spools[split as usize];
-                spool.push(&tokens).map_err(Error::write(self.staging.path()))?;
+                spool.push(&tokens, self.records - 1).map_err(Error::write(self.staging.path()))?;
             }
         }
         Ok(())
@@ -431,8 +449,12 @@ impl Builder<'_> {
         };
         let configured = if recipe.packing { Packing::Tight } else { Packing::None };
         let packing = fitted.map_or(configured, |fit| Packing::Even(fit.sequences_per_epoch));
-        let train = write(Split::Train, packing, 1)?;
-        let validation = write(Split::Validation, configured, recipe.validation_batch)?;
+        let (train, records) = write(Split::Train, packing, 1)?;
+        let (validation, _) = write(Split::Validation, configured, recipe.validation_batch)?;
+        if self.forms.reader > Reader::Fifth {
+            let bytes = Vec::from_iter(records.into_iter().flat_map(u32::to_le_bytes));
+            std::fs::write(out.join(RECORDS_FILE), bytes).map_err(Error::write(out))?;
+        }
         let [trained, held_out] = &self.spools;
         let full = 100.0 * trained.lengths().sum::<usize>() as f64 / train.count as f64;
         let padding = match recipe.skips_padding {

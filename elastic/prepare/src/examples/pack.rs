@@ -22,6 +22,8 @@ type Extent = (usize, usize);
 pub(super) struct Spool {
     file: BufWriter<File>,
     examples: Vec<Extent>,
+    /// The number of each example's record.
+    records: Vec<u32>,
     pub(super) highest_id: u32,
 }
 
@@ -47,10 +49,11 @@ pub(super) enum Packing {
 impl Spool {
     pub(super) fn new(folder: &Path) -> io::Result<Self> {
         let file = BufWriter::new(tempfile::tempfile_in(folder)?);
-        Ok(Self { file, examples: Vec::new(), highest_id: 0 })
+        Ok(Self { file, examples: Vec::new(), records: Vec::new(), highest_id: 0 })
     }
 
-    pub(super) fn push(&mut self, tokens: &[u32]) -> io::Result<()> {
+    pub(super) fn push(&mut self, tokens: &[u32], record: u32) -> io::Result<()> {
+        self.records.push(record);
         let start = self.examples.last().map_or(0, |(start, length)| start + length);
         self.examples.push((start, tokens.len()));
         self.highest_id =
@@ -68,7 +71,8 @@ impl Spool {
         even(self.examples.clone(), sequences).into_iter().map(tokens).max().unwrap_or(0)
     }
 
-    pub(super) fn write(&mut self, path: &Path, layout: Layout) -> io::Result<Header> {
+    /// Returns the file's header, and the record of each example in it.
+    pub(super) fn write(&mut self, path: &Path, layout: Layout) -> io::Result<(Header, Vec<u32>)> {
         self.file.flush()?;
         let mut sequences = match layout.packing {
             Packing::Tight => best_fit(self.examples.clone(), layout.seq_len),
@@ -92,7 +96,8 @@ impl Spool {
             payload_sha256: hash.finalize().into(),
         };
         file.write_all_at(&encode_header(&header, layout.seq_len as u32), 0)?;
-        file.sync_all().map(|()| header)
+        let record = |example| self.records[self.examples.partition_point(|it| it < example)];
+        file.sync_all().map(|()| (header, sequences.iter().flatten().map(record).collect()))
     }
 
     fn padded(&self, examples: &[Extent], length: usize) -> io::Result<Vec<u8>> {

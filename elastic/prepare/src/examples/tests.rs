@@ -526,6 +526,26 @@ fn a_step_holds_the_wanted_examples_whatever_their_lengths() {
 }
 
 #[test]
+fn from_reader_6_on_a_record_is_held_out_whole() {
+    let chat = |name: &str| {
+        let turns = ["user", "assistant", "user", "assistant"].map(|role| say(role, name));
+        json!({"messages": turns}).to_string()
+    };
+    // On one line, the records all have the same place.
+    let file = format!("[{}]", ["a", "b", "c", "d"].map(chat).join(","));
+    let mut case = Case::new(CHAT);
+    case.config.sft.litgpt_records = Some(LitgptRecords::DeitaMultiturn);
+    case.config.sft.val_split_fraction = 0.5;
+    for (reader, held_out) in [(Reader::Fifth, "abcd"), (Reader::Current, "aacc")] {
+        case.reader = reader;
+        let out = case.prepare(&[("a.json", &file)]).unwrap();
+        let examples = text(&out, Split::Validation);
+        let names = examples.lines().filter_map(|line| line.strip_prefix("<user>")?.get(..1));
+        assert_eq!(String::from_iter(names), held_out);
+    }
+}
+
+#[test]
 fn litgpts_datasets_give_its_records_in_a_new_job() {
     let messages = [("user", "a"), ("assistant", "b"), ("user", "c"), ("assistant", "d")];
     let messages = messages.map(|(role, text)| json!({"role": role, "content": text}));

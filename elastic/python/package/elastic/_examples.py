@@ -10,13 +10,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from _elastic import launch, native
 
 # The readers of raw files are in the `elastic` binary, and not in the extension module.
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
-NEWEST_READER = 5
+NEWEST_READER = 6
+# Files of a prepared dataset: the notes on its records, and the record of each training example.
+NOTES_FILE, RECORDS_FILE = "records.txt", "records.u32"
 # The argument to show for each engine key in the binary's messages. A script cannot set keys.
 ARGUMENTS = {
     "--text-key or training.dataset_text_key": "columns",
@@ -65,13 +68,32 @@ class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
         training = self
         held_out = Examples(*self._arguments, held_out=True)
         if fraction and not held_out:
-            count = min(max(1, round(fraction * len(self))), len(self) - 1)
-            chosen = evenly_spaced(self._indices, count)
+            chosen = self._choose(fraction)
             held_out = Examples(*self._arguments, indices=chosen)
             training = Examples(*self._arguments, indices=sorted({*self._indices} - {*chosen}))
         if 0 <= limit < len(held_out):
             held_out._indices = evenly_spaced(held_out._indices, limit)
         return training, held_out
+
+    def _choose(self, fraction: float) -> list[int]:
+        """The examples to hold out. From reader 6 on, those of the same records as the engine."""
+        file = Path(self._folder, RECORDS_FILE)
+        if self._held_out or not file.exists():
+            count = min(max(1, round(fraction * len(self))), len(self) - 1)
+            return evenly_spaced(self._indices, count)
+        indices = np.asarray(self._indices, dtype=np.int64)
+        # The records are numbered anew, since these examples may be a part of the dataset.
+        _, records = np.unique(np.fromfile(file, "<u4")[indices], return_inverse=True)
+        is_held_out = np.ceil(records * fraction) < np.ceil((records + 1) * fraction)
+        if is_held_out.all():
+            is_held_out = records != records.max(initial=0)
+        chosen: list[int] = indices[is_held_out].tolist()
+        return chosen
+
+    def _description(self) -> dict[str, object]:
+        """What a model's description says about its data. See `description.py`."""
+        template = self.chat_template if isinstance(self.chat_template, str) else None
+        return {"has_answers": Path(self._folder, NOTES_FILE).exists(), "chat_template": template}
 
 
 def evenly_spaced(items: Sequence[int], count: int) -> list[int]:
@@ -110,11 +132,11 @@ def read_examples(
         A PyTorch dataset of dicts with `input_ids` and `labels`. Its attribute `chat_template` is
         the template that formatted them. Its method `split(fraction, limit=-1)` returns a training
         set, and a validation set of at most `limit` examples. Those come from the held-out files,
-        or else from that fraction of the examples.
+        or else from that fraction of the records.
 
     Example:
         ```python
-        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=5)
+        examples = elastic.read_examples("chats.jsonl", tokenizer, max_length=1024, reader=6)
         collator = transformers.DataCollatorForSeq2Seq(tokenizer)
         batch = collator([examples[0], examples[1]])
         ```
