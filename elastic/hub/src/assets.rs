@@ -28,13 +28,14 @@ const MAX_BYTES: u64 = 256 << 20;
 /// File contents by name.
 pub type Assets = BTreeMap<String, Vec<u8>>;
 
-pub(super) fn is_asset(name: &str) -> bool {
+/// Whether a file of this name is an asset.
+pub fn is_asset(name: &str) -> bool {
     NAMES.contains(&name)
         || Path::new(name).parent() == Some(Path::new(TEMPLATES)) && name.ends_with(".jinja")
 }
 
-/// The assets at a path or URL; none if there is no such folder.
-pub fn read(folder: &Path) -> Result<Assets> {
+/// The assets that a folder itself has, unchanged.
+pub fn stored(folder: &Path) -> Result<Assets> {
     if !is_url(folder) && !folder.is_dir() {
         return Ok(Assets::new());
     }
@@ -48,6 +49,12 @@ pub fn read(folder: &Path) -> Result<Assets> {
         };
         files.insert(name, bytes);
     }
+    Ok(files)
+}
+
+/// The assets at a path or URL; none if there is no such folder.
+pub fn read(folder: &Path) -> Result<Assets> {
+    let mut files = stored(folder)?;
     if super::litgpt::is_model(folder) {
         super::litgpt::replace_config(folder, &mut files);
     } else if super::peft::is_adapter(folder)
@@ -78,7 +85,9 @@ pub fn has_tokenizer(assets: &Assets) -> bool {
 /// The files of `over`, completed from `base`, without mixing two tokenizers.
 pub fn overlay(mut base: Assets, over: Assets) -> Assets {
     if has_tokenizer(&over) {
-        base.retain(|name, _| name == "config.json" || name == "generation_config.json");
+        base.retain(|name, _| {
+            !is_asset(name) || name == "config.json" || name == "generation_config.json"
+        });
     }
     base.extend(over);
     base

@@ -51,6 +51,21 @@ pub enum Files {
     Tokenizer,
     /// Also the weights.
     All,
+    /// The assets and the other files that are no weights, such as the license.
+    Description,
+    /// Those, and the weights.
+    Everything,
+}
+
+impl Files {
+    fn has_weights(self) -> bool {
+        matches!(self, Self::All | Self::Everything)
+    }
+
+    fn has(self, name: &str) -> bool {
+        let has_others = matches!(self, Self::Description | Self::Everything);
+        is_asset(name) || has_others && super::published::is_copied(name)
+    }
 }
 
 /// Whether this process has given up on the hub, because of an outage or a rate limit. The same
@@ -87,7 +102,7 @@ pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathB
         // Other clients may have cached weights in any format that a local folder can have.
         let is_empty =
             |folder: &PathBuf| !weights::are_local(folder) && weights::open_files(folder).is_err();
-        if files == Files::All && folder.as_ref().is_some_and(is_empty) {
+        if files.has_weights() && folder.as_ref().is_some_and(is_empty) {
             bail!(
                 "its weights are not in the cache {}, and {offline} is set: unset it, or download \
                  them with `hf download {name}`",
@@ -278,7 +293,7 @@ impl<'a> Hub<'a> {
     }
 
     fn fetch(&self, revision: &str, files: Files) -> Result<PathBuf, Failure> {
-        let is_complete = |folder: &PathBuf| files != Files::All || weights::are_complete(folder);
+        let is_complete = |folder: &PathBuf| !files.has_weights() || weights::are_complete(folder);
         let info = match self.repo.cached(revision).filter(is_complete) {
             None => retry(NO_PROGRESS, || self.info(revision))?,
             Some(folder) => match self.info(revision) {
@@ -297,7 +312,7 @@ impl<'a> Hub<'a> {
         }
         let folder = self.repo.snapshot(commit);
         let has = |name: &str| listed.iter().any(|listed| listed == name);
-        let needs_model = files == Files::All || files == Files::Assets && !has(CONFIG_FILE);
+        let needs_model = files.has_weights() || files == Files::Assets && !has(CONFIG_FILE);
         if needs_model && has(peft::CONFIG_FILE) && weights::entry(has).is_err() {
             return Err(format!(
                 "it is a PEFT adapter, which is read only from a local folder: run `hf download {} \
@@ -306,7 +321,7 @@ impl<'a> Hub<'a> {
             )
             .into());
         }
-        let assets = listed.iter().filter(|name| is_asset(name));
+        let assets = listed.iter().filter(|name| files.has(name));
         // A snapshot counts as cached once it has its configuration, so that comes last.
         let (config, others): (Vec<_>, Vec<_>) =
             assets.cloned().partition(|name| name == CONFIG_FILE);
@@ -317,7 +332,7 @@ impl<'a> Hub<'a> {
             let file = self.repo.path("refs", revision);
             let _ = create_parent(&file).and_then(|()| fs::write(&file, commit));
         }
-        if files == Files::All {
+        if files.has_weights() {
             let file_or_index = weights::entry(has)?;
             self.download_all(commit, &[file_or_index.to_owned()])?;
             self.download_all(commit, &weights::shards(&folder, file_or_index)?)?;

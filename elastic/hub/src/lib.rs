@@ -11,6 +11,7 @@ pub mod left_out;
 pub mod litgpt;
 pub mod merged;
 pub mod peft;
+pub mod published;
 mod retry;
 pub mod saved;
 pub mod splits;

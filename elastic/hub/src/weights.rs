@@ -149,9 +149,8 @@ pub fn open(folder: &Path) -> Result<Box<dyn Source>> {
     if peft::is_adapter(folder) {
         return peft::Adapter::read(folder, Files::All)?.merge();
     }
-    if let Ok(entry) = local_entry(folder) {
-        let paths: Vec<_> = shards(folder, entry)?.iter().map(|name| folder.join(name)).collect();
-        let files = WeightFiles::open(&paths)?;
+    if local_entry(folder).is_ok() {
+        let files = files(folder)?;
         left_out::note_other_parts(&files);
         return stacked(files);
     }
@@ -161,6 +160,12 @@ pub fn open(folder: &Path) -> Result<Box<dyn Source>> {
         weights.verify()?;
     }
     stacked(weights)
+}
+
+/// All tensors of a local Hugging Face model, as they are stored.
+pub fn files(folder: &Path) -> Result<WeightFiles> {
+    let names = shards(folder, local_entry(folder)?)?;
+    Ok(WeightFiles::open(&Vec::from_iter(names.iter().map(|name| folder.join(name))))?)
 }
 
 /// Reads the headers at a URL, of a single file, or of the output of PyTorch's sharded writer.

@@ -17,7 +17,7 @@ use super::{
     settings::Settings,
     update::{Dora, Experts, Inputs, LowRank, Update, floats},
 };
-use crate::merged::Read;
+use crate::{merged::Read, published::Names};
 
 /// A view of the base model that merges the adapter on each read. Changed tensors are float32.
 pub(super) struct Adapted {
@@ -29,6 +29,8 @@ pub(super) struct Adapted {
 struct Changes {
     /// Each tensor of the base model, and its updates.
     tensors: BTreeMap<String, (Tensor, Vec<Update>)>,
+    /// Set if the base model has its published names, and any architecture.
+    published: Option<Names>,
 }
 
 /// The tensors that an adapter has for one module.
@@ -41,9 +43,12 @@ impl Adapted {
         file: Rc<dyn Source + Sync>,
         modules: &BTreeMap<String, Parts>,
         settings: &Settings,
+        is_published: bool,
     ) -> Result<Self> {
         let entry = |tensor: Tensor| (tensor.fqn.clone(), (tensor, Vec::new()));
-        let mut changes = Changes { tensors: base.tensors().into_iter().map(entry).collect() };
+        let tensors = BTreeMap::from_iter(base.tensors().into_iter().map(entry));
+        let published = is_published.then(|| Names::new(tensors.keys()));
+        let mut changes = Changes { tensors, published };
         for (module, parts) in modules {
             let module = keys::unwrapped(module);
             if let Err(error) = changes.add(&module, parts, settings) {
@@ -78,11 +83,18 @@ impl Changes {
         if module.ends_with(".experts") {
             return self.add_stacked(module, a, b, settings);
         }
-        let (weight, expert) = weight_of(module);
         let parameter = format!("{module}.weight");
+        let (weight, expert) = match self.published {
+            Some(_) => (parameter.clone(), None),
+            None => weight_of(module),
+        };
         let is_parameter = settings.lists("target_parameters", &parameter);
         let scale = settings.scale(if is_parameter { &parameter } else { module }, a.shape[0]);
-        let is_transposed = keys::is_transposed(module);
+        let is_transposed = match self.published {
+            // Other models give GPT-2's names to linear layers.
+            Some(_) if !settings.is_on("fan_in_fan_out") => a.fqn.ends_with("lora_embedding_A"),
+            _ => keys::is_transposed(module),
+        };
         let mut product = vec![b.shape[0], a.shape[1]];
         if is_transposed {
             product.reverse();
@@ -194,8 +206,10 @@ impl Changes {
 
     /// The base model's tensor for a name in transformers, and its updates.
     fn find(&mut self, name: &str) -> Result<&mut (Tensor, Vec<Update>)> {
-        let stored =
-            keys::stored_names(name).into_iter().find(|name| self.tensors.contains_key(name));
+        let stored = match &self.published {
+            Some(names) => names.find(name).cloned(),
+            None => keys::stored_names(name).into_iter().find(|it| self.tensors.contains_key(it)),
+        };
         let found = stored.and_then(|stored| self.tensors.get_mut(&stored));
         found.filter(|(tensor, _)| can_convert(tensor.dtype, Dtype::F32)).with_context(|| {
             format!("has no place in the base model, which lacks {}", name.escape_debug())
@@ -330,7 +344,7 @@ mod tests {
                     "trainable_token_indices": [3, 1],
         });
         let settings = Settings::parse(config.to_string().as_bytes())?;
-        Adapted::new(Box::new(base), Rc::new(file), &modules, &settings)
+        Adapted::new(Box::new(base), Rc::new(file), &modules, &settings, false)
     }
 
     /// Ranks read their own shards of a large model.

@@ -14,6 +14,8 @@ const MIXTRAL: [(&str, &str); 4] = [
     (".mlp.experts.*.up_proj.", ".block_sparse_moe.experts.*.w3."),
     (".mlp.gate.", ".block_sparse_moe.gate."),
 ];
+/// The two parts of PEFT's wrapper for `modules_to_save`, which it may save beside the module.
+pub(super) const WRAPPED: [&str; 2] = [".modules_to_save.", ".original_module."];
 const PARTS: [(&str, Part); 8] = [
     (".lora_A.weight", Part::A),
     (".lora_B.weight", Part::B),
@@ -39,14 +41,19 @@ pub(super) enum Part {
     Whole,
 }
 
-/// Splits a key into the module's name in transformers (the tensor's, for [`Part::Whole`]) and the
-/// part. Returns `None` for the vision encoder, and for state that only training uses.
+/// [`split`] for a model that is loaded without its vision encoder, for which it returns `None`.
 pub(super) fn parse(key: &str) -> Option<(&str, Part)> {
+    split(key).filter(|(name, _)| {
+        let inner = name.strip_prefix("model.").unwrap_or(name);
+        !VISION.iter().any(|part| inner.starts_with(part))
+    })
+}
+
+/// Splits a key into the module's name in transformers (the tensor's, for [`Part::Whole`]) and the
+/// part. Returns `None` for state that only training uses.
+pub(super) fn split(key: &str) -> Option<(&str, Part)> {
     let name = key.strip_prefix("base_model.model.").unwrap_or(key);
-    let inner = name.strip_prefix("model.").unwrap_or(name);
-    if VISION.iter().any(|part| inner.starts_with(part))
-        || TRAINING_STATE.iter().any(|part| name.contains(part))
-    {
+    if TRAINING_STATE.iter().any(|part| name.contains(part)) {
         return None;
     }
     let part = PARTS.iter().find_map(|(end, part)| Some((name.strip_suffix(end)?, *part)));
@@ -84,7 +91,7 @@ pub(super) fn is_transposed(module: &str) -> bool {
     is_embedding(module) || ["wpe", "c_attn", "c_proj", "c_fc"].contains(&last_part(module))
 }
 
-fn last_part(name: &str) -> &str {
+pub(super) fn last_part(name: &str) -> &str {
     name.trim_end_matches(".weight").rsplit('.').next().unwrap_or_default()
 }
 

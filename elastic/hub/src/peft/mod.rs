@@ -29,7 +29,7 @@ use super::{
     assets::{self, Assets},
     left_out,
     merged::Changes,
-    weights,
+    published, weights,
 };
 
 /// The file that describes an adapter.
@@ -149,8 +149,48 @@ impl Adapter {
             ),
             _ => error.into(),
         })?;
-        Ok(Box::new(Adapted::new(Box::new(model), self.file, &self.modules, &self.settings)?))
+        let Self { file, modules, settings, .. } = self;
+        Ok(Box::new(Adapted::new(Box::new(model), file, &modules, &settings, false)?))
     }
+}
+
+/// The name and the revision of an adapter's base model.
+pub fn base_name(folder: &Path) -> Result<(Option<String>, Option<String>)> {
+    let config = super::read_json(&folder.join(CONFIG_FILE))?;
+    Ok([BASE, "revision"].map(|key| config[key].as_str().map(String::from)).into())
+}
+
+/// Merges the adapter in `folder` into a model of any architecture.
+pub(super) fn merge_by_name(model: published::Model, folder: &Path) -> Result<published::Model> {
+    let settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
+    let open = || WeightFiles::open(&[folder.join(weights_file(folder))]);
+    let file = Rc::new(open()?);
+    let text = model.config.get("text_config").unwrap_or(&model.config);
+    let is_tied = [&model.config, text].iter().any(|it| it["tie_word_embeddings"] == true)
+        || !model.weights.tensors().iter().any(|tensor| keys::is_head(&tensor.fqn));
+    let mut modules = BTreeMap::<String, Parts>::new();
+    for tensor in file.tensors() {
+        let Some((name, part)) = keys::split(&tensor.fqn) else { continue };
+        let module = keys::unwrapped(name);
+        if is_tied && (is_vocabulary(&module) || keys::last_part(&module).contains("embed")) {
+            bail!(
+                "the adapter changes {}, but the model ties its embedding to its output head: \
+                 merge it with PEFT's merge_and_unload()",
+                module.escape_debug()
+            );
+        }
+        if part != Part::Whole {
+            modules.entry(name.to_owned()).or_default().insert(part, tensor.clone());
+        }
+    }
+    let whole = |key: &str| {
+        let (name, part) = keys::split(key)?;
+        let is_extra = keys::WRAPPED.iter().any(|wrapped| name.contains(wrapped));
+        (part == Part::Whole && !is_extra).then(|| keys::unwrapped(name))
+    };
+    let mut model = model.replace(Box::new(open()?), whole, &[])?;
+    model.weights = Box::new(Adapted::new(model.weights, file, &modules, &settings, true)?);
+    Ok(model)
 }
 
 fn is_vocabulary(name: &str) -> bool {

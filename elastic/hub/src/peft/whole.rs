@@ -41,7 +41,7 @@ impl Saved {
         // Beside the trained weight of a resized module in `modules_to_save`, PEFT saves both
         // parts of its wrapper: that weight again, and the untrained one.
         let is_extra = |name: &str| {
-            [".modules_to_save.", ".original_module."].iter().any(|part| {
+            keys::WRAPPED.iter().any(|part| {
                 name.split_once(part)
                     .is_some_and(|(module, _)| all.contains_key(&format!("{module}.weight")))
             })
