@@ -39,7 +39,9 @@ NAMESPACES = (
 )
 RELEASES = "the released packages, built from git", "python3 chaos-tests/released/package.py"
 CHROMIUM = "Chromium, on PATH or in CHROMIUM", '"${CHROMIUM:-chromium}" --version'
+LLAMA_CPP = "llama.cpp from conda-forge, and its converter from PyPI", "scripts/llama_cpp.sh"
 NEEDS = {
+    "campaign_llama_cpp": LLAMA_CPP,
     "real_trackers": TOOLS,
     "campaign_litgpt": TOOLS,
     "test_fleet.py": CLOUD,

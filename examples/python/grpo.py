@@ -44,7 +44,7 @@ args = GRPOConfig(
 )
 
 # Was: trainer = GRPOTrainer(...)
-trainer = elastic.hf(GRPOTrainer, rollout_batches=3)(
+trainer = elastic.hf(GRPOTrainer, rollout_batches=3, save_frozen_weights=False)(
     model="HuggingFaceTB/SmolLM2-135M-Instruct",
     reward_funcs=ends_with_sum,
     args=args,

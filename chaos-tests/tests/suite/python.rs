@@ -45,7 +45,7 @@ fn shard() {
 
 #[test]
 fn frozen_weights() {
-    pytest(&["test_frozen.py"]);
+    pytest(&["test_frozen.py", "test_omitted.py"]);
 }
 
 #[test]
@@ -121,6 +121,11 @@ fn guides() {
 #[test]
 fn finetune() {
     pytest(&["test_finetune.py"]);
+}
+
+#[test]
+fn results() {
+    pytest(&["test_results.py"]);
 }
 
 #[test]

@@ -43,6 +43,7 @@ mod remote_weights;
 mod resolve;
 pub mod schema;
 mod script;
+pub mod script_result;
 mod script_sizes;
 mod skips;
 mod source;

@@ -238,7 +238,7 @@ fn without_engine(resolved: &mut Resolved, name: &str, folder: &Path, reason: &s
     let model = files.get(CONFIG_FILE).and_then(|file| hub::parse(file).ok());
     let Some(model) = model.filter(|it| it["model_type"].is_string()) else { bail!("{reason}") };
     if hub::peft::is_adapter(folder) {
-        bail!("{reason}. Merge this adapter with PEFT's merge_and_unload() first");
+        bail!("{reason}. Merge this adapter with `elastic ckpt to-hf` first");
     }
     let config = &resolved.config;
     if config.sft.enable && config.elastic.worker_bin.is_none() {

@@ -425,8 +425,8 @@ schema! {
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;
         /// Version of the rules that turn raw files into tokens. If unset, the one that the job
-        /// began with, or 5 for a new job.
-        dataset_reader: Option<u32> = None, Integers(1, 5), Node added;
+        /// began with, or 6 for a new job.
+        dataset_reader: Option<u32> = None, Integers(1, 6), Node added;
         /// Folder for tokenized raw files and for shards from buckets. If unset,
         /// ~/.cache/elastic/datasets.
         dataset_cache_folder: Option<String> = None, NonEmpty, Node;
@@ -578,6 +578,9 @@ schema! {
         command: Option<String> = None, NonEmpty, Node added;
         /// Time after which that command is killed.
         command_timeout_s: f64 = 3600.0, Above(0.0, 604_800.0), Node added;
+        /// Save a script's frozen weights. If false, checkpoints hold their checksums, and a resume
+        /// takes them from the script. The built-in engine always saves them only once.
+        save_frozen_weights: bool = true, Anything, Job added;
         /// Also save after the first step, to find storage problems early.
         enable_first_step_checkpoint: bool = false, Anything, Job;
         /// Save the initial weights as step-0 and exit.

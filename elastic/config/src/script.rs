@@ -86,7 +86,8 @@ pub fn applies_to_scripts(key: &Key) -> bool {
         ),
         "checkpoint" => among(
             "enable folder interval interval_minutes recovery async_mode keep_latest_k \
-             enable_first_step_checkpoint permanent_interval command command_timeout_s",
+             enable_first_step_checkpoint permanent_interval command command_timeout_s \
+             save_frozen_weights",
         ),
         _ => false,
     }
@@ -177,6 +178,16 @@ impl Resolved {
             let key = Key::find(&given.key).with_context(|| format!("no key {}", given.key))?;
             resolve::set(&mut self.config, key, &given.value, &origin)?;
             self.origins.entry(given.key).or_insert_with(|| origin.clone());
+        }
+        if self.config.checkpoint.enable
+            && !self.origins.contains_key("checkpoint.save_frozen_weights")
+            && let Some(frozen) = self.config.script_sizes().ok().and_then(|it| it.mostly_frozen())
+        {
+            self.notes.push(format!(
+                "most of each checkpoint is {} of frozen weights. If every start loads the same \
+                 ones, add --checkpoint.save_frozen_weights=false to leave them out",
+                common::print::bytes(frozen)
+            ));
         }
         Ok(())
     }

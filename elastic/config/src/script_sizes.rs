@@ -70,13 +70,22 @@ impl ScriptSizes {
             }
         };
         let element_bytes = (self.gradients / self.trained.max(1)).clamp(1, 8) as u32;
-        let frozen = self.weights.saturating_sub(self.gradients);
+        let frozen = self.frozen();
         let [root_weights, root_gradients] = self.root;
         let frozen_root = root_weights.saturating_sub(root_gradients);
         // Weights without gradients are frozen. They count as 4-byte words, whatever their dtype.
         let frozen = (frozen > 0).then(|| run(frozen, frozen_root, 4));
         let trained = run(self.gradients, root_gradients, element_bytes);
         (trained, frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }))
+    }
+
+    /// The bytes of the frozen weights, if they are most of a checkpoint.
+    pub(super) fn mostly_frozen(&self) -> Option<u64> {
+        Some(self.frozen()).filter(|frozen| *frozen > self.state / 2)
+    }
+
+    fn frozen(&self) -> u64 {
+        self.weights.saturating_sub(self.gradients)
     }
 
     /// The script's memory without activations, which only a run can measure.
@@ -114,6 +123,13 @@ impl ScriptSizes {
 }
 
 impl Config {
+    /// The bytes of a script's state that its checkpoints leave out.
+    #[must_use]
+    pub fn omitted_bytes(&self) -> u64 {
+        let sizes = self.script_sizes().ok().filter(|_| !self.checkpoint.save_frozen_weights);
+        sizes.map_or(0, |sizes| sizes.frozen())
+    }
+
     /// The sizes that the script reported. Fails if it has reported none.
     pub fn script_sizes(&self) -> Result<ScriptSizes> {
         let text = self.job.script_sizes.as_deref().unwrap_or_default();

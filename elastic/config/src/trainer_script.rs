@@ -105,7 +105,7 @@ impl Config {
         let staging = if self.uses_lora() { ".adapter-upload" } else { ".model-upload" };
         match dcp::storage::is_url(&checkpoints) {
             true => Path::new(&self.job.dump_folder).join(staging),
-            false => checkpoints.join("final"),
+            false => checkpoints.join(super::script_result::FOLDER),
         }
     }
 }

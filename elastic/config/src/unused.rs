@@ -103,7 +103,8 @@ impl Resolved {
         let flags = self.origins.iter().filter(|(_, from)| matches!(from, Origin::CommandLine(_)));
         for ((name, _), (prefix, switch, on)) in flags.flat_map(|it| SWITCHES.map(|of| (it, of))) {
             // `elastic finetune` passes the keys of validation even if nothing is held out.
-            let is_exempt = name == switch || prefix == "validation." && self.config.sft.enable;
+            let is_finetune = self.config.sft.enable || self.config.is_trainer_script();
+            let is_exempt = name == switch || prefix == "validation." && is_finetune;
             if name.starts_with(prefix) && !is_exempt && self.get(switch) != Value::guess(on) {
                 self.notes.push(format!("{name} has no effect without {switch} = {on}"));
             }

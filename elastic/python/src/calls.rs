@@ -106,6 +106,10 @@ calls! {
         fn list_state() -> (Vec<u8>, Vec<Entry>);
         fn open_tensors(names: Vec<String>) -> Vec<Memory>;
         fn before_save();
+        fn frozen_names() -> Vec<String>;
+        fn omitted_names() -> Vec<String>;
+        fn description() -> Option<String>;
+        fn expect_frozen(skeleton: Vec<u8>) -> Vec<String>;
         fn begin_load(skeleton: Vec<u8>) -> Vec<Entry>;
         fn end_load(step: u64);
 
@@ -132,6 +136,7 @@ calls! {
     ShardedCalls: impl Replica, on Target::Script, fails with Raised {
         fn bind(collectives: Collectives, places: Vec<(Vec<usize>, Vec<usize>)>);
         fn write_initial(unit: usize, parts: Vec<(usize, usize, usize, Block)>);
+        fn write_frozen(unit: usize, parts: Vec<(usize, usize, usize, Block)>);
         fn forget_sources();
         fn keep_weights(keeps: bool);
         fn backward_round(step: u64, waves: Vec<Wave>) -> Vec<(f64, u64)>;

@@ -1,10 +1,11 @@
 //! Saves and loads a script's checkpoints. Tensors have the same keys as the built-in engine's.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use actors::worker::{Snapshot, TrainerError};
+use config::script_result::{DESCRIPTION, OMITTED};
 use dcp::{Dtype, Region, Value};
-use job::Step;
+use job::{Step, failure::FailureKind};
 use shards::{
     Buffer, Checked,
     save::{self, Piece},
@@ -17,7 +18,7 @@ use crate::{
     control::Stop,
     replica::Entry,
     strategy::Strategy,
-    trainer::{Progress, Result, ScriptTrainer, failed, fatal},
+    trainer::{Progress, Result, ScriptTrainer, failed, fatal, restart},
 };
 
 /// The required objects under `train_state`. `skeleton` is Python's state without its tensors.
@@ -50,10 +51,16 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.replica.before_save()?;
         }
         let (skeleton, mut entries): (Vec<u8>, Vec<Entry>) = self.replica.list_state()?;
+        let frozen = BTreeSet::from_iter(self.replica.frozen_names()?);
+        let omitted = BTreeSet::from_iter(self.replica.omitted_names()?);
         // Every rank deals the tensors alike: largest first, each to the rank with the least bytes.
         let mut loads = vec![0; self.shares.ranks()];
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.nbytes));
         entries.retain(|entry| {
+            if frozen.contains(&entry.name) {
+                // Only rank 0 has checked which of them have changed.
+                return self.rank == 0 && !omitted.contains(&entry.name);
+            }
             let writer = (0..loads.len()).min_by_key(|rank| loads[*rank]).unwrap_or(0);
             loads[writer] += entry.nbytes.next_multiple_of(64);
             writer == self.rank
@@ -64,7 +71,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             let dtype = stored_dtype(name, dtype)?;
             pieces.push(Piece::new(name, dtype, shape.clone(), Region::whole(shape), source));
         }
-        let pieces = self.strategy.checkpoint_pieces(pieces)?;
+        let pieces = self.strategy.checkpoint_pieces(pieces, &omitted)?;
         self.checked.note_save(Some(step));
         let last_checked = self.checked.trusted;
         let mut objects = Vec::new();
@@ -84,8 +91,12 @@ impl<S: Strategy> ScriptTrainer<S> {
                 (self.protection.check_interval > 0 && last_checked != step)
                     .then(|| (CHECKED_STEP, Value::Int(last_checked.0.cast_signed()))),
             ];
+            let for_exports = [
+                self.replica.description()?.map(|text| (DESCRIPTION, Value::Str(text))),
+                (!omitted.is_empty()).then_some((OMITTED, Value::Int(omitted.len() as i64))),
+            ];
             let required = KEYS.into_iter().zip(counts.into_iter().chain(rest));
-            objects.extend(required.chain(optional.into_iter().flatten()));
+            objects.extend(required.chain(optional.into_iter().chain(for_exports).flatten()));
         }
         let device = (self.sizes.gpu, /* must_pin */ false);
         let staged = save::stage(pieces, 0, &mut self.staging, device, |copy| {
@@ -134,8 +145,14 @@ impl<S: Strategy> ScriptTrainer<S> {
         let trusted = optional(CHECKED_STEP)?.and_then(count).map_or(progress.step, Step);
         self.abandon_body()?;
         let abort = self.replica.abort_poll();
-        S::load(self, &checkpoint, path, progress.step)?;
+        let omitted = match self.replica.expect_frozen(skeleton.clone()) {
+            Ok(names) => BTreeSet::from_iter(names),
+            Err(raised) => return Err(self.refuse_frozen(&raised.summary, self.modified)),
+        };
+        S::load(self, (&checkpoint, path), progress.step, &omitted)?;
         self.replace_state(progress, skeleton, |entries, blocks| {
+            let saved = entries.iter().zip(blocks).filter(|(it, _)| !omitted.contains(&it.name));
+            let (entries, blocks): (Vec<_>, Vec<_>) = saved.unzip();
             let reads = entries.iter().map(|it| (it.name.as_str(), Region::whole(&it.shape)));
             let mut prefetch = dcp::unstable::Prefetch::new(&checkpoint, reads);
             for (number, (entry, mut block)) in entries.iter().zip(blocks).enumerate() {
@@ -157,6 +174,16 @@ impl<S: Strategy> ScriptTrainer<S> {
         })?;
         self.checked = Checked::new(trusted.min(progress.step), /* overdue */ true);
         Ok(progress.step)
+    }
+
+    /// This process lacks the frozen weights that a checkpoint leaves out. If it `has_trained`, it
+    /// may have freed or changed them, and a new process would have them.
+    pub(crate) fn refuse_frozen(&mut self, why: &str, has_trained: bool) -> TrainerError {
+        if has_trained {
+            restart("only the script can load the frozen weights, which the checkpoint leaves out");
+        }
+        let why = why.trim_start_matches("ValueError: ");
+        self.fail_job(FailureKind::Script, format!("cannot resume on node {}: {why}", self.node))
     }
 }
 

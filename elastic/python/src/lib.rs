@@ -37,7 +37,7 @@ use actors::{
     worker::{Factory, Settings, Start, Trainer},
 };
 use common::error::describe;
-use config::Config;
+use config::{Config, script_result::Description};
 use pyo3::{exceptions::PyValueError, prelude::*};
 
 use replica::{Calls, Replica};
@@ -179,6 +179,13 @@ fn download(py: Python, name: &str, revision: Option<&str>) -> PyResult<()> {
     }
 }
 
+/// Completes what `Trainer.save_model` has written to `saved`, in a new folder.
+#[pyfunction]
+fn complete_result(py: Python, description: &str, saved: PathBuf, folder: PathBuf) -> PyResult<()> {
+    let complete = || Description::parse(description)?.complete(&saved, &folder);
+    py.detach(complete).map(drop).map_err(|error| PyValueError::new_err(describe(error)))
+}
+
 /// Copies a local folder to the folder `name` of a bucket.
 #[pyfunction]
 fn upload(
@@ -210,6 +217,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
     module.add_function(wrap_pyfunction!(identities::identities, module)?)?;
     module.add_function(wrap_pyfunction!(download, module)?)?;
+    module.add_function(wrap_pyfunction!(complete_result, module)?)?;
     module.add_function(wrap_pyfunction!(upload, module)?)?;
     module.add_class::<examples::Examples>()?;
     module.add_class::<Solo>()?;

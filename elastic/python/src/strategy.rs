@@ -1,6 +1,6 @@
 //! The operations of [`ScriptTrainer`] that differ between a replicated and a sharded model.
 
-use std::{path::Path, time::Instant};
+use std::{collections::BTreeSet, path::Path, time::Instant};
 
 use dcp::Checkpoint;
 use job::{
@@ -144,7 +144,11 @@ pub(crate) trait Strategy: Sized + 'static {
     }
 
     /// This rank's share of a checkpoint, given its share of the state that is in Python.
-    fn checkpoint_pieces(&mut self, in_python: Vec<Piece<Block>>) -> Result<Vec<Piece<Block>>> {
+    fn checkpoint_pieces(
+        &mut self,
+        in_python: Vec<Piece<Block>>,
+        _omitted: &BTreeSet<String>,
+    ) -> Result<Vec<Piece<Block>>> {
         Ok(in_python)
     }
 
@@ -160,8 +164,13 @@ pub(crate) trait Strategy: Sized + 'static {
         Needs::default()
     }
 
-    /// Loads the state that is not in Python.
-    fn load(_: &mut ScriptTrainer<Self>, _: &Checkpoint, _: &Path, _: Step) -> Result<()> {
+    /// Loads the state that is not in Python. The script provides the `omitted` tensors.
+    fn load(
+        _: &mut ScriptTrainer<Self>,
+        _: (&Checkpoint, &Path),
+        _: Step,
+        _omitted: &BTreeSet<String>,
+    ) -> Result<()> {
         Ok(())
     }
 

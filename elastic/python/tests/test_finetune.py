@@ -51,10 +51,13 @@ def edit_config(**values):
     path.write_text(json.dumps(json.loads(path.read_text()) | values))
 
 
+def result_folder(said):
+    return Path(re.findall(r"(?m)^weights (\S+)$", said)[-1])
+
+
 def check_result(said, published):
-    """The last line's folder loads into the published class, and only the text model differs."""
-    label, folder = said.splitlines()[-1].split(" ", 1)
-    assert label == "weights", said
+    """The result loads into the published class, and only the text model differs."""
+    folder = result_folder(said)
     before = published.from_pretrained("model").state_dict()
     adapter = Path(folder, "adapter_model.safetensors")
     if adapter.exists():
@@ -71,7 +74,7 @@ def check_result(said, published):
     changed = [name for name, new in after.state_dict().items() if not new.equal(before[name])]
     assert len(changed) >= 4, changed
     assert not any(re.search("vision|visual|audio|projector", name) for name in changed), changed
-    return Path(folder)
+    return folder
 
 
 def through_a_kill(kind, recipe, monkeypatch):
@@ -81,7 +84,7 @@ def through_a_kill(kind, recipe, monkeypatch):
     quiet = elastic(f"{line} --out_dir quiet --activation_checkpoint.mode none")
     assert "transformers' Trainer trains this model" in quiet and "validation loss" in quiet, quiet
     monkeypatch.setenv("KILL_AT", "2")
-    said = elastic(f"{line} --standalone 2 --min-nodes 2")
+    said = elastic(f"{line} --standalone 2 --min-nodes 2 --checkpoint.save_frozen_weights=false")
     assert Path("killed").exists() and "! lost" in said, said
     assert result(said) == result(quiet) and result(said)[0] == 3
     assert (check_result(said, published) / "preprocessor_config.json").exists()
@@ -202,7 +205,7 @@ def test_campaign_a_job_stays_on_its_commit_of_a_hub_model(monkeypatch):
         (repository / "refs/main").write_text(commit)
         said = elastic(f"finetune some/model --data data.jsonl --train.max_steps {steps}")
         assert result(said)[0] == steps
-    config = json.loads(Path(said.split()[-1], "adapter_config.json").read_text())
+    config = json.loads((result_folder(said) / "adapter_config.json").read_text())
     assert (config["base_model_name_or_path"], config["revision"]) == ("some/model", "a" * 40)
 
 
@@ -212,7 +215,7 @@ def test_the_result_reaches_the_bucket_and_only_the_same_data_resumes(monkeypatc
     monkeypatch.setenv("KILL_UPLOAD", "1")
     line = f"{SHORT} --checkpoint.folder s3://my-bucket/run"
     said = elastic(line)
-    assert Path("killed").exists() and said.endswith("weights s3://my-bucket/run/final\n"), said
+    assert Path("killed").exists() and "weights s3://my-bucket/run/final\n" in said, said
     stored = boto3.client("s3").get_object(
         Bucket="my-bucket", Key="run/final/adapter_model.safetensors"
     )
@@ -226,9 +229,8 @@ def test_the_result_reaches_the_bucket_and_only_the_same_data_resumes(monkeypatc
 
 def test_campaign_an_adapter_is_refused_and_a_deleted_result_is_an_error():
     write_other_model("gpt_neox")
-    folder = elastic(SHORT).split()[-1]
-    assert "merge_and_unload" in elastic(f"finetune {folder} --data data.jsonl --out_dir more", 2)
-    assert "final with transformers" in elastic("generate --ckpt out/finetune/lora --prompt a", 1)
+    folder = result_folder(elastic(SHORT))
+    assert "ckpt to-hf" in elastic(f"finetune {folder} --data data.jsonl --out_dir more", 2)
     shutil.rmtree(folder)
     assert "final is missing" in elastic(SHORT, 1)
 

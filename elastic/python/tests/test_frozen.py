@@ -41,9 +41,7 @@ def take_counts() -> list[dict[int, Counter[str]]]:
 def test_frozen_weights_that_fit_are_gathered_once_and_keep_the_bits() -> None:
     expected = alone()
     (steps,) = take_counts()
-    # Only the first micro-batch has copies of them.
-    assert steps[1]["frozen"] <= 2 * FROZEN
-    assert [steps[step]["frozen"] for step in (2, 3, 4)] == [0] * 3
+    assert [steps[step]["frozen"] for step in (1, 2, 3, 4)] == [0] * 4
     # Each of eight micro-batches copies the trained weights for two passes, and its gradient.
     assert steps[2]["trained"] <= 8 * 2 * TRAINED and steps[2]["copied"] <= 8 * 3 * TRAINED
 
@@ -83,8 +81,8 @@ def test_campaign_a_rank_has_no_second_copy_while_another_gathers_the_frozen_wei
 def test_campaign_a_forward_pass_that_changes_a_frozen_weight_is_named() -> None:
     output = Process(PYTHON, SCRIPT, "in-place").finish()
     assert output.count("changes the frozen layers.0.base.weight in place") == 1, output
-    # The script asserts that training has left its frozen weights as they were.
     assert "changes the frozen" in run(1, SCRIPT, "--", "in-place").finish()
+    # The script asserts that training has left its frozen weights as they were.
     assert len(alone("max-norm")) > 0
 
 

@@ -9,6 +9,7 @@ mod config;
 pub(crate) mod doctor;
 mod exit_status;
 mod finetune;
+mod generate;
 mod heartbeat;
 mod help;
 mod hold;
@@ -128,7 +129,7 @@ fn run_command(cli: Cli, added: &Added) -> Result<Status, ExitError> {
         Command::Config(command) => config::run(&command)?,
         Command::Ckpt(command) => checkpoint::run(command),
         Command::Data(DataCommand::Prepare(args)) => prepare::prepare(&args),
-        Command::Generate(args) => worker::exec(&["generate"], &args.arguments),
+        Command::Generate(args) => generate::run(&args.arguments),
         Command::Bench(BenchCommand::Recovery(args)) => bench::recovery(&args, silent),
         Command::Bench(BenchCommand::Checkpoint(args)) => bench::checkpoint(&args),
         Command::Bench(BenchCommand::Step(args)) => in_worker("step", args),

@@ -85,12 +85,6 @@ fn generate(arguments: &Arguments) -> Result<String> {
     let mut is_described = is_export;
     let mut config = match recorded {
         _ if is_export => of_export(&checkpoint, recorded)?,
-        Some(config) if config.is_trainer_script() => {
-            bail!(
-                "the built-in engine lacks this model: load {} with transformers or PEFT",
-                job.join("final").display()
-            );
-        }
         Some(config) => config,
         // `elastic ckpt average` describes its result.
         None if arguments.config.is_none() && checkpoint.join(hub::CONFIG_FILE).exists() => {

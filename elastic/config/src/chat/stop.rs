@@ -109,10 +109,11 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
     ];
     for (name, config) in configs {
         let Some(mut config) = config else { continue };
-        let known = eos_ids(&config);
+        let keys = keys_with(&mut config, "eos_token_id");
+        let known = eos_ids(keys);
         let missing = Vec::from_iter(tokens.iter().copied().filter(|id| !known.contains(id)));
         if !missing.is_empty() {
-            config["eos_token_id"] = json!([known, missing].concat());
+            keys["eos_token_id"] = json!([known, missing].concat());
             files.insert(name.into(), pretty(&config));
         }
     }
@@ -128,6 +129,30 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// [`add_prompt_format`] for a script's result. Without a `template`, the model's own stays.
+pub fn add_template(template: Option<&str>, files: &mut Assets) -> Result<()> {
+    let inline = |name| object(files, name).map(|it| it["chat_template"].clone());
+    let file = files.get(TEMPLATE_FILE).map(|it| json!(String::from_utf8_lossy(it)));
+    let own = [file, inline(SPECIAL_FILE), inline("chat_template.json")];
+    let own = Vec::from_iter(own.into_iter().flatten().filter(|it| !it.is_null()));
+    // Programs differ in which of these places they prefer, so no other template may remain.
+    if let Some(text) = template.filter(|text| own.is_empty() || own.iter().any(|it| it != text)) {
+        files.retain(|name, _| !name.contains("chat_template"));
+        files.insert(TEMPLATE_FILE.into(), text.into());
+        if let Some(Json::Object(mut keys)) = object(files, SPECIAL_FILE)
+            && keys.remove("chat_template").is_some()
+        {
+            files.insert(SPECIAL_FILE.into(), pretty(&keys.into()));
+        }
+    }
+    let mut job = Config::default();
+    job.sft.enable = true;
+    if template.is_none() && own.is_empty() {
+        job.sft.prompt_style = PromptStyle::Plain;
+    }
+    add_prompt_format(&job, files)
 }
 
 /// [`add_prompt_format`] for LitGPT, which has styles, not templates, and drops BOS by default.
@@ -164,10 +189,16 @@ fn object(files: &Assets, name: &str) -> Option<Json> {
 /// Without the file, transformers takes the token ids from `config.json`.
 fn generation_config(files: &Assets) -> Json {
     object(files, GENERATION_FILE).unwrap_or_else(|| {
-        let model = object(files, CONFIG_FILE).unwrap_or_default();
-        let keys = ["bos_token_id", "eos_token_id", "pad_token_id"];
-        keys.into_iter().filter_map(|key| Some((key, model.get(key)?.clone()))).collect()
+        let mut model = object(files, CONFIG_FILE).unwrap_or_default();
+        let entry = |key| Some((key, keys_with(&mut model, key).get(key)?.clone()));
+        ["bos_token_id", "eos_token_id", "pad_token_id"].into_iter().filter_map(entry).collect()
     })
+}
+
+/// A multimodal model may have a key only in the configuration of its text model.
+fn keys_with<'a>(config: &'a mut Json, key: &str) -> &'a mut Json {
+    let is_nested = config[key].is_null() && config["text_config"].is_object();
+    if is_nested { &mut config["text_config"] } else { config }
 }
 
 fn eos_ids(config: &Json) -> Vec<u32> {

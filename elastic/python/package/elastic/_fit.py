@@ -40,6 +40,7 @@ def fit(
     units: Iterable[nn.Module] | None = None,
     init: Callable[[Model], object] | None = None,
     weights: str | os.PathLike[str] | None = None,
+    save_frozen_weights: bool | None = None,
     validation: Samples | None = None,
     validation_freq: int = 100,
     state: Mapping[str, Stateful] | None = None,
@@ -92,6 +93,8 @@ def fit(
             several times, each time with another part of the model on a real device.
         weights: With `shard`, a folder of safetensors files that has the initial weights under
             the names of the model's state dict.
+        save_frozen_weights: With `False`, checkpoints hold only checksums of the frozen weights,
+            which the script must then load unchanged at every start. The default saves them.
         validation: A dataset with `len()` and `[i]`, on which `loss` is evaluated in eval mode.
         validation_freq: The steps between validations. The last step is validated too.
         state: More objects to checkpoint and to send to joining ranks, such as `{"ema": ema}`.

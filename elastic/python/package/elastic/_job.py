@@ -19,10 +19,12 @@ from ._callbacks import Callbacks
 from ._data.batches import Batches, Collate, Samples
 from ._data.streams import Stream, Streams
 from ._inspection.only_call import ONE_CALL
+from ._model import frozen
+from ._model.description import describe
 from ._model.device_map import remove_device_map
 from ._model.optimizers import join_optimizers, join_schedulers
 from ._model.state import Scheduler, State, Stateful
-from ._process import set_script_seed, setting
+from ._process import note, set_script_seed, setting
 from ._sharding.sharded import shard_model
 from ._training.checks import check_data, check_model, check_script
 from ._training.replica import Replica
@@ -56,6 +58,7 @@ class Job:
     units: Iterable[nn.Module] | None = None
     init: Callback = None
     weights: str | os.PathLike[str] | None = None
+    save_frozen_weights: bool | None = None
     validation: Samples | None = None
     validation_freq: int = 100
     state: Mapping[str, Stateful] | None = None
@@ -96,6 +99,8 @@ class Job:
             "validation.freq": str(integer("validation_freq", self.validation_freq)),
             "validation.enable": json.dumps(self.validation is not None),
         }
+        if self.save_frozen_weights is not None:
+            keys[frozen.KEY] = json.dumps(bool(self.save_frozen_weights))
         callbacks = Callbacks(*(getattr(self, field.name) for field in fields(Callbacks)))
         if not (run and run.worker):
             check_script(model, optimizer, seed)
@@ -105,9 +110,21 @@ class Job:
         streams = batches if isinstance(batches, Streams) else None
         state = State(model, optimizer, scheduler, self.state or {}, streams, other_norms)
         parts = model, state, batches, self.validation, self.loss, callbacks
+        described = self.describe(state) if run and run.worker else {}
+        script: Script
         if self.shard:
-            return shard_model(parts, self.dtype, self.units, self.init, self.weights), keys
-        return Replica(*parts), keys
+            script = shard_model(parts, self.dtype, self.units, self.init, self.weights)
+        else:
+            script = Replica(*parts)
+        script.described = described
+        return script, keys
+
+    def describe(self, state: State) -> dict[str, Any]:
+        try:
+            return describe(self.model, (p for p in state.parameters if p.requires_grad))
+        except Exception as error:  # Training does not depend on it, whatever PEFT raises.
+            note(f"`elastic ckpt` cannot export this model: {error!r}")
+            return {}
 
     def batches(self, size: int, global_size: int) -> tuple[Batches | Streams, int | None]:
         """The micro-batches, and the number of steps."""

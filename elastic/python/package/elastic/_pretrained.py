@@ -1,8 +1,11 @@
 """Loads a language model of transformers for training. It imports transformers only when used."""
 
+import itertools
 import json
 import os
+import shutil
 import signal
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -12,11 +15,14 @@ from torch import nn
 
 from _elastic import launch, native
 
+from ._examples import Examples
 from ._model.converted import map_converted_weights
+from ._model.description import describe
 from ._model.dry_run import empty_model
 from ._process import device, warn
 
 PROCESSOR_FILES = ("processor", "preprocessor", "video_preprocessor")
+CONFIGURATIONS = ("config.json", "adapter_config.json")
 
 
 class Pretrained:
@@ -46,6 +52,7 @@ class Pretrained:
         self._name = name
         self._revision = revision
         self._cache_folder = cache_folder
+        self._is_from_scratch = False
         options = {"revision": revision, "trust_remote_code": False}
         stored, _ = library.PretrainedConfig.get_config_dict(name, revision=revision)
         if (kind := stored.get("model_type")) and kind not in library.CONFIG_MAPPING:
@@ -100,6 +107,7 @@ class Pretrained:
             ```
         """
         options = self._loading_options(quantize, compute_dtype)
+        self._is_from_scratch = from_scratch
         if from_scratch and quantize != "none":
             raise ValueError(f"quantize={quantize!r} needs pretrained weights, not random ones")
         if launch.current and launch.current.is_dry_run:
@@ -160,6 +168,43 @@ class Pretrained:
                 )
             targets += named
         return sorted(set(targets))
+
+    def save(self, trainer: Any, folder: str | os.PathLike[str]) -> None:
+        """Writes a trainer's adapter, or its model with every tensor and file of this source.
+
+        `save_model` would leave out what transformers does not load, such as layers for
+        multi-token prediction. The configuration and the tokenizer are the source's, with the chat
+        template of `read_examples`, and the end of its answers as a stop token. So if the script
+        changes more of those, call `save_model` instead.
+
+        Args:
+            trainer: A `Trainer` that has trained the model from `load`.
+            folder: Where to write. An earlier result there moves to `FOLDER.old-N`.
+
+        Example:
+            ```python
+            source.save(trainer, "out")
+            ```
+        """
+        scratch = Path(folder, ".partial")
+        saved, result = scratch / "saved", scratch / "result"
+        shutil.rmtree(scratch, ignore_errors=True)
+        self.save_processor(saved)
+        trainer.save_model(str(saved))
+        model, examples = trainer.model, trainer.train_dataset
+        description = describe(model, (p for p in model.parameters() if p.requires_grad))
+        description |= examples._description() if isinstance(examples, Examples) else {}
+        try:
+            if not self._is_from_scratch:
+                native.complete_result(json.dumps(description), str(saved), str(result))
+                saved = result
+        except ValueError as error:
+            warn(
+                f"the result is as transformers saves it, so it may lack tensors, files or stop "
+                f"tokens of {self._name}: {error}"
+            )
+        replace_result(saved, Path(folder).absolute())
+        shutil.rmtree(scratch)
 
     def save_processor(self, folder: str | os.PathLike[str]) -> None:
         """Writes the settings of a multimodal model's processor, which `Trainer` does not save.
@@ -227,6 +272,26 @@ class Pretrained:
             _raise_exceptions_for_connection_errors=False,
         )
         return Path(path) if path else None
+
+
+def replace_result(new: Path, folder: Path) -> None:
+    """Moves the files of `new` into `folder`, which may have other files than a result's."""
+    # A result counts as complete while it has its configuration.
+    names = sorted(os.listdir(new), key=lambda name: name in CONFIGURATIONS)
+    earlier = [
+        path
+        for path in sorted(folder.iterdir(), key=lambda path: path.name not in CONFIGURATIONS)
+        if path.name in (*names, *CONFIGURATIONS) or path.match("*model*.safetensors*")
+    ]
+    if earlier:
+        names_aside = (folder.with_name(f"{folder.name}.old-{n}") for n in itertools.count(1))
+        aside = next(path for path in names_aside if not path.exists())
+        aside.mkdir()
+        for path in earlier:
+            shutil.move(path, aside)
+        print(f"elastic: the earlier result is kept in {aside}", file=sys.stderr)
+    for name in names:
+        (new / name).rename(folder / name)
 
 
 def published_class(config: Any, library: Any) -> Any:

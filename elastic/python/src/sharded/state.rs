@@ -1,7 +1,7 @@
 //! Initializes, transfers, saves and loads a script's shards. Frozen weights of any dtype are
 //! stored as 32-bit words. The store calls them `base`, and the optimizer's tensors `slots`.
 
-use std::{ops::Range, path::Path, time::Instant};
+use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc, time::Instant};
 
 use dcp::{Checkpoint, Region};
 use job::{
@@ -20,10 +20,11 @@ use shards::{
 };
 use transport::collective::Communicator;
 
-use super::{Declared, FROZEN, Shards, TRAINED};
+use super::{Declared, FROZEN, Shards, TRAINED, lockstep::Both};
 use crate::{
     block::Block,
     checkpoint::stored_dtype,
+    replica::Raised,
     trainer::{Result, ScriptTrainer, failed},
 };
 
@@ -32,7 +33,7 @@ impl Shards {
         self.mesh.shard(self.rank as u32)
     }
 
-    /// The regions of a checkpoint's tensors that [`Self::read`] needs.
+    /// The regions of a checkpoint's tensors that a load needs.
     pub(super) fn saved_regions(&self) -> Needs {
         let [trained, words] = self.store.placement().portions(self.own_shard());
         let mut needs = Needs::new(&self.layouts[TRAINED], &trained, self.store.slots());
@@ -50,38 +51,18 @@ impl Shards {
     }
 
     /// This rank's share of a checkpoint. Replicas split the work.
-    pub(super) fn pieces(&mut self) -> Result<Vec<Piece<Block>>> {
+    pub(super) fn pieces(&mut self, omitted: &BTreeSet<String>) -> Result<Vec<Piece<Block>>> {
         self.trim_to_shard()?;
         let own_share = self.store.spoken_for(self.mesh, self.rank);
         let mut pieces = self.store.pieces(&own_share).map_err(failed)?;
         let chunks = frozen_chunks(&self.frozen, &self.layouts[FROZEN], &self.store.tensors.base);
         let (copy, copies) = (self.mesh.copy(self.rank as u32), self.mesh.copies());
-        let chunks =
-            chunks.map_err(failed)?.into_iter().skip(copy as usize).step_by(copies as usize);
+        let saved = chunks.map_err(failed)?.into_iter().filter(|it| !omitted.contains(&it.0.name));
+        let chunks = saved.skip(copy as usize).step_by(copies as usize);
         for (Declared { name, shape, dtype, .. }, region, source) in chunks {
             pieces.push(Piece::new(name, stored_dtype(name, dtype)?, sizes(shape), region, source));
         }
         Ok(pieces)
-    }
-
-    pub(super) fn read(
-        &mut self,
-        (checkpoint, path): (&Checkpoint, &Path),
-        step: Step,
-        abort: &dyn Fn() -> bool,
-    ) -> Result<()> {
-        let (saved, slots) = (Saved::new(checkpoint, path, abort), self.store.slots().to_vec());
-        saved.check(&self.layouts[TRAINED], &slots).map_err(failed)?;
-        for Declared { name, shape, dtype, .. } in &self.frozen {
-            saved.check_tensor(name, stored_dtype(name, dtype)?, &sizes(shape)).map_err(failed)?;
-        }
-        let loaded = self.store.rebuild(self.own_shard(), (step, step), |tensors| {
-            saved.read(&self.layouts[TRAINED], &slots, tensors)?;
-            let chunks = frozen_chunks(&self.frozen, &self.layouts[FROZEN], &tensors.base)?;
-            let reads = chunks.into_iter().map(|(of, region, to)| (of.name.clone(), region, to));
-            saved.fill(reads.collect())
-        });
-        loaded.map_err(failed)
     }
 }
 
@@ -142,27 +123,78 @@ impl From<shards::Error> for Failed {
     }
 }
 
+/// A part of the state, a parameter, the first element within that, and the memory to fill.
+type Rows = (usize, usize, usize, Block);
+
+/// Lets `write` fill this rank's rows of the wanted parts of the state, one unit at a time.
+fn write_units(
+    (units, layouts): (&Both<Vec<Range<usize>>>, &Both<Arc<Layout>>),
+    tensors: &Tensors<Block>,
+    is_wanted: fn(usize) -> bool,
+    abort: &dyn Fn() -> bool,
+    write: impl Fn(usize, Vec<Rows>) -> Result<(), Raised>,
+) -> Result<(), Failed> {
+    for unit in 0..units[TRAINED].len() {
+        shards::Error::poll(abort)?;
+        let mut parts = Vec::new();
+        for (part, all) in parts_of(tensors).enumerate().filter(|(part, _)| is_wanted(*part)) {
+            let kind = if part == FROZEN { FROZEN } else { TRAINED };
+            let own = Portion::new(all.portion().within(units[kind][unit].clone()));
+            for (param, slice) in own.slices(&layouts[kind]) {
+                let start = slice.elements.start - param.offset;
+                parts.push((part, slice.param, start, all.at(&slice.elements)?));
+            }
+        }
+        write(unit, parts).map_err(|raised| Failed::Script(raised.summary))?;
+    }
+    Ok(())
+}
+
 impl ScriptTrainer<Shards> {
-    /// Copies this rank's rows of the script's initial weights, one unit at a time.
+    pub(super) fn load_shards(
+        &mut self,
+        (checkpoint, path): (&Checkpoint, &Path),
+        step: Step,
+        omitted: &BTreeSet<String>,
+    ) -> Result<()> {
+        self.progress = None;
+        let has_trained = std::mem::replace(&mut self.modified, true);
+        let needs_sources = !omitted.is_empty() || !self.config.checkpoint.save_frozen_weights;
+        if !needs_sources {
+            self.replica.forget_sources()?;
+        }
+        let (shards, abort) = (&mut self.strategy, self.replica.abort_poll());
+        let (saved, slots) = (Saved::new(checkpoint, path, &abort), shards.store.slots().to_vec());
+        saved.check(&shards.layouts[TRAINED], &slots).map_err(failed)?;
+        let is_saved = |of: &Declared| !omitted.contains(&of.name);
+        for Declared { name, shape, dtype, .. } in shards.frozen.iter().filter(|of| is_saved(of)) {
+            saved.check_tensor(name, stored_dtype(name, dtype)?, &sizes(shape)).map_err(failed)?;
+        }
+        let loaded = shards.store.rebuild(shards.own_shard(), (step, step), |tensors| {
+            let chunks = frozen_chunks(&shards.frozen, &shards.layouts[FROZEN], &tensors.base)?;
+            let chunks = chunks.into_iter().filter(|(of, ..)| is_saved(of));
+            saved.fill(chunks.map(|(of, region, to)| (of.name.clone(), region, to)).collect())?;
+            if needs_sources {
+                let write = |unit, parts| self.replica.write_frozen(unit, parts);
+                let units = (&shards.units, &shards.layouts);
+                write_units(units, tensors, |part| part == FROZEN, &abort, write)?;
+            }
+            Ok(saved.read(&shards.layouts[TRAINED], &slots, tensors)?)
+        });
+        match loaded {
+            Ok(()) => Ok(self.replica.forget_sources()?),
+            Err(Failed::Shards(error)) => Err(failed(error)),
+            Err(Failed::Script(why)) => Err(self.refuse_frozen(&why, has_trained)),
+        }
+    }
+
+    /// Copies this rank's rows of the script's initial weights.
     pub(super) fn initialize_shards(&mut self) -> Result<()> {
         let shards = &mut self.strategy;
         let abort = self.replica.abort_poll();
         let write = |tensors: &mut Tensors<Block>| {
-            for unit in 0..shards.units[TRAINED].len() {
-                shards::Error::poll(&abort)?;
-                let mut parts = Vec::new();
-                for (part, all) in parts_of(tensors).enumerate() {
-                    let kind = if part == FROZEN { FROZEN } else { TRAINED };
-                    let own = Portion::new(all.portion().within(shards.units[kind][unit].clone()));
-                    for (param, slice) in own.slices(&shards.layouts[kind]) {
-                        let start = slice.elements.start - param.offset;
-                        parts.push((part, slice.param, start, all.at(&slice.elements)?));
-                    }
-                }
-                let written = self.replica.write_initial(unit, parts);
-                written.map_err(|raised| Failed::Script(raised.summary))?;
-            }
-            Ok(())
+            let write = |unit, parts| self.replica.write_initial(unit, parts);
+            write_units((&shards.units, &shards.layouts), tensors, |_| true, &abort, write)
         };
         match shards.store.rebuild(shards.own_shard(), (Step(0), Step(0)), write) {
             Ok(()) => self.modified = true,

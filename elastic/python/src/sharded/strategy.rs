@@ -217,12 +217,16 @@ impl Strategy for Shards {
         Self::commit_sync(trainer)
     }
 
-    fn checkpoint_pieces(&mut self, mut pieces: Vec<Piece<Block>>) -> Result<Vec<Piece<Block>>> {
+    fn checkpoint_pieces(
+        &mut self,
+        mut pieces: Vec<Piece<Block>>,
+        omitted: &BTreeSet<String>,
+    ) -> Result<Vec<Piece<Block>>> {
         // The next forward pass may change a buffer, while the shards are still downloading.
         for piece in &mut pieces {
             piece.source = piece.source.to_device(Block::HOST).map_err(failed)?;
         }
-        pieces.extend(self.pieces()?);
+        pieces.extend(self.pieces(omitted)?);
         Ok(pieces)
     }
 
@@ -241,14 +245,11 @@ impl Strategy for Shards {
 
     fn load(
         trainer: &mut ScriptTrainer<Self>,
-        checkpoint: &Checkpoint,
-        path: &Path,
+        checkpoint: (&Checkpoint, &Path),
         step: Step,
+        omitted: &BTreeSet<String>,
     ) -> Result<()> {
-        trainer.progress = None;
-        trainer.modified = true;
-        trainer.replica.forget_sources()?;
-        trainer.strategy.read((checkpoint, path), step, &trainer.replica.abort_poll())
+        trainer.load_shards(checkpoint, step, omitted)
     }
 
     fn state_checksums(trainer: &mut ScriptTrainer<Self>) -> Result<Vec<Checksum>> {

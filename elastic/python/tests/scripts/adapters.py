@@ -129,5 +129,5 @@ elastic.fit(
     dtype=getattr(torch, os.environ.get("DTYPE", "float32")),
     after_update=after_update,
 )
-if mode in ("max-norm", "in-place"):
+if mode == "max-norm":
     assert all(torch.equal(model.get_parameter(name), p) for name, p in frozen.items())

@@ -72,6 +72,7 @@ def run_examples_of_trainer() -> None:
     for method in (source.load, source.lora_targets, source.save_processor):
         run_example(method, source=source)
     args = LIBRARY.TrainingArguments("trainer", max_steps=1, report_to="none")
+    run_example(source.save, source=source, trainer=LIBRARY.Trainer(source.load(), args))
     trainer = run_example(elastic.hf, args=args, **language_job())["trainer"]
     assert trainer.state.global_step == 1
 

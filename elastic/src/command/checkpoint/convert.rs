@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use common::print::{bytes, counted, grouped};
+use config::script_result::OMITTED;
 use dcp::convert::{
     self, Difference, Report, Source, TorchFile, cast, diff, to_dcp, to_safetensors, to_torch,
 };
@@ -131,6 +132,15 @@ pub(super) fn opened(path: &Path) -> Result<Checkpoint, Error> {
 pub(super) fn verified(path: &Path) -> Result<Checkpoint, Error> {
     let (checkpoint, bar) = (Checkpoint::open(&chosen(path)?)?, Bar::new("checking"));
     checkpoint.verify_against(&[], &|done, total| bar.set(done, total))?;
+    drop(bar);
+    let omitted = checkpoint.object(&format!("train_state.{OMITTED}"));
+    if let Some(count) = omitted.ok().and_then(|it| it.as_int()) {
+        eprintln!(
+            "elastic: note: the checkpoint lacks {}, which the script loads itself \
+             (checkpoint.save_frozen_weights = false)",
+            counted(count as usize, "frozen tensor")
+        );
+    }
     Ok(checkpoint)
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use common::error::describe;
-use config::{Config, Field, chat::add_litgpt_style};
+use config::{Config, Field, chat::add_litgpt_style, script_result::with_last};
 use dcp::convert::{
     self, Progress, Report, Source, Views, cast, to_dcp_with, to_safetensors_folder,
 };
@@ -170,16 +170,12 @@ pub(super) fn with_hf_names<T>(
     write(&cast)
 }
 
-/// Sorts `config.json` last: on an object store, its presence marks an export as complete.
-fn config_last(files: Assets) -> Vec<(String, Vec<u8>)> {
-    let mut files = Vec::from_iter(files);
-    files.sort_by_key(|(name, _)| name == CONFIG_FILE);
-    files
-}
-
 pub(super) fn to_hf(args: &ToHfArgs, progress: Progress<'_>) -> Result<Report, Error> {
+    if let Some(report) = super::script::to_hf(args, progress)? {
+        return Ok(report);
+    }
     Model::open(&args.source)?.export(&args.model, args.export_dtype, |weights, files| {
-        let files = config_last(files);
+        let files = with_last(files, CONFIG_FILE);
         Ok(to_safetensors_folder(weights, &args.target, args.max_shard_size, &files, progress)?)
     })
 }
@@ -215,7 +211,8 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
         if let Some(Err(note)) = model.job.as_ref().map(|job| add_litgpt_style(job, &mut files)) {
             console::err(&format!("elastic: note: {}", describe(note)));
         }
-        let (weights, files) = (convert::litgpt::to_litgpt(weights)?, config_last(files));
+        let (weights, files) =
+            (convert::litgpt::to_litgpt(weights)?, with_last(files, CONFIG_FILE));
         Ok(convert::to_torch_folder(
             &weights,
             &args.target,

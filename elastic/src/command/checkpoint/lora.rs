@@ -75,14 +75,21 @@ pub(super) fn to_peft(
             "it is a PEFT adapter already, and needs no conversion"
         )));
     }
+    if let Some(report) = super::script::to_peft(source, target, export_dtype, progress)? {
+        return Ok(report);
+    }
     let path = chosen(source)?;
     let adapters = verified(&path)?;
     let path = absolute_path(&path).unwrap_or_else(|_| path.clone());
     let refused = about(&path);
     if !has_adapters(&adapters) {
-        return Err(refused(anyhow!(
-            "it has no LoRA adapters: export it with `elastic ckpt to-hf`"
-        )));
+        let is_of_peft = adapters.tensors().any(|tensor| tensor.fqn.contains(".lora_"));
+        return Err(refused(anyhow!(match is_of_peft {
+            true =>
+                "it lacks PEFT's configuration, which 0.4.0 did not save: resume the job, and \
+                     export its next checkpoint",
+            false => "it has no LoRA adapters: export it with `elastic ckpt to-hf`",
+        })));
     }
     let job = path.parent().and_then(Config::recorded).context(NO_JOB).map_err(&refused)?;
     job.check_lora_export(/* merged */ false).map_err(&refused)?;

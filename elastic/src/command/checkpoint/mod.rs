@@ -9,6 +9,7 @@ mod export;
 mod hugging_face;
 mod lora;
 mod rehearsal;
+mod script;
 mod select;
 mod show;
 mod torchtitan;
@@ -29,12 +30,14 @@ use crate::exit::Exit;
 use bar::Bar;
 
 pub(super) use bar::Lines;
+pub(super) use config::script_result::is_model;
 pub(crate) use export::export_patiently;
 pub(super) use export::locked;
 pub(super) use lora::has_adapters;
 pub(super) use rehearsal::rehearse_export;
 pub(super) use saved::newest;
-pub(super) use select::{Selected, is_model};
+pub(super) use script::{described, for_transformers};
+pub(super) use select::Selected;
 
 /// The size of the files that a large converted checkpoint is sharded into.
 pub(super) const FILE_BYTES: u64 = 5_000_000_000;

@@ -5,12 +5,6 @@ use dcp::{
     convert::{Error, Object, Reader, Source, Tensor},
 };
 
-/// Whether a key of a training checkpoint belongs to the model.
-pub(in crate::command) fn is_model(fqn: &str) -> bool {
-    let others = ["optimizer.", "optim.", "lr_scheduler.", "dataloader.", "train_state."];
-    !others.iter().any(|other| fqn.starts_with(other))
-}
-
 /// What of a source has certain keys.
 pub(in crate::command) struct Selected<'a> {
     /// The source.

@@ -46,6 +46,8 @@ pub(super) struct Planned {
     pub(super) assumes_link: bool,
     /// The lengths of a fine-tune's examples, if they were read.
     pub(super) lengths: Option<Lengths>,
+    /// The bytes of a script's state that its checkpoints leave out.
+    omitted_bytes: u64,
 }
 
 fn gpu_help() -> String {
@@ -110,6 +112,7 @@ impl ClusterArgs {
             eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
         }
         Ok(Planned {
+            omitted_bytes: config.omitted_bytes(),
             layout: costs.price(mesh),
             gpu: config.uses_gpus().then(|| self.gpu.or_else(planned_gpu).unwrap_or(GPUS[0])),
             speeds,
@@ -135,7 +138,8 @@ impl Planned {
 
     pub(super) fn checkpoint_bytes(&self) -> f64 {
         let model = &self.costs.model;
-        model.script.map_or_else(|| model.run.checkpoint_bytes(), |script| script.state as f64)
+        let saved = model.script.map(|script| script.state.saturating_sub(self.omitted_bytes));
+        saved.map_or_else(|| model.run.checkpoint_bytes(), |bytes| bytes as f64)
     }
 
     /// `None` where the compute cannot be estimated.

@@ -8,7 +8,7 @@ use actors::{
 };
 use common::error::describe;
 use common::print::quoted;
-use config::Config;
+use config::{Config, script_result};
 use job::{
     NodeId, Step,
     failure::FailureKind,
@@ -21,7 +21,10 @@ use job::{
 
 use super::recovery;
 use crate::{
-    command::{checkpoint::export_patiently, fail, overview, timeline},
+    command::{
+        checkpoint::{described, export_patiently},
+        fail, overview, timeline,
+    },
     console::{self, out as say},
     exit::Exit,
 };
@@ -121,17 +124,19 @@ pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
 
 /// [`leave_weights`] for a job that has ended well, with the commands that use its result.
 pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
-    let Ok(export) = leave_weights(config) else { return Exit::Failed };
+    let Ok(mut export) = leave_weights(config) else { return Exit::Failed };
     if config.is_trainer_script() {
         // The package's own fine-tuning script has saved its model here.
-        let folder = config.checkpoint_folder().join("final");
+        let folder = config.checkpoint_folder().join(script_result::FOLDER);
         let files = dcp::Dir::at(&folder).and_then(|dir| dir.list());
         if has_checkpoint && files.is_ok_and(|files| files.is_empty()) {
             let advice = "to write it again, train one more step";
             return fail(Exit::Failed, &format!("{} is missing: {advice}", folder.display()));
         }
         say(&format!("weights {}", folder.display()));
-    } else if let Some(folder) = trainer_model(config) {
+        export = Some(folder);
+    }
+    if let Some(folder) = trainer_model(config) {
         say(&format!("output_dir has a Hugging Face model: {}", folder.display()));
     } else if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
         let examples = usage_examples(config, export.as_deref());
@@ -151,24 +156,39 @@ fn trainer_model(config: &Config) -> Option<PathBuf> {
 
 fn usage_examples(config: &Config, export: Option<&Path>) -> Vec<String> {
     let folder = quoted(&config.checkpoint_folder().to_string_lossy());
-    if config.is_script() {
-        return vec![format!("elastic ckpt dcp-to-torch {folder} checkpoint.pt")];
+    if config.is_script() && !config.is_trainer_script() {
+        let description = described(&config.checkpoint_folder()).ok().flatten();
+        return vec![match description.is_some_and(|it| it.has_adapter()) {
+            true => format!("elastic ckpt to-peft {folder} adapter"),
+            false => format!("elastic ckpt dcp-to-torch {folder} checkpoint.pt"),
+        }];
     }
     // Only a custom worker knows its model.
     let custom = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
     let program = quoted(custom.unwrap_or("elastic"));
     let generate = format!("{program} generate --ckpt {folder} --prompt Hello");
-    let classes = [
-        ("adapter_config.json", "peft.AutoPeftModelForCausalLM"),
-        ("model.safetensors", "transformers.AutoModelForCausalLM"),
-        ("model.safetensors.index.json", "transformers.AutoModelForCausalLM"),
-    ];
     let load = export.and_then(|path| {
-        let (_, class) = classes.iter().find(|(file, _)| path.join(file).exists())?;
+        let class = python_class(path)?;
         Some(format!("{class}.from_pretrained({:?})  # in Python", path.to_string_lossy()))
     });
     let convert = custom.is_none().then(|| format!("elastic ckpt to-hf {folder} hf-model"));
     [generate].into_iter().chain(load.or(convert)).collect()
+}
+
+/// The class that loads all of a local export. Those for causal models drop a vision encoder.
+fn python_class(export: &Path) -> Option<&'static str> {
+    let config = |name| hub::parse(&std::fs::read(export.join(name)).ok()?).ok();
+    if let Some(adapter) = config(hub::peft::CONFIG_FILE) {
+        let has_task = adapter["task_type"].is_string();
+        return Some(if has_task { "peft.AutoPeftModelForCausalLM" } else { "peft.AutoPeftModel" });
+    }
+    let weights = ["model.safetensors", "model.safetensors.index.json"];
+    let model =
+        config(hub::CONFIG_FILE).filter(|_| weights.iter().any(|it| export.join(it).exists()))?;
+    Some(match model["vision_config"].is_object() {
+        true => "transformers.AutoModelForImageTextToText",
+        false => "transformers.AutoModelForCausalLM",
+    })
 }
 
 /// Whether a stop kept everything, and if not, why.

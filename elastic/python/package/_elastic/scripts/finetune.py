@@ -21,7 +21,7 @@ MODEL = "distilbert/distilgpt2"
 DATA = "data.jsonl"
 FROM_SCRATCH = False
 # The version of the rules that turn the data into tokens. A job must keep it.
-READER = 5
+READER = 6
 
 has_gpu = elastic.device().type == "cuda"
 parser = argparse.ArgumentParser(description=__doc__)
@@ -156,7 +156,10 @@ sharding: dict[str, Any] = {"dtype": dtype, "fsdp_max_micro_batches": 16}
 if not all(weight.is_floating_point() for weight in model.parameters()):
     # Quantized weights cannot be sharded.
     sharding = {"shard": False}
-trainer: Any = elastic.hf(transformers.Trainer, devices=args.devices, **sharding)(
+ElasticTrainer: Any = elastic.hf(
+    transformers.Trainer, devices=args.devices, save_frozen_weights=not args.lora_r, **sharding
+)
+trainer = ElasticTrainer(
     model=model,
     args=settings,
     train_dataset=data,
@@ -171,5 +174,4 @@ warmup = min(args.warmup_steps, steps - 1)
 schedule = args.lr_scheduler_type
 trainer.lr_scheduler = transformers.get_scheduler(schedule, trainer.optimizer, warmup, steps)
 trainer.train()
-source.save_processor(args.out_dir)
-trainer.save_model()
+source.save(trainer, args.out_dir)

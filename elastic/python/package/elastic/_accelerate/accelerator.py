@@ -58,6 +58,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         units: With `shard`, the classes of the modules whose weights are gathered together, or
             their names. The default is the model's layers.
         count_items: A function that counts a batch's tokens, for `num_items_in_batch`.
+        save_frozen_weights: With `False`, checkpoints hold only checksums of the frozen weights,
+            which the script must then load unchanged at every start. The default saves them.
         **options: The keyword arguments of `accelerate.Accelerator`.
 
     Example:
@@ -82,12 +84,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         shard: bool | None = None,
         units: Iterable[type | str] | None = None,
         count_items: Callable[[Any], Any] | None = None,
+        save_frozen_weights: bool | None = None,
         **options: Any,
     ) -> None:
         request = plugins.take_request(options)
         self.shard = request.shard if shard is None else bool(shard)
         self.units = request.units if units is None else plugins.class_names(units)
         self.count_items = count_items
+        self.save_frozen_weights = save_frozen_weights
         max_norm = request.max_norm if max_norm is None else max_norm
         self._counts = ProcessCounts(self)
         self._driver: Driver | None = None

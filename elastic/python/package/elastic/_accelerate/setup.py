@@ -72,6 +72,7 @@ def build(driver: "Driver") -> tuple[Script, dict[str, str]]:
         shard=accelerator.shard,
         dtype=torch.bfloat16 if is_bfloat16 else None,
         units=units_of(model, accelerator.units),
+        save_frozen_weights=accelerator.save_frozen_weights,
         state=state,
     ).build(norms)
     for module, mode in modes.items():

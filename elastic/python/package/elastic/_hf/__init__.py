@@ -34,6 +34,7 @@ def hf(
     units: Iterable[nn.Module] | None = None,
     fsdp_max_micro_batches: int | None = None,
     rollout_batches: int | None = None,
+    save_frozen_weights: bool | None = None,
 ) -> type[Trainer]:
     """Makes a subclass of a transformers `Trainer` whose `train()` survives failures and resizes.
 
@@ -54,6 +55,8 @@ def hf(
         rollout_batches: For a trainer that generates, such as `GRPOTrainer`: the number of parts
             into which each generation batch is cut. One rank generates each part, so set it to the
             fewest ranks that the job usually has. It affects which completions are sampled.
+        save_frozen_weights: With `False`, checkpoints hold only checksums of the frozen weights,
+            which the script must then load unchanged at every start. The default saves them.
 
     Returns:
         A class whose constructor takes the same arguments as that of `trainer`.
@@ -95,4 +98,5 @@ def hf(
     from .trainer import subclass
 
     unit_list = None if units is None else [*units]
-    return subclass(trainer, Options(devices, shard, dtype, unit_list, limit, rollout_batches))
+    options = Options(devices, shard, dtype, unit_list, limit, rollout_batches, save_frozen_weights)
+    return subclass(trainer, options)

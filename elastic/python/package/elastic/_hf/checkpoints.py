@@ -198,6 +198,7 @@ def find_best(setup: "Setup") -> None:
     if best is None and setup.is_legacy and step != state.global_step:
         # That step has only the job's checkpoint, in which tied weights have one name.
         names = {*dict(model.named_parameters()), *dict(model.named_buffers())}
+        names -= setup.script.state.omitted.keys()
         tensors = {name: value for name, value in model.state_dict().items() if name in names}
         load(tensors, checkpoint_id=Path(job_folder(), f"step-{step}"), no_dist=True)
     elif best is not None and not Path(best, STATE).is_file():

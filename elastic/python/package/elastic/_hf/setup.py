@@ -24,8 +24,9 @@ from _elastic import launch, native
 from .._base.patching import patched
 from .._data.sampled import STOCK_ORDER, Sampled, is_indexed, sampler_of
 from .._data.streams import Stream
-from .._examples import Examples
+from .._examples import Examples, evenly_spaced
 from .._job import Job, overridden
+from .._model import frozen
 from .._model.dry_run import activation_bytes
 from .._model.optimizers import members
 from .._process import derive_seed, device, setting, warn
@@ -48,6 +49,8 @@ EXPERIMENT = """
     completion_only_loss assistant_only_loss use_weighting f_divergence_type warmup_ratio
     group_by_length
 """.split()
+# Below this many tokens, launching a model's kernels takes longer than running them.
+SHORT_MICRO_BATCH = 512
 
 
 class Options(NamedTuple):
@@ -58,6 +61,7 @@ class Options(NamedTuple):
     max_round: int | None
     # Set for a trainer that generates its samples.
     rollout_batches: int | None
+    save_frozen_weights: bool | None
 
 
 class Setup:
@@ -101,6 +105,7 @@ class Setup:
         if not (run and run.worker):
             for note in (*self.notes, *self.differences(), *self.rank_warnings()):
                 warn(note)
+            self.note_short_examples()
         self.script, self.keys = self.job().build()
         self.progress.tracker = self.script.tracker
         self.owners = Owners(trainer, self.script.tracker)
@@ -114,7 +119,11 @@ class Setup:
             self.script.estimates["rollout_batches"] = options.rollout_batches
             self.script.estimates["rollout_steps"] = self.data.period // self.micro_batches
         examples = trainer.train_dataset
+        if isinstance(examples, Examples) and self.script.described:
+            self.script.described |= examples._description()
         if run and run.is_finetune:
+            # Only the user's key decides, as for the engine.
+            self.keys.pop(frozen.KEY, None)
             # As in the engine, all tokens belong to the job's identity, and its folder does not.
             del self.script.facts["output_dir"]
             tokens = f"tokens {examples._file.fingerprint():x}"
@@ -293,6 +302,7 @@ class Setup:
             shard=self.shard,
             dtype=self.dtype,
             units=self.options.units,
+            save_frozen_weights=self.options.save_frozen_weights,
             state={"trainer": self.progress} | plateau | self.step.scaler.state(),
         )
 
@@ -370,6 +380,21 @@ class Setup:
             yield f"the loss will differ slightly from the stock Trainer's: {'; '.join(found)}"
         if not (self.saves_optimizer or args.save_only_model or args.save_strategy == "no"):
             yield "checkpoint-N folders get no optimizer.pt: the job's own checkpoints have it"
+
+    def note_short_examples(self) -> None:
+        """A device is mostly idle in a micro-batch of few tokens. Only a new job can change it."""
+        run, examples = launch.current, self.trainer.train_dataset
+        if not (run and run.is_finetune) or self.stored or self.micro_batches < 2:
+            return
+        sample = evenly_spaced(range(len(examples)), min(len(examples), 100))
+        tokens = self.size * sum(len(examples[at]["input_ids"]) for at in sample) // len(sample)
+        if tokens < SHORT_MICRO_BATCH:
+            print(
+                f"elastic: note: a micro-batch has only about {tokens} tokens, which leaves a GPU "
+                "mostly idle: raise --train.micro_batch_size (training.local_batch_size) if your "
+                "longest examples then still fit",
+                file=run.stderr,
+            )
 
     def rank_warnings(self) -> Iterator[str]:
         run, devices = launch.current, self.options.devices

@@ -99,6 +99,8 @@ class State:
         # Steps that the schedule had taken before this job began.
         self.first_step = 0
         self.tensors: dict[str, Tensor] = {}
+        # The checksums of the frozen weights that a checkpoint leaves out.
+        self.omitted: dict[str, str] = {}
         self.loading: dict[str, Any] | None = None
         # While loading, the tensors that are filled through a contiguous copy.
         self.opened: list[tuple[Tensor, Tensor]] = []
@@ -171,7 +173,8 @@ class State:
 
         for prefix in trees:
             trees[prefix] = map_leaves(trees[prefix], prefix, extract)
-        return {"trees": trees, "specs": specs, "fingerprint": self.fingerprint}
+        skeleton = {"trees": trees, "specs": specs, "fingerprint": self.fingerprint}
+        return skeleton | ({"omitted": self.omitted} if self.omitted else {})
 
     def entries(self, skeleton: dict[str, Any]) -> list[Entry]:
         return [

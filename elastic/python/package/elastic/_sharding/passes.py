@@ -126,8 +126,6 @@ class Passes:
         self.resident: set[int] = set()
         # If true, no unit is freed during a step, and frozen weights also stay between steps.
         self.keeps = False
-        # Allows `Unit.borrow`, once a training pass has shown which frozen weights it changes.
-        self.may_borrow = False
         # Each unit's successor in the previous forward pass, for prefetching.
         self.following: dict[int, int | None] = {at - 1: at for at in range(1, len(units))}
         self.is_running = False
@@ -272,7 +270,7 @@ class Passes:
         unit = self.units[at]
         # Frozen weights (`sizes[1]` bytes) need no gather if this rank's shard has all of them.
         lacks_frozen = unit.sizes[1] and not (unit.has_frozen or unit.rewrites_frozen)
-        if lacks_frozen and self.may_borrow and (own := self.collectives.whole_frozen(at)):
+        if lacks_frozen and (own := self.collectives.whole_frozen(at)):
             unit.borrow(own)
         trained, frozen = unit.allocate(self.device)
         self.resident.add(at)

@@ -23,6 +23,7 @@ from .._base.exceptions import is_out_of_memory
 from .._base.patching import patched
 from .._base.tensors import digest, tensors_in
 from .._data.batches import Batches
+from .._model import frozen
 from .._model.absent import ABSENT, unguarded
 from .._model.blocks import Muon, Part, tensor_of
 from .._model.isolation import tables_of
@@ -120,6 +121,8 @@ class Sharded(Script):
         # Optimizer state that the job starts with, by part and weight.
         self.initial_slots: dict[tuple[int, Weight], Tensor] = {}
         self.take_optimizer_state()
+        # The checksums of the frozen weights that the checkpoint to be loaded leaves out.
+        self.expected: dict[str, str] = {}
         # A bit for each trained weight that has a gradient in this step.
         self.used = 0
         self.changes: list[Change] = []
@@ -130,8 +133,8 @@ class Sharded(Script):
             shape = list(weight.shape)
             return Declared(weight.name, weight.unit, shape, dtype, weight.dtype.itemsize)
 
-        trained, frozen = (list(map(declare, weights)) for weights in self.weights)
-        return Outline(trained, frozen, len(self.units), self.updates.slots)
+        trained, others = (list(map(declare, weights)) for weights in self.weights)
+        return Outline(trained, others, len(self.units), self.updates.slots)
 
     def config_keys(self) -> dict[str, str]:
         units = [
@@ -161,8 +164,8 @@ class Sharded(Script):
         for weights, size, (offsets, _) in zip(self.weights, sizes, places, strict=True):
             for weight, offset in zip(weights, offsets, strict=True):
                 weight.offset = offset * size
-        for unit, trained, frozen in zip(self.units, places[0][1], places[1][1], strict=True):
-            unit.sizes = trained * sizes[0], frozen * sizes[1]
+        for unit, elements, words in zip(self.units, places[0][1], places[1][1], strict=True):
+            unit.sizes = elements * sizes[0], words * sizes[1]
 
     def initial_weights(self) -> Iterable[Tensor]:
         return self.sources.values.values()
@@ -171,9 +174,12 @@ class Sharded(Script):
         """Runs `load_initial` on the unsharded model and optimizer, to get the initial state."""
         if self.load_initial is None:
             return
+        before = self.checksums(self.frozen, self.sources.values)
         self.access.unshard(self.sources.values)
         self.load_initial()
         self.sources.values = {weight: weight.parameter.data for weight in self.sources.values}
+        for name, _ in self.checksums(self.frozen, self.sources.values).items() - before.items():
+            raise frozen.refuse_to_omit(name, "the initial checkpoint")
         self.take_optimizer_state()
         self.access.reshard()
 
@@ -187,18 +193,48 @@ class Sharded(Script):
 
     def write_initial(self, unit: int, parts: list[tuple[int, int, int, Part]]) -> None:
         """Fills this rank's shards. `start` counts elements, or 4-byte words if frozen."""
-        values = self.sources.of_unit(unit) if parts else {}
+        values = self.sources.of_unit(unit) if parts or self.omissible else {}
+        self.state.omitted |= self.checksums(self.units[unit].weights, values)
         for part, index, start, memory in parts:
-            weight, target = self.weights[part == FROZEN][index], tensor_of(memory)
-            if part == FROZEN:
-                target, start = target.view(weight.dtype), start * 4 // weight.dtype.itemsize
+            weight = self.weights[part == FROZEN][index]
             whole = values[weight] if part < FIRST_SLOT else self.initial_slots.get((part, weight))
             if whole is not None:
-                own = whole.reshape(-1)[start : start + len(target)]
-                target[: len(own)].copy_(own)
+                target, own = rows_of(weight, whole, start, memory)
+                target.copy_(own)
+
+    def omit_frozen(self, kept: set[str]) -> None:
+        self.omissible = {weight.name for weight in self.frozen} - kept
+
+    def checksums(self, weights: list[Weight], values: dict[Weight, Tensor]) -> dict[str, str]:
+        wanted = (w for w in weights if w.name in self.omissible and w in values)
+        return {w.name: frozen.checksum(values[w], w.dtype) for w in wanted}
+
+    def expect_checksums(self, checksums: dict[str, str]) -> None:
+        """`write_frozen` checks the weights of which this rank has a part."""
+        self.expected = checksums
+
+    def write_frozen(self, unit: int, parts: list[tuple[int, int, int, Part]]) -> None:
+        """Completes the shards of the frozen weights, which Rust has read from a checkpoint."""
+        values = self.sources.of_unit(unit)
+        for _, index, start, memory in parts:
+            weight = self.frozen[index]
+            if expected := self.expected.get(weight.name):
+                frozen.verify(weight.name, values.get(weight), expected, weight.dtype)
+                target, own = rows_of(weight, values[weight], start, memory)
+                target.copy_(own)
+            elif weight.name in self.omissible:
+                target, own = rows_of(weight, values[weight], start, memory)
+                if frozen.checksum(target) != frozen.checksum(own, weight.dtype):
+                    raise frozen.refuse_to_omit(weight.name, "the checkpoint")
+        saved = [weight for weight in self.units[unit].weights if weight.name not in self.expected]
+        self.state.omitted |= self.checksums(saved, values)
 
     def forget_sources(self) -> None:
-        self.sources.values.clear()
+        """A rollback needs the omitted weights again. Those that take no memory are kept."""
+        values = self.sources.values
+        omitted = {w.name: one for w, one in values.items() if w.name in self.omissible}
+        kept = frozen.mapped(omitted) if omitted else set()
+        self.sources.values = {weight: one for weight, one in values.items() if weight.name in kept}
         self.initial_slots.clear()
 
     def forget_host_weights(self) -> None:
@@ -287,16 +323,10 @@ class Sharded(Script):
 
     def run_differentiating(self, work: Callable[[], Result]) -> Result | None:
         """Runs a micro-batch or a round. Returns `None` if the mesh fails."""
-        # A rank that will borrow its frozen weights has no room to keep copies of them.
-        will_borrow = not self.passes.may_borrow and self.passes.collectives.whole_frozen(0)
-        keeps = self.keeps_weights and not will_borrow
         result = None
-        with self.running(keeps), patched(self.access, is_differentiating=True):
+        with self.running(self.keeps_weights), patched(self.access, is_differentiating=True):
             self.passes.need(0)
             result = work()
-            self.passes.may_borrow = True
-        if will_borrow:
-            self.passes.free()
         return result
 
     def differentiate(
@@ -511,6 +541,15 @@ class Sharded(Script):
         weight, values = self.weights[part == FROZEN][index], tensor_of(memory)
         values = values.view(weight.dtype)[: weight.shape.numel()] if part == FROZEN else values
         self.access.copies[part, weight].copy_(values.view(weight.shape))
+
+
+def rows_of(weight: Weight, whole: Tensor, start: int, memory: Part) -> tuple[Tensor, Tensor]:
+    """A rank's memory for some rows of a weight, without padding, and those rows of `whole`."""
+    target = tensor_of(memory)
+    if not weight.is_trained:
+        target, start = target.view(weight.dtype), start * 4 // weight.dtype.itemsize
+    own = whole.reshape(-1)[start : start + len(target)]
+    return target[: len(own)], own
 
 
 def find_units(

@@ -178,7 +178,7 @@ class Sources:
     def of_unit(self, unit: int) -> dict[Weight, Tensor]:
         """Initial values that cover a unit. `init` is seeded by unit, so all ranks agree."""
         lacking = [weight for weight in self.units[unit].weights if weight not in self.values]
-        made = self.run_init(unit, lacking) if lacking else {}
+        made = self.run_init(unit, lacking) if lacking and self.init else {}
         for weight, values in made.items():
             if values.is_meta or values.isnan().any():
                 raise ValueError(f"init leaves {weight.name} without values: fill it in place")

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from .._base.tensors import Memory, digest, memory_of
+from .._model import frozen
 from .._model.blocks import word_sum
 from .._process import reseed
 from .gradients import Sums
@@ -40,6 +41,24 @@ class Replica(Script):
             if p.requires_grad
         )
         return self.report_sizes(state=weights + moments, whole=[weights, gradients], units=[])
+
+    def omit_frozen(self, kept: set[str]) -> None:
+        tensors = frozen.tensors_of(self.model, self.parameters)
+        self.omissible = tensors.keys() - kept
+        self.state.omitted = {name: frozen.checksum(tensors[name]) for name in self.frozen_names()}
+
+    def before_save(self) -> None:
+        """A frozen weight that has changed, as an EMA teacher's does, is saved from now on."""
+        super().before_save()
+        if omitted := self.state.omitted:
+            tensors = frozen.tensors_of(self.model, self.parameters)
+            now = {name: frozen.checksum(tensors[name]) for name in omitted if name in tensors}
+            self.state.omitted = {name: now[name] for name in now if now[name] == omitted[name]}
+
+    def expect_checksums(self, checksums: dict[str, str]) -> None:
+        tensors = frozen.tensors_of(self.model, self.parameters) if checksums else {}
+        for name, expected in checksums.items():
+            frozen.verify(name, tensors.get(name), expected)
 
     def probe(self, index: int) -> str:
         if not self.canary_runs_model():

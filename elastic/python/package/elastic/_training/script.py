@@ -12,7 +12,9 @@ canary is a digest that must be equal on all workers. Three helpers keep the ran
 """
 
 import ast
+import io
 import json
+import logging
 import os
 import sys
 import time
@@ -36,19 +38,20 @@ from .._callbacks import Callbacks, StepInfo, ValidationInfo, console
 from .._data.batches import Batches, Order, Samples, fetch, to_device
 from .._data.streams import Streams
 from .._kernels import choices
-from .._model import blocks
+from .._model import blocks, frozen
 from .._model.isolation import Isolation
 from .._model.optimizers import members
 from .._model.state import LOOP, Entry, State
 from .._model.trainable import Trainable
 from .._model.units import Weight
-from .._process import reseed, seed_label, setting
+from .._process import reseed, seed_label, setting, warn
 from .._state.loaders import LoaderState
 from .._state.reports import Reason
 from .._state.tracker import SLOTS, Tracker
 from .determinism import allows_nondeterminism
 from .identity import check_experiment
 from .loop import Loop
+from .slow_kernels import SlowKernels
 
 if TYPE_CHECKING:
     from .._calls import BlockCalls
@@ -184,9 +187,21 @@ class Script:
             self.tracker.exclude(self.data.source)
         self.tracker.exclude(*members(self.state.optimizer), *members(self.state.scheduler))
         self.loader_state: LoaderState | None = None
+        # What `elastic ckpt` needs to export the model. See `description.py`.
+        self.described: dict[str, Any] = {}
+        # The frozen weights that checkpoints leave out, as long as they have the script's values.
+        self.omissible: set[str] = set()
+        self.slow_kernels = SlowKernels()
 
     def start(self) -> None:
         """Starts the loader workers, and tracks the script's changes as training state."""
+        if not frozen.are_saved():
+            # `elastic ckpt to-peft` needs the tensors that PEFT saves, such as a resized embedding.
+            needed = self.described.get("adapter", {}).get("tensors", {}).values()
+            self.omit_frozen(set(needed))
+        # Otherwise, the process that described the job has printed these warnings.
+        if launch.current and not self.canary_runs_model():
+            logging.getLogger("transformers").addHandler(self.slow_kernels)
         self.state.parts[SLOTS] = self.tracker
         self.tracker.look()
         if isinstance(self.data, Batches) and self.data.num_workers:
@@ -307,6 +322,28 @@ class Script:
     def before_save(self) -> None:
         self.state.warn_if_changed()
 
+    def omit_frozen(self, kept: set[str]) -> None:
+        """Fills `omissible`, while the model has the script's weights."""
+        raise NotImplementedError
+
+    def frozen_names(self) -> list[str]:
+        return sorted(self.omissible)
+
+    def omitted_names(self) -> list[str]:
+        return sorted(self.state.omitted)
+
+    def description(self) -> str | None:
+        return json.dumps(self.described) if self.described else None
+
+    def expect_frozen(self, skeleton: bytes) -> list[str]:
+        """Lists what a checkpoint leaves out. Raises if the script is known to lack one of them."""
+        checksums = torch.load(io.BytesIO(skeleton), weights_only=True).get("omitted", {})
+        self.expect_checksums(checksums)
+        return list(checksums)
+
+    def expect_checksums(self, checksums: dict[str, str]) -> None:
+        raise NotImplementedError
+
     def begin_load(self, skeleton: bytes) -> list[Entry]:
         if self.steps_optimizer() and self.tracker.steps:
             # The step's earlier iterations may have changed slots that the new state lacks.
@@ -318,6 +355,8 @@ class Script:
 
     def end_load(self, step: int) -> None:
         assert self.state.loading
+        received = self.state.loading.get("omitted", {})
+        self.state.omitted |= {name: received[name] for name in self.omissible & received.keys()}
         if predates_slots := SLOTS not in self.state.loading["trees"]:
             self.tracker.load({})
         self.state.end_load(step)
@@ -557,6 +596,10 @@ class Script:
         info = StepInfo(step, loss, norm, lr, tokens, seen, epoch)
         if self.loop:
             self.loop.info = info
+        while self.slow_kernels.messages:
+            message = self.slow_kernels.messages.pop(0)
+            if not (self.loop and self.loop.rank):
+                warn(f"transformers: {message}")
         self.report(step - 1, self.callbacks.on_step, info)
 
     def on_validation(self, step: int, loss: float) -> None:

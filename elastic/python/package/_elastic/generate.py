@@ -1,0 +1,98 @@
+"""`elastic generate` for the models that the built-in engine lacks. transformers runs them."""
+
+import argparse
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "elastic generate",
+        description="transformers runs this model, because the built-in engine lacks it.",
+        allow_abbrev=False,
+    )
+    add = parser.add_argument
+    # The local adapter or model that `--ckpt` stands for.
+    add("folder", type=Path, help=argparse.SUPPRESS)
+    add("--ckpt", metavar="DIR")
+    add("--prompt", default="")
+    add("--raw", action="store_true", help="give the prompt without the chat template")
+    add("--tokens", "--max-new-tokens", "--max_new_tokens", type=int, default=500)
+    add("--temperature", type=float, default=0.8, help="0 is greedy decoding")
+    add("--seed", type=int, default=42)
+    args = parser.parse_args()
+    if args.tokens < 1 or not args.temperature >= 0:
+        parser.error("--tokens must be positive, and --temperature must not be negative")
+    return args
+
+
+def load(folder: Path) -> tuple[Any, Any]:
+    import transformers
+
+    import elastic
+
+    library: Any = transformers
+    if (folder / "config.json").exists():
+        source = elastic.Pretrained(str(folder))
+        return source.load(activation_checkpointing=False), source.tokenizer
+    import peft
+
+    config = json.loads((folder / "adapter_config.json").read_bytes())
+    source = elastic.Pretrained(config["base_model_name_or_path"], revision=config.get("revision"))
+    model = peft.PeftModel.from_pretrained(source.load(activation_checkpointing=False), folder)
+    if (folder / "generation_config.json").exists():
+        model.get_base_model().generation_config = library.GenerationConfig.from_pretrained(folder)
+    if not (folder / "tokenizer_config.json").exists():
+        return model, source.tokenizer
+    # The model's type may choose the tokenizer's class.
+    options = {"config": model.get_base_model().config, "trust_remote_code": False}
+    return model, library.AutoTokenizer.from_pretrained(folder, **options)
+
+
+def generate(args: argparse.Namespace) -> str:
+    import torch
+
+    import elastic
+
+    model, tokenizer = load(args.folder)
+    if is_chat := bool(tokenizer.chat_template) and not args.raw:
+        messages = [{"role": "user", "content": args.prompt}]
+        ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True)
+    else:
+        ids = tokenizer(args.prompt or tokenizer.bos_token or "")
+    if not ids["input_ids"]:
+        raise ValueError("the prompt is empty, and the tokenizer has no BOS token: give --prompt")
+    prompt = torch.tensor([ids["input_ids"]], device=elastic.device())
+    # As in the engine, only the temperature shapes the distribution.
+    sampling = {"temperature": args.temperature, "top_k": 0, "top_p": 1.0}
+    torch.manual_seed(args.seed)
+    output = (
+        model.to(prompt.device)
+        .eval()
+        .generate(
+            input_ids=prompt,
+            attention_mask=torch.ones_like(prompt),
+            max_new_tokens=args.tokens,
+            do_sample=args.temperature > 0,
+            **(sampling if args.temperature else {}),
+        )[0]
+        .tolist()
+    )
+    ends = model.generation_config.eos_token_id
+    answer = output[prompt.size(1) :]
+    if answer[-1] in (ends if isinstance(ends, list) else [ends]):
+        answer.pop()
+    # A word's leading space depends on what precedes it.
+    before, text = tokenizer.decode(ids["input_ids"]), tokenizer.decode(ids["input_ids"] + answer)
+    return str(("" if is_chat else args.prompt) + text.removeprefix(before))
+
+
+if __name__ == "__main__":
+    try:
+        print(generate(parse()))
+    except ModuleNotFoundError as error:
+        sys.exit(f"elastic: {error}: this model needs transformers, and an adapter needs peft")
+    except (OSError, ValueError, RuntimeError) as error:
+        sys.exit(f"elastic: {error}")
