@@ -37,6 +37,7 @@ pub const OMITTED: &str = "omitted";
 /// The folder, beside the checkpoints, in which `elastic finetune`'s script saves its result.
 pub const FOLDER: &str = "final";
 const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
+const HEAD: &str = "lm_head.weight";
 
 /// What a script's model is made of. `_model/description.py` writes it.
 #[derive(Default, Deserialize)]
@@ -50,7 +51,12 @@ pub struct Description {
     /// Parameters that keep the source's values, and further names of tied, trained ones.
     frozen: Vec<String>,
     tied: Vec<String>,
+    /// The first values of each frozen parameter, by which a change is found.
+    samples: BTreeMap<String, Vec<f32>>,
     adapter: Option<Adapter>,
+    /// The checkpoint has no description, so this one is a guess.
+    #[serde(skip)]
+    is_guessed: bool,
     /// Whether the script has trained on answers, and the template that has formatted them.
     has_answers: bool,
     chat_template: Option<String>,
@@ -128,6 +134,8 @@ impl Description {
                 tensors,
                 unsaved: Vec::new(),
             }),
+            tied: Vec::from_iter((!is_trained(HEAD)).then(|| HEAD.into())),
+            is_guessed: true,
             ..Self::default()
         }
     }
@@ -136,6 +144,24 @@ impl Description {
     #[must_use]
     pub fn has_adapter(&self) -> bool {
         self.adapter.is_some()
+    }
+
+    /// Fails if the job's frozen weights are not those of its source, which its adapter needs.
+    pub fn check_source(&self) -> Result<()> {
+        // Whatever needs the source reports that it cannot be read.
+        let Ok(folder) = self.locate(Files::Everything) else { return Ok(()) };
+        Model::open(&folder).map_or(Ok(()), |model| self.check_frozen(&model, &folder))
+    }
+
+    fn check_frozen(&self, model: &Model, folder: &Path) -> Result<()> {
+        let Some(name) = model.differs_from(&self.samples)? else { return Ok(()) };
+        bail!(
+            "the job's frozen weight {} is not that of {}. Give `elastic ckpt to-hf` the model that \
+             was trained on as --hf-assets-path. If the script changes it before it trains, save it \
+             with save_pretrained",
+            name.escape_debug(),
+            folder.display()
+        )
     }
 
     /// Writes a checkpoint's adapter for `PeftModel.from_pretrained`.
@@ -214,7 +240,7 @@ impl Description {
         if dir.list().is_ok_and(|names| !names.is_empty()) {
             return Err(convert::Error::Exists(folder.to_owned()).into());
         }
-        if self.has_answers {
+        if self.has_answers || self.is_guessed {
             match self.locate(Files::Description).and_then(|it| published::files(&it)) {
                 Ok(mut source) => {
                     source.retain(|name, _| assets::is_asset(name) || name.ends_with(".json"));
@@ -226,6 +252,9 @@ impl Description {
                     describe(error)
                 )),
             }
+        }
+        if let Some(template) = self.chat_template.clone().filter(|_| self.has_answers) {
+            files.entry("chat_template.jinja".into()).or_insert(template.into_bytes());
         }
         // transformers would take the folder for a whole model.
         files.remove(CONFIG_FILE);
@@ -270,15 +299,16 @@ impl Description {
                 _ => self.locate(Files::Everything)?,
             };
             let model = Model::open(&folder).with_context(|| folder.display().to_string())?;
-            anyhow::Ok((model, published::files(&folder)?))
+            anyhow::Ok((model, published::files(&folder)?, folder))
         };
-        let (model, mut files) = open().or_else(|error| {
+        let (model, mut files, folder) = open().or_else(|error| {
             bail!(
                 "cannot read the model that was trained on: {}. Give the folder of its unquantized \
-                 weights to `elastic ckpt to-hf` as --hf-assets-path",
+                 weights, as `save_pretrained` writes it, to `elastic ckpt to-hf` as --hf-assets-path",
                 describe(error)
             )
         })?;
+        self.check_frozen(&model, &folder)?;
         if files.get(CONFIG_FILE).and_then(|it| hub::parse(it).ok()).as_ref() != Some(&model.config)
         {
             files.insert(CONFIG_FILE.into(), hub::pretty(&model.config));
@@ -290,6 +320,12 @@ impl Description {
     }
 
     fn add_prompt_format(&self, files: &mut Assets) {
+        if self.is_guessed {
+            console::err(
+                "elastic: note: this checkpoint does not record the job's chat template, so the \
+                 result has the source's template and stop tokens. The job's next checkpoint does",
+            );
+        }
         if self.has_answers
             && let Err(note) = chat::add_template(self.chat_template.as_deref(), files)
         {

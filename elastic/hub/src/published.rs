@@ -9,9 +9,9 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use dcp::{
-    Dtype,
+    Dtype, Region,
     convert::{Source, Tensor, Views},
-    load::convert::is_possible,
+    load::convert::{convert, is_possible},
     unstable::{Composed, Dequantized, Origin},
 };
 use serde_json::Value;
@@ -122,7 +122,39 @@ impl Model {
             }
             method => bail!("it is quantized with {}", method.unwrap_or("an unknown method")),
         };
+        if let Some(tensor) = weights.tensors().iter().find(|it| it.dtype == Dtype::F8E4M3Fn) {
+            bail!("its FP8 tensor {} has no weight_scale_inv", tensor.fqn.escape_debug());
+        }
         Ok(Self { config, weights, dtypes })
+    }
+
+    /// The first tensor that does not begin with its `samples`, apart from rounding to 16 bits.
+    pub fn differs_from(&self, samples: &BTreeMap<String, Vec<f32>>) -> Result<Option<String>> {
+        let tensors = self.weights.tensors();
+        let tensors = BTreeMap::from_iter(tensors.iter().map(|it| (&it.fqn, it)));
+        let names = Names::new(tensors.keys().copied());
+        for (name, expected) in samples {
+            let Some(tensor) = names.find(name).map(|name| tensors[name]) else { continue };
+            let mut region = Region::whole(&tensor.shape);
+            let Some((columns, others)) = region.sizes.split_last_mut() else { continue };
+            let is_stored = self.dtypes.get(&tensor.fqn) == Some(&tensor.dtype);
+            if !is_stored || !is_possible(tensor.dtype, Dtype::F32) || tensor.shape.contains(&0) {
+                continue;
+            }
+            *columns = (*columns).min(expected.len() as u64);
+            others.fill(1);
+            let count = *columns as usize;
+            let (mut stored, mut wide) = (vec![0; count * tensor.dtype.size()], vec![0; 4 * count]);
+            self.weights.read(tensor, &region, &mut stored)?;
+            convert(tensor.dtype, &stored, Dtype::F32, &mut wide);
+            let values = wide.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes));
+            // Half a unit in the last place of bfloat16, and the smallest float16.
+            let differs = |(own, it): (f32, &f32)| (own - it).abs() > own.abs() / 256.0 + 6e-8;
+            if values.zip(expected).any(differs) {
+                return Ok(Some(tensor.fqn.clone()));
+            }
+        }
+        Ok(None)
     }
 
     /// Replaces tensors by those of `trained`, which `name_of` gives their names in the loaded

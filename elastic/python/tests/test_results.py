@@ -303,6 +303,37 @@ def test_campaign_any_peft_script_gives_its_adapter(name, shard):
     torch.testing.assert_close(logits(merged), logits(tuned), atol=1e-3, rtol=1e-3)
 
 
+@pytest.mark.parametrize("shard", [True, False])
+def test_campaign_a_second_adapter_is_not_merged_without_the_first(shard):
+    write_other_model("starcoder2", tie_word_embeddings=False)
+    first = WRAP.format(f"{LORA}, init_lora_weights=False")
+    setup = f"{first}.merge_and_unload()\nmodel.save_pretrained('first')\n{WRAP.format(LORA)}"
+    Path("train.py").write_text(PEFT_SCRIPT.format(setup=setup, shard=shard))
+    run(1, "train.py").finish()
+    for command in ("ckpt to-hf outputs merged", "generate --ckpt outputs --prompt a"):
+        assert re.search(r"frozen weight model.layers.0.\S+ is not that of", elastic(command, 1))
+    assert "is not that of model" in elastic("ckpt to-hf outputs merged --hf-assets-path model", 1)
+    elastic("ckpt to-hf outputs merged --hf-assets-path first")
+
+
+def test_campaign_generate_applies_an_adapter_of_the_text_model_alone():
+    write_source("qwen3_5")
+    model = transformers.AutoModelForCausalLM.from_pretrained("model")
+    lora = peft.LoraConfig(target_modules=["down_proj"], init_lora_weights=False, lora_alpha=800)
+    peft.get_peft_model(model, lora).save_pretrained("adapter")
+    line = "generate --prompt a --temperature 0 --tokens 12 --ckpt"
+    tuned, untuned = (elastic(f"{line} {it}").splitlines()[-1] for it in ("adapter", "model"))
+    assert tuned != untuned
+
+
+def test_campaign_plain_text_adds_no_stop_token():
+    write_source("qwen3_5")
+    Path("texts.jsonl").write_text('{"text": "a few words"}\n' * 8)
+    line = re.sub(r"--data \S+", "--data texts.jsonl", LINE)
+    final = result_folder(elastic(f"{line} --lora_r 0 --train.max_steps 1"))
+    assert transformers.AutoTokenizer.from_pretrained(final).eos_token_id != END
+
+
 def test_campaign_a_merge_refuses_to_change_a_tied_head():
     model = write_other_model("olmo2", tie_word_embeddings=True)
     model = type(model).from_pretrained("model")
@@ -322,7 +353,7 @@ def test_a_fine_tune_that_0_4_0_stored_gives_its_adapter_and_resumes(monkeypatch
         "fraction 0", "fraction 0.2"
     )
     said = elastic(f"{line} --train.max_steps 3 {OMIT}")
-    assert "from step 2" in said and result(said)[0] == 3
+    assert "from step 2" in said and result(said)[0] == 3 and "auto" not in said
     assert_same("adapter", "out/checkpoint/final.old-1")
 
 

@@ -172,7 +172,8 @@ pub(super) fn merge_by_name(model: published::Model, folder: &Path) -> Result<pu
     for tensor in file.tensors() {
         let Some((name, part)) = keys::split(&tensor.fqn) else { continue };
         let module = keys::unwrapped(name);
-        if is_tied && (is_vocabulary(&module) || keys::last_part(&module).contains("embed")) {
+        let last = keys::last_part(&module);
+        if is_tied && (is_vocabulary(&module) || last.contains("embed") && !last.contains("proj")) {
             bail!(
                 "the adapter changes {}, but the model ties its embedding to its output head: \
                  merge it with PEFT's merge_and_unload()",

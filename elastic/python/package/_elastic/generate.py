@@ -3,6 +3,7 @@
 import argparse
 import json
 import sys
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -40,15 +41,34 @@ def load(folder: Path) -> tuple[Any, Any]:
     import peft
 
     config = json.loads((folder / "adapter_config.json").read_bytes())
-    source = elastic.Pretrained(config["base_model_name_or_path"], revision=config.get("revision"))
-    model = peft.PeftModel.from_pretrained(source.load(activation_checkpointing=False), folder)
+    name, revision = config["base_model_name_or_path"], config.get("revision")
+    if Path(name).is_absolute() and not Path(name).exists():
+        raise ValueError(
+            f"the adapter's base model {name} does not exist: merge it first, with `elastic ckpt "
+            "to-hf` and --hf-assets-path"
+        )
+    source = elastic.Pretrained(name, revision=revision)
+    base = source.load(activation_checkpointing=False)
+    is_multimodal = any(".language_model." in name for name, _ in base.named_modules())
+    if is_multimodal and not any(".language_model." in key for key in adapter_keys(folder)):
+        # The script has loaded only the text model.
+        del base
+        base = library.AutoModelForCausalLM.from_pretrained(name, revision=revision)
+    warnings.filterwarnings("error", "Found missing adapter keys")
+    model = peft.PeftModel.from_pretrained(base, folder)
     if (folder / "generation_config.json").exists():
         model.get_base_model().generation_config = library.GenerationConfig.from_pretrained(folder)
     if not (folder / "tokenizer_config.json").exists():
         return model, source.tokenizer
     # The model's type may choose the tokenizer's class.
-    options = {"config": model.get_base_model().config, "trust_remote_code": False}
+    options = {"config": base.config, "trust_remote_code": False, "mistral_format": False}
     return model, library.AutoTokenizer.from_pretrained(folder, **options)
+
+
+def adapter_keys(folder: Path) -> list[str]:
+    import peft
+
+    return list(peft.load_peft_weights(str(folder), device="cpu"))
 
 
 def generate(args: argparse.Namespace) -> str:
@@ -94,5 +114,5 @@ if __name__ == "__main__":
         print(generate(parse()))
     except ModuleNotFoundError as error:
         sys.exit(f"elastic: {error}: this model needs transformers, and an adapter needs peft")
-    except (OSError, ValueError, RuntimeError) as error:
+    except (OSError, ValueError, RuntimeError, UserWarning) as error:
         sys.exit(f"elastic: {error}")

@@ -19,7 +19,7 @@ from _elastic import launch, native
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
 NEWEST_READER = 6
 # Files of a prepared dataset: the notes on its records, and the record of each training example.
-NOTES_FILE, RECORDS_FILE = "records.txt", "records.u32"
+NOTES_FILE, RECORDS_FILE, PLAIN_FILE = "records.txt", "records.u32", "plain"
 # The argument to show for each engine key in the binary's messages. A script cannot set keys.
 ARGUMENTS = {
     "--text-key or training.dataset_text_key": "columns",
@@ -93,7 +93,9 @@ class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
     def _description(self) -> dict[str, object]:
         """What a model's description says about its data. See `description.py`."""
         template = self.chat_template if isinstance(self.chat_template, str) else None
-        return {"has_answers": Path(self._folder, NOTES_FILE).exists(), "chat_template": template}
+        is_plain = Path(self._folder, PLAIN_FILE).exists()
+        has_answers = Path(self._folder, NOTES_FILE).exists() and not is_plain
+        return {"has_answers": has_answers, "chat_template": template}
 
 
 def evenly_spaced(items: Sequence[int], count: int) -> list[int]:

@@ -20,7 +20,7 @@ from ._data.batches import Batches, Collate, Samples
 from ._data.streams import Stream, Streams
 from ._inspection.only_call import ONE_CALL
 from ._model import frozen
-from ._model.description import describe
+from ._model.description import describe, samples
 from ._model.device_map import remove_device_map
 from ._model.optimizers import join_optimizers, join_schedulers
 from ._model.state import Scheduler, State, Stateful
@@ -121,7 +121,13 @@ class Job:
 
     def describe(self, state: State) -> dict[str, Any]:
         try:
-            return describe(self.model, (p for p in state.parameters if p.requires_grad))
+            trained = [p for p in state.parameters if p.requires_grad]
+            described = describe(self.model, trained)
+            if described and self.weights is None:
+                described["samples"] = samples(self.model, trained)
+            elif described and os.path.isdir(self.weights or ""):
+                described |= {"source": os.path.abspath(self.weights or ""), "revision": None}
+            return described
         except Exception as error:  # Training does not depend on it, whatever PEFT raises.
             note(f"`elastic ckpt` cannot export this model: {error!r}")
             return {}

@@ -192,13 +192,13 @@ class Pretrained:
         self.save_processor(saved)
         trainer.save_model(str(saved))
         model, examples = trainer.model, trainer.train_dataset
-        description = describe(model, (p for p in model.parameters() if p.requires_grad))
-        description |= examples._description() if isinstance(examples, Examples) else {}
         try:
+            description = describe(model, (p for p in model.parameters() if p.requires_grad))
+            description |= examples._description() if isinstance(examples, Examples) else {}
             if not self._is_from_scratch:
                 native.complete_result(json.dumps(description), str(saved), str(result))
                 saved = result
-        except ValueError as error:
+        except Exception as error:  # The trained weights must reach `folder`, whatever PEFT raises.
             warn(
                 f"the result is as transformers saves it, so it may lack tensors, files or stop "
                 f"tokens of {self._name}: {error}"
@@ -284,7 +284,8 @@ def replace_result(new: Path, folder: Path) -> None:
         if path.name in (*names, *CONFIGURATIONS) or path.match("*model*.safetensors*")
     ]
     if earlier:
-        names_aside = (folder.with_name(f"{folder.name}.old-{n}") for n in itertools.count(1))
+        parent = folder.parent if os.access(folder.parent, os.W_OK) else folder
+        names_aside = (parent / f"{folder.name}.old-{n}" for n in itertools.count(1))
         aside = next(path for path in names_aside if not path.exists())
         aside.mkdir()
         for path in earlier:

@@ -86,8 +86,8 @@ pub(super) fn to_peft(
         let is_of_peft = adapters.tensors().any(|tensor| tensor.fqn.contains(".lora_"));
         return Err(refused(anyhow!(match is_of_peft {
             true =>
-                "it lacks PEFT's configuration, which 0.4.0 did not save: resume the job, and \
-                     export its next checkpoint",
+                "it lacks PEFT's configuration, as averages and the checkpoints of 0.4.0 do: export a \
+                 checkpoint that the job saves now",
             false => "it has no LoRA adapters: export it with `elastic ckpt to-hf`",
         })));
     }

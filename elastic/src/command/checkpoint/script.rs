@@ -88,7 +88,9 @@ pub(in crate::command) fn for_transformers(
     let target = Target { folder: &folder, source: None, dtype: None, shard_bytes: FILE_BYTES };
     let (checkpoint, progress) = (opened(&path)?, &mut |_, _| ());
     let exported = match description.has_adapter() {
-        true => description.export_adapter(checkpoint, (&folder, None), progress),
+        true => description
+            .check_source()
+            .and_then(|()| description.export_adapter(checkpoint, (&folder, None), progress)),
         false => description.export_model(checkpoint, &target, progress),
     };
     exported.map_err(about(&path))?;

@@ -48,6 +48,18 @@ def describe(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, Any]:
     return description
 
 
+def samples(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, list[float]]:
+    """The first values of the frozen weights, by their names in a model without adapters."""
+    _, base = find(model, "transformers.modeling_utils", "PreTrainedModel")
+    trained, found = set(trained), {}
+    for name, weight in base.named_parameters() if base is not None else ():
+        is_plain = type(weight) is nn.Parameter and weight.is_floating_point()
+        if is_plain and weight not in trained and not weight.is_meta and weight.numel():
+            values = weight.data.reshape(-1)[:8].float().nan_to_num()
+            found[uncompiled(name).replace(".base_layer.", ".")] = values.tolist()
+    return found
+
+
 def is_resized(base: Any) -> bool:
     """PEFT's own test would ask the hub."""
     config = base.config

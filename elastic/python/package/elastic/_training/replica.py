@@ -44,7 +44,9 @@ class Replica(Script):
 
     def omit_frozen(self, kept: set[str]) -> None:
         tensors = frozen.tensors_of(self.model, self.parameters)
-        self.omissible = tensors.keys() - kept
+        # A tied weight is kept under all of its names.
+        addresses = {tensors[name].data_ptr() for name in kept & tensors.keys()}
+        self.omissible = {name for name, one in tensors.items() if one.data_ptr() not in addresses}
         self.state.omitted = {name: frozen.checksum(tensors[name]) for name in self.frozen_names()}
 
     def before_save(self) -> None:
