@@ -7,6 +7,7 @@ use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use dcp::Checkpoint;
 use layouts::model::{BaseFormat, Lora, Moe};
+use rayon::prelude::*;
 use shards::unstable::expert_parallel_layout;
 use tch::{Device, Kind, Tensor};
 
@@ -21,6 +22,8 @@ use crate::{
 };
 
 const WORD_BYTES: usize = 4;
+/// The values that a thread quantizes at a time. They stay in its cache.
+const PER_TASK: usize = 1 << 16;
 
 #[derive(Debug)]
 pub(crate) struct Base {
@@ -148,10 +151,43 @@ fn pack(
     let (per_record, _) = format.record(kind.elt_size_in_bytes());
     let records = match format {
         BaseFormat::Plain => nf4::rows(&values.f_to_kind(kind)?, per_record as i64)?,
-        BaseFormat::Nf4 => nf4::quantize(values, None)?,
+        BaseFormat::Nf4 => quantize(values, per_record, None)?,
         BaseFormat::Nf4Double => {
-            nf4::quantize(values, Some(&Tensor::f_cat(scales, 0)?.f_mean(Kind::Float)?))?
+            quantize(values, per_record, Some(&Tensor::f_cat(scales, 0)?.f_mean(Kind::Float)?))?
         }
     };
     Flat::of(&records.f_view_dtype(Kind::Float)?)
+}
+
+/// [`nf4::quantize`] on all CPUs. Each takes whole records, so their number changes no value.
+fn quantize(
+    values: &Tensor,
+    per_record: usize,
+    mean_scale: Option<&Tensor>,
+) -> Result<Tensor, model::Error> {
+    let length = PER_TASK.next_multiple_of(per_record) as i64;
+    let with_mean = |part| (part, mean_scale.map(Tensor::shallow_clone));
+    let parts = Vec::from_iter(values.f_split(length, 0)?.into_iter().map(with_mean));
+    let records = parts.into_par_iter().map(|(part, mean_scale)| {
+        crate::ffi::prepare_libtorch();
+        nf4::quantize(&part, mean_scale.as_ref())
+    });
+    Ok(Tensor::f_cat(&records.collect::<Result<Vec<_>, _>>()?, 0)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_threads_quantize_as_one_does() -> Result<(), model::Error> {
+        crate::ffi::prepare_libtorch();
+        let values = Tensor::f_arange(3 * PER_TASK as i64 + 77, (Kind::Float, Device::Cpu))?.sin();
+        let mean = nf4::scales(&values)?.f_mean(Kind::Float)?;
+        for (format, mean) in [(BaseFormat::Nf4, None), (BaseFormat::Nf4Double, Some(&mean))] {
+            let records = quantize(&values, format.record(0).0, mean)?;
+            assert!(records.equal(&nf4::quantize(&values, mean)?), "{format:?}");
+        }
+        Ok(())
+    }
 }
