@@ -4,7 +4,7 @@ use anyhow::Result;
 use job::{
     estimate::Run,
     mesh::Mesh,
-    model::{BaseFormat, Footprint, Outline},
+    model::{BaseFormat, Footprint, Outline, Split},
     unstable::cost::Frozen,
 };
 
@@ -20,7 +20,15 @@ impl Config {
     /// [`Self::cost`] without the frozen weights.
     pub fn trained_cost(&self, mesh: Mesh) -> Result<Run> {
         let run = self.cost(mesh)?;
-        Ok(if self.uses_lora() { self.with_parameters(run, &self.trained_outline()?) } else { run })
+        if !self.uses_lora() {
+            return Ok(run);
+        }
+        let adapters = self.trained_outline()?;
+        let mut run = self.with_parameters(run, &adapters);
+        if self.lora.dropout > 0.0 {
+            count_dropout(&mut run, &adapters);
+        }
+        Ok(run)
     }
 
     /// The cost of a LoRA job's frozen weights. The engine packs them into 4-byte words and shards
@@ -54,4 +62,19 @@ impl Config {
             self.spread(Footprint::of(outline), Some(outline));
         Run { model: Footprint { parameters, embedding, block, head, ..run.model }, ..run }
     }
+}
+
+/// Each adapter keeps its own copy of its input, and a mask with a byte for each element. In return,
+/// nothing keeps the original inputs, which are the `cheap` activations.
+fn count_dropout(run: &mut Run, adapters: &Outline) {
+    let (bytes, blocks) = (run.compute_bytes as usize, adapters.blocks.len().max(1));
+    let inputs = |are_divided: bool| {
+        let factors = adapters.blocks.iter().flatten().filter(|it| it.name.contains(".lora_A."));
+        let factors = factors.filter(|it| (it.split == Split::Columns) == are_divided);
+        factors.map(|it| it.shape[1]).sum::<usize>() * (bytes + 1) / bytes / blocks
+    };
+    let facts = &mut run.model.facts;
+    facts.kept.copied += inputs(false).saturating_sub(2 * facts.dim);
+    let gate = (facts.cheap.copied + facts.cheap.divided).saturating_sub(2 * facts.dim);
+    facts.kept.divided += inputs(true).saturating_sub(gate);
 }

@@ -138,6 +138,13 @@ fn the_plan_counts_the_workspace_of_deterministic_attention() {
 }
 
 #[test]
+fn the_plan_counts_what_loras_dropout_keeps() {
+    let keys = "model.dim=1024 model.n_heads=8 model.hidden_dim=3584 model.n_layers=4 lora.r=8 \
+                lora.dropout=0.05 lora.target_modules=all-linear activation_checkpoint.mode=none";
+    check_plan(&[(1, 1 << 15, keys)]);
+}
+
+#[test]
 #[ignore = "campaign: 13 jobs"]
 fn campaign_the_plan_is_within_5_percent_of_the_peak() {
     let wide = "model.dim=1024 model.n_heads=8 model.hidden_dim=3584";
