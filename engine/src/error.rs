@@ -236,6 +236,21 @@ impl model::Error {
     }
 }
 
+/// Calls libtorch, and returns a failed allocation as an error even where tch panics for it. It does
+/// in each operator that takes a scalar, whose destructor finds the pending error.
+pub fn catch_out_of_memory<T, E: From<model::Error>>(
+    call: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(call)).unwrap_or_else(|panic| {
+        // The message has the error's `Debug` form.
+        let text = panic.downcast_ref::<String>().map(|text| text.replace("\\n", "\n"));
+        match text.and_then(|text| OutOfMemory::classify(text.trim_end_matches(['"', ')']))) {
+            Some(failure) => Err(model::Error::torch(&failure.cause).into()),
+            None => std::panic::resume_unwind(panic),
+        }
+    })
+}
+
 /// The failed allocation behind an error, if any.
 #[must_use]
 pub fn out_of_memory(error: &Error) -> Option<OutOfMemory> {

@@ -12,9 +12,9 @@ use transport::collective::Gpu;
 
 use crate::{Device, Engine, Error, device::cuda};
 pub use crate::{
-    error::out_of_memory,
+    error::{catch_out_of_memory, out_of_memory},
     model::unit::flash::wide::wide_attention_falls_back,
-    parallel::fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered},
+    parallel::fsdp::rounds::{all_reduce_in_one_hop, keep_weights_gathered, recompute_activations},
     resilience::integrity::flip_gradient_bits,
     revision::Revision,
     state::cursor::last_loss,

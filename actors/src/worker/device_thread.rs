@@ -435,7 +435,10 @@ impl Device {
                 if let Some(fault) = GpuFault::find().filter(|fault| !is_bug(fault)) {
                     gpu_fault::crash(&self.thread.driver, &fault, &why);
                 }
-                return Input::Failed(kind, why);
+                return match self.trainer.retreat() {
+                    Some(retreat) => Input::OutOfMemory(retreat, kind, why),
+                    None => Input::Failed(kind, why),
+                };
             }
             TrainerError::Aborted => Failure::Aborted,
             TrainerError::Damaged(why) => Failure::Damaged(why),

@@ -248,6 +248,13 @@ pub trait Trainer {
         if on_data { FailureKind::Data } else { legacy::fatal_error(message) }
     }
 
+    /// `Some` if the [`TrainerError::Fatal`] that was just returned is a failed allocation, after
+    /// which [`Self::position`] is true and the trainer can go on. It is called once for each.
+    #[doc(hidden)]
+    fn retreat(&mut self) -> Option<job::unstable::cost::Retreat> {
+        None
+    }
+
     /// Target tokens of all applied steps, if the training state counts them. It is polled after
     /// [`Self::apply`].
     fn tokens_seen(&self) -> Option<u64> {

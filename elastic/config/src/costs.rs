@@ -11,13 +11,18 @@ use job::{
 
 use super::{
     Config, ScriptSizes,
-    schema::{PeerCopies, ReducePrecision, Reduction, Reshard, Strategy},
+    schema::{PeerCopies, Recomputation, ReducePrecision, Reduction, Reshard, Strategy},
 };
 
 impl Config {
     /// Whether the job chooses its layout.
     pub fn shards_automatically(&self) -> bool {
         self.parallelism.sharding == Strategy::Auto
+    }
+
+    /// Whether the job chooses between keeping and recomputing its activations.
+    pub fn recomputes_automatically(&self) -> bool {
+        self.activation_checkpoint.mode == Recomputation::Auto
     }
 
     /// Whether gradients are accumulated and sent in bfloat16.
@@ -41,6 +46,7 @@ impl Config {
         let keys = &self.parallelism;
         Ok(Model {
             frozen: self.frozen(mesh),
+            auto_recompute: self.recomputes_automatically(),
             always_reshards: keys.fsdp_reshard_after_forward == Reshard::Always,
             max_round: keys.fsdp_max_micro_batches.unwrap_or(u32::MAX),
             kernels: self.kernels(),

@@ -6,7 +6,8 @@ use job::{
     estimate::{Rates, Run},
     mesh::Mesh,
     peers::{Host, Policy},
-    unstable::cost::{Costs, GPUS, GpuModel, HEADROOM, Machine, Node, Profile},
+    recompute::Recompute,
+    unstable::cost::{Costs, Evaluation, GPUS, GpuModel, HEADROOM, Machine, Node, Profile},
 };
 
 use super::{
@@ -29,12 +30,15 @@ const BFLOAT16_SM: u32 = 80;
 pub struct RankPlan {
     /// The rank's machine, and its capacity for peer copies.
     pub host: Host,
-    /// The trained weights' costs. Under `auto` or LoRA, the cost model chooses [`Run::reshards`].
+    /// The trained weights' costs. The cost model may choose [`Run::reshards`] and
+    /// [`Run::recompute`].
     pub run: Run,
     /// The most micro-batches in a round, and the bytes that it may take for them.
     pub round: (u32, u64),
     /// The bytes of its device that an uneven workload may take.
     pub spare: u64,
+    /// What these values follow from.
+    pub layout: (Costs, Evaluation),
 }
 
 /// The GPU of this machine.
@@ -144,32 +148,35 @@ impl Config {
         free.saturating_sub(self.nccl_bytes(mesh) as u64)
     }
 
-    /// Plans for `rank` of `mesh`. `ranks` has the [`Self::worker_node`] of every rank.
+    /// Plans for `rank` of `mesh`. `ranks` has the [`Self::worker_node`] of every rank, and `cap`
+    /// is the lowest [`Machine::cap`] among them.
     pub fn rank_plan(
         &self,
         (mesh, micro_batches): (Mesh, u32),
-        ranks: &[Node],
+        (ranks, cap): (&[Node], Option<u64>),
         rank: usize,
     ) -> Result<RankPlan> {
         let nodes = Node::merge(ranks);
         let own = &ranks[rank];
-        let machine = Machine::of(&nodes).context("a mesh has no ranks")?;
+        let machine = Machine { cap, ..Machine::of(&nodes).context("a mesh has no ranks")? };
         let costs =
             Costs::new(self.cost_model(mesh)?, machine, self.parallel(), Some(micro_batches));
         let found = costs.evaluate_in_order(mesh, &nodes);
         let capacity = nodes.iter().zip(&found.capacities).find(|(node, _)| node.name == own.name);
         let [peer_copy_bytes, _while_resharding] = found.copy_memory();
         let host = machine.host_bytes as f64 - peer_copy_bytes;
-        let available = own.gpu_bytes.map_or(host, |bytes| bytes as f64);
+        let available = machine.usable(own.gpu_bytes, host);
         Ok(RankPlan {
             host: own.host(capacity.map_or(0, |(_, capacity)| *capacity)),
             run: Run {
                 reshards: found.reshards,
+                recompute: if found.recomputes { self.recompute() } else { Recompute::Never },
                 node: machine.ranks,
-                ..costs.model.run.into_released()
+                ..costs.model.run.clone().into_released()
             },
             round: (costs.model.max_round, found.round_budget),
             spare: (available - HEADROOM * found.memory.total()) as u64,
+            layout: (costs, found),
         })
     }
 

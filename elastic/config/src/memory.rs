@@ -33,7 +33,7 @@ type Remedy = (&'static str, fn(&mut Config));
 const REMEDIES: [Remedy; 8] = [
     ("elastic.peer_copies = \"auto\"", |config| config.elastic.peer_copies = PeerCopies::Auto),
     ("activation_checkpoint.mode = \"full\"", |config| {
-        config.activation_checkpoint.mode = RecomputeMode::Full;
+        config.activation_checkpoint.mode = RecomputeMode::Full.into();
     }),
     ("parallelism.sharding = \"FULL_SHARD\"", |config| {
         config.parallelism.sharding = ShardingMode::Zero3.into();

@@ -72,11 +72,11 @@ impl Config {
         Parallel { stages, chunks, layers, replicas, shards, context, tensor }
     }
 
-    /// Which blocks compute activations again.
+    /// Which blocks compute activations again. Under `auto`, the most that may.
     #[must_use]
     pub fn recompute(&self) -> Recompute {
         let keys = &self.activation_checkpoint;
-        match (keys.mode, keys.selective_ac_option) {
+        match (keys.mode.into(), keys.selective_ac_option) {
             (RecomputeMode::None, _) => Recompute::Never,
             (RecomputeMode::Full, _) => Recompute::Every(1),
             (RecomputeMode::Budget, _) => Recompute::Budget(keys.memory_budget),

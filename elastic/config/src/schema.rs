@@ -542,9 +542,10 @@ schema! {
     /// Activation checkpointing saves memory by recomputing activations. It does not affect the
     /// results.
     activation_checkpoint: ActivationCheckpoint {
-        /// full recomputes every layer, selective follows selective_ac_option, and memory_budget
-        /// recomputes enough to meet the budget.
-        mode: RecomputeMode = RecomputeMode::None, Anything, Job;
+        /// full recomputes every layer, and auto does so only if the job would not fit otherwise.
+        /// selective follows selective_ac_option, and memory_budget recomputes enough to meet the
+        /// budget.
+        mode: Recomputation = Recomputation::Fixed(RecomputeMode::None), Anything, Job;
         /// A number n recomputes every n-th layer. op recomputes the norms and gating of every
         /// layer, but no matmuls.
         selective_ac_option: Selective = Selective::Every(2), Anything, Job;

@@ -60,7 +60,7 @@ const ARGUMENTS_IF_SET: [(&str, &str); 4] = [
 
 /// Keys of which the script implements only some values.
 const CHOICES: [(&str, &[&str]); 10] = [
-    ("activation_checkpoint.mode", &["none", "full"]),
+    ("activation_checkpoint.mode", &["none", "full", "auto"]),
     ("checkpoint.last_save_in_hf", &["true"]),
     ("lora.merge", &["false"]),
     ("lr_scheduler.decay_type", &["linear", "cosine"]),

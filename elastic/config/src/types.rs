@@ -289,6 +289,50 @@ impl Field for Modules {
     }
 }
 
+/// Who decides which blocks recompute their activations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recomputation {
+    /// As the keys say.
+    Fixed(RecomputeMode),
+    /// All, unless the mesh fits without that.
+    Auto,
+}
+
+impl Field for Recomputation {
+    const KIND: Kind = Kind::Text;
+    const CHOICES: &'static [&'static str] =
+        &["none", "selective", "full", "memory_budget", "auto"];
+
+    fn from_value(value: &Value) -> Option<Self> {
+        match value {
+            Value::Text(text) if text.eq_ignore_ascii_case("auto") => Some(Self::Auto),
+            other => RecomputeMode::from_value(other).map(Self::Fixed),
+        }
+    }
+
+    fn to_value(&self) -> Value {
+        match self {
+            Self::Fixed(mode) => mode.to_value(),
+            Self::Auto => Value::Text("auto".into()),
+        }
+    }
+}
+
+impl From<RecomputeMode> for Recomputation {
+    fn from(mode: RecomputeMode) -> Self {
+        Self::Fixed(mode)
+    }
+}
+
+impl From<Recomputation> for RecomputeMode {
+    fn from(recomputation: Recomputation) -> Self {
+        match recomputation {
+            Recomputation::Fixed(mode) => mode,
+            Recomputation::Auto => Self::Full,
+        }
+    }
+}
+
 /// Which blocks recompute their activations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecomputeMode {

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use layouts::{
-    cost::{Frozen, Model, Node, ScriptMemory},
+    cost::{Frozen, Model, Node, Retreat, ScriptMemory},
     estimate::{GpuOptions, Rates, Run},
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, NodeId, mesh::Mesh, report::Progress, unstable::median};
+use crate::{Generation, NodeId, Step, mesh::Mesh, report::Progress, unstable::median};
 
 /// The number of recent steps whose median is the typical step.
 const WINDOW: usize = 9;
@@ -66,6 +66,15 @@ impl FirstProfile {
     }
 }
 
+/// A rank has run out of memory, and has left its generation (MEM-1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shortage {
+    pub generation: Generation,
+    /// The last step that it has applied.
+    pub step: Step,
+    pub retreat: Retreat,
+}
+
 /// A node's part of the cost model. It travels with each heartbeat, so a new leader has it at once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Measurements {
@@ -80,6 +89,8 @@ pub struct Measurements {
     /// The most memory that a step has used, and in which layout.
     pub(crate) peak: Option<(Mesh, u64)>,
     pub(crate) script: Option<ScriptMemory>,
+    /// The lowest [`Retreat::cap`] of the node's workers.
+    pub(crate) cap: Option<u64>,
 }
 
 /// A typical step, in microseconds.
@@ -102,6 +113,8 @@ pub struct Meter {
     most_memory: u64,
     /// By slot, what the newest worker could use of its GPU.
     gpu_bytes: BTreeMap<u32, Option<u64>>,
+    /// By slot, the cap of the newest worker.
+    caps: BTreeMap<u32, Option<u64>>,
 }
 
 impl Meter {
@@ -119,9 +132,17 @@ impl Meter {
                     timing: None,
                     peak: None,
                     script: None,
+                    cap: None,
                 }));
             }
         }
+        self.on_cap(slot, None);
+    }
+
+    pub fn on_cap(&mut self, slot: u32, cap: Option<u64>) {
+        self.caps.insert(slot, cap);
+        let lowest = self.caps.values().flatten().min().copied();
+        self.latest.iter_mut().for_each(|known| known.cap = lowest);
     }
 
     pub fn on_script_memory(&mut self, memory: ScriptMemory) {
@@ -180,7 +201,6 @@ impl Meter {
 pub(crate) mod tests {
     use super::*;
     use crate::{
-        Step,
         model::{Footprint, find},
         recompute::Recompute,
         report::Usage,

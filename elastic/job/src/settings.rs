@@ -40,6 +40,8 @@ pub struct JobSettings {
     pub health_timeout: Duration,
     /// `elastic.device` is `cuda`.
     pub uses_gpus: bool,
+    /// `activation_checkpoint.mode` is `auto`.
+    pub auto_recompute: bool,
     /// `metrics.rotate_mib`
     pub rotate_mib: Option<u64>,
     /// The number of batches in an RL rollout, from `job.script_sizes`; 0 without rollouts.
@@ -63,6 +65,7 @@ impl JobSettings {
         health_command: None,
         health_timeout: Duration::from_secs(300),
         uses_gpus: false,
+        auto_recompute: false,
         rotate_mib: None,
         rollout_batches: 0,
         rollout_steps: 0,
@@ -103,6 +106,7 @@ impl JobSettings {
             health_timeout: time(&elastic["health_timeout_s"], 1.0)
                 .unwrap_or(default.health_timeout),
             uses_gpus: elastic["device"] == "cuda",
+            auto_recompute: config["activation_checkpoint"]["mode"] == "auto",
             rotate_mib: config["metrics"]["rotate_mib"].as_u64().or(default.rotate_mib),
             rollout_batches: number(&sizes["rollout_batches"], default.rollout_batches),
             rollout_steps: number(&sizes["rollout_steps"], default.rollout_steps),

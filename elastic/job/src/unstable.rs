@@ -42,7 +42,7 @@ pub mod record {
 pub mod cost {
     pub use layouts::cost::*;
 
-    pub use crate::measurements::{FirstProfile, Measurements, Meter, Profile};
+    pub use crate::measurements::{FirstProfile, Measurements, Meter, Profile, Shortage};
 }
 
 /// The encoding of commands in the Raft log.

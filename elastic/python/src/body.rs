@@ -536,6 +536,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         {
             let why =
                 format!("{SCRIPT_FAILED} on node {node} after step {step}: {}", raised.summary);
+            self.is_out_of_memory = raised.signature == crate::exceptions::OUT_OF_MEMORY;
             return Ok(self.fail_job(FailureKind::Script, why));
         }
         if all[self.rank].has_raised() {

@@ -198,6 +198,9 @@ impl<S: Strategy> ScriptTrainer<S> {
                 false => format!("nodes {node} and {other}"),
             };
             let why = format!("{SCRIPT_FAILED} on {nodes} {task}: {}", raised.summary);
+            // An update that has failed has changed a part of the state.
+            self.is_out_of_memory =
+                raised.signature == OUT_OF_MEMORY && !matches!(task, Task::Update { .. });
             return Err(self.fail_job(FailureKind::Script, why));
         }
         // The others keep their state, or no copy of it might be left.

@@ -103,7 +103,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         let name = NodeId::new(self.node.clone()).map_err(fatal)?;
         let own = self.config.worker_node(name, bytes_after_nccl);
         let ranks = all_gather(comm, &own, deadline).map_err(failed)?;
-        let plan = self.config.rank_plan((self.mesh, self.shares.total()), &ranks, self.rank);
+        let plan =
+            self.config.rank_plan((self.mesh, self.shares.total()), (&ranks, None), self.rank);
         let host = plan.map_err(describe).map_err(fatal)?.host;
         let detects = self.config.elastic.stragglers != Stragglers::Off;
         let cluster = Cluster::introduce(comm, (self.mesh, &host), &self.peers, detects, deadline);

@@ -23,7 +23,7 @@ use job::{
     plan::{Shard, Source},
     report::{Digests, FinalReport, SCRIPT_FAILED},
     shares::Shares,
-    unstable::cost::{Profile, ScriptMemory},
+    unstable::cost::{Profile, Retreat, ScriptMemory},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -120,6 +120,8 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) failed: Option<Failed>,
     /// The kind of the fatal error that is being returned.
     failure: FailureKind,
+    /// The fatal error that is being returned is a failed allocation, and the state is intact.
+    pub(crate) is_out_of_memory: bool,
     pub(crate) ledger: Option<Ledger>,
     pub(crate) staging: Option<dcp::staging::Buffers>,
     pub(crate) host_memory: u64,
@@ -149,6 +151,9 @@ pub(crate) fn fatal(error: impl ToString) -> TrainerError {
     TrainerError::Fatal(error.to_string())
 }
 
+const MORE_RANKS: &str =
+    "More ranks hold less each: see `elastic plan`, and raise elastic.min_nodes";
+
 /// Classifies an error of the sharded state.
 pub(crate) fn failed(error: shards::Error) -> TrainerError {
     match error {
@@ -157,9 +162,9 @@ pub(crate) fn failed(error: shards::Error) -> TrainerError {
         shards::Error::Checkpoint(error) if error.is_damage() => {
             TrainerError::Damaged(error.to_string())
         }
-        shards::Error::Device(ref text) if is_device_full(&error) => fatal(format!(
-            "{text}. More ranks hold less each: see `elastic plan`, and raise elastic.min_nodes"
-        )),
+        shards::Error::Device(ref text) if is_device_full(&error) => {
+            fatal(format!("{text}. {MORE_RANKS}"))
+        }
         error => fatal(error),
     }
 }
@@ -202,6 +207,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             modified: false,
             failed: None,
             failure: FailureKind::Other,
+            is_out_of_memory: false,
             ledger: None,
             staging: None,
             next_comm: Arc::default(),
@@ -282,6 +288,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
 
     fn failure_kind(&mut self, _: &str) -> FailureKind {
         std::mem::take(&mut self.failure)
+    }
+
+    /// A script has already tried its own smaller layouts, so the job only saves.
+    fn retreat(&mut self) -> Option<Retreat> {
+        std::mem::take(&mut self.is_out_of_memory).then(Retreat::default)
     }
 
     fn loss_rise(&self) -> Option<Rise> {
@@ -477,7 +488,10 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>> {
-        let ballot = S::compute_gradient(self, &mut Context { comm: mesh, abort, deadline })?;
+        let ballot = S::compute_gradient(self, &mut Context { comm: mesh, abort, deadline });
+        self.is_out_of_memory |=
+            matches!(&ballot, Err(TrainerError::Fatal(why)) if why.ends_with(MORE_RANKS));
+        let ballot = ballot?;
         if self.accumulates {
             self.share_metrics(mesh, deadline)?;
         }

@@ -1,6 +1,7 @@
 """`elastic.fit` under agents."""
 
 import json
+import os
 import re
 import shutil
 from pathlib import Path
@@ -72,6 +73,19 @@ def test_running_out_of_memory_on_two_of_three_ranks_ends_the_job_at_once() -> N
     output = run(1, "--nproc-per-node=3", SCRIPTS / "fails.py", "--", "memory").finish(3)
     expected = r"step 2, with samples \[3\]: OutOfMemoryError: .* 2 GiB\. .* lower .*batch_size"
     assert re.search(expected, output.splitlines()[-1]) and "lost worker" not in output, output
+    assert os.listdir("outputs/checkpoint/step-1"), "the job saves the step that it holds"
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("shard", ["replicated", "sharded"])
+@pytest.mark.parametrize("place", ["training", "evaluation"])
+def test_campaign_a_trainer_without_enough_host_memory_saves_and_resumes(place, shard, nodes):
+    line = [f"--min-nodes={nodes}", SCRIPTS / "too_large.py", "--", shard]
+    quiet = weights(run(nodes, "--job.dump_folder=quiet", *line).finish())
+    output = run(nodes, *line, TOO_LARGE=place).finish(3)
+    assert "can't allocate memory" in output and "To need less memory" in output, output
+    output = run(nodes, *line).finish()
+    assert "from step 3" in output and weights(output) == quiet, output
 
 
 def test_a_job_whose_worker_keeps_raising_ends_with_that_exception() -> None:

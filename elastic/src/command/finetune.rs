@@ -4,7 +4,9 @@ use anyhow::Result;
 use clap::{Arg, ArgMatches};
 use common::error::describe;
 use common::print::quoted;
-use config::import::{finetune_keys, flag_advice, flags_by_key, litgpt_names, pretrain_keys};
+use config::import::{
+    finetune_keys, flag_advice, flags_by_key, litgpt_names, prefer_automatic_layout, pretrain_keys,
+};
 
 use super::{Status, command_line, dispatch_with, fail, join_line, parse_as, print};
 use crate::{
@@ -180,7 +182,7 @@ fn run_as(
         let (typed, keys) = (flags.clone(), join_line::shared(run));
         flags.extend(name.clone().map(|name| (model.into(), name)));
         use_flags_in_messages(command == "finetune", &flags, &run.keys());
-        if let Err(error) = add_keys(run, &flags, translate) {
+        if let Err(error) = add_keys(run, &flags, translate, command == "finetune") {
             let exit = if hub::was_unavailable() { Exit::Left } else { Exit::Usage };
             return fail(exit, &describe(error)).into();
         }
@@ -238,8 +240,16 @@ fn unknown_flag(command: &str, flag: &str) -> String {
 }
 
 /// Adds the translated `flags` to `run`, and makes it standalone if nothing suggests other nodes.
-fn add_keys(run: &mut RunArgs, flags: &[(String, String)], translate: Translate) -> Result<()> {
-    let (keys, notes) = translate(flags, &run.keys())?;
+fn add_keys(
+    run: &mut RunArgs,
+    flags: &[(String, String)],
+    translate: Translate,
+    finetunes: bool,
+) -> Result<()> {
+    let (mut keys, notes) = translate(flags, &run.keys())?;
+    if finetunes {
+        prefer_automatic_layout(&mut keys, &run.keys(), run.fresh);
+    }
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     // Check before the translated keys are added, so that LitGPT's `num_nodes: 1` does not count.
     let has_min_nodes = run.keys().iter().any(|key| key.starts_with("--elastic.min_nodes"));

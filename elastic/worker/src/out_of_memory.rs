@@ -1,60 +1,81 @@
 //! The one message for a failed allocation: what was asked for, and which keys reduce it.
 
+use common::print::bytes;
 use config::{
-    Config,
-    schema::{ComputePrecision, Reshard},
+    Config, memory_parts,
+    schema::{ComputePrecision, PeerCopies, Reshard},
 };
 use engine::{
     config::{Recompute, Sharding},
     unstable::OutOfMemory,
 };
+use job::unstable::cost::Evaluation;
 
-/// Bytes of one parameter: master weight, two moments and gradient, all float32.
-const STATE_BYTES: f64 = 16.0;
+/// Keeps the panics that [`engine::unstable::catch_out_of_memory`] catches off the console.
+pub(crate) fn silence_panics() {
+    let previous = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let text = panic.payload().downcast_ref::<String>();
+        if text.and_then(|text| OutOfMemory::classify(text)).is_none() {
+            previous(panic);
+        }
+    }));
+}
 
-/// Explains a failed allocation for a rank that owns `parameters` parameters, and runs
-/// `round` micro-batches together.
+/// Explains a failed allocation in `layout`. Users see it once no smaller layout exists, so it
+/// leaves out what the job gives up by itself.
 pub(crate) fn explain(
     failure: &OutOfMemory,
-    parameters: usize,
-    round: usize,
+    layout: Option<&Evaluation>,
     config: &Config,
 ) -> String {
-    let on_gpu = failure.is_on_gpu;
-    let training = &config.training;
+    let (on_gpu, training, sharding) = (failure.is_on_gpu, &config.training, config.sharding());
+    let on_device = on_gpu || !config.uses_gpus();
     let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
-    let may_keep_frozen = config.uses_lora()
-        && config.sharding() == Sharding::Zero3
-        && config.parallelism.fsdp_reshard_after_forward != Reshard::Always;
-    let remedies = [
-        (may_keep_frozen, "set parallelism.fsdp_reshard_after_forward = \"always\""),
-        (round > 1, "set parallelism.fsdp_max_micro_batches = 1"),
+    let keeps_weights = config.parallelism.fsdp_reshard_after_forward == Reshard::Never;
+    let has_copies = layout.is_some_and(|layout| layout.copies > 0)
+        && config.elastic.peer_copies != PeerCopies::Off;
+    let same_results = [
         (
-            config.sharding() != Sharding::Zero3 || config.shards_automatically(),
-            "set parallelism.sharding = \"FULL_SHARD\"",
+            on_device && config.recompute() != Recompute::Every(1),
+            "set activation_checkpoint.mode = \"full\"",
         ),
-        (config.sharding() != Sharding::Replicated, "shard over more nodes (--min-nodes)"),
-        (config.recompute() != Recompute::Every(1), "set activation_checkpoint.mode = \"full\""),
+        (on_device && keeps_weights, "set parallelism.fsdp_reshard_after_forward = \"always\""),
+        (sharding != Sharding::Zero3, "set parallelism.sharding = \"FULL_SHARD\""),
+        (sharding != Sharding::Replicated, "shard over more nodes (--min-nodes)"),
+        (on_gpu && !training.enable_cpu_offload, "set training.enable_cpu_offload = true"),
+        (!on_gpu && training.enable_cpu_offload, "set training.enable_cpu_offload = false"),
+        (!on_gpu && has_copies, "set elastic.peer_copies = \"off\""),
+    ];
+    let other_results = [
+        (on_device && training.local_batch_size > 1, "lower training.local_batch_size"),
         (on_gpu && is_float32, "set training.mixed_precision_param = \"bfloat16\""),
         (
             on_gpu && !is_float32 && !config.sums_in_bfloat16(),
             "set training.mixed_precision_reduce = \"bfloat16\"",
         ),
-        (on_gpu && !training.enable_cpu_offload, "set training.enable_cpu_offload = true"),
-        (!on_gpu && training.enable_cpu_offload, "set training.enable_cpu_offload = false"),
-        (training.local_batch_size > 1, "lower training.local_batch_size"),
+        (on_device && config.uses_lora() && config.lora.dropout > 0.0, "set lora.dropout = 0"),
+        (on_device, "lower training.seq_len in a new job"),
+        (!on_device, "train a smaller model"),
     ];
-    let remedies = remedies.iter().filter(|(helps, _)| *helps).map(|(_, remedy)| *remedy);
+    let list = |remedies: &[(bool, &str)]| {
+        Vec::from_iter(remedies.iter().filter(|(helps, _)| *helps).map(|(_, it)| *it)).join(", or ")
+    };
+    let estimate = layout.filter(|_| on_device).map(|Evaluation { peak, .. }| {
+        let parts = memory_parts(*peak).map(|(name, it)| format!("{name} {}", bytes(it as u64)));
+        format!(", and was estimated to need {} ({})", bytes(peak.total() as u64), parts.join(", "))
+    });
     format!(
-        "out of {} memory: {}. This rank owns {parameters} parameters ({:.1} MiB with their \
-         gradients and optimizer state) and computes micro-batches of {} × {} tokens. To need less, \
-         {}, or lower training.seq_len; `elastic plan` predicts the memory of each choice",
+        "out of {} memory: {}. This rank computes micro-batches of {} × {} tokens{}. To need less \
+         with the same results, {}. With other results, {}; `elastic plan` predicts the memory of \
+         each choice",
         if on_gpu { "GPU" } else { "host" },
         failure.cause,
-        parameters as f64 * STATE_BYTES / f64::from(1 << 20),
         training.local_batch_size,
         training.seq_len,
-        remedies.collect::<Vec<_>>().join(", "),
+        estimate.unwrap_or_default(),
+        list(&same_results),
+        list(&other_results),
     )
 }
 
@@ -63,18 +84,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lora_under_fsdp_is_advised_to_free_its_frozen_weights() {
-        let is_advised = |keys: &[&str]| {
-            let keys = Vec::from_iter(keys.iter().map(|key| (*key).to_owned()));
-            let config = Config::load(None, &keys).expect("a job");
+    fn the_advice_leaves_out_what_the_job_gives_up_by_itself() {
+        let advice = |value: &str| {
+            let keys = ["parallelism.sharding", "activation_checkpoint.mode"];
+            let config = Config::load(None, &keys.map(|key| format!("--{key}={value}")));
             let failure = OutOfMemory { is_on_gpu: true, cause: "no room".into() };
-            explain(&failure, 1, 1, &config).contains("fsdp_reshard_after_forward")
+            explain(&failure, None, &config.expect("a job"))
         };
-        let lora = "--lora.r=8";
-        let fsdp = "--parallelism.sharding=zero3";
-        assert!(is_advised(&[lora, fsdp]));
-        assert!(!is_advised(&[lora, fsdp, "--parallelism.fsdp_reshard_after_forward=always"]));
-        assert!(!is_advised(&[lora]));
-        assert!(!is_advised(&[fsdp]));
+        let fixed = "same results, set activation_checkpoint.mode = \"full\", or set parallelism.";
+        assert!(advice("none").contains(fixed), "{}", advice("none"));
+        assert!(advice("auto").contains("same results, shard over more nodes"));
     }
 }

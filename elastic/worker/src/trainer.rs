@@ -3,6 +3,7 @@
 #![allow(clippy::result_large_err, reason = "the engine's public error type")]
 
 use std::{
+    cell::Cell,
     path::{Path, PathBuf},
     sync::Arc,
     time::Instant,
@@ -19,10 +20,10 @@ use dcp::staging::Buffers;
 use engine::{
     Device, Engine,
     unstable::{
-        PartialHash, Request, TASK, all_gather, all_reduce_in_one_hop, final_digests,
-        flip_gradient_bits, gpu_without_cache, keep_weights_gathered, last_loss,
+        PartialHash, Request, TASK, all_gather, all_reduce_in_one_hop, catch_out_of_memory,
+        final_digests, flip_gradient_bits, gpu_without_cache, keep_weights_gathered, last_loss,
         policy::{self, Context, Diverged},
-        wide_attention_falls_back,
+        recompute_activations, wide_attention_falls_back,
     },
 };
 use hub::tokenizer::Tokenizer;
@@ -35,9 +36,10 @@ use job::{
     peers::Policy,
     pipeline::Action,
     plan::{Shard, Source},
+    recompute::Recompute,
     report::{Digests, FinalReport, Usage},
     shares::Shares,
-    unstable::cost::Profile,
+    unstable::cost::{Costs, Evaluation, Profile, Retreat},
 };
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
@@ -93,6 +95,12 @@ pub(crate) struct EngineTrainer {
     failed_starts: u32,
     /// The kind of the fatal error that is being returned.
     failure: FailureKind,
+    /// If that error is a failed allocation: whether it was on the device that the layout is for.
+    is_device_full: Cell<Option<bool>>,
+    /// The layout of this generation, once the ranks have agreed on it.
+    layout: Option<(Costs, Evaluation)>,
+    /// See [`Retreat::cap`].
+    cap: Option<u64>,
 }
 
 /// A snapshot whose download the checkpoint writer waits for.
@@ -109,6 +117,7 @@ impl Snapshot for Downloading {
 pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     let config: Config = serde_json::from_str(&start.config)
         .context("the job's configuration does not fit this worker")?;
+    out_of_memory::silence_panics();
     cuda::keep_workspace(&config);
     config.check_memory(start.spec.min_nodes, 1)?;
     config.check_encryption()?;
@@ -153,6 +162,9 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
         bit_flips: BitFlips::from_environment(),
         failed_starts: 0,
         failure: FailureKind::Other,
+        is_device_full: Cell::default(),
+        layout: None,
+        cap: None,
     };
     if let Some(micro_batches) = start.spec.micro_batches {
         trainer.engine = Some(trainer.new_engine(micro_batches)?);
@@ -183,7 +195,8 @@ impl EngineTrainer {
         call: impl FnOnce(&mut Engine) -> Result<T, engine::Error>,
     ) -> Result<T, TrainerError> {
         use engine::Error::{Data, Ledger, Tokens};
-        let result = call(self.engine()?);
+        let engine = self.engine()?;
+        let result = catch_out_of_memory(|| call(engine));
         self.failure = match result {
             Err(Data(_) | Ledger(_) | Tokens(_)) => FailureKind::Data,
             _ => FailureKind::Other,
@@ -193,10 +206,9 @@ impl EngineTrainer {
 
     fn failed(&self, error: engine::Error) -> TrainerError {
         if let Some(failure) = engine::unstable::out_of_memory(&error) {
-            let parameters = self.engine.as_ref().map_or(0, Engine::shard_elements);
-            let round = self.engine.as_ref().map_or(0, Engine::round_size);
-            let message = out_of_memory::explain(&failure, parameters, round, &self.config);
-            return TrainerError::Fatal(message);
+            self.is_device_full.set(Some(failure.is_on_gpu || self.device == Device::Host));
+            let layout = self.layout.as_ref().map(|(_, layout)| layout);
+            return TrainerError::Fatal(out_of_memory::explain(&failure, layout, &self.config));
         }
         match error {
             engine::Error::Collective(error) => TrainerError::Collective(error),
@@ -347,7 +359,7 @@ impl Trainer for EngineTrainer {
         if self.engine.is_none() {
             self.engine = Some(self.new_engine(shares.total()).map_err(fatal)?);
         }
-        self.rank = rank as usize;
+        (self.rank, self.layout) = (rank as usize, None);
         self.mesh = self.parallel.of(self.config.sharding(), width, shares);
         self.call(|engine| engine.enter(token, rank as usize, width, shares))
     }
@@ -408,18 +420,28 @@ impl Trainer for EngineTrainer {
         deadline: Instant,
     ) -> Result<(), TrainerError> {
         let own = self.config.worker_node(self.node.clone(), self.usable_gpu_memory()?);
-        let ranks = self.call(|_| Ok(all_gather(mesh, &own, deadline)?))?;
+        let own = (own, self.cap);
+        let all = self.call(|_| Ok(all_gather(mesh, &own, deadline)?))?;
+        let (ranks, caps): (Vec<_>, Vec<_>) = all.into_iter().unzip();
         let step = (self.mesh, self.engine()?.config().micro_batches());
-        let RankPlan { host, mut run, round, spare } =
-            self.config.rank_plan(step, &ranks, self.rank).map_err(fatal)?;
-        let peers = self.peers.clone();
+        let ranks = (&ranks[..], caps.into_iter().flatten().min());
+        let RankPlan { host, mut run, round, spare, layout } =
+            self.config.rank_plan(step, ranks, self.rank).map_err(fatal)?;
+        self.layout = Some(layout);
+        let (peers, is_auto) = (self.peers.clone(), self.config.recomputes_automatically());
         self.call(|engine| {
             engine.locate(mesh, &host, deadline)?;
             // Keys such as `training.enable_cpu_offload` are each node's own.
-            let all = all_gather(mesh, &(run.reshards, spare), deadline)?;
-            run.reshards = all.iter().any(|(reshards, _)| *reshards);
+            let own = (run.reshards, run.recompute != Recompute::Never, spare);
+            let all = all_gather(mesh, &own, deadline)?;
+            run.reshards = all.iter().any(|(reshards, ..)| *reshards);
             keep_weights_gathered(engine, !run.reshards);
-            if all.iter().any(|(_, spare)| *spare == 0) {
+            if is_auto {
+                let recomputes = all.iter().any(|(_, recomputes, _)| *recomputes);
+                run.recompute = if recomputes { Recompute::Every(1) } else { Recompute::Never };
+                recompute_activations(engine, recomputes);
+            }
+            if all.iter().any(|(.., spare)| *spare == 0) {
                 all_reduce_in_one_hop(engine);
             }
             engine.group_micro_batches(mesh, run.clone(), round, deadline)?;
@@ -453,6 +475,15 @@ impl Trainer for EngineTrainer {
 
     fn failure_kind(&mut self, _: &str) -> FailureKind {
         std::mem::take(&mut self.failure)
+    }
+
+    fn retreat(&mut self) -> Option<Retreat> {
+        let is_device_full = self.is_device_full.take()?;
+        let layout = self.layout.as_ref().filter(|_| is_device_full);
+        let unchanged = Retreat { cap: self.cap, from: None };
+        let retreat = layout.map_or(unchanged, |(costs, failed)| costs.retreat(failed));
+        self.cap = retreat.cap;
+        Some(retreat)
     }
 
     fn tokens_seen(&self) -> Option<u64> {
@@ -569,7 +600,7 @@ impl Trainer for EngineTrainer {
         let engine = self.engine.as_mut();
         let engine =
             engine.ok_or_else(|| TrainerError::Fatal("there is nothing to save".into()))?;
-        let pending = engine.start_snapshot(&mut self.staging);
+        let pending = catch_out_of_memory(|| engine.start_snapshot(&mut self.staging));
         Ok(Box::new(Downloading(pending.map_err(|error| self.failed(error))?)))
     }
 

@@ -274,7 +274,7 @@ impl World {
         }
     }
 
-    fn worker_on(&self, node: usize) -> Option<usize> {
+    pub(crate) fn worker_on(&self, node: usize) -> Option<usize> {
         let boot = self.nodes[node].agent.as_ref()?.core.me().boot;
         self.workers.iter().rposition(|worker| worker.boot == boot && worker.alive)
     }

@@ -2,7 +2,7 @@
 
 use job::Step;
 
-use crate::world::World;
+use crate::{worker::MemoryFault, world::World};
 
 /// A fatal error that workers report.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +41,9 @@ pub trait WorkerErrors {
 
     /// Ends the error that was set.
     fn clear_worker_error(&mut self);
+
+    /// Makes a node's current worker run out of memory.
+    fn set_memory_fault(&mut self, node: usize, fault: MemoryFault);
 }
 
 impl WorkerErrors for World {
@@ -50,6 +53,12 @@ impl WorkerErrors for World {
 
     fn clear_worker_error(&mut self) {
         self.worker_error = None;
+    }
+
+    fn set_memory_fault(&mut self, node: usize, fault: MemoryFault) {
+        if let Some(worker) = self.worker_on(node) {
+            self.workers[worker].device.memory_fault = Some(fault);
+        }
     }
 }
 

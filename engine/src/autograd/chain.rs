@@ -37,7 +37,7 @@ pub struct Chain {
     vocab_size: usize,
     pub(super) compute: Kind,
     /// What each block keeps between its passes.
-    pub(super) keeps: Vec<Keeps>,
+    pub(crate) keeps: Vec<Keeps>,
     rotations: Rotations,
     /// For the layers with a RoPE base of their own.
     unscaled: Rotations,

@@ -128,7 +128,7 @@ unsafe extern "C" fn call(
         let gradient = Tensor::clone_from_ptr(gradient);
         (backward, gradient, std::slice::from_raw_parts_mut(inputs, count))
     };
-    match backward(&gradient) {
+    match crate::error::catch_out_of_memory(|| backward(&gradient)) {
         Ok(gradients) => {
             for (to, gradient) in inputs.iter_mut().zip(gradients) {
                 let gradient = std::mem::ManuallyDrop::new(gradient);

@@ -510,7 +510,8 @@ impl Engine {
         if let Some(update) = update {
             let layout = Arc::clone(&self.layout);
             let apply = update::of_copies(Arc::clone(&self.optimizers), update, layout, copies);
-            self.state.store.spares.update(&self.layout, self.copy_threads, apply)?;
+            let updated = self.state.store.spares.update(&self.layout, self.copy_threads, apply);
+            updated.inspect_err(|_| self.state.store.clear())?;
         }
         self.cursor = self.next_cursor(&verdict, is_ordinary);
         Ok(StepReport {

@@ -51,6 +51,7 @@ impl AgentCore {
             validation: self.cx.time.validation,
             rises: self.workers.rises(),
             stops_after_save: self.workers.stops_after_save,
+            shortage: self.workers.shortage,
             diagnosis: self.workers.diagnosis.clone().filter(|it| it.generation == generation),
             checksums: self.workers.checksums.clone(),
             measurements: self.workers.meter.latest.clone(),

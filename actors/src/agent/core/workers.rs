@@ -22,7 +22,7 @@ use job::{
     supervised::{Lost, Supervised, Urgency},
     unstable::{
         AgentMessage, Deadline, FinalChecksums, FromWorker, ToWorker,
-        cost::Meter,
+        cost::{Meter, Shortage},
         links::Diagnosis,
         supervised::{catch_up, prune_lost},
     },
@@ -56,9 +56,10 @@ pub(super) struct Workers {
     indexes: BTreeMap<(WorkerId, Generation, Step), ShardIndex>,
     /// The latest recovery checkpoints that workers began in this era.
     pub(super) recovery_saves: Vec<(Generation, Step)>,
-    /// These four fields keep workers' reports for the heartbeat.
+    /// These five fields keep workers' reports for the heartbeat.
     pub(super) checksums: Option<FinalChecksums>,
     pub(super) stops_after_save: Option<(Generation, Step)>,
+    pub(super) shortage: Option<Shortage>,
     pub(super) diagnosis: Option<Diagnosis>,
     pub(super) meter: Meter,
     /// The highest step in the node's metrics file.

@@ -6,7 +6,7 @@ use job::{
     Era, Generation,
     failure::FailureKind,
     plan::Plan,
-    unstable::{FromWorker, ToWorker},
+    unstable::{FromWorker, ToWorker, cost::Retreat},
 };
 
 use super::{Failure, Operation, Output, Sample, SaveId};
@@ -25,6 +25,8 @@ pub enum Input {
     Done(Result<Output, Failure>),
     /// The running operation, or building the trainer, ended with a fatal error.
     Failed(FailureKind, String),
+    /// The running operation ran out of memory. Unless that can be helped, it is [`Self::Failed`].
+    OutOfMemory(Retreat, FailureKind, String),
     /// The background write ended, with this report.
     Written(FromWorker),
     Sample(Sample),

@@ -25,7 +25,10 @@ use job::{
     report::{Position, ResumeTiming, Sealed},
     spec::{JobSpec, SELF_MANAGED},
     storage::Retry,
-    unstable::{Assignment, FromWorker, JobSettings, ToWorker},
+    unstable::{
+        Assignment, FromWorker, JobSettings, ToWorker,
+        cost::{Retreat, Shortage},
+    },
 };
 
 use super::{STUCK, Settings};
@@ -35,6 +38,8 @@ pub use operation::{Failure, Operation, Output, SaveId};
 /// Heartbeat intervals between two samples.
 pub const BEATS_PER_SAMPLE: u32 = 3;
 const UNKNOWN_RANK: u32 = u32::MAX;
+/// How often a rank without enough memory asks for a save of one step, before it fails anyway.
+const MAX_SAVE_REQUESTS: u32 = 3;
 
 /// What the driver sees of the running operation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -126,6 +131,8 @@ pub struct Protocol {
     interrupted: bool,
     /// The step of the job's newest checkpoint, once the agent has told it.
     committed: Option<Step>,
+    /// The step whose save it has last asked for after running out of memory, and how often.
+    save_requests: (Step, u32),
     background: background::Background,
     save_timer: save_timer::SaveTimer,
     save_kind: save_timer::Kind,
@@ -182,6 +189,7 @@ impl Protocol {
             unwritten_percent: 0,
             interrupted: false,
             committed: None,
+            save_requests: (Step(0), 0),
             operations: 0,
             now: Duration::ZERO,
             effects: Vec::new(),
@@ -207,6 +215,7 @@ impl Protocol {
                 self.on_failure(Failure::Data(why), kind)
             }
             Input::Failed(kind, why) => self.on_failure(Failure::Fatal(why), kind),
+            Input::OutOfMemory(retreat, kind, why) => self.on_out_of_memory(retreat, kind, why),
             Input::WantsSave => {
                 self.member.iter_mut().for_each(|member| member.wanted = Some(self.held.step));
             }
@@ -376,6 +385,28 @@ impl Protocol {
                 }
             }
         }
+        self.run(Operation::Leave);
+    }
+
+    /// MEM-1: the rank repeats its work in a smaller layout. If there is none, it does so after a
+    /// save, and fails only once its step is saved.
+    fn on_out_of_memory(&mut self, retreat: Retreat, kind: FailureKind, why: String) {
+        let step = self.held.step;
+        let requests = if self.save_requests.0 == step { self.save_requests.1 } else { 0 };
+        let saved = self.committed.unwrap_or_default().max(self.held.loaded);
+        let may_save = self.spec.checkpoints && step > saved && requests < MAX_SAVE_REQUESTS;
+        let (Some((generation, _)), State::Running(operation), true) =
+            (self.place(), &self.state, retreat.from.is_some() || may_save)
+        else {
+            return self.on_failure(Failure::Fatal(why), kind);
+        };
+        match operation {
+            Operation::Snapshot { .. } => self.writing = false,
+            Operation::Apply(_) | Operation::CatchUp(_) => self.held.prepared = false,
+            _ => {}
+        }
+        self.save_requests = (step, requests + u32::from(retreat.from.is_none()));
+        self.report(FromWorker::OutOfMemory(Shortage { generation, step, retreat }, why));
         self.run(Operation::Leave);
     }
 

@@ -9,7 +9,7 @@ use super::{
     flags::{Flags, argument},
     litgpt,
 };
-use crate::{machine, value::Value};
+use crate::{Config, Start, machine, value::Value};
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.
 pub(super) const TARGETS: [(&str, bool, &str); 6] = [
@@ -190,4 +190,27 @@ pub fn finetune_keys(
         bail!("--{flag} is not supported: {}", super::flag_advice(flag, true, &[]));
     }
     Ok(flags.finish(import))
+}
+
+/// Replaces LitGPT's layout in the translated `keys` by the automatic one, which gives the same
+/// results. The user's `given` keys turn that off, and so does a stored job without it.
+pub fn prefer_automatic_layout(keys: &mut Vec<String>, given: &[String], is_fresh: bool) {
+    let has_prefix = |key: &str, prefixes: [&str; 2]| {
+        prefixes.iter().any(|prefix| key.replace('-', "_").trim_matches('_').starts_with(prefix))
+    };
+    let is_layout = |key: &String| has_prefix(key, ["parallelism.", "activation_checkpoint."]);
+    let is_automatic = |job: &Config| {
+        let of_script = job.trainer_argument("activation_checkpointing");
+        job.recomputes_automatically() || of_script.as_deref() == Some("auto")
+    };
+    let is_folder = |key: &&String| has_prefix(key, ["job.dump_folder=", "checkpoint.folder="]);
+    let folders = Vec::from_iter(keys.iter().chain(given).filter(is_folder).cloned());
+    let start = || Config::load(None, &folders).map(|config| Start::read(&config, is_fresh));
+    if !given.iter().any(is_layout)
+        && start().is_ok_and(|start| start.own_job().is_none_or(is_automatic))
+    {
+        keys.retain(|key| !is_layout(key));
+        let automatic = ["--parallelism.sharding=auto", "--activation_checkpoint.mode=auto"];
+        keys.extend(automatic.map(String::from));
+    }
 }

@@ -22,8 +22,12 @@ use anyhow::{Context, Result, anyhow, bail};
 use common::error::describe;
 
 pub use self::{
-    datasets::path as data_path, finetune::finetune_keys, litgpt::flags_by_key,
-    litgpt_models::litgpt_names, pretrain::pretrain_keys, recipe::RECIPE_ADVICE,
+    datasets::path as data_path,
+    finetune::{finetune_keys, prefer_automatic_layout},
+    litgpt::flags_by_key,
+    litgpt_models::litgpt_names,
+    pretrain::pretrain_keys,
+    recipe::RECIPE_ADVICE,
     spelling::flag_advice,
 };
 use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
@@ -311,6 +315,25 @@ mod tests {
             "elastic finetune has other defaults than LitGPT; for LitGPT's, give a new job \
              --optimizer.lr=0.001 --sft.mask_prompt=false --sft.packing=false \
              --sft.prompt_style=alpaca --validation.freq=100"
+        );
+    }
+
+    #[test]
+    fn a_new_fine_tune_chooses_its_layout_unless_a_key_sets_any_of_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = |given: &[String]| {
+            let out = folder.path().display().to_string();
+            let flags = [("checkpoint_dir", "m"), ("devices", "2"), ("out_dir", &out)];
+            let flags = flags.map(|(flag, value)| (flag.into(), value.into()));
+            let (mut keys, _) = finetune_keys(&flags, given).unwrap();
+            prefer_automatic_layout(&mut keys, given, false);
+            keys.retain(|key| key.contains(".sharding") || key.contains(".mode="));
+            keys.join(" ")
+        };
+        assert_eq!(layout(&[]), "--parallelism.sharding=auto --activation_checkpoint.mode=auto");
+        assert_eq!(
+            layout(&["--parallelism.fsdp-max-micro-batches=1".into()]),
+            "--activation_checkpoint.mode=full --parallelism.sharding=zero3"
         );
     }
 

@@ -26,7 +26,7 @@ impl Leader {
         // A longer gap means that this leader was not running, or could not decide.
         let elapsed = at.now.saturating_sub(self.view.now).min(limits.accusation);
         self.refresh(state, at);
-        self.view.pricing.refresh(state, at.clock);
+        self.view.pricing.refresh(state, &self.view.settings, at.clock);
         self.view.trust = self.reputation.trust(self.newest_step, at.now, limits.settle_max);
         if state.is_sealed() && state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()) {
             // The job has a mesh, so it is in no hurry to retry nodes with proven broken links.

@@ -14,7 +14,7 @@ use crate::{
         evacuation::Move,
         growth::{abandons_step, grows, settled},
         handover::{self, Save},
-        layout,
+        layout, memory,
         mesh::{can_train, is_leaving, is_training, outgoing, wanted, workers_of_plan},
         planning::{NextMesh, reached},
         view::View,
@@ -63,6 +63,7 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     no_mesh,
     lost_rank_blocks_step,
     unloadable_checkpoint,
+    out_of_memory,
     broken_collective,
     // Changes that do not wait for the plan to be sealed.
     holders_came_back,
@@ -206,6 +207,11 @@ fn unloadable_checkpoint(&Situation { state, view, plan, .. }: &Situation) -> Op
             Cause::Plan(Because::failure(reason))
         })
     })
+}
+
+/// MEM-1: no node is at fault, although the rank's peers report their connections to it as broken.
+fn out_of_memory(&Situation { state, view, next, .. }: &Situation) -> Option<Cause> {
+    memory::reason(state, view, (next.purpose, &next.ranks)).map(now)
 }
 
 /// A rank has reported (*accused*) a broken connection, and no member has turned out to be dead.

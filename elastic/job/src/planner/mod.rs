@@ -39,6 +39,7 @@ mod hosts;
 mod idle;
 pub(crate) mod layout;
 mod membership;
+mod memory;
 mod mesh;
 mod planning;
 pub(crate) mod pricing;

@@ -14,7 +14,7 @@ use crate::{
         cover,
         evacuation::{self, Move},
         exclusion::{self, Exclusion},
-        handover, idle, layout,
+        handover, idle, layout, memory,
         mesh::{can_save, can_train, distinct_nodes, is_leaving, ready},
         view::View,
         writers,
@@ -198,6 +198,7 @@ fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
         enough |= can_train(state, view, &givers);
         ranks = givers;
     } else if handover::must_save(state, view, if enough { &ranks } else { &[] })
+        || memory::must_save(state, view)
         || (enough && writers::must_save(state, view, &ranks))
         || (!enough && idle::must_save(state, view, limits))
         || (!enough && writers::is_intact_handover(state, view))

@@ -7,7 +7,7 @@ use crate::{
     Generation, NodeId,
     plan::Timestamp,
     unstable::{
-        JobState,
+        JobSettings, JobState,
         cost::{Conditions, Costs, Machine, Measurements, Model, Node, ScriptMemory},
         median,
     },
@@ -40,7 +40,7 @@ struct SlowLink {
 
 impl Pricing {
     /// Rebuilds the model from the latest measurements. The leader calls it before each decision.
-    pub(crate) fn refresh(&mut self, state: &JobState, now: Timestamp) {
+    pub(crate) fn refresh(&mut self, state: &JobState, settings: &JobSettings, now: Timestamp) {
         self.nodes.retain(|name, _| state.nodes.get(name).is_some_and(|node| node.is_live()));
         self.refresh_slow_links(now);
         let old = self.known.take();
@@ -48,7 +48,8 @@ impl Pricing {
         self.is_calibrated = false;
         let all = || self.nodes.values();
         let Some((first, machine)) = all().next().zip(self.machine(state)) else { return };
-        let model = &Model { script: self.script_memory(), ..first.profile.model.clone() };
+        let (script, auto_recompute) = (self.script_memory(), settings.auto_recompute);
+        let model = &Model { script, auto_recompute, ..first.profile.model.clone() };
         let total = state.micro_batches;
         // Ignore `turn`, each node's estimate of a micro-step on its GPU: no price depends on it.
         let is_current = |costs: &Costs| {
@@ -133,6 +134,7 @@ impl Pricing {
         let mut machine = Machine::of(&Vec::from_iter(nodes))?;
         machine.rates.nvlink =
             self.nodes.values().map(|node| node.profile.within_node).reduce(f64::min)?;
+        machine.cap = self.nodes.values().filter_map(|node| node.cap).min();
         Some(machine)
     }
 

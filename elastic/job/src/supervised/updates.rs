@@ -114,6 +114,7 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
         }
         FromWorker::Finished(finished) => report.finished = Some(finished),
         FromWorker::Failed(_, why) => report.state = WorkerState::Fatal(why),
+        FromWorker::OutOfMemory(..) => {}
         FromWorker::Beat
         | FromWorker::TurnedAway { .. }
         | FromWorker::Broke(_)

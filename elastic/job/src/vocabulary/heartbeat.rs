@@ -12,7 +12,7 @@ use crate::{
     failure::FailureKind,
     health::NodeHealth,
     hosts::MachineId,
-    measurements::Measurements,
+    measurements::{Measurements, Shortage},
     probe::Diagnosis,
     report::NodeReport,
     state::inheritance::Inheritance,
@@ -51,6 +51,8 @@ pub struct Heartbeat {
     pub tokens_seen: Option<(Step, u64)>,
     /// The latest [`FromWorker::StopsAfterSave`] of this era.
     pub stops_after_save: Option<(Generation, Step)>,
+    /// The latest [`FromWorker::OutOfMemory`] of this era.
+    pub shortage: Option<Shortage>,
     /// The best [`FromWorker::Diagnosed`] of the newest generation.
     pub diagnosis: Option<Diagnosis>,
     /// Live workers that are silent or hung. The report shows those past their timeout as dying.
@@ -101,6 +103,7 @@ impl Heartbeat {
             checksums: None,
             tokens_seen: None,
             stops_after_save: None,
+            shortage: None,
             diagnosis: None,
             unresponsive: Vec::new(),
             generation: Generation(0),

@@ -292,4 +292,6 @@ pub enum FromWorker {
     SlowLink(u64),
     /// A script's part of its [`Self::Profile`]. It comes again whenever a measurement changes it.
     ScriptMemory(ScriptMemory),
+    /// An allocation has failed with this message. It waits for a smaller layout, or for a save.
+    OutOfMemory(crate::measurements::Shortage, String),
 }

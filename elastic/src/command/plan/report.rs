@@ -46,6 +46,7 @@ pub(super) fn figures(
         "mesh": mesh,
         "micro_batches": run.micro_batches,
         "micro_batches_per_round": layout.round,
+        "recomputes_activations": layout.recomputes,
         "device_bytes_per_rank": layout.peak.total() as u64,
         "nccl_bytes_per_rank": config.uses_gpus().then(|| config.nccl_bytes(mesh) as u64),
         "sent_bytes_per_step": layout.traffic.total() as u64,
@@ -123,6 +124,10 @@ fn batch_rows(table: &mut Table, planned: &Planned) {
     }
     if run.reshards && !layout.reshards {
         table.row("  weights", "stay gathered during a step, as under ZeRO-2");
+    }
+    if planned.costs.model.auto_recompute {
+        let choice = if layout.recomputes { "are recomputed" } else { "fit, and are kept" };
+        table.row("  activations", format!("{choice} (activation_checkpoint.mode = auto)"));
     }
 }
 

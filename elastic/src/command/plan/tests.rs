@@ -65,6 +65,30 @@ fn a_plan_chooses_the_layout_and_shows_the_billed_traffic() {
     assert!(plan_of(&fixed).unwrap_err().contains("\"auto\" chooses it"));
 }
 
+#[test]
+fn the_automatic_layout_of_lora_is_about_as_fast_as_the_best_keys() {
+    let job = "--json --elastic.device=cuda --model.flavor=8B --lora.r=8 --lora.dropout=0.05 \
+               --training.seq_len=2048 --training.local_batch_size=1 --training.global_batch_size=16 \
+               --training.mixed_precision_param=bfloat16 --gbit=10 --gpus-per-node=1";
+    for (gpu, nodes, recomputes) in [("A10G", 3, true), ("L40S", 2, false), ("H100", 4, false)] {
+        let plan = |sharding: &str, mode: &str| {
+            let keys = format!(
+                "{job} --gpu={gpu} --nodes={nodes} --parallelism.sharding={sharding} \
+                 --activation_checkpoint.mode={mode}"
+            );
+            let text = plan_of(&Vec::from_iter(keys.split_whitespace())).ok()?;
+            serde_json::from_str(&text).ok().filter(|it: &serde_json::Value| it["fits"] == true)
+        };
+        let seconds = |plan: serde_json::Value| plan["estimated_step"]["seconds"].as_f64().unwrap();
+        let fixed =
+            ["none", "zero2", "zero3"].map(|it| ["none", "full"].map(|mode| plan(it, mode)));
+        let best = fixed.into_iter().flatten().flatten().map(seconds).fold(f64::MAX, f64::min);
+        let own = plan("auto", "auto").expect("it fits");
+        assert_eq!(own["recomputes_activations"], recomputes, "{gpu}");
+        assert!(seconds(own.clone()) <= 1.2 * best, "{gpu}: {own}, but the best takes {best} s");
+    }
+}
+
 const LLAMA_8B: &str = "--elastic.device=cuda --model.flavor=8B --training.seq_len=8192 \
     --training.local_batch_size=1 --parallelism.sharding=FULL_SHARD \
     --training.mixed_precision_param=bfloat16";

@@ -38,6 +38,7 @@ pub(crate) struct Device {
     pub(crate) hangs: bool,
     /// An injected fault: reading samples fails.
     pub(crate) has_no_data: bool,
+    pub(crate) memory_fault: Option<super::MemoryFault>,
     /// Whether its generation trains, or only saves.
     trains: bool,
     pub(super) built: bool,
@@ -203,7 +204,9 @@ impl World {
             }
             None => {
                 let Some((operation, began)) = device.running.take() else { return };
-                if matches!(operation, Operation::Prepare) && self.fails_step(w) {
+                if matches!(operation, Operation::Prepare) && self.fails_step(w)
+                    || self.runs_out_of_memory(w, &operation)
+                {
                     return;
                 }
                 let result = self.result(w, operation, began);

@@ -3,6 +3,7 @@
 
 mod background;
 mod device;
+mod memory;
 mod mesh;
 mod saves;
 mod shards;
@@ -36,6 +37,7 @@ use crate::{
 };
 use background::Background;
 use device::Device;
+pub use memory::MemoryFault;
 pub(crate) use mesh::Mesh;
 
 /// A worker process. Fields that are public are the truth about it, which nobody in

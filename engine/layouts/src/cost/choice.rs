@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use super::{Costs, PER_GBIT, Speeds, USABLE_HOST, lock};
+use super::{Costs, Model, PER_GBIT, Speeds, USABLE_HOST, lock};
 use crate::{estimate::Rates, mesh::Mesh};
 
 /// Estimates that differ by less than this share count as equal.
@@ -15,6 +15,8 @@ pub(super) const MIN_GAIN: f64 = 0.1;
 const AUTO_HINT: f64 = 0.25;
 /// The share of a step, or of a nearly full GPU's memory, that bfloat16 sums must save.
 const SUMS_HINT: f64 = 0.15;
+/// The least share of a turn that is left without recomputation.
+const WITHOUT_RECOMPUTE: f64 = 0.6;
 /// The search tries each of this many largest node counts.
 const NEARBY_NODES: usize = 8;
 /// A script's later batches may need more memory than those so far.
@@ -65,7 +67,8 @@ impl Costs {
         for base in sizes.filter_map(|size| self.configured(size)) {
             let is_too_small = base.ranks() < *ranks.start() || base.stages < all.stages;
             let turns = f64::from(self.micro_batches_on(base).div_ceil(base.degree()));
-            let lower_bound = (1.0 - TIE) * turns * given.speeds.turn;
+            let share = if self.model.auto_recompute { WITHOUT_RECOMPUTE } else { 1.0 };
+            let lower_bound = (1.0 - TIE) * share * turns * given.speeds.turn;
             if is_too_small || best.is_some_and(|(score, _)| lower_bound >= score) {
                 break;
             }
@@ -151,6 +154,13 @@ impl Costs {
                 format!("with parallelism.sharding = \"auto\"{degrees}, {gain} ({better})")
             }));
         }
+        if !self.model.auto_recompute && self.model.kernels.is_some() {
+            let model = Model { auto_recompute: true, ..self.model.clone() };
+            let gain = faster(&Self { model, ..self.clone() }, AUTO_HINT);
+            hints.extend(
+                gain.map(|(gain, _)| format!("with activation_checkpoint.mode = \"auto\", {gain}")),
+            );
+        }
         if !self.model.run.bfloat16_sums
             && (self.model.run.compute_bytes == 2 || self.model.is_script)
         {
@@ -167,7 +177,7 @@ impl Costs {
     }
 
     /// The configured mesh for `ranks` ranks. Under `auto` it is fully sharded.
-    fn configured(&self, ranks: u32) -> Option<Mesh> {
+    pub(super) fn configured(&self, ranks: u32) -> Option<Mesh> {
         self.parallel.fit(self.model.run.sharding, ranks, self.micro_batches)
     }
 

@@ -15,6 +15,7 @@ use crate::{
     },
     mesh::Mesh,
     peers::{Host, Partners, Policy, Tolerance},
+    recompute::Recompute,
 };
 
 /// What a layout costs, and what it survives.
@@ -31,6 +32,8 @@ pub struct Evaluation {
     /// Whether ZeRO-3 frees a unit's weights after each pass. Under `auto` or LoRA it keeps them,
     /// as ZeRO-2 does, if they fit and that saves traffic.
     pub reshards: bool,
+    /// Whether any block recomputes its activations.
+    pub recomputes: bool,
     /// The micro-batches of a rank's round, and the extra bytes of memory that a round may take.
     pub round: u32,
     pub round_budget: u64,
@@ -117,14 +120,18 @@ impl Costs {
         } else {
             Rates { nvlink: HOST_COPY, ..Rates::H100 }
         };
+        // Turns are those of the configured recomputation, so that the chosen one has a price.
         let (kernels, turns) =
-            match model.kernels.as_ref().zip(model.turn_at(&self.parallel, &rates)) {
+            match model.kernels.as_ref().zip(self.model.turn_at(&self.parallel, &rates)) {
                 Some((kernels, turn)) => {
                     let kernels = run.kernel_time(mesh, kernels, &rates);
                     (kernels, kernels.total() / turn)
                 }
                 None => {
-                    let turns = f64::from(run.turns(mesh));
+                    // A backward pass counts twice.
+                    let [passes, usual] = [run, &self.model.run]
+                        .map(|run| if run.recompute == Recompute::Never { 3.0 } else { 4.0 });
+                    let turns = f64::from(run.turns(mesh)) * (passes / usual);
                     (StepTime { other_kernels: turns, ..StepTime::default() }, turns)
                 }
             };
@@ -137,6 +144,7 @@ impl Costs {
             copies,
             tolerance: partners.tolerance(mesh, &hosts),
             reshards: run.reshards,
+            recomputes: run.recompute != Recompute::Never,
             round,
             round_budget,
             memory,
@@ -152,19 +160,26 @@ impl Costs {
         }
     }
 
-    /// Whether a rank's device has room for `memory` plus `besides` bytes. Running out of memory is
-    /// fatal, so there must be room for one more gradient.
+    /// Whether a rank's device has room for `memory` plus `besides` bytes. Running out of memory
+    /// costs a step, so there must be room for one more gradient.
     pub(super) fn has_room(&self, mesh: Mesh, memory: &Memory, besides: f64) -> bool {
         let host = USABLE_HOST * self.machine.host_bytes as f64 - self.model.state(mesh);
         let needs = HEADROOM * memory.total() + self.model.run.float32_shard_bytes(mesh) + besides;
-        needs <= self.machine.gpu_bytes.map_or(host, |bytes| bytes as f64)
+        needs <= self.machine.usable(self.machine.gpu_bytes, host)
     }
 
-    /// Keeps the weights gathered instead of resharding, if that is allowed, fits and sends less.
+    /// Keeps the activations instead of recomputing them, if that is allowed and fits. Then keeps
+    /// the weights gathered instead of resharding, if that is allowed, fits and sends less.
     fn best_schedule<'a>(&self, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
         let mut model = self.model.clone();
         let batch = (self.micro_batches_on(mesh), self.machine.ranks);
         model.runs_mut().for_each(|run| (run.micro_batches, run.node) = batch);
+        if model.auto_recompute {
+            model.runs_mut().for_each(|run| run.recompute = Recompute::Never);
+            if !self.has_room(mesh, &model.memory(mesh, 1), 0.0) {
+                model.runs_mut().for_each(|run| run.recompute = Recompute::Every(1));
+            }
+        }
         let may_keep = (model.auto || model.frozen.is_some()) && !model.is_script;
         let has_choice = may_keep && !model.always_reshards && mesh.cuts() > 1;
         let reshards = model.run.sharding == Sharding::Zero3 && model.run.reshards;

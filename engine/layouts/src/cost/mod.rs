@@ -12,6 +12,7 @@ mod model;
 mod order;
 #[cfg(test)]
 mod properties;
+mod retreat;
 mod script;
 mod search;
 #[cfg(test)]
@@ -31,6 +32,7 @@ pub use self::{
     gpus::{GPUS, GpuModel},
     model::{Experts, Frozen, Model, Muon},
     order::{Candidate, order},
+    retreat::{Retreat, Tradeoffs},
     search::Search,
 };
 pub use crate::estimate::{
@@ -86,6 +88,9 @@ pub struct Machine {
     pub rates: Rates,
     /// The number of zones that the nodes are spread over.
     pub zones: u32,
+    /// The bytes within which a rank's layout stays if it can, because a larger one has run out of
+    /// memory. It limits only the choices: no job is refused for it.
+    pub cap: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -97,8 +102,8 @@ pub struct Speeds {
 }
 
 /// The mesh's shape, the ranks of each node (empty for typical nodes), and the settings that hints
-/// vary: `auto`, `bfloat16_sums`, `max_round` and `micro_batches`.
-type PriceKey = ([usize; 5], Vec<u32>, (bool, bool, u32, Option<u32>));
+/// vary: `auto`, `auto_recompute`, `bfloat16_sums`, `max_round` and `micro_batches`.
+type PriceKey = ([usize; 5], Vec<u32>, ([bool; 3], u32, Option<u32>));
 
 /// Evaluates the layouts of one job. Clones share their cache.
 #[derive(Clone, Debug)]
@@ -118,7 +123,7 @@ impl Machine {
     /// With the rates of H100s, in one zone.
     #[must_use]
     pub fn new(ranks: u32, gpu_bytes: Option<u64>, host_bytes: u64) -> Self {
-        Self { ranks, gpu_bytes, host_bytes, rates: Rates::H100, zones: 1 }
+        Self { ranks, gpu_bytes, host_bytes, rates: Rates::H100, zones: 1, cap: None }
     }
 
     /// Summarizes `nodes`: their median rank count, and their smallest GPU and host memory.
@@ -153,10 +158,15 @@ impl Machine {
     #[must_use]
     pub fn round_budget(&self, needs: f64) -> u64 {
         let (host, needs) = (self.host_bytes as f64, HEADROOM * needs);
-        (match self.gpu_bytes {
-            Some(usable) => ROUND_SHARE_OF_SPARE * (usable as f64 - needs),
-            None => (ROUND_SHARE_OF_SPARE * (host - needs)).min(ROUND_SHARE_OF_HOST * host),
-        }) as u64
+        let budget = ROUND_SHARE_OF_SPARE * (self.usable(self.gpu_bytes, host) - needs);
+        budget.min(if self.gpu_bytes.is_some() { budget } else { ROUND_SHARE_OF_HOST * host })
+            as u64
+    }
+
+    /// The bytes that a rank's layout may take of its `gpu`, or on CPUs of its share of the `host`.
+    #[must_use]
+    pub fn usable(&self, gpu: Option<u64>, host: f64) -> f64 {
+        gpu.map_or(host, |bytes| bytes as f64).min(self.cap.unwrap_or(u64::MAX) as f64)
     }
 }
 
@@ -231,8 +241,8 @@ impl Costs {
 
     /// `sizes` is empty for typical nodes.
     fn cached(&self, mesh: Mesh, sizes: Vec<u32>) -> Arc<Evaluation> {
-        let Model { auto, run, max_round, .. } = &self.model;
-        let settings = (*auto, run.bfloat16_sums, *max_round, self.micro_batches);
+        let Model { auto, auto_recompute, ref run, max_round, .. } = self.model;
+        let settings = ([auto, auto_recompute, run.bfloat16_sums], max_round, self.micro_batches);
         let key = (mesh.shape(), sizes.clone(), settings);
         if let Some(price) = lock(&self.prices).get(&key) {
             return Arc::clone(price);

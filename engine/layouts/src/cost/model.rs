@@ -51,6 +51,10 @@ pub struct Model {
     /// A script's sizes. They have their own message, as this struct's encoding must not change.
     #[serde(skip)]
     pub script: Option<ScriptMemory>,
+    /// `activation_checkpoint.mode = "auto"`: each mesh recomputes all blocks or none. Turns and
+    /// lower bounds still follow `run.recompute`. The leader reads this from the job's keys.
+    #[serde(skip)]
+    pub auto_recompute: bool,
 }
 
 /// The weights that LoRA or a script does not train.
@@ -99,6 +103,7 @@ impl Model {
             gathered_in_float8: 0.0,
             turn: None,
             script: None,
+            auto_recompute: false,
         }
     }
 

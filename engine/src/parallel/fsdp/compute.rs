@@ -21,7 +21,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct ComputeWeights {
-    model: Chain,
+    pub(super) model: Chain,
     pub(crate) trained: Buckets,
     frozen: Option<Buckets>,
     /// Whether [`Self::prepare`] has run since the master weights changed.

@@ -110,6 +110,13 @@ pub fn keep_weights_gathered(engine: &mut Engine, keeps: bool) {
     engine.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
 }
 
+/// Makes all blocks recompute their activations, or none. The bits are the same. All ranks must
+/// agree.
+pub fn recompute_activations(engine: &mut Engine, recomputes: bool) {
+    use layouts::recompute::Keeps;
+    engine.state.compute.model.keeps.fill(if recomputes { Keeps::Input } else { Keeps::All });
+}
+
 /// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer. The bits
 /// are the same. All ranks must agree. Lasts for one generation.
 pub fn all_reduce_in_one_hop(engine: &mut Engine) {

@@ -47,6 +47,7 @@ impl Workers {
         self.recovery_saves.clear();
         self.meter.on_new_era();
         self.stops_after_save = None;
+        self.shortage = None;
         self.diagnosis = None;
         for slot in &mut self.slots {
             slot.restart_at = cx.now();
@@ -107,6 +108,7 @@ impl Worker {
             | FromWorker::Validated { .. }
             | FromWorker::Finished(_)
             | FromWorker::OutOfData(_)
+            | FromWorker::OutOfMemory(..)
             | FromWorker::TokensSeen(..)
             | FromWorker::RecoverySave(..)
             | FromWorker::AskOutlook

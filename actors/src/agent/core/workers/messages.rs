@@ -84,6 +84,11 @@ impl Workers {
                 self.meter.on_profile(worker.supervised.report.slot, profile)
             }
             FromWorker::ScriptMemory(memory) => self.meter.on_script_memory(memory),
+            FromWorker::OutOfMemory(shortage, ref why) => {
+                tracing::info!(rank, why, "an allocation has failed");
+                self.meter.on_cap(worker.supervised.report.slot, shortage.retreat.cap);
+                self.shortage = Some(shortage);
+            }
             FromWorker::LinkRate(rate) => self.meter.on_link(rate),
             FromWorker::SlowLink(rate) => self.meter.on_slow_link(rate),
             FromWorker::LossRise(rise) => worker.findings.rise = rise,

@@ -300,7 +300,7 @@ impl World {
         view.diagnosis = self.diagnosis.clone();
         view.absences = self.absences.clone();
         view.pricing.nodes = self.measurements.clone();
-        view.pricing.refresh(&self.state, view.clock);
+        view.pricing.refresh(&self.state, &view.settings, view.clock);
         look(&view)
     }
 

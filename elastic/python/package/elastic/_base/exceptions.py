@@ -40,6 +40,8 @@ def describe(error: BaseException) -> Raised:
 def is_out_of_memory(error: BaseException) -> bool:
     if type(error).__name__ == "AcceleratorError":
         return getattr(error, "error_code", None) == CUDA_OUT_OF_MEMORY
+    if type(error) is RuntimeError:
+        return "DefaultCPUAllocator: can't allocate memory" in str(error)
     return isinstance(error, torch.OutOfMemoryError | MemoryError)
 
 
