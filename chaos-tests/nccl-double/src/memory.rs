@@ -6,6 +6,7 @@
 use std::{
     alloc::{Layout, alloc, dealloc},
     collections::BTreeMap,
+    path::PathBuf,
     sync::{
         Arc, LazyLock, Mutex,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -109,6 +110,26 @@ impl Allocation {
     }
 }
 
+/// Whether this process's file in `NCCL_DOUBLE_REFUSALS` makes an allocation fail.
+fn is_refused(bytes: u64) -> bool {
+    static FILE: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+        let folder = PathBuf::from(std::env::var_os("NCCL_DOUBLE_REFUSALS")?);
+        Some(folder.join(std::process::id().to_string()))
+    });
+    /// The allocations that are left before the first refusal, and the limit after it.
+    static REFUSAL: Mutex<Option<(i64, u64)>> = Mutex::new(None);
+    let read = || {
+        let text = std::fs::read_to_string(FILE.as_ref()?).ok()?;
+        let (count, limit) = text.split_once(' ')?;
+        count.parse().ok().zip(limit.parse().ok())
+    };
+    let mut refusal = lock(&REFUSAL);
+    *refusal = refusal.or_else(read);
+    let Some((left, limit)) = &mut *refusal else { return false };
+    *left -= 1;
+    *left == -1 || *left < 0 && Counter::Allocated.get() + bytes > *limit
+}
+
 /// Registers an allocation in the block that `source` gives for the rounded size.
 fn claim(
     bytes: usize,
@@ -118,7 +139,7 @@ fn claim(
     let mut allocated = lock(&ALLOCATED);
     static LOST: LazyLock<u64> =
         LazyLock::new(|| bytes_from_environment("NCCL_DOUBLE_MEMORY_LOST", 0));
-    if rounded as u64 > available().saturating_sub(*LOST) {
+    if rounded as u64 > available().saturating_sub(*LOST) || is_refused(rounded as u64) {
         return None;
     }
     let block = source(rounded)?;

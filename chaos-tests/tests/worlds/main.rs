@@ -28,6 +28,7 @@ mod layouts;
 mod living_state;
 mod long;
 mod lost_data;
+mod memory;
 mod notices;
 mod peers;
 mod preemption;

@@ -38,6 +38,7 @@ mod simulated {
     mod memory;
     mod peer_copies;
     mod planning;
+    mod retreat;
     mod speed;
     mod streams;
     mod transfers;

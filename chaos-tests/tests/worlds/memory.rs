@@ -1,0 +1,95 @@
+//! MEM-1: a rank that runs out of memory costs a pause. If that cannot be helped, no step is lost.
+
+use job::{activity::Phase, unstable::Event};
+use world::{
+    Random, Settings,
+    unstable::{MemoryFault, prelude::*},
+};
+
+use crate::{
+    layout,
+    scripted::{SECOND, Script, endless},
+    seeds,
+};
+
+/// A job of four nodes that has trained, and some of its nodes.
+fn job(seed: u64, random: &mut Random, save_every: u64) -> (Script, Vec<usize>) {
+    let (sharding, parallel) = layout(random);
+    let min_nodes = random.pick(&[parallel.team(), 4]).expect("two choices");
+    let settings = Settings { min_nodes, parallel, save_every, ..endless(4, sharding) };
+    let mut job = Script::new(seed, settings);
+    job.world.peer_copies = random.percent(50);
+    job.until(|job| job.mesh().len() == 4);
+    job.train(3);
+    job.events.clear();
+    let set = random.range(1, 15);
+    (job, (0..4).filter(|node| set >> node & 1 == 1).collect())
+}
+
+#[test]
+fn mem_1_a_retreat_blames_no_node() {
+    for seed in seeds(0..60) {
+        let mut random = Random::new(seed);
+        let (mut job, nodes) = job(seed, &mut random, 4);
+        let phases = [Phase::Computing, Phase::Applying, Phase::Saving, Phase::Resharding];
+        let phase = phases[seed as usize % phases.len()];
+        let fault = MemoryFault { phase, retreats: random.range(1, 6) as u32, is_hopeless: false };
+        nodes.iter().for_each(|node| job.world.set_memory_fault(*node, fault));
+        if phase == Phase::Resharding || random.percent(30) {
+            let other = (0..4).find(|node| !nodes.contains(node));
+            let once = MemoryFault { phase: Phase::Computing, retreats: 1, ..fault };
+            other.into_iter().for_each(|node| job.world.set_memory_fault(node, once));
+        }
+        let mut applied = job.applied;
+        let (target, mut retreats) = (applied + 40, 0);
+        job.until(|job| {
+            for event in std::mem::take(&mut job.events) {
+                match event {
+                    Event::Planned { failure, reason, .. } => {
+                        assert!(!failure && reason.contains("memory"), "seed={seed}: {reason}");
+                        (applied, retreats) = (job.applied, retreats + 1);
+                    }
+                    Event::Sealed { restore, .. } if phase != Phase::Applying => {
+                        assert!(restore.0 >= applied, "seed={seed}: back to step {restore}");
+                    }
+                    Event::NodeEvicted { .. } | Event::NodeExcluded { .. } => {
+                        panic!("seed={seed}: {event:?}")
+                    }
+                    _ => {}
+                }
+            }
+            job.applied >= target
+        });
+        assert!(retreats > 0 || nodes.len() == 4 && phase == Phase::Resharding, "seed={seed}");
+    }
+}
+
+#[test]
+fn mem_1_a_node_without_a_smaller_layout_fails_only_after_a_save() {
+    for seed in seeds(0..60) {
+        let mut random = Random::new(seed);
+        let (mut job, nodes) = job(seed, &mut random, 1_000_000);
+        let retreats = random.range(0, 2) as u32;
+        let fault = MemoryFault { phase: Phase::Computing, retreats, is_hopeless: true };
+        nodes.iter().for_each(|node| job.world.set_memory_fault(*node, fault));
+        let (mut saved, mut has_failed) = (0, false);
+        let limit = job.world.now() + 60 * SECOND;
+        job.until(|job| {
+            for event in std::mem::take(&mut job.events) {
+                match event {
+                    Event::CheckpointCommitted { step, .. } => saved = step.0,
+                    Event::NodeEvicted { cause, .. } => {
+                        assert!(cause.contains(MemoryFault::TEXT), "seed={seed}: {cause}");
+                        assert_eq!(saved, job.applied, "seed={seed}");
+                        has_failed = true;
+                    }
+                    _ => {}
+                }
+            }
+            assert!(job.world.now() < limit, "seed={seed}: {nodes:?} stay");
+            has_failed
+        });
+        // A node is restarted with enough memory.
+        job.train(3);
+    }
+}
