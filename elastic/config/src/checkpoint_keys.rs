@@ -114,11 +114,13 @@ mod tests {
             health_command: Some("true".into()),
             health_timeout: Duration::from_secs(9),
             uses_gpus: true,
+            auto_recompute: true,
             rotate_mib: Some(3),
             rollout_batches: 6,
             rollout_steps: 2,
         };
         config.job.script = Some("train.py".into());
+        config.activation_checkpoint.mode = crate::schema::Recomputation::Auto;
         config.job.script_sizes = Some(r#"{"rollout_batches":6,"rollout_steps":2}"#.into());
         let Config { checkpoint, elastic, metrics, .. } = &mut config;
         (checkpoint.folder, checkpoint.interval_minutes) = ("s3://b/c".into(), Some(1.5));

@@ -177,8 +177,8 @@ impl EngineTrainer {
         let mut config = engine_config(&self.config, micro_batches)?;
         config.parallelism.mesh = self.parallel;
         config.device = self.device;
-        let mut engine =
-            Engine::with_options(config, options(&self.config, Some(&self.checkpoint_folder))?)?;
+        let options = options(&self.config, Some(&self.checkpoint_folder))?;
+        let mut engine = catch_out_of_memory(|| Engine::with_options(config, options))?;
         engine.use_corpus(self.corpus.clone());
         engine.skip_batches(&self.config.training.skip_batches.0);
         engine.keep_ledger(&unused(&self.ledger))?;
@@ -656,7 +656,9 @@ impl Trainer for EngineTrainer {
             let seed = self.config.training.seed;
             if mesh.rank() == 0 {
                 // The run is as good without a sample, whatever is wrong with the tokenizer.
-                report.sample = sample(self.engine()?, seed).unwrap_or_default().trim().into();
+                let text = self.call(|engine| Ok(sample(engine, seed))).ok().flatten();
+                self.is_device_full.take();
+                report.sample = text.unwrap_or_default().trim().into();
             }
         }
         Ok(report)

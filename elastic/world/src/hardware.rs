@@ -37,7 +37,14 @@ impl Hardware {
         let mesh = self.costs.choose(ranks..=ranks, &given)?;
         let ranks_per_batch = f64::from(mesh.width());
         let own_batches = f64::from(self.costs.micro_batches?) * ranks_per_batch / f64::from(ranks);
-        Some([self.costs.price(mesh).seconds(self.speeds), own_batches * self.speeds.turn])
+        let price = self.costs.price(mesh);
+        // A turn includes recomputation, which this mesh may do without.
+        let turns = if self.costs.model.auto_recompute && !price.recomputes {
+            own_batches * price.turns / own_batches.ceil()
+        } else {
+            own_batches
+        };
+        Some([price.seconds(self.speeds), turns * self.speeds.turn])
     }
 
     /// The measurements that a real worker on this node would send to its agent.

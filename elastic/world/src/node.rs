@@ -149,10 +149,12 @@ impl World {
 
     fn spec(&self) -> JobSpec {
         let settings = &self.settings;
+        let is_auto = self.hardware.as_ref().is_some_and(|it| it.costs.model.auto_recompute);
+        let recompute = if is_auto { r#""activation_checkpoint": {"mode": "auto"}, "# } else { "" };
         JobSpec {
             job: JobId(uuid::Uuid::nil()),
             config: format!(
-                r#"{{"checkpoint": {{"recovery": {}, "interval_minutes": {}, "folder": "{}"}}}}"#,
+                r#"{{{recompute}"checkpoint": {{"recovery": {}, "interval_minutes": {}, "folder": "{}"}}}}"#,
                 self.saves_for_recovery,
                 self.save_minutes.map_or("null".into(), |minutes| minutes.to_string()),
                 if self.memory.is_bucket() { BUCKET } else { "" },

@@ -81,7 +81,11 @@ impl<B: Buffer> Spares<B> {
 
     /// Waits for the background optimizer step and returns the shards. A failure drops them all.
     pub fn settled(&mut self) -> Result<&mut Vec<(Shard, Tensors<B>)>> {
-        let failed = |_| Err(Error::device("the update of a peer copy panicked"));
+        let failed = |panic: Box<dyn std::any::Any + Send>| {
+            let text = panic.downcast_ref::<String>().map_or("it panicked", String::as_str);
+            let cause = text.split("\\n").next().unwrap_or(text);
+            Err(Error::device(format!("the update of a peer copy failed: {cause}")))
+        };
         let updates = std::mem::take(&mut self.updating).into_values();
         let results: Vec<_> = updates.map(|of| of.thread.join().unwrap_or_else(failed)).collect();
         results.into_iter().collect::<Result<(), _>>().inspect_err(|_| self.shards.clear())?;

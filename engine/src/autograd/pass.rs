@@ -177,7 +177,7 @@ impl Chain {
         let keeps = self.keeps[unit - 1];
         let what = if keeps == Keeps::Input {
             let forward = || self.block(unit, &input, batch, peers, Notes::default());
-            pass.hidden = Some(tch::no_grad(forward)?);
+            pass.hidden = Some(crate::autograd::no_grad(forward)?);
             What::Input(input)
         } else {
             let mut cheap = Cheap::default();

@@ -51,7 +51,7 @@ impl Cheap {
     /// Computes all again, before the block runs backward.
     pub(crate) fn restore(self) -> Result<(), Error> {
         for Kept { result, compute } in self.0.into_inner() {
-            fill(&result, &tch::no_grad(compute)?);
+            fill(&result, &crate::autograd::no_grad(compute)?);
         }
         Ok(())
     }

@@ -118,7 +118,7 @@ fn divided_cross_entropy(
     z_loss: f64,
     group: &Group,
 ) -> Result<Tensor, Error> {
-    let (loss, gradient) = tch::no_grad(|| parts(logits, targets, z_loss, group))?;
+    let (loss, gradient) = crate::autograd::no_grad(|| parts(logits, targets, z_loss, group))?;
     link(&loss, &[logits], move |upstream| Ok(vec![gradient.f_mul(upstream)?]))?;
     Ok(loss)
 }

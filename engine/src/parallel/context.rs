@@ -58,7 +58,8 @@ pub(crate) fn attend(
     let (queries, own) = (query.f_detach()?, Tensor::f_stack(&[key, value], 0)?.f_detach()?);
     let ring = Ring { cap, ..Ring::new(peers, sequences, local, documents)? };
     let logits = sinks.map(|sinks| sinks.f_detach()?.f_view([1, -1, 1])).transpose()?;
-    let Partial { out, sums } = tch::no_grad(|| ring.forward(&queries, &own, logits.as_ref()))?;
+    let Partial { out, sums } =
+        crate::autograd::no_grad(|| ring.forward(&queries, &own, logits.as_ref()))?;
     let out = out.f_to_kind(query.kind())?;
     let merged = Partial { out: out.f_detach()?, sums };
     link(&out, &Vec::from_iter([query, key, value].into_iter().chain(sinks)), move |gradient| {

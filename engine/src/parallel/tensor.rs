@@ -190,7 +190,7 @@ impl Group {
         if self.size() == 1 {
             return Ok(input.shallow_clone());
         }
-        let output = tch::no_grad(|| forward(input))?;
+        let output = crate::autograd::no_grad(|| forward(input))?;
         let group = self.clone();
         link(&output, &[input], move |gradient| Ok(vec![backward(&group, gradient)?]))?;
         Ok(output)

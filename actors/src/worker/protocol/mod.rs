@@ -394,17 +394,18 @@ impl Protocol {
         let step = self.held.step;
         let requests = if self.save_requests.0 == step { self.save_requests.1 } else { 0 };
         let saved = self.committed.unwrap_or_default().max(self.held.loaded);
-        let may_save = self.spec.checkpoints && step > saved && requests < MAX_SAVE_REQUESTS;
+        let was_applying =
+            matches!(self.state, State::Running(Operation::Apply(_) | Operation::CatchUp(_)));
+        // A failed update has lost the rank's state.
+        let is_unsaved = self.spec.checkpoints && step > saved && !was_applying;
+        let may_save = is_unsaved && requests < MAX_SAVE_REQUESTS;
         let (Some((generation, _)), State::Running(operation), true) =
             (self.place(), &self.state, retreat.from.is_some() || may_save)
         else {
             return self.on_failure(Failure::Fatal(why), kind);
         };
-        match operation {
-            Operation::Snapshot { .. } => self.writing = false,
-            Operation::Apply(_) | Operation::CatchUp(_) => self.held.prepared = false,
-            _ => {}
-        }
+        self.writing &= !matches!(operation, Operation::Snapshot { .. });
+        self.held.prepared &= !was_applying;
         self.save_requests = (step, requests + u32::from(retreat.from.is_none()));
         self.report(FromWorker::OutOfMemory(Shortage { generation, step, retreat }, why));
         self.run(Operation::Leave);

@@ -193,24 +193,30 @@ pub fn finetune_keys(
 }
 
 /// Replaces LitGPT's layout in the translated `keys` by the automatic one, which gives the same
-/// results. The user's `given` keys turn that off, and so does a stored job without it.
+/// results. A new job gets it if no `given` key concerns the layout, and a stored job if it has it.
 pub fn prefer_automatic_layout(keys: &mut Vec<String>, given: &[String], is_fresh: bool) {
-    let has_prefix = |key: &str, prefixes: [&str; 2]| {
-        prefixes.iter().any(|prefix| key.replace('-', "_").trim_matches('_').starts_with(prefix))
+    const SHARDING: &str = "parallelism.sharding";
+    const MODE: &str = "activation_checkpoint.mode";
+    let is_any = |key: &str, prefixes: &[&str]| {
+        let key = key.trim_start_matches('-').replace('-', "_");
+        prefixes.iter().any(|prefix| key.starts_with(prefix))
     };
-    let is_layout = |key: &String| has_prefix(key, ["parallelism.", "activation_checkpoint."]);
-    let is_automatic = |job: &Config| {
-        let of_script = job.trainer_argument("activation_checkpointing");
-        job.recomputes_automatically() || of_script.as_deref() == Some("auto")
+    let is_given = |prefixes: &[&str]| given.iter().any(|key| is_any(key, prefixes));
+    let of_start = ["job.dump_folder=", "checkpoint.folder=", "checkpoint.load_step="];
+    let start =
+        Vec::from_iter(keys.iter().chain(given).filter(|it| is_any(it, &of_start)).cloned());
+    let Ok(config) = Config::load(None, &start) else { return };
+    let is_automatic = match Start::read(&config, is_fresh).own_job() {
+        None => !is_given(&["parallelism.", "activation_checkpoint."]),
+        Some(job) => {
+            let of_script = job.trainer_argument("activation_checkpointing");
+            job.recomputes_automatically() || of_script.as_deref() == Some("auto")
+        }
     };
-    let is_folder = |key: &&String| has_prefix(key, ["job.dump_folder=", "checkpoint.folder="]);
-    let folders = Vec::from_iter(keys.iter().chain(given).filter(is_folder).cloned());
-    let start = || Config::load(None, &folders).map(|config| Start::read(&config, is_fresh));
-    if !given.iter().any(is_layout)
-        && start().is_ok_and(|start| start.own_job().is_none_or(is_automatic))
-    {
-        keys.retain(|key| !is_layout(key));
-        let automatic = ["--parallelism.sharding=auto", "--activation_checkpoint.mode=auto"];
-        keys.extend(automatic.map(String::from));
+    for (key, fixed_by) in [(SHARDING, "parallelism.data_parallel_"), (MODE, MODE)] {
+        if is_automatic && !is_given(&[key, fixed_by]) {
+            keys.retain(|other| !is_any(other, &[key]));
+            keys.push(format!("--{key}=auto"));
+        }
     }
 }

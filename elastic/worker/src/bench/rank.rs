@@ -74,6 +74,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
     engine.enter(token, rank, mesh.width(), &shares)?;
     let node = NodeId::new(format!("n{rank}"))?;
     let host = config.host(node, mesh)?;
+    if config.recomputes_automatically() {
+        let recomputes = config.costs(mesh, config.planned_machine())?.price(mesh).recomputes;
+        engine::unstable::recompute_activations(&mut engine, recomputes);
+    }
     if resilient {
         let deadline = Instant::now() + LIMIT;
         engine.introduce_with(&mut *comm, &host, &config.peer_policy(), deadline)?;

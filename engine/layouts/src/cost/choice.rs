@@ -227,7 +227,8 @@ impl Costs {
     #[must_use]
     pub fn fits(&self, mesh: Mesh, given: &Conditions) -> bool {
         // The current mesh evidently fits, and these ranks have no layout that needs less memory.
-        if given.current == Some(mesh) && (mesh.replicas == 1 || !self.model.auto) {
+        let smallest = given.current.filter(|current| current.replicas == 1 || !self.model.auto);
+        if smallest == Some(mesh) {
             return true;
         }
         let Some(activations) = given.activations.or((!self.model.is_script).then_some(0.0)) else {
@@ -244,7 +245,11 @@ impl Costs {
         let wanted = self.wanted_copies(mesh).min(if has_replicas { 1 } else { u32::MAX });
         // `activations` is only the excess over the modeled ones, but the margin applies to both.
         let modeled = if self.model.script.is_some() { price.memory.activations } else { 0.0 };
-        self.has_room(mesh, &price.memory, ACTIVATION_MARGIN * (activations + modeled) - modeled)
+        let besides = ACTIVATION_MARGIN * (activations + modeled) - modeled;
+        // A cap may be below every layout, and must not keep further nodes out of the job.
+        let is_no_larger = |current| price.peak.total() <= self.price(current).peak.total();
+        (self.has_room(mesh, &price.memory, besides)
+            || self.machine.cap.is_some() && smallest.is_some_and(is_no_larger))
             && price.host_memory <= USABLE_HOST * self.machine.host_bytes as f64
             && price.tolerance.nodes >= wanted
     }

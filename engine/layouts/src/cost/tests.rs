@@ -199,3 +199,30 @@ fn deferring_costs_evaluate_no_large_mesh_and_choose_the_same_after_one_search()
     assert_eq!(deferring.choose(72..=248, &given), expected);
     assert!(!deferring.awaits_search());
 }
+
+#[test]
+fn retreats_end_at_the_smallest_layout_and_keep_no_node_out() {
+    let model = Model { auto_recompute: true, ..on_gpus("llama3", "8B") };
+    let capped = |cap| {
+        let machine = Machine { cap, ..Machine::new(8, Some(140 << 30), 250 << 30) };
+        Costs::new(model.clone(), machine, Parallel::default(), Some(96))
+    };
+    let (mut cap, mut peaks) = (None, Vec::new());
+    let last = loop {
+        let costs = capped(cap);
+        let layout = costs.price(costs.choose(16..=16, &at(400.0)).unwrap());
+        peaks.push(layout.peak.total());
+        let retreat = costs.retreat(&layout);
+        cap = retreat.cap;
+        if retreat.from.is_none() {
+            break layout;
+        }
+    };
+    assert!(peaks.len() > 2 && peaks.is_sorted_by(|a, b| a > b), "{peaks:?}");
+    assert_eq!(
+        (last.mesh, last.recomputes, last.reshards, last.round),
+        (mesh(1, 16), true, true, 1)
+    );
+    let given = Conditions { current: Some(last.mesh), ..at(3200.0) };
+    assert_eq!(capped(Some(0)).choose(16..=24, &given), Some(mesh(1, 24)));
+}

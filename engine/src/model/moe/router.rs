@@ -23,7 +23,7 @@ pub(super) fn route(unit: &Unit, moe: &Moe, tokens: &Tensor) -> Result<(Tensor, 
     };
     let bias =
         moe.load_balance_coeff.map(|_| unit.weights.exact("moe", "expert_bias")).transpose()?;
-    let chosen = tch::no_grad(|| match bias {
+    let chosen = crate::autograd::no_grad(|| match bias {
         Some((_, unrounded_bias)) => choose(moe, scores.f_add(unrounded_bias)?),
         // Rank by logits, because the sigmoids of large logits round to the same value.
         None if moe.groups.is_none() => choose(moe, logits.shallow_clone()),

@@ -23,19 +23,20 @@ struct Draw {
     /// Of the quiet job's peak.
     percent: i64,
     sharding: &'static str,
+    mode: &'static str,
 }
 
 /// A job whose activations outweigh its state.
-fn setup(nodes: u32, sharding: &str, folder: &Path) -> Setup {
+fn setup(Draw { nodes, sharding, mode, .. }: Draw, folder: &Path) -> Setup {
     let mut setup = job("gpu-retreat", nodes, STEPS, folder);
     (setup.seq_len, setup.micro_batches, setup.checkpoint_interval) = (64, 4, 4);
     setup.min_nodes = nodes;
     setup.arguments.retain(|it| !it.contains("sharding") && !it.contains("n_layers"));
-    let keys = ["--activation_checkpoint.mode=auto", "--model.n_layers=4", "--lora.r=4"];
-    setup.arguments.extend(keys.map(String::from));
-    setup
-        .arguments
-        .extend([format!("--parallelism.sharding={sharding}"), "--lora.dropout=0.1".into()]);
+    let keys = format!(
+        "--parallelism.sharding={sharding} --activation_checkpoint.mode={mode} --model.n_layers=4 \
+         --lora.r=4 --lora.dropout=0.1"
+    );
+    setup.arguments.extend(keys.split(' ').map(String::from));
     for name in ["NCCL_DOUBLE_REFUSALS", breakpoint::VARIABLE] {
         setup.environment.push((name, folder.display().to_string()));
     }
@@ -45,7 +46,7 @@ fn setup(nodes: u32, sharding: &str, folder: &Path) -> Setup {
 /// The digests of a job without faults, and the most bytes that it allocates.
 static QUIET: LazyLock<(Digests, i64)> = LazyLock::new(|| {
     let folder = tempfile::tempdir().unwrap();
-    let digests = Run::start(setup(1, "auto", folder.path())).finish(LIMIT);
+    let digests = Run::start(setup(Draw { nodes: 1, ..IN_A_STEP }, folder.path())).finish(LIMIT);
     let peaks = Counters::read_all(folder.path()).into_iter().map(|it| it[PeakAllocated]);
     (digests, peaks.max().unwrap())
 });
@@ -67,7 +68,7 @@ fn check(draw: Draw) -> (String, bool) {
     let is_early = matches!(draw.phase, Phase::Initializing | Phase::Saving);
     let first = if is_early { draw.phase } else { Phase::Saving };
     hold(first);
-    let mut run = Run::start(setup(draw.nodes, draw.sharding, folder.path()));
+    let mut run = Run::start(setup(draw, folder.path()));
     wait_at(&mut run, first);
     if !is_early {
         // One more step, which is not saved.
@@ -118,6 +119,7 @@ const IN_A_STEP: Draw = Draw {
     is_everywhere: false,
     percent: 70,
     sharding: "auto",
+    mode: "auto",
 };
 
 #[test]
@@ -137,6 +139,16 @@ fn a_job_without_a_smaller_layout_saves_its_step_and_says_what_helps() {
     }
 }
 
+/// tch panics if an operator with a scalar fails, also while gradients are off.
+#[test]
+#[ignore = "campaign: 24 jobs"]
+fn campaign_a_job_that_recomputes_survives_a_refusal_at_each_operator() {
+    for allocations in 10..34 {
+        let draw = Draw { nodes: 1, allocations, percent: 100, mode: "full", ..IN_A_STEP };
+        assert!(check(draw).1, "{draw:?}");
+    }
+}
+
 #[test]
 #[ignore = "campaign: 100 jobs"]
 fn campaign_any_refused_allocation_ends_with_the_quiet_digest_or_a_saved_step() {
@@ -151,6 +163,7 @@ fn campaign_any_refused_allocation_ends_with_the_quiet_digest_or_a_saved_step() 
             is_everywhere: random.below(2) == 1,
             percent: 50 + random.below(51) as i64,
             sharding: ["auto", "auto", "zero3", "zero1", "none"][random.below(5)],
+            mode: ["auto", "auto", "full", "none"][random.below(4)],
         };
         check(draw).1
     });

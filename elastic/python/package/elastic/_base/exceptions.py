@@ -40,9 +40,9 @@ def describe(error: BaseException) -> Raised:
 def is_out_of_memory(error: BaseException) -> bool:
     if type(error).__name__ == "AcceleratorError":
         return getattr(error, "error_code", None) == CUDA_OUT_OF_MEMORY
-    if type(error) is RuntimeError:
-        return "DefaultCPUAllocator: can't allocate memory" in str(error)
-    return isinstance(error, torch.OutOfMemoryError | MemoryError)
+    if isinstance(error, torch.OutOfMemoryError | MemoryError):
+        return True
+    return isinstance(error, RuntimeError) and "DefaultCPUAllocator: can't allocate" in str(error)
 
 
 def add_adviser(advise: Callable[[BaseException], str | None]) -> None:

@@ -61,7 +61,8 @@ class Distribution:
             members = [one for one in self.idle if self.nodes.get(one) not in self.failed]
             if not self.running and (len(self.failed) > 1 or not members):
                 # Two nodes have failed, or none is left to retry, so every rank raises.
-                raise self.error or rebuild(*self.failed.popitem()[1])
+                self.loop.shared_error = self.error or rebuild(*self.failed.popitem()[1])
+                raise self.loop.shared_error
             self.was_absent = False
             if self.loop.id in members:
                 taken = self.results.keys() | self.running

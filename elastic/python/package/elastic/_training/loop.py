@@ -91,6 +91,8 @@ class Loop:
         self.contexts, self.console = ExitStack(), ExitStack()
         self.logs: list[IO[Any]] | None = None
         self.gathered = b""
+        # What `map` or an evaluation has last raised, on all ranks at the same point of the body.
+        self.shared_error: BaseException | None = None
 
     def state_dict(self) -> dict[str, bytes]:
         return {"encoded": encode((astuple(self.info), {}, self.user_state))}
@@ -202,7 +204,11 @@ class Loop:
             return self.leave()
         self.close()
         why = "the script caught an exception that had left its training loop, and then ended"
-        self.paused = Pause(raised=self.script.explain(error or RuntimeError(why)))
+        raised = self.script.explain(error or RuntimeError(why))
+        if error is not self.shared_error:
+            # The body may have changed half of the state, so a lack of memory must not save it.
+            raised = raised._replace(signature=f"{raised.signature} in the body")
+        self.paused = Pause(raised=raised)
 
     def set_rank(self, rank: int, is_new: bool = False) -> None:
         if is_new or rank != self.rank:
