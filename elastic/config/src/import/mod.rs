@@ -323,7 +323,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let layout = |given: &[String]| {
             let out = folder.path().display().to_string();
-            let flags = [("checkpoint_dir", "m"), ("devices", "2"), ("out_dir", &out)];
+            let flags =
+                [("checkpoint_dir", "m"), ("data", "Alpaca"), ("devices", "2"), ("out_dir", &out)];
             let flags = flags.map(|(flag, value)| (flag.into(), value.into()));
             let (mut keys, _) = finetune_keys(&flags, given).unwrap();
             prefer_automatic_layout(&mut keys, given, false);
