@@ -1,6 +1,6 @@
 //! MEM-1: a rank that runs out of memory costs a pause. If that cannot be helped, no step is lost.
 
-use job::{activity::Phase, unstable::Event};
+use job::{activity::Phase, spec::Sharding, unstable::Event};
 use world::{
     Random, Settings,
     unstable::{MemoryFault, prelude::*},
@@ -91,5 +91,69 @@ fn mem_1_a_node_without_a_smaller_layout_fails_only_after_a_save() {
         });
         // A node is restarted with enough memory.
         job.train(3);
+    }
+}
+
+#[test]
+fn mem_1_a_retreat_repeats_the_save_that_it_interrupts() {
+    for seed in seeds(0..20) {
+        let (mut job, nodes) = job(seed, &mut Random::new(seed), 30);
+        let fault = MemoryFault { phase: Phase::Saving, retreats: 1, is_hopeless: false };
+        job.world.set_memory_fault(nodes[0], fault);
+        let saved = job.checkpoint();
+        assert!((31..40).contains(&saved), "seed={seed}: step {saved}");
+    }
+}
+
+#[test]
+fn mem_1_the_replicas_of_a_rank_whose_update_fails_save_first() {
+    for seed in seeds(0..20) {
+        let mut job = Script::new(seed, endless(3, Sharding::Replicated));
+        job.until(|job| job.mesh().len() == 3);
+        job.train(3);
+        let fault = MemoryFault { phase: Phase::Applying, retreats: 0, is_hopeless: true };
+        job.world.set_memory_fault(seed as usize % 3, fault);
+        let (applied, saved) = (job.applied, job.checkpoint());
+        let has_failed = job.event(|event| match event {
+            Event::NodeEvicted { cause, .. } => Some(cause.contains(MemoryFault::TEXT)),
+            _ => None,
+        });
+        assert!(has_failed && saved >= applied, "seed={seed}: step {saved} of {applied}");
+    }
+}
+
+#[test]
+fn mem_1_ranks_that_cannot_reshard_save_their_old_shards() {
+    for seed in seeds(0..20) {
+        let sharding = [Sharding::Zero3, Sharding::Replicated][seed as usize % 2];
+        let mut job = Script::new(seed, Settings { max_nodes: 4, ..endless(3, sharding) });
+        job.until(|job| job.mesh().len() == 3);
+        job.train(3);
+        let fault = MemoryFault { phase: Phase::Resharding, retreats: 0, is_hopeless: true };
+        (0..3).for_each(|node| job.world.set_memory_fault(node, fault));
+        job.world.add_node();
+        let saved = job.event(|event| match event {
+            Event::CheckpointCommitted { step, .. } => Some(step.0),
+            Event::NodeEvicted { .. } => Some(0),
+            _ => None,
+        });
+        assert_eq!(saved, job.applied, "seed={seed}");
+    }
+}
+
+#[test]
+fn mem_1_a_job_trains_on_if_its_leader_dies_while_ranks_run_out_of_memory() {
+    for seed in seeds(0..40) {
+        let mut random = Random::new(seed);
+        let (mut job, nodes) = job(seed, &mut random, 4);
+        let phases = [Phase::Computing, Phase::Applying, Phase::Saving, Phase::Resharding];
+        let (phase, retreats) = (phases[seed as usize % phases.len()], random.range(1, 3) as u32);
+        let fault = MemoryFault { phase, retreats, is_hopeless: random.percent(50) };
+        job.world.set_memory_fault(nodes[0], fault);
+        job.wait(random.range(0, SECOND));
+        for leader in job.world.leaders() {
+            job.world.kill_agent(leader, /* loses_disk */ false);
+        }
+        job.train(20);
     }
 }

@@ -72,6 +72,8 @@ pub struct Shortage {
     pub generation: Generation,
     /// The last step that it has applied.
     pub step: Step,
+    /// It has failed in the transfer of the state, so every rank still has its old shard.
+    pub in_transfer: bool,
     pub retreat: Retreat,
 }
 

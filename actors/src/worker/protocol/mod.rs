@@ -38,7 +38,7 @@ pub use operation::{Failure, Operation, Output, SaveId};
 /// Heartbeat intervals between two samples.
 pub const BEATS_PER_SAMPLE: u32 = 3;
 const UNKNOWN_RANK: u32 = u32::MAX;
-/// How often a rank without enough memory asks for a save of one step, before it fails anyway.
+/// How often a rank without enough memory asks in vain for a save, before it fails anyway.
 const MAX_SAVE_REQUESTS: u32 = 3;
 
 /// What the driver sees of the running operation.
@@ -131,7 +131,7 @@ pub struct Protocol {
     interrupted: bool,
     /// The step of the job's newest checkpoint, once the agent has told it.
     committed: Option<Step>,
-    /// The step whose save it has last asked for after running out of memory, and how often.
+    /// A saved step, and how often the rank has since run out of memory and asked for a save.
     save_requests: (Step, u32),
     background: background::Background,
     save_timer: save_timer::SaveTimer,
@@ -391,23 +391,35 @@ impl Protocol {
     /// MEM-1: the rank repeats its work in a smaller layout. If there is none, it does so after a
     /// save, and fails only once its step is saved.
     fn on_out_of_memory(&mut self, retreat: Retreat, kind: FailureKind, why: String) {
-        let step = self.held.step;
-        let requests = if self.save_requests.0 == step { self.save_requests.1 } else { 0 };
+        // A rank that has yet to receive the state speaks for those that hold it.
+        let step = match self.source().as_deref() {
+            Some(Restore::Live { step, .. }) => self.held.step.max(*step),
+            _ => self.held.step,
+        };
         let saved = self.committed.unwrap_or_default().max(self.held.loaded);
+        let requests = if self.save_requests.0 == saved { self.save_requests.1 } else { 0 };
         let was_applying =
             matches!(self.state, State::Running(Operation::Apply(_) | Operation::CatchUp(_)));
-        // A failed update has lost the rank's state.
-        let is_unsaved = self.spec.checkpoints && step > saved && !was_applying;
+        // A failed update has lost the rank's state, so only other ranks can have it.
+        let is_alone = self.member.as_ref().is_none_or(|member| member.plan.members.len() == 1);
+        let is_unsaved = self.spec.checkpoints && step > saved && !(was_applying && is_alone);
         let may_save = is_unsaved && requests < MAX_SAVE_REQUESTS;
         let (Some((generation, _)), State::Running(operation), true) =
             (self.place(), &self.state, retreat.from.is_some() || may_save)
         else {
             return self.on_failure(Failure::Fatal(why), kind);
         };
-        self.writing &= !matches!(operation, Operation::Snapshot { .. });
+        let in_transfer = matches!(operation, Operation::Restore(_));
+        if matches!(operation, Operation::CheckIntegrity | Operation::Snapshot { .. }) {
+            self.save_timer.repeat(self.save_kind);
+        }
+        if matches!(operation, Operation::Snapshot { .. }) {
+            (self.writing, self.upload) = (false, None);
+        }
         self.held.prepared &= !was_applying;
-        self.save_requests = (step, requests + u32::from(retreat.from.is_none()));
-        self.report(FromWorker::OutOfMemory(Shortage { generation, step, retreat }, why));
+        self.save_requests = (saved, requests + u32::from(retreat.from.is_none()));
+        let shortage = Shortage { generation, step, in_transfer, retreat };
+        self.report(FromWorker::OutOfMemory(shortage, why));
         self.run(Operation::Leave);
     }
 

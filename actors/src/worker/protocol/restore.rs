@@ -201,7 +201,7 @@ impl Protocol {
         }
     }
 
-    fn source(&self) -> Option<Arc<Restore>> {
+    pub(super) fn source(&self) -> Option<Arc<Restore>> {
         self.member.as_ref()?.restore.clone()
     }
 }

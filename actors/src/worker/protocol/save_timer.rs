@@ -99,9 +99,14 @@ impl SaveTimer {
         {
             let members: std::collections::BTreeSet<_> = plan.members.iter().collect();
             if writers.members.iter().any(|writer| !members.contains(writer)) {
-                self.outstanding = self.outstanding.max(Some(*kind));
+                self.repeat(*kind);
             }
         }
+    }
+
+    /// A save was interrupted, so the next step is saved instead.
+    pub(super) fn repeat(&mut self, kind: Kind) {
+        self.outstanding = self.outstanding.max(Some(kind));
     }
 
     /// This rank's value for the vote: a sentinel, or the last save's age in microseconds. It asks

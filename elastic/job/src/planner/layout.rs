@@ -10,6 +10,7 @@ use crate::{
     planner::{
         cover, growth, handover,
         health::is_suspect,
+        memory,
         mesh::{is_leaving, is_training, mesh, ready, wanted, workers_of_plan},
         view::View,
     },
@@ -44,7 +45,8 @@ pub(super) fn planned(
     let hurries = only_saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
     let is_same = members.iter().map(|member| &member.worker).eq(&state.sealed_members);
     let kept = if hurries && is_same { state.sealed_mesh() } else { None };
-    kept.or_else(|| of(state, view, members.len()))
+    let old = memory::old_mesh(state, view).filter(|(ranks, _)| only_saves && ranks == members);
+    old.map(|(_, mesh)| mesh).or(kept).or_else(|| of(state, view, members.len()))
 }
 
 /// Orders the candidates by node for [`size`], which drops them from the end: first nodes that lack

@@ -4,11 +4,14 @@
 use crate::{
     NodeId,
     measurements::Shortage,
-    plan::{Member, Purpose},
+    mesh::Mesh,
+    plan::{Member, Purpose, Restore, Source},
     planner::{
         handover::{self, Save},
         layout,
+        mesh::mesh,
         view::View,
+        writers,
     },
     unstable::JobState,
 };
@@ -25,6 +28,22 @@ pub(super) fn must_save(state: &JobState, view: &View) -> bool {
     };
     shortages(view)
         .any(|(_, it)| it.retreat.from.is_none() && it.step > state.saved_step() && is_due(it))
+}
+
+/// After a failed transfer, the ranks that can save their old shards in place, and their mesh. Any
+/// other mesh would repeat the transfer.
+pub(super) fn old_mesh(state: &JobState, view: &View) -> Option<(Vec<Member>, Mesh)> {
+    shortages(view).find(|(_, it)| it.generation == state.generation() && it.in_transfer)?;
+    let Restore::Live { sources, .. } = &state.seal.as_ref()?.restore else { return None };
+    let (plan, mesh) = (state.plan.as_ref()?, mesh(state, sources.len() as u32)?);
+    let holder = |(rank, source): (u32, &Source)| {
+        let member = plan.members.get(source.rank as usize)?;
+        let held = view.worker(state, &member.worker)?.sealed.as_ref()?.shard;
+        (held == source.shard && held == mesh.shard(rank)).then(|| member.clone())
+    };
+    let ranks = (0..mesh.ranks()).zip(sources).map(holder).collect::<Option<Vec<_>>>()?;
+    let can_save = ranks.len() == sources.len() && writers::non_writers(state, &ranks).is_empty();
+    can_save.then_some((ranks, mesh))
 }
 
 /// The reason for the `next` plan, if a rank has run out of memory in the newest one.

@@ -203,7 +203,8 @@ fn next_mesh(state: &JobState, view: &View, limits: &Limits) -> NextMesh {
         || (!enough && idle::must_save(state, view, limits))
         || (!enough && writers::is_intact_handover(state, view))
     {
-        let savers = evacuation::savers(state, view);
+        let old_ranks = memory::old_mesh(state, view).map(|(ranks, _)| ranks);
+        let savers = old_ranks.unwrap_or_else(|| evacuation::savers(state, view));
         if !savers.is_empty() {
             return save(savers, true);
         }

@@ -28,8 +28,11 @@ impl MemoryFault {
 impl World {
     /// Fails the `operation`, whose work has just ended, if the worker's fault says so.
     pub(super) fn runs_out_of_memory(&mut self, w: usize, operation: &Operation) -> bool {
+        let allocates = !matches!(operation, Operation::Agree(_));
         let is_due = |fault: &MemoryFault| {
-            fault.phase == operation.phase() && (fault.retreats > 0 || fault.is_hopeless)
+            allocates
+                && fault.phase == operation.phase()
+                && (fault.retreats > 0 || fault.is_hopeless)
         };
         let Some(fault) = self.workers[w].device.memory_fault.filter(is_due) else { return false };
         let from = (fault.retreats > 0).then(Tradeoffs::default);

@@ -57,8 +57,15 @@ impl Costs {
         if self.awaits_search() {
             return Some(all);
         }
+        // After a failed allocation, ranks that stand by may allow smaller shards.
+        let failed = given.current.filter(|&mesh| {
+            self.machine.cap.is_some()
+                && !self.has_room(mesh, &self.price(mesh).memory, 0.0)
+                && self.price(all).peak.total() < self.price(mesh).peak.total()
+        });
         let fastest = |base: Mesh| {
-            let fitting = self.layouts(base).filter(|mesh| self.fits(*mesh, given));
+            let fits = |mesh: &Mesh| Some(*mesh) != failed && self.fits(*mesh, given);
+            let fitting = self.layouts(base).filter(fits);
             fitting.map(|mesh| (self.score(mesh, given), mesh)).min_by(|a, b| a.0.total_cmp(&b.0))
         };
         // Fewer ranks may fit where all do not, because aligned shares hold fewer partial sums.

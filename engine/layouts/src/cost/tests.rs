@@ -225,4 +225,8 @@ fn retreats_end_at_the_smallest_layout_and_keep_no_node_out() {
     );
     let given = Conditions { current: Some(last.mesh), ..at(3200.0) };
     assert_eq!(capped(Some(0)).choose(16..=24, &given), Some(mesh(1, 24)));
+    // On a slow network a second node costs time, but it allows smaller shards.
+    let given = Conditions { current: Some(mesh(1, 8)), ..at(0.1) };
+    let ranks = [None, Some(0)].map(|cap| capped(cap).choose(8..=16, &given).unwrap().ranks());
+    assert_eq!(ranks, [8, 16]);
 }

@@ -94,6 +94,16 @@ fn a_measured_job_moves_to_replicas_within_zones_and_then_stays() {
 }
 
 #[test]
+fn mem_1_a_node_that_leaves_takes_its_cap_with_it() {
+    let mut world = Cluster { model: llama(), gb: 135, gbit: 100.0 }.training(5, 32);
+    let cap = |world: &World| world.observe(|view| view.pricing.known().unwrap().0.machine.cap);
+    world.measurements.get_mut(&id(5)).unwrap().cap = Some(1);
+    assert_eq!(cap(&world), Some(1));
+    world.state.nodes.remove(&id(5));
+    assert_eq!(cap(&world), None);
+}
+
+#[test]
 fn peer_1_no_node_with_the_only_copy_of_a_shard_stands_by() {
     let cluster = Cluster { model: llama(), gb: 75, gbit: 25.0 };
     let mut world = cluster.training(5, 32);
