@@ -3,7 +3,7 @@
 use common::print::bytes;
 use config::{
     Config, memory_parts,
-    schema::{ComputePrecision, PeerCopies, Reshard},
+    schema::{ComputePrecision, PeerCopies},
 };
 use engine::{
     config::{Recompute, Sharding},
@@ -32,17 +32,22 @@ pub(crate) fn explain(
     let (on_gpu, training, sharding) = (failure.is_on_gpu, &config.training, config.sharding());
     let on_device = on_gpu || !config.uses_gpus();
     let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
-    let keeps_weights = config.parallelism.fsdp_reshard_after_forward == Reshard::Never;
+    let keeps_weights = sharding == Sharding::Zero3
+        && layout.is_some_and(|layout| !layout.reshards && layout.mesh.cuts() > 1);
+    let shard = match layout.is_some_and(|layout| layout.mesh.degree() == 1) {
+        true => "set parallelism.sharding = \"FULL_SHARD\" and add nodes (--min-nodes)",
+        false => "set parallelism.sharding = \"FULL_SHARD\"",
+    };
     let has_copies = layout.is_some_and(|layout| layout.copies > 0)
         && config.elastic.peer_copies != PeerCopies::Off;
     let same_results = [
         (
             on_device && config.recompute() != Recompute::Every(1),
-            "set activation_checkpoint.mode = \"full\"",
+            "set activation_checkpoint.mode = \"auto\"",
         ),
         (on_device && keeps_weights, "set parallelism.fsdp_reshard_after_forward = \"always\""),
-        (sharding != Sharding::Zero3, "set parallelism.sharding = \"FULL_SHARD\""),
-        (sharding != Sharding::Replicated, "shard over more nodes (--min-nodes)"),
+        (sharding != Sharding::Zero3, shard),
+        (sharding == Sharding::Zero3, "shard over more nodes (--min-nodes)"),
         (on_gpu && !training.enable_cpu_offload, "set training.enable_cpu_offload = true"),
         (!on_gpu && training.enable_cpu_offload, "set training.enable_cpu_offload = false"),
         (!on_gpu && has_copies, "set elastic.peer_copies = \"off\""),
@@ -54,7 +59,6 @@ pub(crate) fn explain(
             on_gpu && !is_float32 && !config.sums_in_bfloat16(),
             "set training.mixed_precision_reduce = \"bfloat16\"",
         ),
-        (on_device && config.uses_lora() && config.lora.dropout > 0.0, "set lora.dropout = 0"),
         (on_device, "lower training.seq_len in a new job"),
         (!on_device, "train a smaller model"),
     ];
@@ -91,8 +95,27 @@ mod tests {
             let failure = OutOfMemory { is_on_gpu: true, cause: "no room".into() };
             explain(&failure, None, &config.expect("a job"))
         };
-        let fixed = "same results, set activation_checkpoint.mode = \"full\", or set parallelism.";
+        let fixed = "same results, set activation_checkpoint.mode = \"auto\", or set parallelism.";
         assert!(advice("none").contains(fixed), "{}", advice("none"));
         assert!(advice("auto").contains("same results, shard over more nodes"));
+    }
+
+    #[test]
+    fn the_advice_follows_the_layout() {
+        let advice = |ranks, keys: &str| {
+            let keys = Vec::from_iter(keys.split(' ').map(|key| format!("--parallelism.{key}")));
+            let config = Config::load(None, &keys).expect("a job");
+            let mesh = config.parallel().fit(config.sharding(), ranks, Some(8)).expect("a mesh");
+            let layout = config.costs(mesh, config.planned_machine()).expect("costs").price(mesh);
+            explain(
+                &OutOfMemory { is_on_gpu: true, cause: "no room".into() },
+                Some(&layout),
+                &config,
+            )
+        };
+        let frees = "fsdp_reshard_after_forward";
+        assert!(advice(4, "sharding=zero3 pipeline_parallel_degree=2").contains(frees));
+        assert!(!advice(4, "sharding=zero3").contains(frees));
+        assert!(advice(1, "sharding=none").contains("and add nodes"));
     }
 }

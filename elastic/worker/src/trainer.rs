@@ -41,6 +41,7 @@ use job::{
     shares::Shares,
     unstable::cost::{Costs, Evaluation, Profile, Retreat},
 };
+use memmap2::MmapMut;
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
 use crate::{
@@ -58,6 +59,9 @@ const SAMPLE_TOKENS: usize = 240;
 const SAMPLE_PARAMETERS: usize = 10_000_000;
 const SAMPLE_TEMPERATURE: f64 = 0.8;
 
+/// What a save maps besides its copy of the state, such as the stacks of its threads.
+const SAVE_OVERHEAD: usize = 32 << 20;
+
 /// So many NCCL start-ups in a row may fail without a lost peer before a rank gives up, if it
 /// has no state to lose or no other node to blame.
 const START_ATTEMPTS: u32 = 3;
@@ -73,6 +77,8 @@ pub(crate) struct EngineTrainer {
     engine: Option<Engine>,
     /// Memory for the copies that are saved.
     staging: Option<Buffers>,
+    /// Address space for the first of them.
+    reserve: Option<MmapMut>,
     /// The data ledger of this process (DATA-1).
     ledger: PathBuf,
     skipped_spike: bool,
@@ -123,20 +129,21 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
     config.check_encryption()?;
     let corpus = dataset::open(&config)?;
     let device = cuda::device(config.elastic.device, start.slot).map_err(anyhow::Error::msg)?;
-    let mut arithmetic = engine::canary_digest(device, dtype(&config))
+    let mut arithmetic = catch_out_of_memory(|| engine::canary_digest(device, dtype(&config)))
         .map_err(|error| anyhow!(cuda::explain_first_use(error)))?;
     // Async TP rounds differently, which the canary's single rank cannot show.
     let has_tp = matches!(device, Device::Gpu(_)) && config.parallelism.tensor_parallel_degree > 1;
     arithmetic[0] ^= u8::from(has_tp && config.parallelism.enable_async_tensor_parallel);
     // So do the kernels that replace FlashAttention if it fails its check.
-    let revision = options(&config, None)?.revision;
-    let falls_back = wide_attention_falls_back(device, dtype(&config), &shape(&config)?, revision);
+    let (revision, shape) = (options(&config, None)?.revision, shape(&config)?);
+    let falls_back =
+        catch_out_of_memory(|| wide_attention_falls_back(device, dtype(&config), &shape, revision));
     arithmetic[1] ^= u8::from(falls_back?);
     let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     let ledger = folder.join(format!("{}.jsonl", std::process::id()));
     let parallel = start.spec.parallel;
-    let peak_flops = engine::peak_flops(device, dtype(&config))?;
+    let peak_flops = catch_out_of_memory(|| engine::peak_flops(device, dtype(&config)))?;
     let profiler = Profiler::new(&config, &start.dump_folder);
     let mut trainer = EngineTrainer {
         peers: config.peer_policy(),
@@ -147,6 +154,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings)> {
         device,
         engine: None,
         staging: None,
+        reserve: None,
         ledger,
         skipped_spike: false,
         memory: machine::memory().unwrap_or(0),
@@ -220,6 +228,17 @@ impl EngineTrainer {
         }
     }
 
+    /// Under a limit of the address space, the heap would keep all that a failed step has taken.
+    /// This follows a step, so the attempt after a save does not lack the reserved memory.
+    fn reserve_for_save(&mut self) {
+        if let (Some((costs, _)), None, None) = (&self.layout, &self.staging, &self.reserve)
+            && self.config.checkpoint.enable
+        {
+            let bytes = costs.model.run.staging_bytes(self.mesh) as usize + SAVE_OVERHEAD;
+            self.reserve = MmapMut::map_anon(bytes).ok();
+        }
+    }
+
     fn usable_gpu_memory(&self) -> Result<Option<u64>, TrainerError> {
         self.device.usable_gpu_memory().map_err(|error| self.failed(error.into()))
     }
@@ -242,7 +261,8 @@ impl EngineTrainer {
         match &connected {
             Ok(_) => {
                 self.failed_starts = 0;
-                if let Some(usable) = self.usable_gpu_memory()? {
+                // A rank with state tries anyway, because a failed allocation gets that saved.
+                if let (Some(usable), None) = (self.usable_gpu_memory()?, self.position()) {
                     self.config.check_usable_gpu_memory(self.mesh, usable).map_err(fatal)?;
                 }
             }
@@ -360,7 +380,11 @@ impl Trainer for EngineTrainer {
             self.engine = Some(self.new_engine(shares.total()).map_err(fatal)?);
         }
         (self.rank, self.layout) = (rank as usize, None);
-        self.mesh = self.parallel.of(self.config.sharding(), width, shares);
+        let mesh = self.parallel.of(self.config.sharding(), width, shares);
+        if std::mem::replace(&mut self.mesh, mesh) != mesh {
+            // The resharding may need it.
+            self.reserve = None;
+        }
         self.call(|engine| engine.enter(token, rank as usize, width, shares))
     }
 
@@ -524,6 +548,7 @@ impl Trainer for EngineTrainer {
 
     fn apply(&mut self, verdict: &[u8]) -> Result<Applied, TrainerError> {
         let report = self.call(|engine| engine.apply(verdict))?;
+        self.reserve_for_save();
         if let Some(profiler) = &self.profiler {
             profiler.end(report.step.0, self.rank);
         }
@@ -596,6 +621,7 @@ impl Trainer for EngineTrainer {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, TrainerError> {
+        self.reserve = None;
         self.engine()?.note_save();
         let engine = self.engine.as_mut();
         let engine =

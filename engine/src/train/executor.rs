@@ -113,8 +113,10 @@ impl Executor<'_> {
     ) -> Result<(T, Outputs), Error> {
         let stage = self.comms.parallel.place.stage;
         let mut transfers = Transfers::new(timeline, stage, turns);
-        let computed = self.compute(turns, &timeline.ranks[stage as usize], &mut transfers);
-        let computed = computed.and_then(|outputs| Ok((finish(&mut self)?, outputs)));
+        let computed = crate::error::catch_out_of_memory::<_, Error>(|| {
+            let outputs = self.compute(turns, &timeline.ranks[stage as usize], &mut transfers)?;
+            Ok((finish(&mut self)?, outputs))
+        });
         // GN-2: no collective may outlive the step, even after an error.
         let drained = transfers.drain().and(self.state.compute.drain());
         self.reducer.abandon();

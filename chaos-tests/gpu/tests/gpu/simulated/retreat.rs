@@ -12,6 +12,8 @@ use nix::sys::signal::Signal;
 use crate::support::{LIMIT, job, read};
 
 const STEPS: u64 = 6;
+const RETREAT: &str = "has too little memory";
+const FATAL: &str = "out of GPU memory: CUDA out of memory";
 
 #[derive(Clone, Copy, Debug)]
 struct Draw {
@@ -51,8 +53,8 @@ static QUIET: LazyLock<(Digests, i64)> = LazyLock::new(|| {
     (digests, peaks.max().unwrap())
 });
 
-/// Returns the console's output, and whether the job has finished.
-fn check(draw: Draw) -> (String, bool) {
+/// Returns the console's output.
+fn check(draw: Draw) -> String {
     eprintln!("{draw:?}");
     let ((quiet, peak), folder) = (&*QUIET, tempfile::tempdir().unwrap());
     let point = |phase| folder.path().join(breakpoint::name(phase));
@@ -102,14 +104,21 @@ fn check(draw: Draw) -> (String, bool) {
     let log = read(&run, "run.log");
     assert!(!log.contains("panic") && !log.contains("frame #"), "{draw:?}\n{log}");
     assert!(!log.contains("connection"), "no link is accused: {draw:?}\n{log}");
+    // A node that fails is restarted without the limit, so a finished job alone shows little.
+    let (before, error) = log.split_once(FATAL).unwrap_or((&log, ""));
+    assert!(has_finished || !error.is_empty(), "{draw:?}\n{log}");
     if has_finished {
         assert_eq!(run.finished(), *quiet, "{draw:?}\n{log}");
-    } else {
-        assert!(log.contains("out of GPU memory: CUDA out of memory"), "{draw:?}\n{log}");
-        let holds_state = matches!(draw.phase, Phase::Computing);
-        assert!(!holds_state || run.history().checkpoints().contains(&5), "{draw:?}\n{log}");
     }
-    (log, has_finished)
+    if error.is_empty() {
+        let mut losses = log.lines().filter(|line| line.contains("lost"));
+        assert!(losses.all(|line| line.contains("SIGKILL")), "{draw:?}\n{log}");
+    } else if let Phase::Saving | Phase::Computing = draw.phase {
+        let held = if draw.phase == Phase::Saving { 4 } else { 5 };
+        let saved = format!("checkpoint of step {held} committed");
+        assert!(before.contains(&saved), "{draw:?}\n{log}");
+    }
+    log
 }
 
 const IN_A_STEP: Draw = Draw {
@@ -124,17 +133,17 @@ const IN_A_STEP: Draw = Draw {
 
 #[test]
 fn a_rank_that_runs_out_of_memory_makes_the_job_recompute() {
-    let (log, has_finished) = check(IN_A_STEP);
+    let log = check(IN_A_STEP);
     let retreats = log.matches("has too little memory, so the job recomputes activations").count();
-    assert!(has_finished && retreats == 1 && !log.contains("lost"), "{log}");
+    assert!(retreats == 1 && !log.contains(FATAL) && !log.contains("lost"), "{log}");
 }
 
 #[test]
 fn a_job_without_a_smaller_layout_saves_its_step_and_says_what_helps() {
-    let (log, _) = check(Draw { nodes: 1, percent: 10, ..IN_A_STEP });
+    let log = check(Draw { nodes: 1, percent: 10, ..IN_A_STEP });
     let (before, after) = log.split_once("out of GPU memory: ").unwrap();
     assert!(before.contains("so the job saves before it tries again"), "{log}");
-    for part in ["estimated to need", "activations", "same results, shard", "lora.dropout = 0"] {
+    for part in ["estimated to need", "activations", "same results, shard", "training.seq_len"] {
         assert!(after.contains(part), "{part}: {log}");
     }
 }
@@ -145,7 +154,8 @@ fn a_job_without_a_smaller_layout_saves_its_step_and_says_what_helps() {
 fn campaign_a_job_that_recomputes_survives_a_refusal_at_each_operator() {
     for allocations in 10..34 {
         let draw = Draw { nodes: 1, allocations, percent: 100, mode: "full", ..IN_A_STEP };
-        assert!(check(draw).1, "{draw:?}");
+        let log = check(draw);
+        assert!(log.contains(RETREAT) && !log.contains(FATAL), "{draw:?}\n{log}");
     }
 }
 
@@ -155,7 +165,7 @@ fn campaign_any_refused_allocation_ends_with_the_quiet_digest_or_a_saved_step() 
     use Phase::*;
     let mut random = Random::seeded();
     let phases = [Initializing, Loading, Computing, Computing, Applying, Saving, Resharding];
-    let finished = phases.into_iter().cycle().take(100).filter(|&phase| {
+    let logs = phases.into_iter().cycle().take(100).map(|phase| {
         let draw = Draw {
             nodes: (1 + random.below(3) as u32).max(if phase == Resharding { 2 } else { 1 }),
             phase,
@@ -165,7 +175,11 @@ fn campaign_any_refused_allocation_ends_with_the_quiet_digest_or_a_saved_step() 
             sharding: ["auto", "auto", "zero3", "zero1", "none"][random.below(5)],
             mode: ["auto", "auto", "full", "none"][random.below(4)],
         };
-        check(draw).1
+        check(draw)
     });
-    eprintln!("{} of 100 jobs have finished", finished.count());
+    let (failed, others): (Vec<_>, Vec<_>) = logs.partition(|log| log.contains(FATAL));
+    let (failed, retreated) =
+        (failed.len(), others.iter().filter(|it| it.contains(RETREAT)).count());
+    eprintln!("of 100 jobs, {retreated} have only paused, and in {failed} a node has failed");
+    assert!(retreated >= 30 && retreated + failed >= 70, "too few refusals took effect");
 }
