@@ -120,7 +120,7 @@ fn guides() {
 
 #[test]
 fn finetune() {
-    pytest(&["test_finetune.py"]);
+    pytest(&["test_finetune.py", "test_memory.py"]);
 }
 
 #[test]

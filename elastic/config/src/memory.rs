@@ -56,18 +56,25 @@ impl Config {
         let gpu = if self.uses_gpus() { machine::gpu_memory(workers) } else { None };
         let [host, gpu] =
             [machine::memory(), gpu].map(|size| size.map_or(f64::INFINITY, |size| size as f64));
-        self.fits(Capacity { host, gpu }, nodes, here)
+        self.without_dropout().fits(Capacity { host, gpu }, nodes, here)
     }
 
     /// Checks that a rank of `mesh` fits into the `usable` bytes that are left of its GPU once NCCL
     /// is connected. The error is one line with the sizes and the keys that help.
     pub fn check_usable_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<()> {
-        self.fits_gpu(mesh, usable, Purpose::Run)
+        self.without_dropout().fits_gpu(mesh, usable, Purpose::Run)
     }
 
     /// [`Self::check_usable_gpu_memory`], with the advice for `elastic plan`.
     pub fn check_planned_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<()> {
         self.fits_gpu(mesh, usable, Purpose::Plan)
+    }
+
+    /// No job is refused for what LoRA's dropout keeps, since its batches may never be full.
+    fn without_dropout(&self) -> Self {
+        let mut config = self.clone();
+        config.lora.dropout = 0.0;
+        config
     }
 
     fn fits_gpu(&self, mesh: Mesh, usable: u64, purpose: Purpose) -> Result<()> {

@@ -186,6 +186,13 @@ pub(super) fn arguments(overrides: &[String]) -> Result<Vec<Assignment>, ConfigE
     Ok(found)
 }
 
+/// The `overrides` whose key `keep` accepts, however it is spelled. An invalid one has the key "".
+pub(crate) fn filter_keys(overrides: &[String], keep: impl Fn(&str) -> bool) -> Vec<String> {
+    let key = |words: &[String]| Some(arguments(words).ok()?.pop()?.key);
+    let all = overrides.chunk_by(|_, next| !next.starts_with("--"));
+    all.filter(|words| keep(&key(words).unwrap_or_default())).flatten().cloned().collect()
+}
+
 /// An argument taken apart.
 struct Written<'a> {
     key: String,

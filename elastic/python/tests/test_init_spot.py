@@ -82,3 +82,13 @@ def test_likely_mistakes_get_a_warning():
     output = Process(ELASTIC, *shlex.split(f"{COMMAND} {flags}")).finish()
     for warning in ("more.txt", "--max-node-hours is 0.1", "TensorBoard files", "25 Gbit/s"):
         assert warning in output
+
+
+def test_a_job_that_fits_only_without_its_dropout_gets_a_warning():
+    Process(ELASTIC, "init").finish()
+    Path(WHEEL).touch()
+    flags = "--lora.r 8 --lora.target_modules all-linear --lora.dropout 0.1 --training.seq_len 2048"
+    flags += " --training.local_batch_size 384 --training.global_batch_size 768"
+    flags += " --activation_checkpoint.mode none"
+    output = Process(ELASTIC, *shlex.split(f"{COMMAND} {flags}")).finish()
+    assert "do not fit with LoRA's dropout" in output and Path("fleet").exists()

@@ -9,7 +9,7 @@ use super::{
     flags::{Flags, argument},
     litgpt,
 };
-use crate::{Config, Start, machine, value::Value};
+use crate::{Config, Start, machine, source::filter_keys, value::Value};
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.
 pub(super) const TARGETS: [(&str, bool, &str); 6] = [
@@ -197,25 +197,25 @@ pub fn finetune_keys(
 pub fn prefer_automatic_layout(keys: &mut Vec<String>, given: &[String], is_fresh: bool) {
     const SHARDING: &str = "parallelism.sharding";
     const MODE: &str = "activation_checkpoint.mode";
-    let is_any = |key: &str, prefixes: &[&str]| {
-        let key = key.trim_start_matches('-').replace('-', "_");
-        prefixes.iter().any(|prefix| key.starts_with(prefix))
+    let of_start = ["job.dump_folder", "checkpoint.folder", "checkpoint.load_step"];
+    let start = filter_keys(&[keys, given].concat(), |key| of_start.contains(&key));
+    let is_given = |prefixes: &[&str]| {
+        !filter_keys(given, |key| prefixes.iter().any(|prefix| key.starts_with(prefix))).is_empty()
     };
-    let is_given = |prefixes: &[&str]| given.iter().any(|key| is_any(key, prefixes));
-    let of_start = ["job.dump_folder=", "checkpoint.folder=", "checkpoint.load_step="];
-    let start =
-        Vec::from_iter(keys.iter().chain(given).filter(|it| is_any(it, &of_start)).cloned());
     let Ok(config) = Config::load(None, &start) else { return };
-    let is_automatic = match Start::read(&config, is_fresh).own_job() {
-        None => !is_given(&["parallelism.", "activation_checkpoint."]),
+    let [shards, recomputes] = match Start::read(&config, is_fresh).own_job() {
+        None => [!is_given(&["parallelism.", "activation_checkpoint."]); 2],
         Some(job) => {
             let of_script = job.trainer_argument("activation_checkpointing");
-            job.recomputes_automatically() || of_script.as_deref() == Some("auto")
+            let recomputes = job.recomputes_automatically() || of_script.as_deref() == Some("auto");
+            [job.shards_automatically(), recomputes]
         }
     };
-    for (key, fixed_by) in [(SHARDING, "parallelism.data_parallel_"), (MODE, MODE)] {
+    for (is_automatic, key, fixed_by) in
+        [(shards, SHARDING, "parallelism.data_parallel_"), (recomputes, MODE, MODE)]
+    {
         if is_automatic && !is_given(&[key, fixed_by]) {
-            keys.retain(|other| !is_any(other, &[key]));
+            *keys = filter_keys(keys, |other| other != key);
             keys.push(format!("--{key}=auto"));
         }
     }

@@ -333,7 +333,7 @@ mod tests {
         };
         assert_eq!(layout(&[]), "--parallelism.sharding=auto --activation_checkpoint.mode=auto");
         assert_eq!(
-            layout(&["--parallelism.fsdp-max-micro-batches=1".into()]),
+            layout(&["--parallelism.fsdp-max-micro-batches".into(), "1".into()]),
             "--activation_checkpoint.mode=full --parallelism.sharding=zero3"
         );
     }

@@ -146,8 +146,18 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<String> {
     arguments.extend(args.gpu.iter().map(|gpu| format!("--gpu={gpu}")));
     arguments.extend(args.price.map(|price| format!("--price={price}")));
     let plan = plan::for_arguments(&arguments)?;
-    let mut rows = plan.lines().skip(1).take_while(|line| !line.is_empty());
-    match rows.position(|row| !row.contains("does not fit: ")) {
+    let first_fit = |plan: &str| {
+        let mut rows = plan.lines().skip(1).take_while(|line| !line.is_empty());
+        rows.position(|row| !row.contains("does not fit: "))
+    };
+    arguments.push("--lora.dropout=0".into());
+    let fits_without_dropout =
+        || plan::for_arguments(&arguments).is_ok_and(|it| first_fit(&it).is_some());
+    match first_fit(&plan) {
+        None if job.config.lora.dropout > 0.0 && fits_without_dropout() => eprintln!(
+            "elastic: warning: full batches do not fit with LoRA's dropout: set lora.dropout = 0, or \
+             activation_checkpoint.mode = \"auto\""
+        ),
         None => bail!("the job fits no size of this fleet:\n{}", plan.trim_end()),
         Some(0) => {}
         Some(_) => eprintln!(
