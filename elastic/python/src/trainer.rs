@@ -122,6 +122,8 @@ pub(crate) struct ScriptTrainer<S> {
     failure: FailureKind,
     /// The fatal error that is being returned is a failed allocation, and the state is intact.
     pub(crate) is_out_of_memory: bool,
+    /// See [`Retreat::cap`].
+    cap: Option<u64>,
     pub(crate) ledger: Option<Ledger>,
     pub(crate) staging: Option<dcp::staging::Buffers>,
     pub(crate) host_memory: u64,
@@ -208,6 +210,7 @@ impl<S: Strategy> ScriptTrainer<S> {
             failed: None,
             failure: FailureKind::Other,
             is_out_of_memory: false,
+            cap: None,
             ledger: None,
             staging: None,
             next_comm: Arc::default(),
@@ -290,9 +293,15 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         std::mem::take(&mut self.failure)
     }
 
-    /// A script has already tried its own smaller layouts, so the job only saves.
     fn retreat(&mut self) -> Option<Retreat> {
-        std::mem::take(&mut self.is_out_of_memory).then(Retreat::default)
+        std::mem::take(&mut self.is_out_of_memory).then_some(())?;
+        let can_shard = self.config.shards_automatically() && self.mesh.replicas > 1;
+        let retreat = match self.cap {
+            None if can_shard => Retreat::from_replicas(self.mesh),
+            cap => Retreat { cap, from: None },
+        };
+        self.cap = retreat.cap;
+        Some(retreat)
     }
 
     fn loss_rise(&self) -> Option<Rise> {

@@ -152,6 +152,18 @@ def test_campaign_auto_changes_its_layout_from_4_to_8_nodes_and_back() -> None:
     assert weights(output) == weights(run(1, "job.toml").finish())
 
 
+@pytest.mark.usefixtures("as_root")
+def test_campaign_a_script_that_runs_out_of_memory_gives_up_its_replicas() -> None:
+    keys = ["--parallelism.sharding=auto", "--elastic.tensor_transport=tcp"]
+    with network():
+        job = start(HOSTS[:2], *keys, fewest=2, file=SCRIPTS / "long_example.py")[0]
+        job.until(lambda: "dp_shard 1" in str(records("events")))
+        measure(job, 2)
+        Path("long").touch()
+        job.until(lambda: "shards its state over 2 ranks instead of 1" in job.output())
+        assert "dp_shard 2" in measure(job, 2)[0] and "! lost" not in job.output(), job.output()
+
+
 if __name__ == "__main__":
     fixed = ["sharding=ddp", "sharding=zero1", "sharding=fsdp", "data_parallel_replicate_degree=2"]
     for nodes, key in [(0, "auto")] + [(nodes, key) for nodes in (4, 8) for key in fixed]:

@@ -81,7 +81,8 @@ def test_running_out_of_memory_on_two_of_three_ranks_ends_the_job_at_once() -> N
 @pytest.mark.parametrize("place", ["training", "evaluation"])
 def test_campaign_a_trainer_without_enough_host_memory_saves_and_resumes(place, shard, nodes):
     line = [f"--min-nodes={nodes}", SCRIPTS / "too_large.py", "--", shard]
-    quiet = weights(run(nodes, "--job.dump_folder=quiet", *line).finish())
+    quiet = weights(run(nodes, *line).finish())
+    shutil.rmtree("outputs")
     output = run(nodes, *line, TOO_LARGE=place).finish(3)
     assert "can't allocate memory" in output and "To need less memory" in output, output
     output = run(nodes, *line).finish()
@@ -92,7 +93,8 @@ def test_campaign_a_trainer_without_enough_host_memory_saves_and_resumes(place, 
 @pytest.mark.parametrize(("place", "saves"), [("training", True), ("body", False)])
 def test_campaign_an_accelerator_without_enough_memory_saves_a_whole_state(place, saves, nodes):
     line = [f"--min-nodes={nodes}", SCRIPTS / "too_large_loop.py"]
-    quiet = weights(run(nodes, "--job.dump_folder=quiet", *line).finish())
+    quiet = weights(run(nodes, *line).finish())
+    shutil.rmtree("outputs")
     assert "can't allocate memory" in run(nodes, *line, TOO_LARGE=place).finish(3)
     output = run(nodes, *line).finish()
     assert ("from step 3" in output) == saves and weights(output) == quiet, output

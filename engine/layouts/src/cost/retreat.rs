@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Costs, Evaluation, Machine};
+use crate::mesh::Mesh;
 
 /// The share of a failed layout's estimate that the next one may take.
 const CAP_SHARE: f64 = 0.8;
@@ -25,6 +26,16 @@ pub struct Retreat {
     pub cap: Option<u64>,
     /// The failed layout, if there is a smaller one.
     pub from: Option<Tradeoffs>,
+}
+
+impl Retreat {
+    /// For a script, which has already tried its own ways to need less: from the replicas of
+    /// `mesh` to shards on all ranks.
+    #[must_use]
+    pub fn from_replicas(mesh: Mesh) -> Self {
+        let from = Tradeoffs { shards: mesh.shards, round: 1, reshards: true, recomputes: true };
+        Self { cap: Some(0), from: Some(from) }
+    }
 }
 
 impl Evaluation {

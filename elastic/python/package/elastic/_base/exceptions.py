@@ -45,6 +45,16 @@ def is_out_of_memory(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and "DefaultCPUAllocator: can't allocate" in str(error)
 
 
+def shared(error: BaseException) -> BaseException:
+    """Marks an error that all ranks raise at the same point of the loop body."""
+    vars(error)["_elastic_shared"] = True
+    return error
+
+
+def is_shared(error: BaseException | None) -> bool:
+    return hasattr(error, "_elastic_shared")
+
+
 def add_adviser(advise: Callable[[BaseException], str | None]) -> None:
     """Adds `advise`'s text to the report of an exception, also under plain Python."""
     if advise not in launch.advisers:

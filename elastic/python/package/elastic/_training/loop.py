@@ -17,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from _elastic import files, launch, native
 
 from .. import _callbacks
+from .._base.exceptions import is_shared
 from .._base.wire import decode, decode_all, encode
 from .._callbacks import StepInfo
 from .._process import reseed, warn
@@ -91,8 +92,6 @@ class Loop:
         self.contexts, self.console = ExitStack(), ExitStack()
         self.logs: list[IO[Any]] | None = None
         self.gathered = b""
-        # What `map` or an evaluation has last raised, on all ranks at the same point of the body.
-        self.shared_error: BaseException | None = None
 
     def state_dict(self) -> dict[str, bytes]:
         return {"encoded": encode((astuple(self.info), {}, self.user_state))}
@@ -205,7 +204,7 @@ class Loop:
         self.close()
         why = "the script caught an exception that had left its training loop, and then ended"
         raised = self.script.explain(error or RuntimeError(why))
-        if error is not self.shared_error:
+        if not is_shared(error):
             # The body may have changed half of the state, so a lack of memory must not save it.
             raised = raised._replace(signature=f"{raised.signature} in the body")
         self.paused = Pause(raised=raised)
