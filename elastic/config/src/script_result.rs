@@ -54,11 +54,11 @@ pub struct Description {
     /// The first values of each frozen parameter, by which a change is found.
     samples: BTreeMap<String, Vec<f32>>,
     adapter: Option<Adapter>,
-    /// The checkpoint has no description, so this one is a guess.
-    #[serde(skip)]
-    is_guessed: bool,
-    /// Whether the script has trained on answers, and the template that has formatted them.
-    has_answers: bool,
+    /// The keys of the model's configuration that the script has changed.
+    changed: Vec<String>,
+    /// Whether the script has trained on answers, and the template that has formatted them. Both
+    /// are unknown if it has tokenized its data itself.
+    has_answers: Option<bool>,
     chat_template: Option<String>,
 }
 
@@ -68,7 +68,7 @@ struct Adapter {
     config: String,
     /// For each of PEFT's names, the one in the checkpoint. PEFT computes a tensor without one.
     tensors: BTreeMap<String, Option<String>>,
-    /// Trained parameters that PEFT does not save.
+    /// Trained parameters that PEFT does not save, and those of further active adapters.
     #[serde(default)]
     unsaved: Vec<String>,
 }
@@ -77,7 +77,7 @@ struct Adapter {
 pub struct Target<'a> {
     /// The new folder.
     pub folder: &'a Path,
-    /// A model that replaces the source, or only its configuration and tokenizer.
+    /// Replaces the source's configuration and tokenizer, and if necessary its weights.
     pub source: Option<&'a Path>,
     /// Replaces the stored dtypes.
     pub dtype: Option<Dtype>,
@@ -99,7 +99,10 @@ impl Description {
             return Self::parse(text.as_str().unwrap_or_default()).map(Some);
         }
         let job = hub::saved::whole(path).ok().and_then(|path| Config::recorded(path.parent()?));
-        Ok(job.filter(Config::is_trainer_script).map(|job| Self::of_arguments(&job, checkpoint)))
+        // Results and averages lie beside the checkpoints, and have no training state.
+        let has_state = checkpoint.objects().any(|name| name.starts_with("train_state."));
+        let job = job.filter(|job| has_state && job.is_trainer_script());
+        Ok(job.map(|job| Self::of_arguments(&job, checkpoint)))
     }
 
     /// Describes a checkpoint of 0.4.0's `elastic finetune`, which has no description.
@@ -135,33 +138,21 @@ impl Description {
                 unsaved: Vec::new(),
             }),
             tied: Vec::from_iter((!is_trained(HEAD)).then(|| HEAD.into())),
-            is_guessed: true,
             ..Self::default()
         }
     }
 
-    /// Whether the model has a PEFT adapter.
+    /// Whether the model has a PEFT adapter whose tensors are all in the checkpoint.
     #[must_use]
     pub fn has_adapter(&self) -> bool {
-        self.adapter.is_some()
+        self.adapter.as_ref().is_some_and(|it| it.tensors.values().all(Option::is_some))
     }
 
     /// Fails if the job's frozen weights are not those of its source, which its adapter needs.
     pub fn check_source(&self) -> Result<()> {
         // Whatever needs the source reports that it cannot be read.
-        let Ok(folder) = self.locate(Files::Everything) else { return Ok(()) };
-        Model::open(&folder).map_or(Ok(()), |model| self.check_frozen(&model, &folder))
-    }
-
-    fn check_frozen(&self, model: &Model, folder: &Path) -> Result<()> {
-        let Some(name) = model.differs_from(&self.samples)? else { return Ok(()) };
-        bail!(
-            "the job's frozen weight {} is not that of {}. Give `elastic ckpt to-hf` the model that \
-             was trained on as --hf-assets-path. If the script changes it before it trains, save it \
-             with save_pretrained",
-            name.escape_debug(),
-            folder.display()
-        )
+        let model = self.locate(Files::Everything).and_then(|folder| Model::open(&folder));
+        model.map_or(Ok(()), |model| model.check_frozen(&self.samples))
     }
 
     /// Writes a checkpoint's adapter for `PeftModel.from_pretrained`.
@@ -175,9 +166,9 @@ impl Description {
         let adapter = adapter.context("it has no adapter: export it with `elastic ckpt to-hf`")?;
         if let [first, ..] = &adapter.unsaved[..] {
             console::err(&format!(
-                "elastic: warning: the adapter lacks {}, such as {first}: PEFT saves only the \
-                 modules in modules_to_save",
-                counted(adapter.unsaved.len(), "trained parameter")
+                "elastic: warning: the adapter lacks {}, such as {first}: it holds one adapter, \
+                 and the modules in modules_to_save",
+                counted(adapter.unsaved.len(), "parameter")
             ));
         }
         let stored = BTreeMap::from_iter(
@@ -203,17 +194,31 @@ impl Description {
         target: &Target,
         progress: Progress<'_>,
     ) -> Result<Report> {
-        if self.adapter.is_none() {
+        if target.source.is_none() && (self.has_answers.is_none() || !self.changed.is_empty()) {
+            let changed = self.changed.iter().map(|key| format!(" The job had another {key}."));
+            console::err(&format!(
+                "elastic: note: the result has the source's configuration, tokenizer, chat template \
+                 and stop tokens.{} To use the job's, give their folder to `elastic ckpt to-hf` as \
+                 --hf-assets-path",
+                String::from_iter(changed)
+            ));
+        }
+        let Some(Adapter { unsaved, .. }) = &self.adapter else {
             return self.write_model(Box::new(checkpoint), Assets::new(), target, progress);
+        };
+        if let [first, ..] = &unsaved[..] {
+            bail!(
+                "{} is not a part of its adapter, so the result would lack it: merge the model in \
+                 the script, with PEFT's merge_and_unload()",
+                first.escape_debug()
+            );
         }
         let scratch = tempfile::tempdir()?;
         let adapter = scratch.path().join("adapter");
         let without_files = Self { adapter: self.adapter.clone(), ..Self::default() };
         without_files.export_adapter(checkpoint, (&adapter, None), &mut |_, _| ())?;
-        let (model, mut files) = self.open(target)?;
-        let model = model.merge(&adapter)?;
-        self.add_prompt_format(&mut files);
-        write(model, files, target, progress)
+        let (model, files) = self.open(target.source)?;
+        self.write(model.merge(&adapter)?, files, target, progress)
     }
 
     /// Completes what `Trainer.save_model` has written to `saved`, in a new folder.
@@ -240,12 +245,11 @@ impl Description {
         if dir.list().is_ok_and(|names| !names.is_empty()) {
             return Err(convert::Error::Exists(folder.to_owned()).into());
         }
-        if self.has_answers || self.is_guessed {
+        if self.has_answers.is_some() {
             match self.locate(Files::Description).and_then(|it| published::files(&it)) {
                 Ok(mut source) => {
                     source.retain(|name, _| assets::is_asset(name) || name.ends_with(".json"));
                     files.extend(source);
-                    self.add_prompt_format(&mut files);
                 }
                 Err(error) => console::err(&format!(
                     "elastic: warning: the adapter gets no files of its model: {}",
@@ -253,9 +257,7 @@ impl Description {
                 )),
             }
         }
-        if let Some(template) = self.chat_template.clone().filter(|_| self.has_answers) {
-            files.entry("chat_template.jinja".into()).or_insert(template.into_bytes());
-        }
+        self.add_prompt_format(&mut files);
         // transformers would take the folder for a whole model.
         files.remove(CONFIG_FILE);
         let report = to_safetensors(weights, &folder.join(ADAPTER_WEIGHTS), progress)?;
@@ -272,16 +274,14 @@ impl Description {
         target: &Target,
         progress: Progress<'_>,
     ) -> Result<Report> {
-        let (model, source_files) = self.open(target)?;
+        let (model, source_files) = self.open(target.source)?;
         let [is_frozen, is_tied] = [&self.frozen, &self.tied].map(|it| published::selector(it));
         let name_of = |key: &str| {
             let name = key.strip_prefix(&self.prefix).unwrap_or(key);
             (is_model(key) && !is_frozen(name) && !is_tied(name)).then(|| name.to_owned())
         };
-        let model = model.replace(trained, name_of, &self.tied)?;
         files.extend(source_files);
-        self.add_prompt_format(&mut files);
-        write(model, files, target, progress)
+        self.write(model.replace(trained, name_of, &self.tied)?, files, target, progress)
     }
 
     fn locate(&self, files: Files) -> Result<PathBuf> {
@@ -289,44 +289,64 @@ impl Description {
         hub::locate(name, self.revision.as_deref(), files).with_context(|| name.to_owned())
     }
 
-    /// The source model and its files.
-    fn open(&self, target: &Target) -> Result<(Model, Assets)> {
-        let given = target.source.map(|given| hub::assets_folder(&given.to_string_lossy()));
-        let given = given.transpose()?;
-        let open = || {
-            let folder = match &given {
-                Some(folder) if hub::weights::is_model(folder) => folder.clone(),
-                _ => self.locate(Files::Everything)?,
-            };
-            let model = Model::open(&folder).with_context(|| folder.display().to_string())?;
-            anyhow::Ok((model, published::files(&folder)?, folder))
+    /// The model that was trained on, and its files. A `given` folder replaces the configuration and
+    /// the tokenizer. Its weights may be any others, so they are a last resort.
+    fn open(&self, given: Option<&Path>) -> Result<(Model, Assets)> {
+        let open = |folder: PathBuf| {
+            let model =
+                Model::open(&folder).and_then(|it| it.check_frozen(&self.samples).map(|()| it));
+            let model = model.with_context(|| folder.display().to_string())?;
+            anyhow::Ok((model, published::files(&folder)?))
         };
-        let (model, mut files, folder) = open().or_else(|error| {
+        let given = given.map(|it| hub::assets_folder(&it.to_string_lossy())).transpose()?;
+        let has_weights = |folder: &Path| hub::weights::files(folder).is_ok();
+        let opened = match (self.locate(Files::Everything).and_then(open), given) {
+            (Ok((model, files)), Some(given)) => {
+                if has_weights(&given) {
+                    let only = "gives only the configuration and the tokenizer, not its weights";
+                    console::err(&format!("elastic: note: {} {only}", given.display()));
+                }
+                Ok((model, assets::overlay(files, assets::stored(&given)?)))
+            }
+            (Err(_), Some(given)) if has_weights(&given) => open(given),
+            (opened, _) => opened,
+        };
+        opened.or_else(|error| {
             bail!(
                 "cannot read the model that was trained on: {}. Give the folder of its unquantized \
                  weights, as `save_pretrained` writes it, to `elastic ckpt to-hf` as --hf-assets-path",
                 describe(error)
             )
-        })?;
-        self.check_frozen(&model, &folder)?;
-        if files.get(CONFIG_FILE).and_then(|it| hub::parse(it).ok()).as_ref() != Some(&model.config)
-        {
-            files.insert(CONFIG_FILE.into(), hub::pretty(&model.config));
+        })
+    }
+
+    fn write(
+        &self,
+        model: Model,
+        mut files: Assets,
+        to: &Target,
+        progress: Progress<'_>,
+    ) -> Result<Report> {
+        let stored = hub::parse(files.get(CONFIG_FILE).context("the model has no config.json")?)?;
+        let mut config = stored.clone();
+        config.as_object_mut().map(|keys| keys.remove("quantization_config"));
+        if let Some(dtype) = to.dtype {
+            set_dtype(&mut config, dtype.torch_name());
+            let parts = config.as_object_mut().into_iter().flat_map(|keys| keys.values_mut());
+            for part in parts.filter(|it| it.get("dtype").or(it.get("torch_dtype")).is_some()) {
+                set_dtype(part, dtype.torch_name());
+            }
         }
-        if let Some(folder) = given.filter(|folder| !hub::weights::is_model(folder)) {
-            files = assets::overlay(files, assets::read(&folder)?);
+        if config != stored {
+            files.insert(CONFIG_FILE.into(), hub::pretty(&config));
         }
-        Ok((model, files))
+        self.add_prompt_format(&mut files);
+        let (weights, files) = (model.tensors(to.dtype), with_last(files, CONFIG_FILE));
+        Ok(to_safetensors_folder(&weights, to.folder, to.shard_bytes, &files, progress)?)
     }
 
     fn add_prompt_format(&self, files: &mut Assets) {
-        if self.is_guessed {
-            console::err(
-                "elastic: note: this checkpoint does not record the job's chat template, so the \
-                 result has the source's template and stop tokens. The job's next checkpoint does",
-            );
-        }
-        if self.has_answers
+        if self.has_answers == Some(true)
             && let Err(note) = chat::add_template(self.chat_template.as_deref(), files)
         {
             console::err(&format!("elastic: note: {}", describe(note)));
@@ -337,24 +357,15 @@ impl Description {
 /// Merges the adapter in a local folder into its base model.
 pub fn merge(adapter: &Path, target: &Target, progress: Progress<'_>) -> Result<Report> {
     let (source, revision) = peft::base_name(adapter)?;
-    let (model, files) = Description { source, revision, ..Description::default() }.open(target)?;
-    let mut own = assets::stored(adapter)?;
-    own.remove(CONFIG_FILE);
-    write(model.merge(adapter)?, assets::overlay(files, own), target, progress)
-}
-
-fn write(model: Model, mut files: Assets, to: &Target, progress: Progress<'_>) -> Result<Report> {
-    if let (Some(dtype), Some(file)) = (to.dtype, files.get_mut(CONFIG_FILE)) {
-        let mut config = hub::parse(file)?;
-        set_dtype(&mut config, dtype.torch_name());
-        let parts = config.as_object_mut().into_iter().flat_map(|keys| keys.values_mut());
-        for part in parts.filter(|it| it.get("dtype").or(it.get("torch_dtype")).is_some()) {
-            set_dtype(part, dtype.torch_name());
-        }
-        *file = hub::pretty(&config);
+    let description = Description { source, revision, ..Description::default() };
+    let (model, mut files) = description.open(target.source)?;
+    // The adapter's own tokenizer and stop tokens win, except over a folder that has only such files.
+    if target.source.is_none_or(|given| hub::weights::files(given).is_ok()) {
+        let mut own = assets::stored(adapter)?;
+        own.remove(CONFIG_FILE);
+        files = assets::overlay(files, own);
     }
-    let (weights, files) = (model.tensors(to.dtype), with_last(files, CONFIG_FILE));
-    Ok(to_safetensors_folder(&weights, to.folder, to.shard_bytes, &files, progress)?)
+    description.write(model.merge(adapter)?, files, target, progress)
 }
 
 /// Sorts the file `last` to the end: on an object store, its presence marks a complete export.

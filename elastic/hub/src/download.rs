@@ -22,7 +22,9 @@ use super::{
     CONFIG_FILE,
     assets::{is_asset, read_file},
     cache_file::{self, Partial},
+    left_out::say_once,
     peft,
+    published::{MAX_OTHER_BYTES, is_copied},
     retry::{Failure, Retry, requested_wait, retry},
     weights,
 };
@@ -60,11 +62,6 @@ pub enum Files {
 impl Files {
     fn has_weights(self) -> bool {
         matches!(self, Self::All | Self::Everything)
-    }
-
-    fn has(self, name: &str) -> bool {
-        let has_others = matches!(self, Self::Description | Self::Everything);
-        is_asset(name) || has_others && super::published::is_copied(name)
     }
 }
 
@@ -321,7 +318,7 @@ impl<'a> Hub<'a> {
             )
             .into());
         }
-        let assets = listed.iter().filter(|name| files.has(name));
+        let assets = listed.iter().filter(|name| is_asset(name));
         // A snapshot counts as cached once it has its configuration, so that comes last.
         let (config, others): (Vec<_>, Vec<_>) =
             assets.cloned().partition(|name| name == CONFIG_FILE);
@@ -331,6 +328,10 @@ impl<'a> Hub<'a> {
             // Only offline mode reads the ref, and the cache may be read-only.
             let file = self.repo.path("refs", revision);
             let _ = create_parent(&file).and_then(|()| fs::write(&file, commit));
+        }
+        if matches!(files, Files::Description | Files::Everything) {
+            let others = listed.iter().filter(|it| is_copied(it) && !folder.join(it).exists());
+            others.for_each(|name| self.download_optional(commit, name));
         }
         if files.has_weights() {
             let file_or_index = weights::entry(has)?;
@@ -421,12 +422,29 @@ impl<'a> Hub<'a> {
         })
     }
 
+    /// Only warns of a failure: a finished job must not wait out an outage for a license.
+    fn download_optional(&self, commit: &str, name: &str) {
+        let head = self.head(&self.file_url(commit, name));
+        let downloaded = head.and_then(|(_, size)| match size <= MAX_OTHER_BYTES {
+            true => self.download(commit, name),
+            false => Err(format!("it has {}", bytes(size)).into()),
+        });
+        if let Err(failure) = downloaded {
+            let file = format!("{}/{name}", self.repo.name);
+            say_once(format!("warning: {} is not copied: {failure}", file.escape_debug()));
+        }
+    }
+
+    fn file_url(&self, commit: &str, name: &str) -> String {
+        format!("{}/resolve/{commit}/{}", self.url(), percent_encoded(name))
+    }
+
     fn download(&self, commit: &str, name: &str) -> Result<(), Failure> {
         let link = self.repo.snapshot(commit).join(name);
         if link.exists() {
             return Ok(());
         }
-        let url = format!("{}/resolve/{commit}/{}", self.url(), percent_encoded(name));
+        let url = self.file_url(commit, name);
         let (etag, size) = retry(NO_PROGRESS, || self.head(&url))?;
         let blob = self.repo.path("blobs", &etag);
         let lock = self.repo.cache.join(format!(".locks/{}/{etag}.lock", self.repo.folder_name()));

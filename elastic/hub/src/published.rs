@@ -29,7 +29,7 @@ const WRAPPERS: [&str; 4] = ["model.", "language_model.", "transformer.", "backb
 const WEIGHTS: &str = ".safetensors .bin .pt .pth .ckpt .gguf .h5 .msgpack .onnx .onnx_data .ot \
                        .tflite .nemo .npz .index.json .zip .tar .gz";
 /// The most bytes of files beyond the assets that are copied.
-const MAX_OTHER_BYTES: u64 = 256 << 20;
+pub(super) const MAX_OTHER_BYTES: u64 = 256 << 20;
 
 /// Whether a result gets a copy of this file from its source.
 pub(super) fn is_copied(name: &str) -> bool {
@@ -88,8 +88,7 @@ impl Names {
 
 /// The weights of a published model, with any changes.
 pub struct Model {
-    /// Its `config.json`, without the quantization.
-    pub config: Value,
+    pub(super) config: Value,
     pub(super) weights: Box<dyn Source>,
     /// The dtype in which each tensor is written.
     dtypes: BTreeMap<String, Dtype>,
@@ -98,12 +97,11 @@ pub struct Model {
 impl Model {
     /// Opens a local model. FP8 weights are dequantized to the dtype in its configuration.
     pub fn open(folder: &Path) -> Result<Self> {
-        let mut config = super::read_json(&folder.join(CONFIG_FILE))?;
+        let config = super::read_json(&folder.join(CONFIG_FILE))?;
         let mut stored = Views::of(weights::files(folder)?);
         let mut dtypes =
             BTreeMap::from_iter(stored.tensors().into_iter().map(|it| (it.fqn, it.dtype)));
-        let quantization = config.as_object_mut().and_then(|it| it.remove("quantization_config"));
-        let quantization = quantization.unwrap_or_default();
+        let quantization = &config["quantization_config"];
         let weights: Box<dyn Source> = match quantization["quant_method"].as_str() {
             _ if quantization.is_null() => Box::new(stored),
             Some("fp8") => {
@@ -128,8 +126,8 @@ impl Model {
         Ok(Self { config, weights, dtypes })
     }
 
-    /// The first tensor that does not begin with its `samples`, apart from rounding to 16 bits.
-    pub fn differs_from(&self, samples: &BTreeMap<String, Vec<f32>>) -> Result<Option<String>> {
+    /// Fails if a tensor does not begin with its `samples`, apart from rounding to 16 bits.
+    pub fn check_frozen(&self, samples: &BTreeMap<String, Vec<f32>>) -> Result<()> {
         let tensors = self.weights.tensors();
         let tensors = BTreeMap::from_iter(tensors.iter().map(|it| (&it.fqn, it)));
         let names = Names::new(tensors.keys().copied());
@@ -150,11 +148,13 @@ impl Model {
             let values = wide.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes));
             // Half a unit in the last place of bfloat16, and the smallest float16.
             let differs = |(own, it): (f32, &f32)| (own - it).abs() > own.abs() / 256.0 + 6e-8;
-            if values.zip(expected).any(differs) {
-                return Ok(Some(tensor.fqn.clone()));
-            }
+            ensure!(
+                !values.zip(expected).any(differs),
+                "the job's frozen weight {} is not that of the model's files",
+                tensor.fqn.escape_debug()
+            );
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Replaces tensors by those of `trained`, which `name_of` gives their names in the loaded

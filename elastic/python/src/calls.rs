@@ -106,10 +106,8 @@ calls! {
         fn list_state() -> (Vec<u8>, Vec<Entry>);
         fn open_tensors(names: Vec<String>) -> Vec<Memory>;
         fn before_save();
-        fn frozen_names() -> Vec<String>;
-        fn omitted_names() -> Vec<String>;
-        fn description() -> Option<String>;
-        fn expect_frozen(skeleton: Vec<u8>) -> Vec<String>;
+        fn describe_save() -> (Vec<String>, Vec<String>, Option<String>);
+        fn expect_frozen(skeleton: Vec<u8>, description: Option<String>) -> Vec<String>;
         fn begin_load(skeleton: Vec<u8>) -> Vec<Entry>;
         fn end_load(step: u64);
 

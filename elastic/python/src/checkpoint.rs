@@ -51,8 +51,8 @@ impl<S: Strategy> ScriptTrainer<S> {
             self.replica.before_save()?;
         }
         let (skeleton, mut entries): (Vec<u8>, Vec<Entry>) = self.replica.list_state()?;
-        let frozen = BTreeSet::from_iter(self.replica.frozen_names()?);
-        let omitted = BTreeSet::from_iter(self.replica.omitted_names()?);
+        let (frozen, omitted, description) = self.replica.describe_save()?;
+        let [frozen, omitted] = [frozen, omitted].map(BTreeSet::from_iter);
         // Every rank deals the tensors alike: largest first, each to the rank with the least bytes.
         let mut loads = vec![0; self.shares.ranks()];
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.nbytes));
@@ -92,7 +92,7 @@ impl<S: Strategy> ScriptTrainer<S> {
                     .then(|| (CHECKED_STEP, Value::Int(last_checked.0.cast_signed()))),
             ];
             let for_exports = [
-                self.replica.description()?.map(|text| (DESCRIPTION, Value::Str(text))),
+                description.map(|text| (DESCRIPTION, Value::Str(text))),
                 (!omitted.is_empty()).then_some((OMITTED, Value::Int(omitted.len() as i64))),
             ];
             let required = KEYS.into_iter().zip(counts.into_iter().chain(rest));
@@ -145,7 +145,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         let trusted = optional(CHECKED_STEP)?.and_then(count).map_or(progress.step, Step);
         self.abandon_body()?;
         let abort = self.replica.abort_poll();
-        let omitted = match self.replica.expect_frozen(skeleton.clone()) {
+        let description = optional(DESCRIPTION)?.and_then(|it| it.as_str().map(String::from));
+        let omitted = match self.replica.expect_frozen(skeleton.clone(), description) {
             Ok(names) => BTreeSet::from_iter(names),
             Err(raised) => return Err(self.refuse_frozen(&raised.summary, self.modified)),
         };

@@ -84,7 +84,8 @@ def through_a_kill(kind, recipe, monkeypatch):
     quiet = elastic(f"{line} --out_dir quiet --activation_checkpoint.mode none")
     assert "transformers' Trainer trains this model" in quiet and "validation loss" in quiet, quiet
     monkeypatch.setenv("KILL_AT", "2")
-    said = elastic(f"{line} --standalone 2 --min-nodes 2 --checkpoint.save_frozen_weights=false")
+    omit = "" if kind in MODELS[1::2] else "--checkpoint.save_frozen_weights=false"
+    said = elastic(f"{line} --standalone 2 --min-nodes 2 {omit}")
     assert Path("killed").exists() and "! lost" in said, said
     assert result(said) == result(quiet) and result(said)[0] == 3
     assert (check_result(said, published) / "preprocessor_config.json").exists()
@@ -196,17 +197,23 @@ def test_stacked_experts_are_mapped_from_files_and_get_no_adapters():
     assert len(config["target_modules"]) == 4 * 7 and not config["target_parameters"]
 
 
-def test_campaign_a_job_stays_on_its_commit_of_a_hub_model(monkeypatch):
+@pytest.mark.parametrize("rank", [8, 0])
+def test_campaign_a_job_stays_on_its_commit_of_a_hub_model(monkeypatch, rank):
     monkeypatch.setenv("HF_HUB_CACHE", str(Path("hub").absolute()))
     repository = Path("hub/models--some--model")
     (repository / "refs").mkdir(parents=True)
     for steps, commit in [(2, "a" * 40), (3, "b" * 40)]:
-        write_other_model("gpt_neox", f"{repository}/snapshots/{commit}", num_hidden_layers=steps)
+        write_other_model("olmo2", f"{repository}/snapshots/{commit}", num_hidden_layers=steps)
         (repository / "refs/main").write_text(commit)
-        said = elastic(f"finetune some/model --data data.jsonl --train.max_steps {steps}")
+        line = f"finetune some/model --data data.jsonl --out_dir out --lora_r {rank}"
+        said = elastic(f"{line} --train.max_steps {steps}")
         assert result(said)[0] == steps
-    config = json.loads((result_folder(said) / "adapter_config.json").read_text())
-    assert (config["base_model_name_or_path"], config["revision"]) == ("some/model", "a" * 40)
+    if rank:
+        config = json.loads((result_folder(said) / "adapter_config.json").read_text())
+        assert (config["base_model_name_or_path"], config["revision"]) == ("some/model", "a" * 40)
+    elastic("ckpt to-hf out merged")
+    for folder in ["merged"] if rank else ["merged", result_folder(said)]:
+        assert json.loads(Path(folder, "config.json").read_text())["num_hidden_layers"] == 2
 
 
 @pytest.mark.usefixtures("alerts")
@@ -216,6 +223,7 @@ def test_the_result_reaches_the_bucket_and_only_the_same_data_resumes(monkeypatc
     line = f"{SHORT} --checkpoint.folder s3://my-bucket/run"
     said = elastic(line)
     assert Path("killed").exists() and "weights s3://my-bucket/run/final\n" in said, said
+    assert not [*Path("out").rglob("*-upload*")], "no staged copy is left"
     stored = boto3.client("s3").get_object(
         Bucket="my-bucket", Key="run/final/adapter_model.safetensors"
     )

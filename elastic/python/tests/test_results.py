@@ -142,7 +142,7 @@ def check_full(kind):
     final = result_folder(said)
     check_model(final, kind, published, is_in_text_model)
     assert isinstance(run_printed_line(said), published)
-    elastic("ckpt to-hf out exported")
+    assert "had another" not in elastic("ckpt to-hf out exported")
     assert_same(final, "exported")
     check_files(Path("exported"), kind)
 
@@ -188,10 +188,12 @@ def test_campaign_generate_takes_a_job_a_checkpoint_and_a_result(kind):
     for path in ("out", "out/checkpoint/step-40", final):
         said = elastic(f"generate --prompt qq9 --ckpt={path} --temperature 0")
         assert said.splitlines()[-1] == "yes", said
-    elastic(f"{LINE} --train.max_steps 60 --lora_mlp true --lora_alpha 64 --out_dir lora")
+    targets = "--lora.target_modules q_proj,down_proj,lm_head"
+    elastic(f"{LINE} --train.max_steps 60 {targets} --out_dir lora")
     for path in ("lora/checkpoint", "lora/checkpoint/step-60"):
-        said = elastic(f"generate --ckpt {path} --prompt qq9 --raw --tokens 2")
-        assert "qq9" in said and "Traceback" not in said
+        said = elastic(f"generate --ckpt {path} --prompt qq9 --temperature 0")
+        assert said.splitlines()[-1] == "yes", said
+    assert "qq9" in elastic("generate --ckpt lora --prompt qq9 --raw --tokens 2")
 
 
 def test_campaign_what_cannot_be_matched_is_named_and_the_job_keeps_its_result():
@@ -234,7 +236,9 @@ def test_campaign_an_fp8_source_is_dequantized(block):
     assert merged.keys() == {name for name in stored if not name.endswith("_scale_inv")}
     changed = {name.split(".")[-2] for name, it in wanted.items() if not it.equal(merged[name])}
     assert changed == {"q_proj", "v_proj"}
-    assert "quantization_config" not in published.from_pretrained("merged").config.to_dict()
+    elastic("ckpt to-hf out again --hf-assets-path model")
+    for folder in ("merged", "again"):
+        assert "quantization_config" not in published.from_pretrained(folder).config.to_dict()
 
 
 def test_campaign_a_hub_model_is_merged_with_an_empty_cache(monkeypatch):
@@ -276,6 +280,11 @@ ADAPTERS = {
     "embedding": (WRAP.format("LoraConfig(target_modules=['embed_tokens', 'lm_head']"), ""),
     "resized": ("model.resize_token_embeddings(272)\n" + WRAP.format(LORA), "[272, 32]"),
     "ia3": (WRAP.format("IA3Config(target_modules=['c_fc'], feedforward_modules=[]"), "peft_type"),
+    "prompt": (WRAP.format("PromptTuningConfig(num_virtual_tokens=3"), "peft_type"),
+    "unfrozen": (
+        WRAP.format(LORA) + "\nmodel.get_base_model().model.norm.requires_grad_(True)",
+        "model.norm.bias is not a part of its adapter",
+    ),
     "added": (f"model.add_adapter(peft.{LORA}))", ""),
 }
 
@@ -297,7 +306,8 @@ def test_campaign_any_peft_script_gives_its_adapter(name, shard):
     if refusal:
         assert refusal in elastic("ckpt to-hf outputs merged", 1)
         return
-    elastic("ckpt to-hf outputs merged")
+    said = elastic("ckpt to-hf outputs merged")
+    assert "has the source's configuration" in said and "had another" not in said, said
     tuned = peft.PeftModel.from_pretrained(published.from_pretrained("model"), "adapter")
     merged = published.from_pretrained("merged")
     torch.testing.assert_close(logits(merged), logits(tuned), atol=1e-3, rtol=1e-3)
@@ -312,8 +322,57 @@ def test_campaign_a_second_adapter_is_not_merged_without_the_first(shard):
     run(1, "train.py").finish()
     for command in ("ckpt to-hf outputs merged", "generate --ckpt outputs --prompt a"):
         assert re.search(r"frozen weight model.layers.0.\S+ is not that of", elastic(command, 1))
-    assert "is not that of model" in elastic("ckpt to-hf outputs merged --hf-assets-path model", 1)
+    assert "is not that of" in elastic("ckpt to-hf outputs merged --hf-assets-path model", 1)
     elastic("ckpt to-hf outputs merged --hf-assets-path first")
+
+
+def test_campaign_a_resume_with_other_frozen_weights_is_not_merged_into_them():
+    write_other_model("starcoder2", tie_word_embeddings=False)
+    Path("train.py").write_text(PEFT_SCRIPT.format(setup=WRAP.format(LORA), shard=False))
+    line = ["--checkpoint.save_frozen_weights=true", "train.py"]
+    run(1, *line).finish()
+    shutil.copytree("model", "first")
+    stored = tensors("model")
+    stored["model.layers.1.mlp.c_proj.weight"][0, 3] += 1
+    safetensors.torch.save_file(stored, "model/model.safetensors", {"format": "pt"})
+    Path("train.py").write_text(Path("train.py").read_text().replace("steps=2", "steps=3"))
+    assert result(run(1, *line).finish())[0] == 3
+    assert "c_proj.weight is not that of" in elastic("ckpt to-hf outputs merged", 1)
+    elastic("ckpt to-hf outputs merged --hf-assets-path first")
+
+
+def test_campaign_a_changed_configuration_is_named_and_the_scripts_folder_gives_it():
+    write_source("olmo2")
+    script = PEFT_SCRIPT.format(setup="", shard=True)
+    Path("train.py").write_text(script.replace('("model")', '("model", rms_norm_eps=0.5)'))
+    run(1, "train.py").finish()
+    assert "The job had another rms_norm_eps." in elastic("ckpt to-hf outputs first")
+    assert "own gives only" in elastic("ckpt to-hf outputs second --hf-assets-path own")
+    assert transformers.AutoConfig.from_pretrained("second").rms_norm_eps == 0.5
+    assert tensors("second").keys() == tensors("model").keys() != tensors("own").keys()
+
+
+def test_campaign_an_average_is_not_taken_for_the_untrained_model():
+    write_source("olmo2")
+    elastic(f"{LINE} --lora_r 0 --train.max_steps 2 --train.save_interval 1")
+    elastic("ckpt average out/checkpoint/step-1 out/checkpoint/step-2 --out out/checkpoint/mean")
+    elastic("ckpt to-hf out/checkpoint/mean merged", 1)
+    assert not Path("merged").exists()
+
+
+def test_campaign_a_result_has_the_weights_that_were_frozen_after_training():
+    write_source("qwen3_5")
+    script = """
+import elastic, peft, transformers
+source = elastic.Pretrained("model")
+lora = peft.LoraConfig(target_modules=["down_proj"], init_lora_weights=False)
+model = peft.get_peft_model(source.load(), lora).merge_and_unload().requires_grad_(False)
+source.save(transformers.Trainer(model, transformers.TrainingArguments("out")), "result")
+"""
+    assert "the result is as" not in Process(PYTHON, "-c", script).finish()
+    before, after = tensors("model"), tensors("result")
+    changed = {name.split(".")[-2] for name, it in before.items() if not it.equal(after[name])}
+    assert changed == {"down_proj"}
 
 
 def test_campaign_generate_applies_an_adapter_of_the_text_model_alone():
@@ -326,12 +385,33 @@ def test_campaign_generate_applies_an_adapter_of_the_text_model_alone():
     assert tuned != untuned
 
 
-def test_campaign_plain_text_adds_no_stop_token():
+@pytest.mark.parametrize("rank", [8, 0])
+def test_campaign_plain_text_keeps_the_sources_tokenizer(rank):
     write_source("qwen3_5")
-    Path("texts.jsonl").write_text('{"text": "a few words"}\n' * 8)
+    Path("texts.jsonl").write_text('{"prompt": "a few", "completion": " words"}\n' * 8)
     line = re.sub(r"--data \S+", "--data texts.jsonl", LINE)
-    final = result_folder(elastic(f"{line} --lora_r 0 --train.max_steps 1"))
-    assert transformers.AutoTokenizer.from_pretrained(final).eos_token_id != END
+    final = result_folder(elastic(f"{line} --lora_r {rank} --train.max_steps 1"))
+    for name in ("tokenizer.json", "tokenizer_config.json"):
+        assert (final / name).read_bytes() == Path("model", name).read_bytes()
+
+
+def test_an_adapters_folder_takes_given_weights_only_if_its_base_is_gone():
+    model = write_source("olmo2").from_pretrained("model")
+    lora = peft.LoraConfig(target_modules=["q_proj"], init_lora_weights=False)
+    peft.get_peft_model(model, lora).save_pretrained("adapter")
+    transformers.AutoTokenizer.from_pretrained("model").save_pretrained("adapter")
+    shutil.copytree("model", "other")
+    changed = {name: it + 1 for name, it in tensors("model").items()}
+    safetensors.torch.save_file(changed, "other/model.safetensors", {"format": "pt"})
+    Path("other/chat_template.jinja").write_text("other")
+    assert "other gives only" in elastic("ckpt to-hf adapter first --hf-assets-path other")
+    assert "<end>" in Path("first/chat_template.jinja").read_text()
+    Path("other/model.safetensors").unlink()
+    elastic("ckpt to-hf adapter third --hf-assets-path other")
+    assert Path("third/chat_template.jinja").read_text() == "other"
+    Path("model").rename("moved")
+    elastic("ckpt to-hf adapter second --hf-assets-path moved")
+    assert_same("first", "second")
 
 
 def test_campaign_a_merge_refuses_to_change_a_tied_head():

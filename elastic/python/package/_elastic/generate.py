@@ -2,7 +2,10 @@
 
 import argparse
 import json
+import signal
+import subprocess
 import sys
+import tempfile
 import warnings
 from pathlib import Path
 from typing import Any
@@ -15,8 +18,9 @@ def parse() -> argparse.Namespace:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    # The local adapter or model that `--ckpt` stands for.
-    add("folder", type=Path, help=argparse.SUPPRESS)
+    # What `--ckpt` stands for. See `for_transformers` in the binary.
+    add("action", help=argparse.SUPPRESS)
+    add("path", help=argparse.SUPPRESS)
     add("--ckpt", metavar="DIR")
     add("--prompt", default="")
     add("--raw", action="store_true", help="give the prompt without the chat template")
@@ -27,6 +31,17 @@ def parse() -> argparse.Namespace:
     if args.tokens < 1 or not args.temperature >= 0:
         parser.error("--tokens must be positive, and --temperature must not be negative")
     return args
+
+
+def export(command: str, checkpoint: str, folder: Path) -> Path:
+    from elastic._examples import PROGRAM
+
+    print(
+        f"elastic: note: running `elastic ckpt {command}` into {folder} (TMPDIR)", file=sys.stderr
+    )
+    if code := subprocess.call([PROGRAM, "ckpt", command, checkpoint, folder], stdout=sys.stderr):
+        sys.exit(code)
+    return folder
 
 
 def load(folder: Path) -> tuple[Any, Any]:
@@ -50,7 +65,8 @@ def load(folder: Path) -> tuple[Any, Any]:
     source = elastic.Pretrained(name, revision=revision)
     base = source.load(activation_checkpointing=False)
     is_multimodal = any(".language_model." in name for name, _ in base.named_modules())
-    if is_multimodal and not any(".language_model." in key for key in adapter_keys(folder)):
+    keys = peft.load_peft_weights(str(folder), device="cpu")
+    if is_multimodal and not any(".language_model." in key for key in keys):
         # The script has loaded only the text model.
         del base
         base = library.AutoModelForCausalLM.from_pretrained(name, revision=revision)
@@ -65,18 +81,13 @@ def load(folder: Path) -> tuple[Any, Any]:
     return model, library.AutoTokenizer.from_pretrained(folder, **options)
 
 
-def adapter_keys(folder: Path) -> list[str]:
-    import peft
-
-    return list(peft.load_peft_weights(str(folder), device="cpu"))
-
-
-def generate(args: argparse.Namespace) -> str:
+def generate(args: argparse.Namespace, scratch: Path) -> str:
     import torch
 
     import elastic
 
-    model, tokenizer = load(args.folder)
+    folder = Path(args.path) if args.action == "load" else export(args.action, args.path, scratch)
+    model, tokenizer = load(folder)
     if is_chat := bool(tokenizer.chat_template) and not args.raw:
         messages = [{"role": "user", "content": args.prompt}]
         ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True)
@@ -110,8 +121,11 @@ def generate(args: argparse.Namespace) -> str:
 
 
 if __name__ == "__main__":
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
     try:
-        print(generate(parse()))
+        with tempfile.TemporaryDirectory() as scratch:
+            print(generate(parse(), Path(scratch, "model")))
     except ModuleNotFoundError as error:
         sys.exit(f"elastic: {error}: this model needs transformers, and an adapter needs peft")
     except (OSError, ValueError, RuntimeError, UserWarning) as error:

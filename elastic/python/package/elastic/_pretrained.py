@@ -17,7 +17,7 @@ from _elastic import launch, native
 
 from ._examples import Examples
 from ._model.converted import map_converted_weights
-from ._model.description import describe
+from ._model.description import REVISION, describe, samples
 from ._model.dry_run import empty_model
 from ._process import device, warn
 
@@ -131,8 +131,9 @@ class Pretrained:
                     f"{self._name} lacks {len(missing)} weights of a {self._class.__name__}, such "
                     f"as {min(missing)}: check that its config.json belongs to its weight files"
                 )
-        trained = {p for module in text_modules(model).values() for p in module.parameters(False)}
-        for parameter in set(model.parameters()) - trained:
+        if not os.path.isdir(self._name) and (file := self._file("config.json")):
+            setattr(model, REVISION, file.parent.name)
+        for parameter in set(model.parameters()) - text_parameters(model):
             parameter.requires_grad_(False)
         if activation_checkpointing is None:
             activation_checkpointing = model.supports_gradient_checkpointing
@@ -188,12 +189,17 @@ class Pretrained:
         """
         scratch = Path(folder, ".partial")
         saved, result = scratch / "saved", scratch / "result"
-        shutil.rmtree(scratch, ignore_errors=True)
+        run = launch.current
+        # For a bucket, `elastic finetune` only stages the result in `folder`.
+        is_staging = run and run.is_finetune and run.checkpoint_folder() is None
+        shutil.rmtree(folder if is_staging else scratch, ignore_errors=True)
         self.save_processor(saved)
         trainer.save_model(str(saved))
         model, examples = trainer.model, trainer.train_dataset
         try:
-            description = describe(model, (p for p in model.parameters() if p.requires_grad))
+            # A script may have trained or changed a weight before it froze it.
+            trained = text_parameters(model) | {p for p in model.parameters() if p.requires_grad}
+            description = describe(model, trained) | {"samples": samples(model, trained)}
             description |= examples._description() if isinstance(examples, Examples) else {}
             if not self._is_from_scratch:
                 native.complete_result(json.dumps(description), str(saved), str(result))
@@ -314,6 +320,10 @@ def text_modules(model: Any) -> dict[str, nn.Module]:
     roots = [model.get_decoder(), model.get_output_embeddings()] if is_multimodal else [model]
     wanted = {module for root in roots for module in root.modules()}
     return {name: module for name, module in model.named_modules() if module in wanted}
+
+
+def text_parameters(model: Any) -> set[nn.Parameter]:
+    return {p for module in text_modules(model).values() for p in module.parameters(False)}
 
 
 def is_linear(module: nn.Module) -> bool:

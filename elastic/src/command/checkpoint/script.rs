@@ -13,7 +13,7 @@ use dcp::{
 use hub::{CONFIG_FILE, saved::Saved};
 
 use super::{
-    Error, FILE_BYTES,
+    Error,
     convert::{chosen, dtype, opened},
     hugging_face::about,
 };
@@ -66,35 +66,31 @@ pub(super) fn to_hf(args: &ToHfArgs, progress: Progress<'_>) -> Result<Option<Re
     }
     match script_result::merge(&folder, &target, progress) {
         // The engine's merge can also resize or untie the embedding of a family that it knows.
-        Err(_) if config.is_some_and(|config| hub::name(&config).is_ok()) => Ok(None),
+        Err(error) if config.is_some_and(|config| hub::name(&config).is_ok()) => {
+            let why = error.root_cause();
+            eprintln!(
+                "elastic: note: using the engine's merge, which keeps only the text model: {why}"
+            );
+            Ok(None)
+        }
         report => report.map(Some).map_err(about(&folder)),
     }
 }
 
-/// A local folder with the adapter or model at `path`, if only transformers can run that. A
-/// checkpoint is exported to `scratch`.
+/// If only transformers can run what is at `path`: a local folder to `load`, or a checkpoint and
+/// the command that exports it.
 pub(in crate::command) fn for_transformers(
     path: &Path,
-    scratch: &Path,
-) -> Result<Option<PathBuf>, Error> {
+) -> Result<Option<(&'static str, PathBuf)>, Error> {
     if let Ok(Saved::Model(folder)) = Saved::at(path) {
-        return Ok(foreign_config(&folder).map(|_| folder));
+        return Ok(foreign_config(&folder).map(|_| ("load", folder)));
     }
     if let Some(result) = finished_result(path) {
-        return Ok(Some(result));
+        return Ok(Some(("load", result)));
     }
     let Some(description) = described(path)? else { return Ok(None) };
-    let (path, folder) = (chosen(path)?, scratch.join("model"));
-    let target = Target { folder: &folder, source: None, dtype: None, shard_bytes: FILE_BYTES };
-    let (checkpoint, progress) = (opened(&path)?, &mut |_, _| ());
-    let exported = match description.has_adapter() {
-        true => description
-            .check_source()
-            .and_then(|()| description.export_adapter(checkpoint, (&folder, None), progress)),
-        false => description.export_model(checkpoint, &target, progress),
-    };
-    exported.map_err(about(&path))?;
-    Ok(Some(folder))
+    description.check_source().map_err(about(path))?;
+    Ok(Some((if description.has_adapter() { "to-peft" } else { "to-hf" }, path.to_owned())))
 }
 
 /// The local result of the fine-tune in a dump folder or a checkpoint folder, if it has finished.

@@ -5,14 +5,21 @@
 
 import json
 import os
+import re
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
 
 from .state import uncompiled
+
+# The attribute in which `Pretrained.load` leaves a model's commit.
+REVISION = "_elastic_revision"
+# Keys of a configuration that loading and training change, and that a result does not need.
+TRAINING_KEYS = re.compile("^_|^output_|dtype|_token_id|use_cache|quantization|drop|version")
 
 
 def find(model: nn.Module, module: str, kind: str) -> tuple[str, Any]:
@@ -34,18 +41,46 @@ def describe(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, Any]:
     if base is not None:
         is_local = os.path.isdir(source := str(base.name_or_path or ""))
         description["source"] = os.path.abspath(source) if is_local else source or None
-        description["revision"] = None if is_local else getattr(base.config, "_commit_hash", None)
+        description["revision"] = revision_of(base)
+        description["changed"] = changed_keys(base)
     if wrapper is not None or getattr(base, "peft_config", None):
         tuned = base if wrapper is None else wrapper
-        adapter = describe_adapter(tuned, model, base is not None and is_resized(base))
+        adapter = describe_adapter(tuned, model, "vocab_size" in description.get("changed", ()))
         unsaved = {names[parameter][0] for parameter in trained} - {*adapter["tensors"].values()}
+        for other in active_adapters(tuned)[1:]:
+            unsaved |= {name for name, *_ in names.values() if f".{other}." in name}
         description["adapter"] = adapter | {"unsaved": sorted(unsaved)}
     elif base is not None:
-        own = {p: [name.removeprefix(prefix) for name in all_] for p, all_ in names.items()}
+        # A wrapper's further names for the model's modules tie nothing.
+        own = {
+            p: [name.removeprefix(prefix) for name in all_ if name.startswith(prefix)] or all_
+            for p, all_ in names.items()
+        }
         description["prefix"] = prefix
         description["frozen"] = [n for p, all_ in own.items() if p not in trained for n in all_]
         description["tied"] = [n for p, all_ in own.items() if p in trained for n in all_[1:]]
     return description
+
+
+def revision_of(base: Any) -> str | None:
+    """The commit of a hub model. transformers does not always keep it, but its cache has it."""
+    from huggingface_hub.constants import HF_HUB_CACHE
+
+    name = str(base.name_or_path or "")
+    if os.path.isdir(name):
+        return None
+    known = [getattr(base, REVISION, None), getattr(base.config, "_commit_hash", None)]
+    known += [config.revision for config in getattr(base, "peft_config", {}).values()]
+    cached = Path(HF_HUB_CACHE, f"models--{name.replace('/', '--')}")
+    with suppress(OSError):
+        commits = {path.parent.name for path in cached.glob("snapshots/*/*.safetensors")}
+        known += commits if len(commits) == 1 else [(cached / "refs/main").read_text()]
+    return next(map(str, filter(None, known)), None)
+
+
+def active_adapters(tuned: Any) -> list[str]:
+    active = tuned.active_adapters
+    return list(active() if callable(active) else active)
 
 
 def samples(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, list[float]]:
@@ -53,23 +88,23 @@ def samples(model: nn.Module, trained: Iterable[Tensor]) -> dict[str, list[float
     _, base = find(model, "transformers.modeling_utils", "PreTrainedModel")
     trained, found = set(trained), {}
     for name, weight in base.named_parameters() if base is not None else ():
-        is_plain = type(weight) is nn.Parameter and weight.is_floating_point()
+        # transformers may transpose stacked experts as it loads them.
+        is_plain = type(weight) is nn.Parameter and weight.is_floating_point() and weight.ndim < 3
         if is_plain and weight not in trained and not weight.is_meta and weight.numel():
             values = weight.data.reshape(-1)[:8].float().nan_to_num()
             found[uncompiled(name).replace(".base_layer.", ".")] = values.tolist()
     return found
 
 
-def is_resized(base: Any) -> bool:
-    """PEFT's own test would ask the hub."""
-    config = base.config
-    revision = getattr(config, "_commit_hash", None)
+def changed_keys(base: Any) -> list[str]:
+    """The keys of the text model's configuration that differ from the source's."""
     with suppress(OSError, ValueError, AttributeError):
-        stored = type(config).from_pretrained(
-            base.name_or_path, revision=revision, local_files_only=True
+        stored = type(base.config).from_pretrained(
+            base.name_or_path, revision=revision_of(base), local_files_only=True
         )
-        return bool(stored.get_text_config().vocab_size != config.get_text_config().vocab_size)
-    return False
+        old, new = (config.get_text_config().to_dict() for config in (stored, base.config))
+        return [key for key in old if new.get(key) != old[key] and not TRAINING_KEYS.search(key)]
+    return []
 
 
 def describe_adapter(tuned: Any, model: nn.Module, saves_embedding: bool) -> dict[str, Any]:
@@ -77,11 +112,16 @@ def describe_adapter(tuned: Any, model: nn.Module, saves_embedding: bool) -> dic
     import peft
 
     is_wrapper = isinstance(tuned, peft.PeftModel)
-    name = (tuned.active_adapters if is_wrapper else tuned.active_adapters())[0]
+    name = active_adapters(tuned)[0]
     state = tuned.state_dict(keep_vars=True)
     chosen = peft.get_peft_model_state_dict(
         tuned, state, name, save_embedding_layers=saves_embedding
     )
+    if "prompt_embeddings" in chosen:
+        # PEFT saves the prompt encoder's output. That of a mere embedding is its weight.
+        weight, *others = tuned.prompt_encoder[name].parameters()
+        if not others and weight.shape == chosen["prompt_embeddings"].shape:
+            chosen["prompt_embeddings"] = weight
     # A tied parameter is saved under its first name.
     named = (*model.named_parameters(), *model.named_buffers())
     keys = {id(tensor): uncompiled(key) for key, tensor in named}

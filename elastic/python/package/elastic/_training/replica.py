@@ -47,7 +47,9 @@ class Replica(Script):
         # A tied weight is kept under all of its names.
         addresses = {tensors[name].data_ptr() for name in kept & tensors.keys()}
         self.omissible = {name for name, one in tensors.items() if one.data_ptr() not in addresses}
-        self.state.omitted = {name: frozen.checksum(tensors[name]) for name in self.frozen_names()}
+        self.state.omitted = {
+            name: frozen.checksum(tensors[name]) for name in sorted(self.omissible)
+        }
 
     def before_save(self) -> None:
         """A frozen weight that has changed, as an EMA teacher's does, is saved from now on."""

@@ -326,17 +326,16 @@ class Script:
         """Fills `omissible`, while the model has the script's weights."""
         raise NotImplementedError
 
-    def frozen_names(self) -> list[str]:
-        return sorted(self.omissible)
+    def describe_save(self) -> tuple[list[str], list[str], str | None]:
+        """The weights that a checkpoint may leave out, those that it does, and its description."""
+        description = json.dumps(self.described) if self.described else None
+        return [*self.omissible], [*self.state.omitted], description
 
-    def omitted_names(self) -> list[str]:
-        return sorted(self.state.omitted)
-
-    def description(self) -> str | None:
-        return json.dumps(self.described) if self.described else None
-
-    def expect_frozen(self, skeleton: bytes) -> list[str]:
+    def expect_frozen(self, skeleton: bytes, description: str | None) -> list[str]:
         """Lists what a checkpoint leaves out. Raises if the script is known to lack one of them."""
+        if self.described and description:
+            # The checkpoint's frozen weights replace the script's, which may be others by now.
+            self.described["samples"] = json.loads(description).get("samples", {})
         checksums = torch.load(io.BytesIO(skeleton), weights_only=True).get("omitted", {})
         self.expect_checksums(checksums)
         return list(checksums)
