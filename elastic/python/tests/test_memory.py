@@ -10,7 +10,7 @@ from commands import elastic, result, write_model, write_records
 from harness import ELASTIC, Process
 
 TUNE = "finetune model --data data.jsonl --sft.examples_per_step 1 --train.epochs 1 --lora_mlp true"
-TUNE += " --data.val_split_fraction 0 --max-failures 0"
+TUNE += " --data.val_split_fraction 0"
 
 
 def test_campaign_one_long_example_loses_no_step_before_the_first_checkpoint():
@@ -42,10 +42,12 @@ def test_campaign_one_long_example_loses_no_step_before_the_first_checkpoint():
 def test_a_stored_fine_tune_keeps_its_layout():
     write_model()
     write_records()
-    for number, key in enumerate(["", "--activation_checkpoint.mode auto"]):
-        line = f"{TUNE} --out_dir out{number} --train.max_steps 1 {key}"
-        pattern = r"(?m)^(?:sharding|mode) = .*"
-        before = re.findall(pattern, elastic(f"{line} --print-config"))
-        assert str(before).count("auto") == 2 - number, before
-        elastic(line)
-        assert re.findall(pattern, elastic(f"{line} --print-config")) == before
+    line = f"{TUNE} --train.max_steps 1"
+    both = "Add --parallelism.sharding=auto --activation_checkpoint.mode=auto for"
+    assert both in elastic(f"{line} --print-config")
+    for folder, keys, is_automatic in [
+        ("a", "", True),
+        ("b", "--parallelism.sharding=fsdp", False),
+    ]:
+        elastic(f"{line} --out_dir {folder} {keys}")
+        assert (both in elastic(f"{line} --out_dir {folder} --print-config")) == is_automatic

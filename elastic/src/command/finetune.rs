@@ -246,9 +246,21 @@ fn add_keys(
     translate: Translate,
     finetunes: bool,
 ) -> Result<()> {
-    let (mut keys, notes) = translate(flags, &run.keys())?;
+    let (mut keys, mut notes) = translate(flags, &run.keys())?;
+    let mut automatic = keys.clone();
     if finetunes {
-        prefer_automatic_layout(&mut keys, &run.keys(), run.fresh);
+        prefer_automatic_layout(&mut automatic, &run.keys(), run.fresh);
+    }
+    if !run.print_config {
+        keys = automatic;
+    } else if automatic != keys {
+        // Programs rely on the printed keys, so those stay as they were released.
+        automatic.retain(|key| !keys.contains(key));
+        notes.push(format!(
+            "this file has LitGPT's layout. Add {} for the one that the command trains with, which \
+             gives the same results and is often faster",
+            automatic.join(" ")
+        ));
     }
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     // Check before the translated keys are added, so that LitGPT's `num_nodes: 1` does not count.
