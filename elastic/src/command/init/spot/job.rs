@@ -57,14 +57,7 @@ impl Job {
             eprintln!("elastic: warning: TensorBoard files and traces are lost with their nodes");
         }
         let mut arguments = vec![file.to_owned()];
-        let mut overrides = args.overrides.iter();
-        while let Some(word) = overrides.next() {
-            if word == "--elastic.device" {
-                overrides.next();
-            } else if !word.starts_with("--elastic.device=") {
-                arguments.push(word.clone());
-            }
-        }
+        arguments.extend(without(&args.overrides, "--elastic.device"));
         match &keys.preemption_notice {
             None => arguments.push(format!("--elastic.preemption_notice={cloud}")),
             Some(source) if source == cloud => {}
@@ -168,6 +161,12 @@ impl Job {
 }
 
 /// The keys as the user wrote them, before a hub model is replaced by this machine's cache.
+/// The `words` without a `flag` and its value.
+pub(super) fn without(words: &[String], flag: &str) -> Vec<String> {
+    let options = words.chunk_by(|_, next| !next.starts_with("--"));
+    options.filter(|it| it[0].split('=').next() != Some(flag)).flatten().cloned().collect()
+}
+
 fn read(file: &str, overrides: &[String]) -> Result<Config> {
     let path = Path::new(file);
     let config = if file.ends_with(".py") {

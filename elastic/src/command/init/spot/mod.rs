@@ -150,6 +150,7 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<String> {
         let mut rows = plan.lines().skip(1).take_while(|line| !line.is_empty());
         rows.position(|row| !row.contains("does not fit: "))
     };
+    arguments = job::without(&arguments, "--lora.dropout");
     arguments.push("--lora.dropout=0".into());
     let fits_without_dropout =
         || plan::for_arguments(&arguments).is_ok_and(|it| first_fit(&it).is_some());
