@@ -34,7 +34,9 @@ pub(crate) fn explain(
     let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
     let keeps_weights = sharding == Sharding::Zero3
         && layout.is_some_and(|layout| !layout.reshards && layout.mesh.cuts() > 1);
-    let shard = match layout.is_some_and(|layout| layout.mesh.degree() == 1) {
+    let degree = layout.map_or(0, |layout| layout.mesh.degree());
+    let can_grow = config.micro_batches().is_none_or(|micro_batches| micro_batches > degree);
+    let shard = match degree == 1 {
         true => "set parallelism.sharding = \"FULL_SHARD\" and add nodes (--min-nodes)",
         false => "set parallelism.sharding = \"FULL_SHARD\"",
     };
@@ -46,11 +48,12 @@ pub(crate) fn explain(
             "set activation_checkpoint.mode = \"auto\"",
         ),
         (on_device && keeps_weights, "set parallelism.fsdp_reshard_after_forward = \"always\""),
-        (sharding != Sharding::Zero3, shard),
-        (sharding == Sharding::Zero3, "shard over more nodes (--min-nodes)"),
+        (sharding != Sharding::Zero3 && (degree > 1 || can_grow), shard),
+        (sharding == Sharding::Zero3 && can_grow, "shard over more nodes (--min-nodes)"),
         (on_gpu && !training.enable_cpu_offload, "set training.enable_cpu_offload = true"),
         (!on_gpu && training.enable_cpu_offload, "set training.enable_cpu_offload = false"),
         (!on_gpu && has_copies, "set elastic.peer_copies = \"off\""),
+        (true, "resume the job with more memory"),
     ];
     let other_results = [
         (on_device && training.local_batch_size > 1, "lower training.local_batch_size"),
@@ -70,7 +73,7 @@ pub(crate) fn explain(
         format!(", and was estimated to need {} ({})", bytes(peak.total() as u64), parts.join(", "))
     });
     format!(
-        "out of {} memory: {}. This rank computes micro-batches of {} × {} tokens{}. To need less \
+        "out of {} memory: {}. This rank computes micro-batches of {} × {} tokens{}. To continue \
          with the same results, {}. With other results, {}; `elastic plan` predicts the memory of \
          each choice",
         if on_gpu { "GPU" } else { "host" },
@@ -103,7 +106,10 @@ mod tests {
     #[test]
     fn the_advice_follows_the_layout() {
         let advice = |ranks, keys: &str| {
-            let keys = Vec::from_iter(keys.split(' ').map(|key| format!("--parallelism.{key}")));
+            let keys = Vec::from_iter(keys.split(' ').map(|key| match key.starts_with("--") {
+                true => key.into(),
+                false => format!("--parallelism.{key}"),
+            }));
             let config = Config::load(None, &keys).expect("a job");
             let mesh = config.parallel().fit(config.sharding(), ranks, Some(8)).expect("a mesh");
             let layout = config.costs(mesh, config.planned_machine()).expect("costs").price(mesh);
@@ -117,5 +123,7 @@ mod tests {
         assert!(advice(4, "sharding=zero3 pipeline_parallel_degree=2").contains(frees));
         assert!(!advice(4, "sharding=zero3").contains(frees));
         assert!(advice(1, "sharding=none").contains("and add nodes"));
+        let one_micro_batch = "sharding=zero3 --training.global_batch_size=8";
+        assert!(!advice(1, one_micro_batch).contains("nodes"));
     }
 }
