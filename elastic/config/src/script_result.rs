@@ -298,15 +298,26 @@ impl Description {
             let model = model.with_context(|| folder.display().to_string())?;
             anyhow::Ok((model, published::files(&folder)?))
         };
-        let given = given.map(|it| hub::assets_folder(&it.to_string_lossy())).transpose()?;
+        let given = given.map(|it| hub::assets_folder(&it.to_string_lossy())).transpose();
+        let given = given.context("--hf-assets-path")?;
         let has_weights = |folder: &Path| hub::weights::files(folder).is_ok();
         let opened = match (self.locate(Files::Everything).and_then(open), given) {
             (Ok((model, files)), Some(given)) => {
+                let own = assets::stored(&given)?;
+                let kind = |files: &Assets| {
+                    Some(hub::parse(files.get(CONFIG_FILE)?).ok()?["model_type"].take())
+                };
+                if let Some((given, source)) = kind(&own).zip(kind(&files)).filter(|(a, b)| a != b)
+                {
+                    bail!(
+                        "--hf-assets-path has the model type {given}, but the job trained {source}: give a folder without that config.json"
+                    );
+                }
                 if has_weights(&given) {
                     let only = "gives only the configuration and the tokenizer, not its weights";
                     console::err(&format!("elastic: note: {} {only}", given.display()));
                 }
-                Ok((model, assets::overlay(files, assets::stored(&given)?)))
+                Ok((model, assets::overlay(files, own)))
             }
             (Err(_), Some(given)) if has_weights(&given) => open(given),
             (opened, _) => opened,

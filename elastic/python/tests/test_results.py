@@ -336,7 +336,7 @@ def test_campaign_a_resume_with_other_frozen_weights_is_not_merged_into_them():
     stored["model.layers.1.mlp.c_proj.weight"][0, 3] += 1
     safetensors.torch.save_file(stored, "model/model.safetensors", {"format": "pt"})
     Path("train.py").write_text(Path("train.py").read_text().replace("steps=2", "steps=3"))
-    assert result(run(1, *line).finish())[0] == 3
+    assert result(run(1, "--job.reconfigure", *line).finish())[0] == 3
     assert "c_proj.weight is not that of" in elastic("ckpt to-hf outputs merged", 1)
     elastic("ckpt to-hf outputs merged --hf-assets-path first")
 
@@ -349,6 +349,8 @@ def test_campaign_a_changed_configuration_is_named_and_the_scripts_folder_gives_
     assert "The job had another rms_norm_eps." in elastic("ckpt to-hf outputs first")
     assert "own gives only" in elastic("ckpt to-hf outputs second --hf-assets-path own")
     assert transformers.AutoConfig.from_pretrained("second").rms_norm_eps == 0.5
+    edit("own/config.json", model_type="llama")
+    assert 'model type "llama"' in elastic("ckpt to-hf outputs third --hf-assets-path own", 1)
     assert tensors("second").keys() == tensors("model").keys() != tensors("own").keys()
 
 
