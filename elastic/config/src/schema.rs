@@ -542,9 +542,8 @@ schema! {
     /// Activation checkpointing saves memory by recomputing activations. It does not affect the
     /// results.
     activation_checkpoint: ActivationCheckpoint {
-        /// full recomputes every layer, and auto does so only if the job would not fit otherwise.
-        /// selective follows selective_ac_option, and memory_budget recomputes enough to meet the
-        /// budget.
+        /// full recomputes every layer, and auto does so only if the job needs it to fit. selective
+        /// and memory_budget follow the next two keys.
         mode: Recomputation = Recomputation::Fixed(RecomputeMode::None), Anything, Job;
         /// A number n recomputes every n-th layer. op recomputes the norms and gating of every
         /// layer, but no matmuls.
@@ -579,8 +578,8 @@ schema! {
         command: Option<String> = None, NonEmpty, Node added;
         /// Time after which that command is killed.
         command_timeout_s: f64 = 3600.0, Above(0.0, 604_800.0), Node added;
-        /// Save a script's frozen weights. If false, checkpoints hold their checksums, and a resume
-        /// takes them from the script. The built-in engine always saves them only once.
+        /// Save a script's frozen weights. If false, checkpoints hold only their checksums. The
+        /// built-in engine always saves them once.
         save_frozen_weights: bool = true, Anything, Job added;
         /// Also save after the first step, to find storage problems early.
         enable_first_step_checkpoint: bool = false, Anything, Job;

@@ -134,12 +134,13 @@ fn write_units(
     abort: &dyn Fn() -> bool,
     write: impl Fn(usize, Vec<Rows>) -> Result<(), Raised>,
 ) -> Result<(), Failed> {
-    for unit in 0..units[TRAINED].len() {
+    for (unit, trained) in units[TRAINED].iter().enumerate() {
         shards::Error::poll(abort)?;
         let mut parts = Vec::new();
         for (part, all) in parts_of(tensors).enumerate().filter(|(part, _)| is_wanted(*part)) {
-            let kind = if part == FROZEN { FROZEN } else { TRAINED };
-            let own = Portion::new(all.portion().within(units[kind][unit].clone()));
+            let (kind, range) =
+                if part == FROZEN { (FROZEN, &units[FROZEN][unit]) } else { (TRAINED, trained) };
+            let own = Portion::new(all.portion().within(range.clone()));
             for (param, slice) in own.slices(&layouts[kind]) {
                 let start = slice.elements.start - param.offset;
                 parts.push((part, slice.param, start, all.at(&slice.elements)?));

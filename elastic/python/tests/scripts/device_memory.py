@@ -105,4 +105,6 @@ def answers_of(samples: int, parameters: int) -> dict[str, Any]:
         "canary": "",
         "canary_runs_model": True,
         "data_identity": 0,
+        "describe_save": ([], [], None),
+        "expect_frozen": [],
     }

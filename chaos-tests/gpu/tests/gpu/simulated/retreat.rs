@@ -47,18 +47,18 @@ fn setup(Draw { nodes, sharding, mode, .. }: Draw, folder: &Path) -> Setup {
 
 /// The digests of a job without faults, and the most bytes that it allocates.
 static QUIET: LazyLock<(Digests, i64)> = LazyLock::new(|| {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = tempfile::tempdir().expect("a temporary file");
     let digests = Run::start(setup(Draw { nodes: 1, ..IN_A_STEP }, folder.path())).finish(LIMIT);
     let peaks = Counters::read_all(folder.path()).into_iter().map(|it| it[PeakAllocated]);
-    (digests, peaks.max().unwrap())
+    (digests, peaks.max().expect("a rank"))
 });
 
 /// Returns the console's output.
 fn check(draw: Draw) -> String {
     eprintln!("{draw:?}");
-    let ((quiet, peak), folder) = (&*QUIET, tempfile::tempdir().unwrap());
+    let ((quiet, peak), folder) = (&*QUIET, tempfile::tempdir().expect("a temporary file"));
     let point = |phase| folder.path().join(breakpoint::name(phase));
-    let hold = |phase| fs::write(point(phase), "").unwrap();
+    let hold = |phase| fs::write(point(phase), "").expect("a temporary file");
     let wait_at = |run: &mut Run, phase| {
         let is_held = || point(phase).metadata().is_ok_and(|file| file.len() > 0);
         run.wait("a breakpoint", LIMIT, |_| is_held().then_some(()));
@@ -75,7 +75,7 @@ fn check(draw: Draw) -> String {
     if !is_early {
         // One more step, which is not saved.
         hold(Phase::Applying);
-        fs::remove_file(point(first)).unwrap();
+        fs::remove_file(point(first)).expect("a temporary file");
         wait_at(&mut run, Phase::Applying);
         run.wait("the checkpoint", LIMIT, |run| {
             run.history().checkpoints().contains(&4).then_some(())
@@ -88,17 +88,17 @@ fn check(draw: Draw) -> String {
         };
         workers(&run).iter().take(victims as usize).for_each(|it| _ = it.signal(Signal::SIGKILL));
         if draw.phase != Phase::Applying {
-            fs::remove_file(point(Phase::Applying)).unwrap();
+            fs::remove_file(point(Phase::Applying)).expect("a temporary file");
         }
         wait_at(&mut run, draw.phase);
     }
     let refusal = format!("{} {}", draw.allocations, peak * draw.percent / 100);
     for worker in workers(&run).iter().take(if draw.is_everywhere { usize::MAX } else { 1 }) {
-        fs::write(folder.path().join("refusal"), &refusal).unwrap();
+        fs::write(folder.path().join("refusal"), &refusal).expect("a temporary file");
         fs::rename(folder.path().join("refusal"), folder.path().join(worker.pid.to_string()))
-            .unwrap();
+            .expect("a temporary file");
     }
-    fs::remove_file(point(draw.phase)).unwrap();
+    fs::remove_file(point(draw.phase)).expect("a temporary file");
 
     let has_finished = run.end(LIMIT).success();
     let log = read(&run, "run.log");
