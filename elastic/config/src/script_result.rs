@@ -290,7 +290,8 @@ impl Description {
     }
 
     /// The model that was trained on, and its files. A `given` folder replaces the configuration and
-    /// the tokenizer. Its weights may be any others, so they are a last resort.
+    /// the tokenizer. Its weights may be any others, so they are a last resort, unless the samples
+    /// show them to be an adapter's base, or the source has another vocabulary.
     fn open(&self, given: Option<&Path>) -> Result<(Model, Assets)> {
         let open = |folder: PathBuf| {
             let model =
@@ -300,7 +301,11 @@ impl Description {
         };
         let given = given.map(|it| hub::assets_folder(&it.to_string_lossy())).transpose();
         let given = given.context("--hf-assets-path")?;
-        let has_weights = |folder: &Path| hub::weights::files(folder).is_ok();
+        let is_checked = self.adapter.is_some() && !self.samples.is_empty();
+        let is_resized = self.changed.iter().any(|key| key == "vocab_size");
+        if let Some(Ok(opened)) = given.clone().filter(|_| is_checked || is_resized).map(open) {
+            return Ok(opened);
+        }
         let opened = match (self.locate(Files::Everything).and_then(open), given) {
             (Ok((model, files)), Some(given)) => {
                 let own = assets::stored(&given)?;
@@ -369,14 +374,18 @@ impl Description {
 pub fn merge(adapter: &Path, target: &Target, progress: Progress<'_>) -> Result<Report> {
     let (source, revision) = peft::base_name(adapter)?;
     let description = Description { source, revision, ..Description::default() };
-    let (model, mut files) = description.open(target.source)?;
-    // The adapter's own tokenizer and stop tokens win, except over a folder that has only such files.
-    if target.source.is_none_or(|given| hub::weights::files(given).is_ok()) {
-        let mut own = assets::stored(adapter)?;
-        own.remove(CONFIG_FILE);
-        files = assets::overlay(files, own);
-    }
+    let (model, files) = description.open(target.source)?;
+    let mut own = assets::stored(adapter)?;
+    own.remove(CONFIG_FILE);
+    // The adapter's tokenizer and stop tokens win, except over a folder that has only such files.
+    let given = target.source.and_then(|it| hub::assets_folder(&it.to_string_lossy()).ok());
+    let given = given.filter(|it| !has_weights(it)).map(|it| assets::stored(&it)).transpose()?;
+    let files = assets::overlay(assets::overlay(files, own), given.unwrap_or_default());
     description.write(model.merge(adapter)?, files, target, progress)
+}
+
+fn has_weights(folder: &Path) -> bool {
+    hub::weights::files(folder).is_ok()
 }
 
 /// Sorts the file `last` to the end: on an object store, its presence marks a complete export.

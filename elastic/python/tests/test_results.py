@@ -305,6 +305,12 @@ def test_campaign_any_peft_script_gives_its_adapter(name, shard):
     assert all(it.equal(own[key]) for key, it in exported.items())
     if refusal:
         assert refusal in elastic("ckpt to-hf outputs merged", 1)
+        if name == "resized":
+            model = published.from_pretrained("model")
+            model.resize_token_embeddings(272)
+            model.save_pretrained("larger")
+            elastic("ckpt to-hf outputs merged --hf-assets-path larger")
+            assert published.from_pretrained("merged").lm_head.out_features == 272
         return
     said = elastic("ckpt to-hf outputs merged")
     assert "has the source's configuration" in said and "had another" not in said, said
@@ -411,6 +417,11 @@ def test_an_adapters_folder_takes_given_weights_only_if_its_base_is_gone():
     Path("other/model.safetensors").unlink()
     elastic("ckpt to-hf adapter third --hf-assets-path other")
     assert Path("third/chat_template.jinja").read_text() == "other"
+    Path("only").mkdir()
+    shutil.copy("model/config.json", "only")
+    Path("adapter/chat_template.jinja").write_text("own")
+    elastic("ckpt to-hf adapter fourth --hf-assets-path only")
+    assert Path("fourth/chat_template.jinja").read_text() == "own"
     Path("model").rename("moved")
     elastic("ckpt to-hf adapter second --hf-assets-path moved")
     assert_same("first", "second")

@@ -160,13 +160,13 @@ impl Job {
     }
 }
 
-/// The keys as the user wrote them, before a hub model is replaced by this machine's cache.
 /// The `words` without a `flag` and its value.
 pub(super) fn without(words: &[String], flag: &str) -> Vec<String> {
     let options = words.chunk_by(|_, next| !next.starts_with("--"));
     options.filter(|it| it[0].split('=').next() != Some(flag)).flatten().cloned().collect()
 }
 
+/// The keys as the user wrote them, before a hub model is replaced by this machine's cache.
 fn read(file: &str, overrides: &[String]) -> Result<Config> {
     let path = Path::new(file);
     let config = if file.ends_with(".py") {
