@@ -14,7 +14,7 @@ TUNE += " --data.val_split_fraction 0"
 
 
 def test_campaign_one_long_example_loses_no_step_before_the_first_checkpoint():
-    write_model(intermediate_size=16384, max_position_embeddings=2048)
+    write_model(num_hidden_layers=2, intermediate_size=16384, max_position_embeddings=2048)
     write_records(count=20)
     with open("data.jsonl", "a") as file:
         print(json.dumps({"prompt": "Say a lot.", "completion": "a lot " * 320}), file=file)

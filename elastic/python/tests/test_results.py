@@ -155,6 +155,7 @@ def test_an_adapter_of_any_checkpoint_loads_and_merges():
 
 def test_a_fully_trained_model_has_all_of_its_source():
     check_full("qwen3_5_moe")
+    assert "\nqq9" in "\n" + elastic("generate --ckpt out --prompt qq9 --raw --tokens 2")
 
 
 @pytest.mark.parametrize("kind", MODELS + ENGINE)
@@ -177,7 +178,7 @@ def check_answers(kind):
     return result_folder(said)
 
 
-def test_more_steps_keep_the_earlier_result_and_it_stops_after_an_answer():
+def test_campaign_more_steps_keep_the_earlier_result_and_it_stops_after_an_answer():
     check_answers("olmo2")
     assert elastic("generate --ckpt out --prompt qq9 --temperature 0").splitlines()[-1] == "yes"
 
