@@ -49,8 +49,7 @@ def frozen_in(step):
     return FROZEN & index.state_dict_metadata.keys()
 
 
-@pytest.mark.parametrize("mode", ["replicated", "sharded"])
-def test_a_stored_job_leaves_them_out_and_resumes_only_with_the_same_ones(mode):
+def check_stored_job(mode):
     write_base()
     expected = quiet(mode, 6)
     said = train(mode, 2)
@@ -66,7 +65,15 @@ def test_a_stored_job_leaves_them_out_and_resumes_only_with_the_same_ones(mode):
     assert weights(train(mode, 6)) == expected and frozen_in(6) == FROZEN
 
 
-def test_a_frozen_weight_that_changes_is_saved():
+def test_a_stored_job_leaves_them_out_and_resumes_only_with_the_same_ones():
+    check_stored_job("sharded")
+
+
+def test_campaign_a_stored_job_without_sharding_does_too():
+    check_stored_job("replicated")
+
+
+def test_campaign_a_frozen_weight_that_changes_is_saved():
     write_base()
     expected = quiet("teacher", 4)
     train("teacher omit", 3, "--checkpoint.interval=1")

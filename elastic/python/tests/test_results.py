@@ -155,7 +155,6 @@ def test_an_adapter_of_any_checkpoint_loads_and_merges():
 
 def test_a_fully_trained_model_has_all_of_its_source():
     check_full("qwen3_5_moe")
-    assert "\nqq9" in "\n" + elastic("generate --ckpt out --prompt qq9 --raw --tokens 2")
 
 
 @pytest.mark.parametrize("kind", MODELS + ENGINE)

@@ -111,12 +111,13 @@ fn check(draw: Draw) -> String {
         assert_eq!(run.finished(), *quiet, "{draw:?}\n{log}");
     }
     if error.is_empty() {
-        let mut losses = log.lines().filter(|line| line.contains("lost"));
+        let mut losses = log.lines().filter(|line| line.contains(" lost "));
         assert!(losses.all(|line| line.contains("SIGKILL")), "{draw:?}\n{log}");
     } else if let Phase::Saving | Phase::Computing = draw.phase {
-        let held = if draw.phase == Phase::Saving { 4 } else { 5 };
-        let saved = format!("checkpoint of step {held} committed");
-        assert!(before.contains(&saved), "{draw:?}\n{log}");
+        // The refusal may also come in a later phase than the drawn one.
+        let mut held = if draw.phase == Phase::Saving { 4 } else { 5 }..=STEPS;
+        let is_saved = |step| before.contains(&format!("checkpoint of step {step} committed"));
+        assert!(held.any(is_saved), "{draw:?}\n{log}");
     }
     log
 }
