@@ -1,8 +1,9 @@
 //! Downloads from the Hugging Face hub into the cache that its Python client also uses. There,
 //! `snapshots/COMMIT/NAME` links to `blobs/ETAG`, and `refs/BRANCH` holds a commit.
 
+mod environment;
+
 use std::{
-    env,
     fs::{self, File},
     io::{self, Write},
     path::{Component, Path, PathBuf},
@@ -18,6 +19,8 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Runtime;
 
+pub(super) use self::environment::prefers_cached_datasets;
+use self::environment::{DATASETS_OFFLINE, cache_folder, is_true, offline, token, variable};
 use super::{
     CONFIG_FILE,
     assets::{is_asset, read_file},
@@ -30,7 +33,6 @@ use super::{
 };
 
 const USER_AGENT: &str = concat!("elastic/", env!("CARGO_PKG_VERSION"));
-const DATASETS_OFFLINE: &str = "HF_DATASETS_OFFLINE";
 const PARALLEL_DOWNLOADS: usize = 4;
 /// Downloads of this many bytes are announced, and resumed by the next process.
 const LARGE: u64 = 50_000_000;
@@ -188,20 +190,6 @@ impl Dataset<'_> {
         self.hub.download_all(commit, names)?;
         Ok(self.hub.repo.snapshot(commit))
     }
-}
-
-/// The variable that forbids requests, if one is set.
-fn offline() -> Option<&'static str> {
-    ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].into_iter().find(|name| is_true(name))
-}
-
-/// Whether a cached dataset is used without asking the hub for a newer one.
-pub(super) fn prefers_cached_datasets() -> bool {
-    offline().is_some() || is_true(DATASETS_OFFLINE)
-}
-
-fn is_true(name: &str) -> bool {
-    variable(name).is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase()))
 }
 
 impl Failure {
@@ -655,33 +643,6 @@ fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
 /// Whether a path stays inside the folder that it is joined to.
 pub(super) fn is_relative(path: &str) -> bool {
     Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
-}
-
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.trim().is_empty())
-}
-
-fn path_variable(name: &str) -> Option<PathBuf> {
-    variable(name).map(|path| super::expand_home(&path))
-}
-
-fn home() -> Option<PathBuf> {
-    let caches =
-        || path_variable("XDG_CACHE_HOME").or_else(|| Some(env::home_dir()?.join(".cache")));
-    path_variable("HF_HOME").or_else(|| Some(caches()?.join("huggingface")))
-}
-
-fn cache_folder() -> Result<PathBuf> {
-    let folder = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(path_variable);
-    let folder = folder.or_else(|| Some(home()?.join("hub")));
-    folder.context("there is no home folder for the cache: set HF_HOME")
-}
-
-fn token() -> Option<String> {
-    let file = || path_variable("HF_TOKEN_PATH").or_else(|| Some(home()?.join("token")));
-    let token = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(variable);
-    let token = token.or_else(|| fs::read_to_string(file()?).ok())?;
-    Some(token.trim().to_owned()).filter(|token| !token.is_empty())
 }
 
 fn transient(message: String) -> Failure {
