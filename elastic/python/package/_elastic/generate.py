@@ -65,8 +65,9 @@ def load(folder: Path) -> tuple[Any, Any]:
     source = elastic.Pretrained(name, revision=revision)
     base = source.load(activation_checkpointing=False)
     is_multimodal = any(".language_model." in name for name, _ in base.named_modules())
-    keys = peft.load_peft_weights(str(folder), device="cpu")
-    if is_multimodal and not any(".language_model." in key for key in keys):
+    if is_multimodal and not any(
+        ".language_model." in key for key in peft.load_peft_weights(str(folder), device="cpu")
+    ):
         # The script has loaded only the text model.
         del base
         base = library.AutoModelForCausalLM.from_pretrained(name, revision=revision)
