@@ -1,6 +1,7 @@
 //! Downloads from the Hugging Face hub into the cache that its Python client also uses. There,
 //! `snapshots/COMMIT/NAME` links to `blobs/ETAG`, and `refs/BRANCH` holds a commit.
 
+mod access;
 mod environment;
 
 use std::{
@@ -19,6 +20,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Runtime;
 
+pub use self::access::{has_token, needs_token};
 pub(super) use self::environment::prefers_cached_datasets;
 use self::environment::{DATASETS_OFFLINE, cache_folder, is_true, offline, token, variable};
 use super::{

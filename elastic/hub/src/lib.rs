@@ -32,7 +32,7 @@ use layouts::model::{
 use serde_json::{Value, json};
 
 use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
-pub use download::{Files, is_commit, set_unavailable, was_unavailable};
+pub use download::{Files, has_token, is_commit, needs_token, set_unavailable, was_unavailable};
 pub use layouts::unstable::is_tied;
 
 /// The file that describes a model.
@@ -86,7 +86,9 @@ pub fn assets_folder(name: &str) -> Result<PathBuf> {
     }
 }
 
-fn expand_home(path: &str) -> PathBuf {
+/// Replaces a leading `~/` with the home folder.
+#[must_use]
+pub fn expand_home(path: &str) -> PathBuf {
     let expanded = || Some(std::env::home_dir()?.join(path.strip_prefix("~/")?));
     expanded().unwrap_or_else(|| path.into())
 }
