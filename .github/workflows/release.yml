@@ -9,8 +9,8 @@ permissions:
 
 jobs:
   release:
-    # Its compiler and glibc are no newer than the image's.
-    runs-on: ubuntu-22.04
+    # No release has been built on it. The wheel links to conda's older glibc, as wheel.sh explains.
+    runs-on: ubuntu-24.04
     timeout-minutes: 120
     env:
       RUSTUP_TOOLCHAIN: "1.95"
