@@ -14,7 +14,12 @@ ulimit -l unlimited
 secret() {
     aws secretsmanager get-secret-value --secret-id "$1" --query SecretString --output text
 }
-upload_log() { tail -c 1M node.log | aws s3 cp - "$fleet/logs/$ELASTIC_NODE_ID.log"; }
+upload_log() {
+    tail -c 1M node.log | aws s3 cp - "$fleet/logs/$ELASTIC_NODE_ID.log"
+    # What a library prints in a worker is only in that worker's log. Logs are rotated at 32 MiB.
+    [ ! -d outputs/nodes ] || aws s3 sync --only-show-errors outputs/nodes "$fleet/logs" \
+        --exclude '*' --include '*.log' --include '*/events.jsonl'
+}
 upload_output() { aws s3 cp --recursive --only-show-errors job "$fleet/output"; }
 while sleep 60; do upload_log; done &
 (
@@ -42,6 +47,8 @@ while sleep 60; do upload_log; done &
 ) >node.log 2>&1
 code=$?
 kill $!
+# EC2's console shows this, even if the bucket cannot be reached.
+tail -n 50 node.log
 upload_log
 # The scaler then releases this machine. After a shutdown, the group would always replace it.
 echo $code | aws s3 cp - "$fleet/exits/$ELASTIC_NODE_ID"

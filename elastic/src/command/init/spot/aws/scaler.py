@@ -64,6 +64,8 @@ def handler(event: object, context: object) -> None:
     if state.launch != LAUNCH and can_start(group["Instances"]):
         # After a change of zone, rebalancing would terminate nodes before they have saved.
         autoscaling.suspend_processes(**GROUP, ScalingProcesses=["AZRebalance"])
+        # AWS suspends the launches of a group that has found no machine for about a day.
+        autoscaling.resume_processes(**GROUP, ScalingProcesses=["Launch"])
         if status:
             elastic("resume").check_returncode()
             status = read_status()
@@ -134,11 +136,9 @@ def record(state: State, status: Any, exits: dict[str, int | None], requested: i
 
 def wanted_size(state: State, status: Any) -> int:
     wanted = min(int(status["capacity"]["wanted"] if status else ENV["MIN_NODES"]), MAX_NODES)
-    if status and wanted and status["job"]["condition"] == "training":
-        return wanted
     if state.needs_final_run and not status["job"]["held"]:
         wanted = 1
-    # A node that is still running may be saving or exporting.
+    # Any node that still runs may be saving or exporting, so the group shrinks only as nodes exit.
     return max(wanted, len(state.nodes))
 
 
