@@ -1,5 +1,5 @@
 //! The released command line, which [`crate::command::dispatch`] runs. These types do not grow:
-//! the program attaches newer commands and flags to them privately.
+//! the program's own parser has private ones for newer commands and flags.
 
 mod chaos;
 mod ckpt;
@@ -539,4 +539,13 @@ fn seconds(text: &str) -> Result<u64, String> {
 pub(crate) fn quantity(text: &str) -> Result<f64, String> {
     let number = text.parse().ok().filter(|number| (0.001..=1e6).contains(number));
     number.ok_or_else(|| "must be a number from 0.001 to 1000000".into())
+}
+
+/// The name of a zone or a machine type.
+pub(crate) fn cloud_name(text: &str) -> Result<String, String> {
+    let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase())
+        && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '-'));
+    is_valid
+        .then(|| text.into())
+        .ok_or_else(|| "expected one name of lowercase letters, digits, . and -".into())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
 use chaos::{Group, History, unstable};
-use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
+use clap::{Args, ValueEnum};
 use common::{error::describe, print::print, scratch::Scratch};
 use serde::Serialize;
 
@@ -46,23 +46,6 @@ struct Row {
 }
 
 impl SilentArgs {
-    /// Adds the flag to `recovery`, a subcommand of `bench`.
-    #[must_use]
-    pub fn add_to(bench: clap::Command) -> clap::Command {
-        bench.mut_subcommands(|command| match command.get_name() {
-            "recovery" => Self::augment_args(command),
-            _ => command,
-        })
-    }
-
-    /// Reads the flag from the whole command line.
-    #[must_use]
-    pub fn of(matches: &ArgMatches) -> Self {
-        let bench = matches.subcommand_matches("bench");
-        let recovery = bench.and_then(|bench| bench.subcommand_matches("recovery"));
-        recovery.and_then(|found| Self::from_arg_matches(found).ok()).unwrap_or_default()
-    }
-
     pub(super) fn cases(&self) -> Option<&[Case]> {
         let cases = self.silent.as_deref()?;
         Some(if cases.is_empty() { Case::value_variants() } else { cases })

@@ -108,6 +108,16 @@ impl Config {
         ))
     }
 
+    /// Warns that PyTorch is slow in bfloat16 on CPUs, if the package's script trains there.
+    pub fn cpu_precision_note(&self) -> Option<String> {
+        let is_bfloat16 = self.trainer_argument("precision").is_some_and(|it| it == "bfloat16");
+        (is_bfloat16 && !self.uses_gpus()).then(|| {
+            "on many CPUs, PyTorch is several times slower in bfloat16. For a trial here, start a \
+             new job with --training.mixed_precision_param float32"
+                .into()
+        })
+    }
+
     /// Checks that the backend can encrypt tensors if the job asks for it. Workers call this
     /// too, because a joining node takes the setting from the job. Fails if
     /// `elastic.encrypt_tensors` is set and the device is `cuda`.

@@ -81,7 +81,7 @@ pub use resolve::Resolved;
 pub use schema::{Config, Key, Scope};
 pub use script::{applies_to_scripts, fold_arguments, python, python_module};
 pub use script_sizes::ScriptSizes;
-pub use source::split_arguments;
+pub use source::{Keys, split_arguments};
 pub use startup::Start;
 pub use trainer_script::Fallback;
 pub use value::Field;

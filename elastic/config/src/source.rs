@@ -186,11 +186,27 @@ pub(super) fn arguments(overrides: &[String]) -> Result<Vec<Assignment>, ConfigE
     Ok(found)
 }
 
-/// The `overrides` whose key `keep` accepts, however it is spelled. An invalid one has the key "".
-pub(crate) fn filter_keys(overrides: &[String], keep: impl Fn(&str) -> bool) -> Vec<String> {
-    let key = |words: &[String]| Some(arguments(words).ok()?.pop()?.key);
-    let all = overrides.chunk_by(|_, next| !next.starts_with("--"));
-    all.filter(|words| keep(&key(words).unwrap_or_default())).flatten().cloned().collect()
+/// The second list of [`split_arguments`], by key, however each argument is spelled.
+#[derive(Clone, Copy)]
+pub struct Keys<'a>(pub &'a [String]);
+
+impl<'a> Keys<'a> {
+    /// The first value of the key `name`.
+    #[must_use]
+    pub fn get(self, name: &str) -> Option<Value> {
+        self.each().find_map(|(_, found)| found.filter(|it| it.key == name)).map(|it| it.value)
+    }
+
+    /// The arguments whose key `keep` accepts. An invalid one has the key "".
+    pub fn filter(self, keep: impl Fn(&str) -> bool) -> Vec<String> {
+        let kept = self.each().filter(|(_, found)| keep(found.as_ref().map_or("", |it| &it.key)));
+        kept.flat_map(|(words, _)| words).cloned().collect()
+    }
+
+    fn each(self) -> impl Iterator<Item = (&'a [String], Option<Assignment>)> {
+        let all = self.0.chunk_by(|_, next| !next.starts_with("--"));
+        all.map(|words| (words, arguments(words).ok().and_then(|mut found| found.pop())))
+    }
 }
 
 /// An argument taken apart.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 use common::{exit::Exit, print::print_line};
 use config::{
     Config,
@@ -30,7 +30,7 @@ const WITHOUT_TOOLS: &str = "{% for m in messages \
 
 /// The arguments of `read_examples`.
 #[derive(Args)]
-struct ScriptArgs {
+pub struct ScriptArgs {
     #[arg(long)]
     data: String,
     /// A temporary folder with the tokenizer's files.
@@ -55,22 +55,15 @@ struct Prepared {
     chat_template: Option<&'static str>,
 }
 
-/// The subcommand of `elastic data`.
+/// Prints the dataset or the error as JSON.
 #[must_use]
-pub fn command() -> Command {
-    ScriptArgs::augment_args(Command::new("examples")).hide(true)
-}
-
-/// Runs `examples`, and prints the dataset or the error as JSON. `None` for other subcommands.
-#[must_use]
-pub fn run(data: &ArgMatches) -> Option<Exit> {
-    let args = ScriptArgs::from_arg_matches(data.subcommand_matches("examples")?).ok()?;
-    let (answer, exit) = match prepare(&args) {
+pub fn run(args: &ScriptArgs) -> Exit {
+    let (answer, exit) = match prepare(args) {
         Ok(prepared) => (serde_json::to_value(prepared).unwrap_or_default(), Exit::Finished),
         Err(error) => (json!({"error": error.to_string()}), error.exit()),
     };
     print_line(&answer.to_string());
-    Some(exit)
+    exit
 }
 
 fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
@@ -120,7 +113,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
         }
         Kind::Conversations | Kind::OtherExamples => {}
     }
-    let leeway = Leeway { shrinks: true, batch_unit: 1 };
+    let leeway = Leeway { shrinks: true, batch_unit: 1, sampling: None };
     let folder = examples::prepared(&path, &config, &tokenizer, &prompter, leeway, reader)?;
     examples::report(&folder);
     let is_alpaca = !has_template && !folder.join(examples::PLAIN_FILE).exists();

@@ -74,7 +74,7 @@ pub enum CkptCommand {
         export_dtype: Option<ExportDtype>,
     },
     /// Convert a Hugging Face or LitGPT model to a DCP checkpoint to start training from.
-    #[command(aliases = ["convert_from_hf", "convert_from_hf.py"])]
+    #[command(aliases = ["convert_from_hf", "convert_from_hf.py"], visible_alias = "from-litgpt")]
     FromHf(FromHfArgs),
     /// Write all tensors of a checkpoint into one safetensors file.
     #[command(alias = "to_safetensors")]

@@ -1,16 +1,23 @@
 //! `elastic finetune` and `elastic pretrain`: `elastic run` with LitGPT's flags and defaults.
 
 use anyhow::Result;
-use clap::{Arg, ArgMatches};
-use common::error::describe;
+use clap::Arg;
 use common::print::quoted;
-use config::import::{
-    finetune_keys, flag_advice, flags_by_key, litgpt_names, prefer_automatic_layout, pretrain_keys,
+use config::{
+    Keys,
+    import::{
+        finetune_keys, flag_advice, flags_by_key, litgpt_names, prefer_automatic_layout,
+        pretrain_keys,
+    },
+    value::Value,
 };
 
-use super::{Status, command_line, dispatch_with, fail, join_line, parse_as, print};
+use super::{
+    ExitError, Status, command_line, extended::Extended, join_line, line::Command, parse::parse,
+    print,
+};
 use crate::{
-    cli::{Command, FinetuneArgs, RunArgs},
+    cli::{FinetuneArgs, RunArgs},
     console,
     exit::Exit,
     launch,
@@ -40,7 +47,7 @@ const PRETRAIN_NAMES: [&str; 5] =
     ["compiler", "strategy", "initial_checkpoint_dir", "model_name", "tokenizer_dir"];
 const PRETRAIN_PREFIXES: [&str; 2] = ["log.", "model_config."];
 
-const PRETRAIN_FLAGS: &str = "\
+pub(super) const PRETRAIN_FLAGS: &str = "\
 Flags, as LitGPT spells them:
   --data PATH, --data.train_data_path PATH   Text files, or a prepared dataset
   --data NAME                          OWNER/NAME on the hub, or LitGPT's name, such as TinyStories
@@ -110,21 +117,10 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
 /// Translates LitGPT's flags, given the user's own keys, into keys and notes.
 type Translate = fn(&[(String, String)], &[String]) -> Result<(Vec<String>, Vec<String>)>;
 
-pub(super) fn pretrain_command() -> clap::Command {
-    let arguments =
-        Arg::new("MODEL").num_args(0..).trailing_var_arg(true).allow_hyphen_values(true);
-    clap::Command::new("pretrain")
-        .about("Pretrain a model, with LitGPT's model names and flags")
-        .override_usage("elastic pretrain MODEL --data PATH [FLAGS]")
-        .arg(arguments.help("A model's name in LitGPT; `list` prints them"))
-        .after_help(PRETRAIN_FLAGS)
-}
-
-pub(super) fn pretrain(matches: &ArgMatches) -> Status {
-    let arguments: Vec<String> = matches.get_many("MODEL").into_iter().flatten().cloned().collect();
+pub(super) fn pretrain(arguments: Vec<String>) -> Result<Status, ExitError> {
     if arguments == ["list"] {
         print(&String::from_iter(litgpt_names().map(|name| format!("{name}\n"))));
-        return Exit::Finished.into();
+        return Ok(Exit::Finished.into());
     }
     let is_extra_flag = |name: &str| {
         PRETRAIN_NAMES.contains(&name) || PRETRAIN_PREFIXES.iter().any(|it| name.starts_with(it))
@@ -133,7 +129,7 @@ pub(super) fn pretrain(matches: &ArgMatches) -> Status {
 }
 
 /// Runs `elastic finetune`. With `full`, all weights are trained by default.
-pub(super) fn run(args: FinetuneArgs, full: bool) -> Status {
+pub(super) fn run(args: FinetuneArgs, full: bool) -> Result<Status, ExitError> {
     let flags = Vec::from_iter(full.then(|| ("lora_r".to_owned(), "0".to_owned())));
     run_as(args.arguments, flags, |_| false, "checkpoint_dir", finetune_keys)
 }
@@ -146,7 +142,7 @@ fn run_as(
     is_extra_flag: fn(&str) -> bool,
     model: &str,
     translate: Translate,
-) -> Status {
+) -> Result<Status, ExitError> {
     let mut run_line = vec!["elastic".into(), "run".into()];
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
@@ -157,54 +153,52 @@ fn run_as(
             let value =
                 value.or_else(|| arguments.next_if(|it| it.to_lowercase().parse::<bool>().is_ok()));
             let enabled = value.as_deref().unwrap_or("true").to_lowercase();
-            run_line.push(format!("--profiling.enable_profiling={enabled}").into());
+            run_line.push(format!("--profiling.enable_profiling={enabled}"));
             continue;
         }
         let is_common = NAMES.contains(&&*name) || PREFIXES.iter().any(|it| name.starts_with(it));
         if !is_common && !is_extra_flag(&name) {
-            run_line.push(argument.into());
+            run_line.push(argument);
             continue;
         }
         let value = inline.strip_prefix('=').map(str::to_owned);
         match value.or_else(|| arguments.next_if(|next| !next.starts_with("--"))) {
             Some(value) => flags.push((name, value)),
-            None => return fail(Exit::Usage, &format!("{flag} needs a value")).into(),
+            None => return Err(ExitError::msg(Exit::Usage, format!("{flag} needs a value"))),
         }
     }
     let command = if model == "model_name" { "pretrain" } else { "finetune" };
-    let (mut cli, added) = match parse_as(run_line, &|flag| Some(unknown_flag(command, flag))) {
-        Ok(parsed) => parsed,
-        Err(exit) => return exit,
+    let mut run = match parse(&run_line, &|flag| Some(unknown_flag(command, flag))) {
+        Ok(Extended::New(Command::Run(run))) => run,
+        other => return Ok(other.err().unwrap_or(Exit::Usage).into()),
     };
-    if let Command::Run(run) = &mut cli.command {
-        // The parser of `run` took the positional model for a configuration file.
-        let name = run.config.take().map(|name| name.display().to_string());
-        let (typed, keys) = (flags.clone(), join_line::shared(run));
-        flags.extend(name.clone().map(|name| (model.into(), name)));
-        use_flags_in_messages(command == "finetune", &flags, &run.keys());
-        if let Err(error) = add_keys(run, &flags, translate, command == "finetune") {
-            let exit = if hub::was_unavailable() { Exit::Left } else { Exit::Usage };
-            return fail(exit, &describe(error)).into();
-        }
-        // The join line is the command that the job prints for other machines. They need the
-        // folder that --resume has named, but may not have it yet.
-        let folder = run.overrides.iter().find_map(|it| it.strip_prefix("--job.dump_folder="));
-        let typed = typed.iter().filter_map(|(flag, value)| match flag.as_str() {
-            "resume" => folder.map(|folder| format!("--out_dir={folder}")),
-            _ => Some(format!("--{flag}={value}")),
-        });
-        let words = ["elastic".into(), command.into()].into_iter().chain(name);
-        join_line::repeat(words.chain(typed).chain(keys).collect());
+    // A supervisor leaves the translation, which may need the hub, to its node.
+    if run.supervises() {
+        return run.execute();
     }
-    dispatch_with(cli, &added)
+    let args = &mut run.args;
+    // The parser of `run` took the positional model for a configuration file.
+    let name = args.config.take().map(|name| name.display().to_string());
+    let (typed, keys) = (flags.clone(), join_line::shared(args));
+    flags.extend(name.clone().map(|name| (model.into(), name)));
+    use_flags_in_messages(command == "finetune", &flags, Keys(&args.keys()));
+    add_keys(args, &flags, translate, command == "finetune")?;
+    // The join line is the command that the job prints for other machines. They need the folder
+    // that --resume has named, but may not have it yet.
+    let folder = Keys(&args.overrides).get("job.dump_folder");
+    let typed = typed.iter().filter_map(|(flag, value)| match (flag.as_str(), &folder) {
+        ("resume", Some(Value::Text(folder))) => Some(format!("--out_dir={folder}")),
+        ("resume", _) => None,
+        _ => Some(format!("--{flag}={value}")),
+    });
+    let words = ["elastic".into(), command.into()].into_iter().chain(name);
+    join_line::repeat(words.chain(typed).chain(keys).collect());
+    run.execute()
 }
 
 /// Makes messages name this command's flags, except where setting one would have no effect.
-fn use_flags_in_messages(finetunes: bool, flags: &[(String, String)], keys: &[String]) {
-    let is_given = |key: &str| {
-        let mut names = keys.iter().filter_map(|it| it.strip_prefix("--")?.split('=').next());
-        names.any(|name| name.replace('-', "_") == key)
-    };
+fn use_flags_in_messages(finetunes: bool, flags: &[(String, String)], keys: Keys) {
+    let is_given = |key: &str| keys.get(key).is_some();
     let takes_effect = |key: &str| match key {
         // Keys take precedence over flags.
         _ if is_given(key) => false,
@@ -264,12 +258,10 @@ fn add_keys(
     }
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     // Check before the translated keys are added, so that LitGPT's `num_nodes: 1` does not count.
-    let has_min_nodes = run.keys().iter().any(|key| key.starts_with("--elastic.min_nodes"));
+    let has_min_nodes = Keys(&run.keys()).get("elastic.min_nodes").is_some();
     run.overrides.extend(keys);
-    let sets_several_nodes = |key: &String| {
-        key.starts_with("--elastic.m") && key.contains("_nodes") && !key.ends_with("=1")
-    };
-    let has_peers = run.keys().iter().any(sets_several_nodes)
+    let [min, max] = ["elastic.min_nodes", "elastic.max_nodes"].map(|it| Keys(&run.keys()).get(it));
+    let has_peers = min.iter().chain(&max).any(|nodes| *nodes != Value::Integer(1))
         || !run.join.is_empty()
         || run.host_discovery_script.is_some()
         || run.listen.is_some()
@@ -277,7 +269,7 @@ fn add_keys(
         || run.node_id.is_some()
         || run.tensor_port.is_some();
     // `--nodes 1` also trains alone where the scheduler's variables are invalid.
-    let is_alone = run.keys().iter().any(|key| key == "--elastic.max_nodes=1");
+    let is_alone = max == Some(Value::Integer(1));
     let is_scheduled = || {
         launch::allocation::is_one_of_many(has_min_nodes && run.token.is_some() && !is_alone)
             .or_else(|error| if is_alone { Ok(false) } else { Err(error) })

@@ -49,14 +49,15 @@ fn check_min_nodes(config: &Config) -> Result<()> {
 /// For commands that start nothing: [`check`], and what `run` checks later about the data and the
 /// initial weights. This machine's memory, GPUs and programs are not checked.
 /// Returns the configuration with the keys that follow from the data, and the lengths of a
-/// fine-tune's examples if they were read.
+/// fine-tune's examples if they were read. See [`dataset::preview`] for `may_sample`.
 pub(super) fn dry_run(
     resolved: &Resolved,
     standalone: Option<u32>,
+    may_sample: bool,
 ) -> Result<(Config, Option<Lengths>)> {
     check(resolved)?;
     let mut resolved = resolved.clone();
-    let (data, lengths) = dataset::preview(&mut resolved, standalone)?;
+    let (data, lengths) = dataset::preview(&mut resolved, standalone, may_sample)?;
     for what in data.into_iter().chain(initial::preview(&resolved)?) {
         crate::console::err(&format!("elastic: note: not checked: {what}"));
     }

@@ -17,14 +17,14 @@ use actors::{
     unstable::admin::{Request, Status, request_remote},
 };
 use anyhow::{Context, Result, ensure};
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 use config::Config;
 use dcp::{Dir, Folder};
 use tokio::runtime::{Builder, Runtime};
 use transport::control::{JoinToken, unstable::probe};
 
-const COMMANDS: [&str; 4] = ["status", "events", "drain", "stop"];
-const FOLDER_COMMANDS: [&str; 3] = ["dashboard", "report", "resume"];
+/// The commands that take a job's folders.
+const COMMANDS: [&str; 7] = ["status", "events", "drain", "stop", "dashboard", "report", "resume"];
 
 // Separate from the public `cli::Target`, which cannot gain fields. clap would take a doc comment
 // here for the description of the commands.
@@ -45,13 +45,19 @@ pub(super) struct RemoteArgs {
 }
 
 // For the commands that need no node.
-#[derive(Args)]
+#[derive(Default, Args)]
 #[command(next_help_heading = "From another machine")]
-struct FolderArgs {
+pub(super) struct FolderArgs {
     /// The job's checkpoint folder or URL, which holds its record. By default, `checkpoint` in the
     /// dump folder.
     #[arg(long, alias = "checkpoint.folder", value_name = "DIR|URL")]
     checkpoint_folder: Option<PathBuf>,
+}
+
+impl From<FolderArgs> for RemoteArgs {
+    fn from(FolderArgs { checkpoint_folder }: FolderArgs) -> Self {
+        Self { checkpoint_folder, ..Self::default() }
+    }
 }
 
 /// Why no node of another machine answers.
@@ -69,27 +75,6 @@ pub(super) enum Absence {
 }
 
 impl RemoteArgs {
-    pub(super) fn add_to(cli: Command) -> Command {
-        cli.mut_subcommands(|command| match command.get_name() {
-            name if COMMANDS.contains(&name) => Self::augment_args(command),
-            name if FOLDER_COMMANDS.contains(&name) => FolderArgs::augment_args(command),
-            "run" => command.arg(
-                Arg::new("checkpoint_folder").long("checkpoint-folder").value_name("DIR|URL").help(
-                    "Folder or URL for checkpoints (checkpoint.folder). A relative path starts in \
-                     the current folder, as for `elastic status`",
-                ),
-            ),
-            _ => command,
-        })
-    }
-
-    /// Turns `run --checkpoint-folder` into a key. A relative key would start in the dump folder.
-    pub(super) fn folder_as_key(run: &ArgMatches) -> Option<String> {
-        let folder = Path::new(run.get_one::<String>("checkpoint_folder")?);
-        let absolute = std::path::absolute(folder).ok().filter(|_| !dcp::storage::is_url(folder));
-        Some(format!("--checkpoint.folder={}", absolute.as_deref().unwrap_or(folder).display()))
-    }
-
     /// The flags that name the job of a TOML file.
     pub(super) fn for_file(file: &Path) -> Result<Vec<String>, config::ConfigError> {
         let job = config::Resolved::unchecked_file(file)?;
@@ -101,7 +86,7 @@ impl RemoteArgs {
     }
 
     pub(super) fn belong_to(command: &str) -> bool {
-        COMMANDS.contains(&command) || FOLDER_COMMANDS.contains(&command)
+        COMMANDS.contains(&command)
     }
 
     /// The error message for an unexpected `argument` that looks like a folder.
@@ -112,17 +97,6 @@ impl RemoteArgs {
                 appender::hide_passwords(argument)
             )
         })
-    }
-
-    pub(super) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        match matches.subcommand() {
-            Some((name, matches)) if COMMANDS.contains(&name) => Self::from_arg_matches(matches),
-            Some((name, matches)) if FOLDER_COMMANDS.contains(&name) => {
-                let FolderArgs { checkpoint_folder } = FolderArgs::from_arg_matches(matches)?;
-                Ok(Self { checkpoint_folder, ..Self::default() })
-            }
-            _ => Ok(Self::default()),
-        }
     }
 
     /// Whether the user means a job that need not be the one in the dump folder.

@@ -13,16 +13,33 @@ use job::{
 
 use super::{
     counted, fail,
-    job::{Agents, Recorded},
+    job::{Agents, Recorded, no_job, only_job_near},
     overview, print, print_line,
     remote::RemoteArgs,
     status_json::{StatusJson, node_state},
     status_storage::StorageSummary,
     timeline,
 };
-use crate::{cli::StatusArgs, exit::Exit};
+use crate::{
+    cli::{StatusArgs, Target},
+    exit::Exit,
+};
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// [`run`] without a dump folder. If the default one has no job, it shows the only one nearby.
+pub(super) fn run_nearby(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
+    let dump = &args.target.dump_folder;
+    // A script must not take another job for its own, so JSON and the exit code ignore it.
+    let may_look = !args.json && !remote.names_job();
+    let Some(dump_folder) = may_look.then(|| only_job_near(dump)).flatten() else {
+        return run(args, remote);
+    };
+    let exit = fail(Exit::NoJob, &no_job(dump));
+    eprintln!("elastic: showing the job in {}", dump_folder.display());
+    let _ = run(&StatusArgs { target: Target { dump_folder }, ..args.clone() }, remote);
+    exit
+}
 
 pub(super) fn run(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
     let dump = &args.target.dump_folder;

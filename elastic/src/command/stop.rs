@@ -12,7 +12,7 @@ use actors::{
     unstable::{JobRecord, admin::Request},
 };
 use anyhow::{Context, Result, anyhow, bail};
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 use job::{
     Step,
     unstable::record::{Condition, Overview},
@@ -25,10 +25,7 @@ use super::{
     join_line, overview, print_line,
     remote::RemoteArgs,
 };
-use crate::{
-    cli::{StopArgs, Target},
-    exit::Exit,
-};
+use crate::{cli::StopArgs, exit::Exit};
 
 const POLL: Duration = Duration::from_millis(500);
 /// A job that still trains after this time has missed the stop, or a node has resumed it. Nodes find
@@ -208,18 +205,7 @@ fn check_saved(job: &Overview, reached: Step) -> Result<String> {
     }
 }
 
-pub(super) fn resume_command() -> Command {
-    Target::augment_args(Command::new("resume"))
-        .about("Let nodes start again after `elastic stop --hold`")
-}
-
-pub(super) fn resume(matches: &ArgMatches) -> Option<Exit> {
-    let target = Target::from_arg_matches(matches.subcommand_matches("resume")?).ok()?;
-    let remote = RemoteArgs::of(matches).ok()?;
-    Some(lift_hold(&target.dump_folder, &remote).unwrap_or_else(ExitError::report))
-}
-
-fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<Exit, ExitError> {
+pub(super) fn resume(dump: &Path, remote: &RemoteArgs) -> Result<Exit, ExitError> {
     let (hold, job) = hold_of(dump, remote)?;
     let folder = remote.folder(dump).map_err(ExitError::no_job)?;
     let is_running = || super::remote::is_running(&folder);

@@ -156,16 +156,25 @@ impl<'a> Usage<'a> {
             ));
         }
         if mesh.ranks() < widest.ranks() {
-            let key = match self.config.is_script() {
-                true => "the script's global batch",
-                false => "training.global_batch_size",
+            let wanted = self.samples(spec.parallel.micro_batches(widest));
+            let raise = |key| {
+                format!(
+                    "To use all, stop the job, raise {key} to {wanted}, and start it with \
+                     --job.reconfigure"
+                )
+            };
+            let advice = match self.config.sft.examples_per_step {
+                _ if self.config.is_script() => raise("the script's global batch"),
+                // Another batch would pack the examples anew, which starts the epoch over.
+                Some(_) => "The examples are packed for that. Start a job that should grow with \
+                            --max-nodes, or with sft.packing = false"
+                    .into(),
+                None => raise("training.global_batch_size"),
             };
             limits.idle.push(format!(
-                "idle: {}, because the global batch is {}. To use all, stop the job, raise {key} \
-                 to {}, and start it with --job.reconfigure",
+                "idle: {}, because the global batch is {}. {advice}",
                 count(widest.ranks() - mesh.ranks()),
                 self.samples(self.state.micro_batches.unwrap_or(0)),
-                self.samples(spec.parallel.micro_batches(widest)),
             ));
         }
         Limits { usable: mesh.ranks(), ..limits }

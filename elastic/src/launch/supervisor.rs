@@ -14,7 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{Arg, ArgAction, ArgMatches};
 use common::error::describe;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -49,17 +48,9 @@ pub(crate) enum Report {
     StaysOut,
 }
 
-pub(crate) fn flag() -> Arg {
-    Arg::new("restart").long("restart").action(ArgAction::SetTrue).help(
-        "Start this node again if it crashes or exits with 1, 75 or 76, up to 20 times a day. A \
-         node that was drained, preempted or sent a signal stays out. --fresh takes effect once",
-    )
-}
-
-/// Whether this process is to be the supervisor.
-pub(crate) fn is_requested(matches: &ArgMatches) -> bool {
-    let run = matches.subcommand_matches("run");
-    run.is_some_and(|run| run.get_flag("restart")) && pipe_path().is_none()
+/// Whether this process already has a supervisor.
+pub(crate) fn is_supervised() -> bool {
+    pipe_path().is_some()
 }
 
 /// Whether this is a restart of a node whose `--fresh` has taken effect.

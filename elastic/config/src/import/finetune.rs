@@ -9,7 +9,7 @@ use super::{
     flags::{Flags, argument},
     litgpt,
 };
-use crate::{Config, Start, machine, source::filter_keys, value::Value};
+use crate::{Config, Keys, Start, machine, value::Value};
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.
 pub(super) const TARGETS: [(&str, bool, &str); 6] = [
@@ -198,9 +198,9 @@ pub fn prefer_automatic_layout(keys: &mut Vec<String>, given: &[String], is_fres
     const SHARDING: &str = "parallelism.sharding";
     const MODE: &str = "activation_checkpoint.mode";
     let of_start = ["job.dump_folder", "checkpoint.folder", "checkpoint.load_step"];
-    let start = filter_keys(&[keys, given].concat(), |key| of_start.contains(&key));
+    let start = Keys(&[keys, given].concat()).filter(|key| of_start.contains(&key));
     let is_given = |prefixes: &[&str]| {
-        !filter_keys(given, |key| prefixes.iter().any(|prefix| key.starts_with(prefix))).is_empty()
+        !Keys(given).filter(|key| prefixes.iter().any(|prefix| key.starts_with(prefix))).is_empty()
     };
     let Ok(config) = Config::load(None, &start) else { return };
     let [shards, recomputes] = match Start::read(&config, is_fresh).own_job() {
@@ -215,7 +215,7 @@ pub fn prefer_automatic_layout(keys: &mut Vec<String>, given: &[String], is_fres
         [(shards, SHARDING, "parallelism.data_parallel_"), (recomputes, MODE, MODE)]
     {
         if is_automatic && !is_given(&[key, fixed_by]) {
-            *keys = filter_keys(keys, |other| other != key);
+            *keys = Keys(keys).filter(|other| other != key);
             keys.push(format!("--{key}=auto"));
         }
     }

@@ -22,6 +22,7 @@ mod unread;
 
 use std::{
     collections::BTreeSet,
+    num::NonZeroU64,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError, atomic::AtomicU64},
 };
@@ -105,6 +106,8 @@ struct Recipe {
     short_context: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     litgpt: Option<LitgptRecords>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sampling: Option<NonZeroU64>,
     /// Affects only a printed note, so it is not in the cache key.
     #[serde(skip)]
     skips_padding: bool,
@@ -117,6 +120,8 @@ pub struct Leeway {
     pub shrinks: bool,
     /// An unset global batch size becomes a multiple of this number of sequences.
     pub batch_unit: usize,
+    /// For an estimate: keep only one record in so many.
+    pub sampling: Option<NonZeroU64>,
 }
 
 /// Prepares the raw files at `path` unless they are cached, and returns the dataset's folder.
@@ -125,7 +130,7 @@ pub fn prepared(
     config: &Config,
     tokenizer: &Tokenizer,
     prompter: &Prompter,
-    Leeway { shrinks, batch_unit }: Leeway,
+    Leeway { shrinks, batch_unit, sampling }: Leeway,
     reader: Reader,
 ) -> Result<PathBuf, Error> {
     let columns = &config.sft.columns.0;
@@ -154,6 +159,7 @@ pub fn prepared(
         short_context: (config.model.longrope_original_seq_len.map(|it| it as usize))
             .filter(|it| *it < max_len),
         litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
+        sampling,
         skips_padding: config.compaction().is_some(),
     };
     let cache_key = |inputs: &[Input]| {
@@ -200,6 +206,7 @@ pub fn prepared(
             is_plain: true,
             records: 0,
             is_counted: false,
+            seen: 0,
         };
         let (sources, mut lines) = builder.read_all(listing)?;
         let unseen = |column| format!("sft.columns names {column:?}, which no record has");
@@ -249,6 +256,14 @@ struct Builder<'a> {
     /// The number of records that have given examples, and whether the latest is among them.
     records: u32,
     is_counted: bool,
+    /// The number of records that were read, also if the sample leaves them out.
+    seen: u64,
+}
+
+/// Chooses one record in each run of `one_in`. Its place varies, because data may be periodic.
+fn is_sampled(index: u64, one_in: NonZeroU64) -> bool {
+    let place = (index / one_in).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    index % one_in == place % one_in
 }
 
 enum Record {
@@ -293,6 +308,10 @@ impl Builder<'_> {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         let mut push = |place, record, bytes| {
+            self.seen += 1;
+            if self.recipe.sampling.is_some_and(|one_in| !is_sampled(self.seen - 1, one_in)) {
+                return Ok(());
+            }
             batch.push((place, record));
             batch_bytes += bytes;
             if batch.len() < BATCH_RECORDS && batch_bytes < BATCH_BYTES {

@@ -61,7 +61,7 @@ impl Case {
             fs::write(path, text).unwrap();
         }
         let prompter = Prompter::new(&self.config, &self.tokenizer).unwrap();
-        let leeway = Leeway { shrinks: true, batch_unit: 2 };
+        let leeway = Leeway { shrinks: true, batch_unit: 2, sampling: None };
         prepared(data.path(), &self.config, &self.tokenizer, &prompter, leeway, self.reader)
             .map_err(|error| error.to_string())
     }

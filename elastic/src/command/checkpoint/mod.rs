@@ -84,16 +84,6 @@ pub(super) enum AddedCommand {
 }
 
 impl AddedCommand {
-    /// Attaches them to `elastic ckpt`.
-    pub(super) fn add_to(ckpt: clap::Command) -> clap::Command {
-        let about = ckpt.get_about().cloned().unwrap_or_default();
-        let ckpt = <Self as clap::Subcommand>::augment_subcommands(ckpt).about(about);
-        ckpt.mut_subcommands(|command| match command.get_name() {
-            "from-hf" => command.visible_alias("from-litgpt"),
-            _ => command,
-        })
-    }
-
     pub(super) fn run(&self) -> Exit {
         match convert::run_added(self) {
             Ok(()) => Exit::Finished,

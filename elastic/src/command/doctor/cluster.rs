@@ -405,14 +405,7 @@ impl<'a> Doctor<'a> {
 
     /// The user's `--section.key` arguments, without [`DERIVED_KEYS`] and their values.
     fn user_keys(&self) -> Vec<String> {
-        let mut is_kept = true;
-        let keep = |word: &&String| {
-            if let Some(key) = word.strip_prefix("--").and_then(|rest| rest.split('=').next()) {
-                is_kept = !DERIVED_KEYS.contains(&key.replace('-', "_").as_str());
-            }
-            is_kept
-        };
-        self.args.overrides.iter().filter(keep).cloned().collect()
+        config::Keys(&self.args.overrides).filter(|key| !DERIVED_KEYS.contains(&key))
     }
 
     fn output(&self, name: &str) -> PathBuf {

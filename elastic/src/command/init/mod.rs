@@ -2,10 +2,18 @@
 
 pub(super) mod spot;
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    io::Read,
+    path::{
+        Component::{CurDir, Normal},
+        Path,
+    },
+};
 
 use anyhow::{Context, anyhow};
 use clap::{ArgGroup, Args};
+use common::error::describe;
 use serde_json::json;
 
 use super::{ExitError, print};
@@ -15,6 +23,20 @@ use crate::exit::Exit;
 const EXAMPLES: &str = "data.jsonl";
 const FINETUNE_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 const TRAINER_MODEL: &str = "distilbert/distilgpt2";
+
+const REQUIREMENTS: &str = "requirements.txt";
+const PACKAGES: &str = "\
+# Nodes of a spot fleet install these when they boot, so pin the versions that you have tried.
+transformers
+accelerate
+peft
+# bitsandbytes  # for QLoRA
+";
+
+/// Records are short if those in the first `SAMPLE_BYTES` of a file have at most `SHORT_BYTES` on
+/// average, and none has more than four times that.
+const SAMPLE_BYTES: u64 = 8 << 20;
+const SHORT_BYTES: usize = 1000;
 
 const TRAINER_SCRIPT: &str = include_str!("../../../python/package/_elastic/scripts/finetune.py");
 
@@ -62,18 +84,61 @@ impl StarterArgs {
         warnings
     }
 
-    /// Replaces the placeholders in `text`: the model `ours` with the user's, and the data file.
-    fn filled(&self, text: &str, [ours, theirs]: [&str; 2]) -> String {
-        let data = self.data.as_deref().map(config::import::data_path);
-        let pairs = [(ours, theirs)].into_iter().chain(data.as_deref().map(|it| (EXAMPLES, it)));
-        let pairs = Vec::from_iter(pairs.map(|(ours, theirs)| (json!(ours).to_string(), theirs)));
-        let fill =
-            |line: &str| match pairs.iter().find(|(placeholder, _)| line.contains(placeholder)) {
-                Some((placeholder, value)) => line.replacen(placeholder, &literal(value), 1),
-                None if self.from_scratch => line.replace("SCRATCH = False", "SCRATCH = True"),
-                None => line.to_owned(),
-            };
-        text.split_inclusive('\n').map(fill).collect()
+    /// The script, with the user's model and data. It is to be written to `folder`.
+    fn script(&self, model: &str, data: Option<&str>, folder: &Path) -> String {
+        let script =
+            filled(TRAINER_SCRIPT, [TRAINER_MODEL, model], data, |it| from_script(it, folder));
+        if self.from_scratch { script.replace("SCRATCH = False", "SCRATCH = True") } else { script }
+    }
+}
+
+/// The starter job for this model. Without `data`, it names none.
+pub(super) fn finetune_file(model: &str, data: Option<&str>) -> String {
+    let mut file = include_str!("finetune.toml").to_owned();
+    if data.is_some_and(has_short_records) {
+        file = file.replace("local_batch_size = 1", "local_batch_size = 2");
+    }
+    let file = filled(&file, [FINETUNE_MODEL, model], data, literal);
+    let lines = file.split_inclusive('\n');
+    lines.filter(|line| data.is_some() || !line.starts_with("dataset_path")).collect()
+}
+
+/// Replaces the placeholders in `text`: the model `ours` with the user's, and the data file.
+fn filled(
+    text: &str,
+    [ours, theirs]: [&str; 2],
+    data: Option<&str>,
+    quote: impl Fn(&str) -> String,
+) -> String {
+    let pairs = [(ours, theirs)].into_iter().chain(data.map(|it| (EXAMPLES, it)));
+    let pairs = Vec::from_iter(pairs.map(|(ours, theirs)| (json!(ours).to_string(), theirs)));
+    let fill = |line: &str| match pairs.iter().find(|(placeholder, _)| line.contains(placeholder)) {
+        Some((placeholder, value)) => line.replacen(placeholder, &quote(value), 1),
+        None => line.to_owned(),
+    };
+    text.split_inclusive('\n').map(fill).collect()
+}
+
+/// Whether a file has JSON Lines that are too short to keep a GPU busy one at a time.
+fn has_short_records(path: &str) -> bool {
+    let mut head = Vec::new();
+    // Reading a pipe would consume it.
+    let file = Path::new(path).is_file().then(|| fs::File::open(path).ok()).flatten();
+    let _ = file.map(|file| file.take(SAMPLE_BYTES).read_to_end(&mut head));
+    let lines = Vec::from_iter(head.split(|byte| *byte == b'\n').filter(|line| line.len() > 1));
+    !lines.is_empty()
+        && head.len() <= lines.len() * SHORT_BYTES
+        && lines.iter().all(|line| line.starts_with(b"{") && line.len() <= 4 * SHORT_BYTES)
+}
+
+/// Whether only transformers can train this model. In doubt, it warns and says no.
+fn needs_transformers(model: &str) -> bool {
+    match hub::locate(model, None, hub::Files::Assets) {
+        Ok(folder) => folder.join(hub::CONFIG_FILE).exists() && hub::read(&folder).is_err(),
+        Err(error) => {
+            eprintln!("elastic: warning: cannot read the model {model}: {}", describe(error));
+            false
+        }
     }
 }
 
@@ -94,18 +159,31 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> 
         );
     }
     args.warnings().iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
+    let data = args.data.as_deref().map(config::import::data_path);
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
             vec![(
                 "finetune.toml",
-                args.filled(include_str!("finetune.toml"), [FINETUNE_MODEL, model]),
+                match data.as_deref() {
+                    Some(data) => finetune_file(model, Some(data)),
+                    None => filled(
+                        include_str!("finetune.toml"),
+                        [FINETUNE_MODEL, model],
+                        None,
+                        literal,
+                    ),
+                },
             )],
-            "run:\n  elastic run --standalone 1 finetune.toml",
+            "train on this machine with:\n  \
+             elastic run --standalone 1 --nproc-per-node auto finetune.toml\n\
+             to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \
+             elastic plan finetune.toml --instance-type g6e.xlarge --nodes 1:2 --price DOLLARS",
         ),
         (_, Some(model)) => (
-            vec![("train.py", args.filled(TRAINER_SCRIPT, [TRAINER_MODEL, model]))],
-            "run:\n  elastic run --standalone 1 train.py    # needs the Python package, \
-             transformers and accelerate\nit trains all weights; for LoRA, add `-- --lora_r 8`",
+            vec![("train.py", args.script(model, data.as_deref(), folder))],
+            "run:\n  elastic run --standalone 1 train.py\n\
+             it trains all weights; for LoRA, add `-- --lora_r 8`. For 8 GPUs, add `--nproc-per-node \
+             auto -- --devices 8`",
         ),
         (None, None) => (
             vec![
@@ -121,8 +199,19 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> 
     if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
         files.push((EXAMPLES, examples()));
     }
+    let is_foreign = |model: &String| model != FINETUNE_MODEL && needs_transformers(model);
+    let mut install = String::new();
+    if args.trainer.is_some() || args.finetune.as_ref().is_some_and(is_foreign) {
+        let mut packages = "transformers accelerate peft".to_owned();
+        if folder.join(REQUIREMENTS).symlink_metadata().is_err() {
+            files.push((REQUIREMENTS, PACKAGES.into()));
+            packages = format!("-r {REQUIREMENTS}");
+        }
+        install =
+            format!("add these to elastic's Python package:\n  pip install {packages}\nthen ");
+    }
     let names = write(folder, &files)?;
-    print(&format!("wrote {names} to {}; in that folder, {commands}\n", folder.display()));
+    print(&format!("wrote {names} to {}; in that folder, {install}{commands}\n", folder.display()));
     Ok(Exit::Finished)
 }
 
@@ -161,6 +250,18 @@ fn unused_folder() -> String {
 fn literal(value: &str) -> String {
     let path = Path::new(value).exists().then(|| std::path::absolute(value).ok()).flatten();
     json!(path.as_deref().and_then(Path::to_str).unwrap_or(value)).to_string()
+}
+
+/// [`literal`] for a script in `folder`. A path below the current folder is taken from the script's
+/// own, so that both can be copied to other machines.
+fn from_script(value: &str, folder: &Path) -> String {
+    let is_below = |path: &Path| path.components().all(|it| matches!(it, Normal(_) | CurDir));
+    let has_link = folder.ancestors().any(Path::is_symlink);
+    if !Path::new(value).exists() || !is_below(value.as_ref()) || !is_below(folder) || has_link {
+        return literal(value);
+    }
+    let up = "../".repeat(folder.components().filter(|it| *it != CurDir).count());
+    format!("str((Path(__file__).parent / {}).resolve())", json!(up + value))
 }
 
 /// Every sum of two numbers below 100, shuffled by stepping through them with a prime stride.

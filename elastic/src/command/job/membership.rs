@@ -1,13 +1,13 @@
 //! `elastic evict` and `elastic readmit`.
 
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::Args;
 use job::NodeId;
 
 use super::{Agents, RemoteArgs, Request, tell};
 use crate::{cli::Target, exit::Exit};
 
 #[derive(Args)]
-struct EvictArgs {
+pub(in crate::command) struct EvictArgs {
     /// Names of the nodes whose machines are gone.
     #[arg(required = true, value_name = "NODE", value_parser = |name: &str| NodeId::new(name))]
     nodes: Vec<NodeId>,
@@ -17,18 +17,12 @@ struct EvictArgs {
     remote: RemoteArgs,
 }
 
-pub(in crate::command) fn evict_command() -> Command {
-    EvictArgs::augment_args(Command::new("evict"))
-        .about("Declare silent nodes dead, so that the job stops waiting for their state")
-}
-
-pub(in crate::command) fn evict(matches: &ArgMatches) -> Option<Exit> {
-    let EvictArgs { nodes, target, remote } = EvictArgs::from_arg_matches(matches).ok()?;
-    Some(tell(Agents::new(&target.dump_folder, &remote), &Request::Evict { nodes }))
+pub(in crate::command) fn evict(EvictArgs { nodes, target, remote }: EvictArgs) -> Exit {
+    tell(Agents::new(&target.dump_folder, &remote), &Request::Evict { nodes })
 }
 
 #[derive(Args)]
-struct ReadmitArgs {
+pub(in crate::command) struct ReadmitArgs {
     /// Name of the node.
     #[arg(value_parser = |name: &str| NodeId::new(name))]
     node: NodeId,
@@ -38,12 +32,6 @@ struct ReadmitArgs {
     remote: RemoteArgs,
 }
 
-pub(in crate::command) fn readmit_command() -> Command {
-    ReadmitArgs::augment_args(Command::new("readmit"))
-        .about("Let a node that was excluded or quarantined train again")
-}
-
-pub(in crate::command) fn readmit(matches: &ArgMatches) -> Option<Exit> {
-    let ReadmitArgs { node, target, remote } = ReadmitArgs::from_arg_matches(matches).ok()?;
-    Some(tell(Agents::new(&target.dump_folder, &remote), &Request::Readmit { node }))
+pub(in crate::command) fn readmit(ReadmitArgs { node, target, remote }: ReadmitArgs) -> Exit {
+    tell(Agents::new(&target.dump_folder, &remote), &Request::Readmit { node })
 }

@@ -11,26 +11,34 @@ use job::{
     unstable::cost::{Conditions, Costs, Evaluation, GPUS, GpuModel, PER_GBIT, Speeds},
 };
 
-use super::{Table, size};
+use super::{InstanceType, Table, size};
 use crate::{
-    cli::{PlanArgs, quantity},
+    cli::{PlanArgs, cloud_name, quantity},
     command::run::lengths::Lengths,
 };
 
+/// The bandwidth of an unknown machine type. Fleets have no RDMA, so InfiniBand's is far too high.
+const CLOUD_GBIT: f64 = 25.0;
+
 #[derive(Default, Args)]
-pub(super) struct ClusterArgs {
+pub(in crate::command) struct ClusterArgs {
+    /// Plan for this AWS machine, such as p5.48xlarge: its GPUs, host memory and bandwidth. Other
+    /// flags and the job's keys take precedence.
+    #[arg(long, value_name = "TYPE", value_parser = cloud_name)]
+    pub(in crate::command) instance_type: Option<String>,
     #[arg(long, value_name = "NAME", value_parser = GpuModel::named, help = gpu_help())]
-    pub(super) gpu: Option<GpuModel>,
+    pub(in crate::command) gpu: Option<GpuModel>,
     /// Host memory of a node. By default it is this machine's, or with other GPUs that of a typical
     /// cloud machine.
     #[arg(long, value_name = "GB", value_parser = quantity)]
-    host_memory: Option<f64>,
-    /// Network bandwidth of a node in Gbit/s. By default 450 for each GPU, as with InfiniBand.
+    pub(in crate::command) host_memory: Option<f64>,
+    /// Network bandwidth of a node in Gbit/s. Without --instance-type, it is by default 450 for each
+    /// GPU, as with InfiniBand.
     #[arg(long, value_name = "RATE", value_parser = quantity)]
-    gbit: Option<f64>,
+    pub(in crate::command) gbit: Option<f64>,
     /// Number of zones (--failure-domain) that the nodes are spread over.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    zones: Option<u32>,
+    pub(in crate::command) zones: Option<u32>,
 }
 
 /// A job's layout on a cluster.
@@ -42,7 +50,7 @@ pub(super) struct Planned {
     pub(super) speeds: Speeds,
     /// Why automatic sharding has chosen this layout.
     pub(super) reason: Option<String>,
-    /// The network's speed is a default, because `--gbit` was not given.
+    /// The network's speed is a default, because no flag gives it.
     pub(super) assumes_link: bool,
     /// The lengths of a fine-tune's examples, if they were read.
     pub(super) lengths: Option<Lengths>,
@@ -64,6 +72,32 @@ fn gpu_help() -> String {
 }
 
 impl ClusterArgs {
+    pub(super) fn known_type(&self) -> Option<InstanceType> {
+        InstanceType::named(self.instance_type.as_deref()?)
+    }
+
+    pub(super) fn chosen_gpu(&self) -> Option<GpuModel> {
+        self.gpu.or(self.known_type().map(|it| it.gpu))
+    }
+
+    /// Refuses an unknown machine type without `--gpu`. Otherwise, it returns a warning for one.
+    pub(in crate::command) fn check(&self) -> Result<Option<String>> {
+        let unknown = self.instance_type.as_ref().filter(|_| self.known_type().is_none());
+        let Some(name) = unknown else { return Ok(None) };
+        if self.gpu.is_none() {
+            bail!(
+                "--instance-type {name} is not a known GPU machine of AWS, such as p4de.24xlarge: \
+                 correct it, or add --gpu NAME and --nproc-per-node N"
+            );
+        }
+        Ok(self.gbit.is_none().then(|| {
+            format!(
+                "the plan does not know {name}, and assumes {CLOUD_GBIT} Gbit/s: give its baseline \
+                 bandwidth as --gbit, not an \"up to\" figure"
+            )
+        }))
+    }
+
     /// Estimates memory, traffic and time. Automatic sharding may replace the configured `mesh`.
     pub(super) fn plan(
         &self,
@@ -74,12 +108,15 @@ impl ClusterArgs {
         prints_notes: bool,
     ) -> Result<Planned> {
         let (ranks, on_node) = (args.gpus_per_node, f64::from(args.gpus_per_node));
+        let (gpu, known) = (self.chosen_gpu(), self.known_type());
+        let host_memory = self.host_memory.or(known.map(|it| it.host_memory));
+        let known_gbit = self.gbit.or(known.map(|it| it.gbit));
+        let gbit = known_gbit.or(self.instance_type.as_ref().map(|_| CLOUD_GBIT));
         let mut machine =
-            self.gpu.map_or_else(|| config.planned_machine(), |gpu| gpu_machine(&gpu, ranks));
+            gpu.map_or_else(|| config.planned_machine(), |gpu| gpu_machine(&gpu, ranks));
         machine.host_bytes =
-            self.host_memory.map_or(machine.host_bytes, |gb| (gb * 1e9 / on_node) as u64);
-        machine.rates.network =
-            self.gbit.map_or(Rates::H100.network, |gbit| gbit * PER_GBIT / on_node);
+            host_memory.map_or(machine.host_bytes, |gb| (gb * 1e9 / on_node) as u64);
+        machine.rates.network = gbit.map_or(Rates::H100.network, |gbit| gbit * PER_GBIT / on_node);
         machine.zones = self.zones.unwrap_or(1);
         if machine.zones > args.nodes {
             bail!("--zones {} exceeds --nodes {}: lower it", machine.zones, args.nodes);
@@ -114,9 +151,9 @@ impl ClusterArgs {
         Ok(Planned {
             omitted_bytes: config.omitted_bytes(),
             layout: costs.price(mesh),
-            gpu: config.uses_gpus().then(|| self.gpu.or_else(planned_gpu).unwrap_or(GPUS[0])),
+            gpu: config.uses_gpus().then(|| gpu.or_else(planned_gpu).unwrap_or(GPUS[0])),
             speeds,
-            assumes_link: self.gbit.is_none(),
+            assumes_link: known_gbit.is_none(),
             reason: chosen.map(|mesh| costs.explain(mesh, most, &conditions, has_step_time)),
             costs,
             lengths,

@@ -11,15 +11,19 @@ use crate::{
 };
 
 #[derive(Default, Args)]
-pub(super) struct PriceArgs {
+pub(in crate::command) struct PriceArgs {
     /// Price of one node for one hour. Setting it adds the job's cost.
     #[arg(long, value_name = "DOLLARS", value_parser = quantity, allow_negative_numbers = true,
         conflicts_with = "svg")]
-    pub(super) price: Option<f64>,
+    pub(in crate::command) price: Option<f64>,
+    /// The same node's price on demand, to compare the cost with.
+    #[arg(long, value_name = "DOLLARS", value_parser = quantity, allow_negative_numbers = true,
+        requires = "price")]
+    pub(in crate::command) on_demand_price: Option<f64>,
     /// Price of one GB between zones, for the sender and the receiver together.
     #[arg(long, value_name = "DOLLARS", value_parser = traffic_price, allow_negative_numbers = true,
         default_value_t = 0.02, requires_all = ["price", "zones"])]
-    traffic_price: f64,
+    pub(in crate::command) traffic_price: f64,
 }
 
 fn traffic_price(text: &str) -> Result<f64> {
@@ -35,6 +39,8 @@ pub(super) struct Cost {
     pub(super) nodes_per_hour: f64,
     pub(super) traffic: Option<f64>,
     pub(super) total: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) on_demand_total: Option<f64>,
 }
 
 impl PriceArgs {
@@ -46,14 +52,15 @@ impl PriceArgs {
         steps: Option<u64>,
         step_seconds: Option<f64>,
     ) -> Option<Cost> {
-        let nodes_per_hour = self.price? * f64::from(args.nodes);
+        let (price, nodes) = (self.price?, f64::from(args.nodes));
         let step_traffic = self.traffic_price * planned.layout.bytes_between_zones() / 1e9;
-        let per_step = step_seconds.map(|seconds| nodes_per_hour * seconds / 3600.0 + step_traffic);
         let all_steps = |each: f64| steps.map(|steps| steps as f64 * each);
+        let total = |price: f64| all_steps(price * nodes * step_seconds? / 3600.0 + step_traffic);
         Some(Cost {
-            nodes_per_hour,
+            nodes_per_hour: price * nodes,
             traffic: all_steps(step_traffic),
-            total: per_step.and_then(all_steps),
+            total: total(price),
+            on_demand_total: self.on_demand_price.and_then(total),
         })
     }
 
@@ -65,6 +72,7 @@ impl PriceArgs {
         if let Some(traffic) = cost.traffic.filter(|traffic| *traffic > 0.0) {
             text += &format!(", and {} for {}", dollars(traffic), self.describe_traffic());
         }
+        text.extend(cost.on_demand_total.map(|it| format!("; on demand, about {}", dollars(it))));
         text
     }
 

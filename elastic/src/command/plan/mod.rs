@@ -2,6 +2,9 @@
 
 mod cluster;
 mod cost;
+mod input;
+mod instance_type;
+mod next;
 mod notice;
 mod report;
 mod script;
@@ -11,13 +14,11 @@ mod summary;
 mod tests;
 
 use anyhow::{Result, anyhow, bail};
-use clap::{ArgMatches, Args, FromArgMatches, parser::ValueSource};
-use common::error::describe;
-use config::{Context, Origin, Resolved, schema::Device};
+use clap::{Arg, Args};
 
-use self::{
-    cluster::{ClusterArgs, Planned},
-    cost::PriceArgs,
+use self::cluster::Planned;
+pub(super) use self::{
+    cluster::ClusterArgs, cost::PriceArgs, input::Input, instance_type::InstanceType, sizes::Sizes,
 };
 use super::{preflight, print};
 use crate::{
@@ -25,19 +26,44 @@ use crate::{
     exit::Exit,
 };
 
-/// More than any cluster, and few enough to draw.
-const MAX_RANKS: u32 = 1 << 20;
-
+const CONFIG_HELP: &str = "TOML configuration file, Python script, or a model to fine-tune with LoRA. \
+                           Without one, every key has its default. For a torchtitan 0.2.2 file, use \
+                           --job.config_file FILE instead";
 const NODES_HELP: &str = "Number of nodes, or a range to compare in a table. Without it, the job's \
                           elastic.min_nodes counts";
+
+#[derive(Args)]
+#[command(mut_args = widen)]
+pub(super) struct Plan {
+    #[command(flatten)]
+    args: PlanArgs,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// Lets two of the released arguments take more.
+fn widen(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "config" => arg.help(CONFIG_HELP),
+        "nodes" => arg
+            .value_name("N|MIN:MAX")
+            .help(NODES_HELP)
+            .allow_negative_numbers(true)
+            .value_parser(|text: &str| sizes::parse(text).map(|(min, _)| min)),
+        _ => arg,
+    }
+}
 
 // Separate from the public `PlanArgs`, which cannot gain fields. clap would take a doc comment here
 // for the description of the command.
 #[derive(Default, Args)]
-pub(super) struct FormatArgs {
+struct Options {
     /// Print the main figures as JSON, in bytes and seconds.
     #[arg(long, conflicts_with = "svg")]
     json: bool,
+    /// The data, as for `elastic finetune` (training.dataset_path).
+    #[arg(long, value_name = "PATH")]
+    data: Option<String>,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -48,32 +74,27 @@ pub(super) struct FormatArgs {
     /// Whether `--nodes` and `--gpus-per-node` were left out.
     #[arg(skip)]
     omitted: [bool; 2],
+    /// A job whose batch would grow with its GPUs does not get those of the machine type.
+    #[arg(skip)]
+    keeps_batch: bool,
 }
 
-impl FormatArgs {
-    pub(super) fn add_to(cli: clap::Command) -> clap::Command {
-        cli.mut_subcommands(|command| match command.get_name() {
-            "plan" => Self::augment_args(command).mut_args(|arg| match arg.get_id().as_str() {
-                "nodes" => arg
-                    .value_name("N|MIN:MAX")
-                    .help(NODES_HELP)
-                    .allow_negative_numbers(true)
-                    .value_parser(|text: &str| sizes::parse(text).map(|(min, _)| min)),
-                _ => arg,
-            }),
-            _ => command,
-        })
+impl From<PlanArgs> for Plan {
+    fn from(args: PlanArgs) -> Self {
+        Self { args, options: Options::default() }
     }
+}
 
-    pub(super) fn of(matches: &ArgMatches) -> Self {
-        let Some(plan) = matches.subcommand_matches("plan") else { return Self::default() };
-        let omitted = ["nodes", "gpus_per_node"]
-            .map(|id| plan.value_source(id) == Some(ValueSource::DefaultValue));
-        let nodes = plan.get_raw("nodes").and_then(|mut values| values.next()?.to_str());
-        let max_nodes = nodes.and_then(|text| text.split_once(':')?.1.parse().ok());
-        Self { omitted, max_nodes, ..Self::from_arg_matches(plan).unwrap_or_default() }
+impl Plan {
+    /// Adds what clap does not parse. `nodes` is that flag's text, if it was given.
+    pub(super) fn complete(&mut self, keys: Vec<String>, nodes: Option<&str>, has_gpus: bool) {
+        self.args.overrides = keys;
+        self.options.omitted = [nodes.is_none(), !has_gpus];
+        self.options.max_nodes = nodes.and_then(|text| text.split_once(':')?.1.parse().ok());
     }
+}
 
+impl Options {
     /// Checks the rules that clap cannot express.
     fn check(&self, args: &PlanArgs) -> Result<()> {
         let is_range = self.max_nodes.is_some();
@@ -92,63 +113,68 @@ impl FormatArgs {
     }
 }
 
-pub(super) fn plan(args: &PlanArgs, format: &FormatArgs) -> Result<Exit> {
-    print(&text(args, format)?);
+pub(super) fn plan(plan: Plan) -> Result<Exit> {
+    print(&text(plan)?);
     Ok(Exit::Finished)
 }
 
-/// What `elastic plan` prints for these arguments.
-pub(super) fn for_arguments(arguments: &[String]) -> Result<String> {
-    let line = [&["elastic".to_owned(), "plan".to_owned()], arguments].concat();
-    let (rest, overrides) = config::split_arguments(config::fold_arguments(line));
-    let matches = super::command_line().try_get_matches_from(rest)?;
-    let plan = matches.subcommand_matches("plan").unwrap_or(&matches);
-    let args = PlanArgs::from_arg_matches(plan)?;
-    text(&PlanArgs { overrides, ..args }, &FormatArgs::of(&matches))
+/// Plans each size of a fleet. Without `workers`, the job or the machine type gives their number.
+pub(super) fn fleet(
+    (file, overrides): (&str, Vec<String>),
+    [nodes, max]: [u32; 2],
+    workers: Option<u32>,
+    (cluster, prices): (ClusterArgs, PriceArgs),
+) -> Result<(Input, Sizes)> {
+    sizes::parse(&format!("{nodes}:{max}")).map_err(|error| anyhow!("the fleet's size {error}"))?;
+    let args = PlanArgs {
+        config: Some(file.into()),
+        nodes,
+        gpus_per_node: workers.unwrap_or(1),
+        overrides,
+        step_seconds: None,
+        failures_per_node_hour: 0.0,
+        recovery_seconds: None,
+        save_seconds: 0.0,
+        svg: false,
+    };
+    let omitted = [false, workers.is_none()];
+    let options = Options {
+        cluster,
+        prices,
+        max_nodes: Some(max),
+        omitted,
+        keeps_batch: true,
+        ..Options::default()
+    };
+    let input = Input::load(args, &options)?;
+    let sizes = sizes::plan(&input, max, &options)?;
+    Ok((input, sizes))
 }
 
-fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
-    format.check(args)?;
-    let mut args = args.clone();
-    let (mut resolved, size_origin) = load(&mut args, format.omitted)?;
-    resolved.config.elastic.nproc_per_node = args.gpus_per_node;
-    if let Some(gpu) = format.cluster.gpu {
-        if resolved.config.elastic.device == Device::Cpu {
-            eprintln!("elastic: note: --gpu {} replaces elastic.device = \"cpu\"", gpu.name);
-        }
-        resolved.config.elastic.device = Device::Cuda;
+fn text(Plan { args, options }: Plan) -> Result<String> {
+    options.check(&args)?;
+    options.cluster.check()?.inspect(|warning| eprintln!("elastic: warning: {warning}"));
+    let input = Input::load(args, &options)?;
+    let Some(max) = options.max_nodes else { return one_size(&input, &options) };
+    let sizes = sizes::plan(&input, max, &options)?;
+    if options.json {
+        return Ok(format!("{:#}\n", serde_json::json!(sizes)));
     }
-    resolved.notes.extend(resolved.config.resolve_device());
-    resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
-    let largest = format.max_nodes.unwrap_or(args.nodes);
-    let ranks = largest.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MAX_RANKS);
-    let Some(ranks) = ranks else {
-        let devices = args.gpus_per_node;
-        bail!("{largest} nodes of {devices} devices exceed the limit of {MAX_RANKS} ranks");
-    };
-    match resolved.config.check_pipelines(args.nodes) {
-        // Only warn: a torchtitan file's batch depends on the cluster, which is yet to be chosen.
-        Err(error) if !resolved.origins.contains_key("training.global_batch_size") => {
-            eprintln!("elastic: warning: `elastic run` would refuse this job: {}", describe(error));
-        }
-        checked => checked?,
-    }
-    let (config, lengths) = preflight::dry_run(&resolved, /* standalone */ None)?;
-    let precision = config.precision_note(ranks, format.cluster.gpu);
-    let gpu = config.gpu_note(format.cluster.gpu);
-    for note in [config.schedule_note(), precision, gpu].into_iter().flatten() {
-        eprintln!("elastic: note: {note}");
-    }
-    let max_nodes = config.elastic.max_nodes;
-    if max_nodes < largest {
-        eprintln!("elastic: note: nodes beyond elastic.max_nodes = {max_nodes} stand by");
-    }
-    if format.max_nodes.is_some() {
-        return sizes::text(&args, largest, format, &config, lengths.as_ref());
-    }
-    let largest_mesh = preflight::mesh(&config, args.nodes.min(max_nodes) * args.gpus_per_node)?;
-    let planned =
-        format.cluster.plan(&args, &config, largest_mesh, lengths, /* prints_notes */ true)?;
+    let next = sizes.fewest_nodes().map(|min| next::text(&input, &options, [min, max]));
+    Ok(sizes.text() + &next.unwrap_or_default())
+}
+
+fn one_size(input: &Input, options: &Options) -> Result<String> {
+    let Input { args, config, lengths, .. } = input;
+    let (ranks, max_nodes) = (args.nodes * args.gpus_per_node, config.elastic.max_nodes);
+    let largest_mesh = preflight::mesh(config, args.nodes.min(max_nodes) * args.gpus_per_node)?;
+    let planned = options.cluster.plan(
+        args,
+        config,
+        largest_mesh,
+        lengths.clone(),
+        /* prints_notes */ true,
+    )?;
     if config.is_script() && args.svg {
         bail!("--svg needs a built-in model, not a script");
     }
@@ -161,7 +187,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     {
         eprintln!("elastic: warning: {warning}");
     }
-    let verdict = summary::Verdict::of(&config, &planned);
+    let verdict = summary::Verdict::of(config, &planned);
     if let Some(warning) = &verdict.warning {
         eprintln!("elastic: warning: {warning}");
     }
@@ -172,55 +198,28 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String> {
     let step_seconds = args.step_seconds.or(planned.step().map(|step| step.total()));
     let cost = match verdict.fits {
         Some(false) => None,
-        _ => format.prices.cost(&args, &planned, summary::steps(&config), step_seconds),
+        _ => options.prices.cost(args, &planned, summary::steps(config), step_seconds),
     };
-    if format.json {
+    let assumptions = summary::assumptions(input, options, &planned, args.nodes);
+    if options.json {
         let mut figures = match config.is_script() {
-            true => script::figures(&config, &planned, &verdict)?,
-            false => report::figures(&args, &config, &planned, &verdict),
+            true => script::figures(config, &planned, &verdict)?,
+            false => report::figures(args, config, &planned, &verdict),
         };
-        if format.prices.price.is_some() {
+        if options.prices.price.is_some() {
             figures["cost"] = serde_json::json!(cost);
         }
+        figures["assumptions"] = serde_json::json!(assumptions);
         return Ok(format!("{figures:#}\n"));
     }
     let details = match config.is_script() {
-        true => script::text(&args, &config, &planned)?,
-        false => report::text(&args, &config, &planned),
+        true => script::text(args, config, &planned)?,
+        false => report::text(args, config, &planned),
     };
-    let cost = cost.map(|cost| format.prices.describe(cost));
-    Ok(summary::text(&args, &config, (&planned, &size_origin), &verdict, cost) + &details)
-}
-
-/// Loads the job, and fills omitted size flags from its keys. Also returns a note that names them.
-fn load(args: &mut PlanArgs, omitted: [bool; 2]) -> Result<(Resolved, String)> {
-    let load = |args: &PlanArgs| {
-        let context = Context {
-            ranks: args.nodes.checked_mul(args.gpus_per_node),
-            is_dry_run: true,
-            ..Context::default()
-        };
-        Resolved::load_for(args.config.as_deref(), &args.overrides, context)
-    };
-    let (resolved, mut taken) = (load(args)?, Vec::new());
-    let keys = &resolved.config.elastic;
-    let sizes = [
-        ("elastic.min_nodes", keys.min_nodes, &mut args.nodes),
-        ("elastic.nproc_per_node", keys.nproc_per_node, &mut args.gpus_per_node),
-    ];
-    for ((key, value, flag), is_default) in sizes.into_iter().zip(omitted) {
-        let is_set = resolved.origins.get(key).is_some_and(|origin| *origin != Origin::Default);
-        if is_default && is_set && *flag != value {
-            *flag = value;
-            taken.push(key);
-        }
-    }
-    if taken.is_empty() {
-        return Ok((resolved, String::new()));
-    }
-    // Reload: an imported batch may depend on the ranks. A script's does not, and loading runs it.
-    let resolved = if resolved.config.is_script() { resolved } else { load(args)? };
-    Ok((resolved, format!(" (from {})", taken.join(" and "))))
+    let cost = cost.map(|cost| options.prices.describe(cost));
+    let next = (verdict.fits != Some(false)).then(|| next::text(input, options, [args.nodes; 2]));
+    let summary = summary::text(input, &planned, &verdict, cost, &assumptions);
+    Ok(summary + &details + &next.unwrap_or_default())
 }
 
 /// Lines of a name and a value.

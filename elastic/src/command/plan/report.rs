@@ -249,9 +249,6 @@ fn notes(config: &Config, planned: &Planned) -> String {
         out += "\nGPU memory counts the live tensors at the peak, which may come before any \
                 gradient exists.\nLeave room for NCCL's buffers, the CUDA context and fragmentation.\n";
         out += "The step time is a roofline estimate that has not been checked on GPUs.\n";
-        if config.sft.enable && planned.lengths.is_none() {
-            out += "The examples were not read, so it assumes that each fills training.seq_len.\n";
-        }
     }
     if mesh.stages > 1 {
         let turns = run.turns(mesh).min(3 * mesh.stages);

@@ -4,17 +4,16 @@ use anyhow::{Result, bail};
 use common::error::describe;
 use config::Config;
 use serde::Serialize;
-use serde_json::json;
 
 use super::{
-    FormatArgs, Planned,
+    Input, Options, Planned,
     cost::{Cost, amount, dollars},
     size,
     summary::{self, Verdict},
 };
 use crate::{
     cli::{self, PlanArgs},
-    command::{counted, preflight, run::lengths::Lengths},
+    command::{counted, preflight},
 };
 
 const MAX_NODES: u32 = 1 << 16;
@@ -42,16 +41,46 @@ struct Row {
     gpu_hours: Option<f64>,
     bytes_between_zones_per_step: Option<u64>,
     cost: Option<Cost>,
+    /// See [`Verdict::may_start`].
+    #[serde(skip)]
+    may_start: bool,
+}
+
+/// The field names are those of `elastic plan --json`.
+#[derive(Serialize)]
+pub(in crate::command) struct Sizes {
+    steps: Option<u64>,
+    #[serde(rename = "sizes")]
+    rows: Vec<Row>,
+    assumptions: Vec<String>,
+    /// The lines below the table.
+    #[serde(skip)]
+    notes: String,
+}
+
+impl Sizes {
+    pub(in crate::command) fn text(&self) -> String {
+        table(&self.rows) + &self.notes
+    }
+
+    /// The smallest size that fits, or may fit.
+    pub(in crate::command) fn fewest_nodes(&self) -> Option<u32> {
+        self.rows.iter().find(|row| row.fits != Some(false)).map(|row| row.nodes)
+    }
+
+    /// Whether `elastic run` would start the job on some size.
+    pub(in crate::command) fn may_start(&self) -> bool {
+        self.rows.iter().any(|row| row.may_start)
+    }
+
+    pub(in crate::command) fn fewest_node_hours(&self) -> Option<f64> {
+        self.rows.iter().filter_map(|row| row.node_hours).reduce(f64::min)
+    }
 }
 
 /// Plans the sizes from `args.nodes` to `max`.
-pub(super) fn text(
-    args: &PlanArgs,
-    max: u32,
-    format: &FormatArgs,
-    config: &Config,
-    lengths: Option<&Lengths>,
-) -> Result<String> {
+pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> {
+    let Input { args, config, lengths, .. } = input;
     let span = max - args.nodes;
     let gaps = span.min(MAX_ROWS - 1);
     if gaps < span {
@@ -74,7 +103,7 @@ pub(super) fn text(
     }
     let steps = summary::steps(config);
     let mut rows = Vec::new();
-    let mut smallest = None;
+    let (mut smallest, mut remedy) = (None, None);
     for index in 0..=gaps {
         let nodes = args.nodes + index * span / gaps.max(1);
         let args = PlanArgs { nodes, ..args.clone() };
@@ -83,7 +112,7 @@ pub(super) fn text(
         let refused = |why| Row { nodes, fits: Some(false), reason: Some(why), ..Row::default() };
         let prints_notes = false;
         let planned = match config.check_pipelines(nodes).and(mesh) {
-            Ok(mesh) => format.cluster.plan(&args, config, mesh, lengths.cloned(), prints_notes)?,
+            Ok(mesh) => options.cluster.plan(&args, config, mesh, lengths.clone(), prints_notes)?,
             Err(error) => {
                 rows.push(refused(describe(error)));
                 continue;
@@ -91,7 +120,8 @@ pub(super) fn text(
         };
         let verdict = Verdict::of(config, &planned);
         if verdict.fits == Some(false) {
-            rows.push(refused(verdict.text));
+            remedy = verdict.warning;
+            rows.push(Row { may_start: verdict.may_start, ..refused(verdict.text) });
             continue;
         }
         let estimate = planned.step().map(|step| step.total());
@@ -100,8 +130,10 @@ pub(super) fn text(
         // Without an estimate, time is taken to grow with a rank's micro-batches (turns) per stage.
         let work = estimate.unwrap_or(turns / f64::from(mesh.stages));
         // `--step-seconds` refers to the smallest size that fits, and is scaled for the others.
-        let (measured_work, _) =
-            smallest.get_or_insert_with(|| (work, assumptions(&args, format, config, &planned)));
+        let (measured_work, ..) = smallest.get_or_insert_with(|| {
+            let assumptions = summary::assumptions(input, options, &planned, max);
+            (work, notes(&args, options, config, &planned, &assumptions), assumptions)
+        });
         let step_seconds =
             args.step_seconds.map(|measured| measured * work / *measured_work).or(estimate);
         let training_seconds = step_seconds.zip(steps).map(|(step, steps)| step * steps as f64);
@@ -120,22 +152,24 @@ pub(super) fn text(
                 .and(node_hours)
                 .map(|hours| hours * f64::from(args.gpus_per_node)),
             bytes_between_zones_per_step: (planned.costs.machine.zones > 1).then_some(zone_bytes),
-            cost: format.prices.cost(&args, &planned, steps, step_seconds),
+            cost: options.prices.cost(&args, &planned, steps, step_seconds),
+            may_start: true,
         });
     }
-    if smallest.is_none() && format.cluster.gpu.is_none() {
+    if let Some(remedy) = remedy.filter(|_| smallest.is_none()) {
+        eprintln!("elastic: warning: {remedy}");
+    }
+    if smallest.is_none() && options.cluster.chosen_gpu().is_none() {
         eprintln!("elastic: note: to plan for another machine's GPUs, pass --gpu");
     }
-    if format.json {
-        return Ok(format!("{:#}\n", json!({"steps": steps, "sizes": rows})));
-    }
-    Ok(table(&rows) + &smallest.map(|(_, assumptions)| assumptions).unwrap_or_default())
+    let (_, notes, assumptions) = smallest.unwrap_or_default();
+    Ok(Sizes { steps, rows, assumptions, notes })
 }
 
 /// Leaves out the columns that have no value.
 fn table(rows: &[Row]) -> String {
     type Cell = fn(&Row) -> Option<String>;
-    let columns: [(&str, Cell); 10] = [
+    let columns: [(&str, Cell); 11] = [
         ("nodes", |row| Some(row.nodes.to_string())),
         ("idle", |row| Some(row.idle_nodes?.to_string())),
         ("step", |row| Some(format!("{} s", amount(row.step_seconds?)))),
@@ -148,6 +182,7 @@ fn table(rows: &[Row]) -> String {
             row.bytes_between_zones_per_step.and(row.cost?.traffic).map(dollars)
         }),
         ("total cost", |row| row.cost?.total.map(dollars)),
+        ("on demand", |row| row.cost?.on_demand_total.map(dollars)),
     ];
     let mut lines = vec![String::new(); rows.len() + 1];
     for (title, cell) in columns {
@@ -168,7 +203,13 @@ fn table(rows: &[Row]) -> String {
 }
 
 /// The lines below the table. `args` and `planned` are those of the smallest size that fits.
-fn assumptions(args: &PlanArgs, format: &FormatArgs, config: &Config, planned: &Planned) -> String {
+fn notes(
+    args: &PlanArgs,
+    options: &Options,
+    config: &Config,
+    planned: &Planned,
+    assumptions: &[String],
+) -> String {
     let devices = summary::devices(args, planned);
     let mut text =
         format!("\nEstimates for nodes of {devices}, without start-up, failures and storage.\n");
@@ -181,21 +222,17 @@ fn assumptions(args: &PlanArgs, format: &FormatArgs, config: &Config, planned: &
         (None, Some(_)) => String::new(),
         (None, None) => format!("For times, measure a step on {nodes}, and pass --step-seconds.\n"),
     };
-    if planned.step().is_some() && planned.assumes_link {
-        text += &format!("The network has {}.\n", summary::assumed_link(planned));
-    }
+    text.extend(assumptions.iter().map(|assumption| format!("They assume {assumption}.\n")));
     if config.is_script() {
         text += "The memory check leaves out the script's activations.\n";
-    } else if config.sft.enable && planned.lengths.is_none() {
-        text += "The examples were not read, so each is assumed to fill training.seq_len.\n";
     }
     if summary::steps(config).is_none() {
         text += "The steps are unknown until the data is read. For totals, set training.steps instead of epochs.\n";
     }
     if planned.costs.machine.zones == 1 {
         text += "All nodes are in one zone. Clouds bill the traffic between zones (--zones).\n";
-    } else if format.prices.price.is_some() {
-        text += &format!("The cost includes {}.\n", format.prices.describe_traffic());
+    } else if options.prices.price.is_some() {
+        text += &format!("The cost includes {}.\n", options.prices.describe_traffic());
     }
     text
 }

@@ -5,7 +5,7 @@ use common::print::counted;
 use config::Config;
 use job::unstable::cost::{HEADROOM, PER_GBIT};
 
-use super::{Planned, Table, notice::NoticeEstimate, size};
+use super::{Input, Options, Planned, Table, notice::NoticeEstimate, size};
 use crate::{
     cli::PlanArgs,
     command::{grouped, preflight},
@@ -21,6 +21,8 @@ pub(super) struct Verdict {
     pub(super) text: String,
     /// Why `elastic run` would refuse the job.
     pub(super) warning: Option<String>,
+    /// Whether it would start on these GPUs. Dropout and host memory do not keep it from that.
+    pub(super) may_start: bool,
     /// The fewest nodes whose GPUs hold the model.
     fewest: Option<u32>,
 }
@@ -45,6 +47,8 @@ impl Verdict {
             verdict.warning = Some(format!("on {}s, {}", gpu.name, describe(error)));
             verdict.fits = Some(false);
         }
+        verdict.may_start = verdict.warning.is_none()
+            || config.check_usable_gpu_memory(layout.mesh, usable).is_ok();
         let holds = |nodes: &u32| {
             let mesh = preflight::mesh(config, nodes * layout.on_node);
             mesh.is_ok_and(|it| planned.costs.model.least_gpu_memory(it).total() <= usable as f64)
@@ -63,7 +67,7 @@ impl Verdict {
                 size(host),
                 size(has)
             );
-            verdict = Self { fits: Some(false), text, warning: None, fewest: None };
+            verdict = Self { fits: Some(false), text, fewest: None, ..verdict };
         }
         verdict
     }
@@ -81,17 +85,16 @@ impl Verdict {
         if takes_more {
             text += &format!(", and takes {} to save traffic", size(peak));
         }
-        Self { fits, text, warning: None, fewest: None }
+        Self { fits, text, warning: None, may_start: fits != Some(false), fewest: None }
     }
 }
 
-/// `origin` says where the number of nodes comes from.
 pub(super) fn text(
-    args: &PlanArgs,
-    config: &Config,
-    (planned, origin): (&Planned, &str),
+    Input { args, config, size_origin: origin, .. }: &Input,
+    planned: &Planned,
     verdict: &Verdict,
     cost: Option<String>,
+    assumptions: &[String],
 ) -> String {
     let mut table = Table::default();
     let layout = &planned.layout;
@@ -111,7 +114,7 @@ pub(super) fn text(
         None => table.row("steps", format!("unknown until the data is read; each has {each}")),
     }
     let seconds = args.step_seconds.or(planned.step().map(|step| step.total()));
-    let mut time = match (seconds, steps(config)) {
+    let time = match (seconds, steps(config)) {
         _ if verdict.fits == Some(false) => "none, until the job fits".into(),
         (Some(step), Some(steps)) => {
             format!("about {} without failures", duration(step * steps as f64))
@@ -120,14 +123,12 @@ pub(super) fn text(
         (None, _) => "unknown: measure a step, and pass --step-seconds".into(),
     };
     let nodes = layout.order.len() as u32;
-    let is_estimated =
-        verdict.fits != Some(false) && seconds.is_some() && args.step_seconds.is_none();
-    if is_estimated && planned.assumes_link && nodes > 1 {
-        time += &format!(", at {}", assumed_link(planned));
-    }
     table.row("training time", time);
     if let Some(cost) = cost {
         table.row("cost", cost);
+    }
+    for assumption in assumptions.iter().filter(|_| verdict.fits != Some(false)) {
+        table.row("  assuming", assumption);
     }
     if nodes > 1 {
         table.row("survives", survives(planned));
@@ -159,8 +160,33 @@ pub(super) fn devices(args: &PlanArgs, planned: &Planned) -> String {
     }
 }
 
-pub(super) fn assumed_link(planned: &Planned) -> String {
-    format!("an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT)
+/// What the times and costs on up to `nodes` nodes rest on, although neither flags nor data say so.
+pub(super) fn assumptions(
+    Input { args, config, .. }: &Input,
+    options: &Options,
+    planned: &Planned,
+    nodes: u32,
+) -> Vec<String> {
+    let mut all = Vec::new();
+    // A measured step needs no model of the hardware, unless it is scaled to other sizes.
+    if planned.step().is_some() && (args.step_seconds.is_none() || nodes > args.nodes) {
+        if let Some(gpu) = planned.gpu.filter(|_| options.cluster.chosen_gpu().is_none()) {
+            all.push(format!("{} GPUs (--instance-type or --gpu)", gpu.name));
+        }
+        if planned.assumes_link && nodes > 1 {
+            let gbit = grouped((planned.speeds.link / PER_GBIT).round() as u64);
+            all.push(format!("{gbit} Gbit/s for each node (--instance-type or --gbit)"));
+        }
+    }
+    match planned.lengths.as_ref().map(|lengths| lengths.sampling) {
+        None if config.sft.enable => all.push(format!(
+            "that all examples have {} tokens (training.seq_len), because they were not read",
+            grouped(config.training.seq_len.into())
+        )),
+        Some(Some(one_in)) => all.push(format!("that a sample of 1 record in {one_in} is typical")),
+        _ => {}
+    }
+    all
 }
 
 /// The job's steps. `None` if they follow from epochs of data that has not been read, in which

@@ -1,9 +1,19 @@
+use common::error::describe;
 use job::estimate::Rates;
 
 use super::*;
+use crate::command::{command_line, extended::Extended, line::Command, parse::parse};
 
 fn plan_of(arguments: &[&str]) -> Result<String, String> {
-    for_arguments(&Vec::from_iter(arguments.iter().map(ToString::to_string))).map_err(describe)
+    let words =
+        Vec::from_iter(["elastic", "plan"].iter().chain(arguments).map(ToString::to_string));
+    // `parse` only prints clap's errors.
+    let (flags, _) = config::split_arguments(words.clone());
+    command_line().try_get_matches_from(flags).map_err(|error| error.to_string())?;
+    let Ok(Extended::New(Command::Plan(plan))) = parse(&words, &|_| None) else {
+        panic!("no plan")
+    };
+    text(*plan).map_err(describe)
 }
 
 /// A plan says all of `expected`.
@@ -503,4 +513,24 @@ fn the_goodput_counts_checkpoints_by_time_like_those_by_steps() {
         text.lines().find(|line| line.contains("with a failure every")).unwrap().to_owned()
     };
     assert_eq!(goodput("--checkpoint.interval_minutes=2"), goodput("--checkpoint.interval=2"));
+}
+
+#[test]
+fn a_machine_type_stands_for_its_flags_and_yields_to_them() {
+    let job = format!("{LLAMA_8B} --training.global_batch_size=64 --nodes=2 --price=10");
+    let plan = |flags: &str| {
+        plan_of(&Vec::from_iter(format!("{job} {flags}").split_whitespace())).expect("a plan")
+    };
+    let flags = "--gpu=A100-80GB --gpus-per-node=8 --host-memory=1236.950581248 --gbit=100";
+    assert_eq!(plan("--instance-type=p4de.24xlarge"), plan(flags));
+    assert_eq!(plan(&format!("--instance-type=g6.xlarge {flags}")), plan(flags));
+    assert!(plan("--instance-type=p5.48xlarge --elastic.nproc_per_node=4").contains("4 H100s"));
+    assert!(!plan(flags).contains("assuming"));
+    let guess = plan("--gpus-per-node=8");
+    assert!(guess.contains("H100 GPUs (--instance-type") && guess.contains("3,600 Gbit/s"));
+    let unknown = plan("--instance-type=a3-highgpu-8g --gpu=H100 --gpus-per-node=8");
+    assert!(unknown.contains(" 25 Gbit/s for each node"), "{unknown}");
+    for row in include_str!("instance_types.tsv").lines().filter(|row| !row.starts_with('#')) {
+        assert!(InstanceType::named(row.split('\t').next().unwrap()).is_some(), "{row}");
+    }
 }

@@ -34,6 +34,7 @@ pub(super) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
             || config.sft.fit_seq_len
             || !is_set("training.seq_len"),
         batch_unit: micro_batches as usize * config.micro_batch_size() as usize,
+        sampling: None,
     }
 }
 
@@ -66,7 +67,7 @@ pub(super) fn packing_warning(config: &Config, epochs: f64, steps: u64) -> Optio
         format!(
             "the batch of {batch} counts packed sequences, so this job makes only {}. With {batch} \
              examples in a batch, it would make {unpacked}: for that, add --sft.examples_per_step \
-             {batch}. --sft.no_packing also counts examples, but pads each one",
+             {batch}. With --sft.no_packing, the batch counts examples exactly",
             counted(steps as usize, "update")
         )
     })

@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     io::ErrorKind,
+    num::NonZeroU64,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
@@ -29,6 +30,8 @@ use crate::{command::ExitError, console, exit::Exit, launch::STANDALONE, tokeniz
 
 /// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
 const PREVIEW_BYTES: u64 = 8 << 20;
+/// It can sample the examples of larger files up to this size. For that, it parses all of them.
+const SAMPLED_BYTES: u64 = 4 << 30;
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
 pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
@@ -59,7 +62,10 @@ pub(super) fn prepare_for(
     start: &Start,
     standalone: Option<u32>,
 ) -> Result<(), ExitError> {
-    let leeway = batch::leeway(resolved, standalone);
+    prepare_with(resolved, start, batch::leeway(resolved, standalone))
+}
+
+fn prepare_with(resolved: &mut Resolved, start: &Start, leeway: Leeway) -> Result<(), ExitError> {
     let Resolved { config, origins, .. } = resolved;
     if config.training.epochs.is_some() {
         // Cache the position now: a running job may delete the checkpoint while this node prepares.
@@ -74,8 +80,10 @@ pub(super) fn prepare_for(
     }
     let Some(epochs) = config.training.epochs else { return Ok(()) };
     let corpus = open(config).map_err(unreadable)?;
-    let steps = last_step(config, epochs, corpus.train.files(), start);
-    if is_first_start && let Some(warning) = batch::packing_warning(config, epochs, steps) {
+    // An epoch of all records is as long as several of a sample.
+    let passes = epochs * leeway.sampling.map_or(1.0, |one_in| one_in.get() as f64);
+    let steps = last_step(config, passes, corpus.train.files(), start);
+    if is_first_start && let Some(warning) = batch::packing_warning(config, passes, steps) {
         console::err(&format!("elastic: warning: {warning}"));
     }
     let training = &mut config.training;
@@ -109,16 +117,19 @@ fn other_data_note(config: &Config, start: &Start) -> Option<String> {
 
 /// [`prepare`] and [`check`], without a download, much tokenizing or a write to the cache. Returns
 /// what is not checked, and the lengths of a fine-tune's examples. It skips the default path.
+/// With `may_sample`, the steps and lengths of a large file of examples are estimated.
 pub(in crate::command) fn preview(
     resolved: &mut Resolved,
     standalone: Option<u32>,
+    may_sample: bool,
 ) -> Result<(Vec<String>, Option<Lengths>)> {
     let config = &resolved.config;
     if !resolved.origins.contains_key("training.dataset_path") || has_own_reader(config) {
         return Ok((Vec::new(), None));
     }
-    let (mut unchecked, mut bytes) = (Vec::new(), 0);
-    for (_, path) in entries(config)? {
+    let (mut unchecked, mut bytes, entries) = (Vec::new(), 0, entries(config)?);
+    let may_sample = may_sample && config.sft.enable && entries.len() == 1;
+    for (_, path) in entries {
         let is_local = !path.to_string_lossy().contains("://");
         if is_local && TokenFile::open_split(&path, Split::Train).is_ok() {
             continue;
@@ -133,7 +144,7 @@ pub(in crate::command) fn preview(
             false => drop(text_tokenizer(config, &path)?),
         }
         bytes += cache::raw_bytes(&path, config)?;
-        if bytes > PREVIEW_BYTES {
+        if bytes > if may_sample { SAMPLED_BYTES } else { PREVIEW_BYTES } {
             unchecked.push(format!("the content of {}, which is large", path.display()));
         } else if let Ok(cache) = config::dataset::cache_folder(config).canonicalize()
             && let Ok(data) = path.canonicalize()
@@ -153,11 +164,24 @@ pub(in crate::command) fn preview(
     if let Some(cache) = &cache {
         resolved.config.training.dataset_cache_folder = Some(cache.path().display().to_string());
     }
-    match prepare(resolved, standalone).and_then(|()| check(&resolved.config)) {
-        Err(ExitError { exit: Exit::Usage, error }) => Err(error),
+    let sampling = NonZeroU64::new(bytes.div_ceil(PREVIEW_BYTES)).filter(|it| it.get() > 1);
+    let prepared = match sampling {
+        None => prepare(resolved, standalone),
+        Some(one_in) => {
+            console::err(&format!(
+                "elastic: note: the data is large: sampling 1 record in {one_in}"
+            ));
+            // The longest example may be outside the sample, so `seq_len` stays.
+            let leeway = Leeway { sampling, shrinks: false, ..batch::leeway(resolved, standalone) };
+            prepare_with(resolved, &Start::New, leeway)
+        }
+    };
+    match prepared.and_then(|()| check(&resolved.config)) {
+        Err(ExitError { exit: Exit::Usage, error }) if sampling.is_none() => Err(error),
         Err(ExitError { error, .. }) => Ok((vec![format!("the data: {}", describe(error))], None)),
         Ok(()) if resolved.config.sft.enable => {
-            Ok((Vec::new(), Lengths::sample(&resolved.start().with_revision(&resolved.config))))
+            let lengths = Lengths::sample(&resolved.start().with_revision(&resolved.config));
+            Ok((Vec::new(), lengths.map(|lengths| lengths.with_sampling(sampling))))
         }
         Ok(()) => Ok((Vec::new(), None)),
     }
@@ -211,7 +235,7 @@ pub(super) fn other_commit(resolved: &Resolved) -> Option<String> {
 }
 
 /// Formats weighted paths as a `training.dataset_path`, which [`entries`] parses.
-fn joined(entries: &[(f64, PathBuf)]) -> String {
+pub(in crate::command) fn joined(entries: &[(f64, PathBuf)]) -> String {
     let weighted = |(weight, path): &(f64, PathBuf)| format!("{weight}:{}", path.display());
     match entries {
         [(_, path)] => path.display().to_string(),

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use anyhow::anyhow;
-use clap::Args;
 use common::print::print_line;
 use config::{Context, Resolved};
 use datasets::mixture;
@@ -11,18 +10,7 @@ use datasets::mixture;
 use super::dataset;
 use crate::{cli::RunArgs, command::ExitError, console, exit::Exit};
 
-// Separate from the public `RunArgs`, which cannot gain fields. clap would take a doc comment here
-// for the description of the command.
-#[derive(Clone, Copy, Default, Args)]
-pub(in crate::command) struct ExamplesArgs {
-    /// Print N fine-tuning examples (5 without N) with their loss mask, and counts of dropped and
-    /// truncated records, then exit.
-    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "5")]
-    #[arg(conflicts_with = "print_config")]
-    pub(in crate::command) print_examples: Option<usize>,
-}
-
-pub(in crate::command) fn print(args: &RunArgs, count: usize) -> Result<Exit, ExitError> {
+pub(super) fn print(args: &RunArgs, count: usize) -> Result<Exit, ExitError> {
     let context = Context { fresh: args.fresh, trains: true, ranks: None, is_dry_run: true };
     let mut resolved = Resolved::load_for(args.config.as_deref(), &args.keys(), context)
         .map_err(ExitError::usage)?;

@@ -5,7 +5,7 @@ use std::{env, fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::On
 
 use anyhow::{Context, Result};
 use common::print::quoted;
-use config::Config;
+use config::{Config, Keys};
 
 use crate::cli::RunArgs;
 
@@ -39,8 +39,8 @@ pub(crate) fn shared(args: &RunArgs) -> Vec<String> {
     let gpus = crate::machine::gpu_count();
     let has_all_gpus = args.nproc_per_node.is_some_and(|workers| workers as usize == gpus);
     let nproc_per_node = args.nproc_per_node.filter(|_| !has_all_gpus);
-    let mut keys = RunArgs { nproc_per_node, ..args.clone() }.keys();
-    keys.retain(|key| !key.starts_with("--elastic.failure_domain="));
+    let keys = RunArgs { nproc_per_node, ..args.clone() }.keys();
+    let mut keys = Keys(&keys).filter(|key| key != "elastic.failure_domain");
     keys.extend(has_all_gpus.then(|| "--nproc-per-node=gpu".into()));
     keys
 }

@@ -3,6 +3,8 @@
 //! Padding and the boundaries between examples decide how much a step computes, so the estimates of
 //! `elastic plan` and the MFU of the progress lines depend on them.
 
+use std::num::NonZeroU64;
+
 use config::Config;
 use datasets::{
     Mixture, TokenFile,
@@ -35,6 +37,8 @@ pub(in crate::command) struct Lengths {
     batch: usize,
     /// Whether the head skips the tokens that are not in the loss.
     skips_unlabelled: bool,
+    /// Set if only one record in so many was prepared.
+    pub(in crate::command) sampling: Option<NonZeroU64>,
 }
 
 impl Lengths {
@@ -64,6 +68,10 @@ impl Lengths {
             lengths.micro_batches.push(rows * length);
         }
         (lengths.targets > 0).then_some(lengths)
+    }
+
+    pub(super) fn with_sampling(self, sampling: Option<NonZeroU64>) -> Self {
+        Self { sampling, ..self }
     }
 
     /// Adds a sequence, and returns its length without padding.

@@ -5,13 +5,14 @@
 //! [`standalone`] launches a group, or [`node`] sets up this node, and [`serve`] runs its agent.
 
 mod addresses;
+mod args;
 mod batch;
 mod closing;
 mod compat;
 pub(super) mod dataset;
 mod ending;
 mod epochs;
-pub(super) mod examples;
+mod examples;
 pub(crate) mod explosion;
 mod fresh;
 mod frozen;
@@ -52,6 +53,7 @@ use config::Config;
 use job::NodeId;
 
 pub(crate) use addresses::FOUNDER;
+pub(super) use args::Run;
 pub(crate) use closing::{leave_result, leave_weights};
 pub(crate) use fresh::start_anew;
 pub(crate) use preemption::has_notice;
@@ -61,7 +63,7 @@ use super::{Status, fail};
 use crate::{cli::RunArgs, command::ExitError, console, exit::Exit, launch};
 
 /// Runs this node, or a group of nodes.
-pub(super) fn run(args: RunArgs) -> Status {
+fn run(args: RunArgs) -> Status {
     try_run(args).unwrap_or_else(|refusal| refusal)
 }
 

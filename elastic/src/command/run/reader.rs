@@ -69,7 +69,7 @@ fn note_if_legacy(configured: Option<Reader>, reader: Reader) {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
              jobs have 6, which honors more fields of records and more names of held-out files; to \
-             switch, set it and add --job.reconfigure",
+             switch, set it and add --job.reconfigure, which starts the epoch over if the tokens change",
         );
     }
 }

@@ -89,8 +89,9 @@ impl Restart {
         let path = &self.data;
         (*old != new).then(|| {
             format!(
-                "training.dataset_path = {path:?} holds other data (digest {new:.12}) than the job \
-                 has used so far ({old:.12})"
+                "training.dataset_path = {path:?} holds other data, or is packed or prepared \
+                 differently (digest {new:.12} instead of {old:.12}), so a changed dataset starts \
+                 its epoch over"
             )
         })
     }

@@ -55,6 +55,7 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
     worker::check_engine(&resolved.config).map_err(usage_error)?;
     if std::env::var_os(STANDALONE).is_none() {
         resolved.notes.extend(resolved.config.resolve_device());
+        resolved.notes.extend(resolved.config.cpu_precision_note());
         if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
             resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());
         }

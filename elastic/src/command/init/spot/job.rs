@@ -6,164 +6,197 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use common::error::describe;
-use config::{Config, Resolved};
-use hub::Files;
+use config::{Config, Keys, Resolved};
 
 use super::{Launcher, SpotArgs};
+use crate::command::{init::REQUIREMENTS, run::dataset};
 
 pub(super) struct Job {
     pub(super) config: Config,
-    /// Whether a script trains. That includes the fine-tune of a model that the engine lacks.
-    pub(super) is_script: bool,
     /// `aws` or `gcp`, as SkyPilot and `elastic.preemption_notice` name them.
     pub(super) cloud: &'static str,
+    /// The job file or script, as given.
+    pub(super) file: String,
+    /// The keys of the command line, which name this machine's paths.
+    keys: Vec<String>,
     /// The arguments of `elastic run`, from the job file or script on. `run.sh` adds the device.
     pub(super) arguments: Vec<String>,
     /// Paths below the current folder, each starting with `./`.
     pub(super) files: BTreeSet<String>,
+    /// Absolute paths elsewhere. Nodes have them below their working folder.
+    pub(super) outside: BTreeSet<String>,
     /// The inputs in buckets.
     pub(super) urls: BTreeSet<String>,
+    /// The models and datasets on the hub.
+    pub(super) on_hub: Vec<String>,
+    /// What the package's script needs, if the engine lacks the model.
+    pub(super) packages: Vec<&'static str>,
 }
 
 impl Job {
     pub(super) fn load(args: &SpotArgs) -> Result<Self> {
-        let file = args.job.as_deref().unwrap_or_default();
-        let config = read(file, &args.overrides)?;
-        let folder = &config.checkpoint.folder;
-        let cloud = match folder.split_once("://") {
-            Some(("s3", _)) => "aws",
-            Some(("gs", _)) if args.spot == Some(Launcher::Skypilot) => "gcp",
-            _ => bail!(
-                "checkpoint.folder = {folder:?}, but a fleet needs a bucket: add \
-                     --checkpoint.folder s3://BUCKET/RUN. SkyPilot also takes gs://"
-            ),
-        };
-        check_url("checkpoint.folder", folder)?;
-        if !config.checkpoint.enable {
-            bail!("checkpoint.enable = false, but a spot fleet needs checkpoints");
+        let (file, keys) = (args.job.clone().unwrap_or_default(), args.keys());
+        let config = read(&file, &keys)?;
+        let cloud = check(args, &config, Keys(&keys))?;
+        let mut keys = Keys(&keys).filter(|key| key != "elastic.device");
+        if config.elastic.preemption_notice.is_none() {
+            keys.push(format!("--elastic.preemption_notice={cloud}"));
         }
-        if args.overrides.iter().any(|word| word.starts_with("--job.dump")) {
-            bail!("remove --job.dump_folder: each node of a fleet has its own");
-        }
-        let keys = &config.elastic;
-        if keys.max_nodes == Config::default().elastic.max_nodes {
-            bail!("the fleet needs a largest size: add --elastic.max_nodes N");
-        }
-        if keys.nproc_per_node == 1 {
-            eprintln!("elastic: note: each node uses one GPU; set elastic.nproc_per_node for more");
-        }
-        if config.metrics.enable_tensorboard || config.profiling.enable_profiling {
-            eprintln!("elastic: warning: TensorBoard files and traces are lost with their nodes");
-        }
-        let mut arguments = vec![file.to_owned()];
-        arguments.extend(without(&args.overrides, "--elastic.device"));
-        match &keys.preemption_notice {
-            None => arguments.push(format!("--elastic.preemption_notice={cloud}")),
-            Some(source) if source == cloud => {}
-            Some(source) => bail!(
-                "elastic.preemption_notice = {source:?}, but the fleet is on {cloud}: remove it"
-            ),
-        }
-        let mut job = Self {
-            is_script: config.is_script(),
-            config,
-            cloud,
-            arguments,
-            files: BTreeSet::new(),
-            urls: BTreeSet::new(),
-        };
-        job.add("--job", file)?;
-        args.include.iter().try_for_each(|path| job.add("--include", path))?;
-        job.add_inputs()?;
-        // If the engine cannot read the model's architecture, a script fine-tunes it instead.
-        if job.config.sft.enable
-            && let Some(name) = &job.config.model.pretrained
-            && let Ok(model) =
-                hub::locate(name, job.config.model.revision.as_deref(), Files::Assets)
-            && model.join(hub::CONFIG_FILE).exists()
-            && let Err(error) = hub::read(&model)
-        {
-            job.is_script = true;
+        let (files, outside, urls, on_hub, packages) = Default::default();
+        let arguments = [std::slice::from_ref(&file), &keys].concat();
+        let mut job =
+            Self { config, cloud, file, keys, arguments, files, outside, urls, on_hub, packages };
+        job.arguments[0] = job.relocate("--job", &job.file.clone())?;
+        // Whatever reads these has their paths, so they cannot move.
+        for path in &args.include {
             ensure!(
-                job.files.contains("./requirements.txt"),
-                "{}. To train it without the built-in engine, the nodes need a \
-                     requirements.txt with transformers, peft and, for QLoRA, bitsandbytes",
-                describe(error)
+                job.relocate("--include", path)? == *path,
+                "--include {path:?} would not exist on the nodes: give a relative path below the \
+                 current folder. A symbolic link will do"
             );
         }
+        job.add_inputs()?;
         Ok(job)
+    }
+
+    /// The file and keys for a plan. That runs a script here, where there may be no GPU.
+    pub(super) fn on_this_machine(&self) -> (&str, Vec<String>) {
+        (&self.file, [&self.keys[..], &["--elastic.device=auto".into()]].concat())
+    }
+
+    /// Takes over what only the fully loaded job tells.
+    pub(super) fn follow_plan(&mut self, planned: &Config) {
+        let workers = planned.elastic.nproc_per_node;
+        if workers != self.config.elastic.nproc_per_node {
+            self.set("elastic.nproc_per_node", &workers.to_string());
+        }
+        if planned.is_trainer_script() {
+            self.packages = vec!["transformers", "accelerate"];
+            self.packages.extend(self.config.uses_lora().then_some("peft"));
+            let is_quantized = planned.trainer_argument("quantize").is_some_and(|it| it != "none");
+            self.packages.extend(is_quantized.then_some("bitsandbytes"));
+        }
+    }
+
+    /// Replaces a key in the nodes' arguments.
+    fn set(&mut self, key: &str, value: &str) {
+        let others = Keys(&self.arguments.split_off(1)).filter(|other| other != key);
+        self.arguments.extend(others.into_iter().chain([format!("--{key}={value}")]));
     }
 
     fn add_inputs(&mut self) -> Result<()> {
         let config = self.config.clone();
-        if Path::new("requirements.txt").exists() {
-            self.add("the file", "requirements.txt")?;
-            let local = ["-r", "-c", "-e .", "--requirement", "--constraint", "--editable .", "."];
-            for line in std::fs::read_to_string("requirements.txt").unwrap_or_default().lines() {
-                if local.iter().any(|start| line.trim_start().starts_with(start)) {
-                    eprintln!("elastic: note: {line:?} in requirements.txt needs an --include");
-                }
-            }
+        if Path::new(REQUIREMENTS).exists() {
+            self.relocate("the file", REQUIREMENTS)?;
         }
-        if let Some(script) = &config.job.script {
-            eprintln!(
-                "elastic: note: name the script's data and modules with --include, and its \
-                 packages in requirements.txt"
-            );
+        if config.is_script() {
+            let script = config.job.script.filter(|script| *script != self.file);
             return self.add("job.script", script);
         }
-        let mixture = datasets::mixture::parse(Path::new(&config.training.dataset_path));
-        for (_, path) in mixture.context("training.dataset_path")? {
-            self.add("training.dataset_path", &path.to_string_lossy())?;
+        let key = "training.dataset_path";
+        let given = datasets::mixture::parse(config.training.dataset_path.as_ref()).context(key)?;
+        let mut moved = given.clone();
+        for (_, path) in &mut moved {
+            *path = self.relocate(key, &path.to_string_lossy())?.into();
         }
-        // Any other model is on the hub.
-        let model =
-            config.model.pretrained.filter(|name| name.contains("://") || Path::new(name).exists());
-        let inputs = [
-            ("model.pretrained", model),
-            ("model.hf_assets_path", config.model.hf_assets_path),
-            ("sft.chat_template", config.sft.chat_template),
-            ("checkpoint.initial_load_path", config.checkpoint.initial_load_path),
-        ];
-        for (key, path) in inputs {
-            let Some(path) = path else { continue };
-            // In a bucket, `RUN/step-N` is only a name in the ledger of RUN.
-            match path.rsplit_once("/step-") {
-                Some((run, _)) if run.contains("://") => self.add(key, run)?,
-                _ => self.add(key, &path)?,
+        if moved != given {
+            self.set(key, &dataset::joined(&moved));
+        }
+        match config.model.pretrained {
+            Some(name) if !name.contains("://") && !hub::expand_home(&name).exists() => {
+                self.on_hub.push(name);
             }
+            Some(name) => {
+                let path = hub::expand_home(&name).display().to_string();
+                self.add("model.pretrained", Some(path))?;
+            }
+            // Otherwise the model replaces it. `--print-config` writes this machine's cache there.
+            None => self.add("model.hf_assets_path", config.model.hf_assets_path)?,
+        }
+        self.add("sft.chat_template", config.sft.chat_template)?;
+        self.add("checkpoint.initial_load_path", config.checkpoint.initial_load_path)
+    }
+
+    /// Gives the nodes the input that `key` names, and points the key at their copy.
+    fn add(&mut self, key: &str, path: Option<String>) -> Result<()> {
+        let Some(path) = path else { return Ok(()) };
+        match path.rsplit_once("/step-") {
+            // In a bucket, `RUN/step-N` is only a name in the ledger of RUN.
+            Some((run, _)) if run.contains("://") => drop(self.relocate(key, run)?),
+            _ => match self.relocate(key, &path)? {
+                moved if moved != path => self.set(key, &moved),
+                _ => {}
+            },
         }
         Ok(())
     }
 
-    fn add(&mut self, key: &str, path: &str) -> Result<()> {
+    /// Gives the nodes an input. Returns the path at which they have it.
+    fn relocate(&mut self, key: &str, path: &str) -> Result<String> {
         if path.starts_with("hf://") {
-            return Ok(());
+            self.on_hub.push(path.into());
+            return Ok(path.into());
         }
         if path.contains("://") {
             check_url(key, path)?;
             self.urls.insert(path.trim_end_matches('/').into());
-            return Ok(());
+            return Ok(path.into());
         }
-        let mut parts = Path::new(path).components();
-        if parts.any(|part| matches!(part, Component::RootDir | Component::ParentDir)) {
-            bail!(
-                "{key} {path:?} would not exist on the nodes: give a relative path below the \
-                 current folder. A symbolic link will do"
-            );
+        let failed = || format!("cannot copy {key} {path:?} to the nodes");
+        std::fs::metadata(path).with_context(failed)?;
+        let given = Path::new(path);
+        if !given.components().any(|it| matches!(it, Component::RootDir | Component::ParentDir)) {
+            self.files.insert(format!("./{}", path.trim_start_matches("./")));
+            return Ok(path.into());
         }
-        std::fs::metadata(path)
-            .with_context(|| format!("cannot copy {key} {path:?} to the nodes"))?;
-        self.files.insert(format!("./{}", path.trim_start_matches("./")));
-        Ok(())
+        // A link keeps its own name, which may tell a file's format or split.
+        let real = match given.parent().zip(given.file_name()) {
+            Some((folder, name)) => folder.canonicalize().map(|it| it.join(name)),
+            None => given.canonicalize(),
+        };
+        let real = real.with_context(failed)?;
+        if let Ok(below) = real.strip_prefix(Path::new(".").canonicalize().with_context(failed)?) {
+            let moved = format!("./{}", below.display());
+            self.files.insert(moved.clone());
+            return Ok(moved);
+        }
+        self.outside.insert(real.display().to_string());
+        Ok(format!(".{}", real.display()))
     }
 }
 
-/// The `words` without a `flag` and its value.
-pub(super) fn without(words: &[String], flag: &str) -> Vec<String> {
-    let options = words.chunk_by(|_, next| !next.starts_with("--"));
-    options.filter(|it| it[0].split('=').next() != Some(flag)).flatten().cloned().collect()
+/// Lists all keys with which no fleet can work. Otherwise, it returns the cloud of the bucket.
+fn check(args: &SpotArgs, config: &Config, given: Keys) -> Result<&'static str> {
+    let mut problems = Vec::new();
+    let folder = &config.checkpoint.folder;
+    let is_gcp = folder.starts_with("gs://") && args.spot == Some(Launcher::Skypilot);
+    let cloud = if is_gcp { "gcp" } else { "aws" };
+    if is_gcp || folder.starts_with("s3://") {
+        check_url("checkpoint.folder", folder)?;
+    } else {
+        problems.push(format!(
+            "checkpoint.folder = {folder:?}, but a fleet needs a bucket: add --checkpoint.folder \
+             s3://BUCKET/RUN. SkyPilot also takes gs://"
+        ));
+    }
+    if !config.checkpoint.enable {
+        problems.push("checkpoint.enable = false, but a spot fleet needs checkpoints".into());
+    }
+    if given.get("job.dump_folder").is_some() {
+        problems.push("remove --job.dump_folder: each node of a fleet has its own".into());
+    }
+    if config.elastic.max_nodes == Config::default().elastic.max_nodes {
+        problems.push("the fleet needs a largest size: add --nodes MIN:MAX".into());
+    }
+    if let Some(source) = config.elastic.preemption_notice.as_ref().filter(|it| *it != cloud) {
+        problems.push(format!(
+            "elastic.preemption_notice = {source:?}, but the fleet is on {cloud}: remove it"
+        ));
+    }
+    if !problems.is_empty() {
+        bail!("{}", problems.join("\n"));
+    }
+    Ok(cloud)
 }
 
 /// The keys as the user wrote them, before a hub model is replaced by this machine's cache.

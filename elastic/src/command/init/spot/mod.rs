@@ -1,25 +1,31 @@
 //! `elastic init --spot`: writes the files with which CloudFormation or SkyPilot runs a job on spot
 //! machines. Nothing here rents a machine.
 
+mod checks;
 mod job;
 mod render;
 
 use std::path::{Path, PathBuf};
 
+use ::job::unstable::cost::GpuModel;
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum, value_parser};
 use common::print::quoted;
+use config::schema::{ComputePrecision, Device};
 
 use self::job::Job;
 use crate::{
-    command::{ExitError, plan, print},
+    cli::cloud_name,
+    command::{
+        ExitError,
+        plan::{self, ClusterArgs, PriceArgs},
+        print,
+    },
     exit::Exit,
 };
 
 /// The default time limit without a step. It covers the boot, download and conversion of 70B.
 const STALL_MINUTES: u32 = 120;
-/// The fleets have no RDMA, so the default of `elastic plan` would be far too high.
-const GBIT: f64 = 25.0;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Launcher {
@@ -30,7 +36,7 @@ pub(super) enum Launcher {
 // clap would take a doc comment here for the description of the command.
 #[derive(Default, Args)]
 #[command(next_help_heading = "Spot fleet")]
-#[group(requires_all = ["spot", "job", "zone", "instance_type", "gpu", "wheel"])]
+#[group(requires_all = ["spot", "job", "zone", "instance_type", "wheel"])]
 pub(in crate::command) struct SpotArgs {
     /// Write the files that run --job on spot machines, instead of a starter.
     #[arg(long, value_name = "LAUNCHER", conflicts_with = "starter")]
@@ -41,18 +47,29 @@ pub(in crate::command) struct SpotArgs {
     /// The zone of all nodes, in the bucket's region.
     #[arg(long, value_parser = cloud_name)]
     zone: Option<String>,
-    /// The machine type, such as p4de.24xlarge.
+    /// The machine type, such as p4de.24xlarge. It gives the GPUs, host memory and bandwidth.
     #[arg(long, value_name = "TYPE", value_parser = cloud_name)]
     instance_type: Option<String>,
-    /// Its GPU, as in `elastic plan`.
-    #[arg(long, value_name = "NAME")]
-    gpu: Option<String>,
-    /// Its network bandwidth in Gbit/s, for the plan. By default 25.
+    /// The fleet's size (elastic.min_nodes and elastic.max_nodes).
+    #[arg(long, value_name = "MIN:MAX", value_parser = crate::cli::nodes, alias = "nnodes")]
+    nodes: Option<(u32, u32)>,
+    /// The GPUs to use on each node (elastic.nproc_per_node). By default all, if the job sets its
+    /// batch size.
+    #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..=1024))]
+    #[arg(aliases = ["nproc_per_node", "gpus-per-node"])]
+    nproc_per_node: Option<u32>,
+    /// The GPU of a machine type that elastic does not know, as in `elastic plan`.
+    #[arg(long, value_name = "NAME", value_parser = GpuModel::named)]
+    gpu: Option<GpuModel>,
+    /// A node's baseline bandwidth in Gbit/s, for the plan. By default 25 for an unknown type.
     #[arg(long, value_name = "RATE", value_parser = crate::cli::quantity)]
     gbit: Option<f64>,
-    /// Its price for an hour, for the plan.
+    /// A node's spot price for an hour, for the plan.
     #[arg(long, value_name = "DOLLARS", value_parser = crate::cli::quantity)]
     price: Option<f64>,
+    /// Its price on demand, to compare the cost with.
+    #[arg(long, value_name = "DOLLARS", value_parser = crate::cli::quantity, requires = "price")]
+    on_demand_price: Option<f64>,
     /// The wheel from `make wheel`. Nodes install it, and requirements.txt if there is one.
     #[arg(long, value_name = "FILE")]
     wheel: Option<PathBuf>,
@@ -71,9 +88,6 @@ pub(in crate::command) struct SpotArgs {
     /// Where to send alarms (aws only).
     #[arg(long, value_name = "ADDRESS", value_parser = email_address)]
     email: Option<String>,
-    /// Refused with advice, because `elastic plan` has this flag.
-    #[arg(long, hide = true)]
-    nodes: Option<String>,
     /// Keys of the configuration, as arguments.
     #[arg(skip)]
     pub(in crate::command) overrides: Vec<String>,
@@ -91,30 +105,87 @@ pub(in crate::command) fn split_keys(mut arguments: Vec<String>) -> (Vec<String>
     config::split_arguments(arguments)
 }
 
+impl SpotArgs {
+    /// All that the command line says about keys, as `--section.key`.
+    fn keys(&self) -> Vec<String> {
+        let (nodes, nproc_per_node) = (self.nodes, self.nproc_per_node);
+        let overrides = self.overrides.clone();
+        crate::cli::RunArgs { nodes, nproc_per_node, overrides, ..Default::default() }.keys()
+    }
+
+    fn hardware(&self) -> (ClusterArgs, PriceArgs) {
+        let Self { gpu, gbit, price, on_demand_price, .. } = *self;
+        let instance_type = self.instance_type.clone();
+        (
+            ClusterArgs { instance_type, gpu, gbit, ..Default::default() },
+            PriceArgs { price, on_demand_price, ..Default::default() },
+        )
+    }
+}
+
 pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
     let limits = limits(args)?;
-    let job = Job::load(args)?;
-    let files = render::files(args, &job)?;
-    let plan = estimate(args, &job)?;
-    let names = super::write(folder, &files)?;
+    let mut job = Job::load(args)?;
+    // A mistake in the flags must not wait for the plan, which may download and tokenize.
+    render::files(args, &job)?;
+    let (cluster, prices) = args.hardware();
+    let mut warnings = Vec::from_iter(cluster.check()?);
+    let keys = &job.config.elastic;
+    let workers = (keys.device == Device::Cpu).then_some(keys.nproc_per_node);
+    let nodes = [keys.min_nodes, keys.max_nodes];
+    let (planned, sizes) = plan::fleet(job.on_this_machine(), nodes, workers, (cluster, prices))?;
+    if !sizes.may_start() {
+        return Err(anyhow::anyhow!(
+            "the job fits no size of this fleet:\n{}",
+            sizes.text().trim_end()
+        )
+        .into());
+    }
+    job.follow_plan(&planned.config);
+    warnings.extend(checks::warnings(args, &job, &planned.config, &sizes));
+    let names = super::write(folder, &render::files(args, &job)?)?;
+    print(&format!(
+        "{}\nwrote {names} to {}\nnodes get the wheel and: {}\n{limits}\n",
+        sizes.text(),
+        folder.display(),
+        shell_words(job.files.iter().chain(&job.outside)),
+    ));
+    if !warnings.is_empty() {
+        eprintln!("elastic: warning: before you rent machines:\n  - {}", warnings.join("\n  - "));
+    }
     let script = |name| quoted(&folder.join(name).to_string_lossy());
     print(&format!(
-        "{plan}\nwrote {names} to {}\nnodes get the wheel and: {}\n{limits}\n\
-         to rent the machines and train:\n  bash {}\n\
-         to remove the fleet, but not the bucket:\n  bash {}\n",
-        folder.display(),
-        shell_words(&job.files),
+        "to rent the machines and train:\n  bash {}\n\
+         to remove the fleet, but not the bucket:\n  bash {}\n\
+         to get the result, on any machine:\n  {}\n",
         script("up.sh"),
         script("down.sh"),
+        result_command(args, &job)?,
     ));
     Ok(Exit::Finished)
 }
 
+fn result_command(args: &SpotArgs, job: &Job) -> Result<String> {
+    let checkpoints = job.config.checkpoint.folder.trim_end_matches('/');
+    let is_aws = job.cloud == "aws";
+    if job.config.is_script() || job.config.is_foreign() {
+        let sync = if is_aws { "aws s3 sync" } else { "gcloud storage rsync --recursive" };
+        let from = if job.config.is_script() {
+            format!("{checkpoints}-fleet/output")
+        } else {
+            checkpoints.into()
+        };
+        return Ok(format!("{sync} {} output", quoted(&from)));
+    }
+    let region = render::region_of(args.zone.as_deref().unwrap_or_default(), job.cloud)?;
+    let region = if is_aws { format!("AWS_REGION={region} ") } else { String::new() };
+    let is_bfloat16 = job.config.training.mixed_precision_param == ComputePrecision::Bfloat16;
+    let dtype = if is_bfloat16 { " --export-dtype bfloat16" } else { "" };
+    Ok(format!("{region}elastic ckpt to-hf {} hf-model{dtype}", quoted(checkpoints)))
+}
+
 /// Says what bounds the fleet's cost.
 fn limits(args: &SpotArgs) -> Result<String> {
-    if args.nodes.is_some() {
-        bail!("instead of --nodes, set --elastic.min_nodes and --elastic.max_nodes");
-    }
     if args.spot == Some(Launcher::Skypilot) {
         if args.max_node_hours.is_some() || args.max_stall_minutes.is_some() || args.email.is_some()
         {
@@ -134,67 +205,8 @@ fn limits(args: &SpotArgs) -> Result<String> {
     ))
 }
 
-/// The output of `elastic plan`, which also checks the job. Its rows begin with the smallest fleet.
-fn estimate(args: &SpotArgs, job: &Job) -> Result<String> {
-    let keys = &job.config.elastic;
-    let mut arguments = job.arguments.clone();
-    // The plan runs a script on this machine, which may have no GPU.
-    arguments.push("--elastic.device=auto".into());
-    arguments.push(format!("--nodes={}:{}", keys.min_nodes, keys.max_nodes));
-    let gbit = args.gbit.unwrap_or(GBIT);
-    arguments.push(format!("--gbit={gbit}"));
-    arguments.extend(args.gpu.iter().map(|gpu| format!("--gpu={gpu}")));
-    arguments.extend(args.price.map(|price| format!("--price={price}")));
-    let plan = plan::for_arguments(&arguments)?;
-    let first_fit = |plan: &str| {
-        let mut rows = plan.lines().skip(1).take_while(|line| !line.is_empty());
-        rows.position(|row| !row.contains("does not fit: "))
-    };
-    arguments = job::without(&arguments, "--lora.dropout");
-    arguments.push("--lora.dropout=0".into());
-    let fits_without_dropout =
-        || plan::for_arguments(&arguments).is_ok_and(|it| first_fit(&it).is_some());
-    match first_fit(&plan) {
-        None if job.config.lora.dropout > 0.0 && fits_without_dropout() => eprintln!(
-            "elastic: warning: full batches do not fit with LoRA's dropout: set lora.dropout = 0, or \
-             activation_checkpoint.mode = \"auto\""
-        ),
-        None => bail!("the job fits no size of this fleet:\n{}", plan.trim_end()),
-        Some(0) => {}
-        Some(_) => eprintln!(
-            "elastic: warning: the fleet starts at elastic.min_nodes = {}, where the job does not \
-             fit: raise it",
-            keys.min_nodes
-        ),
-    }
-    if let (Some(cap), Some(hours)) = (args.max_node_hours, fewest_node_hours(&plan))
-        && cap < hours
-    {
-        eprintln!("elastic: warning: --max-node-hours is {cap}, but the job needs about {hours}");
-    }
-    let machine = args.instance_type.as_deref().unwrap_or_default();
-    Ok(format!(
-        "{plan}This assumes that {machine} has those GPUs and {gbit} Gbit/s (--gbit): check both.\n"
-    ))
-}
-
-/// The minimum of the plan's "node hours" column, which ends where "GPU hours" begins.
-fn fewest_node_hours(plan: &str) -> Option<f64> {
-    let end = plan.lines().next()?.find("  GPU hours")?;
-    let rows = plan.lines().take_while(|line| !line.is_empty());
-    rows.filter(|row| !row.contains("does not fit: "))
-        .filter_map(|row| row.get(..end)?.rsplit(' ').next()?.replace(',', "").parse().ok())
-        .reduce(f64::min)
-}
-
 fn shell_words<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
     Vec::from_iter(words.into_iter().map(|word| quoted(word))).join(" ")
-}
-
-fn cloud_name(text: &str) -> Result<String> {
-    let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase())
-        && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '-'));
-    is_valid.then(|| text.into()).context("expected one name of lowercase letters, digits, . and -")
 }
 
 fn email_address(text: &str) -> Result<String> {

@@ -42,22 +42,26 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         bail!("--instance-type {machine}: expected a type such as p4de.24xlarge");
     }
     let source = std::env::current_dir().context("the current folder")?;
-    let job_path = source.join(&job.arguments[0]);
+    let job_path = source.join(&job.file);
     let wheel_path = source.join(args.wheel.clone().unwrap_or_default());
     let wheel = wheel_path.file_name().unwrap_or_default().to_string_lossy();
     if !wheel_path.is_file() || !wheel.starts_with("elastic_train-") || !wheel.ends_with(".whl") {
         let path = wheel_path.display();
         bail!("--wheel {path}: expected the elastic_train-*.whl that you installed");
     }
-    let extra = if job.is_script { "" } else { "[engine]" };
+    let extra = if job.config.is_script() || !job.packages.is_empty() { "" } else { "[engine]" };
     let mut packages = vec![format!("../{wheel}{extra}")];
     packages.extend(job.files.get("./requirements.txt").map(|file| format!("-r{file}")));
+    packages.extend(job.packages.iter().map(ToString::to_string));
+    // tar stores these without their leading slash, so nodes have them below their working folder.
+    let outside =
+        job.outside.iter().map(|path| format!(" --directory / {}", quoted(&format!(".{path}"))));
 
     let mut values = Values::default();
     values.set("name", fleet_name(checkpoints));
     values.set("zone", zone);
     values.set("region", region);
-    values.set("instance_type", json!(args.instance_type));
+    values.set("instance_type", machine);
     values.set("max_nodes", job.config.elastic.max_nodes);
     values.set("bucket", quoted(bucket));
     values.set("checkpoints", quoted(checkpoints));
@@ -65,12 +69,13 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     values.set("source", quoted(&source.to_string_lossy()));
     values.set("job_path", quoted(&job_path.to_string_lossy()));
     values.set("wheel_path", quoted(&wheel_path.to_string_lossy()));
-    values.set("files", shell_words(&job.files));
+    values.set("files", shell_words(&job.files) + &String::from_iter(outside));
     values.set("secrets", shell_words(&args.secret));
     values.set("packages", shell_words(&packages));
     values.set("arguments", shell_words(&job.arguments));
     // Under `auto`, a machine with a broken driver would train on its CPUs.
     values.set("device", if job.config.elastic.device == Device::Cpu { "cpu" } else { "cuda" });
+    values.set("credentials", include_str!("credentials.sh").trim_end());
     values.set("pack", values.fill(include_str!("pack.sh").trim_end()));
     values.set("save", values.fill(include_str!("save.sh").trim_end()));
 
@@ -93,6 +98,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         let mount = json!({"source": format!("{scheme}//{bucket}"), "mode": "MOUNT"});
         values.set("mounts", json!({"~/upload": "${UPLOAD}", "~/bucket": mount}));
         values.set("output", quoted(&format!("{prefix}-fleet/output")));
+        values.set("logs", quoted(&format!("{prefix}-fleet/logs")));
         values.set("cloud", job.cloud);
         [
             ("task.yaml", include_str!("skypilot/task.yaml")),
@@ -157,7 +163,7 @@ fn fleet_name(checkpoints: &str) -> String {
     format!("elastic-{run}-{:08x}", crc32c::crc32c(checkpoints.as_bytes()))
 }
 
-fn region_of<'a>(zone: &'a str, cloud: &str) -> Result<&'a str> {
+pub(super) fn region_of<'a>(zone: &'a str, cloud: &str) -> Result<&'a str> {
     let stem = zone.strip_suffix(|c| matches!(c, 'a'..='f')).unwrap_or_default();
     let (region, example) = match cloud {
         "aws" => (stem, "us-east-1a"),

@@ -1,3 +1,4 @@
+@@credentials@@
 refuse_if_active() {
     active=$(active_nodes)
     [ -n "$active" ] || return 0
@@ -11,7 +12,7 @@ check_export() {
     fi
 }
 if [ $# = 0 ]; then
-    hash elastic
+    command elastic --version >/dev/null
     # A hold would keep a new node from completing the export.
     check_export
     echo "Stopping the job."

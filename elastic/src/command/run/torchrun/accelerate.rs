@@ -3,25 +3,13 @@
 
 use std::{os::unix::process::CommandExt, process::Command};
 
-use clap::Arg;
 use config::python;
 
 use crate::{command::fail, exit::Exit};
 
 const LAUNCH: &str = include_str!("accelerate_launch.py");
-const USAGE: &str =
+pub(crate) const USAGE: &str =
     "elastic accelerate [TORCHRUN FLAGS] launch [ACCELERATE FLAGS] SCRIPT [ARGS]...";
-
-/// For help and completion: [`exec`] gets the arguments unparsed.
-pub(crate) fn command() -> clap::Command {
-    clap::Command::new("accelerate")
-        .about("Run an `accelerate launch` line, and restart it on each membership change")
-        .override_usage(USAGE)
-        .arg(Arg::new("launch").required(true).value_parser(["launch"]).help(
-            "Accelerate's flags follow this word. Flags of `elastic torchrun`, such as \
-             --nnodes 2:8, go before it",
-        ))
-}
 
 /// Replaces this process with `accelerate_launch.py`. It returns only on an error.
 pub(crate) fn exec(arguments: &[String]) -> Exit {

@@ -82,7 +82,8 @@ Resources:
       AssumeRolePolicyDocument:
         Version: "2012-10-17"
         Statement: [{ Effect: Allow, Action: "sts:AssumeRole", Principal: { Service: ec2.amazonaws.com } }]
-      ManagedPolicyArns: [!Ref BucketAccess]
+      # The second lets you open a shell on a node with Session Manager.
+      ManagedPolicyArns: [!Ref BucketAccess, "arn:aws:iam::aws:policy/AmazonSSMManagedInstanceCore"]
       Policies:
         - PolicyName: node
           PolicyDocument:
@@ -99,7 +100,7 @@ Resources:
     Properties:
       LaunchTemplateData:
         ImageId: !Ref Image
-        InstanceType: @@instance_type@@
+        InstanceType: "@@instance_type@@"
         InstanceMarketOptions: { MarketType: spot }
         IamInstanceProfile: { Arn: !GetAtt NodeProfile.Arn }
         SecurityGroupIds: [!Ref Members]
@@ -160,6 +161,7 @@ Resources:
               - Effect: Allow
                 Action:
                   - autoscaling:PutScheduledUpdateGroupAction
+                  - autoscaling:ResumeProcesses
                   - autoscaling:SetDesiredCapacity
                   - autoscaling:SuspendProcesses
                   - autoscaling:TerminateInstanceInAutoScalingGroup

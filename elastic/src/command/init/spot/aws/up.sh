@@ -23,6 +23,14 @@ done
 declare Zone=@@zone@@ MaxNodeHours=@@max_node_hours@@ MaxStallMinutes=@@max_stall_minutes@@
 [ ! -f parameters ] || . ./parameters
 [ $# = 0 ] || declare "$@"
+# Without the permission to ask, the check passes.
+zones=$(aws ec2 describe-instance-type-offerings --location-type availability-zone \
+    --filters Name=instance-type,Values=@@instance_type@@ \
+    --query 'sort(InstanceTypeOfferings[].Location)' --output text) || zones=$Zone
+if ! grep -qwF -- "$Zone" <<<"$zones"; then
+    echo "$Zone has no @@instance_type@@: add Zone= with one of these:" ${zones:-none in $AWS_REGION} >&2
+    exit 2
+fi
 parameters=("Zone=$Zone" "MaxNodeHours=$MaxNodeHours" "MaxStallMinutes=$MaxStallMinutes")
 echo "Deploying with ${parameters[*]}. If this is interrupted, run it again."
 launch=$(date -u +%Y%m%dT%H%M%S)

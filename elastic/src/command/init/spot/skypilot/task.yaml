@@ -3,7 +3,7 @@
 name: @@name@@
 resources:
   infra: @@cloud@@/@@region@@/@@zone@@
-  instance_type: @@instance_type@@
+  instance_type: "@@instance_type@@"
   use_spot: true
   disk_size: 500
   # This replaces an unfit machine. recover_on_exit_codes would do so without a limit.
@@ -23,6 +23,9 @@ run: |
   unset SKYPILOT_NUM_NODES SKYPILOT_NODE_IPS SKYPILOT_NODE_RANK
   code=0
   bash run.sh || code=$?
+  # What a library prints in a worker is only in that worker's log.
+  logs=~/bucket/@@logs@@
+  mkdir -p "$logs" && (cd outputs/nodes && cp --parents */*.log */events.jsonl "$logs") || true
   # This outlasts a preemption notice, so that SkyPilot sees a lost machine and not a failed task.
   if [ $code = 75 ]; then sleep 300; fi
   # SkyPilot must not restart a job that was stopped.

@@ -7,6 +7,7 @@ if [ -s job-ids ]; then
     echo "the fleet has been launched: run down.sh first" >&2
     exit 2
 fi
+@@credentials@@
 # It exits with 4 if there is no job yet.
 answer=$(elastic resume --checkpoint-folder @@checkpoints@@ 2>&1) || [ $? = 4 ] ||
     { echo "$answer" >&2; exit 1; }

@@ -1,0 +1,88 @@
+"""needs.py SCRIPT REQUIREMENTS [ARGUMENT...]: prints what a script would lack on a new machine.
+
+`elastic init --spot` warns of it. This reads the source, so it misses paths that are computed.
+"""
+
+import ast
+import contextlib
+import json
+import os
+import re
+import sys
+from importlib import metadata
+from pathlib import Path
+
+# Each node installs these.
+WHEEL = ("elastic-train", "torch", "numpy")
+# Packages that are loaded without an import: by the package that needs them, and a name in it.
+IMPLIED = {("transformers", "Trainer"): "accelerate"}
+# A folder whose name starts like this is probably the output of an earlier run.
+OUTPUTS = ("out", "checkpoint", "log", "result", "run", "save")
+
+
+def name_of(requirement: str) -> str:
+    return re.sub(r"[-_.]+", "-", re.split(r"[^\w.-]", requirement.strip())[0]).lower()
+
+
+def installed_by(requirements: list[str]) -> set[str]:
+    """These packages, and those that their versions on this machine depend on."""
+    found: set[str] = set()
+    while requirements:
+        name = name_of(requirements.pop())
+        if name and name not in found:
+            found.add(name)
+            with contextlib.suppress(metadata.PackageNotFoundError):
+                requirements += [it for it in metadata.requires(name) or [] if "extra ==" not in it]
+    return found
+
+
+def is_input(path: str) -> bool:
+    parts = Path(path).parts
+    is_data = len(parts) > 2 * os.path.isabs(path) and not any(
+        it.startswith(OUTPUTS) for it in parts
+    )
+    return os.path.isfile(path) or (os.path.isdir(path) and is_data and parts[-1] != "..")
+
+
+def main(script: str, requirements: str, *arguments: str) -> None:
+    folder = os.path.dirname(script)
+    modules: set[str] = set()
+    paths: dict[str, str] = {}
+    files = [script]
+    # The list grows by the modules beside the script.
+    for file in files:
+        source = Path(file).read_bytes()
+        texts = [it.split("=", 1)[-1] for it in arguments] if file == script else []
+        imported = []
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Import):
+                imported += [alias.name.split(".")[0] for alias in node.names]
+            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+                imported.append(node.module.split(".")[0])
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node.value:
+                texts.append(node.value)
+        for (module, name), package in IMPLIED.items():
+            if module in imported and name.encode() in source:
+                modules.add(package)
+        for module in imported:
+            own = os.path.join(folder, module)
+            if os.path.isfile(f"{own}.py"):
+                paths.setdefault(os.path.normpath(f"{own}.py"), file)
+                files += [f"{own}.py"] if f"{own}.py" not in files else []
+            elif os.path.isfile(os.path.join(own, "__init__.py")):
+                paths.setdefault(os.path.normpath(own), file)
+            else:
+                modules.add(module)
+        for text in texts:
+            if found := next(filter(is_input, [os.path.join(folder, text), text]), None):
+                paths.setdefault(os.path.normpath(found), file)
+    lines = Path(requirements).read_text().splitlines() if os.path.isfile(requirements) else []
+    installed = installed_by([*WHEEL, *lines])
+    providers = metadata.packages_distributions()
+    choices = [list(map(name_of, providers[it])) for it in modules if it in providers]
+    missing = {names[0] for names in choices if installed.isdisjoint(names)}
+    print(json.dumps({"packages": sorted(missing), "paths": paths}))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,117 @@
+//! Turns the words of a command line into a [`Line`]. It runs nothing.
+
+use clap::{
+    ArgMatches, CommandFactory, FromArgMatches,
+    error::{ContextKind, ErrorKind},
+    parser::ValueSource,
+};
+use common::error::describe;
+use config::{fold_arguments, split_arguments};
+
+use super::{
+    advice,
+    extended::{
+        Extended::{New, Released},
+        extend,
+    },
+    fail, finetune, help, init,
+    line::{Bench, Command, Line},
+    remote::RemoteArgs,
+};
+use crate::{
+    cli::{self, Cli, torchrun},
+    exit::Exit,
+};
+
+/// Every command and flag.
+pub(super) fn command_line() -> clap::Command {
+    help::arrange(extend::<Command>(Cli::command()))
+}
+
+/// `unknown` gives the advice for a flag that `elastic run` does not have. With an error, its
+/// message or the help has been printed.
+pub(super) fn parse(
+    typed: &[String],
+    unknown: &dyn Fn(&str) -> Option<String>,
+) -> Result<Line, Exit> {
+    let refuse = |message: String| fail(Exit::Usage, &message);
+    let command = Vec::from_iter(typed.iter().skip(1).take(2).map(String::as_str));
+    let name = command.first().copied().unwrap_or_default();
+    if let Some(advice) = finetune::instead_of(name) {
+        return Err(refuse(advice));
+    }
+    // Only these take keys; other commands may have dots in their arguments.
+    let (words, keys) = match command[..] {
+        ["run" | "doctor" | "plan" | "chaos", ..] | ["bench", "recovery"] => {
+            split_arguments(fold_arguments(typed.to_vec()))
+        }
+        ["init", ..] => init::spot::split_keys(typed.to_vec()),
+        // Accelerate parses its own flags.
+        ["accelerate", first] if !matches!(first, "-h" | "--help") => {
+            return Ok(New(Command::Accelerate { arguments: typed[2..].to_vec() }));
+        }
+        _ => (typed.to_vec(), Vec::new()),
+    };
+    let (words, dropped) = torchrun::translate(words).map_err(|error| refuse(describe(error)))?;
+    if !dropped.is_empty() {
+        let has_script = words.iter().any(|word| word.ends_with(".py"));
+        let advice = if has_script { ". The script's arguments go after `--`" } else { "" };
+        let flags = dropped.join(", ");
+        eprintln!("elastic: note: these torchrun flags have no effect: {flags}{advice}");
+    }
+    let error = match command_line().try_get_matches_from(words).and_then(|it| read(&it, keys)) {
+        Ok(line) => return Ok(line),
+        Err(error) => error,
+    };
+    let advice = match unknown_argument(&error) {
+        Some(word) if RemoteArgs::belong_to(name) => {
+            // A job's TOML file stands for its folders.
+            if let Some(at) = typed.iter().position(|it| *it == word && word.ends_with(".toml")) {
+                let flags = RemoteArgs::for_file(word.as_ref());
+                let flags = flags.map_err(|error| refuse(error.to_string()))?;
+                return parse(&[&typed[..at], &flags, &typed[at + 1..]].concat(), unknown);
+            }
+            RemoteArgs::advice(&word)
+        }
+        Some(word) => {
+            advice::script_arguments(typed).or_else(|| unknown(&word).filter(|_| name == "run"))
+        }
+        None => None,
+    };
+    if let Some(advice) = advice {
+        return Err(refuse(advice));
+    }
+    // A closed pipe on the other side is no failure of ours.
+    let _ = error.print();
+    Err(if error.use_stderr() { Exit::Usage } else { Exit::Finished })
+}
+
+/// Also fills in what clap's derive cannot: the `keys`, and how some flags were written.
+fn read(matches: &ArgMatches, keys: Vec<String>) -> Result<Line, clap::Error> {
+    let mut line = Line::from_arg_matches(matches)?;
+    let Some((_, own)) = matches.subcommand() else { return Ok(line) };
+    let written = |id| {
+        let is_default = own.value_source(id)? == ValueSource::DefaultValue;
+        own.get_raw(id)?.next().filter(|_| !is_default).map(|text| text.to_string_lossy())
+    };
+    match &mut line {
+        New(Command::Run(run)) => {
+            run.complete(keys, written("nproc_per_node").is_some_and(|it| it == "gpu"));
+        }
+        New(Command::Plan(plan)) => {
+            plan.complete(keys, written("nodes").as_deref(), written("gpus_per_node").is_some());
+        }
+        New(Command::Status { has_folder, .. }) => *has_folder = written("dump_folder").is_some(),
+        New(Command::Init { starter, .. }) => starter.fleet.overrides = keys,
+        New(Command::Bench(New(Bench::Recovery { args, .. }))) => args.overrides = keys,
+        Released(cli::Command::Chaos(args)) => args.overrides = keys,
+        Released(cli::Command::Doctor(args)) => args.overrides = keys,
+        _ => {}
+    }
+    Ok(line)
+}
+
+fn unknown_argument(error: &clap::Error) -> Option<String> {
+    let word = error.get(ContextKind::InvalidArg)?;
+    (error.kind() == ErrorKind::UnknownArgument).then(|| word.to_string())
+}

@@ -1,0 +1,92 @@
+//! All arguments of `elastic run`, and the choice between training, supervising and printing.
+
+use std::path::Path;
+
+use anyhow::Result;
+use clap::Args;
+
+use super::examples;
+use crate::{
+    cli::RunArgs,
+    command::{ExitError, Status, preflight, print},
+    console,
+    exit::Exit,
+    launch::supervisor,
+};
+
+#[derive(Default, Args)]
+pub(in crate::command) struct Run {
+    #[command(flatten)]
+    pub(in crate::command) args: RunArgs,
+    /// Folder or URL for checkpoints (checkpoint.folder). A relative path starts in the current
+    /// folder, as for `elastic status`.
+    #[arg(long, value_name = "DIR|URL")]
+    checkpoint_folder: Option<String>,
+    /// Print N fine-tuning examples (5 without N) with their loss mask, and counts of dropped and
+    /// truncated records, then exit.
+    #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "5")]
+    #[arg(conflicts_with = "print_config")]
+    print_examples: Option<usize>,
+    /// Start this node again if it crashes or exits with 1, 75 or 76, up to 20 times a day. A node
+    /// that was drained, preempted or sent a signal stays out. --fresh takes effect once.
+    #[arg(long)]
+    restart: bool,
+}
+
+impl From<RunArgs> for Run {
+    fn from(args: RunArgs) -> Self {
+        Self { args, ..Self::default() }
+    }
+}
+
+impl Run {
+    /// Adds what clap does not parse. `asks_for_gpus` stands for `--nproc-per-node gpu`.
+    pub(in crate::command) fn complete(&mut self, keys: Vec<String>, asks_for_gpus: bool) {
+        self.args.overrides = keys;
+        // A relative key would start in the dump folder.
+        if let Some(folder) = self.checkpoint_folder.as_deref().map(Path::new) {
+            let absolute =
+                std::path::absolute(folder).ok().filter(|_| !dcp::storage::is_url(folder));
+            let folder = absolute.as_deref().unwrap_or(folder).display();
+            self.args.overrides.push(format!("--checkpoint.folder={folder}"));
+        }
+        self.args.fresh &= !supervisor::resumes();
+        if asks_for_gpus && !self.supervises() && !crate::machine::has_gpu() {
+            eprintln!(
+                "elastic: warning: --nproc-per-node gpu found no GPU on this machine: run `elastic \
+                 doctor`. Unless elastic.device is \"cuda\", the node trains with one CPU worker"
+            );
+        }
+    }
+
+    /// Whether this process only starts the node, and restarts it.
+    pub(in crate::command) fn supervises(&self) -> bool {
+        let trains = !self.args.print_config && self.print_examples.is_none();
+        self.restart && trains && !supervisor::is_supervised()
+    }
+
+    pub(in crate::command) fn execute(self) -> Result<Status, ExitError> {
+        Ok(match self.print_examples {
+            _ if self.supervises() => supervisor::supervise(&self.args),
+            _ if self.args.print_config => print_config(&self.args)?.into(),
+            Some(count) => examples::print(&self.args, count)?.into(),
+            None => super::run(self.args),
+        })
+    }
+}
+
+fn print_config(args: &RunArgs) -> Result<Exit> {
+    let resolved = args.load()?;
+    resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
+    resolved.config.check_pipelines(nodes)?;
+    let (fitted, _) = preflight::dry_run(&resolved, args.standalone, /* may_sample */ false)?;
+    preflight::check_group(&resolved.config, args.standalone)?;
+    let text = resolved.print_beside(Some(&fitted));
+    let shown = appender::hide_passwords(&text);
+    if shown != text {
+        eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");
+    }
+    print(&shown);
+    Ok(Exit::Finished)
+}
