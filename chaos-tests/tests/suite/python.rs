@@ -164,6 +164,11 @@ fn launch() {
 }
 
 #[test]
+fn journey() {
+    pytest(&["test_journey.py"]);
+}
+
+#[test]
 fn install() {
     pytest(&["test_install.py"]);
 }

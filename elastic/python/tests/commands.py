@@ -86,8 +86,36 @@ def write_records(name: str = "data.jsonl", count: int = 40) -> None:
 
 
 @contextmanager
+def slow_steps() -> Iterator[None]:
+    """Makes each step slower than the last, so that a short job outlasts a restart under load."""
+    # A worker appends to this file before it computes, and waits until it is empty again.
+    gate = Path("computing")
+    gate.touch()
+    has_ended = threading.Event()
+
+    def release_steps() -> None:
+        delay = 0.05
+        while not has_ended.wait(delay):
+            if gate.read_bytes():
+                gate.write_bytes(b"")
+                delay = min(delay * 1.1, 3)
+
+    thread = threading.Thread(target=release_steps)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
+        gate.unlink()
+
+
+@contextmanager
 def hub_double(root: Path, failing: str | None = None) -> Iterator[str]:
-    """Serves `root`/models/OWNER/NAME and `root`/datasets/OWNER/NAME. Yields its address."""
+    """Serves `root`/models/OWNER/NAME and `root`/datasets/OWNER/NAME. Yields its address.
+
+    It lists a NAME that starts with "gated" as gated, but serves its files to all.
+    """
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -97,6 +125,7 @@ def hub_double(root: Path, failing: str | None = None) -> Iterator[str]:
                 folder = root / found[1]
                 files = [it.relative_to(folder) for it in folder.rglob("*") if it.is_file()]
                 listing = {"sha": COMMIT, "siblings": [{"rfilename": str(it)} for it in files]}
+                listing["gated"] = "manual" if folder.name.startswith("gated") else False
                 body = json.dumps(listing).encode() if files else None
             elif found := re.fullmatch(r"/(datasets/)?([^/]+/[^/]+)/resolve/\w+/(.+)", path):
                 file = root / (found[1] or "models") / found[2] / found[3]

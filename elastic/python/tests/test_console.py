@@ -131,7 +131,8 @@ def test_finetune_answers_in_its_own_flags() -> None:
 def test_the_join_line_repeats_the_command_and_each_node_says_why_it_ends() -> None:
     write_model()
     write_records()
-    line = f"{TUNE} --num_nodes 2 --failure-domain x --node-id a --listen 127.0.0.1:{free_port()}"
+    line = f"{TUNE} --num_nodes 2 --elastic.failure_domain x --node-id a"
+    line += f" --listen 127.0.0.1:{free_port()}"
     first = Process(ELASTIC, *line.split())
     first.until(lambda: " --token " in first.output())
     (join,) = re.findall(r"(?m)^  elastic (finetune model .*)", first.output())

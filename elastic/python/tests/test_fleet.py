@@ -9,8 +9,11 @@ import subprocess
 import time
 from pathlib import Path
 
+import journey
+import peft
 import pytest
-from commands import AUTO, hub_double, result, write_model, write_records
+import torch
+from commands import AUTO, hub_double, result, slow_steps, write_model, write_records
 from fleet import TOOLS, Fleet, Machine, write_program
 from harness import PROGRAMS, ROOT, SCRIPTS, Process, free_port
 from manual import Page
@@ -24,7 +27,7 @@ TINY = {
     # The test shortens the job once its faults are over, which must not change the schedule.
     "steps = 2500": "steps = 100000",
     "[optimizer]": "[lr_scheduler]\ntotal_steps = 100000\n[optimizer]",
-    "nproc_per_node = 8": 'device = "cpu"',
+    "[elastic]": '[elastic]\ndevice = "cpu"',
     "min_nodes = 3": "min_nodes = 2",
     "max_nodes = 8": "max_nodes = 3",
 }
@@ -80,12 +83,40 @@ def shell(script, code=0):
 def init(fleet, flags, launcher="aws", nodes=1):
     """Returns the two commands that it prints."""
     said = shell(
-        f"elastic init 'my fleet' --spot {launcher} --wheel *.whl --zone us-east-1a --gpu L4 "
+        f"elastic init 'my fleet' --spot {launcher} --wheel *.whl --zone us-east-1a "
         f'--instance-type g6.xlarge --checkpoint.folder "s3://my-bucket/Bob\'s run" '
         f"--elastic.device cpu --elastic.min_nodes {nodes} --elastic.max_nodes {nodes} "
         f"{fleet.endpoint} {flags}"
     )
     return re.findall(r"^  (bash .*)", said, re.MULTILINE)
+
+
+@pytest.mark.parametrize("kind", ["llama", "olmo2"], ids=["engine", "script"])
+def test_campaign_printed_commands_lead_from_chats_to_a_merged_model(fleet, wheel, kind):
+    digest, said = journey.to_fleet_files(kind, wheel, 70, fleet.endpoint)
+    fleet.variables = {"ELASTIC_FAULT_BREAKPOINTS": os.getcwd()}
+    with slow_steps():
+        journey.shell(journey.printed(said, "bash fleet/up"))
+        fleet.await_training(2)
+        preempted = next(iter(fleet.machines))
+        fleet.preempt(preempted)
+    fleet.await_zero()
+    assert fleet.state()["ended"] is None, fleet.logs()
+    assert fleet.status()["digests"]["weights_sha256"] == digest
+    for name in ("worker-0.log", "events.jsonl"):
+        fleet.read(f"my-run-fleet/logs/{preempted}/{name}")
+    journey.shell(journey.printed(said, "bash fleet/down"))
+
+    shell("mv demo/outputs/finetune/checkpoint local; rm -r demo chats.jsonl home")
+    journey.shell(journey.printed(said, "elastic ckpt"), "later", **journey.elsewhere("later"))
+    merged = AUTO.from_pretrained("later/hf-model").state_dict()
+    base = AUTO.from_pretrained(f"hub/models/{journey.MODEL}")
+    before = base.model.layers[0].mlp.up_proj.weight.clone()
+    adapter = "local/adapter-70" if kind == "llama" else "local/final"
+    expected = peft.PeftModel.from_pretrained(base, adapter).merge_and_unload().state_dict()
+    assert not torch.allclose(expected["model.layers.0.mlp.up_proj.weight"], before, atol=4e-3)
+    for name, tensor in expected.items():
+        torch.testing.assert_close(merged[name].float(), tensor, rtol=2**-7, atol=1e-3)
 
 
 def test_campaign_the_spot_guide_leads_to_an_export(fleet):
@@ -134,7 +165,7 @@ def test_campaign_the_spot_guide_leads_to_an_export(fleet):
     fleet.until(lambda: not fleet.machines)
     assert fleet.status()["job"]["latest_checkpoint"] >= step
     step = fleet.await_training(3)
-    assert {it["AvailabilityZone"] for it in fleet.group()["Instances"]} == {"us-east-1b"}
+    assert {it["AvailabilityZone"] for it in fleet.group()["Instances"]} == {"us-east-1c"}
 
     # A removal saves too, and the next stack has another token.
     shell("bash fleet/down.sh")
@@ -192,8 +223,12 @@ def test_campaign_a_launch_keeps_its_parameters_and_replaces_only_older_nodes(fl
     shell(f'PATH="$PWD/failing:$PATH" {up} MaxNodeHours=500', 1)
     fleet.scale()
     assert fleet.size() == 0
+    # AWS does this after a day without a machine.
+    name = fleet.group()["AutoScalingGroupName"]
+    fleet.autoscaling.suspend_processes(AutoScalingGroupName=name, ScalingProcesses=["Launch"])
     shell(f"{up} MaxStallMinutes=60")
     fleet.scale()
+    assert [it["ProcessName"] for it in fleet.group()["SuspendedProcesses"]] == ["AZRebalance"]
     assert fleet.size() == 2 and float(fleet.scaler["ENV"]["MAX_NODE_HOURS"]) == 500
 
     shell("rm -r 'my fleet'")
@@ -203,6 +238,7 @@ def test_campaign_a_launch_keeps_its_parameters_and_replaces_only_older_nodes(fl
         fleet.scale()
         assert fleet.size() == size
 
+    assert "us-east-1d us-east-1f" in shell(f"{up} Zone=us-east-1e", 2)
     # The group finds a machine in the new zone before the scaler runs.
     shell(f"{up} Zone=us-east-1b")
     fleet.lose(fleet.group()["Instances"][0]["InstanceId"], replace=True)
@@ -348,6 +384,7 @@ def test_campaign_skypilot_loads_the_task_and_its_nodes_train(fleet, monkeypatch
     fleet.machines = {name: Machine(name, script, ELASTIC_NODE_ID=name, **env) for name in "ab"}
     assert result("".join(it.shell.finish() for it in fleet.machines.values()))[0] == 20
     assert os.listdir("home/bucket/Bob's run-fleet/output") == ["model.pt"]
+    assert Path("home/bucket/Bob's run-fleet/logs/a/worker-0.log").exists()
     assert "may not be in the bucket" in shell(down, 1)
     shell(f"rm home/active/*; {down}")
     assert json.loads(Path("home/cancel.json").read_text()) == [1, 2]

@@ -1,16 +1,21 @@
-"""What `elastic init --spot` refuses. test_fleet.py runs the files that it writes."""
+"""What `elastic init --spot` refuses and warns of. test_fleet.py runs the files that it writes."""
 
+import os
+import re
+import runpy
 import shlex
+import shutil
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
 
 import pytest
-from harness import ELASTIC, Process
+from commands import hub_double, printed, write_model, write_records
+from harness import ELASTIC, ROOT, Process
 
 WHEEL = "elastic_train-0.4.0-cp310-abi3-manylinux_2_28_x86_64.whl"
 COMMAND = (
-    f"init fleet --spot aws --job job.toml --wheel {WHEEL} --zone us-east-1a --gpu L4 "
+    f"init fleet --spot aws --job job.toml --wheel {WHEEL} --zone us-east-1a "
     "--instance-type g6.xlarge --checkpoint.folder s3://bucket/run --elastic.max_nodes 2"
 )
 
@@ -44,7 +49,7 @@ def bucket(monkeypatch):
         ("s3://bucket/run", "run", "a fleet needs a bucket"),
         ("bucket/run", "bucket/", "is a whole bucket"),
         ("bucket/run", "bucket/*", "cannot contain '*'"),
-        ("--elastic.max_nodes 2", "", "add --elastic.max_nodes"),
+        ("--elastic.max_nodes 2", "", "add --nodes MIN:MAX"),
         ("max_nodes", "max_node", "there is no key elastic.max_node:"),
         (
             "aws",
@@ -54,10 +59,11 @@ def bucket(monkeypatch):
         ),
         ("g6.xlarge", "g6xlarge", "such as p4de.24xlarge"),
         ("aws", "aws --email me", "expected an address"),
-        ("aws", "aws --nodes 1:2", "set --elastic.min_nodes"),
+        ("g6.xlarge", "g9.xlarge", "add --gpu NAME"),
         ("2_28", "2_39", "AWS Lambda needs"),
         ("0.4.0", "0.0.0", "that you installed"),
-        ("aws", "aws --training.dataset_path /data", "would not exist on the nodes"),
+        ("aws", "aws --training.dataset_path /missing", 'cannot copy training.dataset_path "/m'),
+        ("aws", "aws --include /bin/sh", "would not exist on the nodes"),
         ("aws", "aws --job.dump_folder out", "remove --job.dump_folder"),
         ("aws", "aws --include missing", 'cannot copy --include "missing"'),
         ("aws", "aws --include gs://bucket/data", "copy it to S3"),
@@ -74,14 +80,102 @@ def test_a_fleet_that_cannot_work_is_not_written(old, new, error):
     assert not Path("fleet").exists()
 
 
-def test_likely_mistakes_get_a_warning():
-    Process(ELASTIC, "init").finish()
+def warnings(line):
+    """The list that follows the plan."""
     Path(WHEEL).touch()
+    shutil.rmtree("fleet", ignore_errors=True)
+    return Process(ELASTIC, *shlex.split(line)).finish().partition("before you rent")[2]
+
+
+def test_the_missing_bucket_and_size_are_named_together():
+    Process(ELASTIC, "init").finish()
+    said = Process(ELASTIC, *shlex.split(COMMAND.split(" --checkpoint.folder")[0])).finish(2)
+    assert "needs a bucket" in said and "needs a largest size" in said
+
+
+def test_likely_mistakes_are_listed_together():
+    Process(ELASTIC, "init").finish()
+    assert not warnings(COMMAND)
     Path("requirements.txt").write_text("-r more.txt\n")
     flags = "--training.steps 100000000 --max-node-hours 0.1 --metrics.enable_tensorboard"
-    output = Process(ELASTIC, *shlex.split(f"{COMMAND} {flags}")).finish()
-    for warning in ("more.txt", "--max-node-hours is 0.1", "TensorBoard files", "25 Gbit/s"):
-        assert warning in output
+    flags += " --metrics.enable_wandb --gpu L4 --nproc-per-node 4"
+    said = warnings(f"{COMMAND} {flags}".replace("g6.", "g9."))
+    expected = ["more.txt", "--max-node-hours is 0.1", "TensorBoard files", "assumes 25 Gbit/s"]
+    expected += ["WANDB_API_KEY", "would lack wandb", "at most 4 of the 8 GPUs"]
+    assert [it for it in expected if it not in said] == [], said
+    assert "g6.xlarge has 1 GPU" in warnings(f"{COMMAND} --nproc-per-node 2")
+
+
+def test_nodes_use_all_gpus_unless_that_would_change_the_batch():
+    Process(ELASTIC, "init").finish()
+    command = COMMAND.replace("g6.xlarge", "g6.12xlarge").replace("max_nodes 2", "max_nodes 1")
+    assert not warnings(command)
+    assert "--elastic.nproc_per_node=4" in Path("fleet/run.sh").read_text()
+    for flag in ("--training.global_batch_size=-1", "--elastic.nproc_per_node 1"):
+        assert "uses 1 of its 4 GPUs" in warnings(f"{command} {flag}")
+        assert "nproc_per_node=4" not in Path("fleet/run.sh").read_text()
+
+
+def test_only_a_gated_model_needs_the_token(monkeypatch):
+    write_records()
+    monkeypatch.setenv("HF_HOME", str(Path("home").absolute()))
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    monkeypatch.delenv("HF_HUB_OFFLINE")
+    with hub_double(Path("hub").absolute()) as address:
+        monkeypatch.setenv("HF_ENDPOINT", address)
+        for name in ("open", "gated"):
+            write_model(f"hub/models/some/{name}")
+            # It names this machine's cache.
+            job = printed(f"finetune some/{name} --data data.jsonl --sft.examples_per_step 16")
+            Path("job.toml").write_text(job)
+            assert ("some/gated is gated" in warnings(COMMAND)) == (name == "gated")
+        assert "gated" not in warnings(f"{COMMAND} --secret HF_TOKEN")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    assert "this machine's token" in warnings(COMMAND)
+
+
+def test_what_a_script_would_lack_is_named():
+    Process(ELASTIC, "init").finish()
+    Path("helper.py").write_text(f"DATA = {os.path.abspath('job.toml')!r}\n")
+    with Path("train.py").open("a") as script:
+        script.write("import helper\ndef later():\n    import peft, tokenizers\n")
+    command = COMMAND.replace("job.toml", "train.py")
+    said = warnings(command)
+    expected = ["would lack peft, tokenizers", "--include text.txt", "--include helper.py"]
+    expected.append(f"helper.py names {os.getcwd()}/job.toml")
+    assert [it for it in expected if it not in said] == [], said
+    Path("requirements.txt").write_text("PEFT>=0.1  # it needs tokenizers\n")
+    Path("helper.py").write_text("")
+    assert "lack" not in warnings(f"{command} --include text.txt --include helper.py")
+
+
+def test_the_starter_script_finds_its_data_after_both_have_moved():
+    write_records("first/data.jsonl")
+    Process(
+        "env", "-C", "first", ELASTIC, "init", "sub", "--trainer", "a/b", "--data", "data.jsonl"
+    ).finish()
+    os.rename("first", "moved")
+    [line] = re.findall("^DATA = (.*)", Path("moved/sub/train.py").read_text(), re.MULTILINE)
+    found = eval(line, {"Path": Path, "__file__": "moved/sub/train.py"})
+    assert found == os.path.abspath("moved/data.jsonl")
+    assert "peft" in Path("moved/sub/requirements.txt").read_text().split()
+
+
+def test_the_group_does_not_shrink_while_its_nodes_run(monkeypatch):
+    """One of them may be saving the model."""
+    for name in ("GROUP", "LAUNCH", "ZONE"):
+        monkeypatch.setenv(name, "test")
+    for name, value in {
+        "FLEET": "s3://a/b",
+        "MAX_NODES": "8",
+        "AWS_DEFAULT_REGION": "us-east-1",
+    }.items():
+        monkeypatch.setenv(name, value)
+    scaler = runpy.run_path(ROOT / "elastic/src/command/init/spot/aws/scaler.py")
+    state = scaler["State"](nodes=list("abc"), needs_final_run=False)
+    for wanted, size in [(2, 3), (5, 5)]:
+        status = {"capacity": {"wanted": wanted}, "job": {"condition": "training", "held": False}}
+        assert scaler["wanted_size"](state, status) == size
 
 
 def test_a_job_that_fits_only_without_its_dropout_gets_a_warning():

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import torch
+from commands import elastic, write_model, write_records
 from harness import ELASTIC, PYTHON, ROOT, SCRIPTS, Process, free_port, run, weights
 
 NULL = ROOT / "chaos-tests/gpu/null/run.sh"
@@ -202,3 +203,20 @@ def test_campaign_nccl_2_32_grows_from_one_rank() -> None:
     node(2, port, *flags, prefix=prefix, CUDA_VISIBLE_DEVICES="1", **env)
     says(first, "mesh dp2")
     assert "\n!" not in first.output()
+
+
+def test_a_fine_tune_that_is_packed_for_fewer_nodes_is_not_told_to_repack() -> None:
+    write_model()
+    write_records()
+    line = "finetune model --data data.jsonl --sft.examples_per_step 8 --train.lr_warmup_steps 1"
+    elastic(f"{line} --training.steps 1")
+    job = Process(ELASTIC, *f"{line} --train.epochs 100000 --standalone 2".split())
+    says(job, "idle: 1 worker")
+    assert "--max-nodes" in job.output() and "--job.reconfigure" not in job.output()
+
+
+@pytest.mark.parametrize("key", ["--elastic.min_nodes=1", "--elastic.min_nodes 1", "--min-nodes 1"])
+def test_each_spelling_of_one_node_trains_alone(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NUM_NODES", "2")
+    monkeypatch.setenv("NODE_RANK", "0")
+    assert "trains alone" in elastic(f"finetune ./missing --data text.txt --print-config {key}", 2)

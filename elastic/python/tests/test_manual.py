@@ -7,15 +7,14 @@ import json
 import os
 import re
 import subprocess
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
 import pytest
-from commands import AUTO, hub_double, result, write_model
+from commands import AUTO, hub_double, result, slow_steps, write_model
 from harness import ELASTIC, PROGRAMS, PYTHON, ROOT, Process, free_port, weights
 from manual import Page, missing_lines, read_blocks
 
@@ -37,31 +36,6 @@ def terminal(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with hub_double(Path("hub").absolute()) as address:
         monkeypatch.setenv("HF_ENDPOINT", address)
         yield
-
-
-@contextmanager
-def slow_steps() -> Iterator[None]:
-    """Makes each step slower than the last, so that a short job outlasts a restart under load."""
-    # A worker appends to this file before it computes, and waits until it is empty again.
-    gate = Path("computing")
-    gate.touch()
-    has_ended = threading.Event()
-
-    def release_steps() -> None:
-        delay = 0.05
-        while not has_ended.wait(delay):
-            if gate.read_bytes():
-                gate.write_bytes(b"")
-                delay = min(delay * 1.1, 3)
-
-    thread = threading.Thread(target=release_steps)
-    thread.start()
-    try:
-        yield
-    finally:
-        has_ended.set()
-        thread.join()
-        gate.unlink()
 
 
 def await_output(job: Process, pattern: str) -> None:

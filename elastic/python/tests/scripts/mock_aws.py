@@ -58,6 +58,12 @@ class Secret(CloudFormationModel):
         )
 
 
+def suspend(backend, group_name, scaling_processes):
+    """AWS adds to the suspended processes, whereas moto replaces them."""
+    group = backend.autoscaling_groups[group_name]
+    group.suspended_processes = sorted({*group.suspended_processes, *scaling_processes})
+
+
 def resolved(resources):
     return parsing.clean_json(resources._resource_json_map, resources)
 
@@ -137,7 +143,8 @@ def is_allowed(role, action, resource):
         )
 
     properties = deployed()[role]["Properties"]
-    assert len(properties["ManagedPolicyArns"]) == 1
+    # AWS's policy for Session Manager allows nothing that a node asks for here.
+    assert len([it for it in properties["ManagedPolicyArns"] if "AmazonSSM" not in it]) == 1
     return any(
         matches(action, statement["Action"]) and matches(resource, statement["Resource"])
         for policy in [*properties["Policies"], deployed()["BucketAccess"]["Properties"]]
@@ -164,6 +171,7 @@ stack = {}
 lock = threading.Lock()
 moto = DomainDispatcherApplication(create_backend_app)
 parsing.ResourceMap.update = update
+type(autoscaling_backends[ACCOUNT][REGION]).suspend_processes = suspend
 InstanceState.launch_template = property(launch_template)
 RouteTable.delete = lambda table, *_: table.ec2_backend.route_tables.pop(table.id)
 parsing.ResourceMap.parse_ssm_parameter = lambda *_: "ami-12c6146b"
