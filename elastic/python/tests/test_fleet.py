@@ -97,7 +97,7 @@ def test_campaign_printed_commands_lead_from_chats_to_a_merged_model(fleet, whee
     fleet.variables = {"ELASTIC_FAULT_BREAKPOINTS": os.getcwd()}
     with slow_steps():
         journey.shell(journey.printed(said, "bash fleet/up"))
-        fleet.await_training(2)
+        fleet.until(lambda: (fleet.status() or {}).get("step"))
         preempted = next(iter(fleet.machines))
         fleet.preempt(preempted)
     fleet.await_zero()

@@ -96,6 +96,7 @@ def test_the_missing_bucket_and_size_are_named_together():
 def test_likely_mistakes_are_listed_together():
     Process(ELASTIC, "init").finish()
     assert not warnings(COMMAND)
+    assert "no faster than with 1" in warnings(f"{COMMAND} --gbit 0.01")
     Path("requirements.txt").write_text("-r more.txt\n")
     flags = "--training.steps 100000000 --max-node-hours 0.1 --metrics.enable_tensorboard"
     flags += " --metrics.enable_wandb --gpu L4 --nproc-per-node 4"
@@ -103,7 +104,8 @@ def test_likely_mistakes_are_listed_together():
     expected = ["more.txt", "--max-node-hours is 0.1", "TensorBoard files", "assumes 25 Gbit/s"]
     expected += ["WANDB_API_KEY", "would lack wandb", "at most 4 of the 8 GPUs"]
     assert [it for it in expected if it not in said] == [], said
-    assert "g6.xlarge has 1 GPU" in warnings(f"{COMMAND} --nproc-per-node 2")
+    said = warnings(f"{COMMAND} --nproc-per-node 2 --gpu H100")
+    assert "g6.xlarge has 1 GPU" in said and "has L4 GPUs" in said
 
 
 def test_nodes_use_all_gpus_unless_that_would_change_the_batch():
@@ -111,7 +113,14 @@ def test_nodes_use_all_gpus_unless_that_would_change_the_batch():
     command = COMMAND.replace("g6.xlarge", "g6.12xlarge").replace("max_nodes 2", "max_nodes 1")
     assert not warnings(command)
     assert "--elastic.nproc_per_node=4" in Path("fleet/run.sh").read_text()
-    for flag in ("--training.global_batch_size=-1", "--elastic.nproc_per_node 1"):
+    write_records()
+    packed = "--sft.enable --sft.examples_per_step 8 --training.dataset_path data.jsonl "
+    packed += "--training.seq_len 256"
+    # Twelve ranks have too few micro-batches for a pipeline.
+    pipeline = "--elastic.min_nodes 3 --elastic.max_nodes 3 --training.global_batch_size 6 "
+    pipeline += "--parallelism.pipeline_parallel_degree 3 --model.n_layers 12"
+    assert "uses 1 of its 4" in warnings(command.replace("--elastic.max_nodes 1", pipeline))
+    for flag in ("--training.global_batch_size=-1", "--elastic.nproc_per_node 1", packed):
         assert "uses 1 of its 4 GPUs" in warnings(f"{command} {flag}")
         assert "nproc_per_node=4" not in Path("fleet/run.sh").read_text()
 
@@ -144,9 +153,21 @@ def test_what_a_script_would_lack_is_named():
     expected = ["would lack peft, tokenizers", "--include text.txt", "--include helper.py"]
     expected.append(f"helper.py names {os.getcwd()}/job.toml")
     assert [it for it in expected if it not in said] == [], said
-    Path("requirements.txt").write_text("PEFT>=0.1  # it needs tokenizers\n")
+    Path("requirements.txt").write_text("PEFT>=0.1  # it needs tokenizers\ntransformers[torch]\n")
     Path("helper.py").write_text("")
     assert "lack" not in warnings(f"{command} --include text.txt --include helper.py")
+
+
+def test_a_fine_tune_in_another_folder_brings_its_packages_and_needs_weights():
+    write_model()
+    write_records()
+    Process(ELASTIC, "init", "sub", "--finetune", "model").finish()
+    Path("sub/requirements.txt").write_text("numpy==2.0\n")
+    command = COMMAND.replace("job.toml", "sub/finetune.toml --data data.jsonl")
+    assert "weights" not in warnings(command)
+    assert "-rsub/requirements.txt" in Path("fleet/run.sh").read_text()
+    os.remove("model/model.safetensors")
+    assert "model has no weights" in warnings(command)
 
 
 def test_the_starter_script_finds_its_data_after_both_have_moved():

@@ -152,7 +152,7 @@ def compare_with_a_full_read(megabytes, flags):
     said = elastic(f"plan Qwen/Qwen3-8B --data data.jsonl --gpu H100 {flags}")
     assert re.search(r"assuming +that a sample of 1 record in \d+ is typical", said), said
     steps, tokens = re.search(r"([\d,]+) steps, ([\d,]+) tokens each", said).groups()
-    # This tokenizer gives each byte a token. The prompt and the end have about 7, and 5% are held out.
+    # Each byte is a token. The prompt and the end have about 7, and 5% are held out.
     expected = 3 * 0.95 * sum(min(length + 7, 2048) for length in lengths)
     assert int(steps.replace(",", "")) * int(tokens.replace(",", "")) == pytest.approx(
         expected, rel=0.05

@@ -217,6 +217,7 @@ def test_a_fine_tune_that_is_packed_for_fewer_nodes_is_not_told_to_repack() -> N
 
 @pytest.mark.parametrize("key", ["--elastic.min_nodes=1", "--elastic.min_nodes 1", "--min-nodes 1"])
 def test_each_spelling_of_one_node_trains_alone(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ELASTIC_TOKEN")
     monkeypatch.setenv("NUM_NODES", "2")
     monkeypatch.setenv("NODE_RANK", "0")
     assert "trains alone" in elastic(f"finetune ./missing --data text.txt --print-config {key}", 2)

@@ -141,7 +141,7 @@ pub fn prepared(
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
             "{setting} needs training.dataset_reader = 6, but this job has 1: set that key, and \
-             add --job.reconfigure or --fresh"
+             add --job.reconfigure, which starts the epoch over, or --fresh"
         )));
     }
     let max_len = config.training.seq_len as usize;

@@ -26,14 +26,17 @@ def name_of(requirement: str) -> str:
 
 def installed_by(requirements: list[str]) -> set[str]:
     """These packages, and those that their versions on this machine depend on."""
-    found: set[str] = set()
+    seen: set[str] = set()
     while requirements:
-        name = name_of(requirements.pop())
-        if name and name not in found:
-            found.add(name)
+        line = requirements.pop()
+        if name_of(line) and line not in seen:
+            seen.add(line)
+            extras = set(re.findall(r"[\w-]+", "".join(re.findall(r"\[(.*?)]", line))))
             with contextlib.suppress(metadata.PackageNotFoundError):
-                requirements += [it for it in metadata.requires(name) or [] if "extra ==" not in it]
-    return found
+                for other in metadata.requires(name_of(line)) or []:
+                    needed = re.findall(r"extra *== *.([\w-]+)", other)
+                    requirements += [other] if not needed or extras.intersection(needed) else []
+    return set(map(name_of, seen))
 
 
 def is_input(path: str) -> bool:

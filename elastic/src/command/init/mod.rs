@@ -44,6 +44,7 @@ const TRAINER_SCRIPT: &str = include_str!("../../../python/package/_elastic/scri
 // here for the description of the command.
 #[derive(Default, Args)]
 #[command(group(ArgGroup::new("starter").args(["finetune", "trainer"])))]
+#[command(group(ArgGroup::new("with_data").args(["finetune", "trainer", "spot"])))]
 pub(super) struct StarterArgs {
     /// Write a LoRA fine-tuning job for this hub model or folder.
     #[arg(long, value_name = "MODEL", num_args = 0..=1, default_missing_value = FINETUNE_MODEL)]
@@ -52,7 +53,7 @@ pub(super) struct StarterArgs {
     #[arg(long, value_name = "MODEL")]
     trainer: Option<String>,
     /// Your data, instead of a file of examples.
-    #[arg(long, value_name = "PATH", requires = "starter")]
+    #[arg(long, value_name = "PATH", requires = "with_data")]
     data: Option<String>,
     /// Make the script start from random weights.
     #[arg(long, requires = "trainer")]
@@ -142,8 +143,10 @@ fn needs_transformers(model: &str) -> bool {
     }
 }
 
-pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> {
+pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitError> {
+    let data = args.data.as_deref().map(config::import::data_path);
     if args.fleet.spot.is_some() {
+        args.fleet.overrides.extend(data.map(|path| format!("--training.dataset_path={path}")));
         return spot::run(folder, &args.fleet);
     }
     // The hub also has models without an owner, such as gpt2.
@@ -159,7 +162,6 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> 
         );
     }
     args.warnings().iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
-    let data = args.data.as_deref().map(config::import::data_path);
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
             vec![(
@@ -181,9 +183,8 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> 
         ),
         (_, Some(model)) => (
             vec![("train.py", args.script(model, data.as_deref(), folder))],
-            "run:\n  elastic run --standalone 1 train.py\n\
-             it trains all weights; for LoRA, add `-- --lora_r 8`. For 8 GPUs, add `--nproc-per-node \
-             auto -- --devices 8`",
+            "run:\n  elastic run --standalone 1 --nproc-per-node auto train.py\n\
+             it trains all weights; for LoRA, add `-- --lora_r 8`",
         ),
         (None, None) => (
             vec![
@@ -199,7 +200,10 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Result<Exit, ExitError> 
     if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
         files.push((EXAMPLES, examples()));
     }
-    let is_foreign = |model: &String| model != FINETUNE_MODEL && needs_transformers(model);
+    // `write` refuses an existing job file, and must not wait for the hub.
+    let is_new = !folder.join("finetune.toml").exists();
+    let is_foreign =
+        |model: &String| is_new && model != FINETUNE_MODEL && needs_transformers(model);
     let mut install = String::new();
     if args.trainer.is_some() || args.finetune.as_ref().is_some_and(is_foreign) {
         let mut packages = "transformers accelerate peft".to_owned();

@@ -117,7 +117,7 @@ fn resolve(args: &mut PlanArgs, options: &Options) -> Result<(Resolved, String)>
     };
     let (resolved, mut taken) = (load(args)?, Vec::new());
     let (config, given) = (&resolved.config, (args.nodes, args.gpus_per_node));
-    let has_batch = config.micro_batches().is_some() || config.sft.examples_per_step.is_some();
+    let has_batch = config.micro_batches().is_some() && config.sft.examples_per_step.is_none();
     let machine = options.cluster.known_type().filter(|_| has_batch || !options.keeps_batch);
     let sizes = [
         ("elastic.min_nodes", config.elastic.min_nodes, None, &mut args.nodes),

@@ -4,7 +4,7 @@ use job::unstable::cost::GpuModel;
 
 #[derive(Clone, Copy)]
 pub(in crate::command) struct InstanceType {
-    pub(super) gpu: GpuModel,
+    pub(in crate::command) gpu: GpuModel,
     pub(in crate::command) gpus: u32,
     /// In GB.
     pub(super) host_memory: f64,

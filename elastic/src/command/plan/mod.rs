@@ -74,7 +74,7 @@ struct Options {
     /// Whether `--nodes` and `--gpus-per-node` were left out.
     #[arg(skip)]
     omitted: [bool; 2],
-    /// A job whose batch would grow with its GPUs does not get those of the machine type.
+    /// A job whose batch or packing would change with its GPUs does not get those of the machine type.
     #[arg(skip)]
     keeps_batch: bool,
 }
@@ -160,6 +160,7 @@ fn text(Plan { args, options }: Plan) -> Result<String> {
     if options.json {
         return Ok(format!("{:#}\n", serde_json::json!(sizes)));
     }
+    let max = sizes.fastest().unwrap_or(max);
     let next = sizes.fewest_nodes().map(|min| next::text(&input, &options, [min, max]));
     Ok(sizes.text() + &next.unwrap_or_default())
 }

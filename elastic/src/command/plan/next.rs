@@ -1,7 +1,7 @@
 //! The command that follows a plan for a machine type.
 
 use common::print::quoted;
-use config::{Keys, value::Value};
+use config::{Config, Keys, value::Value};
 
 use super::{Input, Options, input};
 
@@ -30,13 +30,22 @@ pub(super) fn text(
             Some(Value::Text(path)) => quoted(&path),
             _ => "FILE".into(),
         };
-        let model = quoted(model);
-        return format!(
-            "\nto write the job's file:\n  elastic init --finetune {model} --data {data}\n"
-        );
+        let others = keys.filter(|key| key != "training.dataset_path").join(" ");
+        let others =
+            if others.is_empty() { others } else { format!(", in which you then set {others}") };
+        let command = format!("elastic init --finetune {} --data {data}", quoted(model));
+        return format!("\nto write the job's file{others}:\n  {command}\n");
     }
+    // Only AWS's types have a dot.
+    let (launcher, bucket) = match machine.contains('.') {
+        true => ("aws", "s3://BUCKET/RUN"),
+        false => ("skypilot", "gs://BUCKET/RUN"),
+    };
     let folder = &config.checkpoint.folder;
-    let folder = if folder.contains("://") { folder } else { "s3://BUCKET/RUN" };
+    let folder = if folder.contains("://") { folder } else { bucket };
+    let own_max = config.elastic.max_nodes;
+    let has_own_max = options.omitted[0] && own_max != Config::default().elastic.max_nodes;
+    let max = if has_own_max { own_max } else { max };
     let number = |value: Option<f64>| value.map(|it| it.to_string());
     let flags = [
         ("job", Some(file.display().to_string())),
@@ -54,6 +63,6 @@ pub(super) fn text(
     let words = Vec::from_iter(words.map(|word| quoted(&word))).join(" ");
     format!(
         "\nto write the files of such a spot fleet, with your zone and the wheel that you \
-         installed:\n  elastic init fleet --spot aws {words} --zone ZONE --wheel WHEEL\n"
+         installed:\n  elastic init fleet --spot {launcher} {words} --zone ZONE --wheel WHEEL\n"
     )
 }

@@ -56,6 +56,9 @@ pub(in crate::command) struct Sizes {
     /// The lines below the table.
     #[serde(skip)]
     notes: String,
+    /// Whether some size lacks GPU memory.
+    #[serde(skip)]
+    pub(in crate::command) lacks_gpu_memory: bool,
 }
 
 impl Sizes {
@@ -66,6 +69,12 @@ impl Sizes {
     /// The smallest size that fits, or may fit.
     pub(in crate::command) fn fewest_nodes(&self) -> Option<u32> {
         self.rows.iter().find(|row| row.fits != Some(false)).map(|row| row.nodes)
+    }
+
+    /// The smallest size with the shortest step.
+    pub(in crate::command) fn fastest(&self) -> Option<u32> {
+        let steps = self.rows.iter().filter_map(|row| Some((row.step_seconds?, row.nodes)));
+        steps.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, nodes)| nodes)
     }
 
     /// Whether `elastic run` would start the job on some size.
@@ -102,6 +111,9 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
         );
     }
     let steps = summary::steps(config);
+    // Packing fits the batch and the sequences to the examples, of which not all were read.
+    let may_shrink = config.sft.examples_per_step.is_some()
+        && lengths.as_ref().is_none_or(|it| it.sampling.is_some());
     let mut rows = Vec::new();
     let (mut smallest, mut remedy) = (None, None);
     for index in 0..=gaps {
@@ -121,7 +133,7 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
         let verdict = Verdict::of(config, &planned);
         if verdict.fits == Some(false) {
             remedy = verdict.warning;
-            rows.push(Row { may_start: verdict.may_start, ..refused(verdict.text) });
+            rows.push(Row { may_start: verdict.may_start || may_shrink, ..refused(verdict.text) });
             continue;
         }
         let estimate = planned.step().map(|step| step.total());
@@ -156,6 +168,7 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
             may_start: true,
         });
     }
+    let lacks_gpu_memory = remedy.is_some();
     if let Some(remedy) = remedy.filter(|_| smallest.is_none()) {
         eprintln!("elastic: warning: {remedy}");
     }
@@ -163,7 +176,7 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
         eprintln!("elastic: note: to plan for another machine's GPUs, pass --gpu");
     }
     let (_, notes, assumptions) = smallest.unwrap_or_default();
-    Ok(Sizes { steps, rows, assumptions, notes })
+    Ok(Sizes { steps, rows, assumptions, notes, lacks_gpu_memory })
 }
 
 /// Leaves out the columns that have no value.
@@ -220,10 +233,12 @@ fn notes(
             format!("Times are scaled from --step-seconds on {nodes}, and ignore the network.\n")
         }
         (None, Some(_)) => String::new(),
-        (None, None) => format!("For times, measure a step on {nodes}, and pass --step-seconds.\n"),
+        (None, None) => format!(
+            "For times, measure a step on {nodes}, and give `elastic plan` --step-seconds.\n"
+        ),
     };
     text.extend(assumptions.iter().map(|assumption| format!("They assume {assumption}.\n")));
-    if config.is_script() {
+    if config.script_sizes().is_ok_and(|sizes| sizes.activations.is_none()) {
         text += "The memory check leaves out the script's activations.\n";
     }
     if summary::steps(config).is_none() {

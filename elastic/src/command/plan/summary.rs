@@ -21,7 +21,7 @@ pub(super) struct Verdict {
     pub(super) text: String,
     /// Why `elastic run` would refuse the job.
     pub(super) warning: Option<String>,
-    /// Whether it would start on these GPUs. Dropout and host memory do not keep it from that.
+    /// Whether `elastic run` would accept these GPUs. It does not count dropout.
     pub(super) may_start: bool,
     /// The fewest nodes whose GPUs hold the model.
     fewest: Option<u32>,

@@ -169,7 +169,7 @@ pub(in crate::command) fn preview(
         None => prepare(resolved, standalone),
         Some(one_in) => {
             console::err(&format!(
-                "elastic: note: the data is large: sampling 1 record in {one_in}"
+                "elastic: note: the data is large, so the next notes count only 1 record in {one_in}"
             ));
             // The longest example may be outside the sample, so `seq_len` stays.
             let leeway = Leeway { sampling, shrinks: false, ..batch::leeway(resolved, standalone) };

@@ -18,7 +18,7 @@ pub(super) fn warnings(args: &SpotArgs, job: &Job, planned: &Config, sizes: &Siz
     let mut all = [access(args, job), packages_and_files(job), gpus(args, job, planned)].concat();
     let min_nodes = planned.elastic.min_nodes;
     match sizes.fewest_nodes() {
-        None if planned.lora.dropout > 0.0 => all.push(
+        None if sizes.lacks_gpu_memory && planned.lora.dropout > 0.0 => all.push(
             "full batches do not fit with LoRA's dropout: set lora.dropout = 0, or \
              activation_checkpoint.mode = \"auto\""
                 .into(),
@@ -29,6 +29,19 @@ pub(super) fn warnings(args: &SpotArgs, job: &Job, planned: &Config, sizes: &Siz
              it to {fewest}"
         )),
         Some(_) => {}
+    }
+    if let Some(fastest) = sizes.fastest().filter(|nodes| *nodes < planned.elastic.max_nodes) {
+        all.push(format!(
+            "the fleet grows to {} nodes, but is no faster than with {fastest}: lower its size",
+            planned.elastic.max_nodes
+        ));
+    }
+    if let Some(model) = job.config.model.pretrained.as_deref().map(Path::new)
+        && model.is_dir()
+        && job.config.checkpoint.initial_load_path.is_none()
+        && !hub::weights::is_model(model)
+    {
+        all.push(format!("{} has no weights: give the model's name on the hub", model.display()));
     }
     if let Some((cap, hours)) = args.max_node_hours.zip(sizes.fewest_node_hours())
         && cap < hours
@@ -74,13 +87,16 @@ struct Needs {
 }
 
 fn packages_and_files(job: &Job) -> Vec<String> {
-    let requirements = std::fs::read_to_string(REQUIREMENTS).unwrap_or_default();
+    let file = job.requirements.as_ref().map_or(REQUIREMENTS, |[here, _]| here);
+    let requirements = std::fs::read_to_string(file).unwrap_or_default();
     let local = ["-r", "-c", "-e .", "--requirement", "--constraint", "--editable .", "."];
     let is_local = |line: &&str| local.iter().any(|start| line.trim_start().starts_with(start));
+    let is_copied =
+        |path: &str| job.files.iter().any(|it| Path::new(".").join(path).starts_with(it));
     let lines = requirements.lines().filter(is_local);
-    let mut all =
-        Vec::from_iter(lines.map(|it| format!("{it:?} in {REQUIREMENTS} needs an --include")));
-    let Needs { mut packages, paths } = needs(&job.config).unwrap_or_default();
+    let lines = lines.filter(|line| !line.split([' ', '=']).next_back().is_some_and(is_copied));
+    let mut all = Vec::from_iter(lines.map(|it| format!("{it:?} in {file} needs an --include")));
+    let Needs { mut packages, paths } = needs(&job.config, file).unwrap_or_default();
     let metrics = &job.config.metrics;
     if metrics.enable_wandb
         && !requirements.contains("wandb")
@@ -89,19 +105,15 @@ fn packages_and_files(job: &Job) -> Vec<String> {
         packages.push("wandb".into());
     }
     if !packages.is_empty() {
-        all.push(format!(
-            "the nodes would lack {}: add that to {REQUIREMENTS}",
-            packages.join(", ")
-        ));
+        all.push(format!("the nodes would lack {}: add that to {file}", packages.join(", ")));
     }
     for (path, script) in paths {
-        let is_copied = |file: &String| Path::new(".").join(&path).starts_with(file);
         if path.starts_with('/') || path.starts_with("..") {
             all.push(format!(
-                "{script} names {path}, which the nodes lack. If it reads that, use a path below \
-                 the current folder, and --include it"
+                "{script} names {path}, which the nodes lack. If it reads that, it needs a \
+                 relative path, and you must --include it from a folder that contains both"
             ));
-        } else if !job.files.iter().any(is_copied) {
+        } else if !is_copied(&path) {
             all.push(format!(
                 "{script} names {path}, which the nodes lack. If it reads that, add --include {}",
                 quoted(&path)
@@ -111,9 +123,9 @@ fn packages_and_files(job: &Job) -> Vec<String> {
     all
 }
 
-fn needs(config: &Config) -> Option<Needs> {
+fn needs(config: &Config, requirements: &str) -> Option<Needs> {
     let mut command = python_module("_elastic.needs");
-    command.arg(config.job.script.as_ref()?).arg(REQUIREMENTS);
+    command.arg(config.job.script.as_ref()?).arg(requirements);
     command.args(shlex::split(&config.job.script_args).unwrap_or_default());
     serde_json::from_slice(&command.stderr(Stdio::inherit()).output().ok()?.stdout).ok()
 }
@@ -123,7 +135,13 @@ fn gpus(args: &SpotArgs, job: &Job, planned: &Config) -> Vec<String> {
     let (name, keys) = (args.instance_type.as_deref().unwrap_or_default(), &planned.elastic);
     let workers = keys.nproc_per_node;
     let mut all = Vec::new();
-    match InstanceType::named(name).map(|it| it.gpus) {
+    let machine = InstanceType::named(name);
+    if let Some((given, real)) = args.gpu.zip(machine).map(|(gpu, it)| (gpu.name, it.gpu.name))
+        && given != real
+    {
+        all.push(format!("{name} has {real} GPUs, but the plan is for the {given}: remove --gpu"));
+    }
+    match machine.map(|it| it.gpus) {
         _ if job.config.elastic.device == Device::Cpu => {}
         Some(gpus) if gpus < workers => all.push(format!(
             "{name} has {}, but elastic.nproc_per_node = {workers}: add --nproc-per-node {gpus}",

@@ -29,6 +29,8 @@ pub(super) struct Job {
     pub(super) urls: BTreeSet<String>,
     /// The models and datasets on the hub.
     pub(super) on_hub: Vec<String>,
+    /// The `requirements.txt` of the current folder, or else the job's: its path here and on nodes.
+    pub(super) requirements: Option<[String; 2]>,
     /// What the package's script needs, if the engine lacks the model.
     pub(super) packages: Vec<&'static str>,
 }
@@ -42,10 +44,21 @@ impl Job {
         if config.elastic.preemption_notice.is_none() {
             keys.push(format!("--elastic.preemption_notice={cloud}"));
         }
-        let (files, outside, urls, on_hub, packages) = Default::default();
+        let (files, outside, urls, on_hub, requirements, packages) = Default::default();
         let arguments = [std::slice::from_ref(&file), &keys].concat();
-        let mut job =
-            Self { config, cloud, file, keys, arguments, files, outside, urls, on_hub, packages };
+        let mut job = Self {
+            config,
+            cloud,
+            file,
+            keys,
+            arguments,
+            files,
+            outside,
+            urls,
+            on_hub,
+            requirements,
+            packages,
+        };
         job.arguments[0] = job.relocate("--job", &job.file.clone())?;
         // Whatever reads these has their paths, so they cannot move.
         for path in &args.include {
@@ -86,8 +99,10 @@ impl Job {
 
     fn add_inputs(&mut self) -> Result<()> {
         let config = self.config.clone();
-        if Path::new(REQUIREMENTS).exists() {
-            self.relocate("the file", REQUIREMENTS)?;
+        let candidates = [REQUIREMENTS.into(), Path::new(&self.file).with_file_name(REQUIREMENTS)];
+        if let Some(path) = candidates.iter().find(|path| path.exists()) {
+            let path = path.display().to_string();
+            self.requirements = Some([path.clone(), self.relocate("the file", &path)?]);
         }
         if config.is_script() {
             let script = config.job.script.filter(|script| *script != self.file);

@@ -8,7 +8,7 @@ mod render;
 use std::path::{Path, PathBuf};
 
 use ::job::unstable::cost::GpuModel;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use common::print::quoted;
 use config::schema::{ComputePrecision, Device};
@@ -18,7 +18,7 @@ use crate::{
     cli::cloud_name,
     command::{
         ExitError,
-        plan::{self, ClusterArgs, PriceArgs},
+        plan::{self, ClusterArgs, Input, InstanceType, PriceArgs, Sizes},
         print,
     },
     exit::Exit,
@@ -53,8 +53,8 @@ pub(in crate::command) struct SpotArgs {
     /// The fleet's size (elastic.min_nodes and elastic.max_nodes).
     #[arg(long, value_name = "MIN:MAX", value_parser = crate::cli::nodes, alias = "nnodes")]
     nodes: Option<(u32, u32)>,
-    /// The GPUs to use on each node (elastic.nproc_per_node). By default all, if the job sets its
-    /// batch size.
+    /// The GPUs to use on each node (elastic.nproc_per_node). By default all, unless that would
+    /// change the job's batch.
     #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..=1024))]
     #[arg(aliases = ["nproc_per_node", "gpus-per-node"])]
     nproc_per_node: Option<u32>,
@@ -128,19 +128,8 @@ pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
     let mut job = Job::load(args)?;
     // A mistake in the flags must not wait for the plan, which may download and tokenize.
     render::files(args, &job)?;
-    let (cluster, prices) = args.hardware();
-    let mut warnings = Vec::from_iter(cluster.check()?);
-    let keys = &job.config.elastic;
-    let workers = (keys.device == Device::Cpu).then_some(keys.nproc_per_node);
-    let nodes = [keys.min_nodes, keys.max_nodes];
-    let (planned, sizes) = plan::fleet(job.on_this_machine(), nodes, workers, (cluster, prices))?;
-    if !sizes.may_start() {
-        return Err(anyhow::anyhow!(
-            "the job fits no size of this fleet:\n{}",
-            sizes.text().trim_end()
-        )
-        .into());
-    }
+    let mut warnings = Vec::from_iter(args.hardware().0.check()?);
+    let (planned, sizes) = estimate(args, &job)?;
     job.follow_plan(&planned.config);
     warnings.extend(checks::warnings(args, &job, &planned.config, &sizes));
     let names = super::write(folder, &render::files(args, &job)?)?;
@@ -163,6 +152,30 @@ pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
         result_command(args, &job)?,
     ));
     Ok(Exit::Finished)
+}
+
+/// Plans each size of the fleet. Fails if the job could start on none.
+fn estimate(args: &SpotArgs, job: &Job) -> Result<(Input, Sizes)> {
+    let keys = &job.config.elastic;
+    let plan = |workers| {
+        let nodes = [keys.min_nodes, keys.max_nodes];
+        let (planned, sizes) = plan::fleet(job.on_this_machine(), nodes, workers, args.hardware())?;
+        ensure!(
+            sizes.may_start(),
+            "the job fits no size of this fleet:\n{}",
+            sizes.text().trim_end()
+        );
+        Ok((planned, sizes))
+    };
+    let machine = args.instance_type.as_deref().and_then(InstanceType::named);
+    if keys.device == Device::Cpu || machine.is_none_or(|it| it.gpus <= keys.nproc_per_node) {
+        return plan(Some(keys.nproc_per_node));
+    }
+    // NCCL's buffers or a pipeline's batch may rule out all GPUs, but not the job's own number.
+    plan(None).or_else(|error| match job.config.is_script() {
+        true => Err(error),
+        false => plan(Some(keys.nproc_per_node)).map_err(|_| error),
+    })
 }
 
 fn result_command(args: &SpotArgs, job: &Job) -> Result<String> {

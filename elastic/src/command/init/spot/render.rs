@@ -51,7 +51,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     }
     let extra = if job.config.is_script() || !job.packages.is_empty() { "" } else { "[engine]" };
     let mut packages = vec![format!("../{wheel}{extra}")];
-    packages.extend(job.files.get("./requirements.txt").map(|file| format!("-r{file}")));
+    packages.extend(job.requirements.as_ref().map(|[_, file]| format!("-r{file}")));
     packages.extend(job.packages.iter().map(ToString::to_string));
     // tar stores these without their leading slash, so nodes have them below their working folder.
     let outside =
