@@ -126,7 +126,8 @@ fn has_short_records(path: &str) -> bool {
     // Reading a pipe would consume it.
     let file = Path::new(path).is_file().then(|| fs::File::open(path).ok()).flatten();
     let _ = file.map(|file| file.take(SAMPLE_BYTES).read_to_end(&mut head));
-    let lines = Vec::from_iter(head.split(|byte| *byte == b'\n').filter(|line| line.len() > 1));
+    let lines = head.split(|byte| b"\r\n".contains(byte)).map(<[u8]>::trim_ascii);
+    let lines = Vec::from_iter(lines.filter(|line| !line.is_empty()));
     !lines.is_empty()
         && head.len() <= lines.len() * SHORT_BYTES
         && lines.iter().all(|line| line.starts_with(b"{") && line.len() <= 4 * SHORT_BYTES)
