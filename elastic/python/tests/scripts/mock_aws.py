@@ -58,12 +58,6 @@ class Secret(CloudFormationModel):
         )
 
 
-def suspend(backend, group_name, scaling_processes):
-    """AWS adds to the suspended processes, whereas moto replaces them."""
-    group = backend.autoscaling_groups[group_name]
-    group.suspended_processes = sorted({*group.suspended_processes, *scaling_processes})
-
-
 def resolved(resources):
     return parsing.clean_json(resources._resource_json_map, resources)
 
@@ -171,7 +165,6 @@ stack = {}
 lock = threading.Lock()
 moto = DomainDispatcherApplication(create_backend_app)
 parsing.ResourceMap.update = update
-type(autoscaling_backends[ACCOUNT][REGION]).suspend_processes = suspend
 InstanceState.launch_template = property(launch_template)
 RouteTable.delete = lambda table, *_: table.ec2_backend.route_tables.pop(table.id)
 parsing.ResourceMap.parse_ssm_parameter = lambda *_: "ami-12c6146b"
