@@ -103,3 +103,9 @@ fn alert_1_a_slow_save_under_a_notice_is_no_stall() {
 fn alert_1_redone_steps_end_a_stall_also_after_a_new_plan() {
     check(|seed| with_alerts(crate::long::scenario(seed)), [100, 340]);
 }
+
+/// The last mesh ends just before a tick, and ticks are nine seconds apart.
+#[test]
+fn alert_1_the_time_before_a_halt_does_not_count() {
+    check(|seed| with_alerts(crate::long::scenario(seed)), [918]);
+}

@@ -49,6 +49,7 @@ pub(super) struct Detector {
     since_step: Duration,
     /// The part of `since_step` in which the job has had no mesh or no quorum.
     halted: Duration,
+    was_halted: bool,
     /// The longest time between two steps of one generation.
     longest_gap: Duration,
     /// Consecutive ticks in which this node has waited for another node to alert.
@@ -83,6 +84,8 @@ impl Detector {
         let longest = MAX_TICK.max(Deadline::SampleGap { beats: 1 }.of(timeouts));
         let elapsed = sample.now.saturating_sub(previous_tick).min(longest);
         self.since_step += elapsed;
+        let is_halted = matches!(sample.leader, Leader::Missing { .. }) || !sample.has_mesh;
+        let was_halted = std::mem::replace(&mut self.was_halted, is_halted);
         if let Some((from, at)) = sample.seal
             && self.last_step.is_some_and(|last| from < last.step)
         {
@@ -105,8 +108,8 @@ impl Detector {
                 return self.on_progress(timeouts, sample, is_comparable);
             }
         }
-        let is_halted = matches!(sample.leader, Leader::Missing { .. }) || !sample.has_mesh;
-        if is_halted {
+        // The halt may have begun just before the first tick that sees it.
+        if is_halted && was_halted {
             self.halted += elapsed;
         }
         if self.report.is_some() || !self.is_overdue(timeouts, sample.leader) {
