@@ -40,6 +40,7 @@ mod slow_storage;
 mod spot;
 mod storage_views;
 mod waiting;
+mod waves;
 mod worker_errors;
 
 use std::{

@@ -155,7 +155,7 @@ fn campaign_stop_3_more_notices() {
 }
 
 /// Four FSDP nodes with ample memory, of which the job needs two. A save takes 60 s on its bucket.
-fn four_nodes(count: usize, notice: Micros) -> Setup {
+pub(crate) fn four_nodes(count: usize, notice: Micros) -> Setup {
     let volume = Volume { transfer: 4 * SECOND, save: 240 * SECOND, room: 100 };
     let settings = Settings { min_nodes: 2, step_micros: SECOND, ..endless(4, Sharding::Zero3) };
     let wave = Action::Wave { count, notice, spread: 0, signals: false, absence: 10 * SECOND };

@@ -15,6 +15,7 @@
 mod agent;
 mod alerts;
 mod arrival;
+mod bandwidth;
 mod carry;
 mod commands;
 mod compat;
@@ -57,7 +58,7 @@ pub mod unstable {
     pub use crate::scale::cluster::{gpus_per_node, measure_with_search};
     pub use crate::views::{Access, Latency};
     pub use crate::volume::Volume;
-    pub use crate::worker::MemoryFault;
+    pub use crate::worker::{MemoryFault, WriteState};
     pub use crate::worker_errors::{ErrorScope, WorkerError};
     pub use crate::{
         commands::CommandEvent, gray::Process, hardware::Hardware, spot::Inheritance, world::Seen,

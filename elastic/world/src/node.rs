@@ -77,6 +77,7 @@ pub(crate) struct Node {
     /// Its own, if that differs from the others'.
     pub(crate) latency: Option<Latency>,
     pub(crate) mount: Arc<Mount>,
+    pub(crate) link: crate::bandwidth::Link,
     /// The [`World::revision`] that its command line has.
     pub(crate) revision: u8,
     pub(crate) costs: Costs,
@@ -203,6 +204,7 @@ impl World {
             turn_asked: false,
             mount: storage.mount(),
             storage,
+            link: Default::default(),
             latency: None,
             revision: self.revision,
             costs: Costs::default(),

@@ -25,6 +25,12 @@ impl Volume {
         self.room * shards / 100
     }
 
+    /// The share of a rank's link that its upload can use.
+    #[must_use]
+    pub fn upload_rate(&self) -> f64 {
+        (self.transfer as f64 / self.save as f64).min(1.0)
+    }
+
     /// The time in which a rank receives the parts of `wanted` that it does not hold.
     pub(crate) fn time_to_receive(&self, wanted: &[Shard], held: &[Shard]) -> Micros {
         let has = |shards: &[Shard], part: u32| {

@@ -145,6 +145,7 @@ pub(crate) enum Event {
     Worker(usize, Happening),
     Deschedule { process: Process, until: Micros, gap: Option<Micros> },
     KeepAlive,
+    Link(usize),
     LinkTimeout { node: usize, boot: u64, peer: StoreId },
 }
 
@@ -470,6 +471,7 @@ impl World {
                 }
             }
             Event::KeepAlive => self.keep_alive(),
+            Event::Link(node) => self.update_link(node),
             Event::Worker(worker, what) => self.on_worker(worker, what),
             Event::Mail { to, from, sender, mail } => self.deliver(to, (from, sender), mail),
             Event::Input { node, boot, input }

@@ -24,11 +24,13 @@ mod step_1;
 mod stop_1;
 mod stop_2;
 mod stop_3;
+mod stop_5;
 mod store_1;
 mod store_2;
 mod store_3;
 mod store_5;
 mod trained;
+mod uploads;
 mod val_1;
 
 use std::{
@@ -203,6 +205,7 @@ pub(crate) fn of_sized_fleet(
     let bound = 10 * SECOND + 40 * limits.latency;
     let mut all = safety();
     all.push(Box::new(stop_3::NoStepIsLostInVain::new(label, orders, limits)));
+    all.push(Box::new(stop_5::UploadsAreFinished::new(orders, limits)));
     all.push(Box::new(store_5::NoIdleGroupDisplacesState::new(orders, bound)));
     all.push(Box::<obs_3::LossesAreReported>::default());
     all

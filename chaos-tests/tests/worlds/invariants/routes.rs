@@ -2,7 +2,8 @@
 //!
 //! Each route is one that a job could take without knowing the future. The estimate is cautious:
 //! it goes by the earliest deadline, counts only host memory for a handover, and lets an upload in
-//! progress end before the next begins.
+//! progress end before the next begins. A job cannot know which of a handover and an upload will
+//! arrive first, so each gets only the share of the link that the other leaves.
 
 use job::plan::Shard;
 use world::{
@@ -14,9 +15,9 @@ use super::{Orders, newest::lives, trained::Trained};
 use crate::scripted::SECOND;
 
 /// The part of a notice that the job may use to decide, to stop its step and to exit.
-const MARGIN: Micros = 10 * SECOND;
+pub(super) const MARGIN: Micros = 10 * SECOND;
 /// The storage requests in a row that a save may need, beside writing its shards.
-const REQUESTS: u64 = 20;
+pub(super) const REQUESTS: u64 = 20;
 
 /// What a fleet's hardware can do.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +27,18 @@ pub(crate) struct Limits {
     pub(crate) connect: Micros,
     /// The time of a request to storage that works.
     pub(crate) latency: Micros,
+}
+
+impl Limits {
+    /// How long an upload of this length takes at most, if transfers share its link.
+    pub(super) fn beside_transfers(&self, upload: Micros) -> Micros {
+        (upload as f64 * (2.0 * self.volume.upload_rate()).max(1.0)) as Micros
+    }
+
+    /// How long a transfer of this length takes at most, if an upload shares its link.
+    fn beside_upload(&self, transfer: Micros) -> Micros {
+        (transfer as f64 / (1.0 - self.volume.upload_rate().min(0.5))) as Micros
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +79,8 @@ pub(super) fn find(
     let save = |savers: &[&Worker]| {
         let busy_until = savers.iter().map(|worker| worker.writes_until()).max().unwrap_or(0);
         let share = limits.volume.save / usable(savers);
-        busy_until.saturating_sub(world.now()) + share + REQUESTS * limits.latency
+        let upload = busy_until.saturating_sub(world.now()) + share;
+        limits.beside_transfers(upload) + REQUESTS * limits.latency
     };
     trained.complete_layouts(world).iter().find_map(|layout| {
         let handover = |keepers| handover_time(limits, trained, layout, keepers);
@@ -81,7 +95,7 @@ pub(super) fn find(
             return Some(Route::Save);
         }
         let to_writers = handover(&writers)?;
-        let resharding = limits.connect + limits.volume.transfer / usable(&writers);
+        let resharding = limits.connect + limits.beside_upload(limits.volume.transfer / usable(&writers));
         fits(to_writers + resharding + save(&writers)).then_some(Route::HandoverAndSave)
     })
 }
@@ -118,5 +132,5 @@ fn handover_time(
         received[keeper] += 1;
     }
     let most = u64::from(received.into_iter().max()?);
-    Some(limits.connect + limits.volume.transfer * most / layout.len() as u64)
+    Some(limits.connect + limits.beside_upload(limits.volume.transfer * most / layout.len() as u64))
 }

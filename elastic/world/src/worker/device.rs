@@ -9,7 +9,7 @@ use actors::{
     unstable::worker::Input,
     worker::{
         Applied,
-        protocol::{Failure, Operation, Output, Sample},
+        protocol::{Failure, Operation, Output, Sample, SaveId},
     },
 };
 use job::{
@@ -19,7 +19,7 @@ use job::{
 };
 
 use super::{
-    Happening, History, Micros, Place, World,
+    Happening, History, Micros, Place, World, WriteState,
     background::{Background, foreground},
     mesh::What,
     shards::Shards,
@@ -50,10 +50,9 @@ pub(crate) struct Device {
     pub(crate) aborted: bool,
     pub(super) shards: Shards,
     /// When its latest write of a checkpoint ends, and how long it takes.
-    pub(super) writes_until: Micros,
+    pub(crate) writes_until: Micros,
     pub(super) write_time: Micros,
-    /// The staging folders of its cancelled writes.
-    pub(super) cancelled: Vec<String>,
+    pub(super) writes: Vec<(SaveId, WriteState)>,
     pub(super) background: Option<Background>,
     /// Its backend starts from communicators that were created in the background.
     adopts: bool,
@@ -71,6 +70,16 @@ enum Part {
 }
 
 impl Device {
+    pub(super) fn end_write(&mut self, state: WriteState) {
+        self.writes.last_mut().into_iter().for_each(|write| write.1 = state);
+    }
+
+    pub(super) fn is_writing(&self, save: &SaveId) -> bool {
+        self.writes.last().is_some_and(|(latest, state)| {
+            *state == WriteState::Running && latest.staging_name() == save.staging_name()
+        })
+    }
+
     /// A hang never affects `Connecting`, which has timeouts of its own.
     fn is_hung(&self) -> bool {
         match self.parts.front() {
@@ -189,11 +198,9 @@ impl World {
             Some(Part::Blocks(_) | Part::Collective(_) | Part::Stuck) if aborted => self.abort(w),
             Some(Part::Stuck) => {}
             Some(Part::Atomic(phase) | Part::Blocks(phase)) => {
-                let Shards { wanted, held, .. } = &device.shards;
-                let volume = self.volume.filter(|_| phase == Phase::Resharding);
-                let transfer = volume.map_or(0, |volume| volume.time_to_receive(wanted, held));
-                let (adopts, length) = (device.adopts, self.length(phase) + transfer);
-                self.wake(w, if adopts { foreground(length) } else { length });
+                let (adopts, length) = (device.adopts, self.length(phase));
+                let length = if adopts { foreground(length) } else { length };
+                self.transmit(w, self.traffic(w, phase), length, Happening::Wake(ticket));
             }
             Some(Part::Collective(what)) => {
                 if let Some((Operation::Connect { timeout, .. }, _)) = device.running {
@@ -212,6 +219,24 @@ impl World {
                 let result = self.result(w, operation, began);
                 self.drive(w, Input::Done(result));
             }
+        }
+    }
+
+    /// What a phase moves over the worker's link. In a transfer, all ranks send equal parts of what
+    /// the mesh lacks, while they receive.
+    fn traffic(&self, w: usize, phase: Phase) -> Micros {
+        let Some((volume, (mesh, _))) = self.volume.zip(self.mesh_of(w)) else { return 0 };
+        let missing = |w: &usize| {
+            let Shards { wanted, held, .. } = &self.workers[*w].device.shards;
+            volume.time_to_receive(wanted, held)
+        };
+        match phase {
+            Phase::Loading => volume.time_to_receive(&self.workers[w].device.shards.wanted[..1], &[]),
+            Phase::Resharding => {
+                let total: Micros = mesh.workers.iter().map(missing).sum();
+                missing(&w).max(total / mesh.workers.len() as Micros)
+            }
+            _ => 0,
         }
     }
 
@@ -261,6 +286,7 @@ impl World {
         let peer = peer.or_else(|| self.missing(w));
         self.workers[w].device.parts.clear();
         self.workers[w].device.running = None;
+        self.update_link(self.workers[w].node);
         self.leave_mesh(w);
         self.drive(w, Input::Done(Err(lost_peer(peer))));
     }
@@ -357,10 +383,12 @@ impl World {
                 }
                 let after = self.length(Phase::Saving) + self.request_time(self.workers[w].node, 2);
                 let ranks = self.mesh_of(w).map_or(1, |(mesh, _)| mesh.workers.len() as u64);
-                let after = after + self.volume.map_or(0, |volume| volume.save / ranks);
-                self.workers[w].device.writes_until = self.now + after;
-                self.workers[w].device.write_time = after;
-                self.later(after, Event::Worker(w, write));
+                let time = self.volume.map_or(0, |volume| volume.save / ranks);
+                let size = self.volume.map_or(0.0, |volume| volume.upload_rate() * time as f64);
+                self.workers[w].device.writes_until = self.now + after + time;
+                self.workers[w].device.write_time = after + time;
+                self.workers[w].device.writes.push((save, WriteState::Running));
+                self.transmit(w, size as Micros, after, write);
                 Output::Done
             }
             Operation::Validate => Output::Validated(at.filter(|at| at.rank == 0).map(|_| 1.0)),

@@ -39,6 +39,7 @@ use background::Background;
 use device::Device;
 pub use memory::MemoryFault;
 pub(crate) use mesh::Mesh;
+pub use saves::WriteState;
 
 /// A worker process. Fields that are public are the truth about it, which nobody in
 /// the world knows at once.
@@ -116,6 +117,10 @@ pub trait WorkerState {
     /// When its latest write of a checkpoint ends.
     #[must_use]
     fn writes_until(&self) -> Micros;
+
+    /// Every write that it has begun, oldest first.
+    #[must_use]
+    fn writes(&self) -> &[(SaveId, WriteState)];
 }
 
 impl WorkerState for Worker {
@@ -129,6 +134,10 @@ impl WorkerState for Worker {
 
     fn writes_until(&self) -> Micros {
         self.device.writes_until
+    }
+
+    fn writes(&self) -> &[(SaveId, WriteState)] {
+        &self.device.writes
     }
 }
 
@@ -169,8 +178,7 @@ impl World {
         }
         let hangs_until = self.nodes[worker.node].folder_hangs_until;
         match what {
-            Happening::Write(save, _) if worker.device.cancelled.contains(&save.staging_name()) => {
-            }
+            Happening::Write(save, _) if !worker.device.is_writing(&save) => {}
             Happening::Write(..) | Happening::WriteCancelled(_) if hangs_until > self.now => {
                 self.later(hangs_until - self.now, Event::Worker(w, what))
             }
@@ -221,7 +229,8 @@ impl World {
             Happening::Wake(ticket) | Happening::Broke(ticket, _) => {
                 worker.alive && *ticket == worker.device.ticket
             }
-            Happening::Write(..) | Happening::WriteCancelled(_) | Happening::Built => worker.alive,
+            Happening::Write(save, _) => worker.alive && worker.device.is_writing(save),
+            Happening::WriteCancelled(_) | Happening::Built => worker.alive,
             Happening::Background(from, _) => worker.device.background == Some(*from),
             Happening::Order(_) | Happening::Sample => false,
         }
@@ -264,7 +273,8 @@ impl World {
                 Effect::Exit(code) => self.exit(w, &format!("exits with code {code}")),
                 Effect::CancelWrite(save) => {
                     let after = self.request_time(self.workers[w].node, 2);
-                    self.workers[w].device.cancelled.push(save.staging_name());
+                    self.workers[w].device.end_write(WriteState::Cancelled);
+                    self.update_link(self.workers[w].node);
                     self.workers[w].device.writes_until = self.now + after;
                     self.later(after, Event::Worker(w, Happening::WriteCancelled(save)));
                 }

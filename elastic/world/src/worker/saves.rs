@@ -7,6 +7,16 @@ use dcp::{ShardWriter, Value};
 
 use super::{History, World};
 
+/// What has become of a worker's write of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+pub enum WriteState {
+    Running,
+    Stored,
+    Failed,
+    Cancelled,
+}
+
 impl World {
     pub(super) fn write(&mut self, w: usize, save: SaveId, state: &History) {
         self.memory.set_full(self.now < self.full_until);
@@ -17,6 +27,8 @@ impl World {
         });
         self.memory.set_full(false);
         self.nodes[self.workers[w].node].costs.shards_written += 1;
+        let state = if written.is_ok() { WriteState::Stored } else { WriteState::Failed };
+        self.workers[w].device.end_write(state);
         let report = save.report(written.map_err(|error| error.to_string()), Duration::ZERO);
         self.drive(w, Input::Written(report.into()));
     }

@@ -1,0 +1,89 @@
+//! Worlds in which notices come in waves, and each node's transfers share its link. A wave may come
+//! during an upload, or just after a silent loss. A save takes a tenth of a notice to three notices.
+
+use job::spec::Sharding;
+use world::{Micros, Random, unstable::Volume};
+
+use crate::{
+    Scenario, check,
+    notices::four_nodes,
+    scripted::SECOND,
+    seeds,
+    sized_fleet::{Action, Setup, one_of},
+};
+
+fn scenario(seed: u64) -> Scenario {
+    let mut random = Random::new(seed ^ 0x3a7e5);
+    let nodes = one_of(&mut random, &[2, 3, 4, 4, 4, 5, 6]);
+    let mut setup = Setup::new(nodes, &mut random);
+    let settings = &mut setup.settings;
+    if settings.sharding == Sharding::Replicated && random.percent(75) {
+        settings.sharding = Sharding::Zero3;
+    }
+    settings.min_nodes = if random.percent(50) { 1 } else { random.range(1, nodes as u64) as u32 };
+    let step = one_of(&mut random, &[1, 1, 5, 5, 20, 60]) * SECOND;
+    settings.step_micros = step;
+    setup.first_step = if step > 5 * SECOND { 1 } else { 2 };
+
+    let notice = one_of(&mut random, &[30, 30, 30, 120]) * SECOND;
+    let save_time = notice * one_of(&mut random, &[1, 1, 2, 2, 3, 3, 4, 5, 5, 8, 15, 30]) / 10;
+    let save = save_time * nodes as u64 * u64::from(settings.parallel.tensor);
+    // The link is as slow as the storage, or much faster.
+    let transfer = save / one_of(&mut random, &[1, 2, 4, 10, 10, 40]);
+    let room = one_of(&mut random, &[200, 100, 100, 100, 50, 0]);
+    setup.limits.volume = Volume { transfer, save, room };
+    setup.limits.connect = one_of(&mut random, &[0, 0, 3 * SECOND]);
+
+    let mut at = random.range(0, step);
+    if random.percent(35) {
+        settings.save_every = (2 * save_time / step).max(2);
+        setup.first_step = settings.save_every;
+        at = random.range(0, save_time);
+    }
+    let mut left = nodes;
+    if nodes > 2 && random.percent(20) {
+        setup.agenda.push((at, wave(1, 0)));
+        at += random.range(0, 5 * SECOND);
+        left -= 1;
+    }
+    for _ in 0..3 {
+        let count = random.range(1, left as u64) as usize;
+        setup.agenda.push((at, wave(count, notice)));
+        at += random.range(SECOND, notice / 2);
+        left -= count;
+        if left == 0 || random.percent(15) {
+            break;
+        }
+    }
+    setup.ends_early = random.percent(75);
+    setup.scenario(seed, "STOP-3")
+}
+
+fn wave(count: usize, notice: Micros) -> Action {
+    Action::Wave { count, notice, spread: SECOND, signals: false, absence: 20 * SECOND }
+}
+
+#[test]
+fn stop_5_waves_of_notices_lose_no_step_that_the_links_could_keep() {
+    check(scenario, seeds(0..8));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_stop_5_more_waves() {
+    check(scenario, 8..1_000);
+}
+
+/// A save takes 11 s on four nodes, and 44 s on the one that is warned last and trains on alone.
+#[test]
+fn stop_5_nodes_that_have_handed_over_finish_their_upload() {
+    let scenario = |seed| {
+        let mut setup = four_nodes(3, 30 * SECOND);
+        setup.settings.min_nodes = 1;
+        setup.limits.volume = Volume { transfer: SECOND, save: 44 * SECOND, room: 100 };
+        setup.agenda.push((7 * SECOND, wave(1, 30 * SECOND)));
+        setup.ends_early = true;
+        setup.scenario(seed, "STOP-3")
+    };
+    check(scenario, 0..3);
+}
