@@ -180,6 +180,15 @@ impl Error {
         ))
     }
 
+    /// True when the storage did not answer, despite retries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        use SliceError::Zip;
+        matches!(self, Self::Io { source, .. } | Self::Slice { source: Zip(zip::Error::Io(source)), .. }
+            if source.kind() == io::ErrorKind::TimedOut)
+    }
+
     /// True when the checkpoint itself is bad and another one may be good;
     /// false when the request or the machine is at fault.
     #[must_use]

@@ -48,7 +48,8 @@ impl Checkpoint {
     /// in `XXH128SUMS`, which we write, or by the CRC-32 of every slice.
     ///
     /// # Errors
-    /// [`Error::Damaged`], which names the damaged places.
+    /// [`Error::Damaged`], which names the damaged places. If the storage does not answer or
+    /// refuses, its own error, which is not [damage](Error::is_damage).
     pub fn verify(&self) -> Result<VerifyReport, Error> {
         self.verify_against(&[], &|_, _| ())
     }
@@ -65,11 +66,9 @@ impl Checkpoint {
         progress: &(dyn Fn(u64, u64) + Sync),
     ) -> Result<VerifyReport, Error> {
         let problems = Mutex::default();
-        let known = self.digests(recorded).unwrap_or_else(|problem| {
-            add(&problems, problem);
-            Digests::new()
-        });
-        let (read, total) = (AtomicU64::new(0), self.bytes_to_read(&known));
+        let known = self.digests(recorded);
+        let known = known.or_else(|problem| add(&problems, problem).map(|()| Digests::new()))?;
+        let (read, total) = (AtomicU64::new(0), self.bytes_to_read(&known)?);
         let progress = |bytes| {
             let read = read.fetch_add(bytes, Ordering::Relaxed) + bytes;
             progress(read.min(total), total);
@@ -139,15 +138,18 @@ impl Checkpoint {
     }
 
     /// Files with digests are read whole, of others the shards.
-    fn bytes_to_read(&self, known: &Digests) -> u64 {
-        let length = |name: &String| Ok(self.dir().open(name).map_or(0, |object| object.len()));
-        let lengths = look_up(self.dir(), known.keys().collect(), length);
+    fn bytes_to_read(&self, known: &Digests) -> Result<u64, Error> {
+        let length = |name: &String| match self.dir().open(name) {
+            Err(error) if error.is_damage() => Ok(0),
+            opened => Ok(opened?.len()),
+        };
+        let lengths = look_up(self.dir(), known.keys().collect(), length)?;
         let shards = |entry: &TensorEntry| -> u64 {
             let unknown = |chunk: &&Chunk| !known.contains_key(self.file_of(chunk.place));
             entry.chunks.iter().filter(unknown).map(|chunk| chunk.bytes(entry.dtype)).sum()
         };
         let shards = self.index.tensors.values().map(shards);
-        lengths.into_iter().flatten().chain(shards).fold(0, u64::saturating_add)
+        Ok(lengths.into_iter().chain(shards).fold(0, u64::saturating_add))
     }
 
     fn file_of(&self, place: Place) -> &str {
@@ -174,11 +176,11 @@ impl Check<'_> {
         let each = threads.div_ceil(self.checkpoint.files().count().max(1));
         in_parallel(threads, known.iter().collect(), |(name, stored)| {
             match FileDigest::of_watched(dir, name, each, self.progress) {
-                Err(problem) => add(self.problems, problem),
+                Err(problem) => add(self.problems, problem)?,
                 Ok(found) => match stored.iter().find(|&&stored| stored != found.xxh128) {
                     None => drop(lock(&good).insert(name.as_str())),
                     Some(&stored) => {
-                        add(self.problems, Error::Digest { path: dir.path_of(name), stored });
+                        add(self.problems, Error::Digest { path: dir.path_of(name), stored })?;
                     }
                 },
             }
@@ -194,7 +196,7 @@ impl Check<'_> {
         let mut items: Vec<_> = index.objects.keys().map(|fqn| (fqn, None)).collect();
         for (fqn, entry) in &index.tensors {
             if let Err(detail) = entry.check_cover(&Region::whole(&entry.shape)) {
-                add(self.problems, self.checkpoint.bad_cover(fqn, detail));
+                add(self.problems, self.checkpoint.bad_cover(fqn, detail))?;
             }
             items.extend(entry.chunks.iter().map(|chunk| (fqn, Some((entry.dtype, chunk)))));
         }
@@ -209,8 +211,7 @@ impl Check<'_> {
                     self.shard(fqn, dtype, chunk, good)
                 }
             };
-            checked.unwrap_or_else(|problem| add(self.problems, problem));
-            Ok(())
+            checked.or_else(|problem| add(self.problems, problem))
         })
     }
 
@@ -235,7 +236,11 @@ struct Problems {
     first: Vec<Error>,
 }
 
-fn add(problems: &Mutex<Problems>, problem: Error) {
+/// Records damage. Any other error says nothing about the checkpoint, and is returned (STORE-6).
+fn add(problems: &Mutex<Problems>, problem: Error) -> Result<(), Error> {
+    if !problem.is_damage() {
+        return Err(problem);
+    }
     let mut problems = lock(problems);
     problems.count += 1;
     // A missing file is missed by each of its shards.
@@ -243,6 +248,7 @@ fn add(problems: &Mutex<Problems>, problem: Error) {
     if problems.first.len() < TOLD && problems.first.iter().all(new) {
         problems.first.push(problem);
     }
+    Ok(())
 }
 
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -126,14 +126,25 @@ fn verify(dir: &Path) -> Exit {
     for Found { path, commit, .. } in &all {
         match check(path, commit.as_ref()) {
             Ok(line) => print(&format!("{}: {line}\n", path.display())),
+            // Each further checkpoint would wait for the same storage.
+            Err(Error::Checkpoint(error)) if error.is_unavailable() => {
+                return fail(Exit::Failed, &Error::Checkpoint(error));
+            }
             Err(error) => exit = fail(Exit::Failed, &error),
         }
     }
     exit
 }
 
-/// Refuses a missing path, and a model in a file of `torch.save`, which has no index.
+/// Refuses a missing or unavailable path, and a model in a file of `torch.save`, which has no
+/// index.
 fn readable(path: &Path) -> Result<PathBuf, Error> {
+    // Each guess at what the path names would wait for the bucket, and then take it for empty.
+    if let Err(error) = Dir::at(path).and_then(|dir| dir.list())
+        && error.is_unavailable()
+    {
+        return Err(error.into());
+    }
     match Saved::at(path) {
         Ok(Saved::Model(folder)) if !is_checkpoint(&folder) => {
             let folder = quoted(&folder.to_string_lossy());
