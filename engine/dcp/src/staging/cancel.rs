@@ -7,12 +7,16 @@ use std::{
         Mutex, PoisonError,
         atomic::{AtomicU32, Ordering},
     },
+    time::Duration,
 };
+
+pub(crate) const CANCELLED_SAVE: &str = "the save was cancelled";
+const POLL: Duration = Duration::from_millis(100);
 
 static CANCELLED: Mutex<Option<String>> = Mutex::new(None);
 static UNWRITTEN_PERCENT: AtomicU32 = AtomicU32::new(0);
 
-/// How much of the latest snapshot's write has not begun, and so could be cancelled.
+/// How much of the latest snapshot's write has not begun.
 pub fn unwritten_percent() -> u32 {
     UNWRITTEN_PERCENT.load(Ordering::Relaxed)
 }
@@ -21,13 +25,20 @@ pub(super) fn set_unwritten(bytes: usize, total: usize) {
     UNWRITTEN_PERCENT.store((100 * bytes / total.max(1)) as u32, Ordering::Relaxed);
 }
 
-/// Makes a snapshot's write into the staging folder of this name fail before its next tensor. Only
-/// the latest call counts.
+/// Makes the writes into the staging folder of this name fail, and ends their requests to a bucket.
+/// Only the latest call counts.
 pub fn cancel_write(stage_name: String) {
     *CANCELLED.lock().unwrap_or_else(PoisonError::into_inner) = Some(stage_name);
 }
 
-pub(super) fn is_cancelled(stage: &Path) -> bool {
+pub(crate) fn is_cancelled(stage: &Path) -> bool {
     let cancelled = CANCELLED.lock().unwrap_or_else(PoisonError::into_inner);
     cancelled.as_ref().is_some_and(|name| stage.ends_with(crate::folder::stage_key(name)))
+}
+
+/// Returns once the save that writes `file` is cancelled.
+pub(crate) async fn until_cancelled(file: &Path) {
+    while !file.parent().is_some_and(is_cancelled) {
+        tokio::time::sleep(POLL).await;
+    }
 }

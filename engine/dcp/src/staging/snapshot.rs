@@ -115,9 +115,6 @@ impl Snapshot {
     pub fn write(&self, stage: &Path, rank: u32) -> Result<ShardIndex, crate::Error> {
         let mut writer = ShardWriter::create(stage, rank)?;
         for (item, staged) in self.items().into_iter().zip(&self.items) {
-            if super::cancel::is_cancelled(stage) {
-                return Err(crate::writer::request(item.fqn, "the save was cancelled"));
-            }
             if let What::Tensor { bytes, .. } = &staged.what {
                 super::cancel::set_unwritten(self.used - bytes.end, self.used);
             }

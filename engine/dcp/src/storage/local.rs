@@ -178,6 +178,7 @@ impl Object for Opened {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
+        let _reading = super::stall::Reading::begin();
         super::retry_read(|| fault::before_read().and_then(|()| self.file.read_exact_at(into, at)))
             .map(|()| super::count_transfer(into.len()))
     }

@@ -30,6 +30,7 @@ mod beneath;
 mod local;
 mod metered;
 mod remote;
+pub(crate) mod stall;
 
 use std::fmt;
 use std::io;
@@ -44,11 +45,13 @@ pub use local::Local;
 #[doc(hidden)]
 pub use metered::{Metered, Traffic};
 pub use remote::{Remote, outlast_outages, take_outage};
+use stall::Reading;
 
 static TRANSFERRED: AtomicU64 = AtomicU64::new(0);
 
 /// Bytes that this process has read from and written to folders and buckets. A watchdog can tell
-/// a slow load or save from a hung one by it. A retried request counts as one byte.
+/// a slow load or save from a hung one by it. A retried request counts as one byte, and so does each
+/// sign that a slow request moves.
 #[must_use]
 pub fn bytes_transferred() -> u64 {
     TRANSFERRED.load(Ordering::Relaxed)
@@ -351,6 +354,7 @@ impl Dir {
     /// # Errors
     /// [`Error::Io`], as of all methods below.
     pub fn open(&self, name: &str) -> Result<Box<dyn Object>, Error> {
+        let _reading = Reading::begin();
         self.told("open", name, self.storage.open(&self.key_of(name)))
     }
 
@@ -359,6 +363,7 @@ impl Dir {
     /// # Errors
     /// [`Error::TooLarge`] for a larger file.
     pub fn read(&self, name: &str, limit: u64) -> Result<Vec<u8>, Error> {
+        let _reading = Reading::begin();
         let small = self.storage.read_small(&self.key_of(name), limit);
         if let Some(bytes) = self.told("open", name, small)? {
             return Ok(bytes);
@@ -378,6 +383,7 @@ impl Dir {
     /// # Errors
     /// [`Error::Io`]
     pub fn list(&self) -> Result<Vec<String>, Error> {
+        let _reading = Reading::begin();
         self.told("list", "", self.storage.list(&self.key))
     }
 
@@ -386,11 +392,13 @@ impl Dir {
     /// # Errors
     /// [`Error::Io`]
     pub fn exists(&self, name: &str) -> Result<bool, Error> {
+        let _reading = Reading::begin();
         self.told("find", name, self.storage.exists(&self.key_of(name)))
     }
 
     /// See [`Storage::file_exists`].
     pub(crate) fn file_exists(&self, name: &str) -> Result<bool, Error> {
+        let _reading = Reading::begin();
         self.told("find", name, self.storage.file_exists(&self.key_of(name)))
     }
 

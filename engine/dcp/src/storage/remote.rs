@@ -4,9 +4,14 @@ mod client;
 mod credentials;
 mod environment;
 mod limit;
+mod progress;
 mod retry;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod throttled;
+#[cfg(test)]
+mod transfer_tests;
 mod upload;
 
 use std::collections::BTreeSet;
@@ -24,10 +29,13 @@ use object_store::{
 };
 
 use super::beneath::check_key;
+use super::stall::Reading;
 use super::{Object, Storage, Upload};
 use crate::index::METADATA;
+use crate::staging::cancel::{CANCELLED_SAVE, until_cancelled};
 use client::{Client, Location, Store};
 use limit::{LISTING, Limit, SHORT};
+use progress::{payload_of, receive};
 use retry::{Pending, Window, is_refusal, retry, transient};
 pub use retry::{outlast_outages, take_outage};
 
@@ -103,19 +111,14 @@ impl Storage for Remote {
 
     fn read_small(&self, key: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
         let limit = limit.min(REQUEST_COST);
-        let bytes = self.object(key)?.request(
-            Limit::of_download_up_to(limit as usize),
-            move |key| async move {
-                let found = key.store.get(&key.path).await?;
-                if found.meta.size > limit { Ok(None) } else { found.bytes().await.map(Some) }
-            },
-        )?;
-        Ok(bytes.inspect(|bytes| super::count_transfer(bytes.len())).map(Vec::from))
+        self.object(key)?.request(Limit::of_download(limit as usize), move |key| async move {
+            let found = key.store.get(&key.path).await?;
+            if found.meta.size > limit { Ok(None) } else { receive(found).await.map(Some) }
+        })
     }
 
     fn read_range(&self, key: &str, at: u64, into: &mut [u8]) -> io::Result<u64> {
         let (bytes, len) = Pending::start(self.object(key)?.get(at, into.len(), None))?.wait()?;
-        super::count_transfer(bytes.len());
         io::Read::read_exact(&mut &bytes[..], into).map(|()| len)
     }
 
@@ -158,12 +161,12 @@ impl Storage for Remote {
     }
 
     fn claim(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
-        self.object(key)?.create(bytes.to_vec().into())
+        self.object(key)?.create(payload_of(bytes))
     }
 
     fn replace(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
-        let payload = PutPayload::from(bytes.to_vec());
-        self.object(key)?.request(Limit::of_upload(bytes.len()), move |key| {
+        let payload = payload_of(bytes);
+        self.object(key)?.request(Limit::of_upload(&payload), move |key| {
             let payload = payload.clone();
             async move { key.store.put(&key.path, payload).await.map(drop) }
         })
@@ -217,7 +220,7 @@ struct Key {
 }
 
 impl Key {
-    /// A request with its retries.
+    /// A request with its retries. An upload ends when its save is cancelled (SAVE-1).
     fn retried<T, F, A>(
         &self,
         limit: Limit,
@@ -230,7 +233,15 @@ impl Key {
     {
         let key = self.clone();
         let attempt = move |store| attempt(Self { store, ..key.clone() });
-        retry(Arc::clone(&self.client), limit, attempt)
+        let (file, is_upload) = (PathBuf::from(self.path.as_ref()), limit.payload.is_some());
+        let request = retry(Arc::clone(&self.client), limit, attempt);
+        async move {
+            tokio::select! {
+                biased;
+                () = until_cancelled(&file), if is_upload => Err(io::Error::other(CANCELLED_SAVE)),
+                result = request => result,
+            }
+        }
     }
 
     fn start<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
@@ -255,7 +266,7 @@ impl Key {
         at: u64,
         len: usize,
         if_match: Option<String>,
-    ) -> impl Future<Output = io::Result<(bytes::Bytes, u64)>> + use<> {
+    ) -> impl Future<Output = io::Result<(Vec<u8>, u64)>> + use<> {
         let range = Some((at..at + len as u64).into());
         let options = GetOptions { range, if_match, ..GetOptions::default() };
         self.retried(Limit::of_download(len), move |key| {
@@ -263,7 +274,7 @@ impl Key {
             async move {
                 let found = key.store.get_opts(&key.path, options).await?;
                 let size = found.meta.size;
-                Ok((found.bytes().await?, size))
+                Ok((receive(found).await?, size))
             }
         })
     }
@@ -324,7 +335,7 @@ impl Key {
     fn create(&self, payload: PutPayload) -> io::Result<()> {
         let name = Attribute::Metadata("writer".into());
         let mine = Attributes::from_iter([(name.clone(), uuid::Uuid::new_v4().to_string())]);
-        let is_mine = self.request(Limit::of_upload(payload.content_length()), move |key| {
+        let is_mine = self.request(Limit::of_upload(&payload), move |key| {
             let (payload, name, mine) = (payload.clone(), name.clone(), mine.clone());
             async move {
                 let options = PutOptions { attributes: mine.clone(), ..PutMode::Create.into() };
@@ -388,6 +399,7 @@ impl Object for Opened {
         if at.checked_add(into.len() as u64).is_none_or(|end| end > self.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+        let _reading = Reading::begin();
         let mut ranges = Vec::from_iter(into.chunks_mut(RANGE));
         let mut unsent = 0..ranges.len();
         let mut window = Window::new();
@@ -401,7 +413,6 @@ impl Object for Opened {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             ranges[index].copy_from_slice(&bytes);
-            super::count_transfer(bytes.len());
         }
     }
 

@@ -24,6 +24,7 @@ use crate::index::check_shape;
 use crate::payload::{describe, describe_object};
 use crate::pickle;
 use crate::region::Region;
+use crate::staging::cancel::{CANCELLED_SAVE, is_cancelled};
 use crate::storage::{Dir, Upload};
 use crate::value::{Segment, Value, joins_to};
 use crate::zip::write::Archive;
@@ -232,6 +233,9 @@ impl ShardWriter {
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        if is_cancelled(&self.dir.path()) {
+            return Err(request(&self.name, CANCELLED_SAVE));
+        }
         self.hash.update(bytes);
         self.at += bytes.len() as u64;
         self.upload.write(bytes).map_err(|source| Error::Io {

@@ -1,97 +1,89 @@
-//! Adaptive timeouts for requests to an object store.
+//! How long the bytes of a request to an object store may stand still.
 //!
 //! A store answers a few requests very late or never, but answers their retries at once. So an
-//! attempt is cancelled once it has taken several times as long as recent ones. Each retry gets
-//! twice the time, so a store or a link that has become slow is not taken for a broken one.
+//! attempt is cancelled once it has been silent several times as long as recent ones. Each retry
+//! gets twice the time, so a store that has become slow is not taken for a broken one.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// For a request that transfers next to nothing.
-pub(super) const SHORT: Limit = Limit::of_download(0);
-/// For a page of a listing.
-pub(super) const LISTING: Limit = Limit {
-    shortest: Duration::from_secs(5),
-    longest: Duration::from_secs(120),
-    is_typical: false,
-    ..SHORT
-};
-/// For the completion of an upload, whose time depends on the number of parts.
-pub(super) const COMPLETION: Limit = Limit { shortest: Duration::from_secs(30), ..LISTING };
+use object_store::PutPayload;
 
-/// A transfer with fewer bytes per second counts as stalled.
-const SLOWEST: u64 = 128 << 10;
-/// The bytes per second that are expected until a transfer has been timed.
-const ASSUMED: u64 = 1 << 20;
-/// The time of a request of up to this many bytes is mostly latency.
+/// For a request that transfers next to nothing.
+pub(super) const SHORT: Limit = Limit::new(Class::Small, 2, 10);
+/// For a page of a listing.
+pub(super) const LISTING: Limit = Limit::new(Class::Listing, 5, 120);
+/// For the completion of an upload, whose time depends on the number of parts.
+pub(super) const COMPLETION: Limit = Limit::new(Class::Listing, 30, 120);
+
+/// The timeout until a request of the same class has been timed.
+const INITIAL: Duration = Duration::from_secs(10);
+/// A store answers a request of up to this many bytes as soon as an empty one.
 const SMALL: usize = 1 << 20;
-/// An attempt times out after this multiple of the upper quartile of recent attempts' times.
+/// An attempt times out after this multiple of the upper quartile of recent attempts' silences.
 const FACTOR: u32 = 4;
 const RECENT: usize = 16;
 
 /// The time limits of one kind of request.
-#[derive(Clone, Copy)]
 pub(super) struct Limit {
-    bytes: usize,
-    is_upload: bool,
-    /// No attempt is cancelled earlier.
+    class: Class,
+    /// No attempt is cancelled after a shorter silence.
     shortest: Duration,
-    /// An attempt that takes this long has failed.
+    /// An attempt that is silent for this long has failed.
     pub(super) longest: Duration,
-    /// Whether this request's time is recorded, to predict other requests of its size.
-    is_typical: bool,
+    /// What an upload sends.
+    pub(super) payload: Option<PutPayload>,
+}
+
+/// Requests that a store takes about the same time to answer.
+#[derive(Clone, Copy)]
+enum Class {
+    Small,
+    Listing,
+    Download,
+    Upload,
 }
 
 impl Limit {
-    pub(super) const fn of_download(bytes: usize) -> Self {
-        let shortest = Duration::from_secs(2);
-        let longest = Duration::from_secs(10 + bytes as u64 / SLOWEST);
-        Self { bytes, is_upload: false, shortest, longest, is_typical: true }
+    const fn new(class: Class, shortest: u64, longest: u64) -> Self {
+        let (shortest, longest) = (Duration::from_secs(shortest), Duration::from_secs(longest));
+        Self { class, shortest, longest, payload: None }
     }
 
-    /// For a download of unknown size.
-    pub(super) const fn of_download_up_to(bytes: usize) -> Self {
-        Self { is_typical: bytes <= SMALL, ..Self::of_download(bytes) }
+    pub(super) fn of_download(bytes: usize) -> Self {
+        if bytes <= SMALL { SHORT } else { Self::new(Class::Download, 2, 40) }
     }
 
-    pub(super) const fn of_upload(bytes: usize) -> Self {
-        Self { is_upload: true, ..Self::of_download(bytes) }
+    pub(super) fn of_upload(payload: &PutPayload) -> Self {
+        let is_small = payload.content_length() <= SMALL;
+        let limit = if is_small { SHORT } else { Self::new(Class::Upload, 2, 120) };
+        Self { payload: Some(payload.clone()), ..limit }
     }
 }
 
-/// The bytes and times of recent successful attempts, in three classes: small, download and upload.
+/// The longest silences of recent successful attempts, by [`Class`].
 #[derive(Default)]
-pub(super) struct Timings([Mutex<VecDeque<(usize, Duration)>>; 3]);
+pub(super) struct Timings([Mutex<VecDeque<Duration>>; 4]);
 
 impl Timings {
-    pub(super) fn record(&self, limit: Limit, time: Duration) {
-        if !limit.is_typical {
-            return;
-        }
+    pub(super) fn record(&self, limit: &Limit, silence: Duration) {
         let mut recent = self.recent_of_class(limit);
-        recent.push_front((limit.bytes, time));
+        recent.push_front(silence);
         recent.truncate(RECENT);
     }
 
     /// The timeout of an attempt, after `cancelled` earlier attempts have timed out.
-    pub(super) fn allowed(&self, limit: Limit, cancelled: u32) -> Duration {
-        let scaled_to_this_size = |&(bytes, time): &(usize, Duration)| {
-            time.mul_f64((limit.bytes as f64 / bytes.max(SMALL) as f64).max(1.0))
-        };
-        let mut times = Vec::from_iter(self.recent_of_class(limit).iter().map(scaled_to_this_size));
+    pub(super) fn allowed(&self, limit: &Limit, cancelled: u32) -> Duration {
+        let mut times = Vec::from(self.recent_of_class(limit).clone());
         times.sort_unstable();
-        let initial = match times.get(times.len() * 3 / 4) {
-            Some(quartile) => *quartile * FACTOR,
-            None => SHORT.longest + Duration::from_secs(limit.bytes as u64 / ASSUMED),
-        };
+        let initial = times.get(times.len() * 3 / 4).map_or(INITIAL, |quartile| *quartile * FACTOR);
         let doubled = initial.max(limit.shortest).saturating_mul(2_u32.saturating_pow(cancelled));
         doubled.min(limit.longest)
     }
 
-    fn recent_of_class(&self, limit: Limit) -> MutexGuard<'_, VecDeque<(usize, Duration)>> {
-        let class = if limit.bytes <= SMALL { 0 } else { 1 + usize::from(limit.is_upload) };
-        self.0[class].lock().unwrap_or_else(PoisonError::into_inner)
+    fn recent_of_class(&self, limit: &Limit) -> MutexGuard<'_, VecDeque<Duration>> {
+        self.0[limit.class as usize].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -102,24 +94,23 @@ mod tests {
     #[test]
     fn an_attempt_gets_several_times_the_usual_time_and_each_repeat_twice_that() {
         let timings = Timings::default();
-        let part = Limit::of_upload(16 << 20);
+        let part = &Limit::of_upload(&vec![0; 16 << 20].into());
         let seconds = |limit| [0, 1, 9].map(|repeat| timings.allowed(limit, repeat).as_secs());
-        timings.record(Limit::of_download(16 << 20), Duration::from_millis(100));
-        assert_eq!(seconds(part), [26, 52, 138]);
-        assert_eq!(seconds(SHORT), [10, 10, 10]);
+        let (short, completion) = (SHORT, COMPLETION);
+        timings.record(&Limit::of_download(16 << 20), Duration::from_millis(100));
+        assert_eq!(seconds(part), [10, 20, 120]);
+        assert_eq!(seconds(&short), [10, 10, 10]);
 
-        // One late answer changes nothing, and a smaller part counts by its size.
+        // One late answer changes nothing.
         timings.record(part, Duration::from_secs(20));
-        for _ in 0..7 {
-            timings.record(Limit::of_upload(8 << 20), Duration::from_secs(1));
-        }
-        timings.record(SHORT, Duration::from_millis(20));
-        assert_eq!(seconds(part), [8, 16, 138]);
-        assert_eq!(seconds(SHORT), [2, 4, 10]);
-        assert_eq!(seconds(COMPLETION), [30, 60, 120]);
+        (0..7).for_each(|_| timings.record(part, Duration::from_secs(2)));
+        timings.record(&short, Duration::from_millis(20));
+        assert_eq!(seconds(part), [8, 16, 120]);
+        assert_eq!(seconds(&short), [2, 4, 10]);
+        assert_eq!(seconds(&completion), [30, 60, 120]);
 
-        // The link has become slow.
+        // The store has become slow.
         (0..4).for_each(|_| timings.record(part, Duration::from_secs(20)));
-        assert_eq!(seconds(part), [80, 138, 138]);
+        assert_eq!(seconds(part), [80, 120, 120]);
     }
 }

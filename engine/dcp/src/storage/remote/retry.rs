@@ -15,9 +15,11 @@ use object_store::client::{
 use object_store::{ClientOptions, Error};
 use reqwest::{Method, StatusCode, header};
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
 
 use super::client::{Client, Store};
 use super::limit::Limit;
+use super::progress::{note_port, watch};
 
 static RETRY_SECONDS: AtomicU64 = AtomicU64::new(20);
 static OUTAGE: Mutex<Option<String>> = Mutex::new(None);
@@ -27,8 +29,6 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A request that has been retried for this long is reported.
 const OUTAGE_AFTER: Duration = Duration::from_secs(10);
-/// How often a running attempt's timeout is recomputed from the attempts that ended meanwhile.
-const LATE_CHECK: Duration = Duration::from_millis(250);
 
 /// Makes this process retry a request to a bucket for 15 minutes instead of 20 s. For processes
 /// that know their configuration to be right, and lose work by giving up.
@@ -50,14 +50,17 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
     limit: Limit,
     attempt: impl Fn(Arc<dyn Store>) -> F,
 ) -> io::Result<T> {
-    let started = Instant::now();
+    let mut failing_since = None;
     let mut backoff = FIRST_BACKOFF;
     let mut warn_after = OUTAGE_AFTER;
     let mut is_renewed = false;
     let mut cancelled = 0;
     loop {
         let store = client.store();
-        let result = with_timeout(&client, limit, cancelled, attempt(Arc::clone(&store))).await;
+        let result = watch(&client.timings, &limit, cancelled, attempt(Arc::clone(&store))).await;
+        // The time in which the first attempt's bytes moved is no part of an outage.
+        let silence = result.as_ref().err().copied().unwrap_or_default();
+        let started = *failing_since.get_or_insert_with(|| Instant::now() - silence);
         // An attempt that was cancelled early may only have been slow.
         let has_failed = !matches!(result, Err(waited) if waited < limit.longest);
         let why = match result {
@@ -103,28 +106,6 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
         let jitter = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 512.0; // Random, below 0.5.
         tokio::time::sleep(backoff.mul_f64(1.0 - jitter)).await;
         backoff = MAX_BACKOFF.min(backoff * 2);
-    }
-}
-
-/// Runs an attempt, or cancels it and returns how long it has run.
-async fn with_timeout<T>(
-    client: &Client,
-    limit: Limit,
-    cancelled: u32,
-    attempt: impl Future<Output = Result<T, Error>>,
-) -> Result<Result<T, Error>, Duration> {
-    let started = Instant::now();
-    let mut attempt = std::pin::pin!(attempt);
-    loop {
-        if let Ok(result) = tokio::time::timeout(LATE_CHECK, &mut attempt).await {
-            if matches!(result, Ok(_) | Err(Error::NotFound { .. })) {
-                client.timings.record(limit, started.elapsed());
-            }
-            return Ok(result);
-        }
-        if started.elapsed() >= client.timings.allowed(limit, cancelled) {
-            return Err(started.elapsed());
-        }
     }
 }
 
@@ -210,6 +191,7 @@ impl HttpConnector for Connector {
 #[async_trait::async_trait]
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        note_port(&request);
         let advice = advice_if_unsupported(&request);
         let has_range = request.headers().contains_key(header::RANGE);
         let response = match crate::fault::before_request(&request).await {
@@ -287,21 +269,17 @@ impl<T: Send + 'static> Pending<T> {
     }
 }
 
-/// Numbered requests in flight, whose results come in the order in which they end.
-pub(super) struct Window<T> {
-    sender: mpsc::Sender<io::Result<(usize, T)>>,
-    results: mpsc::Receiver<io::Result<(usize, T)>>,
-    len: usize,
-}
+/// Numbered requests in flight, whose results come in the order in which they end. Dropping it
+/// cancels them.
+pub(super) struct Window<T>(JoinSet<io::Result<(usize, T)>>);
 
 impl<T: Send + 'static> Window<T> {
     pub(super) fn new() -> Self {
-        let (sender, results) = mpsc::channel();
-        Self { sender, results, len: 0 }
+        Self(JoinSet::new())
     }
 
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.0.len()
     }
 
     pub(super) fn start(
@@ -309,23 +287,17 @@ impl<T: Send + 'static> Window<T> {
         number: usize,
         request: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<()> {
-        let runtime = runtime()?;
-        // A task of its own, so that its panic becomes a result.
-        let task = runtime.spawn(request);
-        let sender = self.sender.clone();
-        runtime.spawn(async move {
-            let result = task.await.unwrap_or_else(|error| Err(error.into()));
-            sender.send(result.map(|value| (number, value)))
-        });
-        self.len += 1;
+        self.0.spawn_on(async move { Ok((number, request.await?)) }, runtime()?.handle());
         Ok(())
     }
 
     /// Waits for any request. `None` if there is none.
     pub(super) fn next_result(&mut self) -> io::Result<Option<(usize, T)>> {
-        let Some(len) = self.len.checked_sub(1) else { return Ok(None) };
-        self.len = len;
-        self.results.recv().map_err(io::Error::other)?.map(Some)
+        let mut requests = std::mem::take(&mut self.0);
+        let next = Pending::start(async move { Ok((requests.join_next().await, requests)) })?;
+        let (result, requests) = next.wait()?;
+        self.0 = requests;
+        result.transpose()?.transpose()
     }
 }
 

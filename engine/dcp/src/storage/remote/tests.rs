@@ -33,7 +33,7 @@ fn serve(mut answer: impl FnMut(&str) -> (String, String) + Send + 'static) -> S
     url
 }
 
-fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+pub(super) fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
     text.split_once(start).and_then(|(_, rest)| rest.split(end).next()).unwrap_or_default()
 }
 
@@ -318,9 +318,12 @@ fn azure_directories_are_deleted_deepest_first_despite_throttling() {
 }
 
 fn open_double(answer: impl FnMut(&str) -> (String, String) + Send + 'static) -> Remote {
-    let endpoint = serve(answer);
+    open_at(&serve(answer))
+}
+
+pub(super) fn open_at(endpoint: &str) -> Remote {
     let variables = [
-        ("AWS_ENDPOINT_URL", endpoint.as_str()),
+        ("AWS_ENDPOINT_URL", endpoint),
         ("AWS_ACCESS_KEY_ID", "key"),
         ("AWS_SECRET_ACCESS_KEY", "secret"),
     ];

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 
 use object_store::multipart::PartId;
-use object_store::{Error, MultipartId, PutPayload};
+use object_store::{Error, MultipartId, PutPayloadMut};
 
 use super::Key;
 use super::limit::{COMPLETION, Limit, SHORT};
+use super::progress::append;
 use super::retry::Window;
 use crate::storage::{Upload, count_transfer};
 
@@ -23,7 +24,7 @@ fn part_size(index: usize) -> usize {
 pub(super) struct Multipart {
     key: Key,
     id: Option<MultipartId>,
-    buffer: Vec<u8>,
+    buffer: PutPayloadMut,
     in_flight: Window<PartId>,
     parts: BTreeMap<usize, PartId>,
     len: u64,
@@ -35,7 +36,7 @@ impl Multipart {
         Self {
             key,
             id: None,
-            buffer: Vec::new(),
+            buffer: PutPayloadMut::new(),
             in_flight: Window::new(),
             parts: BTreeMap::new(),
             len: 0,
@@ -61,8 +62,8 @@ impl Multipart {
             None => self.id.insert(self.key.request(SHORT, create)?).clone(),
         };
         self.wait_until_in_flight(self.most_in_flight - 1)?;
-        let (index, part) = (self.next_index(), PutPayload::from(std::mem::take(&mut self.buffer)));
-        let request = self.key.retried(Limit::of_upload(part.content_length()), move |key| {
+        let (index, part) = (self.next_index(), std::mem::take(&mut self.buffer).freeze());
+        let request = self.key.retried(Limit::of_upload(&part), move |key| {
             let (id, part) = (id.clone(), part.clone());
             async move { key.store.put_part(&key.path, &id, index, part).await }
         });
@@ -75,11 +76,11 @@ impl Upload for Multipart {
         self.len += bytes.len() as u64;
         while !bytes.is_empty() {
             let size = part_size(self.next_index());
-            let (now, later) = bytes.split_at(bytes.len().min(size - self.buffer.len()));
-            self.buffer.extend_from_slice(now);
+            let (now, later) = bytes.split_at(bytes.len().min(size - self.buffer.content_length()));
+            append(&mut self.buffer, now);
             count_transfer(now.len());
             bytes = later;
-            if self.buffer.len() == size {
+            if self.buffer.content_length() == size {
                 self.send_part()?;
             }
         }
@@ -92,7 +93,7 @@ impl Upload for Multipart {
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
         let Some(id) = self.id.clone() else {
-            return self.key.create(std::mem::take(&mut self.buffer).into());
+            return self.key.create(std::mem::take(&mut self.buffer).freeze());
         };
         if !self.buffer.is_empty() {
             self.send_part()?;

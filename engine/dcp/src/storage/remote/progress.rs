@@ -1,0 +1,143 @@
+//! Tells whether the bytes of a request to a bucket still move.
+//!
+//! `object_store` exposes neither the progress of a request nor its socket. A download counts what
+//! it receives. An upload moves while the HTTP client takes further chunks of its payload, or while
+//! the kernel's send queues change: they hold megabytes, which take minutes on a slow link.
+
+use std::collections::HashSet;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use object_store::client::HttpRequest;
+use object_store::{Error, GetResult, PutPayload, PutPayloadMut};
+
+use super::limit::{Limit, Timings};
+use crate::storage::{bytes_transferred, count_transfer, stall};
+
+/// The HTTP client sends the chunks that it has taken even after the request is dropped.
+const CHUNK: usize = 64 << 10;
+const TICK: Duration = Duration::from_millis(250);
+/// The send queues are read only after this silence, because that takes milliseconds.
+const QUIET: Duration = Duration::from_secs(1);
+/// The shortest timeout while bytes are queued: a slow receiver opens its window in large steps.
+const QUEUED_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request is not waiting in a send queue once the process has moved so many other bytes.
+const OVERTAKEN: u64 = 256 << 20;
+/// A shorter send queue holds only the headers of a request.
+const HEADERS: u64 = 4096;
+
+tokio::task_local! {
+    static ATTEMPT: Arc<Attempt>;
+}
+
+#[derive(Default)]
+struct Attempt {
+    received: AtomicU64,
+    port: AtomicU16,
+}
+
+/// Runs an attempt, or drops it and returns for how long its bytes have stood still. `cancelled`
+/// earlier attempts have timed out.
+pub(super) async fn watch<T>(
+    timings: &Timings,
+    limit: &Limit,
+    cancelled: u32,
+    request: impl Future<Output = Result<T, Error>>,
+) -> Result<Result<T, Error>, Duration> {
+    let attempt = Arc::<Attempt>::default();
+    let mut request = std::pin::pin!(ATTEMPT.scope(Arc::clone(&attempt), request));
+    // Counted in ticks, so that a pause of this process is not taken for one of the store.
+    let [mut elapsed, mut silence, mut longest_silence] = [Duration::ZERO; 3];
+    let (mut position, mut moved_before, mut queued) = ((0, 0), bytes_transferred(), None);
+    loop {
+        if let Ok(result) = tokio::time::timeout(TICK, &mut request).await {
+            if matches!(result, Ok(_) | Err(Error::NotFound { .. })) {
+                timings.record(limit, longest_silence);
+            }
+            return Ok(result);
+        }
+        elapsed += TICK;
+        silence += TICK;
+        let now = (attempt.received.load(Ordering::Relaxed), chunks_in_use(limit));
+        let mut has_moved = std::mem::replace(&mut position, now) != now;
+        if has_moved {
+            moved_before = bytes_transferred();
+        } else if limit.payload.is_none() || bytes_transferred() - moved_before > OVERTAKEN {
+            queued = None;
+        } else if silence >= QUIET {
+            let now = queued_bytes(attempt.port.load(Ordering::Relaxed));
+            has_moved = queued.replace(now).is_some_and(|before| before != now);
+        }
+        if has_moved {
+            silence = Duration::ZERO;
+            count_transfer(1);
+        }
+        longest_silence = longest_silence.max(silence);
+        // The longer an attempt has moved, the more its repetition would cost.
+        let mut allowed = timings.allowed(limit, cancelled).max(elapsed - silence);
+        if queued > Some(0) {
+            allowed = allowed.max(QUEUED_TIMEOUT);
+        }
+        if silence >= allowed.min(limit.longest) {
+            return Err(silence);
+        }
+    }
+}
+
+/// Reads the body of a response.
+pub(super) async fn receive(found: GetResult) -> Result<Vec<u8>, Error> {
+    let mut bytes = Vec::with_capacity((found.range.end - found.range.start) as usize);
+    let mut frames = found.into_stream();
+    while let Some(frame) = frames.try_next().await? {
+        bytes.extend_from_slice(&frame);
+        count_transfer(frame.len());
+        stall::note_received();
+        let _ = ATTEMPT.try_with(|it| it.received.fetch_add(frame.len() as u64, Ordering::Relaxed));
+    }
+    Ok(bytes)
+}
+
+/// Appends bytes as small chunks, each with a reference count of its own.
+pub(super) fn append(payload: &mut PutPayloadMut, bytes: &[u8]) {
+    bytes.chunks(CHUNK).for_each(|chunk| payload.push(Bytes::copy_from_slice(chunk)));
+}
+
+pub(super) fn payload_of(bytes: &[u8]) -> PutPayload {
+    let mut payload = PutPayloadMut::new();
+    append(&mut payload, bytes);
+    payload.freeze()
+}
+
+/// Notes the port that the current attempt sends to.
+pub(super) fn note_port(request: &HttpRequest) {
+    let default = if request.uri().scheme_str() == Some("http") { 80 } else { 443 };
+    let port = request.uri().port_u16().unwrap_or(default);
+    let _ = ATTEMPT.try_with(|attempt| attempt.port.store(port, Ordering::Relaxed));
+}
+
+/// Sums the numbers of the chunks that the HTTP client has cloned and not yet written to its socket.
+fn chunks_in_use(limit: &Limit) -> usize {
+    let chunks = (1..).zip(limit.payload.iter().flatten());
+    chunks.filter(|(_, chunk)| !chunk.is_unique()).map(|(number, _)| number).sum()
+}
+
+/// The unacknowledged bytes of this process's uploads to a port. Zero if the kernel does not tell.
+fn queued_bytes(port: u16) -> u64 {
+    let descriptors = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let own: HashSet<_> = descriptors.filter_map(|it| fs::read_link(it.path()).ok()).collect();
+    let port = format!(":{port:04X}");
+    let queue = |line: &str| {
+        let fields = Vec::from_iter(line.split_whitespace());
+        let [_, _, peer, _, queues, _, _, _, _, inode, ..] = fields[..] else { return None };
+        let bytes = u64::from_str_radix(queues.split(':').next()?, 16).ok()?;
+        let is_own = || own.contains(&PathBuf::from(format!("socket:[{inode}]")));
+        (bytes > HEADERS && peer.ends_with(&port) && is_own()).then_some(bytes)
+    };
+    let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(fs::read_to_string);
+    tables.iter().flatten().flat_map(|table| table.lines()).filter_map(queue).sum()
+}
