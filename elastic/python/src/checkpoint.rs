@@ -153,7 +153,10 @@ impl<S: Strategy> ScriptTrainer<S> {
         S::load(self, (&checkpoint, path), progress.step, &omitted)?;
         self.replace_state(progress, skeleton, |entries, blocks| {
             let saved = entries.iter().zip(blocks).filter(|(it, _)| !omitted.contains(&it.name));
-            let (entries, blocks): (Vec<_>, Vec<_>) = saved.unzip();
+            let mut saved = Vec::from_iter(saved);
+            // In the order of saving, so that a file is hashed as it is read (LOAD-1).
+            saved.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.nbytes));
+            let (entries, blocks): (Vec<_>, Vec<_>) = saved.into_iter().unzip();
             let reads = entries.iter().map(|it| (it.name.as_str(), Region::whole(&it.shape)));
             let mut prefetch = dcp::unstable::Prefetch::new(&checkpoint, reads);
             for (number, (entry, mut block)) in entries.iter().zip(blocks).enumerate() {

@@ -13,7 +13,7 @@ use crate::dtype::Dtype;
 use crate::error::{Error, SliceError};
 use crate::index::{self, Form, Index, Place, TensorEntry};
 use crate::item::{Edges, Item, Slice};
-use crate::load::prefetch::Fetched;
+use crate::load::{check, prefetch::Fetched};
 use crate::partial;
 use crate::payload;
 use crate::region::Region;
@@ -251,7 +251,7 @@ impl Checkpoint {
 
     /// An open data file.
     pub(crate) fn file(&self, number: u32) -> Result<Arc<dyn Object>, Error> {
-        let open = || self.dir.open(&self.index.files[number as usize]).map(Arc::from);
+        let open = || check::open(&self.dir, &self.index.files[number as usize]);
         let Some(cell) = self.files.get(number as usize) else { return open() };
         match &mut *cell.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(file) => Ok(Arc::clone(file)),

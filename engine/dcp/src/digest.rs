@@ -2,14 +2,15 @@
 //! damage, at the speed of memory; a cryptographic digest would cost half as much again
 //! as writing the bytes does, and would guard against nobody who can write here.
 
-use std::fmt;
+use std::ops::Range;
+use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_128;
 
 use crate::error::Error;
 use crate::item::piece_of;
-use crate::storage::{Dir, is_url};
+use crate::storage::{Dir, Object, is_url};
 use crate::threads::{in_order, look_up};
 
 /// The list of digests beside DCP's own files, which PyTorch does not look at.
@@ -77,26 +78,13 @@ impl FileDigest {
         progress: &dyn Fn(u64),
     ) -> Result<Self, Error> {
         let object = dir.open(name)?;
-        let (mut hash, bytes, piece) = (Digester::default(), object.len(), piece_of(&*object));
-        let read = |at: u64| {
-            let mut buffer = vec![0; (bytes - at).min(piece as u64) as usize];
-            object.read_at(at, &mut buffer).map(|()| buffer)
-        };
-        // A file system reads ahead by itself.
-        let threads = if bytes > piece as u64 && is_url(&dir.path()) { requests } else { 1 };
-        in_order(threads, (0..bytes).step_by(piece), read, |pieces| {
-            for piece in pieces {
-                let piece = piece?;
-                hash.update(&piece);
-                progress(piece.len() as u64);
-            }
+        let (mut hash, bytes) = (Digester::default(), object.len());
+        let read = read_pieces(dir, &*object, 0..bytes, requests, |piece| {
+            hash.update(piece);
+            progress(piece.len() as u64);
             Ok(())
-        })
-        .map_err(|source| Error::Io {
-            action: "read",
-            path: dir.path_of(name),
-            source,
-        })?;
+        });
+        read.map_err(|source| Error::Io { action: "read", path: dir.path_of(name), source })?;
         Ok(Self { name: name.to_owned(), bytes, xxh128: hash.digest() })
     }
 
@@ -129,6 +117,26 @@ impl FileDigest {
         }
         Err(Error::FileSize { path: dir.path_of(&self.name), stored: self.bytes, found })
     }
+}
+
+/// Gives `consume` a range of a file of `dir` in order, with so many requests to a bucket at once.
+pub(crate) fn read_pieces(
+    dir: &Dir,
+    object: &dyn Object,
+    Range { start, end }: Range<u64>,
+    requests: usize,
+    mut consume: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let piece = piece_of(object);
+    let read = |at: u64| {
+        let mut buffer = vec![0; (end - at).min(piece as u64) as usize];
+        object.read_at(at, &mut buffer).map(|()| buffer)
+    };
+    // A file system reads ahead by itself.
+    let threads = if end - start > piece as u64 && is_url(&dir.path()) { requests } else { 1 };
+    in_order(threads, (start..end).step_by(piece), read, |mut pieces| {
+        Iterator::try_for_each(&mut pieces, |piece| consume(&piece?))
+    })
 }
 
 /// [`FileDigest::check_size`] of many files at once.

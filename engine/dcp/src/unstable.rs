@@ -6,9 +6,10 @@ pub use crate::convert::composed::{Composed, Origin};
 pub use crate::convert::{dequantize::Dequantized, omitted::omitted, reader::read_merged};
 pub use crate::folder::history::known_history;
 pub use crate::index::parts::INDEX_PARTS;
-pub use crate::load::prefetch::Prefetch;
+pub use crate::load::{check::LoadCheck, prefetch::Prefetch};
 pub use crate::partial::{index_bytes, open_part, open_part_in};
 pub use crate::staging::cancel::{cancel_write, unwritten_percent};
+pub use crate::storage::stall::read_stall;
 
 /// A [`fault`](crate::fault) file. While it exists, each request to a bucket takes a second longer,
 /// and one in fifty 20 s.

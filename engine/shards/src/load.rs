@@ -80,9 +80,13 @@ impl<'a> Saved<'a> {
         out: &mut Tensors<B>,
     ) -> Result<()> {
         let mut reads = Vec::new();
-        for (param, elements, region) in pieces(layout, out.weights.portion()) {
-            for (fqn, tensor) in keys(param, slots).zip(out.all()) {
-                reads.push((fqn, region.clone(), tensor.at(&elements)?));
+        let pieces = Vec::from_iter(pieces(layout, out.weights.portion()));
+        // In the order of saving, so that a file is hashed as it is read (LOAD-1).
+        for of_param in pieces.chunk_by(|one, next| std::ptr::eq(one.0, next.0)) {
+            for (fqn, tensor) in keys(of_param[0].0, slots).zip(out.all()) {
+                for (_, elements, region) in of_param {
+                    reads.push((fqn.clone(), region.clone(), tensor.at(elements)?));
+                }
             }
         }
         self.fill(reads)

@@ -73,13 +73,12 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         let mut pieces = Vec::new();
         let slices = portion.slices(self.placement.layout());
         for (param, slice) in slices.filter(|(param, _)| !param.is_copy()) {
-            for (elements, region) in regions(param, slice.rows) {
-                let own = (param.name.clone(), vec![param.name.as_str().into()]);
-                let slots = self.slots.iter().map(|slot| state_key(&param.name, slot));
-                let keys = [own].into_iter().chain(slots.map(|(fqn, path)| (fqn, path.into())));
-                for (key, tensor) in keys.zip(self.tensors.all()) {
-                    let shape = shape(param);
-                    let region = region.clone();
+            let own = (param.name.clone(), vec![param.name.as_str().into()]);
+            let slots = self.slots.iter().map(|slot| state_key(&param.name, slot));
+            let keys = [own].into_iter().chain(slots.map(|(fqn, path)| (fqn, path.into())));
+            for (key, tensor) in keys.zip(self.tensors.all()) {
+                for (elements, region) in regions(param, slice.rows.clone()) {
+                    let (key, shape) = (key.clone(), shape(param));
                     let source = tensor.at(&elements)?;
                     pieces.push(Piece { key, dtype: Dtype::F32, shape, region, source });
                 }

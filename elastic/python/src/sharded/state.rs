@@ -172,6 +172,8 @@ impl ScriptTrainer<Shards> {
             saved.check_tensor(name, stored_dtype(name, dtype)?, &sizes(shape)).map_err(failed)?;
         }
         let loaded = shards.store.rebuild(shards.own_shard(), (step, step), |tensors| {
+            // In the order of saving, so that a file is hashed as it is read (LOAD-1).
+            saved.read(&shards.layouts[TRAINED], &slots, tensors)?;
             let chunks = frozen_chunks(&shards.frozen, &shards.layouts[FROZEN], &tensors.base)?;
             let chunks = chunks.into_iter().filter(|(of, ..)| is_saved(of));
             saved.fill(chunks.map(|(of, region, to)| (of.name.clone(), region, to)).collect())?;
@@ -180,7 +182,7 @@ impl ScriptTrainer<Shards> {
                 let units = (&shards.units, &shards.layouts);
                 write_units(units, tensors, |part| part == FROZEN, &abort, write)?;
             }
-            Ok(saved.read(&shards.layouts[TRAINED], &slots, tensors)?)
+            Ok(())
         });
         match loaded {
             Ok(()) => Ok(self.replica.forget_sources()?),

@@ -13,7 +13,7 @@ use crate::item::EDGE;
 use crate::region::{Layout, Region};
 use crate::threads::look_up;
 
-const MAX_BATCH_BYTES: u64 = 128 << 20;
+pub(super) const MAX_BATCH_BYTES: u64 = 128 << 20;
 const MAX_BATCH_READS: usize = 1024;
 /// The most bytes of a request. A longer read makes its own requests.
 const MAX_SPAN: u64 = 16 << 20;
