@@ -42,6 +42,10 @@ pub enum Fault {
     Unanswered(&'static str),
     /// Reports success for every conditional write, as older stores do.
     Unconditional,
+    /// Receives the body of each request at so many bytes per second.
+    SlowUploads(u32),
+    /// Flips a bit in each read of a checkpoint shard whose request contains this text.
+    Corrupt(&'static str),
 }
 
 /// A server with one bucket, named `bucket`. Dropping it ends the server.
@@ -66,6 +70,7 @@ struct State {
     fault: Fault,
     requests: Vec<String>,
     injected: usize,
+    downloaded: u64,
 }
 
 /// `moto.server` would spend half of its time on finding each request's service, and on logging it.
@@ -158,6 +163,12 @@ impl Bucket {
         self.proxy.state().injected
     }
 
+    /// The bytes of all responses to reads of checkpoint shards.
+    #[must_use]
+    pub fn downloaded(&self) -> u64 {
+        self.proxy.state().downloaded
+    }
+
     /// All requests so far, such as `GET /bucket/key`.
     #[must_use]
     pub fn requests(&self) -> Vec<String> {
@@ -198,7 +209,13 @@ impl Proxy {
         }
         let is_conditional = head.to_lowercase().contains("if-none-match:");
         let mut body = vec![0; length];
-        reader.read_exact(&mut body)?;
+        for packet in body.chunks_mut(16 << 10) {
+            reader.read_exact(packet)?;
+            let fault = self.state().fault;
+            if let Fault::SlowUploads(rate) = fault {
+                thread::sleep(Duration::from_secs(packet.len() as u64) / rate);
+            }
+        }
         if is_conditional && matches!(self.state().fault, Fault::Unconditional) {
             let accepted = "HTTP/1.1 200 OK\r\nConnection: close\r\nETag: \"0\"";
             return write!(client, "{accepted}\r\nContent-Length: 0\r\n\r\n");
@@ -216,7 +233,15 @@ impl Proxy {
         if let Fault::Delay(delay) = fault {
             thread::sleep(delay);
         }
-        let response = if forwards { self.forward(&head, &body)? } else { Vec::new() };
+        let mut response = if forwards { self.forward(&head, &body)? } else { Vec::new() };
+        if head.starts_with("GET ") && head.contains(".distcp ") {
+            self.state().downloaded += response.len() as u64;
+            if matches!(fault, Fault::Corrupt(text) if head.contains(text))
+                && let Some(last) = response.last_mut()
+            {
+                *last ^= 1;
+            }
+        }
         let Some(status) = error else { return client.write_all(&response) };
         write!(client, "HTTP/1.1 {status} \r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
     }

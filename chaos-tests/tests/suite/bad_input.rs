@@ -450,11 +450,12 @@ pub(crate) fn verify(run: &Run, steps: &[u64]) {
     }
 }
 
-/// Trains past two checkpoints, damages the newest one and goes on.
+/// Trains past two checkpoints, damages a file of the newest one and goes on. `damage` also gets
+/// that file of the older checkpoint.
 #[track_caller]
-fn check_damage(name: &'static str, damage: fn(&mut Vec<u8>)) {
-    let expected = quiet();
-    let mut run = Run::start(fake(name, 2, 5));
+fn check_damage(setup: Setup, file: &str, damage: fn(&mut Vec<u8>, Vec<u8>)) {
+    let (name, expected) = (setup.name, quiet());
+    let mut run = Run::start(setup);
     let newest = run.wait("two checkpoints", LIMIT, |run| {
         let saved = run.history().checkpoints();
         let newest = saved.last().filter(|_| saved.len() > 1)?;
@@ -467,9 +468,12 @@ fn check_damage(name: &'static str, damage: fn(&mut Vec<u8>)) {
     let saved = run.history().checkpoints();
     let [.., older, newest] = saved[..] else { panic!("two checkpoints: {saved:?}") };
     let checkpoints = run.folder().join("checkpoint");
-    let shard = checkpoints.join(format!("step-{newest}/__0_0.distcp"));
+    let shard = checkpoints.join(format!("step-{newest}/{file}"));
     let mut bytes = fs::read(&shard).expect("a shard");
-    damage(&mut bytes);
+    damage(
+        &mut bytes,
+        fs::read(checkpoints.join(format!("step-{older}/{file}"))).expect("a shard"),
+    );
     fs::write(&shard, bytes).expect("a damaged shard");
     run.launch();
     run.hurry();
@@ -478,12 +482,18 @@ fn check_damage(name: &'static str, damage: fn(&mut Vec<u8>)) {
     let history = run.history();
     let distrusted: Vec<_> = history.of("checkpoint_distrusted").collect();
     assert!(distrusted.first().is_some_and(|line| line["step"] == newest), "{distrusted:?}");
-    let restored = history.of("sealed").find(|line| line["tier"] == "checkpoint");
+    // The load finds the damage, so the first seals name the newest checkpoint. None may train.
+    let events = history.events.iter().map(|event| &event.line);
+    let is_restore =
+        |line: &&serde_json::Value| line["kind"] == "sealed" && line["tier"] == "checkpoint";
+    let mut since_load = events.skip_while(|line| !is_restore(line));
+    let restored = since_load
+        .find(|line| line["kind"] == "resumed" || is_restore(line) && line["restore"] != newest);
     assert_eq!(restored.expect("a restore")["restore"], older, "{restored:?}");
     let log = fs::read_to_string(run.folder().join("run.log")).expect("a log");
     let line = log.lines().find(|line| line.contains("quarantined")).expect("a line about it");
     eprintln!("{name}: {line}");
-    assert!(line.contains(&newest.to_string()) && line.contains("__0_0.distcp"), "{line}");
+    assert!(line.contains(&newest.to_string()) && line.contains(file), "{line}");
     let prefix = format!("quarantine-{newest}-");
     let kept = fs::read_dir(checkpoints).expect("checkpoints").flatten();
     let mut kept = kept.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
@@ -493,11 +503,20 @@ fn check_damage(name: &'static str, damage: fn(&mut Vec<u8>)) {
 
 #[test]
 fn ckpt_1_a_damaged_checkpoint_is_kept_aside() {
-    check_damage("flipped-bit", |bytes| {
+    check_damage(fake("flipped-bit", 2, 5), "__0_0.distcp", |bytes, _| {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
     });
-    check_damage("cut-shard", |bytes| bytes.truncate(bytes.len() - 1));
+    check_damage(fake("cut-shard", 2, 5), "__0_0.distcp", |bytes, _| {
+        bytes.truncate(bytes.len() - 1)
+    });
+}
+
+/// Both ranks load the file, whose CRCs are right, and only one of them compares its digest.
+#[test]
+fn load_1_no_rank_trains_on_a_shard_of_another_checkpoint() {
+    let setup = Setup { min_nodes: 2, ..fake("foreign-shard", 2, 5) };
+    check_damage(setup, "__1_0.distcp", |bytes, older| *bytes = older);
 }
 
 /// Folders of saves that are not published.

@@ -2,6 +2,7 @@
 
 mod fleet;
 mod fresh;
+mod traffic;
 
 use chaos_tests::{
     bucket::{Fault, SECRET},

@@ -14,6 +14,7 @@ use chaos_tests::{
 use dcp::{Folder, folder::Record};
 
 pub(super) const TOKEN: &str = "the secret of this fleet";
+pub(super) const NOTICE_FILE: &str = "--elastic.preemption_notice=file:notice";
 /// Many waits send requests to the bucket.
 const POLL: Duration = Duration::from_millis(200);
 
@@ -70,6 +71,15 @@ impl Fleet {
         for node in nodes {
             self.nodes.kill_and_wait(&name(node));
             self.running.remove(&node);
+        }
+    }
+
+    /// Gives notice to nodes that run with [`NOTICE_FILE`].
+    pub(super) fn preempt(&self, nodes: impl IntoIterator<Item = u32>, notice: Duration) {
+        for node in nodes {
+            let draft = self.nodes.path(&format!("n{node}/draft"));
+            fs::write(&draft, notice.as_secs().to_string()).expect("a writable disk");
+            fs::rename(&draft, draft.with_file_name("notice")).expect("a writable disk");
         }
     }
 
