@@ -8,8 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dcp::unstable::LoadCheck;
 use job::{
-    Token,
+    Step, Token,
     failure::{FailureKind, legacy},
     health::Health,
     pipeline::Action,
@@ -141,6 +142,7 @@ impl DeviceThread {
             .into_iter()
             .for_each(|memory| self.driver.report(FromWorker::ScriptMemory(memory)));
         self.driver.report(FromWorker::ProbesLinks);
+        self.driver.report(FromWorker::ChecksLoads);
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
             links,
@@ -302,20 +304,48 @@ impl Device {
     }
 
     fn restore(&mut self, from: &Restore, deadline: Instant) -> Result<Output, TrainerError> {
-        let trainer = &mut *self.trainer;
         match from {
-            Restore::Initial => trainer.initialize()?,
-            Restore::Checkpoint { step } => _ = trainer.load(&self.checkpoints.step(step.0))?,
+            Restore::Initial => self.trainer.initialize()?,
+            Restore::Checkpoint { step } => self.load(*step, deadline)?,
             Restore::Live { sources, receivers, .. } => {
-                trainer.sync(connected(self.mesh.as_deref_mut())?, sources, receivers, deadline)?
+                let mesh = connected(self.mesh.as_deref_mut())?;
+                self.trainer.sync(mesh, sources, receivers, deadline)?
             }
         }
+        let trainer = &*self.trainer;
         place::change(|place| place.step = trainer.position());
         tracing::info!(tier = from.tier(), "goes on");
         if let Some((step, tokens)) = trainer.position().zip(trainer.tokens_seen()) {
             self.thread.driver.report(FromWorker::TokensSeen(step, tokens));
         }
         Ok(Output::Restored(trainer.position()))
+    }
+
+    /// LOAD-1: each file is checked by one rank, so a load counts only once all ranks have passed.
+    /// So does its error, which another rank's damaged file may have caused.
+    fn load(&mut self, step: Step, deadline: Instant) -> Result<(), TrainerError> {
+        let commits = self.checkpoints.commits();
+        let commit =
+            commits.map_err(|error| TrainerError::Fatal(error.to_string()))?.remove(&step.0);
+        let commit = commit.ok_or_else(|| TrainerError::Damaged("the ledger lacks it".into()))?;
+        let dir = self.checkpoints.dir_of(&commit);
+        let mesh = connected(self.mesh.as_deref())?;
+        let driver = Arc::clone(&self.thread.driver);
+        let is_aborted = move || driver.is_aborted();
+        let check = LoadCheck::start(&dir, &commit.files, mesh.rank(), mesh.size(), is_aborted);
+        let loaded = self.trainer.load(&dir.path());
+        if !matches!(loaded, Err(TrainerError::Damaged(_))) {
+            let checked = check.finish();
+            if self.thread.driver.is_aborted() {
+                return Err(TrainerError::Aborted);
+            }
+            checked.map_err(|error| match error.is_damage() {
+                true => TrainerError::Damaged(error.to_string()),
+                false => TrainerError::Fatal(error.to_string()),
+            })?;
+            self.agree(true, deadline)?;
+        }
+        loaded.map(drop)
     }
 
     fn barrier(&mut self, deadline: Instant) -> Result<Output, TrainerError> {

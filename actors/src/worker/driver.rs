@@ -155,7 +155,10 @@ impl Driver {
     pub(super) fn report(&self, report: FromWorker) {
         match &report {
             FromWorker::Step(progress) => log_context::change(|log| log.step = Some(progress.step)),
-            FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. }
+            FromWorker::Beat
+            | FromWorker::Activity(_)
+            | FromWorker::ReadStall(_)
+            | FromWorker::TurnedAway { .. }
                 if self.is_congested() =>
             {
                 return;

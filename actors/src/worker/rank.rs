@@ -143,6 +143,7 @@ async fn sample(driver: Arc<Driver>, port: ListenerWatch, beat: Duration) {
         ticks.tick().await;
         driver.check_peers();
         driver.handle(Input::Unwritten(dcp::unstable::unwritten_percent()));
+        driver.handle(Input::ReadStall(dcp::unstable::read_stall()));
         driver.handle(Input::Sample(driver.sample()));
         if !count.is_multiple_of(SAMPLES_PER_PORT_REPORT) {
             continue;

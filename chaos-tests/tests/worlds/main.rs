@@ -26,6 +26,7 @@ mod history;
 mod invariants;
 mod layouts;
 mod living_state;
+mod loads;
 mod long;
 mod lost_data;
 mod memory;
@@ -210,6 +211,9 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<Ending, String> {
                 }
                 Seen::Announced { event, message } => {
                     note(world.now(), format!("{event}: {message}"))
+                }
+                Seen::Warning(node, line) => {
+                    note(world.now(), format!("{} warns: {line}", world.name(*node)))
                 }
                 Seen::Trace(what) => note(world.now(), format!("  {what:.400}")),
                 Seen::Broken(what) => break 'life what.clone(),

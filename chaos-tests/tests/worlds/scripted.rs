@@ -37,6 +37,7 @@ pub(crate) struct Script {
     pub(crate) events: Vec<Event>,
     /// The messages of the alerts that are not about a stall.
     pub(crate) alerts: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// How agents have ended.
     pub(crate) exits: Vec<(usize, String)>,
     seed: u64,
@@ -54,6 +55,7 @@ impl Script {
             seed,
             events,
             alerts: Vec::new(),
+            warnings: Vec::new(),
             exits: Vec::new(),
             chronicle,
             invariants: invariants::safety(),
@@ -80,6 +82,7 @@ impl Script {
                     }
                     Seen::Applied { state, .. } => self.applied = self.applied.max(state.steps()),
                     Seen::Announced { message, .. } => self.alerts.push(message),
+                    Seen::Warning(_, line) => self.warnings.push(line),
                     Seen::AgentExited { node, outcome } => {
                         self.exits.push((node, format!("{outcome:?}")))
                     }

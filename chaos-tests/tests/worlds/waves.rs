@@ -2,30 +2,33 @@
 //! during an upload, or just after a silent loss. A save takes a tenth of a notice to three notices.
 
 use job::spec::Sharding;
-use world::{Micros, Random, unstable::Volume};
+use world::{
+    Micros, Random,
+    unstable::{Inheritance, Volume, prelude::*},
+};
 
 use crate::{
     Scenario, check,
     notices::four_nodes,
-    scripted::SECOND,
+    scripted::{SECOND, Script},
     seeds,
     sized_fleet::{Action, Setup, one_of},
 };
 
 fn scenario(seed: u64) -> Scenario {
     let mut random = Random::new(seed ^ 0x3a7e5);
-    let nodes = one_of(&mut random, &[2, 3, 4, 4, 4, 5, 6]);
+    let nodes = one_of(&mut random, &[2, 3, 3, 4, 4, 4, 5]);
     let mut setup = Setup::new(nodes, &mut random);
     let settings = &mut setup.settings;
     if settings.sharding == Sharding::Replicated && random.percent(75) {
         settings.sharding = Sharding::Zero3;
     }
-    settings.min_nodes = if random.percent(50) { 1 } else { random.range(1, nodes as u64) as u32 };
-    let step = one_of(&mut random, &[1, 1, 5, 5, 20, 60]) * SECOND;
+    settings.min_nodes = if random.percent(60) { 1 } else { random.range(1, nodes as u64) as u32 };
+    let step = one_of(&mut random, &[1, 1, 1, 5, 5, 5, 5, 20, 60]) * SECOND;
     settings.step_micros = step;
     setup.first_step = if step > 5 * SECOND { 1 } else { 2 };
 
-    let notice = one_of(&mut random, &[30, 30, 30, 120]) * SECOND;
+    let notice = one_of(&mut random, &[20, 30, 30, 30, 30, 30, 30, 120]) * SECOND;
     let save_time = notice * one_of(&mut random, &[1, 1, 2, 2, 3, 3, 4, 5, 5, 8, 15, 30]) / 10;
     let save = save_time * nodes as u64 * u64::from(settings.parallel.tensor);
     // The link is as slow as the storage, or much faster.
@@ -46,16 +49,18 @@ fn scenario(seed: u64) -> Scenario {
         at += random.range(0, 5 * SECOND);
         left -= 1;
     }
-    for _ in 0..3 {
-        let count = random.range(1, left as u64) as usize;
+    for number in 0..3 {
+        // Often, a wave spares one node, and the next wave takes it.
+        let usual = if number == 0 { (left - 1).max(1) } else { left };
+        let count = if random.percent(35) { usual } else { random.range(1, left as u64) as usize };
         setup.agenda.push((at, wave(count, notice)));
         at += random.range(SECOND, notice / 2);
         left -= count;
-        if left == 0 || random.percent(15) {
+        if left == 0 || random.percent(35) {
             break;
         }
     }
-    setup.ends_early = random.percent(75);
+    setup.ends_early = random.percent(90);
     setup.scenario(seed, "STOP-3")
 }
 
@@ -86,4 +91,34 @@ fn stop_5_nodes_that_have_handed_over_finish_their_upload() {
         setup.scenario(seed, "STOP-3")
     };
     check(scenario, 0..3);
+}
+
+/// A periodic upload of a minute loses one of its nodes.
+#[test]
+fn save_1_the_other_nodes_stop_an_upload_that_has_lost_a_writer() {
+    let scenario = |seed| {
+        let mut setup = four_nodes(1, 0);
+        (setup.settings.save_every, setup.first_step) = (30, 32);
+        setup.scenario(seed, "STOP-3")
+    };
+    check(scenario, 0..2);
+}
+
+/// An upload takes 20 s, and every 15 s a node is replaced.
+#[test]
+fn alert_2_a_job_warns_if_churn_leaves_no_time_for_a_save() {
+    let mut setup = four_nodes(0, 0);
+    setup.settings.save_every = 5;
+    setup.limits.volume = Volume { transfer: SECOND, save: 80 * SECOND, room: 100 };
+    let mut job = Script::new(0, setup.settings.clone());
+    job.world = setup.world(0);
+    let warns = |job: &Script| job.warnings.iter().any(|line| line.contains("keeps changing"));
+    (0..3).for_each(|_| _ = job.checkpoint());
+    assert!(!warns(&job), "{:?}", job.warnings);
+    for node in 1..5 {
+        job.world.vanish(node);
+        job.world.replace(node, Inheritance::default());
+        job.wait(15 * SECOND);
+    }
+    assert!(warns(&job), "{:?}", job.warnings);
 }

@@ -74,6 +74,8 @@ pub enum Deadline {
     RankIsSlow,
     /// A longer gap between two samples, taken every `beats`, means that a process was suspended.
     SampleGap { beats: u32 },
+    /// A node whose load moves no bytes stands by. That then takes a few more seconds (LOAD-2).
+    ReadStall,
     /// A slow worker stands by this long the first time (SLOW-1).
     FirstStandby,
     /// A time without a step after which the user is told (ALERT-1).
@@ -137,6 +139,7 @@ impl Deadline {
             Self::WorkerLags => timeouts.suspect / 2,
             Self::RankIsSlow => timeouts.step / 4,
             Self::SampleGap { beats } => timeouts.beat * beats * 2,
+            Self::ReadStall => access::patience(timeouts.step) * 2 / 3,
             Self::FirstStandby => timeouts.step * 30,
             Self::Stall => (timeouts.step / 2).min(Duration::from_secs(30)),
             Self::BusyStall => timeouts.step * 60,

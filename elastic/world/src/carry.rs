@@ -62,8 +62,16 @@ impl World {
                 self.input_later(after, (node, boot), Input::Flushed);
             }
             Effect::Storage(task) => {
-                let reads = matches!(task, StorageTask::CheckFiles(..) | StorageTask::Examine(..));
-                let reading = if reads { self.length(Phase::Loading) } else { 0 };
+                let reads = match &task {
+                    StorageTask::CheckFiles(_, record) => {
+                        let files: Vec<dcp::FileDigest> =
+                            job::codec::decode(&record.files).unwrap_or_default();
+                        files.iter().any(|file| file.name.ends_with(".distcp"))
+                    }
+                    task => matches!(task, StorageTask::Examine(..)),
+                };
+                let hangs = self.nodes[node].reads_hang_until.saturating_sub(self.now);
+                let reading = if reads { hangs + self.length(Phase::Loading) } else { 0 };
                 self.offload((node, boot), reading, move || {
                     Done::Task(Box::new(Input::Storage(task.run(&*mount))))
                 });
@@ -156,6 +164,7 @@ impl World {
             Effect::Notice(Notice::Alert { event, message }) => {
                 self.seen.push(Seen::Announced { event, message })
             }
+            Effect::Notice(Notice::Warning(line)) => self.seen.push(Seen::Warning(node, line)),
             Effect::Notice(notice) => self.trace(Process::Agent(node), "->", &notice),
             Effect::Raft(_) | Effect::Search(_) | Effect::Reply(..) | Effect::Record(_) => {}
         }

@@ -54,6 +54,9 @@ pub trait GrayFaults {
 
     /// A node's requests to the checkpoint folder block.
     fn hang_folder(&mut self, node: usize, until: Micros);
+
+    /// Only its reads of shards block.
+    fn hang_reads(&mut self, node: usize, until: Micros);
 }
 
 impl GrayFaults for World {
@@ -96,6 +99,10 @@ impl GrayFaults for World {
 
     fn hang_folder(&mut self, node: usize, until: Micros) {
         self.nodes[node].folder_hangs_until = until;
+    }
+
+    fn hang_reads(&mut self, node: usize, until: Micros) {
+        self.nodes[node].reads_hang_until = until;
     }
 }
 

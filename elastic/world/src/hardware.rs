@@ -93,8 +93,7 @@ impl Hardware {
             (Phase::Saving, write),
             // The weights are a third of the state.
             (Phase::Initializing, read / 3.0 + peer_copy),
-            // The nodes first verify the checkpoint together, which takes as long as writing it.
-            (Phase::Loading, write + read + peer_copy),
+            (Phase::Loading, read + peer_copy),
             (Phase::Validating, price.check_seconds(self.speeds)),
         ];
         world.exact.extend(times.map(|(phase, seconds)| (phase, (seconds * 1e6) as Micros)));

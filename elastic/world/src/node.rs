@@ -99,6 +99,7 @@ pub(crate) struct Node {
     pub(crate) stopped_since: Micros,
     pub(crate) disk_hangs_until: Micros,
     pub(crate) folder_hangs_until: Micros,
+    pub(crate) reads_hang_until: Micros,
     /// When the Raft member's timer fires.
     pub(crate) turn_at: Option<Micros>,
     turn_asked: bool,
@@ -219,6 +220,7 @@ impl World {
             stopped_since: 0,
             disk_hangs_until: 0,
             folder_hangs_until: 0,
+            reads_hang_until: 0,
             turn_at: None,
             syncing: false,
         });

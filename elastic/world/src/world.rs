@@ -114,6 +114,8 @@ pub enum Seen {
         event: &'static str,
         message: String,
     },
+    /// A node prints a warning.
+    Warning(usize, String),
     /// An input or an effect of a process, after `World::enable_trace`.
     Trace(String),
     /// Something that must be impossible, whatever was decided.

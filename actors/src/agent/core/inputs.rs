@@ -280,6 +280,7 @@ impl AgentCore {
             AgentMessage::StorageError(error) => self.cx.on_storage_error_elsewhere(error),
             AgentMessage::TimedOut(generation) => self.workers.time_out(&mut self.cx, generation),
             AgentMessage::Hurry(generation) => self.workers.hurry(&mut self.cx, generation),
+            AgentMessage::CancelSave(save) => self.workers.cancel_save(&mut self.cx, save),
             AgentMessage::Unneeded { boot, worker } => {
                 if boot == self.cx.me.boot {
                     self.workers.on_unneeded(&mut self.cx, worker);

@@ -28,7 +28,7 @@ use super::{
     io::{Effect, RaftCall, RaftResult},
     leaving::Deadlines,
     notice::Notice,
-    verification::Verifications,
+    verification::{Purpose, Verifications},
 };
 use crate::agent::folder::storage::{LeaderResult, Task, Write};
 use announcements::Announcements;
@@ -104,6 +104,11 @@ impl Leadership {
                 cx.send(store, AgentMessage::Unneeded { boot, worker });
             }
         }
+        for (node, save) in self.planner.doomed_uploads(&cx.job) {
+            if let Some(&Node { store, .. }) = cx.job.nodes.get(node) {
+                cx.send(store, AgentMessage::CancelSave(save));
+            }
+        }
         if cx.writes.unrecorded.is_some() && cx.now() >= self.republish_at {
             self.republish_at = cx.now() + cx.timeouts.budget;
             cx.publish();
@@ -146,7 +151,7 @@ impl Leadership {
                 return self.on_heartbeat(cx, *beat);
             }
             AgentMessage::Verified { id, intact } => {
-                return self.verifications.on_answer(cx, &mut self.planner, id, intact);
+                return self.verifications.on_answer(cx, &mut self.planner, from, id, intact);
             }
             AgentMessage::Drain(node, incarnation) => {
                 cx.propose(Command::Leave { node, incarnation, at: cx.at.clock })
@@ -177,6 +182,7 @@ impl Leadership {
             | AgentMessage::Unneeded { .. }
             | AgentMessage::Verify { .. }
             | AgentMessage::Hurry(_)
+            | AgentMessage::CancelSave(_)
             | AgentMessage::Alerted(_)
             | AgentMessage::EraBegun { .. }
             | AgentMessage::StorageError(_)
@@ -326,7 +332,9 @@ impl Leadership {
     fn await_ledger(&mut self, cx: &Context, commands: &mut Vec<Command>) {
         let ends =
             |command: &Command| matches!(command, Command::Finish { .. } | Command::Stopped { .. });
-        if cx.writes.is_recorded() || !commands.iter().any(ends) {
+        // CKPT-4: a checkpoint that is being examined may be about to leave the ledger.
+        let is_recorded = cx.writes.is_recorded() && !self.verifications.suspects_damage();
+        if is_recorded || !commands.iter().any(ends) {
             self.ending_since = None;
             return;
         }
@@ -426,7 +434,15 @@ impl Leadership {
                     self.planner.unread(step);
                 } else {
                     let corruption = self.planner.taint(&cx.job, step);
-                    self.verifications.start(cx, step, corruption, others_write);
+                    let mut beats = self.planner.view().heartbeats().map(|(_, beat)| beat);
+                    let purpose = if !cx.job.is_sealed() && beats.all(|beat| beat.checks_loads) {
+                        Purpose::CheckedLoad
+                    } else if self.planner.is_loading(&cx.job) {
+                        Purpose::Load
+                    } else {
+                        Purpose::Retention
+                    };
+                    self.verifications.start(cx, step, corruption, others_write, purpose);
                 }
             }
             planner::Effect::Discard { era, generation, step } => {

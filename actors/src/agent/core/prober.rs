@@ -9,7 +9,7 @@ use std::time::Duration;
 use job::{
     plan::Purpose,
     state::Phase,
-    unstable::{ProbeTime, storage_patience},
+    unstable::{Deadline, ProbeTime, storage_patience},
 };
 
 use super::{AgentCore, Context, io::Effect};
@@ -20,6 +20,12 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(60);
 
 impl AgentCore {
     pub(super) fn probe_if_due(&mut self) {
+        // LOAD-2: probes only write, and may succeed on a node whose reads hang.
+        let limit = Deadline::ReadStall.of(&self.cx.timeouts);
+        if self.workers.read_stall() > limit {
+            let why = format!("reading the checkpoint has made no progress for {limit:.0?}");
+            return self.record_probe(self.cx.now(), Some(ProbeError::Failed(why)));
+        }
         if let Some(began) = self.cx.prober.running {
             let limit = storage_patience(self.cx.timeouts.step);
             if self.cx.since(began) > limit {

@@ -88,6 +88,10 @@ impl Shutdown {
         !self.signalled && deadline.allows_another_step(cx, &workers.pace)
     }
 
+    pub(super) fn is_out_of_time(&self, cx: &Context) -> bool {
+        self.deadline.as_ref().is_some_and(|deadline| deadline.is_due(cx))
+    }
+
     /// A request to leave or stop still holds in the next era.
     pub(super) fn into_next_era(self) -> Self {
         Self { exit: None, has_exited: false, ..self }
@@ -95,8 +99,7 @@ impl Shutdown {
 
     /// Whether a node without a quorum should leave now, instead of waiting for one to return.
     pub(super) fn leaves_without_quorum(&self, cx: &Context, unanswered: Duration) -> bool {
-        let is_due = self.deadline.as_ref().is_some_and(|deadline| deadline.is_due(cx));
-        let hurries = self.signalled || (is_due && self.fault.is_none());
+        let hurries = self.signalled || (self.is_out_of_time(cx) && self.fault.is_none());
         let timeout = if hurries { cx.stretched().reform } else { cx.timeouts.step };
         self.is_leaving && unanswered > timeout
     }

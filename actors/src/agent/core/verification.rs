@@ -1,7 +1,8 @@
 //! Verifies a checkpoint before it is restored, and before older ones are deleted (CKPT-1).
 //!
 //! Each node reads the files of its own ranks. The leader examines the whole checkpoint only
-//! after a node has found a problem, to name the damage and quarantine it.
+//! after a node has found a problem, to name the damage and quarantine it. Ranks check the shards
+//! that they load, so before a load the leader reads only the other files (LOAD-1).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,7 +14,7 @@ use dcp::FileDigest;
 use job::{
     Generation, Step, StoreId, codec,
     state::CheckpointRecord,
-    unstable::{AgentMessage, Leader},
+    unstable::{AgentMessage, Deadline, Leader},
 };
 
 use super::{Context, io::Effect};
@@ -35,7 +36,19 @@ struct Check {
     record: CheckpointRecord,
     /// Other nodes find the job's folder, so the folder cannot have been deleted as a whole.
     folder_exists: bool,
+    purpose: Purpose,
+    /// A node whose reads have worked. It takes over the parts that are overdue.
+    helper: Option<StoreId>,
     state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The ranks are about to load the checkpoint, and check its shards themselves.
+    CheckedLoad,
+    /// They wait for all files to be read: their load has failed, or does not check them.
+    Load,
+    Retention,
 }
 
 #[derive(Debug)]
@@ -72,6 +85,7 @@ impl Verifications {
         step: Step,
         corruption: Option<String>,
         folder_exists: bool,
+        purpose: Purpose,
     ) {
         let Some(record) = cx.job.checkpoints.get(&step).cloned() else { return };
         let job = Arc::clone(&cx.job);
@@ -80,8 +94,14 @@ impl Verifications {
             None => (Task::EnsurePublished(job, step, record.clone()), State::Publishing),
         };
         cx.emit(Effect::Storage(task));
-        self.checks
-            .insert(step, Check { generation: cx.job.generation(), record, folder_exists, state });
+        let generation = cx.job.generation();
+        let check = Check { generation, record, folder_exists, purpose, helper: None, state };
+        self.checks.insert(step, check);
+    }
+
+    pub(super) fn suspects_damage(&self) -> bool {
+        let mut states = self.checks.values().map(|check| &check.state);
+        states.any(|state| matches!(state, State::Examining | State::Confirming { .. }))
     }
 
     /// Drops outdated checks, which the planner then repeats. After a new plan, readers may be gone
@@ -90,7 +110,8 @@ impl Verifications {
         let newest_over_limit = self.checks.keys().nth_back(MAX_PENDING).copied();
         self.checks.retain(|step, check| {
             let keep = match check.state {
-                State::Publishing | State::Examining | State::Confirming { .. } => true,
+                State::Publishing => check.generation == cx.job.generation(),
+                State::Examining | State::Confirming { .. } => true,
                 State::Reading { .. } => {
                     check.generation == cx.job.generation()
                         && Some(*step) > newest_over_limit
@@ -123,16 +144,20 @@ impl Verifications {
     }
 
     pub(super) fn on_published(&mut self, cx: &mut Context, step: Step, files: Option<Vec<u8>>) {
-        let Some(check) = self.checks.get_mut(&step) else { return };
+        let check = self.checks.get_mut(&step);
+        let Some(check) = check.filter(|it| matches!(it.state, State::Publishing)) else { return };
         let files = files.as_ref().unwrap_or(&check.record.files);
-        let files: Vec<FileDigest> = codec::decode(files).unwrap_or_default();
+        let mut files: Vec<FileDigest> = codec::decode(files).unwrap_or_default();
+        let only_index = check.purpose == Purpose::CheckedLoad;
+        files.retain(|file| !(only_index && file.name.ends_with(".distcp")));
         if files.is_empty() {
             return check.examine(cx, step);
         }
         // Files and members are both in rank order. The mesh may have shrunk, so members repeat.
-        let members = cx.job.plan.iter().flat_map(|plan| &plan.members);
-        let mut readers =
-            members.filter_map(|member| cx.job.nodes.get(&member.worker.node)).cycle();
+        let members = cx.job.plan.iter().filter(|_| !only_index).flat_map(|plan| &plan.members);
+        let names = members.map(|member| &member.worker.node);
+        let working = names.filter(|name| !cx.job.non_writers().contains_key(*name));
+        let mut readers = working.filter_map(|name| cx.job.nodes.get(name)).cycle();
         let mut by_node: BTreeMap<StoreId, Vec<FileDigest>> = BTreeMap::new();
         for file in files {
             let reader = readers.next().map_or(cx.me.store, |node| node.store);
@@ -144,7 +169,6 @@ impl Verifications {
             let record = CheckpointRecord { files: codec::encode(&files), ..header.clone() };
             (self.last_id, Part { node, record })
         });
-        check.generation = cx.job.generation();
         check.state = State::Reading { parts: parts.collect(), since: cx.now(), due: cx.now() };
         check.request(cx, step);
     }
@@ -154,13 +178,16 @@ impl Verifications {
         &mut self,
         cx: &mut Context,
         planner: &mut Leader,
+        from: StoreId,
         id: u64,
         intact: bool,
     ) -> bool {
         self.discard_stale(cx, planner);
         for (&step, check) in &mut self.checks {
             let State::Reading { parts, .. } = &mut check.state else { continue };
-            if parts.remove(&id).is_some() && !intact {
+            let is_awaited = parts.remove(&id).is_some();
+            check.helper = check.helper.or(is_awaited.then_some(from));
+            if is_awaited && !intact {
                 check.examine(cx, step);
             } else if parts.is_empty() {
                 self.checks.remove(&step);
@@ -208,9 +235,12 @@ impl Check {
             return;
         }
         *due = cx.now() + cx.timeouts.lease;
-        // A node's mount may hang, so after a long wait the leader reads along, part by part.
-        let is_overdue = cx.since(*since) > cx.timeouts.long_phase();
-        let mut helper = is_overdue.then_some(cx.me.store);
+        // LOAD-2: a node's reads may hang, so another reads along, part by part. That costs bytes,
+        // so it begins early only if the ranks wait for the result.
+        let is_urgent = self.helper.is_some() && self.purpose != Purpose::Retention;
+        let limit =
+            if is_urgent { Deadline::ReadStall.of(&cx.timeouts) } else { cx.timeouts.long_phase() };
+        let mut helper = (cx.since(*since) > limit).then(|| self.helper.unwrap_or(cx.me.store));
         for (id, Part { node, record }) in parts {
             for reader in [*node].into_iter().chain(helper.take()) {
                 cx.send(reader, AgentMessage::Verify { id: *id, step, record: record.clone() });

@@ -2,13 +2,15 @@
 //! the workers, and collects their reports for the heartbeat.
 //!
 //! `messages` handles what a worker sends. `watchdog` detects hangs, and `suspicion` acts on hangs
-//! and silence. `faults` and `findings` keep failures and health. `eras` handles a change of era.
+//! and silence. `faults` and `findings` keep failures and health. `eras` handles a change of era,
+//! and `transfers` follows loads and saves.
 
 mod eras;
 mod faults;
 mod findings;
 mod messages;
 mod suspicion;
+mod transfers;
 mod watchdog;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -21,7 +23,7 @@ use job::{
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
     unstable::{
-        AgentMessage, Deadline, FinalChecksums, FromWorker, ToWorker,
+        AgentMessage, Deadline, FinalChecksums, FromWorker, SaveKey, ToWorker, Upload,
         cost::{Meter, Shortage},
         links::Diagnosis,
         supervised::{catch_up, prune_lost},
@@ -56,6 +58,8 @@ pub(super) struct Workers {
     indexes: BTreeMap<(WorkerId, Generation, Step), ShardIndex>,
     /// The latest recovery checkpoints that workers began in this era.
     pub(super) recovery_saves: Vec<(Generation, Step)>,
+    /// The first save of each of the latest meshes, unless a checkpoint has followed.
+    uncommitted_saves: Vec<SaveKey>,
     /// These five fields keep workers' reports for the heartbeat.
     pub(super) checksums: Option<FinalChecksums>,
     pub(super) stops_after_save: Option<(Generation, Step)>,
@@ -103,6 +107,10 @@ struct Worker {
     hands_over: bool,
     /// The worker has sent [`FromWorker::ProbesLinks`].
     probes_links: bool,
+    /// The worker has sent [`FromWorker::ChecksLoads`].
+    checks_loads: bool,
+    read_stall: Duration,
+    upload: Option<Upload>,
     /// The checkpoint named in the latest [`ToWorker::Outlook`], if the worker has asked for one.
     outlook: Option<Step>,
     /// The plan that the worker has yet to answer with [`FromWorker::Sealed`].
@@ -356,6 +364,9 @@ impl Workers {
                     findings: Findings::default(),
                     hands_over: false,
                     probes_links: false,
+                    checks_loads: false,
+                    read_stall: Duration::ZERO,
+                    upload: None,
                     outlook: None,
                     pending_plan: None,
                     rejoining: None,

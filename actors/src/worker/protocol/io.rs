@@ -32,6 +32,8 @@ pub enum Input {
     Sample(Sample),
     /// The percentage of the running write that is left. It comes with each sample.
     Unwritten(u32),
+    /// How long the running reads have moved no bytes. It comes with each sample.
+    ReadStall(Duration),
     /// A peer has closed its connection in the current mesh. It is repeated with each sample.
     PeerLeft,
     /// The [`Effect::Connect`] of this generation has ended, and whether it succeeded.

@@ -122,8 +122,8 @@ pub struct Protocol {
     unanswered: Option<(Box<Plan>, Option<u32>)>,
     lease_until: Duration,
     held: Held,
-    /// A checkpoint write is running, even if it has been cancelled.
-    writing: bool,
+    /// The running checkpoint write, even if it has been cancelled.
+    writing: Option<SaveId>,
     /// The running write and its plan, until it is cancelled.
     upload: Option<(SaveId, Arc<Plan>)>,
     unwritten_percent: u32,
@@ -184,7 +184,7 @@ impl Protocol {
                 verdict: None,
                 validated: Step(0),
             },
-            writing: false,
+            writing: None,
             upload: None,
             unwritten_percent: 0,
             interrupted: false,
@@ -219,9 +219,17 @@ impl Protocol {
             Input::WantsSave => {
                 self.member.iter_mut().for_each(|member| member.wanted = Some(self.held.step));
             }
-            Input::Written(report) => self.on_written(report),
+            Input::Written(report) => {
+                self.on_written(report);
+                self.end_upload();
+            }
             Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
             Input::Unwritten(percent) => self.unwritten_percent = percent,
+            Input::ReadStall(time) => {
+                if matches!(&self.state, State::Running(it) if it.phase() == Phase::Loading) {
+                    self.report(FromWorker::ReadStall(time));
+                }
+            }
             Input::PeerLeft => self.on_peer_left(),
             Input::ConnectsInBackground => self.background.enabled = self.job.background_connect,
             Input::Connected(era, generation, succeeded) => {
@@ -277,6 +285,7 @@ impl Protocol {
                     self.save_timer.on_outlook(saved, between_rollbacks, &member.plan);
                 }
             }
+            ToWorker::CancelSave(save) => self.cancel_save(save),
             ToWorker::Start { .. } => {}
         }
     }
@@ -322,7 +331,9 @@ impl Protocol {
                 let save_vote = match self.is_leaver() {
                     // STORE-4: a write that fails or hangs here must not decide when the others save.
                     true => crate::clock::micros(self.save_timer.own_age(self.now)),
-                    false => self.save_timer.vote(self.writing, self.steps_to_save(), self.now),
+                    false => {
+                        self.save_timer.vote(self.writing.is_some(), self.steps_to_save(), self.now)
+                    }
                 };
                 self.state = State::AwaitingLease(Operation::Vote(ballot, save_vote));
             }
@@ -361,7 +372,7 @@ impl Protocol {
     fn on_failure(&mut self, failure: Failure, kind: FailureKind) {
         match self.state {
             State::Halted => return,
-            State::Running(Operation::Snapshot { .. }) => self.writing = false,
+            State::Running(Operation::Snapshot { .. }) => self.end_upload(),
             _ => {}
         }
         let (generation, rank) = self.place().unwrap_or_default();
@@ -414,7 +425,7 @@ impl Protocol {
             self.save_timer.repeat(self.save_kind);
         }
         if matches!(operation, Operation::Snapshot { .. }) {
-            (self.writing, self.upload) = (false, None);
+            self.end_upload();
         }
         self.held.prepared &= !was_applying;
         self.save_requests = (saved, requests + u32::from(retreat.from.is_none()));
@@ -472,11 +483,13 @@ impl Protocol {
                 self.run(operation.clone())
             }
             State::AwaitingLease(_) if aborted => self.leave(),
-            State::AwaitingWriter(since) if !self.writing && !hurried => self.snapshot(*since),
+            State::AwaitingWriter(since) if self.writing.is_none() && !hurried => {
+                self.snapshot(*since)
+            }
             State::AwaitingWriter(_) if aborted || hurried => self.leave(),
             // STOP-3: training resumes without waiting for a slow save that it no longer needs.
             State::AwaitingWriter(_) if trains_next && !self.trains() => self.leave(),
-            State::Flushing if !self.writing => self.on_flushed(),
+            State::Flushing if self.writing.is_none() => self.on_flushed(),
             // A running write goes on in the background, so leaving does not lose it.
             State::Flushing
             | State::AwaitingRetry(_)
@@ -536,7 +549,7 @@ impl Protocol {
             // The other ranks may be in a collective, which must not time out.
             State::AwaitingBackground => Phase::Connecting,
             State::AwaitingRetry(_) => Phase::Saving,
-            _ if self.writing => Phase::Saving,
+            _ if self.writing.is_some() => Phase::Saving,
             _ => Phase::Idle,
         };
         // A background save must not hide a hung step.

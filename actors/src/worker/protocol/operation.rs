@@ -9,6 +9,7 @@ use job::{
     message::FromWorker,
     plan::{Plan, Restore, Shard},
     report::{FinalReport, SaveFailed, ShardSaved},
+    unstable::{SaveKey, Upload},
 };
 
 use crate::{clock::micros, worker::Applied};
@@ -122,6 +123,14 @@ impl SaveId {
     #[must_use]
     pub fn staging_name(&self) -> String {
         dcp::folder::stage_name(self.era.0, self.generation.0, self.step.0)
+    }
+
+    pub(super) fn key(&self) -> SaveKey {
+        (self.step, self.era, self.generation)
+    }
+
+    pub(super) fn upload(&self, is_running: bool) -> Upload {
+        Upload { save: self.key(), rank: self.rank, ranks: self.ranks, is_running }
     }
 
     /// The report of a write that held training up for `stall`.

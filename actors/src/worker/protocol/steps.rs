@@ -5,14 +5,14 @@
 //! - `Flushing` leads to `on_flushed` when this save's write ends.
 //! - `AwaitingRetry` leads to `snapshot` again, and `AwaitingCommit` to `Finish`.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use job::{
     Step,
     plan::Purpose,
     report::{Progress, ResumeTiming},
     storage::Retry,
-    unstable::FromWorker,
+    unstable::{FromWorker, SaveKey},
 };
 
 use super::{
@@ -112,25 +112,23 @@ impl Protocol {
         // SDC-1: a save before a departure has no time for a check, and may have no backend.
         match self.spec.checkpoints {
             true if self.trains() => self.run(Operation::CheckIntegrity),
-            true => self.await_writer(),
+            true => self.state = State::AwaitingWriter(self.now),
             false => self.after_save(),
         }
     }
 
-    /// STOP-3: first cancels an earlier stop's save if one of its ranks has died or cannot write,
-    /// because that save would only delay this one.
-    fn await_writer(&mut self) {
-        self.state = State::AwaitingWriter(self.now);
-        let Some(member) = &self.member else { return };
-        let doomed = self.upload.take_if(|(_, plan)| {
-            let writers = BTreeSet::from_iter(&plan.members);
-            let ranks = BTreeSet::from_iter(&member.plan.members);
-            // Ranks that gave their place to a newcomer in a handover still write their shards.
-            let hands_over_to_newcomer = !member.leavers.is_empty() && !ranks.is_subset(&writers);
-            let has_lost_writer = !writers.is_subset(&ranks) && !hands_over_to_newcomer;
-            plan.purpose == Purpose::SaveAndStop && has_lost_writer
-        });
-        self.effects.extend(doomed.map(|(save, _)| Effect::CancelWrite(save)));
+    /// SAVE-1: the leader has found that this save cannot commit.
+    pub(super) fn cancel_save(&mut self, key: SaveKey) {
+        if let Some((save, _)) = self.upload.take_if(|(save, _)| save.key() == key) {
+            self.effects.push(Effect::CancelWrite(save));
+        }
+    }
+
+    pub(super) fn end_upload(&mut self) {
+        self.upload = None;
+        if let Some(save) = self.writing.take() {
+            self.report(FromWorker::Upload(save.upload(/* is_running */ false)));
+        }
     }
 
     /// Goes on to the save, or skips it. No rank repeats a committed last checkpoint (ST-4).
@@ -139,10 +137,11 @@ impl Protocol {
         // A job without a checkpoint reports step 0 as committed.
         let repeats_last_save = is_committed && self.is_last_save() && self.held.step > Step(0);
         // STORE-4: a leaver may be unable to write, so nobody should wait needlessly for its write.
-        let would_block_training = self.writing && !self.is_last_save();
+        let would_block_training = self.writing.is_some() && !self.is_last_save();
         let leaver_skips = self.is_leaver() && (would_block_training || is_committed);
         if !repeats_last_save && !leaver_skips {
-            return self.await_writer();
+            self.state = State::AwaitingWriter(self.now);
+            return;
         }
         // What follows must be the same as on the ranks that save.
         self.member.iter_mut().for_each(|member| member.saved = Some(self.held.step));
@@ -160,12 +159,13 @@ impl Protocol {
             rank: member.rank,
             ranks: member.plan.members.len() as u32,
         };
-        (self.writing, self.interrupted) = (true, false);
+        (self.writing, self.interrupted) = (Some(save), false);
         self.upload = Some((save, Arc::clone(&member.plan)));
         self.save_timer.on_snapshot(save.step, self.save_kind, Arc::clone(&member.plan), self.now);
         if self.save_kind == Kind::Recovery {
             self.report(FromWorker::RecoverySave(save.generation, save.step));
         }
+        self.report(FromWorker::Upload(save.upload(/* is_running */ true)));
         // The agent's answers name the newest checkpoint, and so update `self.committed`.
         self.report(FromWorker::AskOutlook);
         self.run(Operation::Snapshot { save, waited: self.now.saturating_sub(waiting_since) });
@@ -188,8 +188,7 @@ impl Protocol {
     /// STORE-1: a failed last save is repeated by its rank alone, from the unchanged state. Any
     /// other is replaced by a save of a later step or, after an early stop, of a new generation.
     pub(super) fn on_written(&mut self, report: FromWorker) {
-        self.writing = false;
-        let was_cancelled = self.upload.take().is_none();
+        let was_cancelled = self.upload.is_none();
         let FromWorker::SaveFailed(failed) = &report else {
             self.save_timer.on_written(/* failed */ false, self.now);
             return self.report(report);

@@ -30,7 +30,10 @@ impl Invariant for CheckpointsAreWhatTheySay {
                 (*step, chronicle.saved(saved_in, *step).cloned().unwrap_or_default())
             }
             Event::Sealed { generation, .. } => match state.seal.as_ref().map(|s| &s.restore) {
-                Some(Restore::Checkpoint { step }) => {
+                // Only the load finds damage. A rank that begins with it breaks STEP-1.
+                Some(Restore::Checkpoint { step })
+                    if world.load_checkpoint(state, *step).is_ok() =>
+                {
                     (*step, chronicle.began(*era, *generation).cloned().unwrap_or_default())
                 }
                 _ => return Ok(()),

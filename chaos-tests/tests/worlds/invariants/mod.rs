@@ -20,6 +20,7 @@ mod obs_3;
 mod res_1;
 mod res_3;
 mod routes;
+mod save_1;
 mod step_1;
 mod stop_1;
 mod stop_2;
@@ -207,6 +208,7 @@ pub(crate) fn of_sized_fleet(
     all.push(Box::new(stop_3::NoStepIsLostInVain::new(label, orders, limits)));
     all.push(Box::new(stop_5::UploadsAreFinished::new(orders, limits)));
     all.push(Box::new(store_5::NoIdleGroupDisplacesState::new(orders, bound)));
+    all.push(Box::<save_1::NoUploadIsInVain>::default());
     all.push(Box::<obs_3::LossesAreReported>::default());
     all
 }

@@ -95,7 +95,8 @@ pub(super) fn find(
             return Some(Route::Save);
         }
         let to_writers = handover(&writers)?;
-        let resharding = limits.connect + limits.beside_upload(limits.volume.transfer / usable(&writers));
+        let resharding =
+            limits.connect + limits.beside_upload(limits.volume.transfer / usable(&writers));
         fits(to_writers + resharding + save(&writers)).then_some(Route::HandoverAndSave)
     })
 }

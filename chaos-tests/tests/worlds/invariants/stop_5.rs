@@ -91,10 +91,10 @@ impl Invariant for UploadsAreFinished {
         }
         let orders = self.orders.borrow();
         self.debts.retain(|_, Debt { nodes, due }| {
-            let has_time = |node| orders.notices.get(node).is_none_or(|(_, end)| *due + MARGIN <= *end);
-            let writes = |node: &usize| {
-                world.can_write(*node) && !orders.stalled_storage.contains(node)
-            };
+            let has_time =
+                |node| orders.notices.get(node).is_none_or(|(_, end)| *due + MARGIN <= *end);
+            let writes =
+                |node: &usize| world.can_write(*node) && !orders.stalled_storage.contains(node);
             let works = orders.cut_until < world.now() && nodes.iter().all(writes);
             nodes.iter().all(has_time) && (works || world.now() > *due + MARGIN)
         });
@@ -102,7 +102,7 @@ impl Invariant for UploadsAreFinished {
         if !self.debts.is_empty() && !self.trained.is_in_memory(world) {
             let saved = saved_step(world)?;
             self.debts.retain(|(.., step), _| step.0 > saved);
-            if self.debts.values().any(|debt| world.now() > debt.due) {
+            if self.debts.values().any(|debt| world.now() > debt.due + MARGIN) {
                 return self.check(saved);
             }
         }

@@ -12,7 +12,9 @@ use crate::{
     Era, Generation,
     codec::{self, DecodeError},
     map_variants,
-    unstable::{Assignment, Frame, FromWorker as LiveFromWorker, ToWorker as LiveToWorker},
+    unstable::{
+        Assignment, Frame, FromWorker as LiveFromWorker, SaveKey, ToWorker as LiveToWorker,
+    },
 };
 
 type FromWorkerFrame = Envelope<FromWorker, Envelope<FromWorkerExt, LiveFromWorker>>;
@@ -43,11 +45,13 @@ enum ToWorkerFrame {
     /// The `shards` of the next [`Assignment`].
     Layout(u32),
     ProbeLinks(Era, Generation),
+    CancelSave(SaveKey),
 }
 
 /// A newer frame begins with the `Ext` index of both envelopes, and then its own frozen index.
 const LAYOUT: [u32; 3] = [EXT, EXT, 9];
 const PROBE_LINKS: [u32; 3] = [EXT, EXT, 10];
+const CANCEL_SAVE: [u32; 3] = [EXT, EXT, 11];
 
 /// The fields that have arrived ahead of the next plan or seal.
 #[derive(Debug, Default)]
@@ -67,6 +71,7 @@ impl Frame for LiveToWorker {
             ToWorkerFrame::ProbeLinks(era, generation) => {
                 codec::encode(&(PROBE_LINKS, era, generation))
             }
+            ToWorkerFrame::CancelSave(save) => codec::encode(&(CANCEL_SAVE, save)),
         };
         split(self).into_iter().map(encode).collect()
     }
@@ -78,6 +83,7 @@ impl Frame for LiveToWorker {
                 codec::decode::<(Era, Generation)>(fields)?;
                 preamble.probes_links = true;
             }
+            Ok((CANCEL_SAVE, fields)) => return Ok(Some(Self::CancelSave(codec::decode(fields)?))),
             _ => return Ok(preamble.join(codec::decode(frame)?)),
         }
         Ok(None)
@@ -114,6 +120,7 @@ fn split(message: LiveToWorker) -> Vec<ToWorkerFrame> {
         }
         LiveToWorker::Outlook { saved, between_rollbacks } =>
             return vec![extension(ToWorkerExt::Outlook { saved, between_rollbacks })],
+        LiveToWorker::CancelSave(save) => return vec![ToWorkerFrame::CancelSave(save)],
     );
     frames.push(ToWorkerFrame::Released(last.into()));
     frames
@@ -157,7 +164,9 @@ impl LiveToWorker {
     pub fn into_released(self) -> impl Iterator<Item = AnyToWorker> {
         split(self).into_iter().filter_map(|frame| match frame {
             ToWorkerFrame::Released(message) => Some(message),
-            ToWorkerFrame::Layout(_) | ToWorkerFrame::ProbeLinks(..) => None,
+            ToWorkerFrame::Layout(_)
+            | ToWorkerFrame::ProbeLinks(..)
+            | ToWorkerFrame::CancelSave(_) => None,
         })
     }
 }
@@ -166,6 +175,7 @@ impl LiveToWorker {
 mod tests {
     use super::*;
     use crate::{
+        Step,
         era::empty_plan,
         failure::FailureKind,
         plan::{Restore, Seal, Timestamp},
@@ -197,7 +207,12 @@ mod tests {
         let sealed = |leavers| LiveToWorker::Seal { seal: seal.clone(), leavers };
         // One receiver for all, so that nothing may be left over from the message before.
         let mut preamble = Preamble::default();
+        let save = (Step(7), era, generation);
         for (message, frames) in [
+            (
+                LiveToWorker::CancelSave(save),
+                vec![codec::encode(&(u32::MAX, u32::MAX, 11_u32, save))],
+            ),
             (LiveToWorker::Plan(full), vec![layout, probe, plan_frame.clone()]),
             (LiveToWorker::Plan(bare), vec![plan_frame]),
             (sealed(Some(vec![3])), vec![leavers, seal_frame.clone()]),

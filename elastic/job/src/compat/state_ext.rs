@@ -38,6 +38,8 @@ pub struct StateExt {
     pub(super) all_left: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) saved: Option<(Step, Timestamp)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) distrusted: Option<Step>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) recovery: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -131,7 +133,7 @@ conversions! {
     ext: [
         failure, all_left, saved, recovery, leavers, rise, checksums, hosts, worker_errors, excused,
         evicted_leavers, left_out, origin, shards, plan_cause, layout_changes, sealed_mesh,
-        sealed_to_save, idle_seals, non_writers, overview, storage_error, standbys,
+        sealed_to_save, idle_seals, non_writers, overview, storage_error, standbys, distrusted,
     ],
 }
 

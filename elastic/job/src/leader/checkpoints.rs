@@ -3,7 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{heartbeats::index_key, live::Leader};
-use crate::{Generation, Step, planner::Effect, report::ShardSaved, unstable::JobState};
+use crate::{
+    Generation, NodeId, Step,
+    planner::{self, Effect, uploads},
+    report::ShardSaved,
+    unstable::{JobState, SaveKey},
+};
 
 impl Leader {
     /// Drops the effects that the agent has already been given: the planner keeps repeating them.
@@ -39,6 +44,18 @@ impl Leader {
     /// The folder lacks shards of this save. If the job waits for it, a new generation repeats it.
     pub fn repeat_save(&mut self, generation: Generation, step: Step) {
         self.view.incomplete_save = Some((generation, step));
+    }
+
+    /// The nodes that write a save that can no longer commit, each with that save (SAVE-1).
+    #[must_use]
+    pub fn doomed_uploads(&self, state: &JobState) -> BTreeSet<(&NodeId, SaveKey)> {
+        uploads::doomed(state, &self.view)
+    }
+
+    /// Whether the ranks have yet to get a state, which they cannot take from memory.
+    #[must_use]
+    pub fn is_loading(&self, state: &JobState) -> bool {
+        planner::is_loading(state, &self.view)
     }
 
     /// Sets the checkpoints that retention must keep for `checkpoint.command`.

@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeSet, time::Duration};
 use super::{Moment, live::Leader};
 use crate::{
     Generation, NodeId, WorkerId, explosion,
-    plan::Purpose,
+    plan::{Purpose, Restore},
     planner::{self, Limits, absence, layout},
     unstable::{Decision, JobState, Standby, View, cost::Search},
 };
@@ -138,6 +138,13 @@ impl Leader {
             // What was sound at an earlier restore may be damaged or rewritten by now.
             self.view.verified.clear();
             self.view.accused_since = None;
+        }
+        // LOAD-1: ranks that train have checked every file of the checkpoint that they loaded.
+        if let Some(Restore::Checkpoint { step }) = state.seal.as_ref().map(|seal| &seal.restore)
+            && state.checkpoints.contains_key(step)
+            && planner::is_training(state, &self.view)
+        {
+            self.view.verified.entry(*step).or_insert(Ok(()));
         }
         let reports = self.view.heard.values().flat_map(|heard| heard.workers());
         // A worker *accuses* a peer when their tensor connection breaks.

@@ -33,7 +33,10 @@ impl Leader {
                 self.assembled.retain(|(saved_step, ..)| saved_step > step);
                 self.view.verified.remove(step);
             }
-            Event::CheckpointRetired { step } => {
+            // LOAD-1: only the index may have been read before the seal.
+            Event::Sealed { restore: step, .. }
+            | Event::CheckpointRetired { step }
+            | Event::CheckpointDistrusted { step, .. } => {
                 self.view.verified.remove(step);
             }
             Event::DigestsRecorded { .. }
@@ -46,8 +49,6 @@ impl Leader {
             | Event::NodeReadmitted { .. }
             | Event::LayoutChosen { .. }
             | Event::NodeLeaving { .. }
-            | Event::Sealed { .. }
-            | Event::CheckpointDistrusted { .. }
             | Event::JobStopping { .. }
             | Event::JobStopped { .. }
             | Event::JobStarted { .. }

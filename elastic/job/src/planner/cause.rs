@@ -10,7 +10,7 @@ use crate::{
     deadlines::PlannerDeadline,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Limits, absence, broken_links, ending,
+        Limits, absence, broken_links, checkpoints, ending,
         evacuation::Move,
         growth::{abandons_step, grows, settled},
         handover::{self, Save},
@@ -195,18 +195,17 @@ fn lost_rank_blocks_step(
     Some(Cause::Plan(Because { suspected, ..Because::failure(reason) }))
 }
 
-/// A member could not load what the seal says, so the leader chooses again. It verifies the next
-/// checkpoint before it uses it (CKPT-1).
-fn unloadable_checkpoint(&Situation { state, view, plan, .. }: &Situation) -> Option<Cause> {
-    let step = state.seal.as_ref()?.restore.step();
-    plan.members.iter().find_map(|member| {
-        let (generation, why) = view.worker(state, &member.worker)?.unloadable.as_ref()?;
-        let node = &member.worker.node;
-        (*generation == plan.generation).then(|| {
-            let reason = format!("node {node} could not load the checkpoint of step {step}: {why}");
-            Cause::Plan(Because::failure(reason))
-        })
-    })
+/// A member could not load what the seal says. Only a verification of all files decides that the
+/// checkpoint is damaged (CKPT-1), and then the leader chooses again.
+fn unloadable_checkpoint(&Situation { state, view, .. }: &Situation) -> Option<Cause> {
+    let (step, node, why) = checkpoints::unloadable(state, view)?;
+    let is_intact = state.checkpoints.contains_key(&step);
+    if is_intact && view.verified.get(&step) != Some(&Ok(())) {
+        return Some(Cause::Waiting(format!("verifying the checkpoint of step {step}")));
+    }
+    let reason = format!("node {node} could not load the checkpoint of step {step}: {why}");
+    // Damage is no failure of the job, and does not count against `elastic.max_failures`.
+    Some(Cause::Plan(Because { suspected: !is_intact, ..Because::failure(reason) }))
 }
 
 /// MEM-1: no node is at fault, although the rank's peers report their connections to it as broken.
@@ -325,11 +324,14 @@ fn incomplete_save(&Situation { state, view, plan, next, .. }: &Situation) -> Op
     })
 }
 
-/// ST-4: saves again if a mesh that began at the last step finds that step's checkpoint damaged.
-fn damaged_last_checkpoint(&Situation { state, view, next, .. }: &Situation) -> Option<Cause> {
-    let step = state.seal.as_ref()?.restore.step();
-    let is_damaged = view.verified.get(&step)?.is_err() && !state.checkpoints.contains_key(&step);
-    (is_damaged && step == state.spec.total_steps && next.can_train())
+/// CKPT-4: the checkpoint that the job ends or stops with is damaged, and the ranks hold its step.
+fn damaged_last_checkpoint(
+    &Situation { state, view, next, ref save, .. }: &Situation,
+) -> Option<Cause> {
+    let step = state.distrusted.filter(|step| !state.checkpoints.contains_key(step))?;
+    let is_stop = save.is_some() && step == state.seal.as_ref()?.restore.step();
+    let is_awaited = is_stop || step >= ending::last_step(state, view);
+    (is_awaited && next.enough && state.is_sealed())
         .then(|| now(format!("the checkpoint of step {step} is damaged, and is saved again")))
 }
 

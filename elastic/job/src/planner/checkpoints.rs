@@ -1,16 +1,13 @@
 //! When a checkpoint is complete, when it never will be (LG-2), and when one may go.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    Era, Generation, Step,
-    planner::{Effect, view::View},
+    NodeId, Step,
+    planner::{Effect, view::View, writers},
     report::{SaveFailed, ShardSaved},
-    unstable::{Command, Decision, JobState},
+    unstable::{Command, Decision, JobState, SaveKey},
 };
-
-/// A save: which step, begun by which generation.
-type Save = (Step, Era, Generation);
 
 pub(super) fn decide(state: &JobState, view: &View) -> Decision {
     let mut decision = Decision::default();
@@ -25,11 +22,36 @@ pub(super) fn decide(state: &JobState, view: &View) -> Decision {
             decision.effects.push(Effect::Assemble { era, generation, step, shards });
         }
     }
+    if let Some((step, ..)) = unloadable(state, view) {
+        match view.verified.get(&step) {
+            _ if !state.checkpoints.contains_key(&step) => {}
+            None => decision.effects.push(Effect::Verify(step)),
+            Some(Err(why)) => decision.propose(Command::Distrust { step, why: why.clone() }),
+            Some(Ok(())) => {}
+        }
+    }
+    // LOAD-1: retention would read the checkpoint that the ranks are about to load.
+    if writers::is_loading(state, view) {
+        return decision;
+    }
     retire(state, view, &mut decision);
     if decision.commands.is_empty() {
         rotate(state, view, &mut decision);
     }
     decision
+}
+
+/// The step of the sealed checkpoint, if a rank has found it damaged, with the node and its error.
+pub(super) fn unloadable<'a>(
+    state: &'a JobState,
+    view: &'a View,
+) -> Option<(Step, &'a NodeId, &'a str)> {
+    let (plan, seal) = state.plan.as_ref().zip(state.seal.as_ref())?;
+    plan.members.iter().find_map(|member| {
+        let (generation, why) = view.worker(state, &member.worker)?.unloadable.as_ref()?;
+        let found = (seal.restore.step(), &member.worker.node, why.as_str());
+        (*generation == plan.generation).then_some(found)
+    })
 }
 
 /// CKPT-3: a recovery checkpoint goes once there are two newer checkpoints of any kind. If no
@@ -107,8 +129,8 @@ fn is_healthy(state: &JobState, view: &View, checkpoint: Step) -> bool {
 }
 
 /// What every rank has written, by save.
-fn saved(view: &View) -> BTreeMap<Save, BTreeMap<u32, &ShardSaved>> {
-    let mut saves: BTreeMap<Save, BTreeMap<u32, &ShardSaved>> = BTreeMap::new();
+fn saved(view: &View) -> BTreeMap<SaveKey, BTreeMap<u32, &ShardSaved>> {
+    let mut saves: BTreeMap<SaveKey, BTreeMap<u32, &ShardSaved>> = BTreeMap::new();
     for heard in view.heard.values() {
         for saved in heard.workers().iter().flat_map(|worker| &worker.saved) {
             let save = (saved.step, saved.era, saved.generation);
@@ -118,11 +140,11 @@ fn saved(view: &View) -> BTreeMap<Save, BTreeMap<u32, &ShardSaved>> {
     saves
 }
 
-/// Saves that will never be complete: every rank has answered, and one of them that
-/// it failed. Before, somebody may still be writing.
+/// Saves that will never be complete: one rank's write has failed, and all others
+/// have ended. Before, somebody may still be writing.
 pub(super) fn failed(view: &View) -> Vec<&SaveFailed> {
     let saved = saved(view);
-    let mut failures: BTreeMap<Save, BTreeMap<u32, &SaveFailed>> = BTreeMap::new();
+    let mut failures: BTreeMap<SaveKey, BTreeMap<u32, &SaveFailed>> = BTreeMap::new();
     for heard in view.heard.values() {
         for failed in heard.workers().iter().filter_map(|worker| worker.save_failed.as_ref()) {
             let save = (failed.step, failed.era, failed.generation);
@@ -131,10 +153,12 @@ pub(super) fn failed(view: &View) -> Vec<&SaveFailed> {
     }
     let over = failures.into_iter().filter_map(|(save, ranks)| {
         let first = *ranks.values().next()?;
-        let written = saved
-            .get(&save)
-            .map_or(0, |shards| shards.keys().filter(|rank| !ranks.contains_key(rank)).count());
-        (ranks.len() + written == first.ranks as usize).then_some(first)
+        let mut ended: BTreeSet<&u32> = ranks.keys().collect();
+        ended.extend(saved.get(&save).into_iter().flat_map(BTreeMap::keys));
+        for (_, upload) in view.heartbeats().flat_map(|(_, beat)| &beat.uploads) {
+            ended.extend((upload.save == save && !upload.is_running).then_some(&upload.rank));
+        }
+        (ended.len() == first.ranks as usize).then_some(first)
     });
     over.collect()
 }

@@ -104,7 +104,8 @@ fn finished(state: &JobState, view: &View) -> Option<Command> {
             report = Some(done.clone());
         }
     }
-    let saved = !state.spec.checkpoints || state.checkpoints.contains_key(&last);
+    let is_damaged = matches!(view.verified.get(&last), Some(Err(_)));
+    let saved = !state.spec.checkpoints || (state.checkpoints.contains_key(&last) && !is_damaged);
     report.filter(|_| saved).map(|report| Command::Finish { report, at: view.clock })
 }
 

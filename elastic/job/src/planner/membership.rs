@@ -13,6 +13,7 @@ use crate::{
         handover::{self, Save},
         idle,
         mesh::workers_of_plan,
+        uploads,
         view::{Heard, View},
     },
     report::NodeReport,
@@ -29,6 +30,12 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         LazyCell::new(|| workers_of_plan(state).map(|worker| &worker.node).collect());
     let is_transferring = LazyCell::new(|| handover::is_transferring(state, view));
     let can_save = LazyCell::new(|| !evacuation::savers(state, view).is_empty());
+    let uploading = LazyCell::new(|| uploads::needed_nodes(state, view));
+    // STOP-5: a warned node uses its time.
+    let finishes_upload = |name| {
+        let has_time = view.heartbeat(name).is_some_and(|beat| !beat.is_out_of_time);
+        state.is_preempted(name) && has_time && uploading.contains(name)
+    };
     let awaited: LazyCell<BTreeSet<&NodeId>, _> = LazyCell::new(|| {
         absence::awaited(state, view, limits).into_iter().map(|of| &of.node).collect()
     });
@@ -55,6 +62,7 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         } else if node.standing == Standing::Leaving
             && !training.contains(name)
             && has_left(state, view, name, || *can_save)
+            && !finishes_upload(name)
             && !may_vote(view, node)
             && !*is_transferring
             && !idle::is_gathering(state, view, limits)

@@ -177,7 +177,7 @@ fn different_parts_first(state: &JobState, view: &View, members: &mut Vec<Member
 
 /// Whether the newest generation has committed a step, or has nothing left to
 /// compute.
-pub(super) fn is_training(state: &JobState, view: &View) -> bool {
+pub(crate) fn is_training(state: &JobState, view: &View) -> bool {
     let generation = state.generation();
     state.plan.as_ref().is_some_and(|plan| {
         plan.members.iter().any(|member| {

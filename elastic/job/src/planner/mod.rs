@@ -49,6 +49,7 @@ pub(crate) mod standbys;
 mod step_time;
 #[cfg(test)]
 mod tests;
+pub(crate) mod uploads;
 pub(crate) mod view;
 mod worker_errors;
 mod writers;
@@ -56,6 +57,8 @@ mod writers;
 pub use crate::compat::planner::{Decision, DecisionExt, Heard, View, decide};
 pub(crate) use handover::is_complete;
 pub(crate) use job_types::first_of;
+pub(crate) use mesh::is_training;
+pub(crate) use writers::is_loading;
 
 /// Durations that decisions depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +105,7 @@ pub enum Effect {
         step: Step,
     },
     /// Read a checkpoint through and record what was found in
-    /// [`View::verified`].
+    /// [`View::verified`]. Before a seal, its index is enough if the ranks check what they load.
     Verify(Step),
 }
 

@@ -209,9 +209,11 @@ pub(super) fn hold_newest(state: &JobState, view: &View, members: &[Member]) -> 
         })
     };
     let is_in_memory = has_witness && live.is_some_and(|(restore, _)| restore.step() >= newest);
+    // No rank gets a state from a checkpoint that is damaged.
+    let has_failed_to_load = state.distrusted == Some(link.restore) && donors.is_empty();
     Some(
         is_in_memory
-            || (newest <= state.saved_step()
+            || ((newest <= state.saved_step() || has_failed_to_load)
                 && state.spec.total_steps != SELF_MANAGED
                 && knows_last_step()),
     )

@@ -116,16 +116,19 @@ pub(super) fn partner(state: &JobState, view: &View, workers: &[Member]) -> Opti
 }
 
 /// Whether the writers among `ranks` save without the others, or are doing so. A checkpoint is due
-/// once a writer has written its shard of one.
+/// once a writer has begun its shard of one.
 pub(super) fn must_save(state: &JobState, view: &View, ranks: &[Member]) -> bool {
     if non_writers(state, ranks).is_empty() {
         return false;
     }
     let is_due = |member: &Member| {
-        let mut shards =
+        let shards =
             view.worker(state, &member.worker).into_iter().flat_map(|worker| &worker.saved);
-        shards
-            .any(|shard| shard.generation == state.generation() && shard.step > state.saved_step())
+        let begun = view.heartbeat(&member.worker.node).into_iter().flat_map(|beat| &beat.uploads);
+        let saves = shards.map(|shard| (shard.step, shard.era, shard.generation));
+        saves.chain(begun.map(|(_, upload)| upload.save)).any(|(step, era, generation)| {
+            (era, generation) == (state.era, state.generation()) && step > state.saved_step()
+        })
     };
     let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
     let is_wanted = match handover::save(state, view) {
@@ -268,6 +271,6 @@ fn lose_nothing(state: &JobState, view: &View, writers: &[Member]) -> bool {
 }
 
 /// Whether the generation starts from a checkpoint or from initial weights, and has made no step.
-pub(super) fn is_loading(state: &JobState, view: &View) -> bool {
+pub(crate) fn is_loading(state: &JobState, view: &View) -> bool {
     !handover::restores_from_memory(state) && !is_training(state, view)
 }

@@ -76,6 +76,7 @@ impl JobState {
 
     pub(super) fn distrust(&mut self, step: Step, why: String) -> Option<Vec<Event>> {
         self.checkpoints.remove(&step)?;
+        self.distrusted = self.distrusted.max(Some(step));
         Some(vec![Event::CheckpointDistrusted { step, why }])
     }
 }

@@ -151,6 +151,7 @@ impl JobState {
         self.leave_out(&members, &seal.restore);
         self.sealed_members = members;
         self.origin = None;
+        self.distrusted = None;
         self.sealed_mesh = self.chosen_shards().map(|_| self.mesh());
         let event = Event::Sealed {
             era: self.era,

@@ -79,6 +79,8 @@ pub struct JobState {
     pub(crate) all_left: bool,
     /// The step and the time of the latest commit of a checkpoint.
     pub(crate) saved: Option<(Step, Timestamp)>,
+    /// The newest checkpoint that was found damaged since the newest seal.
+    pub(crate) distrusted: Option<Step>,
     /// The staging names of recovery checkpoints, newest first. All others are regular.
     pub(crate) recovery: Vec<String>,
     /// See [`Self::leavers`].
@@ -151,6 +153,7 @@ impl JobState {
             failure: None,
             all_left: false,
             saved: None,
+            distrusted: None,
             recovery: Vec::new(),
             leavers: Vec::new(),
             shards: None,

@@ -141,6 +141,9 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
         | FromWorker::LinkRate(_)
         | FromWorker::ScriptMemory(_)
         | FromWorker::SlowLink(_)
+        | FromWorker::Upload(_)
+        | FromWorker::ChecksLoads
+        | FromWorker::ReadStall(_)
         | FromWorker::TaskProgress { .. } => return Urgency::Routine,
     }
     Urgency::Now

@@ -43,6 +43,8 @@ pub struct Heartbeat {
     pub trains_on: bool,
     /// The node has a preemption notice.
     pub preempted: bool,
+    /// The rest of its notice is needed for its exit.
+    pub is_out_of_time: bool,
     /// The latest validation of a rank on the node.
     pub validation: Option<(Step, f64)>,
     pub rises: NodeRises,
@@ -71,6 +73,22 @@ pub struct Heartbeat {
     pub reached_before: Option<(Era, Step)>,
     /// A newer state from an earlier era that its workers hold, for the job to adopt (STORE-5).
     pub offer: Option<Box<Inheritance>>,
+    /// The latest [`FromWorker::Upload`] of each live worker.
+    pub uploads: Vec<(WorkerId, Upload)>,
+    /// All its workers have sent [`FromWorker::ChecksLoads`].
+    pub checks_loads: bool,
+}
+
+/// Identifies a save: its step, and the generation that began it.
+pub type SaveKey = (Step, Era, Generation);
+
+/// One rank's write of its shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Upload {
+    pub save: SaveKey,
+    pub rank: u32,
+    pub ranks: u32,
+    pub is_running: bool,
 }
 
 /// The checksums of a job that also ends with SHA-256 digests.
@@ -92,6 +110,7 @@ impl Heartbeat {
             report,
             machine: None,
             preempted: false,
+            is_out_of_time: false,
             validation: None,
             health: Vec::new(),
             failures: Vec::new(),
@@ -114,6 +133,8 @@ impl Heartbeat {
             reached_before: None,
             offer: None,
             probe_time: None,
+            uploads: Vec::new(),
+            checks_loads: false,
         }
     }
 }

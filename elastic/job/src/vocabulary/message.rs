@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{FinalChecksums, Heartbeat};
+use super::{FinalChecksums, Heartbeat, SaveKey, Upload};
 use crate::unstable::{
     cost::{FirstProfile, Profile, ScriptMemory},
     links::{Diagnosis, Probe},
@@ -110,6 +110,8 @@ pub enum AgentMessage {
 
     /// To the leader: asks for a node's exclusion or quarantine to end.
     Readmit(NodeId),
+    /// From the leader: this save can no longer commit (SAVE-1).
+    CancelSave(SaveKey),
 }
 
 impl From<Heartbeat> for AgentMessage {
@@ -169,6 +171,8 @@ pub enum ToWorker {
     TimedOut(Generation),
     /// The step of the newest checkpoint, and the expected time between two rollbacks.
     Outlook { saved: Step, between_rollbacks: Duration },
+    /// Stop writing this save. [`FromWorker::Upload`] asks for it.
+    CancelSave(SaveKey),
 }
 
 /// A plan, and one worker's part in it.
@@ -294,4 +298,10 @@ pub enum FromWorker {
     ScriptMemory(ScriptMemory),
     /// An allocation has failed with this message. It waits for a smaller layout, or for a save.
     OutOfMemory(crate::measurements::Shortage, String),
+    /// It has begun to write a shard, or has ended that. The end follows the write's result.
+    Upload(Upload),
+    /// It checks a checkpoint's files while it loads them (LOAD-1). Comes before [`Self::Ready`].
+    ChecksLoads,
+    /// How long the reads of its load have moved no bytes. Sent with each sample during a load.
+    ReadStall(Duration),
 }

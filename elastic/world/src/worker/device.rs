@@ -13,6 +13,7 @@ use actors::{
     },
 };
 use job::{
+    Step,
     activity::Phase,
     plan::{Restore, Shard},
     report::{FinalReport, Usage},
@@ -160,7 +161,9 @@ impl World {
                 _ => {
                     (worker.state, worker.lineage) = (None, None);
                     worker.device.shards.held.clear();
-                    vec![Part::Blocks(phase)]
+                    let all_checked =
+                        (phase == Phase::Loading).then_some(Part::Collective(What::Barrier));
+                    [Part::Blocks(phase)].into_iter().chain(all_checked).collect()
                 }
             },
             Operation::Agree(flag) => vec![Part::Collective(What::Agree(*flag))],
@@ -231,7 +234,9 @@ impl World {
             volume.time_to_receive(wanted, held)
         };
         match phase {
-            Phase::Loading => volume.time_to_receive(&self.workers[w].device.shards.wanted[..1], &[]),
+            Phase::Loading => {
+                volume.time_to_receive(&self.workers[w].device.shards.wanted[..1], &[])
+            }
             Phase::Resharding => {
                 let total: Micros = mesh.workers.iter().map(missing).sum();
                 missing(&w).max(total / mesh.workers.len() as Micros)
@@ -254,8 +259,12 @@ impl World {
         if !self.workers[w].device.is_hung() {
             let computes = matches!(self.workers[w].device.running, Some((Operation::Prepare, _)));
             let is_stuck = computes && self.has_peer_stopped_before_step(w);
+            let cannot_load = self.loading(w).is_some_and(|(step, _)| self.load(w, step).is_err());
             let parts = &mut self.workers[w].device.parts;
             parts.pop_front();
+            if cannot_load {
+                parts.clear();
+            }
             if is_stuck {
                 parts.push_front(Part::Stuck);
             }
@@ -437,12 +446,7 @@ impl World {
         let worker = &self.workers[w];
         let state = match from {
             Restore::Initial => Some(History::default()),
-            Restore::Checkpoint { step } => {
-                let saved = self.state().and_then(|job| job.checkpoints.get(step));
-                let stage = saved.filter(|_| self.memory.is_bucket()).map_or("", |of| &of.stage);
-                let storage = &self.nodes[worker.node].storage;
-                Some(storage.load(step.0, stage).map_err(Failure::Damaged)?)
-            }
+            Restore::Checkpoint { step } => Some(self.load(w, *step).map_err(Failure::Damaged)?),
             Restore::Live { .. } if worker.device.shards.is_complete() => worker.state.clone(),
             Restore::Live { sources, .. } => {
                 match sources.iter().find(|source| self.has_left(w, source.rank)) {
@@ -460,6 +464,30 @@ impl World {
         let step = worker.state.as_ref().map(|_| worker.step());
         self.begin_generation(w);
         Ok(Output::Restored(step))
+    }
+
+    fn load(&self, w: usize, step: Step) -> Result<History, String> {
+        let saved = self.state().and_then(|job| job.checkpoints.get(&step));
+        let stage = saved.filter(|_| self.memory.is_bucket()).map_or("", |of| &of.stage);
+        self.nodes[self.workers[w].node].storage.load(step.0, stage)
+    }
+
+    /// The checkpoint that the worker is reading, and since when.
+    fn loading(&self, w: usize) -> Option<(Step, Micros)> {
+        let device = &self.workers[w].device;
+        match (device.parts.front()?, device.running.as_ref()?) {
+            (Part::Blocks(Phase::Loading), (Operation::Restore(from), began)) => {
+                Some((from.step(), *began))
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn read_stall(&self, w: usize) -> Duration {
+        let hangs = self.nodes[self.workers[w].node].reads_hang_until > self.now;
+        Duration::from_micros(
+            self.loading(w).filter(|_| hangs).map_or(0, |(_, began)| self.now - began),
+        )
     }
 
     fn begin_generation(&mut self, w: usize) {

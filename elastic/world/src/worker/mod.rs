@@ -95,6 +95,8 @@ pub(crate) enum Happening {
 
 /// From a process to another one on the same machine.
 pub(crate) const PIPE: Micros = 100;
+/// How often a read that hangs is tried again.
+const READ_POLL: Micros = 1_000_000;
 
 impl Worker {
     /// Steps applied.
@@ -192,6 +194,7 @@ impl World {
                 let reports =
                     self.hardware.as_ref().map(|of| of.reports(self.name(node), self.zone(node)));
                 reports.into_iter().flatten().for_each(|report| self.report(w, report));
+                self.report(w, FromWorker::ChecksLoads);
                 if self.connects_in_background {
                     self.drive(w, Input::ConnectsInBackground);
                 }
@@ -205,12 +208,16 @@ impl World {
                 let device = &self.workers[w].device;
                 let left = 100 * device.writes_until.saturating_sub(self.now);
                 self.drive(w, Input::Unwritten((left / device.write_time.max(1)) as u32));
+                self.drive(w, Input::ReadStall(self.read_stall(w)));
                 self.drive(w, Input::Sample(self.sample(w)));
                 let interval = (self.timeouts.beat * BEATS_PER_SAMPLE).as_micros() as Micros;
                 self.later(interval, Event::Worker(w, Happening::Sample));
             }
             Happening::Wake(ticket) | Happening::Broke(ticket, _)
                 if ticket != worker.device.ticket => {}
+            Happening::Wake(_) | Happening::Broke(..) if !self.read_stall(w).is_zero() => {
+                self.later(READ_POLL, Event::Worker(w, what))
+            }
             Happening::Wake(_) => self.end_part(w),
             Happening::Broke(_, peer) => self.fail(w, peer),
             Happening::Write(save, state) => self.write(w, save, &state),

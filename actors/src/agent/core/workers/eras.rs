@@ -94,6 +94,9 @@ impl Worker {
             | FromWorker::ScriptMemory(_)
             | FromWorker::SlowLink(_)
             | FromWorker::SaveInterrupted(..)
+            | FromWorker::Upload(_)
+            | FromWorker::ChecksLoads
+            | FromWorker::ReadStall(_)
             | FromWorker::Failed(..) => true,
             FromWorker::Ready { .. }
             | FromWorker::TurnedAway { .. }

@@ -67,6 +67,14 @@ impl Workers {
             FromWorker::AskOutlook => worker.tell_outlook(cx),
             FromWorker::HandsOver => worker.hands_over = true,
             FromWorker::ProbesLinks => worker.probes_links = true,
+            FromWorker::ChecksLoads => worker.checks_loads = true,
+            FromWorker::ReadStall(time) => worker.read_stall = time,
+            FromWorker::Upload(upload) => {
+                worker.upload = Some(upload);
+                if upload.is_running {
+                    self.on_save_begun(cx, upload.save);
+                }
+            }
             FromWorker::ConnectedInBackground(took) => {
                 tracing::info!(?took, "communicators were created in the background");
                 self.pace.on_connected_in_background(took);

@@ -181,6 +181,9 @@ fn ckpt_1_a_checkpoint_that_cannot_be_loaded_any_more_is_chosen_again() {
     world.worker(2).unloadable = Some((Generation(1), "of an earlier generation".into()));
     check(&mut world, &[]);
     world.worker(2).unloadable = Some((Generation(2), "shard torn".into()));
+    world.view.verified.clear();
+    check(&mut world, &["verify 10", "... verifying the checkpoint of step 10"]);
+    world.view.verified.insert(Step(10), Ok(()));
     check(
         &mut world,
         &[
