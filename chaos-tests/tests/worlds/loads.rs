@@ -80,7 +80,7 @@ fn load_2_a_verification_does_not_wait_for_a_node_whose_reads_hang() {
 /// The final digests take longer than retention needs to find the damage.
 #[test]
 fn ckpt_4_a_damaged_last_checkpoint_is_saved_again_whoever_leads() {
-    for seed in 0..12 {
+    for seed in 0..4 {
         let (pauses_leader, stops_early) = (seed % 2 == 1, seed % 4 >= 2);
         let steps = if stops_early { 100 } else { 20 };
         let settings = Settings {

@@ -98,10 +98,12 @@ fn stop_5_nodes_that_have_handed_over_finish_their_upload() {
 fn save_1_the_other_nodes_stop_an_upload_that_has_lost_a_writer() {
     let scenario = |seed| {
         let mut setup = four_nodes(1, 0);
-        (setup.settings.save_every, setup.first_step) = (30, 32);
+        (setup.settings.save_every, setup.first_step) = (10, 12);
+        setup.agenda = vec![(0, wave(1, 0))];
         setup.scenario(seed, "STOP-3")
     };
-    check(scenario, 0..2);
+    // These seeds save in the background.
+    check(scenario, 1..3);
 }
 
 /// An upload takes 20 s, and every 15 s a node is replaced.
