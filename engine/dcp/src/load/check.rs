@@ -5,8 +5,10 @@
 //! anyway, and the rest of the file is read for the digest alone. Trainers open checkpoints
 //! themselves, so the files to hash are registered process-wide.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::prefetch::MAX_BATCH_BYTES;
@@ -14,7 +16,8 @@ use crate::digest::{Digester, FileDigest, read_pieces};
 use crate::error::Error;
 use crate::storage::{Dir, Object};
 
-/// The most bytes that wait for earlier ones. The reads of a batch may end in any order.
+/// The reads of a batch may end in any order, and all be of one file. So a gap is filled only once
+/// more bytes than this wait in all of a rank's files, and only in a file that has more than its part.
 const MAX_WAITING: u64 = MAX_BATCH_BYTES * 3 / 2;
 
 static FILES: Mutex<Vec<Arc<File>>> = Mutex::new(Vec::new());
@@ -38,11 +41,13 @@ struct Hashed {
     /// Bytes that were read beyond `end`, by their position and length.
     waiting: BTreeMap<(u64, u64), Vec<u8>>,
     waiting_bytes: u64,
+    /// The sum of `waiting_bytes` over the files of the rank.
+    all_waiting: Arc<AtomicU64>,
 }
 
 impl LoadCheck {
-    /// Starts to hash what this process reads of its share of `files`. On the mesh that saved them,
-    /// that is the file that `rank` wrote. `abort` is polled between the check's own reads.
+    /// Starts to hash what this process reads of its share of the `.distcp` files: those that it
+    /// loads most of. The caller checks the other `files`. `abort` is polled between the check's reads.
     #[must_use]
     pub fn start(
         dir: &Dir,
@@ -51,16 +56,19 @@ impl LoadCheck {
         ranks: usize,
         abort: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
-        let (share, abort) = (files.iter().skip(rank).step_by(ranks.max(1)), Arc::new(abort));
-        let data_files = share.clone().filter(|file| file.name != crate::index::METADATA).count();
-        let file = |committed: &FileDigest| File {
+        let data = Vec::from_iter(files.iter().filter(|file| file.name.ends_with(".distcp")));
+        // File `i` of `n` belongs to rank `i * ranks / n`.
+        let first_of = |rank: usize| (rank * data.len()).div_ceil(ranks.max(1)).min(data.len());
+        let share = &data[first_of(rank)..first_of(rank + 1)];
+        let (abort, all_waiting) = (Arc::new(abort), Arc::default());
+        let file = |&committed: &&FileDigest| File {
             dir: dir.clone(),
             committed: committed.clone(),
-            max_waiting: MAX_WAITING / data_files.max(1) as u64,
+            max_waiting: MAX_WAITING / share.len() as u64,
             abort: abort.clone(),
-            hashed: Mutex::default(),
+            hashed: Hashed { all_waiting: Arc::clone(&all_waiting), ..Hashed::default() }.into(),
         };
-        let share = Vec::from_iter(share.map(file).map(Arc::new));
+        let share = Vec::from_iter(share.iter().map(file).map(Arc::new));
         lock(&FILES).extend(share.iter().cloned());
         Self(share)
     }
@@ -72,13 +80,15 @@ impl LoadCheck {
     pub fn finish(self) -> Result<(), Error> {
         for file in &self.0 {
             let FileDigest { name, bytes, xxh128 } = &file.committed;
-            let (object, path) = (file.dir.open(name)?, file.dir.path_of(name));
+            let path = file.dir.path_of(name);
+            let failed = |source| Error::Io { action: "read", path: path.clone(), source };
+            file.poll_abort().map_err(failed)?;
+            let object = file.dir.open(name)?;
             if object.len() != *bytes {
                 return Err(Error::FileSize { path, stored: *bytes, found: object.len() });
             }
             let mut hashed = lock(&file.hashed);
             while hashed.end < *bytes {
-                let failed = |source| Error::Io { action: "read", path: path.clone(), source };
                 file.fill_gap(&*object, &mut hashed).map_err(failed)?;
             }
             if hashed.hash.digest() != *xxh128 {
@@ -108,28 +118,35 @@ pub(crate) fn open(dir: &Dir, name: &str) -> Result<Arc<dyn Object>, Error> {
 impl File {
     /// Reads and hashes the bytes up to the first waiting ones, or to the end.
     fn fill_gap(&self, object: &dyn Object, hashed: &mut Hashed) -> io::Result<()> {
+        self.poll_abort()?;
         let next = hashed.waiting.keys().next().map_or(object.len(), |(at, _)| *at);
         let requests = self.dir.storage().parallelism();
         read_pieces(&self.dir, object, hashed.end..next, requests, |piece| {
-            hashed.add(hashed.end, piece);
-            if (self.abort)() { Err(io::Error::other("the load was aborted")) } else { Ok(()) }
+            hashed.add(hashed.end, piece.into());
+            self.poll_abort()
         })
+    }
+
+    fn poll_abort(&self) -> io::Result<()> {
+        if (self.abort)() { Err(io::Error::other("the load was aborted")) } else { Ok(()) }
     }
 }
 
 impl Hashed {
-    fn add(&mut self, at: u64, bytes: &[u8]) {
+    fn add(&mut self, at: u64, bytes: Cow<'_, [u8]>) {
         if at > self.end {
             let length = bytes.len() as u64;
-            if self.waiting.insert((at, length), bytes.to_vec()).is_none() {
+            if self.waiting.insert((at, length), bytes.into_owned()).is_none() {
                 self.waiting_bytes += length;
+                self.all_waiting.fetch_add(length, Ordering::Relaxed);
             }
             return;
         }
-        self.hash_new(at, bytes);
+        self.hash_new(at, &bytes);
         while let Some(first) = self.waiting.first_entry().filter(|it| it.key().0 <= self.end) {
             let ((at, length), bytes) = first.remove_entry();
             self.waiting_bytes -= length;
+            self.all_waiting.fetch_sub(length, Ordering::Relaxed);
             self.hash_new(at, &bytes);
         }
     }
@@ -158,9 +175,14 @@ impl Object for Hashing {
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
         self.object.read_at(at, into)?;
+        // Copied without the lock, which the other reads of the file need.
+        let must_wait = at > lock(&self.file.hashed).end;
+        let bytes = if must_wait { Cow::Owned(into.to_vec()) } else { Cow::Borrowed(&*into) };
         let mut hashed = lock(&self.file.hashed);
-        hashed.add(at, into);
-        while hashed.waiting_bytes > self.file.max_waiting {
+        hashed.add(at, bytes);
+        while hashed.waiting_bytes > self.file.max_waiting
+            && hashed.all_waiting.load(Ordering::Relaxed) > MAX_WAITING
+        {
             match self.file.fill_gap(&*self.object, &mut hashed) {
                 // The trainer polls for an abort itself, and must not take it for a failed read.
                 Err(_) if (self.file.abort)() => break,

@@ -16,7 +16,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const STATE_BYTES: u64 = 3 << 20;
 const SECOND_FILE: &str = ".stage-0-1-1/__1_0.distcp";
 
-/// Two saves of two ranks each, with the same layout and other values.
+/// Two saves with the same layout and other values.
 struct Saves {
     root: TempDir,
     bucket: Metered,
@@ -25,9 +25,13 @@ struct Saves {
 
 impl Saves {
     fn new() -> Self {
+        Self::of_ranks(2)
+    }
+
+    fn of_ranks(ranks: u32) -> Self {
         let root = TempDir::new().unwrap();
         let bucket = Metered::new(root.path());
-        let [first, _] = [1, 2].map(|step| save(&bucket.dir(), step));
+        let [first, _] = [1, 2].map(|step| save(&bucket.dir(), step, ranks));
         let _ = bucket.take();
         Self { root, bucket, first }
     }
@@ -57,6 +61,15 @@ impl Saves {
         Ok(())
     }
 
+    /// Opens the second file, while `all_waiting` bytes of the rank's other files wait.
+    fn hashing(&self, max_waiting: u64, all_waiting: u64, abort: bool) -> Hashing {
+        let (dir, committed) = (self.dir(), self.first.files[1].clone());
+        let (object, abort) = (dir.open(&committed.name).unwrap(), Arc::new(move || abort));
+        let hashed =
+            Hashed { all_waiting: Arc::new(all_waiting.into()), ..Hashed::default() }.into();
+        Hashing { object, file: Arc::new(File { dir, committed, max_waiting, abort, hashed }) }
+    }
+
     fn change(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = fs::read(self.root.path().join(name)).unwrap();
         change(&mut bytes);
@@ -64,21 +77,21 @@ impl Saves {
     }
 }
 
-fn save(root: &Dir, step: u8) -> Commit {
+fn save(root: &Dir, step: u8, ranks: u32) -> Commit {
     let stage = format!("0-1-{step}");
     let dir = root.join(&format!(".stage-{stage}"));
-    let shards = [0, 1].map(|rank| {
+    let shards = Vec::from_iter((0..ranks).map(|rank| {
         let mut writer = ShardWriter::create_in(&dir, rank, 0).unwrap();
         if rank == 0 {
             writer.object("step", &["step".into()], &Value::Int(step.into())).unwrap();
         }
-        let region = Region::whole(&SHAPE).shard(0, rank.into(), 2);
+        let region = Region::whole(&SHAPE).shard(0, rank.into(), ranks.into());
         for name in NAMES {
             let values = vec![step; region.elements() as usize];
             writer.tensor(name, &[name.into()], Dtype::U8, &SHAPE, &region, &values).unwrap();
         }
         writer.finish().unwrap()
-    });
+    }));
     let index = write_index(&dir, &shards).unwrap();
     let files = shards.into_iter().map(|shard| shard.file).chain([index]).collect();
     Commit { step: step.into(), stage, era: 0, generation: 1, files, micro_batches: None }
@@ -93,6 +106,23 @@ fn load_1_the_mesh_that_saved_reads_each_byte_once() {
         println!("{ranks} ranks read {read} bytes for {STATE_BYTES}");
         assert!((STATE_BYTES..STATE_BYTES * 11 / 10).contains(&read), "{ranks} ranks: {read}");
     }
+}
+
+#[test]
+fn load_1_a_smaller_mesh_hashes_the_files_that_it_loads() {
+    let saves = Saves::of_ranks(4);
+    saves.load(0, 2).unwrap();
+    let read = saves.bucket.take().bytes;
+    assert!((STATE_BYTES..STATE_BYTES * 11 / 10).contains(&read), "{read}");
+}
+
+#[test]
+fn each_data_file_has_one_rank_and_the_index_none() {
+    let saves = Saves::of_ranks(4);
+    let counts = |ranks| Vec::from_iter((0..ranks).map(|rank| saves.start(rank, ranks).0.len()));
+    assert_eq!(counts(1), [4]);
+    assert_eq!(counts(3), [2, 1, 1]);
+    assert_eq!(counts(8), [1, 0, 1, 0, 1, 0, 1, 0]);
 }
 
 #[test]
@@ -156,17 +186,30 @@ fn files_that_the_load_does_not_read_are_checked_unless_it_is_aborted() {
     saves.start(0, 2).finish().unwrap();
     assert!(saves.start(1, 2).finish().unwrap_err().is_damage());
     let aborted = LoadCheck::start(&saves.dir(), &saves.first.files, 1, 2, || true);
+    let _ = saves.bucket.take();
     assert!(!aborted.finish().unwrap_err().is_damage());
+    assert_eq!(saves.bucket.take().requests, 0);
+}
+
+#[test]
+fn a_gap_is_filled_only_if_the_rank_holds_too_much_and_is_not_aborted() {
+    const READ: u64 = 100_000;
+    for (all_waiting, abort, reads) in
+        [(0, false, 1), (MAX_WAITING, false, 2), (MAX_WAITING, true, 1)]
+    {
+        let saves = Saves::new();
+        let hashing = saves.hashing(0, all_waiting, abort);
+        hashing.read_at(READ, &mut vec![0; READ as usize]).unwrap();
+        assert_eq!(saves.bucket.take().bytes, reads * READ, "{all_waiting} {abort}");
+    }
 }
 
 #[test]
 fn reads_in_any_order_give_the_digest_with_bounded_memory() {
     let saves = Saves::new();
-    let (dir, committed, max_waiting) = (saves.dir(), saves.first.files[1].clone(), 250_000);
-    let object = dir.open(&committed.name).unwrap();
-    let (abort, hashed) = (Arc::new(|| false), Mutex::default());
-    let file = Arc::new(File { dir, committed, max_waiting, abort, hashed });
-    let hashing = Hashing { object, file: Arc::clone(&file) };
+    let max_waiting = 250_000;
+    let hashing = saves.hashing(max_waiting, MAX_WAITING, false);
+    let file = Arc::clone(&hashing.file);
     for piece in [3, 3, 9, 1, 7, 8, 0, 14, 2, 12] {
         hashing.read_at(piece * 100_000, &mut vec![0; 104_096]).unwrap();
         assert!(lock(&file.hashed).waiting_bytes <= max_waiting);
