@@ -17,7 +17,6 @@ use url::Url;
 
 use super::credentials::{INTERVAL, Source};
 use super::environment::{self, Options, invalid};
-use super::limit::Timings;
 use super::retry::{Connector, to_io};
 
 pub(super) trait Store: ObjectStore + MultipartStore {
@@ -48,7 +47,6 @@ pub(super) struct Client {
     renewal: Option<Mutex<Renewal>>,
     /// Azure with a hierarchical namespace has directories, which must be deleted too.
     pub(super) may_have_directories: bool,
-    pub(super) timings: Timings,
 }
 
 struct Renewal {
@@ -71,7 +69,6 @@ impl Client {
             store: Mutex::new(store),
             renewal: renewal.map(Mutex::new),
             may_have_directories: location.scheme == ObjectStoreScheme::MicrosoftAzure,
-            timings: Timings::default(),
         })
     }
 

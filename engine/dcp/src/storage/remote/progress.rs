@@ -16,7 +16,7 @@ use futures_util::TryStreamExt;
 use object_store::client::HttpRequest;
 use object_store::{Error, GetResult, PutPayload, PutPayloadMut};
 
-use super::limit::{Limit, Timings};
+use super::limit::Limit;
 use crate::storage::{bytes_transferred, count_transfer, stall};
 
 /// The HTTP client sends the chunks that it has taken even after the request is dropped.
@@ -26,10 +26,13 @@ const TICK: Duration = Duration::from_millis(250);
 const QUIET: Duration = Duration::from_secs(1);
 /// The shortest timeout while bytes are queued: a slow receiver opens its window in large steps.
 const QUEUED_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request is not waiting in a send queue once the process has moved so many other bytes.
+/// A request is not waiting for the link once the process has moved so many other bytes.
 const OVERTAKEN: u64 = 256 << 20;
 /// A shorter send queue holds only the headers of a request.
 const HEADERS: u64 = 4096;
+
+/// Changes while a transfer that outlasts a tick moves, so other requests may wait for the link.
+static LINK: AtomicU64 = AtomicU64::new(0);
 
 tokio::task_local! {
     static ATTEMPT: Arc<Attempt>;
@@ -41,33 +44,32 @@ struct Attempt {
     port: AtomicU16,
 }
 
-/// Runs an attempt, or drops it and returns for how long its bytes have stood still. `cancelled`
-/// earlier attempts have timed out.
+/// Runs an attempt, or drops it and returns for how long its bytes have stood still. Also returns
+/// for how long they have moved. `cancelled` earlier attempts have timed out.
 pub(super) async fn watch<T>(
-    timings: &Timings,
     limit: &Limit,
     cancelled: u32,
     request: impl Future<Output = Result<T, Error>>,
-) -> Result<Result<T, Error>, Duration> {
+) -> (Result<Result<T, Error>, Duration>, Duration) {
     let attempt = Arc::<Attempt>::default();
     let mut request = std::pin::pin!(ATTEMPT.scope(Arc::clone(&attempt), request));
     // Counted in ticks, so that a pause of this process is not taken for one of the store.
-    let [mut elapsed, mut silence, mut longest_silence] = [Duration::ZERO; 3];
+    let [mut elapsed, mut silence, mut link_silence] = [Duration::ZERO; 3];
     let (mut position, mut moved_before, mut queued) = ((0, 0), bytes_transferred(), None);
+    let mut link = LINK.load(Ordering::Relaxed);
+    let doubled = limit.first.saturating_mul(2_u32.saturating_pow(cancelled));
     loop {
         if let Ok(result) = tokio::time::timeout(TICK, &mut request).await {
-            if matches!(result, Ok(_) | Err(Error::NotFound { .. })) {
-                timings.record(limit, longest_silence);
-            }
-            return Ok(result);
+            return (Ok(result), elapsed - silence);
         }
         elapsed += TICK;
         silence += TICK;
         let now = (attempt.received.load(Ordering::Relaxed), chunks_in_use(limit));
         let mut has_moved = std::mem::replace(&mut position, now) != now;
+        let is_overtaken = bytes_transferred() - moved_before > OVERTAKEN;
         if has_moved {
             moved_before = bytes_transferred();
-        } else if limit.payload.is_none() || bytes_transferred() - moved_before > OVERTAKEN {
+        } else if limit.payload.is_none() || is_overtaken {
             queued = None;
         } else if silence >= QUIET {
             let now = queued_bytes(attempt.port.load(Ordering::Relaxed));
@@ -76,15 +78,18 @@ pub(super) async fn watch<T>(
         if has_moved {
             silence = Duration::ZERO;
             count_transfer(1);
+            LINK.fetch_add(1, Ordering::Relaxed);
         }
-        longest_silence = longest_silence.max(silence);
+        let link_before = std::mem::replace(&mut link, LINK.load(Ordering::Relaxed));
+        let may_wait = link != link_before && limit.payload.is_none() && !is_overtaken;
+        link_silence = if has_moved || may_wait { Duration::ZERO } else { link_silence + TICK };
         // The longer an attempt has moved, the more its repetition would cost.
-        let mut allowed = timings.allowed(limit, cancelled).max(elapsed - silence);
+        let mut allowed = doubled.max(elapsed - silence);
         if queued > Some(0) {
             allowed = allowed.max(QUEUED_TIMEOUT);
         }
-        if silence >= allowed.min(limit.longest) {
-            return Err(silence);
+        if link_silence >= allowed || silence >= limit.longest {
+            return (Err(silence), elapsed - silence);
         }
     }
 }

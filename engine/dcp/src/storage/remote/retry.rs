@@ -57,8 +57,9 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
     let mut cancelled = 0;
     loop {
         let store = client.store();
-        let result = watch(&client.timings, &limit, cancelled, attempt(Arc::clone(&store))).await;
-        // The time in which the first attempt's bytes moved is no part of an outage.
+        let (result, moved_for) = watch(&limit, cancelled, attempt(Arc::clone(&store))).await;
+        // The time in which an attempt's bytes moved is no part of an outage.
+        failing_since = failing_since.filter(|_| moved_for < OUTAGE_AFTER);
         let silence = result.as_ref().err().copied().unwrap_or_default();
         let started = *failing_since.get_or_insert_with(|| Instant::now() - silence);
         // An attempt that was cancelled early may only have been slow.

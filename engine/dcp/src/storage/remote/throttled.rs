@@ -23,6 +23,10 @@ pub(super) struct State {
     pub(super) bytes: u64,
     /// While this is set, the connection that reaches so many `bytes` stands still.
     pub(super) stall_at: Option<u64>,
+    /// The download that reaches so many `bytes` is cut off.
+    pub(super) reset_at: Option<u64>,
+    /// The number of requests that were answered.
+    pub(super) requests: usize,
     /// Requests that contain this text are answered with 503.
     pub(super) outage: Option<&'static str>,
     pub(super) objects: BTreeMap<String, Vec<u8>>,
@@ -105,6 +109,10 @@ impl Bucket {
         for packet in body.chunks(PACKET).filter(|_| !head.starts_with("HEAD")) {
             self.carry(packet.len());
             stream.write_all(packet)?;
+            let state = &mut *self.state();
+            if state.reset_at.take_if(|at| *at <= state.bytes).is_some() {
+                break;
+            }
         }
         Ok(())
     }
@@ -112,6 +120,7 @@ impl Bucket {
 
 impl State {
     fn answer(&mut self, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
+        self.requests += 1;
         let target = between(head, " ", " ");
         let (key, query) = target.split_once('?').unwrap_or((target, ""));
         let xml = |text: &str| ("200 OK".to_owned(), text.into());

@@ -2,16 +2,39 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::process::Command;
 use std::thread::spawn;
 use std::time::Duration;
 
 use super::throttled::Bucket;
-use crate::storage::{Dir, bytes_transferred, stall::read_stall};
+use crate::storage::{Dir, bytes_transferred, stall::read_stall, take_outage};
 use crate::{Checkpoint, Dtype, Error, Region, ShardIndex, ShardWriter, write_index};
 
 const MB: u64 = 1_000_000;
+
 /// What the HTTP client and the kernel may hold of a request when it is given up.
-const BUFFERS: u64 = 6 * MB;
+fn buffers() -> u64 {
+    let sizes = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").unwrap_or_default();
+    sizes.split_whitespace().last().map_or(4 << 20, |largest| largest.parse().unwrap()) + 2 * MB
+}
+
+/// Runs the calling test in a child process, because other tests change the process-wide counters.
+/// Returns false in that child.
+fn ran_in_own_process() -> bool {
+    const CHILD: &str = "DCP_TEST_CHILD";
+    let thread = std::thread::current();
+    let name = thread.name().unwrap();
+    // A test on the main thread has no others beside it.
+    if name == "main" || std::env::var_os(CHILD).is_some() {
+        return false;
+    }
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    let output =
+        child.args(["--exact", name, "--include-ignored"]).env(CHILD, "1").output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
+    true
+}
 
 fn save(stage: &Dir, rank: u32, bytes: u64) -> Result<ShardIndex, Error> {
     let mut writer = ShardWriter::create_in(stage, rank, 0)?;
@@ -20,11 +43,9 @@ fn save(stage: &Dir, rank: u32, bytes: u64) -> Result<ShardIndex, Error> {
     writer.finish()
 }
 
-/// A bucket whose client has seen fast transfers, and so has its shortest timeouts.
-fn fast_bucket() -> (Bucket, Dir) {
+fn bucket_with_file() -> (Bucket, Dir) {
     let (bucket, dir) = Bucket::start();
-    let file = save(&dir.join("fast"), 0, 2 * MB).unwrap().file;
-    file.check(&dir.join("fast")).unwrap();
+    save(&dir.join("saved"), 0, 2 * MB).unwrap();
     bucket.drain();
     (bucket, dir)
 }
@@ -51,48 +72,106 @@ fn transfer_slowly(bucket: &Bucket, bytes: u64, rate: u64, work: impl FnOnce() +
 
 #[test]
 fn xfer_1_a_slow_upload_is_sent_once_and_reports_progress() {
+    if ran_in_own_process() {
+        return;
+    }
     // The kernel takes most of so few bytes at once.
-    let (bucket, dir) = fast_bucket();
+    let (bucket, dir) = Bucket::start();
     transfer_slowly(&bucket, 2 * MB, MB / 4, move || drop(save(&dir, 0, 2 * MB).unwrap()));
 }
 
 #[test]
 fn xfer_1_a_slow_download_is_read_once_and_reports_progress() {
-    let (bucket, dir) = fast_bucket();
-    let read = move || drop(dir.read("fast/__0_0.distcp", u64::MAX).unwrap());
-    transfer_slowly(&bucket, 2 * MB, MB / 2, read);
+    if ran_in_own_process() {
+        return;
+    }
+    let (bucket, dir) = bucket_with_file();
+    let read = move || drop(dir.read("saved/__0_0.distcp", u64::MAX).unwrap());
+    transfer_slowly(&bucket, 2 * MB, MB / 4, read);
 }
 
 #[test]
 #[ignore = "campaign: waits three minutes for the link"]
 fn campaign_xfer_1_parts_that_share_a_slow_link_are_sent_once() {
+    if ran_in_own_process() {
+        return;
+    }
     for (bytes, rate) in [(88 * MB, 650_000), (88 * MB, 10 * MB), (MB, 30_000)] {
-        let (bucket, dir) = fast_bucket();
+        let (bucket, dir) = Bucket::start();
         transfer_slowly(&bucket, bytes, rate, move || drop(save(&dir, 0, bytes).unwrap()));
     }
 }
 
 #[test]
 fn xfer_1_a_stalled_upload_is_repeated_and_sends_no_more() {
-    let (bucket, dir) = fast_bucket();
+    if ran_in_own_process() {
+        return;
+    }
+    let (bucket, dir) = Bucket::start();
     bucket.state().stall_at = Some(MB);
     let file = save(&dir, 0, 16 * MB).unwrap().file;
     let abandoned = bucket.drain() - file.bytes;
     println!("the abandoned attempt sent {abandoned} bytes");
-    assert!(abandoned <= MB + BUFFERS, "the abandoned attempt sent {abandoned} bytes");
+    assert!(abandoned <= MB + buffers(), "the abandoned attempt sent {abandoned} bytes");
     file.check(&dir).unwrap();
 }
 
 #[test]
 fn xfer_1_a_stalled_download_is_repeated() {
-    let (bucket, dir) = fast_bucket();
+    if ran_in_own_process() {
+        return;
+    }
+    let (bucket, dir) = bucket_with_file();
     bucket.state().stall_at = Some(MB / 10);
-    dir.open("fast/__0_0.distcp").unwrap().read_at(0, &mut vec![0; 2 * MB as usize]).unwrap();
+    dir.open("saved/__0_0.distcp").unwrap().read_at(0, &mut vec![0; 2 * MB as usize]).unwrap();
     bucket.drain();
 }
 
 #[test]
+fn xfer_1_a_small_download_waits_while_the_link_is_busy() {
+    if ran_in_own_process() {
+        return;
+    }
+    let (bucket, dir) = bucket_with_file();
+    let [small, large] = [(); 2].map(|()| dir.open("saved/__0_0.distcp").unwrap());
+    let before = bucket.state().requests;
+    bucket.state().stall_at = Some(1);
+    let small = spawn(move || small.read_at(0, &mut [0; 1000]));
+    bucket.wait_until(|state| state.bytes > 0);
+    // Twice as long as the small download's first limit.
+    bucket.state().rate = Some(MB / 2);
+    large.read_at(0, &mut vec![0; 2 * MB as usize]).unwrap();
+    bucket.drain();
+    small.join().unwrap().unwrap();
+    assert_eq!(bucket.state().requests - before, 2);
+}
+
+#[test]
+fn xfer_1_an_attempt_that_moved_for_long_ends_an_outage() {
+    if ran_in_own_process() {
+        return;
+    }
+    let (bucket, dir) = bucket_with_file();
+    let object = dir.open("saved/__0_0.distcp").unwrap();
+    let before = bucket.state().requests;
+    bucket.state().outage = Some("GET");
+    // The reset comes after 12 s.
+    bucket.state().rate = Some(MB / 10);
+    bucket.state().reset_at = Some(12 * MB / 10);
+    let reading = spawn(move || object.read_at(0, &mut vec![0; 2 * MB as usize]));
+    bucket.wait_until(|state| state.requests > before);
+    bucket.state().outage = None;
+    bucket.wait_until(|state| state.reset_at.is_none());
+    bucket.drain();
+    reading.join().unwrap().unwrap();
+    assert_eq!(take_outage(), None);
+}
+
+#[test]
 fn save_1_a_cancelled_save_stops_the_requests_in_flight() {
+    if ran_in_own_process() {
+        return;
+    }
     // One request, and then two parts. Either way the writer has no bytes left to hand over.
     for (name, bytes, requests) in [("9-9-1", 16 * MB, 1), ("9-9-2", 33 * MB, 2)] {
         let (bucket, dir) = Bucket::start();
@@ -106,8 +185,9 @@ fn save_1_a_cancelled_save_stops_the_requests_in_flight() {
         let before = bucket.state().bytes;
         let after = bucket.drain() - before;
         println!("{after} bytes were sent after the cancellation");
-        assert!(after <= requests * BUFFERS, "{after} bytes were sent after the cancellation");
-        assert!(bucket.state().objects.is_empty());
+        assert!(after <= requests * buffers(), "{after} bytes were sent after the cancellation");
+        let was_buffered = bytes <= before + buffers();
+        assert!(was_buffered || bucket.state().objects.is_empty());
     }
 }
 
@@ -131,8 +211,11 @@ fn store_6_a_verification_calls_an_outage_unavailable() {
 
 #[test]
 fn a_read_counts_as_stalled_while_it_is_retried() {
-    let (bucket, dir) = fast_bucket();
-    let object = dir.open("fast/__0_0.distcp").unwrap();
+    if ran_in_own_process() {
+        return;
+    }
+    let (bucket, dir) = bucket_with_file();
+    let object = dir.open("saved/__0_0.distcp").unwrap();
     bucket.state().outage = Some("GET");
     let reading = spawn(move || object.read_at(0, &mut [0]));
     // Longer than the pause between two retries.
