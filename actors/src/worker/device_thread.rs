@@ -334,7 +334,7 @@ impl Device {
         let is_aborted = move || driver.is_aborted();
         let check = LoadCheck::start(&dir, &commit.files, mesh.rank(), mesh.size(), is_aborted);
         let loaded = self.trainer.load(&dir.path());
-        if !matches!(loaded, Err(TrainerError::Damaged(_))) {
+        if !matches!(loaded, Err(TrainerError::Damaged(_) | TrainerError::Aborted)) {
             let checked = check.finish();
             if self.thread.driver.is_aborted() {
                 return Err(TrainerError::Aborted);

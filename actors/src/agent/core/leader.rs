@@ -333,7 +333,8 @@ impl Leadership {
         let ends =
             |command: &Command| matches!(command, Command::Finish { .. } | Command::Stopped { .. });
         // CKPT-4: a checkpoint that is being examined may be about to leave the ledger.
-        let is_recorded = cx.writes.is_recorded() && !self.verifications.suspects_damage();
+        let is_recorded =
+            cx.writes.is_recorded() && !self.verifications.suspects_damage(cx.newest_checkpoint());
         if is_recorded || !commands.iter().any(ends) {
             self.ending_since = None;
             return;
@@ -434,8 +435,7 @@ impl Leadership {
                     self.planner.unread(step);
                 } else {
                     let corruption = self.planner.taint(&cx.job, step);
-                    let mut beats = self.planner.view().heartbeats().map(|(_, beat)| beat);
-                    let purpose = if !cx.job.is_sealed() && beats.all(|beat| beat.checks_loads) {
+                    let purpose = if !cx.job.is_sealed() && self.planner.trusts_load(step) {
                         Purpose::CheckedLoad
                     } else if self.planner.is_loading(&cx.job) {
                         Purpose::Load

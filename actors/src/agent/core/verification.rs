@@ -99,9 +99,9 @@ impl Verifications {
         self.checks.insert(step, check);
     }
 
-    pub(super) fn suspects_damage(&self) -> bool {
-        let mut states = self.checks.values().map(|check| &check.state);
-        states.any(|state| matches!(state, State::Examining | State::Confirming { .. }))
+    pub(super) fn suspects_damage(&self, step: Step) -> bool {
+        let state = self.checks.get(&step).map(|check| &check.state);
+        matches!(state, Some(State::Examining | State::Confirming { .. }))
     }
 
     /// Drops outdated checks, which the planner then repeats. After a new plan, readers may be gone

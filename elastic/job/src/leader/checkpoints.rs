@@ -58,6 +58,12 @@ impl Leader {
         planner::is_loading(state, &self.view)
     }
 
+    /// Whether the next load would find any damage in this checkpoint, and none has found some.
+    #[must_use]
+    pub fn trusts_load(&self, step: Step) -> bool {
+        self.view.unloadable != Some(step) && self.view.heartbeats().all(|(_, it)| it.checks_loads)
+    }
+
     /// Sets the checkpoints that retention must keep for `checkpoint.command`.
     pub fn retain_checkpoints(&mut self, steps: BTreeSet<Step>) {
         self.view.retained = steps;

@@ -146,6 +146,8 @@ impl Leader {
         {
             self.view.verified.entry(*step).or_insert(Ok(()));
         }
+        let unloadable = planner::unloadable(state, &self.view).map(|(step, ..)| step);
+        self.view.unloadable = unloadable.or(self.view.unloadable);
         let reports = self.view.heard.values().flat_map(|heard| heard.workers());
         // A worker *accuses* a peer when their tensor connection breaks.
         let mut accusations = reports.filter_map(|worker| worker.accuses);

@@ -197,10 +197,13 @@ fn lost_rank_blocks_step(
 
 /// A member could not load what the seal says. Only a verification of all files decides that the
 /// checkpoint is damaged (CKPT-1), and then the leader chooses again.
-fn unloadable_checkpoint(&Situation { state, view, .. }: &Situation) -> Option<Cause> {
+fn unloadable_checkpoint(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, ref leaving, .. } = situation;
     let (step, node, why) = checkpoints::unloadable(state, view)?;
-    let is_intact = state.checkpoints.contains_key(&step);
-    if is_intact && view.verified.get(&step) != Some(&Ok(())) {
+    let is_intact = view.verified.get(&step) == Some(&Ok(()));
+    // A stop or a departure does not wait for the result.
+    let may_wait = state.phase != Phase::Stopping && leaving.is_empty();
+    if may_wait && !is_intact && state.checkpoints.contains_key(&step) {
         return Some(Cause::Waiting(format!("verifying the checkpoint of step {step}")));
     }
     let reason = format!("node {node} could not load the checkpoint of step {step}: {why}");

@@ -9,7 +9,8 @@ use crate::{
     unstable::{Command, Decision, JobState, SaveKey},
 };
 
-pub(super) fn decide(state: &JobState, view: &View) -> Decision {
+/// `has_seal` is false for the decision that seals: a verification would then read only the index.
+pub(super) fn decide(state: &JobState, view: &View, has_seal: bool) -> Decision {
     let mut decision = Decision::default();
     for ((step, era, generation), shards) in saved(view) {
         let complete = shards.values().next().is_some_and(|any| any.ranks as usize == shards.len());
@@ -31,7 +32,7 @@ pub(super) fn decide(state: &JobState, view: &View) -> Decision {
         }
     }
     // LOAD-1: retention would read the checkpoint that the ranks are about to load.
-    if writers::is_loading(state, view) {
+    if !has_seal || writers::is_loading(state, view) {
         return decision;
     }
     retire(state, view, &mut decision);
@@ -42,7 +43,7 @@ pub(super) fn decide(state: &JobState, view: &View) -> Decision {
 }
 
 /// The step of the sealed checkpoint, if a rank has found it damaged, with the node and its error.
-pub(super) fn unloadable<'a>(
+pub(crate) fn unloadable<'a>(
     state: &'a JobState,
     view: &'a View,
 ) -> Option<(Step, &'a NodeId, &'a str)> {

@@ -59,6 +59,14 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     };
     if state.phase == Phase::Stopping {
         let saved = save == Some(Save::Done);
+        // CKPT-4: the ranks then save the step again.
+        let step = state.saved_step();
+        if saved
+            && state.checkpoints.contains_key(&step)
+            && let Some(Err(why)) = view.verified.get(&step)
+        {
+            return vec![Command::Distrust { step, why: why.clone() }];
+        }
         let is_lost = || !can_save(state, view) && absence::awaited(state, view, limits).is_empty();
         if saved || (plan.members.is_empty() && is_lost()) {
             return vec![Command::Stopped { at }];

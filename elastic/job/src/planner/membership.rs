@@ -33,8 +33,10 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
     let uploading = LazyCell::new(|| uploads::needed_nodes(state, view));
     // STOP-5: a warned node uses its time.
     let finishes_upload = |name| {
-        let has_time = view.heartbeat(name).is_some_and(|beat| !beat.is_out_of_time);
-        state.is_preempted(name) && has_time && uploading.contains(name)
+        // A new leader may not have heard the node yet.
+        let beat = view.heartbeat(name);
+        state.is_preempted(name)
+            && beat.is_none_or(|beat| !beat.is_out_of_time && uploading.contains(name))
     };
     let awaited: LazyCell<BTreeSet<&NodeId>, _> = LazyCell::new(|| {
         absence::awaited(state, view, limits).into_iter().map(|of| &of.node).collect()

@@ -55,6 +55,7 @@ mod worker_errors;
 mod writers;
 
 pub use crate::compat::planner::{Decision, DecisionExt, Heard, View, decide};
+pub(crate) use checkpoints::unloadable;
 pub(crate) use handover::is_complete;
 pub(crate) use job_types::first_of;
 pub(crate) use mesh::is_training;
@@ -165,7 +166,7 @@ pub(crate) fn next_decision(
             let sealed = sealing::decide(&next, view, limits);
             decision.add(&mut next, sealed);
         }
-        let kept = checkpoints::decide(&next, view);
+        let kept = checkpoints::decide(&next, view, state.is_sealed());
         decision.add(&mut next, kept);
         decision.waiting = decision.waiting.or_else(|| next.churn_warning(view.clock));
     }

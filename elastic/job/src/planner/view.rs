@@ -48,6 +48,8 @@ pub struct View {
     pub(crate) last_step: Timestamp,
     pub(crate) verified: BTreeMap<Step, Result<(), String>>,
     pub(crate) verifying: BTreeSet<Step>,
+    /// The latest checkpoint that a rank could not load. Unlike its report, this outlasts a plan.
+    pub(crate) unloadable: Option<Step>,
     /// Checkpoints that wait for `checkpoint.command` (CMD-1).
     pub(crate) retained: BTreeSet<Step>,
     /// The newest generation that has stopped early at a step whose save had begun, and that step.
@@ -108,6 +110,7 @@ impl View {
             last_step: clock,
             verified: BTreeMap::new(),
             verifying: BTreeSet::new(),
+            unloadable: None,
             retained: BTreeSet::new(),
             stops_after_save: None,
             incomplete_save: None,
