@@ -559,7 +559,10 @@ fn the_examples_are_valid() {
     let mut count = 0;
     for entry in std::fs::read_dir(examples).expect("the examples") {
         let path = entry.expect("an example").path();
-        if path.extension().is_some_and(|e| e == "toml") && !path.ends_with("Cargo.toml") {
+        // The fine-tunes name models on the hub. test_journey.py plans them with local ones.
+        let is_left_out =
+            path.ends_with("Cargo.toml") || path.to_string_lossy().contains("/finetune-");
+        if path.extension().is_some_and(|e| e == "toml") && !is_left_out {
             let resolved =
                 Resolved::load(Some(&path), &[]).unwrap_or_else(|error| panic!("{error}"));
             assert!(resolved.notes.is_empty(), "{:?}", resolved.notes);

@@ -267,7 +267,7 @@ def test_a_hostile_name_stays_text_in_the_advice_and_in_the_script() -> None:
     keys = [f"--model.pretrained={name}", f"--training.dataset_path={name}.jsonl"]
     said = elastic(shlex.join(["run", *keys]), 2)
     elastic(said[said.index("`elastic init") + 9 : said.rindex("`")])
-    found: dict[str, str] = {}
+    found = {"Path": Path, "__file__": "trainer/train.py"}
     lines = Path("trainer/train.py").read_text().splitlines()
     exec("\n".join(it for it in lines if it.startswith(("MODEL", "DATA"))), found)
     assert [Path(found[key]).name for key in ("MODEL", "DATA")] == [name, f"{name}.jsonl"]

@@ -367,7 +367,7 @@ fn a_plan_takes_the_jobs_own_size_and_answers_first() {
     );
     let first = |more: &str| {
         let text = plan_of(&Vec::from_iter(format!("{job} {more}").split_whitespace())).unwrap();
-        let values = text.lines().take(5).map(|line| line.get(28..).unwrap_or("").to_owned());
+        let values = text.lines().take(6).map(|line| line.get(28..).unwrap_or("").to_owned());
         Vec::from_iter(values)
     };
     let lines = first("--gpu=h100");
@@ -380,7 +380,8 @@ fn a_plan_takes_the_jobs_own_size_and_answers_first() {
         "{lines:?}"
     );
     assert_eq!(lines[2], "1,000 steps, 262,144 tokens each");
-    assert_eq!(lines[4], "the loss of any 2 nodes at once without a rollback");
+    assert_eq!(lines[4], "3,600 Gbit/s for each node (--instance-type or --gbit)");
+    assert_eq!(lines[5], "the loss of any 2 nodes at once without a rollback");
     let lines = first("--gpu=A10G --nodes=2 --gpus-per-node=1 --zones=2");
     assert!(lines[0] == "2 nodes × 1 A10G" && lines[1].starts_with("no: "), "{lines:?}");
     assert!(lines[4].contains("too few for 1 peer"), "{lines:?}");
