@@ -93,15 +93,13 @@ impl StarterArgs {
     }
 }
 
-/// The starter job for this model. Without `data`, it names none.
+/// The starter job for this model. Without `data`, it names the file of examples.
 pub(super) fn finetune_file(model: &str, data: Option<&str>) -> String {
     let mut file = include_str!("finetune.toml").to_owned();
     if data.is_some_and(has_short_records) {
         file = file.replace("local_batch_size = 1", "local_batch_size = 2");
     }
-    let file = filled(&file, [FINETUNE_MODEL, model], data, literal);
-    let lines = file.split_inclusive('\n');
-    lines.filter(|line| data.is_some() || !line.starts_with("dataset_path")).collect()
+    filled(&file, [FINETUNE_MODEL, model], data, literal)
 }
 
 /// Replaces the placeholders in `text`: the model `ours` with the user's, and the data file.
@@ -165,18 +163,7 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
     args.warnings().iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
-            vec![(
-                "finetune.toml",
-                match data.as_deref() {
-                    Some(data) => finetune_file(model, Some(data)),
-                    None => filled(
-                        include_str!("finetune.toml"),
-                        [FINETUNE_MODEL, model],
-                        None,
-                        literal,
-                    ),
-                },
-            )],
+            vec![("finetune.toml", finetune_file(model, data.as_deref()))],
             "train on this machine with:\n  \
              elastic run --standalone 1 --nproc-per-node auto finetune.toml\n\
              to estimate its time and cost on spot GPUs, with a machine's price for an hour:\n  \

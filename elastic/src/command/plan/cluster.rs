@@ -108,7 +108,8 @@ impl ClusterArgs {
         prints_notes: bool,
     ) -> Result<Planned> {
         let (ranks, on_node) = (args.gpus_per_node, f64::from(args.gpus_per_node));
-        let (gpu, known) = (self.chosen_gpu(), self.known_type());
+        let gpu = self.chosen_gpu();
+        let known = self.known_type();
         let host_memory = self.host_memory.or(known.map(|it| it.host_memory));
         let known_gbit = self.gbit.or(known.map(|it| it.gbit));
         let gbit = known_gbit.or(self.instance_type.as_ref().map(|_| CLOUD_GBIT));

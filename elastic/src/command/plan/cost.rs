@@ -52,7 +52,8 @@ impl PriceArgs {
         steps: Option<u64>,
         step_seconds: Option<f64>,
     ) -> Option<Cost> {
-        let (price, nodes) = (self.price?, f64::from(args.nodes));
+        let price = self.price?;
+        let nodes = f64::from(args.nodes);
         let step_traffic = self.traffic_price * planned.layout.bytes_between_zones() / 1e9;
         let all_steps = |each: f64| steps.map(|steps| steps as f64 * each);
         let total = |price: f64| all_steps(price * nodes * step_seconds? / 3600.0 + step_traffic);

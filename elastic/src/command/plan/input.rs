@@ -4,7 +4,7 @@ use std::{io::Write, path::Path};
 
 use anyhow::{Context as _, Result, bail};
 use common::error::describe;
-use config::{Config, Context, Keys, Origin, Resolved, schema::Device, value::Value};
+use config::{Config, Context, Field, Keys, Origin, Resolved, schema::Device, value::Value};
 use tempfile::NamedTempFile;
 
 use super::Options;
@@ -56,8 +56,8 @@ impl Input {
             }
             checked => checked?,
         }
-        let (standalone, may_sample) = (Some(largest), true);
-        let (mut config, lengths) = preflight::dry_run(&resolved, standalone, may_sample)?;
+        let may_sample = true;
+        let (mut config, lengths) = preflight::dry_run(&resolved, Some(largest), may_sample)?;
         // Examples that were not read may each fill a sequence.
         if let (None, Some(examples)) = (config.micro_batches(), config.sft.examples_per_step)
             && config.sft.enable
@@ -86,15 +86,20 @@ pub(super) fn model(args: &PlanArgs) -> Option<&str> {
     path.to_str().filter(|_| is_hub_name || path.join(hub::CONFIG_FILE).exists())
 }
 
+/// The data that the command line names.
+pub(super) fn data_path(keys: Keys) -> Option<String> {
+    String::from_value(&keys.get("training.dataset_path")?)
+}
+
 /// The job file that `elastic init --finetune` would write.
 fn starter(model: &str, keys: Keys) -> Result<NamedTempFile> {
     eprintln!("elastic: note: planning the job of `elastic init --finetune` for this model");
-    let data = match keys.get("training.dataset_path") {
-        Some(Value::Text(path)) => Some(path),
-        _ => None,
-    };
+    let data = data_path(keys);
     let mut file = NamedTempFile::with_suffix("-finetune.toml")?;
     let mut text = init::finetune_file(model, data.as_deref());
+    if data.is_none() {
+        text = text.replace("\ndataset_path", "\n# dataset_path");
+    }
     if keys.get("lora.r") == Some(Value::Integer(0)) {
         text = text.replace("\ntarget_modules", "\n# target_modules");
     }
@@ -115,25 +120,26 @@ fn resolve(args: &mut PlanArgs, options: &Options) -> Result<(Resolved, String)>
         let file: Option<&Path> = starter.as_ref().map(NamedTempFile::path);
         Resolved::load_for(file.or(args.config.as_deref()), &args.overrides, context)
     };
-    let (resolved, mut taken) = (load(args)?, Vec::new());
-    let (config, given) = (&resolved.config, (args.nodes, args.gpus_per_node));
+    let resolved = load(args)?;
+    let config = &resolved.config;
+    let given = (args.nodes, args.gpus_per_node);
+    let is_set = |key| resolved.origins.get(key).is_some_and(|origin| *origin != Origin::Default);
+    let [omits_nodes, omits_gpus] = options.omitted;
+    let mut taken = Vec::new();
+    if omits_nodes && is_set("elastic.min_nodes") && config.elastic.min_nodes != args.nodes {
+        args.nodes = config.elastic.min_nodes;
+        taken.push("elastic.min_nodes");
+    }
     let has_batch = config.micro_batches().is_some() && config.sft.examples_per_step.is_none();
-    let machine = options.cluster.known_type().filter(|_| has_batch || !options.keeps_batch);
-    let sizes = [
-        ("elastic.min_nodes", config.elastic.min_nodes, None, &mut args.nodes),
-        (
-            "elastic.nproc_per_node",
-            config.elastic.nproc_per_node,
-            machine.map(|it| it.gpus),
-            &mut args.gpus_per_node,
-        ),
-    ];
-    for ((key, value, of_machine, flag), is_omitted) in sizes.into_iter().zip(options.omitted) {
-        let is_set = resolved.origins.get(key).is_some_and(|origin| *origin != Origin::Default);
-        if let Some(size) = is_set.then_some(value).or(of_machine).filter(|_| is_omitted) {
-            taken.extend((is_set && (size != *flag || of_machine.is_some())).then_some(key));
-            *flag = size;
+    let machine =
+        if has_batch || !options.keeps_batch { options.cluster.known_type() } else { None };
+    if omits_gpus && is_set("elastic.nproc_per_node") {
+        if config.elastic.nproc_per_node != args.gpus_per_node || machine.is_some() {
+            taken.push("elastic.nproc_per_node");
         }
+        args.gpus_per_node = config.elastic.nproc_per_node;
+    } else if omits_gpus && let Some(machine) = machine {
+        args.gpus_per_node = machine.gpus;
     }
     // Reload: an imported batch may depend on the ranks. A script's does not, and loading runs it.
     let is_current = given == (args.nodes, args.gpus_per_node) || config.is_script();

@@ -167,7 +167,8 @@ fn text(Plan { args, options }: Plan) -> Result<String> {
 
 fn one_size(input: &Input, options: &Options) -> Result<String> {
     let Input { args, config, lengths, .. } = input;
-    let (ranks, max_nodes) = (args.nodes * args.gpus_per_node, config.elastic.max_nodes);
+    let ranks = args.nodes * args.gpus_per_node;
+    let max_nodes = config.elastic.max_nodes;
     let largest_mesh = preflight::mesh(config, args.nodes.min(max_nodes) * args.gpus_per_node)?;
     let planned = options.cluster.plan(
         args,

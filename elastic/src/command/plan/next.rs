@@ -1,7 +1,7 @@
 //! The command that follows a plan for a machine type.
 
 use common::print::quoted;
-use config::{Config, Keys, value::Value};
+use config::{Config, Keys};
 
 use super::{Input, Options, input};
 
@@ -26,10 +26,7 @@ pub(super) fn text(
     };
     let keys = Keys(&args.overrides);
     if let Some(model) = input::model(args) {
-        let data = match keys.get("training.dataset_path") {
-            Some(Value::Text(path)) => quoted(&path),
-            _ => "FILE".into(),
-        };
+        let data = input::data_path(keys).map_or("FILE".into(), |path| quoted(&path));
         let others = keys.filter(|key| key != "training.dataset_path").join(" ");
         let others =
             if others.is_empty() { others } else { format!(", in which you then set {others}") };

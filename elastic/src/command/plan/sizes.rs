@@ -115,7 +115,8 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
     let may_shrink = config.sft.examples_per_step.is_some()
         && lengths.as_ref().is_none_or(|it| it.sampling.is_some());
     let mut rows = Vec::new();
-    let (mut smallest, mut remedy) = (None, None);
+    let mut smallest = None;
+    let mut remedy = None;
     for index in 0..=gaps {
         let nodes = args.nodes + index * span / gaps.max(1);
         let args = PlanArgs { nodes, ..args.clone() };
@@ -169,7 +170,9 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
         });
     }
     let lacks_gpu_memory = remedy.is_some();
-    if let Some(remedy) = remedy.filter(|_| smallest.is_none()) {
+    if smallest.is_none()
+        && let Some(remedy) = remedy
+    {
         eprintln!("elastic: warning: {remedy}");
     }
     if smallest.is_none() && options.cluster.chosen_gpu().is_none() {

@@ -127,8 +127,8 @@ pub(super) fn text(
     if let Some(cost) = cost {
         table.row("cost", cost);
     }
-    for assumption in assumptions.iter().filter(|_| verdict.fits != Some(false)) {
-        table.row("  assuming", assumption);
+    if verdict.fits != Some(false) {
+        assumptions.iter().for_each(|assumption| table.row("  assuming", assumption));
     }
     if nodes > 1 {
         table.row("survives", survives(planned));
@@ -170,7 +170,9 @@ pub(super) fn assumptions(
     let mut all = Vec::new();
     // A measured step needs no model of the hardware, unless it is scaled to other sizes.
     if planned.step().is_some() && (args.step_seconds.is_none() || nodes > args.nodes) {
-        if let Some(gpu) = planned.gpu.filter(|_| options.cluster.chosen_gpu().is_none()) {
+        if options.cluster.chosen_gpu().is_none()
+            && let Some(gpu) = planned.gpu
+        {
             all.push(format!("{} GPUs (--instance-type or --gpu)", gpu.name));
         }
         if planned.assumes_link && nodes > 1 {

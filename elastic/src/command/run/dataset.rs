@@ -127,7 +127,8 @@ pub(in crate::command) fn preview(
     if !resolved.origins.contains_key("training.dataset_path") || has_own_reader(config) {
         return Ok((Vec::new(), None));
     }
-    let (mut unchecked, mut bytes, entries) = (Vec::new(), 0, entries(config)?);
+    let (mut unchecked, mut bytes) = (Vec::new(), 0);
+    let entries = entries(config)?;
     let may_sample = may_sample && config.sft.enable && entries.len() == 1;
     for (_, path) in entries {
         let is_local = !path.to_string_lossy().contains("://");

@@ -132,7 +132,8 @@ fn needs(config: &Config, requirements: &str) -> Option<Needs> {
 
 /// The GPUs that are missing, or rented in vain.
 fn gpus(args: &SpotArgs, job: &Job, planned: &Config) -> Vec<String> {
-    let (name, keys) = (args.instance_type.as_deref().unwrap_or_default(), &planned.elastic);
+    let name = args.instance_type.as_deref().unwrap_or_default();
+    let keys = &planned.elastic;
     let workers = keys.nproc_per_node;
     let mut all = Vec::new();
     let machine = InstanceType::named(name);

@@ -11,6 +11,7 @@ use config::{Config, Keys, Resolved};
 use super::{Launcher, SpotArgs};
 use crate::command::{init::REQUIREMENTS, run::dataset};
 
+#[derive(Default)]
 pub(super) struct Job {
     pub(super) config: Config,
     /// `aws` or `gcp`, as SkyPilot and `elastic.preemption_notice` name them.
@@ -37,28 +38,16 @@ pub(super) struct Job {
 
 impl Job {
     pub(super) fn load(args: &SpotArgs) -> Result<Self> {
-        let (file, keys) = (args.job.clone().unwrap_or_default(), args.keys());
+        let file = args.job.clone().unwrap_or_default();
+        let keys = args.keys();
         let config = read(&file, &keys)?;
         let cloud = check(args, &config, Keys(&keys))?;
         let mut keys = Keys(&keys).filter(|key| key != "elastic.device");
         if config.elastic.preemption_notice.is_none() {
             keys.push(format!("--elastic.preemption_notice={cloud}"));
         }
-        let (files, outside, urls, on_hub, requirements, packages) = Default::default();
         let arguments = [std::slice::from_ref(&file), &keys].concat();
-        let mut job = Self {
-            config,
-            cloud,
-            file,
-            keys,
-            arguments,
-            files,
-            outside,
-            urls,
-            on_hub,
-            requirements,
-            packages,
-        };
+        let mut job = Self { config, cloud, file, keys, arguments, ..Self::default() };
         job.arguments[0] = job.relocate("--job", &job.file.clone())?;
         // Whatever reads these has their paths, so they cannot move.
         for path in &args.include {

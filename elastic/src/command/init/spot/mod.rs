@@ -108,7 +108,7 @@ pub(in crate::command) fn split_keys(mut arguments: Vec<String>) -> (Vec<String>
 impl SpotArgs {
     /// All that the command line says about keys, as `--section.key`.
     fn keys(&self) -> Vec<String> {
-        let (nodes, nproc_per_node) = (self.nodes, self.nproc_per_node);
+        let Self { nodes, nproc_per_node, .. } = *self;
         let overrides = self.overrides.clone();
         crate::cli::RunArgs { nodes, nproc_per_node, overrides, ..Default::default() }.keys()
     }
