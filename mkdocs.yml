@@ -57,36 +57,40 @@ nav:
   - Start:
       - Overview: README.md
       - quickstart.md
+      - guides/from-trl-or-axolotl.md
       - limits.md
-      - CHANGELOG.md
-  - Guides:
-      - guides/finetune.md
-      - guides/pretrain.md
-      - guides/trainer.md
-      - guides/grpo.md
-      - guides/accelerate.md
-      - guides/own-loop.md
-      - guides/torchrun.md
-  - Running:
+      - reference/benchmarks.md
+  - Train:
+      - Built-in engine:
+          - guides/finetune.md
+          - guides/pretrain.md
+      - Your own script:
+          - guides/trainer.md
+          - guides/grpo.md
+          - guides/accelerate.md
+          - guides/own-loop.md
+          - guides/torchrun.md
+      - Any job:
+          - guides/out-of-memory.md
+          - guides/use-the-result.md
+  - Run:
+      - running/costs.md
       - running/spot.md
       - running/clusters.md
       - running/operating.md
       - running/monitoring.md
-      - running/troubleshooting.md
-  - Concepts:
       - concepts/failures.md
-      - concepts/parallelism.md
-      - concepts/checkpoints.md
-      - concepts/glossary.md
+      - running/troubleshooting.md
   - Reference:
       - Interfaces:
           - reference/commands.md
           - reference/configuration.md
           - reference/python-api.md
           - reference/environment.md
+          - concepts/glossary.md
       - Built-in engine:
-          - reference/finetuning.md
           - reference/data.md
+          - reference/finetuning.md
           - reference/models.md
           - reference/experts.md
           - reference/recipes.md
@@ -98,23 +102,40 @@ nav:
           - reference/trainer.md
           - reference/accelerator.md
       - Operations:
-          - reference/clusters.md
           - reference/fleets.md
-          - reference/spot-by-hand.md
+          - reference/clusters.md
           - reference/gpus.md
           - reference/fault-tolerance.md
           - reference/checkpoints.md
+          - reference/buckets.md
           - reference/monitoring.md
           - reference/security.md
           - reference/chaos.md
-      - Adopting and upgrading:
-          - reference/benchmarks.md
+      - Migrating and upgrading:
           - reference/migrating.md
           - reference/compatibility.md
+          - CHANGELOG.md
   - Internals:
-      - ARCHITECTURE.md
-      - internals/protocol.md
-      - internals/arithmetic.md
-      - internals/collectives.md
-      - internals/testing.md
-      - CONTRIBUTING.md
+      - Contributing:
+          - ARCHITECTURE.md
+          - CONTRIBUTING.md
+      - Design:
+          - internals/protocol.md
+          - internals/recovery.md
+          - internals/storage.md
+          - internals/layouts.md
+          - internals/arithmetic.md
+          - internals/collectives.md
+          - internals/data.md
+          - internals/models.md
+          - internals/imports.md
+          - internals/scripts.md
+          - internals/clusters.md
+          - internals/fleets.md
+          - internals/monitoring.md
+          - internals/security.md
+          - internals/compatibility.md
+      - Evidence:
+          - internals/testing.md
+          - internals/chaos.md
+          - internals/benchmarks.md
