@@ -1,4 +1,4 @@
-"""Runs docs/running/spot.md, and the files of `elastic init --spot`, against local mocks."""
+"""Runs the guides' spot fleets, and the files of `elastic init --spot`, against local mocks."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from commands import AUTO, hub_double, result, slow_steps, write_model, write_re
 from fleet import TOOLS, Fleet, Machine, write_program
 from harness import PROGRAMS, ROOT, SCRIPTS, Process, free_port
 from manual import Page
-from test_spot_page import MODEL, MockMetadata
+from test_spot_page import EXAMPLE, MODEL, MockMetadata
 
 # A shell, YAML, CloudFormation or the templates would each change this if it were not quoted.
 ODD = """it's "$(exit 9)" ${Zone} @@name@@: #é"""
@@ -119,34 +119,67 @@ def test_campaign_printed_commands_lead_from_chats_to_a_merged_model(fleet, whee
         torch.testing.assert_close(merged[name].float(), tensor, rtol=2**-7, atol=1e-3)
 
 
-def test_campaign_the_spot_guide_leads_to_an_export(fleet):
-    page = Page("docs/running/spot.md", {"--spot aws": f"--spot aws {fleet.endpoint}"})
-    page.skip("pip install", "--job train.py")
+def test_campaign_the_spot_guide_leads_to_a_merged_model(fleet):
+    """test_manual.py checks the figures of its plan."""
+    write_model("hub/models/Qwen/Qwen3-8B", "qwen3", head_dim=16)
+    write_records("chats.jsonl")
+    substitutions = {
+        "--spot aws": f"--spot aws --elastic.device cpu {fleet.endpoint}",
+        "--nodes 1:4": "--nodes 1:2",
+    }
+    with Page("docs/running/spot.md", substitutions) as page:
+        # The campaigns of the pretraining fleet and of the script run these.
+        page.skip("elastic status", "Zone=", "--job train.py")
+
+        def run(words):
+            return page.shell(page.take(words), ".").finish()
+
+        run("elastic init --finetune")
+        assert "elastic init fleet --spot aws --job finetune.toml" in run("elastic plan")
+        said = run("elastic init fleet")
+        for command in (page.take("up.sh\n") + page.take("down.sh")).splitlines():
+            assert f"  {command}\n" in said
+        run("up.sh\n")
+        fleet.await_zero()
+        assert fleet.state()["ended"] is None, fleet.logs()
+        quiet = shell("elastic run finetune.toml --standalone 1")
+        assert result(quiet)[1] == fleet.status()["digests"]["weights_sha256"]
+        run("down.sh")
+        _, report = AUTO.from_pretrained("hf-model", output_loading_info=True)
+        assert not any(report.values()), report
+
+
+def test_campaign_the_pretraining_fleet_leads_to_an_export(fleet):
+    page = Page("docs/guides/pretrain.md", {"--spot aws": f"--spot aws {fleet.endpoint}"})
+    # That guide leaves the fleet's commands to this one.
+    page.blocks += Page("docs/running/spot.md").blocks
+    job_file = Path(EXAMPLE.name)
 
     def run(words, code=0):
         return page.shell(page.take(words), ".").finish(code)
 
-    def write_fleet():
+    def write_fleet(job):
         shell("rm -r fleet")
-        page.save("job.toml", "[training]")
-        assert f"  {up}" in run("elastic init fleet")
+        job_file.write_text(job)
+        assert f"  {up}" in run(f"--job {job_file}")
 
     # At its full size, the page's figures must be exact.
-    job = page.take("[training]").replace("last_save_in_hf = true", "")
-    job = job.replace(f'pretrained = "{MODEL}"', 'name = "qwen3"\nflavor = "8B"')
-    Path("job.toml").write_text(job)
-    assert set(page.outputs[0].splitlines()) <= set(run("elastic init fleet").splitlines())
+    job = EXAMPLE.read_text()
+    sizes = job.replace(f'pretrained = "{MODEL}"', 'name = "qwen3"\nflavor = "8B"')
+    job_file.write_text(sizes.replace("last_save_in_hf = true", ""))
+    assert set(page.outputs[-1].splitlines()) <= set(run(f"--job {job_file}").splitlines())
     Process(TOOLS / "cfn-lint", "fleet/stack.yaml").finish()
     # The most that the AWS CLI deploys without a bucket for the template.
     assert Path("fleet/stack.yaml").stat().st_size < 51_200
 
     for old, new in TINY.items():
-        page.substitute(old, new)
+        assert old in job
+        job = job.replace(old, new)
     write_model(f"hub/models/{MODEL}", "qwen3", head_dim=16)
     write_records("corpus/part.jsonl", 1000)
     run("elastic data prepare")
     up = page.take("up.sh\n")
-    write_fleet()
+    write_fleet(job)
     shell(up)
     fleet.scale()
     assert fleet.size() == 2
@@ -171,15 +204,13 @@ def test_campaign_the_spot_guide_leads_to_an_export(fleet):
     shell("bash fleet/down.sh")
     saved = fleet.status()["job"]["latest_checkpoint"]
     assert saved >= step
-    page.substitute("\nsteps = 100000", f"\nsteps = {saved + 10}")
-    page.substitute("export-2500", f"export-{saved + 10}")
-    write_fleet()
+    write_fleet(job.replace("\nsteps = 100000", f"\nsteps = {saved + 10}"))
     shell(up)
     fleet.await_zero()
     assert fleet.state()["ended"] is None
-    quiet = shell("elastic run job.toml --standalone 1 --nodes 1 --checkpoint.folder saved")
+    quiet = shell(f"elastic run {job_file} --standalone 1 --nodes 1 --checkpoint.folder saved")
     assert result(quiet) == (saved + 10, fleet.status()["digests"]["weights_sha256"])
-    run("down.sh")
+    shell(f"bash fleet/down.sh && aws s3 sync s3://my-bucket/my-run/export-{saved + 10} exported")
     expected = AUTO.from_pretrained(f"outputs/saved/export-{saved + 10}").state_dict()
     for name, tensor in AUTO.from_pretrained("exported").state_dict().items():
         assert tensor.equal(expected[name])
@@ -187,7 +218,6 @@ def test_campaign_the_spot_guide_leads_to_an_export(fleet):
     assert not fleet.aws.client("lambda").list_functions()["Functions"]
     assert not fleet.aws.client("secretsmanager").list_secrets()["SecretList"]
     assert fleet.read(f"my-run/export-{saved + 10}/config.json")
-    page.check()
 
 
 def test_campaign_a_gpu_script_is_planned_on_a_machine_without_gpus(fleet):

@@ -1,11 +1,12 @@
 """Runs the commands of the README and the guides, with tiny models and few steps.
 
-manual.py explains how a page's blocks are read. test_spot_page.py has the spot guide.
+manual.py explains how a page's blocks are read. test_fleet.py has the guides' fleets.
 """
 
 import json
 import os
 import re
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,12 +18,15 @@ import pytest
 from commands import AUTO, hub_double, result, slow_steps, write_model
 from harness import ELASTIC, PROGRAMS, PYTHON, ROOT, Process, free_port, weights
 from manual import Page, missing_lines, read_blocks
+from test_journey import write_sizes
 
 # The hub's test double serves tiny models under these names.
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LARGE_MODEL = "Qwen/Qwen3-8B"
 # So that each mesh of a short job prints a line.
 EVERY_STEP = "--metrics.log_freq 1"
+# So that the starter fine-tune outlasts the restart of a node.
+MORE_STEPS = {"float32": "float32 --training.epochs 4 --training.global_batch_size 6"}
 
 
 @pytest.fixture(autouse=True)
@@ -48,16 +52,21 @@ def status(page: Page, dump_folder: str) -> Any:
 
 
 def kill_a_node(page: Page, job: Process, dump_folder: str) -> None:
-    """Runs the page's `elastic status` and `kill` on three nodes, and awaits the node's return."""
+    """Kills one of three nodes, with the page's commands if it has them, and awaits its return."""
     await_output(job, r"step +\d+/[^\n]* mesh dp\S*3")
-    now = status(page, dump_folder)
-    page.substitute("PID", str(now["nodes"][1]["pid"]))
+    pid = status(page, dump_folder)["nodes"][1]["pid"]
     if dump_folder != "outputs":
         nearby = page.shell("elastic status", page.folder).finish(4)
-        assert f" {now['nodes'][1]['pid']} " in nearby, nearby
-    if "kill -9" not in page.take("elastic status"):
-        page.run("elastic status")
-    page.run("kill -9")
+        assert f" {pid} " in nearby, nearby
+    for block in page.blocks:
+        if block.text.startswith("elastic status") and "kill -9" not in block.text:
+            page.run(block.text)
+            break
+    if any("kill -9 PID" in block.text for block in page.blocks):
+        page.substitute("PID", str(pid))
+        page.run("kill -9")
+    else:
+        os.kill(pid, signal.SIGKILL)
     await_output(job, r"continues on 2 nodes.*continues on 3 nodes.*\nstep +\d+/")
 
 
@@ -70,52 +79,93 @@ def train_through_a_kill(page: Page, words: str, dump_folder: str = "outputs") -
 
 
 def check_script_guide(page: Page) -> None:
-    """A guide promises that its script ends with the same weights as under plain Python."""
+    """A guide promises that its script survives a kill, with the weights of plain Python."""
     output = train_through_a_kill(page, "elastic run --standalone 3")
     assert weights(output) == weights(Process(PYTHON, "train.py").finish())
 
 
 def test_readme() -> None:
     write_model(f"hub/models/{SMALL_MODEL}")
-    with Page("README.md", {"--train.epochs 1": "--train.epochs 4"}) as page:
+    with Page("README.md", MORE_STEPS) as page:
         page.skip("make train")
-        output = train_through_a_kill(page, "elastic finetune", "out/finetune/lora")
-        page.run("elastic generate")
-        page.substitute("s3://my-bucket/my-run", "bucket --print-config")
-        page.substitute("--elastic.device cuda", "--elastic.device cpu")
-        page.run("elastic run finetune.toml")
+        output = train_through_a_kill(page, "elastic init", "outputs/finetune")
+        page.run("elastic ckpt to-hf")
+        AUTO.from_pretrained(page.folder / "hf-model")
+        page.substitute("s3://my-bucket/my-run", "bucket --elastic.device cpu --print-config")
+        assert re.search(r"\nmin_nodes = 4\b", page.run("--min-nodes 4"))
         page.substitute("elastic init demo", "elastic init quiet")
         page.substitute("cd demo", "cd quiet")
-        assert result(page.run("elastic finetune")) == result(output)
+        assert result(page.run("elastic init")) == result(output)
 
 
 def test_quickstart() -> None:
-    with Page("docs/quickstart.md", {"--training.steps 3000": "--training.steps 70"}) as page:
+    write_model(f"hub/models/{SMALL_MODEL}")
+    with Page("docs/quickstart.md", MORE_STEPS) as page:
         page.skip("make wheel")
         page.run("elastic init")
-        output = train_through_a_kill(page, "--standalone 3")
-        page.run("elastic events")
-        assert (page.folder / "model.pt").exists()
-        assert weights(page.run("--standalone 1")) == weights(output)
+        starter = re.sub(" *#.*", "", (page.folder / "finetune.toml").read_text())
+        assert set(page.take("[model]").splitlines()) <= set(starter.splitlines())
+        output = train_through_a_kill(page, "--standalone 3", "outputs/finetune")
+        events = page.shell("elastic events outputs/finetune", page.folder).finish()
+        assert "lost node" in events
+        assert result(page.run("--standalone 1")) == result(output)
+        page.run("elastic generate")
 
 
 def test_campaign_finetune_guide() -> None:
     write_model(f"hub/models/{SMALL_MODEL}")
-    write_model(f"hub/models/{LARGE_MODEL}", "qwen3", head_dim=16)
+    Process(ELASTIC, "init", "examples", "--finetune").finish()
+    Path("examples/data.jsonl").rename("chats.jsonl")
     with Page("docs/guides/finetune.md") as page:
         page.run("elastic init")
-        page.run("--print-examples")
-        page.run("--train.epochs")
-        page.run("elastic generate")
+        page.run("--standalone 1")
+        page.run("elastic finetune")
+
+    chats = Path("chats.jsonl").read_text().splitlines(keepends=True)
+    Path("split").mkdir()
+    Path("split/train.jsonl").write_text("".join(chats[:70]))
+    Path("split/val.jsonl").write_text("".join(chats[70:]))
+    Process(ELASTIC, "init", "own", "--finetune", "--data=split").finish()
+    assert "1 of 70" in Process(ELASTIC, "run", "own/finetune.toml", "--print-examples=1").finish()
+
+
+def test_campaign_result_guide() -> None:
+    write_model(f"hub/models/{SMALL_MODEL}")
+    Process(ELASTIC, "init", "--finetune").finish()
+    Process(ELASTIC, "run", "finetune.toml", "--standalone=1", "--training.steps=2").finish()
+    with Page("docs/guides/use-the-result.md") as page:
+        # test_results.py runs llama.cpp. The page says that the others were not run.
+        page.skip("llama-completion", "vllm serve", "hf upload")
         page.run("elastic ckpt to-hf")
-        AUTO.from_pretrained(page.folder / "merged")
-        page.run("elastic plan")
+        AUTO.from_pretrained("hf-model")
+
+
+def test_campaign_the_costs_are_those_of_the_plan() -> None:
+    """The model has its published sizes, so the pages' figures must be exact."""
+    write_sizes(LARGE_MODEL)
+    # Each byte is a token, and the template adds 17.
+    turns = [{"user": f"{n:483}", "assistant": "x" * 500} for n in range(5000)]
+    chats = [[{"role": role, "content": text} for role, text in it.items()] for it in turns]
+    Path("chats.jsonl").write_text("".join(json.dumps({"messages": it}) + "\n" for it in chats))
+    with Page("docs/running/costs.md") as page:
+        spot = Page("docs/running/spot.md")
+        outputs = [page.run("--nodes 1:4"), page.run("--nodes 2"), spot.run("elastic plan")]
+        for shown, output in zip(page.outputs + spot.outputs, outputs, strict=True):
+            assert set(shown.splitlines()) <= set(output.splitlines()), output
 
 
 def test_campaign_pretrain_guide() -> None:
-    write_model(f"hub/models/{SMALL_MODEL}")
-    with Page("docs/guides/pretrain.md", {"2 job.toml": "2 job.toml --training.steps 30"}) as page:
-        page.run("elastic init")
+    write_model(f"hub/models/{LARGE_MODEL}-Base")
+    substitutions = {
+        "2 job.toml": "2 job.toml --training.steps 30",
+        "corpus/": "text.txt",
+        "s3://my-bucket/my-data": "data",
+    }
+    with Page("docs/guides/pretrain.md", substitutions) as page:
+        # test_fleet.py writes the fleet, and checks its plan.
+        page.skip("--spot aws")
+        assert "total cost" in page.outputs.pop()
+        page.run("elastic init tiny")
         starter = (page.folder / "job.toml").read_text().splitlines()
         assert set(page.take("[model]").splitlines()) <= set(starter)
         page.run("elastic run")
@@ -185,8 +235,7 @@ def test_campaign_torchrun_guide() -> None:
         nodes = [page.start("--rdzv-id demo") for _ in range(2)]
         nodes[0].until(lambda: any("world size 2" in node.output() for node in nodes))
         page.run("elastic status")
-        page.substitute("PID", str(status(page, "outputs/torchrun/demo")["nodes"][1]["pid"]))
-        page.run("kill -9")
+        os.kill(status(page, "outputs/torchrun/demo")["nodes"][1]["pid"], signal.SIGKILL)
         Path("killed").touch()
         for node in nodes:
             node.until(lambda node=node: node.child.poll() is not None)

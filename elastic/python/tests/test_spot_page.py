@@ -1,11 +1,10 @@
-"""Runs the blocks of docs/reference/spot-by-hand.md. Machines are folders, and moto the bucket."""
+"""Runs "A fleet by hand" of docs/reference/fleets.md. Machines are folders, and moto the bucket."""
 
 import contextlib
 import json
 import logging
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -17,20 +16,17 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
-from commands import hub_double, result, write_model, write_records
-from harness import PROGRAMS, PYTHON, ROOT, Process, free_port
-from manual import Page, read_blocks
+from commands import AUTO, hub_double, result, write_model, write_records
+from harness import PROGRAMS, ROOT, Process, free_port
+from manual import Block, Page
 from moto.moto_server.werkzeug_app import create_backend_app
 from moto.s3.models import s3_backends
 from werkzeug.serving import make_server
 
+EXAMPLE = ROOT / "examples/pretrain-8b-spot.toml"
 # Every code block of the page, in order: its name here, and words that it contains.
 BLOCKS = {
-    "install": "pip install",
     "secrets": "> job.env",
-    "job.toml": "[training]",
-    "prepare": "elastic data prepare",
-    "plan": "elastic plan",
     "doctor": "elastic doctor",
     "start": "elastic run",
     "scale.sh": "aws autoscaling",
@@ -38,9 +34,10 @@ BLOCKS = {
     "stop": "elastic stop",
     "resume": "elastic resume",
     "export": "elastic ckpt to-hf",
-    "load.py": "from transformers",
+    # The page links to these two.
+    "job.toml": "[training]",
+    "prepare": "elastic data prepare",
 }
-SKIPPED = {"install"}
 # The hub's test double serves a tiny model under this name.
 MODEL = "Qwen/Qwen3-8B-Base"
 LOCAL = '--node-id "$NAME" --listen "127.0.0.1:$PORT"'
@@ -50,14 +47,14 @@ SUBSTITUTIONS = {
     # The test shortens the job once its faults are over, which must not change the schedule.
     "steps = 2500": "steps = 100000",
     "[optimizer]": "[lr_scheduler]\ntotal_steps = 100000\n[optimizer]",
-    'device = "cuda"': 'device = "cpu"',
-    # No node may poll a cloud's metadata service. Each machine's own mock replaces this one.
-    "[elastic]": '[elastic]\npreemption_endpoint = "UNUSED_MOCK"',
-    "nproc_per_node = 8": "nproc_per_node = 1",
+    "last_save_in_hf = true": "",
+    "--nproc-per-node gpu --elastic.device cuda": "--elastic.device cpu",
     # So that two of the three nodes train on.
+    "--nodes 3:8": "--nodes 2:8",
     "min_nodes = 3": "min_nodes = 2",
     "https://hooks.example.com/my-hook": "$SERVER/alerts",
     "elastic doctor": f"elastic doctor {LOCAL} --training.steps 100",
+    # No node may poll a cloud's metadata service, so each machine has a mock.
     "elastic run": f'elastic run {LOCAL} --elastic.preemption_endpoint "$METADATA"',
     "elastic dashboard": 'elastic dashboard --listen "127.0.0.1:$PORT"',
     "cloud-init query v1.availability_zone": 'echo "zone-$NAME"',
@@ -93,15 +90,18 @@ class SpotPage(Page):
     """Names its blocks as in `BLOCKS`, and runs each of them on a machine of its own."""
 
     def __init__(self) -> None:
-        super().__init__("docs/reference/spot-by-hand.md", SUBSTITUTIONS)
+        super().__init__("docs/reference/fleets.md")
+        prepare = Page("docs/guides/pretrain.md").take("elastic data prepare")
+        self.blocks += [Block("toml", EXAMPLE.read_text()), Block("sh", prepare)]
+        for old, new in SUBSTITUTIONS.items():
+            self.substitute(old, new)
         self.mocks: dict[str, MockMetadata] = {"unused": MockMetadata()}
-        self.substitute("UNUSED_MOCK", self.mocks["unused"].url)
-        assert "".join(block.text for block in self.blocks).count("preemption_notice") == 1
+        [polling] = [it.text for it in self.blocks if "preemption_notice" in it.text]
+        assert polling.count("elastic run") == polling.count("$METADATA") == 1
         assert len(self.blocks) == len(BLOCKS), "name each block in BLOCKS, and run or skip it"
         self.named = dict(zip(BLOCKS, self.blocks, strict=True))
         for name, words in BLOCKS.items():
             assert words in self.named[name].text, name
-        self.skip(*SKIPPED)
 
     def take(self, name: str) -> str:
         self.named[name].is_used = True
@@ -214,22 +214,11 @@ def fetch(port: int) -> bytes | None:
     return None
 
 
-def check_plan(page: SpotPage) -> None:
-    """Plans the job at its full size, so that the page's figures must be exact."""
-    (job,) = (it.text for it in read_blocks(page.path) if it.language == "toml")
-    job = job.replace(f'pretrained = "{MODEL}"', 'name = "qwen3"\nflavor = "8B"')
-    job = job.replace("[elastic]", SUBSTITUTIONS["[elastic]"])
-    Path("laptop/job.toml").write_text(job.replace("UNUSED_MOCK", page.mocks["unused"].url))
-    (shown,) = page.outputs
-    assert set(shown.splitlines()) <= set(page.run("plan").splitlines())
-
-
 def test_campaign_the_spot_page_leads_to_an_export(page: SpotPage, alerts: list[str]) -> None:
     write_model(f"hub/models/{MODEL}", "qwen3", head_dim=16)
     write_records("laptop/corpus/part.jsonl", 1000)
     page.run("secrets")
     page.run("prepare")
-    check_plan(page)
     for doctor in page.launch("doctor", "a", "b", "c").values():
         doctor.finish()
     without_job = page.run("scale.sh", 1)
@@ -293,15 +282,9 @@ def test_campaign_the_spot_page_leads_to_an_export(page: SpotPage, alerts: list[
     assert result(said)[0] == steps
 
     page.run("export")
-    loaded = page.on_machine(shlex.join([PYTHON, "-c", page.take("load.py")]), "laptop").finish()
-    assert "Spot machines are" in loaded
+    _, report = AUTO.from_pretrained("laptop/exported", output_loading_info=True)
+    assert not any(report.values()), report
     page.check()
-
-
-def advised(setting: str) -> str:
-    """A line of the job file that the page gives in its prose."""
-    assert f"`{setting}`" in (ROOT / "docs/reference/spot-by-hand.md").read_text()
-    return setting
 
 
 def upload_chats() -> None:
@@ -316,16 +299,12 @@ def test_campaign_the_spot_page_runs_a_fine_tune(page: SpotPage, alerts: list[st
     Path("laptop").mkdir()
     page.run("secrets")
     upload_chats()
-    chats = advised('dataset_path = "s3://my-bucket/chats.jsonl"')
-    page.substitute('dataset_path = "s3://my-bucket/my-data"', chats)
-    page.substitute("[lr_scheduler]\ntotal_steps = 100000\n", "")
-    page.substitute("steps = 100000", advised("epochs = 3"))
-    page.substitute("global_batch_size = 6\n", "")
-    page.substitute("seq_len = 16", "seq_len = 64")
-    section = [advised("[sft]"), advised("enable = true"), advised("examples_per_step = 384")]
-    page.substitute("[parallelism]", "\n".join([*section, "[parallelism]"]).replace("384", "4"))
+    init = f"elastic init --finetune {MODEL} --data s3://my-bucket/chats.jsonl"
+    page.on_machine(f". ./job.env; {init}", "laptop").finish()
+    page.substitute(page.take("job.toml"), Path("laptop/finetune.toml").read_text())
+    page.substitute("global_batch_size = 16", "global_batch_size = 4")
     said = "".join(shell.finish() for shell in page.launch("start", "a", "b").values())
-    # Three epochs of twelve examples.
+    # Three epochs of three batches.
     assert result(said)[0] == 9
     assert page.wanted() == 0
 
@@ -342,9 +321,7 @@ def test_campaign_the_spot_page_runs_a_trainer_script(page: SpotPage, alerts: li
         Path(machine).mkdir()
         Path(machine, "train.py").write_text(script)
         shutil.copy("laptop/data.jsonl", machine)
-    job = page.take("job.toml")
-    engine_sections = job[job.index(advised("[model]")) : job.index("[parallelism]")]
-    page.substitute(engine_sections, advised('script = "train.py"') + "\n")
+    page.substitute(" job.toml ", " train.py ")
     said = "".join(shell.finish() for shell in page.launch("start", "a", "b").values())
     # Three epochs of one batch.
     assert result(said)[0] == 3

@@ -44,7 +44,8 @@ mod simulated {
     mod transfers;
 }
 
-/// The job of docs/running/spot.md on the real NCCL, through silent deaths, pauses and GPU errors.
+/// The job of examples/pretrain-8b-spot.toml on the real NCCL, through silent deaths, pauses and
+/// GPU errors.
 mod spot {
     mod campaign;
     mod fleet;

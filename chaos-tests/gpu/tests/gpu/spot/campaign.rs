@@ -1,5 +1,5 @@
-//! The job of docs/running/spot.md on the real NCCL, under the faults that a seed draws. Each node
-//! has its own network namespace.
+//! The job of examples/pretrain-8b-spot.toml on the real NCCL, under the faults that a seed
+//! draws. Each node has its own network namespace.
 //!
 //! `ELASTIC_SPOT_SEEDS=100..150` chooses the seeds. By default, there are six new ones.
 

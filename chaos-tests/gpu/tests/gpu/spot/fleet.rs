@@ -292,8 +292,8 @@ fn loopback_places() -> Vec<Place> {
     (0..MAX_MACHINES).map(place).collect()
 }
 
-/// The job file of docs/running/spot.md, with a tiny model, a folder for the bucket, and frequent
-/// saves.
+/// The job of examples/pretrain-8b-spot.toml, with a tiny model, a folder for the bucket, and
+/// frequent saves.
 fn arguments(job: &Job, folder: &Path) -> Vec<String> {
     const COMMON: &str = "training.local_batch_size=1 training.steps=1000000 \
         training.mixed_precision_reduce=bfloat16 parallelism.sharding=auto checkpoint.interval=3 \
