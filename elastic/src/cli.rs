@@ -70,7 +70,7 @@ pub enum Command {
     /// Fine-tune all weights, like `elastic finetune --lora_r 0`.
     #[command(alias = "finetune_full")]
     FinetuneFull(FinetuneArgs),
-    /// Show members, generation, step and lost time of a running job.
+    /// Show the nodes, step and lost time of a running job.
     Status(StatusArgs),
     /// Show the job's history of failures and membership changes.
     Events(EventsArgs),
@@ -103,7 +103,7 @@ pub enum Command {
     /// Benchmark recovery, training steps, checkpoints and collectives.
     #[command(subcommand)]
     Bench(BenchCommand),
-    /// Print a shell completion script for commands, flags and configuration keys.
+    /// Print a shell completion script for commands, flags and settings.
     #[command(after_help = "Example:\n  source <(elastic completions bash)")]
     Completions {
         /// The shell to print the script for.
@@ -114,8 +114,8 @@ pub enum Command {
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
 pub struct PlanArgs {
-    /// TOML configuration file. Without one, every key has its default. For a torchtitan 0.2.2 file,
-    /// use --job.config_file FILE instead.
+    /// TOML configuration file. Without one, every setting has its default. For a torchtitan
+    /// 0.2.2 file, use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
     /// Number of nodes. Without it, the job's elastic.min_nodes counts.
@@ -147,13 +147,13 @@ pub struct PlanArgs {
 /// Arguments of `elastic run`.
 #[derive(Clone, Debug, Default, Args)]
 #[command(
-    after_help = "Every configuration key is also a flag: --training.steps 100, \
+    after_help = "Every setting is also a flag: --training.steps 100, \
          --optimizer.lr=3e-3, --checkpoint.no_enable. `elastic run --help` lists them, and all other flags.",
     after_long_help = run_help(),
 )]
 pub struct RunArgs {
     /// TOML configuration file, or a Python script that calls elastic.fit (its arguments follow
-    /// `--`). Without one, every key has its default. For a torchtitan 0.2.2 file,
+    /// `--`). Without one, every setting has its default. For a torchtitan 0.2.2 file,
     /// use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
@@ -166,7 +166,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub min_nodes: Option<u32>,
 
-    /// Maximum number of training nodes. Others stand by as spares (elastic.max_nodes).
+    /// Maximum number of training nodes. Others are idle spares (elastic.max_nodes).
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub max_nodes: Option<u32>,
 
@@ -253,7 +253,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
     pub advertise: Option<String>,
 
-    /// Port of the first worker's host backend; further workers use the following ports. Free
+    /// Port for the first worker's CPU collectives; further workers use the following ports. Free
     /// ports are chosen by default.
     #[arg(long, value_name = "PORT", conflicts_with = "standalone", help_heading = "Network")]
     pub tensor_port: Option<u16>,
@@ -277,11 +277,11 @@ pub struct RunArgs {
     #[arg(long)]
     pub fresh: bool,
 
-    /// Resume the job of checkpoint.folder although it ran with another dump folder.
+    /// Resume the job of checkpoint.folder although it ran with another output folder.
     #[arg(long, conflicts_with = "fresh")]
     pub reform: bool,
 
-    /// Print every key with its value, range, default and origin, then exit.
+    /// Print every setting with its value, range, default and origin, then exit.
     #[arg(long)]
     pub print_config: bool,
 
@@ -292,7 +292,9 @@ pub struct RunArgs {
 
 /// Arguments of `elastic status`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "The job's TOML file can replace the folders: elastic status job.toml")]
+#[command(
+    after_help = "The job's folder or TOML file can replace the flags: `elastic status job.toml`."
+)]
 pub struct StatusArgs {
     /// The job.
     #[command(flatten)]
@@ -339,7 +341,7 @@ pub struct StopArgs {
 /// Which job a command means.
 #[derive(Clone, Debug, Args)]
 pub struct Target {
-    /// The job.dump_folder of one of the job's nodes on this machine.
+    /// The output folder (job.dump_folder) of one of the job's nodes on this machine.
     #[arg(long, value_name = "DIR", default_value = "./outputs", env = "ELASTIC_DUMP_FOLDER")]
     #[arg(aliases = ["out_dir", "out-dir", "job.dump_folder"])]
     pub dump_folder: PathBuf,
@@ -406,7 +408,7 @@ pub enum DataCommand {
 pub enum BenchCommand {
     /// Kill workers and nodes on this machine and measure the recovery time.
     #[command(after_help = "Example:\n  elastic bench recovery --dataset data --rounds \
-         5\n\nEvery configuration key is also a flag, as with `elastic run`.")]
+         5\n\nEvery setting is also a flag, as with `elastic run`.")]
     Recovery(RecoveryArgs),
     /// Compare the time of a training step with PyTorch (runs elastic-worker).
     Step(WorkerArgs),
@@ -506,7 +508,7 @@ fn run_help() -> String {
         elastic run job.toml --nodes 2:8                        create a job\n  \
         elastic run job.toml --join host1:29400 --token T       join it from another node\n  \
         elastic run job.toml --training.steps 100 --print-config\n\n\
-        Logs are in DUMP_FOLDER/nodes/NAME; ELASTIC_LOG=debug writes more, \
+        Logs are in OUTPUT_FOLDER/nodes/NAME; ELASTIC_LOG=debug writes more, \
         ELASTIC_LOG_FORMAT=json writes JSON.\n\n{}\n{EXIT_CODES}",
         reference()
     )

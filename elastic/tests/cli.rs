@@ -24,6 +24,7 @@ fn check(arguments: &[&str], code: i32, part: &str) {
     std::fs::write(folder.path().join("good.toml"), "[training]\nsteps = 7\n").expect("a file");
     std::fs::write(folder.path().join("bad.toml"), "[training]\nstepz = 7\n").expect("a file");
     std::fs::write(folder.path().join("a.txt"), "to be or not").expect("a file");
+    std::fs::write(folder.path().join("axolotl.yml"), "base_model: a/b\n").expect("a file");
     let output = elastic(folder.path(), arguments);
     let text = if code == 0 { &output.stdout } else { &output.stderr };
     let text = String::from_utf8_lossy(text);
@@ -40,6 +41,7 @@ fn help_teaches() {
     check(&["run", "--help"], 0, "ELASTIC_JOIN");
     let help = elastic(Path::new("."), &["run", "--help"]).stdout;
     assert!(!String::from_utf8_lossy(&help).contains("leave this unset"));
+    check(&["finetune", "--help"], 0, "\n  --lora.target_modules NAMES ");
     check(&["run", "-h"], 0, "--training.steps 100");
     check(&["data", "prepare", "--help"], 0, "elastic data prepare books/*.txt --out data");
 }
@@ -65,7 +67,12 @@ fn errors_name_the_real_cause() {
     check(&["run", "--resume"], 2, "has no flag --resume: a job resumes automatically");
     check(&["train"], 2, "there is no command `train`: use `elastic run`");
     check(&["export"], 2, "`elastic ckpt to-hf CHECKPOINT DIR`");
-    check(&["logs"], 2, "DUMP_FOLDER/nodes/NAME");
+    check(&["merge"], 2, "`elastic ckpt to-hf CHECKPOINT DIR`");
+    check(&["run", "--out_dir", "x"], 2, "use --dump-folder");
+    check(&["run", "axolotl.yml"], 2, "axolotl.yml: Axolotl files are not read");
+    check(&["config", "import", "axolotl.yml"], 2, "axolotl.yml: Axolotl files are not read");
+    check(&["plan", "Llama-3.1-8B"], 2, "name a model on the hub as OWNER/NAME");
+    check(&["logs"], 2, "OUTPUT_FOLDER/nodes/NAME");
     check(&["run", "--training.dtype=bfloat16"], 2, "set training.mixed_precision_param");
     check(&["status", "bad.toml"], 2, "did you mean training.steps?");
     check(&["run", "--preemption-notice=aws"], 2, "use --elastic.preemption_notice");
@@ -125,8 +132,15 @@ fn commands_name_the_jobs_near_a_folder_without_one() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     add("out/finetune/lora");
-    assert!(error("status").contains("elastic: showing the job in out/finetune/lora\n"));
-    for line in ["status --json", "events", "status --dump-folder ./outputs", "stop"] {
+    for line in ["status", "events"] {
+        assert!(error(line).contains("elastic: showing the job in out/finetune/lora\n"), "{line}");
+    }
+    for (argument, flag) in [("", "dump"), ("/checkpoint", "checkpoint")] {
+        let folder = format!("out/finetune/lora{argument}");
+        let expected = error(&format!("status --{flag}-folder {folder}"));
+        assert_eq!(error(&format!("status {folder}")), expected);
+    }
+    for line in ["status --json", "events --json", "status --dump-folder ./outputs", "stop"] {
         assert_eq!(
             error(line),
             "elastic: no job in ./outputs; try --dump-folder out/finetune/lora\n"
@@ -172,6 +186,17 @@ fn planning_for_gpus_needs_none() {
 }
 
 #[test]
+fn a_plan_for_one_node_has_no_traffic_between_nodes() {
+    let line = "plan --model.flavor=8B --gpu=H100 --gpus-per-node=8 --parallelism.sharding=auto \
+                --training.local_batch_size=1 --price=3";
+    let mut line = Vec::from_iter(line.split_whitespace());
+    let text = String::from_utf8(elastic(Path::new("."), &line).stdout).expect("text");
+    assert!(text.contains("0 idle") && !text.contains("a node sends"), "{text}");
+    line.push("--json");
+    check(&line, 0, "\"traffic\": 0.0");
+}
+
+#[test]
 fn bash_completes_commands_keys_and_values() {
     let script = r#"source <("$0" completions bash); COMP_WORDS=(elastic "$@"); COMP_CWORD=$#
         _elastic elastic "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
@@ -211,7 +236,7 @@ fn a_refused_configuration_starts_nothing() {
     check(
         &["run", "bad.toml"],
         2,
-        "elastic: bad.toml:2: there is no key training.stepz: did you mean training.steps?\n",
+        "elastic: bad.toml:2: there is no setting training.stepz: did you mean training.steps?\n",
     );
     check(&["run", "absent.toml"], 2, "cannot read the configuration absent.toml: No such file");
     check(
@@ -239,9 +264,23 @@ fn the_configuration_is_printed_with_its_origins() {
 }
 
 #[test]
+fn a_job_file_has_only_the_given_settings() {
+    let line = ["run", "good.toml", "--print-job", "--training.seq_len=2048", "--min-nodes=2"];
+    check(&line, 0, ".\n\n[training]\nseq_len = 2048\nsteps = 7\n\n[elastic]\nmin_nodes = 2\n");
+}
+
+#[test]
+fn a_python_without_the_package_gets_one_message() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    std::fs::write(folder.path().join("a.py"), "").expect("a file");
+    let error = String::from_utf8(elastic(folder.path(), &["run", "a.py"]).stderr).expect("text");
+    assert!(error.lines().count() == 1 && error.contains("`pip install "), "{error}");
+}
+
+#[test]
 fn data_and_checkpoints() {
     let prepare = ["data", "prepare", "a.txt", "--out", "d", "--validation-fraction", "0.25"];
-    check(&prepare, 0, "d: 9 tokens to train on, 3 to validate on, from 1 text; digest ");
+    check(&prepare, 0, "d: 9 tokens to train on, 3 to validate on, from 1 text; hash ");
     check(&["data", "prepare", "b.txt", "--out", "d"], 2, "elastic: cannot read the text b.txt: ");
     check(&["ckpt", "ls", "nowhere"], 1, "elastic: cannot read nowhere: No such file");
     check(&["ckpt", "verify", "."], 1, ". holds no checkpoint: no .metadata, no step-N");

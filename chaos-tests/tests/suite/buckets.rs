@@ -171,7 +171,7 @@ fn sharded_jobs_save_load_and_export_in_the_engine() {
     assert_eq!(fleet.finish(), expected);
     let (run, step) = (fleet.bucket.url("run"), fleet.bucket.url("run/step-4"));
     says(fleet.login(&["ckpt", "ls", &run]), 0, "4  committed, generation 0.");
-    says(fleet.login(&["ckpt", "verify", &step]), 0, "XXH128 of the ledger");
+    says(fleet.login(&["ckpt", "verify", &step]), 0, "XXH128 of the checkpoint index");
     says(fleet.login(&["ckpt", "show", &run]), 0, "tok_embeddings.weight");
 
     // A rollback into another prefix, by nodes that start at the same moment.

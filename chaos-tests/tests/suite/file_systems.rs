@@ -46,7 +46,8 @@ fn stop_1_a_dataset_that_hangs_or_fails_on_all_nodes_costs_no_step_in_the_engine
         }
         job.trains(&NODES);
         job.write(fault, "");
-        let is_fenced = |job: &Job, node| job.read(&format!("{node}.out")).contains("was fenced");
+        let is_fenced =
+            |job: &Job, node| job.read(&format!("{node}.out")).contains("was removed from the job");
         let first = job.wait("fenced node", |job| NODES.iter().position(|n| is_fenced(job, *n)));
         let (output, other) = (job.exit(&[NODES[first]], 76), NODES[1 - first]);
         // If the other node had read one step further, it lacks no sample and waits for a peer.

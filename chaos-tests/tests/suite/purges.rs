@@ -60,7 +60,10 @@ fn lg_4_a_job_outlives_purges_while_it_runs_and_while_it_is_stopped() {
         .args(["ckpt", "verify"])
         .arg(job.path(&format!("outputs/checkpoint/step-{saved}")))
         .output();
-    assert_says(&String::from_utf8_lossy(&verified.unwrap().stdout), "XXH128 of the ledger");
+    assert_says(
+        &String::from_utf8_lossy(&verified.unwrap().stdout),
+        "XXH128 of the checkpoint index",
+    );
     assert_says(&job.run(&["a"], "--optimizer.lr 1", 2), "optimizer.lr");
     assert_says(&job.run(&["a"], "", 0), &format!("resuming from step {saved}"));
     assert_eq!(job.digest("a"), quiet().state);

@@ -387,7 +387,7 @@ fn a_record_with_an_unreadable_file_gives_no_capacity() {
         let _ = fs::remove_file(&file);
         fs::create_dir(&file).unwrap();
         let said = job.output(&format!("status --json --checkpoint-folder {FOLDER}"), 4);
-        assert_says(&said, "cannot read the job's record");
+        assert_says(&said, "cannot read the job's status file");
         assert!(!said.contains("wanted"), "{said}");
     }
 }

@@ -37,7 +37,7 @@ impl Separator {
             Tokenizer::File { bos: Some(bos), .. } => Ok(Self::First(bos)),
             _ => bail!(
                 "{DOCUMENT_MASK}: no token ends or begins the documents of {}: use a tokenizer \
-                 that has one, or set the key to causal",
+                 that has one, or change the setting to causal",
                 path.display()
             ),
         }

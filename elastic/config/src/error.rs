@@ -38,7 +38,7 @@ pub enum Problem {
         detail: String,
     },
     /// A key that neither elastic nor torchtitan has.
-    #[error("{origin}: there is no key {key}{hint}")]
+    #[error("{origin}: there is no setting {key}{hint}")]
     Unknown {
         /// The place.
         origin: Origin,

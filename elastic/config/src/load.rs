@@ -14,6 +14,7 @@ use super::{
     Config, ConfigError, Key, Origin, Problem, Resolved,
     error::conflict,
     pretrained, resolve,
+    schema::KEYS,
     source::{self, Assignment},
     torchtitan_file,
     trainer_script::{Fallback, SCRIPT},
@@ -79,15 +80,18 @@ impl Resolved {
             None => resolve::assign_all(&layers)?,
         };
         resolved.is_fresh = context.fresh;
+        resolved.given = resolved.set_keys();
         // A printed configuration identifies a script's weights, so only a plan skips loading them.
         let is_plan = context.is_dry_run && context.ranks.is_some();
         resolved.apply_script(is_plan, &mut on_script_failure).map_err(conflict)?;
         resolved.derive_keys().map_err(conflict)?;
         if let Some(Fallback { reason, .. }) = resolved.fallback.clone() {
             resolved.apply_script(context.is_dry_run, on_script_failure).map_err(|error| {
+                // The engine's list of models would bury the cause.
+                let reason = reason.split(": the supported types").next().unwrap_or_default();
                 Problem::Conflict(format!(
-                    "{}\nThis model needs transformers, because the built-in engine cannot \
-                     train it: {reason}",
+                    "this model needs transformers, because the built-in engine cannot train it \
+                     ({reason})\n{}",
                     describe(error)
                 ))
             })?;
@@ -129,13 +133,23 @@ impl Resolved {
         self.complete_extensions()
     }
 
+    /// The keys that have an origin, or to which a torchtitan file has given another value.
+    fn set_keys(&self) -> BTreeMap<String, Value> {
+        let default = Config::default();
+        let is_set = |key: &&Key| {
+            self.origins.contains_key(&key.full_name())
+                || (key.get)(&self.config) != (key.get)(&default)
+        };
+        KEYS.iter().filter(is_set).map(|key| (key.full_name(), (key.get)(&self.config))).collect()
+    }
+
     pub(super) fn get(&self, name: &str) -> Value {
         Key::find(name).map_or(Value::Unset, |key| (key.get)(&self.config))
     }
 
     /// Sets a key that the user left unset. It takes the origin of the key that it follows `from`.
     pub(super) fn derive(&mut self, name: &str, value: &Value, from: &str) -> Result<()> {
-        let key = Key::find(name).with_context(|| format!("there is no key {name}"))?;
+        let key = Key::find(name).with_context(|| format!("there is no setting {name}"))?;
         if !self.origins.contains_key(name) {
             let origin = self.origins.get(from).cloned().unwrap_or(Origin::Default);
             resolve::set(&mut self.config, key, value, &origin)?;

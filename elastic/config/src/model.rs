@@ -94,7 +94,7 @@ impl Config {
         } else if keys.rope_scaling_factor.is_none()
             && (low.or(high).is_some() || original.is_some())
         {
-            return refuse("rope_scaling_factor", "needs it for the other RoPE scaling keys");
+            return refuse("rope_scaling_factor", "needs it for the other RoPE scaling settings");
         }
         Ok(shape)
     }

@@ -238,8 +238,8 @@ mod tests {
         );
         let other = differing(&json!({"model_type": "bert"}), &shape);
         let expected = "model_type = \"bert\": the supported types are deepseek_v3, gemma2, \
-                        gemma3_text, gpt2, gpt_oss, granite, llama, llama4_text, mistral, mixtral, \
-                        olmo3, phi3, qwen2, qwen3, qwen3_moe, smollm3";
+                        gemma3, gemma3_text, gpt2, gpt_oss, granite, llama, llama4, llama4_text, \
+                        mistral, mixtral, olmo3, phi3, qwen2, qwen3, qwen3_moe, smollm3";
         assert_eq!(other, Err(expected.into()));
         let other = differing(&json!({"model_type": "gpt2"}), &shape);
         assert_eq!(other, Ok(vec!["name = \"gpt2\"".into()]));

@@ -23,6 +23,25 @@ impl Resolved {
         format!("{HEADING}{}", String::from_iter(lines))
     }
 
+    /// A file with only the keys that were given. One that has its default stays, because it keeps
+    /// the model or the data from deciding its value.
+    #[must_use]
+    pub fn print_given(&self) -> String {
+        let mut text = String::from("# A job file. Other settings have their defaults.\n");
+        for (section, _) in SECTIONS {
+            let line = |key: &Key| match self.given.get(&key.full_name())? {
+                Value::Unset => None,
+                value => Some(format!("{} = {value}\n", key.name)),
+            };
+            let keys = KEYS.iter().filter(|key| key.section == *section);
+            let lines = String::from_iter(keys.filter_map(line));
+            if !lines.is_empty() {
+                let _ = write!(text, "\n[{section}]\n{lines}");
+            }
+        }
+        text
+    }
+
     /// Every key with value, range, default and where it was set; then the time
     /// limits that follow.
     #[must_use]
@@ -82,16 +101,22 @@ impl Resolved {
 /// The keys that users set, with their meaning, for `--help`.
 #[must_use]
 pub fn reference() -> String {
-    let mut text = String::from("Configuration keys (--section.key VALUE, or in the file):\n");
+    let mut text = String::from("Settings (--section.key VALUE, or in the file):\n");
     for (section, about) in SECTIONS {
         let _ = writeln!(text, "\n[{section}]  {}", one_line(about));
-        let is_for_users = |key: &Key| !key.help().ends_with("leave this unset.");
-        for key in KEYS.iter().filter(|key| key.section == *section && is_for_users(key)) {
+        for key in KEYS.iter().filter(|key| key.section == *section && key.is_for_users()) {
             let _ = writeln!(text, "  --{}  ({})", key.full_name(), facts(key));
             let _ = writeln!(text, "      {}", key.help());
         }
     }
     text
+}
+
+impl Key {
+    /// Whether users set the key, and not a script or the job itself.
+    pub(super) fn is_for_users(&self) -> bool {
+        !self.help().ends_with("leave this unset.")
+    }
 }
 
 fn facts(key: &Key) -> String {

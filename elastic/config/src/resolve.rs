@@ -20,6 +20,8 @@ pub struct Resolved {
     pub config: Config,
     /// Where each key that is not a default was set.
     pub origins: BTreeMap<String, Origin>,
+    /// The keys of the file and the command line, before others were derived from them.
+    pub given: BTreeMap<String, Value>,
     /// What the user should know, such as the keys that have no effect.
     pub notes: Vec<String>,
     /// `--fresh`. Use [`Self::start`] to find out what that means.
@@ -36,6 +38,7 @@ impl From<Config> for Resolved {
         Self {
             config,
             origins: BTreeMap::new(),
+            given: BTreeMap::new(),
             notes: Vec::new(),
             is_fresh: false,
             folders: Folders::default(),
@@ -101,7 +104,7 @@ pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigE
     }
     if !resolved.notes.is_empty() {
         resolved.notes =
-            vec![format!("these keys have no effect:\n  {}", resolved.notes.join("\n  "))];
+            vec![format!("these settings have no effect:\n  {}", resolved.notes.join("\n  "))];
     }
     if !problems.is_empty()
         && resolved.config.is_foreign()

@@ -135,8 +135,8 @@ schema! {
         dump_folder: String = "./outputs".into(), NonEmpty, Node;
         /// Free-form description, stored with the job's configuration.
         description: String = "default job".into(), Anything, Node;
-        /// Let a restart change the dataset, or keys that affect the results, such as the learning
-        /// rate and the batch size.
+        /// Let a restart change the dataset, or settings that affect the results, such as the
+        /// learning rate and the batch size.
         reconfigure: bool = false, Anything, Node;
         /// Version of the engine's arithmetic. If unset, the one that the job began with, or 2 for
         /// a new job. 1 is the slower one of 0.3.0.
@@ -158,7 +158,7 @@ schema! {
         /// this unset.
         script_sizes: Option<String> = None, NonEmpty, Node added;
     }
-    /// Model architecture and size. Unset sizes come from model.pretrained, or from the flavor.
+    /// Model architecture and size. Unset sizes come from model.pretrained, or from model.flavor.
     model: Model {
         /// Hugging Face model to start from: a hub name, a cache snapshot or a folder. It sets
         /// architecture, sizes, weights and tokenizer.
@@ -171,7 +171,7 @@ schema! {
         /// A built-in architecture, such as llama3, qwen3, gemma3 or deepseek_v3, or a custom one in
         /// elastic.worker_bin.
         name: Name = Name("llama3".into()), NonEmpty, Identity;
-        /// Model size: a torchtitan flavor such as 8B, an OpenAI size for gpt2, or byte-1M.
+        /// Model size: one of torchtitan's such as 8B, one of OpenAI's for gpt2, or byte-1M.
         flavor: Name = Name("byte-1M".into()), NonEmpty, Identity;
         /// Hidden size.
         dim: Option<u32> = None, Integers(1, 1 << 20), Identity later;
@@ -181,7 +181,7 @@ schema! {
         n_heads: Option<u32> = None, Integers(1, 1 << 16), Identity later;
         /// Number of key/value heads, for grouped-query attention.
         n_kv_heads: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Size of an attention head. It is dim / n_heads if the flavor has none.
+        /// Size of an attention head. It is dim / n_heads if model.flavor has none.
         head_dim: Option<u32> = None, Integers(1, 1 << 16), Identity later;
         /// Intermediate size of the feed-forward layers.
         hidden_dim: Option<u32> = None, Integers(1, 1 << 24), Identity later;
@@ -465,8 +465,8 @@ schema! {
         dtype: Precision = Precision::Float32, Anything, Identity;
         /// Compute dtype of the forward and backward passes.
         mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
-        /// Dtype in which gradients are accumulated and sent. bfloat16 halves the bytes of these
-        /// sums, and rounds every addition.
+        /// Dtype in which gradients are accumulated and sent. bfloat16 halves the bytes of
+        /// gradient reduction, and rounds every addition.
         mixed_precision_reduce: ReducePrecision = ReducePrecision::Float32, Anything, Identity added;
         /// On GPUs, keep master weights and optimizer state in host memory and run the
         /// optimizer on the CPU.
@@ -543,7 +543,7 @@ schema! {
     /// results.
     activation_checkpoint: ActivationCheckpoint {
         /// full recomputes every layer, and auto does so only if the job needs it to fit. selective
-        /// and memory_budget follow the next two keys.
+        /// and memory_budget follow the next two settings.
         mode: Recomputation = Recomputation::Fixed(RecomputeMode::None), Anything, Job;
         /// A number n recomputes every n-th layer. op recomputes the norms and gating of every
         /// layer, but no matmuls.
@@ -657,7 +657,7 @@ schema! {
     elastic: Elastic {
         /// Minimum number of nodes. With fewer, the job waits.
         min_nodes: u32 = 1, Integers(1, 1 << 16), Job;
-        /// Maximum number of training nodes. Additional nodes stand by as spares.
+        /// Maximum number of training nodes. Additional nodes are idle spares.
         max_nodes: u32 = job::unstable::DEFAULT_MAX_NODES, Integers(1, 1 << 16), Job;
         /// Number of worker processes on this node, one per GPU.
         nproc_per_node: u32 = 1, Integers(1, 1024), Node;
@@ -699,7 +699,7 @@ schema! {
         max_peer_copies: u32 = job::peers::DEFAULT_COPIES, Integers(1, 8), Job added;
         /// Create the NCCL communicators for a join or a departure while the old mesh still trains.
         background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job added;
-        /// Joining nodes stand by until they add this many percent to the ranks, or until the mesh
+        /// Joining nodes are idle until they add this many percent to the ranks, or until the mesh
         /// changes anyway. See `torchrun --min-growth`.
         min_growth: u32 = JobSettings::DEFAULT.min_growth, Integers(0, 10_000), Job added;
         /// auto tests links between nodes after an NCCL failure or a slowdown. always also tests
@@ -723,7 +723,7 @@ schema! {
         /// CPU threads that each worker computes with. Results can depend on it, so it is fixed
         /// for the job.
         compute_threads: u32 = 1, Integers(1, 1024), Identity later;
-        /// Transport of the host backend within a machine. auto uses shared memory when
+        /// Transport of CPU collectives within a machine. auto uses shared memory when
         /// available. It does not affect NCCL.
         tensor_transport: TensorTransport = TensorTransport::Auto, Anything, Node;
         /// Encrypt tensor traffic between machines with AES-256-GCM. CPU training only: NCCL

@@ -39,6 +39,12 @@ pub fn python() -> OsString {
     std::env::var_os(PYTHON).unwrap_or_else(|| "python3".into())
 }
 
+/// Whether the default interpreter lacks the package. It would say so in an error of its own.
+fn lacks_package() -> bool {
+    let import = || Command::new(python()).args(["-c", "import _elastic"]).output();
+    std::env::var_os(PYTHON).is_none() && import().is_ok_and(|output| !output.status.success())
+}
+
 /// Runs a module of the Python package. Sets of strings get the same order in every process.
 #[must_use]
 pub fn python_module(module: &str) -> Command {
@@ -208,7 +214,11 @@ impl Resolved {
         let request = serde_json::json!([self.config, Vec::from_iter(self.origins.keys()), stored]);
         let mut command = python_module("_elastic.describe");
         command.arg(request.to_string()).args(is_dry_run.then_some("--dry-run"));
-        let install = format!("install the Python package elastic-train, or set {PYTHON}");
+        let install = format!(
+            "install the Python package elastic-train with `pip install '.[engine]'` in elastic's \
+             source folder, or set {PYTHON}"
+        );
+        ensure!(!lacks_package(), "{} cannot load the package: {install}", python.display());
         let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
         let output = output
             .map_err(|error| anyhow!("cannot start {}: {error}: {install}", python.display()))?;

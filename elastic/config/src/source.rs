@@ -24,15 +24,25 @@ pub(super) struct Assignment {
 /// Reads a TOML file.
 pub(super) fn read(file: &Path) -> Result<Vec<Assignment>, ConfigError> {
     if file.extension().is_some_and(|extension| extension == "yaml" || extension == "yml") {
-        return parse(file, &text(file)?).map_err(|_| {
-            let why = format!(
-                "{0} is not TOML: convert it with `elastic config import {0}`",
-                file.display()
-            );
+        let text = text(file)?;
+        return parse(file, &text).map_err(|_| {
+            let name = file.display();
+            let why = match axolotl_advice(&text) {
+                Some(advice) => format!("{name}: {advice}"),
+                None => {
+                    format!("{name} is not TOML: convert it with `elastic config import {name}`")
+                }
+            };
             Problem::Conflict(why).into()
         });
     }
     parse(file, &text(file)?)
+}
+
+/// What to do with this YAML file, if it is Axolotl's.
+pub(super) fn axolotl_advice(text: &str) -> Option<&'static str> {
+    let advice = "Axolotl files are not read: see \"Coming from TRL or Axolotl\" in the manual";
+    text.lines().any(|line| line.starts_with("base_model:")).then_some(advice)
 }
 
 /// The text of a configuration file or pipe.

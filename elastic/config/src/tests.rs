@@ -132,17 +132,17 @@ fn every_problem_names_place_key_value_and_remedy() {
     refuse(
         "[trainning]\nsteps = 3",
         &[],
-        "job.toml:2: there is no key trainning.steps: did you mean training.steps?",
+        "job.toml:2: there is no setting trainning.steps: did you mean training.steps?",
     );
     refuse(
         "[model]\nlr = 3",
         &[],
-        "job.toml:2: there is no key model.lr: did you mean optimizer.lr?",
+        "job.toml:2: there is no setting model.lr: did you mean optimizer.lr?",
     );
     refuse(
         "[metrics]\nsomething_else_altogether = 3",
         &[],
-        "job.toml:2: there is no key metrics.something_else_altogether: metrics has log_freq, \
+        "job.toml:2: there is no setting metrics.something_else_altogether: metrics has log_freq, \
          prometheus_listen, enable_tensorboard, save_tb_folder, rotate_mib, enable_wandb, \
          enable_mlflow",
     );
@@ -234,7 +234,7 @@ fn a_torchtitan_file_is_taken_as_far_as_it_asks_for_nothing_else() {
     .expect("neutral");
     assert_eq!(
         resolved.notes,
-        ["these keys have no effect:\n  training.dataloader.num_workers (workers read token \
+        ["these settings have no effect:\n  training.dataloader.num_workers (workers read token \
              files directly, without data loader processes)\n  compile.enable (torch.compile \
              applies to Python models only)",]
     );
@@ -559,9 +559,10 @@ fn the_examples_are_valid() {
     let mut count = 0;
     for entry in std::fs::read_dir(examples).expect("the examples") {
         let path = entry.expect("an example").path();
-        // The fine-tunes name models on the hub. test_journey.py plans them with local ones.
-        let is_left_out =
-            path.ends_with("Cargo.toml") || path.to_string_lossy().contains("/finetune-");
+        // These name models on the hub. test_journey.py and test_spot_page.py use local ones.
+        let names_hub =
+            ["/finetune-", "/pretrain-8b-spot"].map(|it| path.to_string_lossy().contains(it));
+        let is_left_out = path.ends_with("Cargo.toml") || names_hub.contains(&true);
         if path.extension().is_some_and(|e| e == "toml") && !is_left_out {
             let resolved =
                 Resolved::load(Some(&path), &[]).unwrap_or_else(|error| panic!("{error}"));

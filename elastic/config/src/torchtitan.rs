@@ -19,7 +19,7 @@ pub(super) enum Verdict {
 /// has no effect.
 type Row = (&'static str, &'static [&'static str], &'static str);
 
-pub(super) const REST: &str = "…";
+const REST: &str = "…";
 
 const FALSE: &[&str] = &["false"];
 const SWITCH: &[&str] = &["false", REST];
@@ -39,7 +39,7 @@ const SAME_LENGTH: &str = "validation uses the batch size and sequence length of
 const BLOCKS: &str =
     "activation checkpointing is configured by mode, selective_ac_option and memory_budget only";
 
-pub(super) static ROWS: &[Row] = &[
+static ROWS: &[Row] = &[
     ("job.config_file", UNSET, "pass --job.config_file on the command line"),
     ("job.print_config", SWITCH, "use --print-config"),
     ("job.save_config_file", ANY, "use --print-config > FILE"),

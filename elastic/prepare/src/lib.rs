@@ -179,7 +179,7 @@ fn build(recipe: &Recipe, inputs: &[Input], staging: Staging) -> Result<Dataset,
 
 fn summary(out: &Path, dataset: &Dataset) -> String {
     format!(
-        "{}: {} tokens to train on, {} to validate on, from {}; digest {}",
+        "{}: {} tokens to train on, {} to validate on, from {}; hash {}",
         out.display(),
         grouped(dataset.train_tokens),
         grouped(dataset.validation_tokens),

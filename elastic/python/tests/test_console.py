@@ -35,7 +35,7 @@ def follow_advice(said: str) -> int:
     lines = said.partition("to use the result:\n")[2].splitlines()
     for line in lines:
         if line.startswith("  elastic "):
-            process = Process(ELASTIC, *shlex.split(line)[1:])
+            process = Process(ELASTIC, *shlex.split(line, comments=True)[1:])
             assert process.child.wait() == 0, process.log.read_bytes()
         else:
             module = line.strip().partition(".")[0]
@@ -50,7 +50,8 @@ def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
     workers = json.loads(elastic("status --json"))["workers"]
     killed = next(it for it in workers if it["rank"] == 0)
     Path("job.toml").write_text('job.dump_folder = "outputs"')
-    assert re.search(r"  generation \d+  leader ", elastic("status job.toml"))
+    status = elastic("status job.toml")
+    assert re.search(r"  generation \d+  leader ", status) and "loss is on" not in status, status
     os.kill(killed["pid"], signal.SIGKILL)
     job.until(lambda: re.search("No step was lost|redone", job.output()))
     elastic("stop")
@@ -103,10 +104,11 @@ def test_finetune_answers_in_its_own_flags() -> None:
         "the value of --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
     )
     assert re.search(r"\d tok/s \(responses\)", said), said
+    assert re.search(r"  eta \S+  epoch 1\.\d\d  lr \d\.\d\de-\d\n", said), said
     [job] = Path().glob("**/nodes")
     elastic(f"report --out_dir {job.parent} --out page.html")
     assert '"model":"model"' in Path("page.html").read_text()
-    assert follow_advice(said) == 2 and "already finished" not in said
+    assert follow_advice(said) == 3 and "already finished" not in said
     assert "nothing was trained. Raise --train.epochs (and any limit on" in elastic(TUNE)
     assert "\nstep " in elastic(TUNE.replace("epochs 1", "epochs 2"))
     for old, new, expected in [
@@ -141,6 +143,7 @@ def test_the_join_line_repeats_the_command_and_each_node_says_why_it_ends() -> N
     for node, process in {"a": first, "b": second}.items():
         said = process.finish()
         assert "to use the result:" in said or f"node {node} is done: the job has finished" in said
+        assert ("\nstep " in said) != (said.count(" prints the steps; ") == 1), said
 
 
 def test_no_message_needs_a_clone() -> None:

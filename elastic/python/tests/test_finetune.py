@@ -153,7 +153,8 @@ def test_a_model_that_neither_path_trains_gets_one_message(config, cause):
     write_other_model("gpt_neox")
     edit_config(**config)
     said = elastic(TUNE, 2)
-    assert cause in said and "built-in engine cannot" in said and said.count("\n") == 2, said
+    assert "built-in engine cannot" in said and said.count("\n") == 2, said
+    assert cause in said.splitlines()[1] and "supported types" not in said, said
     assert not re.search("Traceback|trains this model|elastic init", said), said
 
 

@@ -242,7 +242,7 @@ ADVICE = [
     ("run --training.dataset c4", r"add (--\S+ \S+)", "{line} {0}"),
     (
         "run --model.name gpt_oss --model.flavor 7B",
-        r"flavors (\w+)",
+        r"sizes (\w+)",
         "run --model.name gpt_oss --model.flavor {0}",
     ),
     ("run --lora.alpha 4", r"without (\S+):", "{line} --{0} 4"),

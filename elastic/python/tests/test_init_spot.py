@@ -50,7 +50,7 @@ def bucket(monkeypatch):
         ("bucket/run", "bucket/", "is a whole bucket"),
         ("bucket/run", "bucket/*", "cannot contain '*'"),
         ("--elastic.max_nodes 2", "", "add --nodes MIN:MAX"),
-        ("max_nodes", "max_node", "there is no key elastic.max_node:"),
+        ("max_nodes", "max_node", "there is no setting elastic.max_node:"),
         (
             "aws",
             "aws --training.seq_len 65536 --training.local_batch_size 512 "

@@ -150,7 +150,7 @@ def check_full(kind):
 def test_an_adapter_of_any_checkpoint_loads_and_merges():
     said = check_lora("qwen3_5")
     assert said.count("`flash-linear-attention`") == 1, said
-    assert said.count("raise --train.micro_batch_size") == 1, said
+    assert said.count("raise training.local_batch_size (--train.micro") == 1, said
 
 
 def test_a_fully_trained_model_has_all_of_its_source():

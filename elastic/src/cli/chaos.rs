@@ -33,7 +33,7 @@ Examples:
   elastic chaos job.toml --scenario outputs/chaos-1/scenario.toml --shrink
   elastic chaos --trace spot.csv --simulate --step-time 30s --save-time 2m --transfer-time 5s
 
-Every configuration key is also a flag, as with `elastic run`. The exit code is 0 for pass, 1 for \
+Every setting is also a flag, as with `elastic run`. The exit code is 0 for pass, 1 for \
 fail, 2 for bad input and 3 without a verdict: the job cannot be run even without faults, or the \
 faults did not take effect.";
 
@@ -42,11 +42,11 @@ faults did not take effect.";
 #[command(after_help = AFTER_HELP)]
 #[non_exhaustive]
 pub struct ChaosArgs {
-    /// TOML configuration file. Without one, every key has its default.
+    /// TOML configuration file. Without one, every setting has its default.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
     /// Number of nodes at the start, or at the peak of a trace. Without it, a Python script gets
-    /// a short rehearsal.
+    /// a short dry run.
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     pub nodes: Option<u16>,
     /// Decides the order of faults and their nodes; random by default.
@@ -213,7 +213,7 @@ pub struct ReportArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
-    /// The HTML file to write; report.html in the dump folder by default.
+    /// The HTML file to write; report.html in the output folder by default.
     #[arg(long, short, value_name = "FILE")]
     pub out: Option<PathBuf>,
 }

@@ -15,12 +15,12 @@ pub enum CkptCommand {
         /// A checkpoint folder, or one step-N in it; a path or a URL.
         dir: PathBuf,
     },
-    /// Read every byte and compare all checksums and digests.
+    /// Read every byte and compare all checksums and hashes.
     Verify {
         /// A checkpoint folder, or one step-N in it; a path or a URL.
         dir: PathBuf,
     },
-    /// Show a checkpoint's contents: dtypes, shapes, sizes, values and digests.
+    /// Show a checkpoint's contents: dtypes, shapes, sizes, values and hashes.
     Show(ShowArgs),
     /// Report which tensors of two checkpoints differ, and by how much.
     ///
@@ -153,7 +153,7 @@ pub struct HfModel {
     /// Model architecture, if neither the job nor a config.json gives it; llama3 by default.
     #[arg(long, alias = "model_name", value_name = "NAME", value_parser = Family::names())]
     pub model_name: Option<String>,
-    /// Model flavor, as in model.flavor.
+    /// Model size, as in model.flavor.
     #[arg(long, alias = "model_flavor", value_name = "NAME")]
     pub model_flavor: Option<String>,
 }

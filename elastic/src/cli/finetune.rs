@@ -25,7 +25,8 @@ Flags, as LitGPT spells them:
   --train.micro_batch_size N           [1]
   --train.learning_rate LR             [2e-4, or 2e-5 without LoRA]
   --train.lr_warmup_steps N            [100]
-  --train.save_interval N, --train.log_interval N, --train.max_norm X
+  --train.max_norm X                   Gradient clipping [inf, which is off]
+  --train.save_interval N, --train.log_interval N
   --eval.interval N, --eval.max_iters N, --optimizer NAME, --seed N
   --config FILE                        A LitGPT YAML file
 
@@ -35,8 +36,13 @@ LitGPT's defaults differ. For its examples, loss mask, batches and learning rate
 transformers' Trainer trains a model that the built-in engine lacks. By default, all linear layers
 then get adapters. Flags that it cannot honor are refused.
 
-Every flag and configuration key of `elastic run` works too, and takes precedence.
---print-config shows the result, and --print-examples [N] what is trained on.
+Every flag and setting of `elastic run` works too, and takes precedence:
+  --lora.target_modules NAMES          Layers that get adapters, or all-linear
+  --checkpoint.folder DIR|URL          A folder or bucket that all nodes share
+  --nodes MIN:MAX                      Train on as many nodes as are there
+  --standalone N                       Run N nodes on this machine
+  --print-job, --print-config          Print a short job file, or every setting
+  --print-examples [N]                 Print what is trained on
 
 Example:
   elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json \\

@@ -63,7 +63,8 @@ fn is_unknown(accepted: &[String], word: &str) -> bool {
 /// What `elastic run` has in place of `flag`. It names only keys that are `usable`.
 fn equivalent(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
     let advice = match flag.replace('_', "-").as_str() {
-        "--resume" => "a job resumes automatically when it is started with the same dump folder",
+        "--resume" => "a job resumes automatically when it is started with the same output folder",
+        "--out-dir" | "--output-dir" => "use --dump-folder",
         "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" => {
             "set the number of GPUs per node with --nproc-per-node"
         }

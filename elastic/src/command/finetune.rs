@@ -73,7 +73,7 @@ Flags, as LitGPT spells them:
   --profile                            Write profiler traces
   --config FILE                        A LitGPT YAML file
 
-Every flag and configuration key of `elastic run` works too, and takes precedence.
+Every flag and setting of `elastic run` works too, and takes precedence.
 --print-config shows the result. The weights end up in OUT_DIR/checkpoint/export-N/lit_model.pth.
 LitGPT's Gemma 2 and 3, Phi-4-mini and Mixtral work too, and are exported for Hugging Face.
 
@@ -87,7 +87,9 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
         "download" => "`elastic finetune OWNER/MODEL` and model.pretrained download what they need",
         "train" | "fit" => "use `elastic run`, or `elastic finetune` to fine-tune a model",
         "export" | "convert" => "`elastic ckpt to-hf CHECKPOINT DIR` writes a Hugging Face model",
-        "logs" | "log" => "logs are in DUMP_FOLDER/nodes/NAME, and `elastic events` lists failures",
+        "logs" | "log" => {
+            "logs are in OUTPUT_FOLDER/nodes/NAME, and `elastic events` lists failures"
+        }
         "launch" => "use `elastic accelerate launch`",
         "generate_full" => "use `elastic generate --ckpt CHECKPOINT --prompt TEXT`",
         "chat" => {
@@ -105,7 +107,9 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
         "finetune_adapter" | "finetune_adapter_v2" | "generate_adapter" | "generate_adapter_v2" => {
             "LLaMA-Adapter is not implemented; `elastic finetune` trains LoRA adapters"
         }
-        "merge_lora" => "`elastic ckpt to-hf CHECKPOINT DIR` and `to-litgpt` merge the adapters",
+        "merge" | "merge_lora" => {
+            "`elastic ckpt to-hf CHECKPOINT DIR` and `to-litgpt` merge the adapters"
+        }
         "convert_to_litgpt" | "convert_from_litgpt" | "convert_pretrained_checkpoint" => {
             "use `elastic ckpt from-hf` or `from-litgpt`, and then `to-hf` or `to-litgpt`"
         }

@@ -19,7 +19,7 @@ const RUN_SUMMARY: [(&str, &str); 10] = [
     ("config", "A TOML configuration file, or a Python script (its arguments follow `--`)"),
     ("dump_folder", "Folder for logs, node state and checkpoints"),
     ("fresh", "Start a new job. Without this flag, an existing job resumes"),
-    ("print_config", "Print every key with its value, then exit"),
+    ("print_config", "Print every setting with its value, then exit"),
     ("min_nodes", "Wait until this many nodes are ready"),
     ("max_nodes", "Train on at most this many nodes; others are spares"),
     ("nproc_per_node", "Workers on this node; `gpu` starts one for each GPU"),

@@ -28,7 +28,10 @@ use super::{
     fail, print_line,
     remote::{Absence, Remote, RemoteArgs},
 };
-use crate::{cli::DrainArgs, exit::Exit};
+use crate::{
+    cli::{DrainArgs, Target},
+    exit::Exit,
+};
 
 /// Asks any agent of the job in a dump folder.
 pub(super) fn ask_any(dump: &Path, what: &Request) -> Result<Response, String> {
@@ -138,13 +141,17 @@ fn jobs_near(dump: &Path) -> Vec<PathBuf> {
     parents.flat_map(|parent| jobs_below(parent, |job| !node_folders(job).is_empty())).collect()
 }
 
-/// The job that the user probably means, if `dump` has none.
-pub(super) fn only_job_near(dump: &Path) -> Option<PathBuf> {
-    if !node_folders(dump).is_empty() || dump.join("checkpoint").exists() {
+/// Announces the job that the user probably means, if the default `target` has none. A script must
+/// not take that job for its own, so JSON ignores it, and the caller exits with [`Exit::NoJob`].
+pub(super) fn other_target(target: &Target, remote: &RemoteArgs, is_json: bool) -> Option<Target> {
+    let dump = &target.dump_folder;
+    let has_job = || !node_folders(dump).is_empty() || dump.join("checkpoint").exists();
+    if is_json || remote.names_job() || has_job() {
         return None;
     }
-    let [job] = jobs_near(dump).try_into().ok()?;
-    Some(job)
+    let [dump_folder] = jobs_near(dump).try_into().ok()?;
+    eprintln!("elastic: {}\nelastic: showing the job in {}", no_job(dump), dump_folder.display());
+    Some(Target { dump_folder })
 }
 
 /// Names the jobs that the user may have meant.

@@ -50,6 +50,9 @@ pub(super) enum Command {
         remote: RemoteArgs,
         #[command(flatten, next_help_heading = None)]
         details: DetailArgs,
+        /// Whether the user has named the dump folder.
+        #[arg(skip)]
+        has_folder: bool,
     },
     Dashboard {
         #[command(flatten)]

@@ -107,7 +107,10 @@ fn run_command(command: Command) -> Result<Status, ExitError> {
         Command::Plan(args) => plan::plan(*args)?,
         Command::Status { args, remote, has_folder: true } => status::run(&args, &remote),
         Command::Status { args, remote, has_folder: false } => status::run_nearby(&args, &remote),
-        Command::Events { args, remote, details } => job::events::run(&args, &remote, &details)?,
+        Command::Events { args, remote, details, has_folder } => match has_folder {
+            true => job::events::run(&args, &remote, &details)?,
+            false => job::events::run_nearby(&args, &remote, &details)?,
+        },
         Command::Dashboard { args, folder } => page::dashboard(&args, &folder.into())?,
         Command::Report { args, folder } => page::report(&args, &folder.into())?,
         Command::Drain { args, remote } => job::drain(&args, &remote),

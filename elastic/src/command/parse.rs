@@ -65,10 +65,11 @@ pub(super) fn parse(
     };
     let advice = match unknown_argument(&error) {
         Some(word) if RemoteArgs::belong_to(name) => {
-            // A job's TOML file stands for its folders.
-            if let Some(at) = typed.iter().position(|it| *it == word && word.ends_with(".toml")) {
-                let flags = RemoteArgs::for_file(word.as_ref());
-                let flags = flags.map_err(|error| refuse(error.to_string()))?;
+            let flags =
+                RemoteArgs::for_argument(&word).map_err(|error| refuse(error.to_string()))?;
+            if let Some(flags) = flags
+                && let Some(at) = typed.iter().rposition(|it| *it == word)
+            {
                 return parse(&[&typed[..at], &flags, &typed[at + 1..]].concat(), unknown);
             }
             RemoteArgs::advice(&word)
@@ -101,7 +102,9 @@ fn read(matches: &ArgMatches, keys: Vec<String>) -> Result<Line, clap::Error> {
         New(Command::Plan(plan)) => {
             plan.complete(keys, written("nodes").as_deref(), written("gpus_per_node").is_some());
         }
-        New(Command::Status { has_folder, .. }) => *has_folder = written("dump_folder").is_some(),
+        New(Command::Status { has_folder, .. } | Command::Events { has_folder, .. }) => {
+            *has_folder = written("dump_folder").is_some()
+        }
         New(Command::Init { starter, .. }) => starter.fleet.overrides = keys,
         New(Command::Bench(New(Bench::Recovery { args, .. }))) => args.overrides = keys,
         Released(cli::Command::Chaos(args)) => args.overrides = keys,

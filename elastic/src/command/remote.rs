@@ -31,15 +31,15 @@ const COMMANDS: [&str; 7] = ["status", "events", "drain", "stop", "dashboard", "
 #[derive(Clone, Default, Args)]
 #[command(next_help_heading = "From another machine")]
 pub(super) struct RemoteArgs {
-    /// The job's checkpoint folder or URL, which holds its record and its nodes' addresses. By
-    /// default, `checkpoint` in the dump folder.
+    /// The job's checkpoint folder or URL, which holds its status file and its nodes' addresses. By
+    /// default, `checkpoint` in the output folder.
     #[arg(long, alias = "checkpoint.folder", value_name = "DIR|URL")]
     checkpoint_folder: Option<PathBuf>,
     /// Addresses of some of the job's nodes, instead of its checkpoint folder.
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     #[arg(conflicts_with = "checkpoint_folder")]
     join: Vec<String>,
-    /// A join token of the job. By default, the file `token` in the dump folder.
+    /// A join token of the job. By default, the file `token` in the output folder.
     #[arg(long, value_name = "TOKEN", env = "ELASTIC_TOKEN", hide_env_values = true)]
     token: Option<String>,
 }
@@ -48,8 +48,8 @@ pub(super) struct RemoteArgs {
 #[derive(Default, Args)]
 #[command(next_help_heading = "From another machine")]
 pub(super) struct FolderArgs {
-    /// The job's checkpoint folder or URL, which holds its record. By default, `checkpoint` in the
-    /// dump folder.
+    /// The job's checkpoint folder or URL, which holds its status file. By default, `checkpoint` in
+    /// the output folder.
     #[arg(long, alias = "checkpoint.folder", value_name = "DIR|URL")]
     checkpoint_folder: Option<PathBuf>,
 }
@@ -75,8 +75,24 @@ pub(super) enum Absence {
 }
 
 impl RemoteArgs {
+    /// The flags that an argument stands for, if it is a job's TOML file or one of its folders.
+    pub(super) fn for_argument(word: &str) -> Result<Option<Vec<String>>, config::ConfigError> {
+        let path = Path::new(word);
+        if word.starts_with('-') {
+            return Ok(None);
+        }
+        if word.ends_with(".toml") {
+            return Self::for_file(path).map(Some);
+        }
+        let has_checkpoints = path.join("ledger").is_dir() && !path.join("nodes").is_dir();
+        if dcp::storage::is_url(path) || has_checkpoints {
+            return Ok(Some(vec![format!("--checkpoint-folder={word}")]));
+        }
+        Ok(path.is_dir().then(|| vec![format!("--dump-folder={word}")]))
+    }
+
     /// The flags that name the job of a TOML file.
-    pub(super) fn for_file(file: &Path) -> Result<Vec<String>, config::ConfigError> {
+    fn for_file(file: &Path) -> Result<Vec<String>, config::ConfigError> {
         let job = config::Resolved::unchecked_file(file)?;
         let mut flags = vec![format!("--dump-folder={}", job.job.dump_folder)];
         if job.checkpoint.folder != Config::default().checkpoint.folder {

@@ -13,32 +13,24 @@ use job::{
 
 use super::{
     counted, fail,
-    job::{Agents, Recorded, no_job, only_job_near},
+    job::{Agents, Recorded, other_target},
     overview, print, print_line,
     remote::RemoteArgs,
     status_json::{StatusJson, node_state},
     status_storage::StorageSummary,
     timeline,
 };
-use crate::{
-    cli::{StatusArgs, Target},
-    exit::Exit,
-};
+use crate::{cli::StatusArgs, exit::Exit};
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// [`run`] without a dump folder. If the default one has no job, it shows the only one nearby.
 pub(super) fn run_nearby(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
-    let dump = &args.target.dump_folder;
-    // A script must not take another job for its own, so JSON and the exit code ignore it.
-    let may_look = !args.json && !remote.names_job();
-    let Some(dump_folder) = may_look.then(|| only_job_near(dump)).flatten() else {
+    let Some(target) = other_target(&args.target, remote, args.json) else {
         return run(args, remote);
     };
-    let exit = fail(Exit::NoJob, &no_job(dump));
-    eprintln!("elastic: showing the job in {}", dump_folder.display());
-    let _ = run(&StatusArgs { target: Target { dump_folder }, ..args.clone() }, remote);
-    exit
+    let _ = run(&StatusArgs { target, ..args.clone() }, remote);
+    Exit::NoJob
 }
 
 pub(super) fn run(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
@@ -163,9 +155,8 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
     }
     let members = job.plan.iter().flat_map(|plan| &plan.members);
     let rank_nodes: Vec<String> = members.map(|member| member.worker.node.to_string()).collect();
-    let era = if job.era.0 > 0 { format!(" of era {}", job.era) } else { String::new() };
     let mut text = format!(
-        "job {}  {}{pace}  generation {}{era}  leader {}\n",
+        "job {}  {}{pace}  generation {}  leader {}\n",
         job.spec.job,
         overview::headline(overview),
         job.generation(),
@@ -193,11 +184,9 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
     text += &StorageSummary::new(status, agents).warning().unwrap_or_default();
     text.extend(job.loss_explosion().map(|rise| format!("{rise}\n")));
     text += &super::status_health::HealthSummary::new(status, agents).lines();
-    let automatic = if job.reforming.automatic { "on" } else { "off" };
-    text += &format!(
-        "if most nodes are lost at once, automatic recovery from quorum loss is {automatic}: {}\n",
-        job.reforming.why
-    );
+    if !job.reforming.automatic {
+        text += &format!("automatic recovery from quorum loss is off: {}\n", job.reforming.why);
+    }
     let accounting = job.incidents.accounting();
     text += &format!("{}\n", timeline::wall_time(&accounting));
     let leader = agents.iter().filter(|agent| status.leader.as_ref() == Some(&agent.node));

@@ -124,7 +124,9 @@ pub(super) fn table(incidents: &[(Arc<Incident>, Pause)]) -> String {
 /// Where the time went (OBS-1), the largest part first.
 pub(super) fn wall_time(accounting: &Accounting) -> String {
     let total = accounting.total().max(1) as f64;
-    let mut kinds = accounting.kinds();
+    let (phases, mut kinds): (Vec<_>, Vec<_>) =
+        accounting.kinds().into_iter().partition(|(kind, _)| PHASES.contains(kind));
+    kinds.push(("recovery", phases.iter().map(|(_, micros)| micros).sum()));
     kinds.sort_by_key(|(_, micros)| Reverse(*micros));
     let shares: Vec<String> = kinds
         .iter()
@@ -145,6 +147,19 @@ mod tests {
     use job::{Generation, Step, plan::Timestamp, report::ResumeTiming};
 
     use super::*;
+
+    #[test]
+    fn the_wall_time_sums_the_phases_of_recoveries() {
+        let accounting = Accounting {
+            productive: 9_000_000,
+            detect: 600_000,
+            agree: 10_000,
+            restore: 390_000,
+            ..Default::default()
+        };
+        let expected = "wall time: productive 9.0 s (90%), recovery 1.0 s (10%)";
+        assert_eq!(wall_time(&accounting), expected);
+    }
 
     #[test]
     fn an_incident_is_told_by_phase() {

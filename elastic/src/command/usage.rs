@@ -99,10 +99,10 @@ impl<'a> Usage<'a> {
         }
         lines.extend(idle);
         for standby in standbys.iter().take(MAX_STANDBY_LINES) {
-            lines.push(format!("standing by: node {} {}", standby.node, standby.reason));
+            lines.push(format!("idle: node {} {}", standby.node, standby.reason));
         }
         if let Some(more @ 1..) = standbys.len().checked_sub(MAX_STANDBY_LINES) {
-            lines.push(format!("standing by: {}, which --json lists", counted(more, "more node")));
+            lines.push(format!("idle: {}, which --json lists", counted(more, "more node")));
         }
         // Only the leader lists the standbys, but every node knows which nodes cannot write.
         let is_live = |name| self.state.nodes.get(name).is_some_and(|node| node.is_live());
@@ -110,11 +110,11 @@ impl<'a> Usage<'a> {
         let non_writers = Vec::from_iter(non_writers.filter(|(name, _)| !hosts.contains(name)));
         if standbys.is_empty() && !non_writers.is_empty() {
             for (name, why) in non_writers.into_iter().take(MAX_STANDBY_LINES) {
-                lines.push(format!("standing by: node {name} cannot write checkpoints: {why}"));
+                lines.push(format!("idle: node {name} cannot write checkpoints: {why}"));
             }
         } else if standbys.is_empty() && (1..usable as usize).contains(&ranks) {
             let waiting = counted(usable as usize - ranks, self.unit());
-            let line = format!("standing by: {waiting} (starting, or a step would not get faster)");
+            let line = format!("idle: {waiting} (starting, or a step would not get faster)");
             lines.push(line);
         }
         lines
@@ -138,8 +138,7 @@ impl<'a> Usage<'a> {
         if let Some(spares @ 1..) = workers.len().checked_sub(spec.max_nodes as usize) {
             workers.truncate(spec.max_nodes as usize);
             let spares = counted(spares, "node");
-            limits.spares =
-                Some(format!("standing by: {spares}, beyond --max-nodes {}", spec.max_nodes));
+            limits.spares = Some(format!("idle: {spares}, beyond --max-nodes {}", spec.max_nodes));
         }
         let all: u32 = workers.iter().sum();
         // Without a batch, only the workers and the degrees of parallelism limit the mesh.

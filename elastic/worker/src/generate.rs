@@ -31,7 +31,7 @@ pub(crate) struct Arguments {
     /// A checkpoint, a job to take the newest one from, or a Hugging Face model, LitGPT model or PEFT adapter.
     #[arg(long, value_name = "DIR")]
     ckpt: PathBuf,
-    /// The training configuration. Needed only if the checkpoint folder has no ledger.
+    /// The training configuration. Needed only if the checkpoint folder has no checkpoint index.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// The text to continue. By default the model starts a new document. A fine-tuned model gets

@@ -86,6 +86,12 @@ impl Base {
     pub(crate) fn fill(&self, out: &mut Sharded, abort: &dyn Fn() -> bool) -> Result<(), Error> {
         // Not reported as a damaged checkpoint: falling back to older adapters would not help.
         self.read(out, abort).map_err(|error| match (error, &self.folder) {
+            (Error::Checkpoint(dcp::Error::NoIndex(_)), Some(folder)) => Error::Mismatch {
+                folder: folder.display().to_string(),
+                detail: "has no frozen weights. Unless they were deleted, this is not the job's \
+                         checkpoint folder: mount the same folder on all nodes, or use a bucket"
+                    .into(),
+            },
             (Error::Checkpoint(error), Some(folder)) => Error::Mismatch {
                 folder: folder.display().to_string(),
                 detail: format!("holds the frozen weights, which cannot be read: {error}"),

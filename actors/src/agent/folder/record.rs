@@ -43,7 +43,7 @@ impl JobRecord {
         let config = serde_json::from_str(&in_ledger.job.config).unwrap_or_default();
         // A file that cannot be read may be the one that says that the job runs, or has ended.
         let unreadable = |error: std::io::Error| {
-            format!("cannot read the job's record in {}: {error}", folder.root().display())
+            format!("cannot read the job's status file in {}: {error}", folder.root().display())
         };
         let mut end = End::try_read(folder, in_ledger.era).map_err(unreadable)?;
         if end.is_some()

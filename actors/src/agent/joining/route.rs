@@ -361,7 +361,7 @@ impl Arrival<'_> {
             self.tell(
                 "warning: this node has no token, so the job now has a new one, and nodes with the \
                  earlier one cannot join. If there are such nodes, restart this one with their \
-                 ELASTIC_TOKEN and an empty dump folder"
+                 ELASTIC_TOKEN and an empty output folder"
                     .into(),
             );
         }

@@ -105,7 +105,7 @@ pub(super) fn convert(import: &mut Import) -> Result<Option<String>> {
     if let Some(folder) = import.take("checkpoint_dir")?.or(initial) {
         import.set("model.pretrained", hub_name(&folder))?;
         let why =
-            "model_config: the architecture is that of the checkpoint; model.* keys change it";
+            "model_config: the architecture is that of the checkpoint; model.* settings change it";
         import.skipped.extend(is_custom.then(|| why.into()));
         return Ok(None);
     }

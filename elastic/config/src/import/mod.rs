@@ -60,6 +60,8 @@ fn convert(text: &str) -> Result<(String, Vec<String>)> {
         }
         litgpt::convert(&mut import)?;
         "LitGPT"
+    } else if let Some(advice) = source::axolotl_advice(text) {
+        bail!(advice);
     } else {
         bail!(
             "this is not a YAML configuration of Accelerate (with distributed_type) or \
@@ -137,7 +139,7 @@ impl Import {
 
     /// Sets one of our keys, checked like a flag.
     fn set(&mut self, name: &str, text: impl ToString) -> Result<()> {
-        let key = Key::find(name).with_context(|| format!("there is no key {name}"))?;
+        let key = Key::find(name).with_context(|| format!("there is no setting {name}"))?;
         let may_unset = false;
         let value = Value::from_argument(&text.to_string(), key.kind, may_unset);
         let mut config = Config::default();

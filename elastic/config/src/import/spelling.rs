@@ -3,7 +3,7 @@
 use super::flags_by_key;
 
 /// Flags of other tools, and ours for the same.
-const SYNONYMS: [(&str, &str); 11] = [
+const SYNONYMS: [(&str, &str); 12] = [
     ("max_steps steps", "--train.max_steps"),
     ("batch_size global_batch_size", "--train.global_batch_size"),
     ("micro_batch_size per_device_train_batch_size", "--train.micro_batch_size"),
@@ -12,15 +12,18 @@ const SYNONYMS: [(&str, &str); 11] = [
     ("output_dir output", "--out_dir"),
     ("dataset dataset_name data_path", "--data"),
     ("gpus num_processes", "--devices"),
+    ("report_to", "--metrics.enable_wandb"),
     ("bf16", "--precision bf16-mixed"),
     ("fp16", "--precision 16-mixed"),
     ("model model_name_or_path", "the model as the first argument"),
 ];
 
-const FINETUNE_SYNONYMS: [(&str, &str); 4] = [
+const FINETUNE_SYNONYMS: [(&str, &str); 6] = [
     ("lr learning_rate", "--train.learning_rate"),
     ("epochs num_epochs num_train_epochs", "--train.epochs"),
+    ("gradient_accumulation_steps", "--sft.examples_per_step"),
     ("lora_rank", "--lora_r"),
+    ("lora_target_modules target_modules", "--lora.target_modules"),
     ("load_in_4bit", "--quantize bnb.nf4"),
 ];
 
@@ -65,6 +68,9 @@ mod tests {
             ("--train.max_step", "use --train.max_steps"),
             ("--lora_rank", "use --lora_r"),
             ("--lora-querry", "use --lora_query"),
+            ("--lora_target_modules", "use --lora.target_modules"),
+            ("--gradient_accumulation_steps", "use --sft.examples_per_step"),
+            ("--report_to", "use --metrics.enable_wandb"),
             ("--dta", "use --data"),
             ("--bf16", "use --precision bf16-mixed"),
             ("--model", "use the model as the first argument"),

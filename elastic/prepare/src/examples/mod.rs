@@ -140,7 +140,7 @@ pub fn prepared(
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
-            "{setting} needs training.dataset_reader = 6, but this job has 1: set that key, and \
+            "{setting} needs training.dataset_reader = 6, but this job has 1: set that, and \
              add --job.reconfigure, which starts the epoch over, or --fresh"
         )));
     }

@@ -165,9 +165,9 @@ fn check(path: &Path, commit: Option<&Commit>) -> Result<String, Error> {
         .verify_against(recorded.unwrap_or_default(), &|done, total| bar.set(done, total))?;
     drop(bar);
     let vouched = match (commit, report.digests) {
-        (Some(_), _) => "XXH128 of the ledger",
-        (None, true) => "XXH128 beside it, no ledger record",
-        (None, false) => "CRC-32 where the format has it, no digests",
+        (Some(_), _) => "XXH128 of the checkpoint index",
+        (None, true) => "XXH128 beside it, not in a checkpoint index",
+        (None, false) => "CRC-32 where the format has it, no hashes",
     };
     Ok(format!(
         "good: {}, {} in {}, {}, {}; checked by {vouched}",
@@ -312,7 +312,7 @@ mod tests {
             let all = found(dir).expect("a checkpoint");
             assert_eq!(all.len(), 1);
             let line = check(&all[0].path, all[0].commit.as_ref()).expect("good");
-            assert!(line.ends_with("checked by XXH128 of the ledger"), "{line}");
+            assert!(line.ends_with("checked by XXH128 of the checkpoint index"), "{line}");
             assert_eq!(verify(dir), Exit::Finished);
         }
     }

@@ -194,7 +194,7 @@ impl Content {
             open = above;
         }
         for (name, file) in &self.files {
-            let digest = file.xxh128.map_or_else(|| "no digest".to_owned(), |d| d.to_string());
+            let digest = file.xxh128.map_or_else(|| "no hash".to_owned(), |d| d.to_string());
             text += &format!("{name}  {}  {digest}\n", bytes(file.bytes));
         }
         text

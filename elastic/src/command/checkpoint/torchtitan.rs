@@ -34,7 +34,7 @@ pub(super) fn run(args: &ToTorchtitanArgs, progress: Progress<'_>) -> Result<Rep
     // torchtitan would load these without a word, and compute something else.
     if names.family.name == "deepseek_v3" {
         console::err(
-            "elastic: note: torchtitan 0.4.0's DeepSeek flavors differ from 0.2.2's: give the \
+            "elastic: note: torchtitan 0.4.0's DeepSeek sizes differ from 0.2.2's: give the \
              recipe this model's norm_eps, score_func, route_norm and yarn_factor",
         );
     } else if model.weights.tensors().iter().any(|it| Moe::is_balance_bias(&it.fqn)) {

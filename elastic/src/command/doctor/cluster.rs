@@ -53,7 +53,7 @@ const DERIVED_KEYS: [&str; 4] =
 #[command(next_help_heading = "Cluster", group = ArgGroup::new("size"))]
 pub(super) struct ClusterArgs {
     /// Test all nodes together: measure their links, train, kill a worker, freeze a node, compare
-    /// the results, and write DUMP_FOLDER/doctor-report.json. Start it on each node, like a job.
+    /// the results, and write OUTPUT_FOLDER/doctor-report.json. Start it on each node, like a job.
     #[arg(long, requires = "size")]
     pub(super) cluster: bool,
     /// Test this machine as N nodes, which divide its GPUs.
@@ -75,7 +75,7 @@ pub(super) struct ClusterArgs {
     /// Address at which other nodes reach this one, if it differs from --listen.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Port of the first worker's host backend.
+    /// Port for the first worker's CPU collectives.
     #[arg(long, value_name = "PORT")]
     tensor_port: Option<u16>,
     /// Number of workers on this node; one for each GPU by default.
@@ -196,7 +196,7 @@ impl<'a> Doctor<'a> {
         if let Some((node, other)) = machines.iter().find(differs) {
             let (ours, theirs) = (&own.details["keys"], &other.details["keys"]);
             let text =
-                format!("{name} has {ours}, but {node} has {theirs}: most keys must be equal");
+                format!("{name} has {ours}, but {node} has {theirs}: most settings must be equal");
             self.add([Line::note("keys", text)]);
         }
         if self.has_failed() {

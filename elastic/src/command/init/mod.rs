@@ -172,7 +172,9 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
         (_, Some(model)) => (
             vec![("train.py", args.script(model, data.as_deref(), folder))],
             "run:\n  elastic run --standalone 1 --nproc-per-node auto train.py\n\
-             it trains all weights; for LoRA, add `-- --lora_r 8`",
+             it trains all weights; for LoRA, add `-- --lora_r 8`\n\
+             to estimate its cost on spot GPUs, with a step's time and a machine's hourly price:\n  \
+             elastic plan train.py --instance-type g6e.xlarge --step-seconds S --price DOLLARS",
         ),
         (None, None) => (
             vec![

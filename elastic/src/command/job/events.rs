@@ -10,7 +10,7 @@ use job::{
     unstable::{Event, Timeline, record::Pause},
 };
 
-use super::{Agents, no_job, records as read_log_lines, stacks};
+use super::{Agents, no_job, other_target, records as read_log_lines, stacks};
 use crate::{
     cli::EventsArgs,
     command::{
@@ -26,6 +26,19 @@ pub(in crate::command) struct DetailArgs {
     /// last operations before a failed collective.
     #[arg(long, short)]
     verbose: bool,
+}
+
+/// [`run`] without a dump folder. If the default one has no job, it shows the only one nearby.
+pub(in crate::command) fn run_nearby(
+    args: &EventsArgs,
+    remote: &RemoteArgs,
+    details: &DetailArgs,
+) -> Result<Exit, ExitError> {
+    let Some(target) = other_target(&args.target, remote, args.json) else {
+        return run(args, remote, details);
+    };
+    run(&EventsArgs { target, ..args.clone() }, remote, details)?;
+    Ok(Exit::NoJob)
 }
 
 pub(in crate::command) fn run(

@@ -81,7 +81,9 @@ impl Unanswered {
         };
         let is_held = match is_held {
             Ok(is_held) => is_held,
-            Err(error) => return without_record(format!("cannot read the job's record: {error}")),
+            Err(error) => {
+                return without_record(format!("cannot read the job's status file: {error}"));
+            }
         };
         if let Some(why) = unreachable {
             let why = format!("the job is running, but {why}");

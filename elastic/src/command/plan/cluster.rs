@@ -23,7 +23,7 @@ const CLOUD_GBIT: f64 = 25.0;
 #[derive(Default, Args)]
 pub(in crate::command) struct ClusterArgs {
     /// Plan for this AWS machine, such as p5.48xlarge: its GPUs, host memory and bandwidth. Other
-    /// flags and the job's keys take precedence.
+    /// flags and the job's settings take precedence.
     #[arg(long, value_name = "TYPE", value_parser = cloud_name)]
     pub(in crate::command) instance_type: Option<String>,
     #[arg(long, value_name = "NAME", value_parser = GpuModel::named, help = gpu_help())]

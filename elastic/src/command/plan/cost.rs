@@ -54,7 +54,8 @@ impl PriceArgs {
     ) -> Option<Cost> {
         let price = self.price?;
         let nodes = f64::from(args.nodes);
-        let step_traffic = self.traffic_price * planned.layout.bytes_between_zones() / 1e9;
+        // An empty sum of floats is -0.0.
+        let step_traffic = self.traffic_price * planned.layout.bytes_between_zones().abs() / 1e9;
         let all_steps = |each: f64| steps.map(|steps| steps as f64 * each);
         let total = |price: f64| all_steps(price * nodes * step_seconds? / 3600.0 + step_traffic);
         Some(Cost {

@@ -70,7 +70,7 @@ impl Input {
         notes.into_iter().flatten().for_each(|note| eprintln!("elastic: note: {note}"));
         let max_nodes = config.elastic.max_nodes;
         if max_nodes < largest {
-            eprintln!("elastic: note: nodes beyond elastic.max_nodes = {max_nodes} stand by");
+            eprintln!("elastic: note: nodes beyond elastic.max_nodes = {max_nodes} are idle");
         }
         Ok(Self { args, config, lengths, size_origin })
     }
@@ -79,11 +79,15 @@ impl Input {
 /// The model that the positional argument names, if it cannot be a job's file.
 pub(super) fn model(args: &PlanArgs) -> Option<&str> {
     let path = args.config.as_deref()?;
+    let is_hub_name = is_name(path) && path.iter().count() == 2;
+    path.to_str().filter(|_| is_hub_name || path.join(hub::CONFIG_FILE).exists())
+}
+
+/// Whether `path` is neither on this machine nor named like a job's file.
+fn is_name(path: &Path) -> bool {
     let is_file_name =
         ["toml", "py", "yaml", "yml"].iter().any(|it| path.extension() == Some(it.as_ref()));
-    let is_hub_name =
-        !path.exists() && !is_file_name && path.iter().count() == 2 && path.is_relative();
-    path.to_str().filter(|_| is_hub_name || path.join(hub::CONFIG_FILE).exists())
+    !path.exists() && !is_file_name && path.is_relative()
 }
 
 /// The data that the command line names.
@@ -109,6 +113,9 @@ fn starter(model: &str, keys: Keys) -> Result<NamedTempFile> {
 
 /// Loads the keys, and fills in the omitted size flags. Also returns a note that names their keys.
 fn resolve(args: &mut PlanArgs, options: &Options) -> Result<(Resolved, String)> {
+    if let Some(name) = args.config.as_deref().filter(|it| is_name(it) && it.iter().count() == 1) {
+        bail!("there is no file {}: name a model on the hub as OWNER/NAME", name.display());
+    }
     let starter = model(args).map(|model| starter(model, Keys(&args.overrides))).transpose();
     let starter = starter.context("cannot write a temporary job file")?;
     let load = |args: &PlanArgs| {

@@ -27,8 +27,8 @@ use crate::{
 };
 
 const CONFIG_HELP: &str = "TOML configuration file, Python script, or a model to fine-tune with LoRA. \
-                           Without one, every key has its default. For a torchtitan 0.2.2 file, use \
-                           --job.config_file FILE instead";
+                           Without one, every setting has its default. For a torchtitan 0.2.2 file, \
+                           use --job.config_file FILE instead";
 const NODES_HELP: &str = "Number of nodes, or a range to compare in a table. Without it, the job's \
                           elastic.min_nodes counts";
 
@@ -249,8 +249,11 @@ impl Table {
     fn mesh(&mut self, args: &PlanArgs, planned: &Planned) {
         let (mesh, ranks) = (planned.layout.mesh, args.nodes * args.gpus_per_node);
         let standby = ranks - mesh.ranks();
-        self.row("mesh", format!("{mesh} = {} ranks, {standby} stand by", mesh.ranks()));
-        planned.reason.iter().for_each(|reason| self.row("  auto", reason));
+        self.row("mesh", format!("{mesh} = {} ranks, {standby} idle", mesh.ranks()));
+        // The reason compares the traffic between nodes.
+        if args.nodes > 1 {
+            planned.reason.iter().for_each(|reason| self.row("  auto", reason));
+        }
     }
 }
 

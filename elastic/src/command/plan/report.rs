@@ -87,7 +87,8 @@ fn model_rows(table: &mut Table, config: &Config, planned: &Planned) {
         let shard = size(model.frozen_shard(mesh));
         table.row("frozen weights", format!("{total}, {shard} per rank"));
     }
-    table.row("device", format!("{}, backend {}", config.elastic.device.text(), config.backend()));
+    let backend = if config.uses_gpus() { ", backend nccl" } else { "" };
+    table.row("device", format!("{}{backend}", config.elastic.device.text()));
 }
 
 fn batch_rows(table: &mut Table, planned: &Planned) {

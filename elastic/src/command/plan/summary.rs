@@ -138,7 +138,7 @@ pub(super) fn text(
         table.row("fewest nodes", format!("about {fewest}: on fewer, the job does not fit"));
     }
     if let idle @ 1.. = args.nodes - nodes {
-        table.row("idle nodes", format!("{idle} of {} stand by: see the mesh below", args.nodes));
+        table.row("idle nodes", format!("{idle} of {}: see the mesh below", args.nodes));
     }
     table.0 + "\n"
 }

@@ -38,7 +38,7 @@ fn a_plan_says_what_a_mesh_costs() {
         ],
         &[
             "6,163,712 parameters",
-            "pp 2 × dp_replicate 1 × dp_shard 4 = 8 ranks, 0 stand by",
+            "pp 2 × dp_replicate 1 × dp_shard 4 = 8 ranks, 0 idle",
             "checkpoint                  74.0 MB",
             "restored from a peer copy",
             "1 per rank (elastic.peer_copies = auto)",
@@ -340,7 +340,7 @@ fn a_plan_knows_who_shares_matrices_and_sequences() {
     let with = |ranks| plan_of(&[&[ranks][..], &degrees].concat());
     let text = with("--nodes=9").expect("a plan");
     for expected in [
-        "pp 1 × dp_replicate 2 × dp_shard 1 × cp 2 × tp 2 = 8 ranks, 1 stand by",
+        "pp 1 × dp_replicate 2 × dp_shard 1 × cp 2 × tp 2 = 8 ranks, 1 idle",
         "context parallel (CP)",
         "tensor parallel (TP)",
     ] {

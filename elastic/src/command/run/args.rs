@@ -22,6 +22,9 @@ pub(in crate::command) struct Run {
     /// folder, as for `elastic status`.
     #[arg(long, value_name = "DIR|URL")]
     checkpoint_folder: Option<String>,
+    /// Print a short job file, with only the settings that were given, then exit.
+    #[arg(long, conflicts_with_all = ["print_config", "print_examples"])]
+    print_job: bool,
     /// Print N fine-tuning examples (5 without N) with their loss mask, and counts of dropped and
     /// truncated records, then exit.
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "5")]
@@ -61,28 +64,32 @@ impl Run {
 
     /// Whether this process only starts the node, and restarts it.
     pub(in crate::command) fn supervises(&self) -> bool {
-        let trains = !self.args.print_config && self.print_examples.is_none();
+        let trains = !self.args.print_config && !self.print_job && self.print_examples.is_none();
         self.restart && trains && !supervisor::is_supervised()
     }
 
     pub(in crate::command) fn execute(self) -> Result<Status, ExitError> {
         Ok(match self.print_examples {
             _ if self.supervises() => supervisor::supervise(&self.args),
-            _ if self.args.print_config => print_config(&self.args)?.into(),
+            _ if self.args.print_config => print_config(&self.args, /* is_short */ false)?.into(),
+            _ if self.print_job => {
+                let args = RunArgs { print_config: true, ..self.args };
+                print_config(&args, /* is_short */ true)?.into()
+            }
             Some(count) => examples::print(&self.args, count)?.into(),
             None => super::run(self.args),
         })
     }
 }
 
-fn print_config(args: &RunArgs) -> Result<Exit> {
+fn print_config(args: &RunArgs, is_short: bool) -> Result<Exit> {
     let resolved = args.load()?;
     resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
     resolved.config.check_pipelines(nodes)?;
     let (fitted, _) = preflight::dry_run(&resolved, args.standalone, /* may_sample */ false)?;
     preflight::check_group(&resolved.config, args.standalone)?;
-    let text = resolved.print_beside(Some(&fitted));
+    let text = if is_short { resolved.print_given() } else { resolved.print_beside(Some(&fitted)) };
     let shown = appender::hide_passwords(&text);
     if shown != text {
         eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");

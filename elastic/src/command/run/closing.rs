@@ -171,8 +171,13 @@ fn usage_examples(config: &Config, export: Option<&Path>) -> Vec<String> {
         let class = python_class(path)?;
         Some(format!("{class}.from_pretrained({:?})  # in Python", path.to_string_lossy()))
     });
-    let convert = custom.is_none().then(|| format!("elastic ckpt to-hf {folder} hf-model"));
-    [generate].into_iter().chain(load.or(convert)).collect()
+    let convert = match export {
+        _ if custom.is_some() => None,
+        Some(path) if hub::peft::is_adapter(path) => Some("  # merges the adapters"),
+        _ => load.is_none().then_some(""),
+    };
+    let convert = convert.map(|remark| format!("elastic ckpt to-hf {folder} hf-model{remark}"));
+    [generate].into_iter().chain(load).chain(convert).collect()
 }
 
 /// The class that loads all of a local export. Those for causal models drop a vision encoder.

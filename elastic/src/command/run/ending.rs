@@ -87,9 +87,10 @@ pub(super) fn conclude(
         Outcome::Stopped | Outcome::Interrupted => Exit::Interrupted,
         Outcome::Left => Exit::Left,
         Outcome::Fenced(_) if !alone => Exit::Fenced,
-        Outcome::Fenced(why) => {
-            fail(Exit::Fenced, &format!("node {node} was fenced: {why}; start it again to rejoin"))
-        }
+        Outcome::Fenced(why) => fail(
+            Exit::Fenced,
+            &format!("node {node} was removed from the job: {why}; start it again to rejoin"),
+        ),
         Outcome::Refused(why) => {
             let (status, line) = refusal(node, kind, why, config.is_script());
             return fail(status, &line);

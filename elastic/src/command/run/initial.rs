@@ -221,7 +221,7 @@ fn adopt(config: &Config, named: u64, folder: &Folder) -> Result<Commit> {
 fn check_adopted(config: &Config, checkpoint: Checkpoint, folder: &Folder) -> Result<Checkpoint> {
     if needs_split(config, &checkpoint) {
         bail!(
-            "it has the keys of torchtitan 0.4.0, so a job in another dump folder must copy \
+            "it has the keys of torchtitan 0.4.0, so a job in another output folder must copy \
                     it, with checkpoint.initial_load_path and initial_load_model_only = false"
         );
     }

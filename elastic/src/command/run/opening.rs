@@ -84,12 +84,13 @@ fn batch(node: &Restart, job: &Config, state: &JobState) -> String {
 fn devices(mine: &Config, state: &JobState) -> String {
     let unit = if mine.uses_gpus() { "GPU" } else { "CPU worker" };
     let workers = counted(mine.elastic.nproc_per_node as usize, unit);
-    let (least, backend) = (counted(state.spec.min_nodes as usize, "node"), mine.backend());
+    let least = counted(state.spec.min_nodes as usize, "node");
+    let backend = if mine.uses_gpus() { ", backend nccl" } else { "" };
     match launch::standalone_nodes() {
         Some(nodes) => {
             let nodes = counted(nodes as usize, "node");
-            format!("{nodes} on this machine, with {workers} per node, backend {backend}")
+            format!("{nodes} on this machine, with {workers} per node{backend}")
         }
-        None => format!("{workers} on this node, backend {backend}; training needs {least}"),
+        None => format!("{workers} on this node{backend}; training needs {least}"),
     }
 }

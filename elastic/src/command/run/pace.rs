@@ -141,7 +141,8 @@ impl Measured {
     /// where nobody knows what the device can do.
     pub(super) fn mfu(&self) -> Option<f64> {
         let peak = self.progress.usage.peak_flops;
-        (peak > 0.0).then(|| 100.0 * self.flops / peak)
+        // The peak is measured once, and is too low if the machine was busy then.
+        (peak > 0.0).then(|| 100.0 * self.flops / peak.max(self.flops))
     }
 
     /// Most memory of the rank in GiB, and in percent of its device's.
@@ -152,7 +153,7 @@ impl Measured {
     }
 
     /// The line for people.
-    pub(super) fn line(&self) -> String {
+    pub(super) fn line(&self, epoch: Option<f64>) -> String {
         let Self { progress, steps, mesh, tokens_per_s, step_s, communication_s, .. } = self;
         let Generation(generation) = progress.generation;
         let step = progress.step.0;
@@ -171,6 +172,8 @@ impl Measured {
         }
         let eta = Duration::from_secs_f64(step_s * steps.saturating_sub(step) as f64);
         let mesh = mesh.brief();
-        text + &format!("  mesh {mesh}  generation {generation}  eta {}", clock(eta))
+        text += &format!("  mesh {mesh}  generation {generation}  eta {}", clock(eta));
+        text.extend(epoch.map(|epoch| format!("  epoch {epoch:.2}")));
+        text + &format!("  lr {:.2e}", progress.learning_rate)
     }
 }

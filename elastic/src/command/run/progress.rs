@@ -21,6 +21,7 @@ use job::{
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{
+    epochs::Epochs,
     gpus::DeadGpu,
     join_line, node_folder, opening,
     pace::Pace,
@@ -57,6 +58,7 @@ pub(super) struct Printer {
     standalone: bool,
     silence: Silence,
     pace: Pace,
+    epochs: Option<Epochs>,
     board: Option<Board>,
     recoveries: Recoveries,
     dead_gpu: DeadGpu,
@@ -69,6 +71,8 @@ pub(super) struct Printer {
     opens: bool,
     /// Whether the cost of losing a node is yet to be warned of here.
     warns_of_loss: bool,
+    /// Whether this node is yet to say that another one prints the steps.
+    points_to_steps: bool,
     was_admitted: bool,
 }
 
@@ -96,6 +100,7 @@ impl Printer {
             let printer = Self {
                 folder: node_folder(config, &node),
                 pace: Pace::new(config),
+                epochs: Epochs::of(&restart.resolved),
                 board: Board::new(config, node.as_str()),
                 restart,
                 node,
@@ -111,6 +116,7 @@ impl Printer {
                 noted: Vec::new(),
                 opens: !standalone || std::env::var_os(STANDALONE_OPENS).is_some(),
                 warns_of_loss: !standalone,
+                points_to_steps: !standalone,
                 was_admitted: false,
             };
             runtime.block_on(printer.run(notices))
@@ -234,7 +240,7 @@ impl Printer {
             say(&line);
         }
         let Some(measured) = self.pace.measure(progress, state) else { return };
-        say(&measured.line());
+        say(&measured.line(self.epochs.as_ref().map(|epochs| epochs.at(progress.step.0))));
         let tokens_seen = state.incidents.last_step().and_then(|last| last.tokens_seen);
         let values = tensorboard::scalars(&measured, tokens_seen);
         if let Some(board) = &self.board {
@@ -259,6 +265,15 @@ impl Printer {
         if let Event::Sealed { .. } = event {
             self.pace.on_sealed(state);
             self.wait = None;
+            if let Some(first) = state.sealed_members.first()
+                && first.node != self.node
+                && std::mem::take(&mut self.points_to_steps)
+            {
+                say(&format!(
+                    "node {} prints the steps; `elastic status` shows them here",
+                    first.node
+                ));
+            }
             if self.warns_of_loss
                 && leads
                 && let Some(why) = costly_loss(&self.restart.resolved.config, state)

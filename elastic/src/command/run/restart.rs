@@ -90,7 +90,7 @@ impl Restart {
         (*old != new).then(|| {
             format!(
                 "training.dataset_path = {path:?} holds other data, or is packed or prepared \
-                 differently (digest {new:.12} instead of {old:.12}; with other training tokens, \
+                 differently (hash {new:.12} instead of {old:.12}; with other training tokens, \
                  the epoch starts over)"
             )
         })

@@ -143,6 +143,8 @@ pub fn family(config: &Value) -> Result<&'static Family, String> {
     let found = FAMILIES.iter().copied().find(|family| kind == family.hugging_face.model_type);
     found.ok_or_else(|| {
         let mut types: Vec<_> = FAMILIES.iter().map(|it| it.hugging_face.model_type).collect();
+        // `imported` takes the text model out of these.
+        types.extend(["gemma3", "llama4"]);
         types.sort_unstable();
         types.dedup();
         format!("model_type = {kind}: the supported types are {}", types.join(", "))

@@ -112,7 +112,7 @@ pub enum Error {
         name: String,
     },
     /// No such shape of it.
-    #[error("unknown model {name:?} flavor {flavor:?}: {name} has the flavors {}", known.join(", "))]
+    #[error("unknown model {name:?} flavor {flavor:?}: {name} has the sizes {}", known.join(", "))]
     Flavor {
         /// `model.name` of the configuration.
         name: String,

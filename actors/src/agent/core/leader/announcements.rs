@@ -25,7 +25,7 @@ impl Announcements {
         for (name, why) in job.non_writers() {
             if self.non_writers.insert(name.clone()) {
                 let message = format!(
-                    "node {name} cannot write checkpoints, and stands by if the job can do without it: {why}"
+                    "node {name} cannot write checkpoints, and is idle if the job can do without it: {why}"
                 );
                 cx.emit(Effect::Notice(Notice::Alert { event: "node_excluded", message }));
             }

@@ -391,8 +391,8 @@ class Setup:
         if tokens < SHORT_MICRO_BATCH:
             print(
                 f"elastic: note: a micro-batch has only about {tokens} tokens, which leaves a GPU "
-                "mostly idle: raise --train.micro_batch_size (training.local_batch_size) if your "
-                "longest examples then still fit",
+                "mostly idle: raise training.local_batch_size (--train.micro_batch_size of "
+                "`elastic finetune`) if your longest examples then still fit",
                 file=run.stderr,
             )
 

@@ -41,7 +41,7 @@ pub(in crate::command) struct SpotArgs {
     /// Write the files that run --job on spot machines, instead of a starter.
     #[arg(long, value_name = "LAUNCHER", conflicts_with = "starter")]
     pub(super) spot: Option<Launcher>,
-    /// The job file or script. Give keys and a script's arguments as to `elastic run`.
+    /// The job file or script. Give settings and a script's arguments as to `elastic run`.
     #[arg(long, value_name = "FILE")]
     job: Option<String>,
     /// The zone of all nodes, in the bucket's region.

@@ -141,7 +141,7 @@ pub struct TorchrunArgs {
     /// outputs/torchrun/RDZV_ID, or a temporary folder for a single node.
     #[arg(long, help_heading = "Additions")]
     pub(super) dump_folder: Option<PathBuf>,
-    /// Join token. By default it is generated and shared through the dump folder.
+    /// Join token. By default it is generated and shared through the output folder.
     #[arg(long, env = "ELASTIC_TOKEN", hide_env_values = true, help_heading = "Additions")]
     #[serde(skip)]
     pub(super) token: Option<String>,
@@ -151,7 +151,7 @@ pub struct TorchrunArgs {
     /// Time allowed for replacing an unresponsive node. A killed one is noticed at once.
     #[arg(long, default_value_t = 2400, help_heading = "Additions")]
     pub(super) failure_budget_ms: u64,
-    /// Joining nodes stand by until they add this many percent, or until the script restarts anyway.
+    /// Joining nodes are idle until they add this many percent, or the script restarts anyway.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, help_heading = "Additions", value_parser = clap::value_parser!(u32).range(..=10_000))]
     pub(super) min_growth: u32,
     /// Send the script SIGTERM when this machine gets a preemption notice: aws, gcp, azure or file:PATH.
