@@ -6,7 +6,6 @@ use super::{
     Config, Key, Scope,
     change::Rule,
     schema::{KEYS, SECTIONS, one_line},
-    torchtitan::{REST, ROWS},
     value::{Kind, Value},
 };
 
@@ -15,25 +14,41 @@ const UPDATE: &str = "ELASTIC_UPDATE_DOCS=1 make check P=config";
 /// Everything after this line is generated; the introduction before it is not.
 const MARKER: &str = "<!-- Generated from elastic/config/src/schema.rs";
 
+/// The sizes that get a row. The other keys of the architecture are listed by name.
+const SIZES: [&str; 6] = ["dim", "n_layers", "n_heads", "n_kv_heads", "hidden_dim", "vocab_size"];
+
+const TORCHTITAN: &str = "
+## Other torchtitan keys
+
+The other settings of torchtitan 0.2.2 are recognized, but not implemented. At the start, a note
+lists those that have no effect. A value that elastic cannot honor is refused.
+";
+
 fn reference() -> String {
     let mut text = format!("{MARKER}. Update with: {UPDATE} -->\n");
     for (section, about) in SECTIONS {
         text += &format!("\n## {section}\n\n{}\n\n", one_line(about));
-        text += "| Key | Default | Values | Scope | Description |\n|---|---|---|---|---|\n";
-        text.extend(KEYS.iter().filter(|key| key.section == *section).map(row));
+        text += "| Setting | Default | Values | Scope | Description |\n|---|---|---|---|---|\n";
+        let keys = KEYS.iter().filter(|key| key.section == *section && key.is_for_users());
+        let (named, rows): (Vec<_>, Vec<_>) = keys.partition(|key| is_of_architecture(key));
+        text.extend(rows.into_iter().map(row));
+        if !named.is_empty() {
+            let names = Vec::from_iter(named.iter().map(|key| format!("`{}`", key.name)));
+            text += &format!(
+                "\nThese settings override other parts of the architecture. They are fixed for a \
+                 job, and `elastic run --help` describes them: {}.\n",
+                names.join(", ")
+            );
+        }
     }
-    text += "\n## Other torchtitan keys\n\n\
-             These keys of torchtitan 0.2.2 are recognized but not implemented. Values other \
-             than the\naccepted ones are refused.\n\n\
-             | Key | Accepted values | Note |\n|---|---|---|\n";
-    for (key, accepted, hint) in ROWS {
-        let accepted = match accepted {
-            [] | [.., REST] => "any, without effect".to_owned(),
-            values => format!("`{}`", values.join("`, `")).replace("`unset`", "unset"),
-        };
-        text += &format!("| `{key}` | {accepted} | {hint} |\n");
-    }
-    text
+    text + TORCHTITAN
+}
+
+fn is_of_architecture(key: &Key) -> bool {
+    key.section == "model"
+        && key.scope == Scope::Identity
+        && (key.get)(&Config::default()) == Value::Unset
+        && !SIZES.contains(&key.name)
 }
 
 fn row(key: &Key) -> String {

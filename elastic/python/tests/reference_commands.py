@@ -14,12 +14,26 @@ from harness import ELASTIC
 INTRODUCTION = """\
 # Commands
 
-`elastic COMMAND --help` prints the same descriptions as this page. `elastic run` and some other
-commands also take every [configuration key](configuration.md) as a flag, as in
-`--training.steps 100`.
+`elastic COMMAND --help` prints these descriptions, and those of the commands and flags that this
+page leaves out. `elastic run` and some other commands also take every
+[setting](configuration.md) as a flag, as in `--training.steps 100`.
 """
-# configuration.md has the keys.
-KEYS = re.compile(r"^Configuration keys \(.*?(?=^Exit codes:)", re.MULTILINE | re.DOTALL)
+# The only subcommands of these commands that get a section.
+SECTIONS = {
+    "ckpt": {"ls", "verify", "show", "to-hf", "to-peft", "from-hf"},
+    "token": {"create"},
+    "bench": set(),
+}
+# The commands that name a job with the flags of `status`.
+OF_A_JOB = {"dashboard", "events", "report", "stop", "resume", "drain", "evict", "readmit", "token"}
+JOB_FLAGS = ("--dump-folder", "--checkpoint-folder", "--join", "--token")
+# Groups of flags that a sentence replaces, by command and heading.
+LEFT_OUT = {
+    ("torchrun", "Options"): "It takes torchrun's own flags and `PET_` variables, and adds these:",
+    ("chaos", "Simulation"): "`--simulate` replays a trace in a simulator; `--help` has its flags.",
+}
+# configuration.md has the settings.
+KEYS = re.compile(r"^Settings \(.*?(?=^Exit codes:)", re.MULTILINE | re.DOTALL)
 # A heading, and the indented or empty lines below it.
 SECTION = re.compile(r"^(\w[^\n]*):\n((?: .*\n|\n(?= ))+)", re.MULTILINE)
 # The name of a command, an argument or a flag, and its description.
@@ -60,7 +74,13 @@ def description(text: str) -> str:
     return " ".join(f"{sentence}." for sentence in sentences if sentence)
 
 
+def has_section(command: list[str]) -> bool:
+    return len(command) == 1 or command[1] in SECTIONS.get(command[0], command)
+
+
 def link(command: list[str]) -> str:
+    if not has_section(command):
+        return f"`{command[-1]}`"
     return f"[`{command[-1]}`](#elastic-{'-'.join(command)})"
 
 
@@ -98,12 +118,18 @@ def paragraphs(command: list[str]) -> Iterator[str]:
             return
         yield "```text\n" + re.sub(r"\n +", "\n", usage) + "\n```"
 
-    subcommands = []
+    subcommands, job_flags = [], []
+    parent = command[0] if command else None
     while (section := SECTION.match(text)) and not is_free_text(section[1]):
         heading, entries = section[1], ENTRY.findall(section[2])
         text = text[section.end() :].lstrip("\n")
         entries = [it for it in entries if it[0] not in ("help", "-h, --help")]
-        if heading.startswith("Commands"):
+        if parent in OF_A_JOB:
+            job_flags += [name.split()[0] for name, _ in entries if name.startswith(JOB_FLAGS)]
+            entries = [it for it in entries if not it[0].startswith(JOB_FLAGS)]
+        if (parent, heading) in LEFT_OUT:
+            yield LEFT_OUT[parent, heading]
+        elif heading.startswith("Commands"):
             subcommands += [[*command, name] for name, _ in entries]
             yield table(heading, [(link([*command, name]), about) for name, about in entries])
         else:
@@ -111,12 +137,16 @@ def paragraphs(command: list[str]) -> Iterator[str]:
             # GitHub and MkDocs have no common way to escape a bar in a table's code.
             yield table(title, [(f"`{name.replace('|', ' or ')}`", it) for name, it in entries])
 
+    if job_flags:
+        yield prose(f"Name the job as for STATUS: {', '.join(job_flags)}.").replace(
+            "STATUS", link(["status"])
+        )
     if not command:
         yield "## Exit codes"
         yield table("Code", ENTRY.findall(text.partition("Exit codes:\n")[2]))
     else:
         yield from notes(text.partition("Exit codes:\n")[0])
-    for subcommand in subcommands:
+    for subcommand in filter(has_section, subcommands):
         yield from paragraphs(subcommand)
 
 

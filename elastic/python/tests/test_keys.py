@@ -2,11 +2,12 @@
 
 import random
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
 from commands import elastic, printed, result, write_model, write_records
-from harness import ROOT
+from harness import ELASTIC, ROOT
 
 TUNE = "finetune model --data data.jsonl --train.epochs 1"
 PRETRAIN = (
@@ -44,6 +45,12 @@ def check_printed(seed: int) -> None:
     Path("job.toml").write_text(printed(line))
     direct = result(elastic(f"{line} --out_dir direct-{seed}"))
     assert result(elastic(f"run --standalone 1 job.toml --dump-folder {seed}")) == direct, line
+    short = subprocess.check_output([ELASTIC, *line.split(), "--print-job"], text=True)
+    assert short.count("\n") < 80, short
+    Path("job.toml").write_text(short)
+    assert result(elastic(f"run --standalone 1 job.toml --dump-folder short-{seed}")) == direct, (
+        line
+    )
 
 
 def test_a_printed_configuration_trains_the_same_job() -> None:
@@ -122,14 +129,16 @@ SAME_RESULT = {
 
 
 def other_values() -> list[tuple[str, str]]:
-    """The keys that affect results, from the manual's table, each with values to try."""
+    """The keys that affect results, from `--help`, each with values to try."""
     found = []
-    table = (
-        (ROOT / "docs/reference/configuration.md").read_text().replace("\\|", ",").replace("`", "")
-    )
-    for key, default, kind, scope in re.findall(
-        r"(?m)^\| ([\w.]+) \| (.*?) \| (.*?) \| (\w+) \|", table
+    page = (ROOT / "docs/reference/configuration.md").read_text()
+    scopes = dict(re.findall(r"(?m)^\| `([\w.]+)` \| .*? \| .*? \| (\w+) \|", page))
+    listed = elastic("run --help").replace(" | ", ", ")
+    for key, kind, default in re.findall(
+        r"(?m)^  --(\w+\.[\w.]+)  \((.*); default (.*)\)$", listed
     ):
+        # The page lists the architecture's keys without a table.
+        scope = scopes.get(key, "fixed")
         if (
             scope not in ("fixed", "reconfigure")
             and not key.startswith("sft.")
@@ -143,7 +152,7 @@ def other_values() -> list[tuple[str, str]]:
         else:
             values = ["0.005", "2", "4"]
         found += [(key, value) for value in values]
-    assert len(found) > 200, "the table has another form"
+    assert len(found) > 200, "the help has another form"
     return found
 
 
