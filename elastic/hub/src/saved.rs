@@ -53,6 +53,7 @@ impl Saved {
     /// newest checkpoint.
     pub fn at(path: &Path) -> Result<Self, Error> {
         whole(path)?;
+        check_available(path)?;
         let parent =
             path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -95,12 +96,21 @@ pub fn checkpoint_folder(path: &Path) -> PathBuf {
 
 /// A checkpoint, or the newest of a job or a folder of them.
 pub fn newest(path: &Path) -> Result<PathBuf, Error> {
+    check_available(path)?;
     let dir = checkpoint_folder(path);
     if is_checkpoint(&dir) || !has_steps(&dir) {
         return check_not_above_jobs(&dir).map(|()| dir);
     }
     let existing = found(&dir)?.into_iter().rev().find(|found| found.size().is_some());
     Ok(existing.ok_or(Error::Nothing(dir))?.path)
+}
+
+/// Each guess at what a path names would wait for a bucket that is down, and then take it for empty.
+fn check_available(path: &Path) -> Result<(), Error> {
+    match names(path) {
+        Err(error) if error.is_unavailable() => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a folder such as `outputs` whose checkpoints are those of `outputs/llama`.

@@ -139,12 +139,6 @@ fn verify(dir: &Path) -> Exit {
 /// Refuses a missing or unavailable path, and a model in a file of `torch.save`, which has no
 /// index.
 fn readable(path: &Path) -> Result<PathBuf, Error> {
-    // Each guess at what the path names would wait for the bucket, and then take it for empty.
-    if let Err(error) = Dir::at(path).and_then(|dir| dir.list())
-        && error.is_unavailable()
-    {
-        return Err(error.into());
-    }
     match Saved::at(path) {
         Ok(Saved::Model(folder)) if !is_checkpoint(&folder) => {
             let folder = quoted(&folder.to_string_lossy());
@@ -154,6 +148,7 @@ fn readable(path: &Path) -> Result<PathBuf, Error> {
             );
             Err(Error::Config { path: path.to_owned(), detail })
         }
+        Err(saved::Error::Checkpoint(error)) if error.is_unavailable() => Err(error.into()),
         Err(error @ (saved::Error::Io { .. } | saved::Error::AboveJobs(..))) => Err(error.into()),
         _ => Ok(path.to_owned()),
     }

@@ -155,9 +155,13 @@ fn store_frozen_again(job: &Config, folder: &Folder) -> Result<()> {
 fn inherits(config: &Config, folder: &Folder) -> Result<bool> {
     let records = folder.history()?;
     let commits = live(&records);
-    let open = |commit| Checkpoint::open_in(folder.dir_of(commit)).ok();
-    let mut opened = commits.values().rev().filter_map(|commit| Some((commit.step, open(commit)?)));
-    let Some((step, checkpoint)) = opened.next() else { return Ok(false) };
+    let open = |commit: &&Commit| match Checkpoint::open_in(folder.dir_of(commit)) {
+        Err(error) if !error.is_unavailable() => None,
+        opened => Some(opened.map(|checkpoint| (commit.step, checkpoint))),
+    };
+    let Some((step, checkpoint)) = commits.values().rev().find_map(open).transpose()? else {
+        return Ok(false);
+    };
     // A later one without digests is another program's, and is adopted.
     if latest_step(folder.root())
         .is_some_and(|latest| !commits.contains_key(&latest) && latest > step)
