@@ -519,6 +519,12 @@ fn load_1_no_rank_trains_on_a_shard_of_another_checkpoint() {
     check_damage(setup, "__1_0.distcp", |bytes, older| *bytes = older);
 }
 
+#[test]
+fn load_1_a_damaged_index_leads_to_the_older_checkpoint() {
+    let setup = Setup { min_nodes: 2, ..fake("cut-index", 2, 5) };
+    check_damage(setup, ".metadata", |bytes, _| bytes.truncate(bytes.len() / 2));
+}
+
 /// Folders of saves that are not published.
 fn stages(run: &Run) -> Vec<String> {
     let entries = fs::read_dir(run.folder().join("checkpoint")).expect("checkpoints").flatten();

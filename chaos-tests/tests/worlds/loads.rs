@@ -10,11 +10,11 @@ use crate::{
 
 /// Three new machines, of which the job needs two, are about to resume from the third checkpoint.
 /// Retention has not yet verified it.
-fn requeued(seed: u64, max_failures: u32) -> Script {
+fn requeued(seed: u64, prepare: fn(&mut World)) -> Script {
     let settings = Settings { min_nodes: 2, save_every: 10, ..endless(3, Sharding::Zero3) };
     let mut job = Script::new(seed, settings.clone());
     job.world = World::new(seed, settings.clone(), default_timeouts());
-    job.world.set_max_failures(max_failures);
+    prepare(&mut job.world);
     job.world.set_exact_length(Phase::Loading, 3 * SECOND);
     job.until(|job| job.world.ledger().is_ok_and(|it| dcp::folder::live(&it).contains_key(&30)));
     job.wait(SECOND / 2);
@@ -31,7 +31,7 @@ fn resume(job: &mut Script) -> u64 {
 #[test]
 fn load_1_only_the_ranks_read_the_shards_of_a_resume() {
     for seed in 0..3 {
-        let mut job = requeued(seed, 10);
+        let mut job = requeued(seed, |_| ());
         assert_eq!(resume(&mut job), 30, "seed={seed}");
         job.wait(10 * SECOND);
         let reads = Vec::from_iter((3..6).map(|node| job.world.costs(node).shards_read));
@@ -44,7 +44,7 @@ fn load_1_only_the_ranks_read_the_shards_of_a_resume() {
 #[test]
 fn load_1_damage_that_a_load_finds_leads_to_an_older_checkpoint_and_is_no_failure() {
     for seed in 0..3 {
-        let mut job = requeued(seed, 0);
+        let mut job = requeued(seed, |world| world.set_max_failures(0));
         assert!(job.world.damage_checkpoint(30));
         assert_eq!(resume(&mut job), 20, "seed={seed}");
         assert!(job.warnings.iter().any(|line| line.contains("step 30 is damaged")), "seed={seed}");
@@ -54,7 +54,7 @@ fn load_1_damage_that_a_load_finds_leads_to_an_older_checkpoint_and_is_no_failur
 #[test]
 fn load_2_a_node_whose_reads_hang_holds_up_the_others_for_less_than_a_minute() {
     for seed in 0..3 {
-        let mut job = requeued(seed, 10);
+        let mut job = requeued(seed, |_| ());
         job.world.hang_reads(3 + seed as usize % 3, Micros::MAX / 2);
         job.seal();
         let sealed = job.world.now();
@@ -63,11 +63,55 @@ fn load_2_a_node_whose_reads_hang_holds_up_the_others_for_less_than_a_minute() {
     }
 }
 
+#[test]
+fn load_2_a_leader_whose_reads_of_a_bucket_hang_holds_up_the_others_for_less_than_a_minute() {
+    for seed in 0..3 {
+        let mut job = requeued(seed, World::use_bucket);
+        job.event(|event| matches!(event, Event::Planned { .. }).then_some(()));
+        job.world.hang_reads(job.world.leaders()[0], Micros::MAX / 2);
+        let planned = job.world.now();
+        assert_eq!(resume(&mut job), 30, "seed={seed}");
+        assert!(job.world.now() < planned + 60 * SECOND, "seed={seed}");
+    }
+}
+
+/// The verification takes as long as a load, and the job does not wait for it.
+#[test]
+fn load_1_a_checkpoint_that_failed_to_load_is_not_loaded_again_after_a_departure() {
+    for seed in 0..3 {
+        let mut job = requeued(seed, |world| world.set_max_failures(0));
+        job.world.set_exact_length(Phase::Loading, 20 * SECOND);
+        assert!(job.world.damage_checkpoint(30));
+        assert_eq!(job.seal(), 30, "seed={seed}");
+        job.wait(22 * SECOND);
+        job.world.drain((3..6).find(|node| !job.world.leaders().contains(node)).unwrap());
+        let drained = job.world.now();
+        job.event(|event| matches!(event, Event::Planned { .. }).then_some(()));
+        assert!(job.world.now() < drained + 5 * SECOND, "seed={seed}");
+        assert_eq!(job.seal(), 20, "seed={seed}");
+    }
+}
+
+#[test]
+fn load_1_a_stop_during_the_verification_of_a_failed_load_keeps_the_older_checkpoint() {
+    for seed in 0..3 {
+        let mut job = requeued(seed, |_| ());
+        job.world.set_exact_length(Phase::Loading, 20 * SECOND);
+        assert!(job.world.damage_checkpoint(30));
+        job.seal();
+        job.wait(22 * SECOND);
+        job.world.stop_job(3);
+        job.event(|event| matches!(event, Event::JobStopped { .. }).then_some(()));
+        let newest = job.world.state().unwrap().checkpoints.keys().next_back();
+        assert_eq!(newest, Some(&Step(20)), "seed={seed}");
+    }
+}
+
 /// The others find damage, and so the job also waits for a verification and for a second load.
 #[test]
 fn load_2_a_verification_does_not_wait_for_a_node_whose_reads_hang() {
-    for seed in 0..3 {
-        let mut job = requeued(seed, 10);
+    for seed in 0..6 {
+        let mut job = requeued(seed, |_| ());
         assert!(job.world.damage_checkpoint(30));
         job.world.hang_reads(3 + seed as usize % 3, Micros::MAX / 2);
         job.seal();

@@ -140,8 +140,7 @@ fn peer_1_any_two_nodes_may_be_lost_together_and_then_two_more() {
 #[test]
 fn stop_1_any_warned_nodes_hand_over_without_storage() {
     for (seed, ranks) in sets(3).chain(sets(5)) {
-        // These seeds save in the background, so repeating the cancelled save holds up no step.
-        let mut job = six_nodes(3 * seed + 1, 10 * SECOND);
+        let mut job = six_nodes(seed, 10 * SECOND);
         job.world.set_phase_length(Phase::Saving, 800 * SECOND);
         let leavers: Vec<usize> = ranks.iter().map(|rank| job.mesh()[*rank]).collect();
         job.wait(Random::new(seed).range(0, 10 * SECOND));
@@ -151,6 +150,12 @@ fn stop_1_any_warned_nodes_hand_over_without_storage() {
             job.wait(seed % 3 * SECOND / 4);
         }
         leave_within(&mut job, &leavers, notice);
+        let is_commit = |event: &Event| matches!(event, Event::CheckpointCommitted { .. });
+        assert!(!job.events.iter().any(is_commit), "{leavers:?}");
+        // The others repeat the leavers' save, which may hold up their steps.
+        job.world.set_phase_length(Phase::Saving, SECOND);
+        job.train(4);
+        job.events.retain(|event| !is_commit(event));
         let reasons = stayed_in_memory(&mut job, &format!("{leavers:?}"));
         let has_group = (0..2).any(|group| ranks.iter().filter(|n| *n % 2 == group).count() == 3);
         let hands_over = reasons.iter().any(|reason| reason.starts_with("handing over"));

@@ -2,15 +2,12 @@
 //! during an upload, or just after a silent loss. A save takes a tenth of a notice to three notices.
 
 use job::spec::Sharding;
-use world::{
-    Micros, Random,
-    unstable::{Inheritance, Volume, prelude::*},
-};
+use world::{Micros, Random, unstable::Volume};
 
 use crate::{
-    Scenario, check,
+    Scenario, check, live,
     notices::four_nodes,
-    scripted::{SECOND, Script},
+    scripted::SECOND,
     seeds,
     sized_fleet::{Action, Setup, one_of},
 };
@@ -73,6 +70,15 @@ fn stop_5_waves_of_notices_lose_no_step_that_the_links_could_keep() {
     check(scenario, seeds(0..8));
 }
 
+/// All nodes are warned while the mesh shrinks after a silent loss and a first notice.
+#[test]
+fn stop_3_a_node_that_was_just_dropped_takes_part_in_the_last_save() {
+    for seed in [114, 21_164] {
+        let excuses = live(scenario, seed).unwrap().excuses;
+        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
+    }
+}
+
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_stop_5_more_waves() {
@@ -104,23 +110,4 @@ fn save_1_the_other_nodes_stop_an_upload_that_has_lost_a_writer() {
     };
     // These seeds save in the background.
     check(scenario, 1..3);
-}
-
-/// An upload takes 20 s, and every 15 s a node is replaced.
-#[test]
-fn alert_2_a_job_warns_if_churn_leaves_no_time_for_a_save() {
-    let mut setup = four_nodes(0, 0);
-    setup.settings.save_every = 5;
-    setup.limits.volume = Volume { transfer: SECOND, save: 80 * SECOND, room: 100 };
-    let mut job = Script::new(0, setup.settings.clone());
-    job.world = setup.world(0);
-    let warns = |job: &Script| job.warnings.iter().any(|line| line.contains("keeps changing"));
-    (0..3).for_each(|_| _ = job.checkpoint());
-    assert!(!warns(&job), "{:?}", job.warnings);
-    for node in 1..5 {
-        job.world.vanish(node);
-        job.world.replace(node, Inheritance::default());
-        job.wait(15 * SECOND);
-    }
-    assert!(warns(&job), "{:?}", job.warnings);
 }

@@ -62,16 +62,14 @@ impl World {
                 self.input_later(after, (node, boot), Input::Flushed);
             }
             Effect::Storage(task) => {
-                let reads = match &task {
-                    StorageTask::CheckFiles(_, record) => {
-                        let files: Vec<dcp::FileDigest> =
-                            job::codec::decode(&record.files).unwrap_or_default();
-                        files.iter().any(|file| file.name.ends_with(".distcp"))
+                let reading = match &task {
+                    StorageTask::CheckFiles(..) | StorageTask::Examine(..) => {
+                        let hangs = self.nodes[node].reads_hang_until.saturating_sub(self.now);
+                        hangs + self.length(Phase::Loading)
                     }
-                    task => matches!(task, StorageTask::Examine(..)),
+                    StorageTask::EnsurePublished(..) => self.ledger_read_hangs((node, boot)),
+                    _ => 0,
                 };
-                let hangs = self.nodes[node].reads_hang_until.saturating_sub(self.now);
-                let reading = if reads { hangs + self.length(Phase::Loading) } else { 0 };
                 self.offload((node, boot), reading, move || {
                     Done::Task(Box::new(Input::Storage(task.run(&*mount))))
                 });
@@ -100,6 +98,9 @@ impl World {
                 });
             }
             Effect::Probe { checks_owner } => {
+                if checks_owner && self.ledger_read_hangs((node, boot)) > 0 {
+                    return;
+                }
                 self.query((node, boot), move || {
                     Input::Probed(agent::probe(mount.folder(), &job, checks_owner))
                 });
@@ -168,6 +169,19 @@ impl World {
             Effect::Notice(notice) => self.trace(Process::Agent(node), "->", &notice),
             Effect::Raft(_) | Effect::Search(_) | Effect::Reply(..) | Effect::Record(_) => {}
         }
+    }
+
+    /// How long a read of the ledger hangs, which a bucket's client reports. A file system has cached it.
+    fn ledger_read_hangs(&mut self, (node, boot): (usize, u64)) -> Micros {
+        let hangs = self.nodes[node].reads_hang_until.saturating_sub(self.now);
+        if hangs == 0 || !self.memory.is_bucket() {
+            return 0;
+        }
+        // The times at which its attempts are given up, during the first minute.
+        for after in (14_000_000..hangs.min(60_000_000)).step_by(10_000_000) {
+            self.input_later(after, (node, boot), Input::Outage("no response".into()));
+        }
+        hangs
     }
 
     fn offload(

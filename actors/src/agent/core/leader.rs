@@ -28,7 +28,7 @@ use super::{
     io::{Effect, RaftCall, RaftResult},
     leaving::Deadlines,
     notice::Notice,
-    verification::{Purpose, Verifications},
+    verification::Verifications,
 };
 use crate::agent::folder::storage::{LeaderResult, Task, Write};
 use announcements::Announcements;
@@ -151,7 +151,7 @@ impl Leadership {
                 return self.on_heartbeat(cx, *beat);
             }
             AgentMessage::Verified { id, intact } => {
-                return self.verifications.on_answer(cx, &mut self.planner, from, id, intact);
+                return self.verifications.on_answer(cx, &mut self.planner, id, intact);
             }
             AgentMessage::Drain(node, incarnation) => {
                 cx.propose(Command::Leave { node, incarnation, at: cx.at.clock })
@@ -309,7 +309,7 @@ impl Leadership {
                 self.on_assembled(cx, (step, generation), result)
             }
             LeaderResult::Published(step, files) => {
-                self.verifications.on_published(cx, step, files)
+                self.verifications.on_published(cx, &mut self.planner, step, files)
             }
             LeaderResult::Examined(step, result, predecessor) => {
                 self.fallback = predecessor.map(|(step, record)| Command::CommitCheckpoint {
@@ -435,14 +435,7 @@ impl Leadership {
                     self.planner.unread(step);
                 } else {
                     let corruption = self.planner.taint(&cx.job, step);
-                    let purpose = if !cx.job.is_sealed() && self.planner.trusts_load(step) {
-                        Purpose::CheckedLoad
-                    } else if self.planner.is_loading(&cx.job) {
-                        Purpose::Load
-                    } else {
-                        Purpose::Retention
-                    };
-                    self.verifications.start(cx, step, corruption, others_write, purpose);
+                    self.verifications.start(cx, step, corruption, others_write);
                 }
             }
             planner::Effect::Discard { era, generation, step } => {

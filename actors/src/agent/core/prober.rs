@@ -38,7 +38,9 @@ impl AgentCore {
         let interval = self.probe_interval();
         if self.cx.prober.begin_if_due(interval, self.cx.now()) {
             // A bucket's URL keeps its meaning, whereas a file system may be unmounted.
-            let checks_owner = !self.cx.is_bucket() || !self.cx.prober.has_worked();
+            // LOAD-2: checking the owner also tests reads, which may be what fails.
+            let checks_owner =
+                !self.cx.is_bucket() || !self.cx.prober.has_worked() || self.cx.errors.of_folder();
             self.cx.emit(Effect::Probe { checks_owner });
         }
     }

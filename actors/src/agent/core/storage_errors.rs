@@ -35,6 +35,10 @@ impl StorageErrors {
         self.save.as_ref().or(self.store.as_ref()).or(self.folder.as_ref()).or(self.probe.as_ref())
     }
 
+    pub(super) fn of_folder(&self) -> bool {
+        self.folder.is_some()
+    }
+
     pub(super) fn any(&self, now: Duration) -> Option<&StorageError> {
         let elsewhere = self.elsewhere.as_ref().filter(|(_, until)| now < *until);
         self.own().or(elsewhere.map(|(error, _)| error))

@@ -1,8 +1,8 @@
 //! Verifies a checkpoint before it is restored, and before older ones are deleted (CKPT-1).
 //!
 //! Each node reads the files of its own ranks. The leader examines the whole checkpoint only
-//! after a node has found a problem, to name the damage and quarantine it. Ranks check the shards
-//! that they load, so before a load the leader reads only the other files (LOAD-1).
+//! after a node has found a problem, to name the damage and quarantine it. Ranks check the files
+//! that they load, so before a load the leader only makes sure that the ledger has them (LOAD-1).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,7 +14,7 @@ use dcp::FileDigest;
 use job::{
     Generation, Step, StoreId, codec,
     state::CheckpointRecord,
-    unstable::{AgentMessage, Deadline, Leader},
+    unstable::{AgentMessage, Leader},
 };
 
 use super::{Context, io::Effect};
@@ -36,19 +36,7 @@ struct Check {
     record: CheckpointRecord,
     /// Other nodes find the job's folder, so the folder cannot have been deleted as a whole.
     folder_exists: bool,
-    purpose: Purpose,
-    /// A node whose reads have worked. It takes over the parts that are overdue.
-    helper: Option<StoreId>,
     state: State,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// The ranks are about to load the checkpoint, and check its shards themselves.
-    CheckedLoad,
-    /// They wait for all files to be read: their load has failed, or does not check them.
-    Load,
-    Retention,
 }
 
 #[derive(Debug)]
@@ -85,7 +73,6 @@ impl Verifications {
         step: Step,
         corruption: Option<String>,
         folder_exists: bool,
-        purpose: Purpose,
     ) {
         let Some(record) = cx.job.checkpoints.get(&step).cloned() else { return };
         let job = Arc::clone(&cx.job);
@@ -94,9 +81,8 @@ impl Verifications {
             None => (Task::EnsurePublished(job, step, record.clone()), State::Publishing),
         };
         cx.emit(Effect::Storage(task));
-        let generation = cx.job.generation();
-        let check = Check { generation, record, folder_exists, purpose, helper: None, state };
-        self.checks.insert(step, check);
+        self.checks
+            .insert(step, Check { generation: cx.job.generation(), record, folder_exists, state });
     }
 
     pub(super) fn suspects_damage(&self, step: Step) -> bool {
@@ -143,21 +129,27 @@ impl Verifications {
         });
     }
 
-    pub(super) fn on_published(&mut self, cx: &mut Context, step: Step, files: Option<Vec<u8>>) {
+    pub(super) fn on_published(
+        &mut self,
+        cx: &mut Context,
+        planner: &mut Leader,
+        step: Step,
+        files: Option<Vec<u8>>,
+    ) {
         let check = self.checks.get_mut(&step);
         let Some(check) = check.filter(|it| matches!(it.state, State::Publishing)) else { return };
         let files = files.as_ref().unwrap_or(&check.record.files);
-        let mut files: Vec<FileDigest> = codec::decode(files).unwrap_or_default();
-        let only_index = check.purpose == Purpose::CheckedLoad;
-        files.retain(|file| !(only_index && file.name.ends_with(".distcp")));
+        let files: Vec<FileDigest> = codec::decode(files).unwrap_or_default();
         if files.is_empty() {
             return check.examine(cx, step);
         }
+        if planner.leave_to_ranks(&cx.job, step) {
+            return drop(self.checks.remove(&step));
+        }
         // Files and members are both in rank order. The mesh may have shrunk, so members repeat.
-        let members = cx.job.plan.iter().filter(|_| !only_index).flat_map(|plan| &plan.members);
-        let names = members.map(|member| &member.worker.node);
-        let working = names.filter(|name| !cx.job.non_writers().contains_key(*name));
-        let mut readers = working.filter_map(|name| cx.job.nodes.get(name)).cycle();
+        let members = cx.job.plan.iter().flat_map(|plan| &plan.members);
+        let mut readers =
+            members.filter_map(|member| cx.job.nodes.get(&member.worker.node)).cycle();
         let mut by_node: BTreeMap<StoreId, Vec<FileDigest>> = BTreeMap::new();
         for file in files {
             let reader = readers.next().map_or(cx.me.store, |node| node.store);
@@ -178,16 +170,13 @@ impl Verifications {
         &mut self,
         cx: &mut Context,
         planner: &mut Leader,
-        from: StoreId,
         id: u64,
         intact: bool,
     ) -> bool {
         self.discard_stale(cx, planner);
         for (&step, check) in &mut self.checks {
             let State::Reading { parts, .. } = &mut check.state else { continue };
-            let is_awaited = parts.remove(&id).is_some();
-            check.helper = check.helper.or(is_awaited.then_some(from));
-            if is_awaited && !intact {
+            if parts.remove(&id).is_some() && !intact {
                 check.examine(cx, step);
             } else if parts.is_empty() {
                 self.checks.remove(&step);
@@ -235,14 +224,14 @@ impl Check {
             return;
         }
         *due = cx.now() + cx.timeouts.lease;
-        // LOAD-2: a node's reads may hang, so another reads along, part by part. That costs bytes,
-        // so it begins early only if the ranks wait for the result.
-        let is_urgent = self.helper.is_some() && self.purpose != Purpose::Retention;
-        let limit =
-            if is_urgent { Deadline::ReadStall.of(&cx.timeouts) } else { cx.timeouts.long_phase() };
-        let mut helper = (cx.since(*since) > limit).then(|| self.helper.unwrap_or(cx.me.store));
+        // LOAD-2: a node's reads may hang, so the leader reads along, part by part.
+        let is_overdue = cx.since(*since) > cx.timeouts.long_phase();
+        let failing = cx.job.non_writers().keys().filter_map(|name| cx.job.nodes.get(name));
+        let failing = Vec::from_iter(failing.map(|node| node.store));
+        let mut helper = Some(cx.me.store);
         for (id, Part { node, record }) in parts {
-            for reader in [*node].into_iter().chain(helper.take()) {
+            let needs_help = is_overdue || failing.contains(node);
+            for reader in [*node].into_iter().chain(helper.take_if(|_| needs_help)) {
                 cx.send(reader, AgentMessage::Verify { id: *id, step, record: record.clone() });
             }
         }

@@ -23,7 +23,7 @@ use job::{
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
     unstable::{
-        AgentMessage, Deadline, FinalChecksums, FromWorker, SaveKey, ToWorker, Upload,
+        AgentMessage, Deadline, FinalChecksums, FromWorker, ToWorker, Upload,
         cost::{Meter, Shortage},
         links::Diagnosis,
         supervised::{catch_up, prune_lost},
@@ -58,8 +58,6 @@ pub(super) struct Workers {
     indexes: BTreeMap<(WorkerId, Generation, Step), ShardIndex>,
     /// The latest recovery checkpoints that workers began in this era.
     pub(super) recovery_saves: Vec<(Generation, Step)>,
-    /// The first save of each of the latest meshes, unless a checkpoint has followed.
-    uncommitted_saves: Vec<SaveKey>,
     /// These five fields keep workers' reports for the heartbeat.
     pub(super) checksums: Option<FinalChecksums>,
     pub(super) stops_after_save: Option<(Generation, Step)>,

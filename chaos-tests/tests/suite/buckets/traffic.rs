@@ -18,12 +18,12 @@ use super::{
 use crate::{fake, large};
 
 /// Starts a sharded job with 12.6 MB of state, which saves only when it is preempted.
-fn start_sharded(name: &'static str, nodes: u32, min_nodes: u32) -> Fleet {
+fn start_sharded(name: &'static str, nodes: u32, min_nodes: u32, more: &[&str]) -> Fleet {
     let (steps, checkpoint_interval) = (1_000_000, 1_000_000);
     let mut setup =
         Setup { steps, checkpoint_interval, min_nodes, micro_batches: 4, ..large(name, nodes) };
     let flags = ["--parallelism.sharding=FULL_SHARD", "--checkpoint.recovery=false", NOTICE_FILE];
-    setup.arguments.extend(flags.map(String::from));
+    setup.arguments.extend(flags.iter().chain(more).map(ToString::to_string));
     let mut fleet = Fleet::new(setup);
     fleet.start(1..=nodes);
     fleet.wait_all_train();
@@ -38,7 +38,7 @@ fn newest(fleet: &Fleet) -> Option<Commit> {
 #[ignore = "campaign: four nodes of the real engine, and a slow save"]
 fn campaign_stop_5_a_wave_of_notices_keeps_the_step_of_the_first() {
     const NOTICE: Duration = Duration::from_secs(25);
-    let mut fleet = start_sharded("wave", 4, 1);
+    let mut fleet = start_sharded("wave", 4, 1, &[]);
     // A save by all four nodes takes 11 s, and one by a single node 42 s.
     fleet.bucket.inject(Fault::SlowUploads(300_000));
     let (step, began) = (fleet.step(4), Instant::now());
@@ -57,7 +57,18 @@ fn campaign_stop_5_a_wave_of_notices_keeps_the_step_of_the_first() {
 #[test]
 #[ignore = "campaign: four nodes of the real engine"]
 fn campaign_load_1_a_resume_downloads_the_checkpoint_once() {
-    let mut fleet = start_sharded("resume", 2, 2);
+    resumes_with_one_download(start_sharded("resume", 2, 2, &[]));
+}
+
+/// Only a load in the order of saving can hash such a file without reading parts of it again.
+#[test]
+#[ignore = "campaign: 700 MB of state"]
+fn campaign_load_1_files_that_exceed_the_read_buffer_are_downloaded_once() {
+    let model = ["--model.dim=1024", "--model.hidden_dim=4096"];
+    resumes_with_one_download(start_sharded("large-resume", 2, 2, &model));
+}
+
+fn resumes_with_one_download(mut fleet: Fleet) {
     fleet.preempt(1..=2, Duration::from_secs(120));
     assert_eq!([1, 2].map(|node| fleet.exit_code(node)), [75, 75]);
     let (saved, before) = (newest(&fleet).expect("a checkpoint"), fleet.bucket.downloaded());

@@ -91,7 +91,10 @@ pub(super) fn find(
         if to_stayers.is_some_and(fits) {
             return Some(Route::Handover);
         }
-        if ranks.iter().all(|worker| writes(worker)) && fits(save(&ranks)) {
+        // A rank saves only its own shard, so a shard that is only a copy needs a resharding first.
+        let is_own = |shard| ranks.iter().any(|rank| trained.shards(rank).first() == Some(shard));
+        let is_in_place = layout.iter().all(is_own);
+        if is_in_place && ranks.iter().all(|worker| writes(worker)) && fits(save(&ranks)) {
             return Some(Route::Save);
         }
         let to_writers = handover(&writers)?;

@@ -16,7 +16,7 @@ const AT: Timestamp = Timestamp(7);
 const EXTENSION: &str = concat!(
     r#"{"totals":{"forgotten_failures":2,"first_step":3,"eras":[],"last_step":null,"#,
     r#""stop":"preemption"},"failure":"script","removals":{"n1":[1,"silent"]},"all_left":true,"#,
-    r#""saved":[4,5],"recovery":["a"],"leavers":[1],"rise":RISE,"checksums":["b","c"],"#,
+    r#""saved":[4,5],"distrusted":6,"recovery":["a"],"leavers":[1],"rise":RISE,"checksums":["b","c"],"#,
     r#""hosts":{"failures":[],"latest":null,"#,
     r#""excluded":{"n9":{"cause":"failures","reason":"d","at":6}}},"#,
     r#""worker_errors":{"step":7,"nodes":{"n1":{"all":3,"has_fatal":true,"latest":[1,4,true]}}},"#,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{heartbeats::index_key, live::Leader};
 use crate::{
     Generation, NodeId, Step,
-    planner::{self, Effect, uploads},
+    planner::{Effect, uploads},
     report::ShardSaved,
     unstable::{JobState, SaveKey},
 };
@@ -52,16 +52,17 @@ impl Leader {
         uploads::doomed(state, &self.view)
     }
 
-    /// Whether the ranks have yet to get a state, which they cannot take from memory.
-    #[must_use]
-    pub fn is_loading(&self, state: &JobState) -> bool {
-        planner::is_loading(state, &self.view)
-    }
-
-    /// Whether the next load would find any damage in this checkpoint, and none has found some.
-    #[must_use]
-    pub fn trusts_load(&self, step: Step) -> bool {
-        self.view.unloadable != Some(step) && self.view.heartbeats().all(|(_, it)| it.checks_loads)
+    /// Ends an [`Effect::Verify`] before a seal without a read, if the ranks check what they load and
+    /// have found no damage in this checkpoint (LOAD-1). Returns whether it has.
+    pub fn leave_to_ranks(&mut self, state: &JobState, step: Step) -> bool {
+        let ranks_check = !state.is_sealed()
+            && self.view.unloadable != Some(step)
+            && self.view.heartbeats().all(|(_, beat)| beat.checks_loads);
+        if ranks_check {
+            self.unread(step);
+            self.view.loadable = Some(step);
+        }
+        ranks_check
     }
 
     /// Sets the checkpoints that retention must keep for `checkpoint.command`.

@@ -137,6 +137,7 @@ impl Leader {
             self.view.planned_since = at.now;
             // What was sound at an earlier restore may be damaged or rewritten by now.
             self.view.verified.clear();
+            self.view.loadable = None;
             self.view.accused_since = None;
         }
         // LOAD-1: ranks that train have checked every file of the checkpoint that they loaded.

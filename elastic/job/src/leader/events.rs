@@ -33,10 +33,7 @@ impl Leader {
                 self.assembled.retain(|(saved_step, ..)| saved_step > step);
                 self.view.verified.remove(step);
             }
-            // LOAD-1: only the index may have been read before the seal.
-            Event::Sealed { restore: step, .. }
-            | Event::CheckpointRetired { step }
-            | Event::CheckpointDistrusted { step, .. } => {
+            Event::CheckpointRetired { step } | Event::CheckpointDistrusted { step, .. } => {
                 self.view.verified.remove(step);
             }
             Event::DigestsRecorded { .. }
@@ -49,6 +46,7 @@ impl Leader {
             | Event::NodeReadmitted { .. }
             | Event::LayoutChosen { .. }
             | Event::NodeLeaving { .. }
+            | Event::Sealed { .. }
             | Event::JobStopping { .. }
             | Event::JobStopped { .. }
             | Event::JobStarted { .. }

@@ -17,6 +17,7 @@ use crate::{
         layout, memory,
         mesh::{can_train, is_leaving, is_training, outgoing, wanted, workers_of_plan},
         planning::{NextMesh, reached},
+        sealing,
         view::View,
         writers,
     },
@@ -201,9 +202,8 @@ fn unloadable_checkpoint(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, ref leaving, .. } = situation;
     let (step, node, why) = checkpoints::unloadable(state, view)?;
     let is_intact = view.verified.get(&step) == Some(&Ok(()));
-    // A stop or a departure does not wait for the result.
-    let may_wait = state.phase != Phase::Stopping && leaving.is_empty();
-    if may_wait && !is_intact && state.checkpoints.contains_key(&step) {
+    // A departure does not wait for the result.
+    if leaving.is_empty() && !is_intact && state.checkpoints.contains_key(&step) {
         return Some(Cause::Waiting(format!("verifying the checkpoint of step {step}")));
     }
     let reason = format!("node {node} could not load the checkpoint of step {step}: {why}");
@@ -289,7 +289,12 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     if next.precedes_save && (has_handed_over || may_have_copies || !state.is_sealed()) {
         return Some(Cause::None);
     }
-    if !state.is_sealed() {
+    // LOAD-2: a rank whose read hangs cannot answer the plan, and the others need not wait for it.
+    let holds_up_seal = || {
+        sealing::hold_newest(state, view, &plan.members).is_none()
+            && sealing::hold_newest(state, view, &next.ranks) == Some(true)
+    };
+    if !state.is_sealed() && !holds_up_seal() {
         return None;
     }
     let names = first_of(&nodes, ", ", ToString::to_string);

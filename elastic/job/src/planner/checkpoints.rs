@@ -9,8 +9,7 @@ use crate::{
     unstable::{Command, Decision, JobState, SaveKey},
 };
 
-/// `has_seal` is false for the decision that seals: a verification would then read only the index.
-pub(super) fn decide(state: &JobState, view: &View, has_seal: bool) -> Decision {
+pub(super) fn decide(state: &JobState, view: &View) -> Decision {
     let mut decision = Decision::default();
     for ((step, era, generation), shards) in saved(view) {
         let complete = shards.values().next().is_some_and(|any| any.ranks as usize == shards.len());
@@ -32,7 +31,7 @@ pub(super) fn decide(state: &JobState, view: &View, has_seal: bool) -> Decision 
         }
     }
     // LOAD-1: retention would read the checkpoint that the ranks are about to load.
-    if !has_seal || writers::is_loading(state, view) {
+    if writers::is_loading(state, view) {
         return decision;
     }
     retire(state, view, &mut decision);

@@ -10,7 +10,8 @@ use crate::{
     mesh::{Mesh, Parallel},
     plan::{Member, Shard, WorkerRef},
     planner::{
-        absence, cover, exclusion, health::is_suspect, layout, view::View, worker_errors, writers,
+        absence, cover, exclusion, handover, health::is_suspect, layout, view::View, worker_errors,
+        writers,
     },
     report::{WorkerReport, WorkerState},
     state::{Standing, suspicion::among},
@@ -47,10 +48,23 @@ fn holders(state: &JobState, view: &View) -> Vec<Member> {
     let able: BTreeSet<Member> = exclusion::able(state, view).workers.into_iter().collect();
     let current = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
     let is_intact = !current.is_empty() && current.iter().all(|member| able.contains(member));
-    match is_intact && absence::returned(state, view).is_empty() {
-        true => current.to_vec(),
-        false => best(state, view, ready(state, view), true),
+    if !is_intact || !absence::returned(state, view).is_empty() {
+        return best(state, view, ready(state, view), true);
     }
+    // STOP-3: a mesh that is still shrinking would only delay its save, and then have fewer links.
+    let mut holders = ready(state, view);
+    holders.retain(|member| current.contains(member) || was_just_dropped(state, view, member));
+    if holders.len() > current.len() { best(state, view, holders, true) } else { current.to_vec() }
+}
+
+/// Whether a leaver still holds the step that a training mesh is resharding without it.
+fn was_just_dropped(state: &JobState, view: &View, member: &Member) -> bool {
+    let answer = view.worker(state, &member.worker).and_then(|report| report.sealed.as_ref());
+    let step = answer.and_then(|answer| answer.position.step());
+    is_leaving(state, &member.worker.node)
+        && step.is_some_and(|step| step.next() >= state.committed)
+        && !state.sealed_to_save
+        && handover::is_transferring(state, view)
 }
 
 /// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.

@@ -59,7 +59,6 @@ pub(crate) use checkpoints::unloadable;
 pub(crate) use handover::is_complete;
 pub(crate) use job_types::first_of;
 pub(crate) use mesh::is_training;
-pub(crate) use writers::is_loading;
 
 /// Durations that decisions depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +105,7 @@ pub enum Effect {
         step: Step,
     },
     /// Read a checkpoint through and record what was found in
-    /// [`View::verified`]. Before a seal, its index is enough if the ranks check what they load.
+    /// [`View::verified`].
     Verify(Step),
 }
 
@@ -166,7 +165,7 @@ pub(crate) fn next_decision(
             let sealed = sealing::decide(&next, view, limits);
             decision.add(&mut next, sealed);
         }
-        let kept = checkpoints::decide(&next, view, state.is_sealed());
+        let kept = checkpoints::decide(&next, view);
         decision.add(&mut next, kept);
         decision.waiting = decision.waiting.or_else(|| next.churn_warning(view.clock));
     }

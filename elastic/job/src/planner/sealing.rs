@@ -160,18 +160,20 @@ fn restore(state: &JobState, view: &View, plan: &Plan, answers: &[&Sealed]) -> C
     }
     let checkpoint = state.checkpoints.keys().next_back().copied();
     match checkpoint {
-        Some(step) => match view.verified.get(&step) {
-            // The leader quarantines it instead of reading it.
-            Some(Ok(())) if corruption.is_some_and(|found| step > found.trusted) => {
-                Choice::Verify(step)
+        Some(step) => {
+            match view.verified.get(&step).or((view.loadable == Some(step)).then_some(&Ok(()))) {
+                // The leader quarantines it instead of reading it.
+                Some(Ok(())) if corruption.is_some_and(|found| step > found.trusted) => {
+                    Choice::Verify(step)
+                }
+                Some(Ok(())) => Choice::Restore(
+                    Restore::Checkpoint { step },
+                    "the ranks' memory does not hold a complete newer state".into(),
+                ),
+                Some(Err(why)) => Choice::Distrust(step, why.clone()),
+                None => Choice::Verify(step),
             }
-            Some(Ok(())) => Choice::Restore(
-                Restore::Checkpoint { step },
-                "the ranks' memory does not hold a complete newer state".into(),
-            ),
-            Some(Err(why)) => Choice::Distrust(step, why.clone()),
-            None => Choice::Verify(step),
-        },
+        }
         None => Choice::Restore(
             Restore::Initial,
             match state.chain.is_empty() {

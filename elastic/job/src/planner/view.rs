@@ -48,6 +48,8 @@ pub struct View {
     pub(crate) last_step: Timestamp,
     pub(crate) verified: BTreeMap<Step, Result<(), String>>,
     pub(crate) verifying: BTreeSet<Step>,
+    /// The checkpoint that the newest plan may load unverified, because its ranks check the files.
+    pub(crate) loadable: Option<Step>,
     /// The latest checkpoint that a rank could not load. Unlike its report, this outlasts a plan.
     pub(crate) unloadable: Option<Step>,
     /// Checkpoints that wait for `checkpoint.command` (CMD-1).
@@ -110,6 +112,7 @@ impl View {
             last_step: clock,
             verified: BTreeMap::new(),
             verifying: BTreeSet::new(),
+            loadable: None,
             unloadable: None,
             retained: BTreeSet::new(),
             stops_after_save: None,

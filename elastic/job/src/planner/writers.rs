@@ -271,6 +271,6 @@ fn lose_nothing(state: &JobState, view: &View, writers: &[Member]) -> bool {
 }
 
 /// Whether the generation starts from a checkpoint or from initial weights, and has made no step.
-pub(crate) fn is_loading(state: &JobState, view: &View) -> bool {
+pub(super) fn is_loading(state: &JobState, view: &View) -> bool {
     !handover::restores_from_memory(state) && !is_training(state, view)
 }

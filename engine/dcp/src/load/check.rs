@@ -46,8 +46,8 @@ struct Hashed {
 }
 
 impl LoadCheck {
-    /// Starts to hash what this process reads of its share of the `.distcp` files: those that it
-    /// loads most of. The caller checks the other `files`. `abort` is polled between the check's reads.
+    /// Starts to hash what this process reads of its share of the `files`: those that it loads most
+    /// of, and for rank 0 also the index. `abort` is polled between the check's reads.
     #[must_use]
     pub fn start(
         dir: &Dir,
@@ -56,7 +56,8 @@ impl LoadCheck {
         ranks: usize,
         abort: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
-        let data = Vec::from_iter(files.iter().filter(|file| file.name.ends_with(".distcp")));
+        let (data, index): (Vec<_>, Vec<_>) =
+            files.iter().partition(|file| file.name.ends_with(".distcp"));
         // File `i` of `n` belongs to rank `i * ranks / n`.
         let first_of = |rank: usize| (rank * data.len()).div_ceil(ranks.max(1)).min(data.len());
         let share = &data[first_of(rank)..first_of(rank + 1)];
@@ -64,11 +65,12 @@ impl LoadCheck {
         let file = |&committed: &&FileDigest| File {
             dir: dir.clone(),
             committed: committed.clone(),
-            max_waiting: MAX_WAITING / share.len() as u64,
+            max_waiting: MAX_WAITING / share.len().max(1) as u64,
             abort: abort.clone(),
             hashed: Hashed { all_waiting: Arc::clone(&all_waiting), ..Hashed::default() }.into(),
         };
-        let share = Vec::from_iter(share.iter().map(file).map(Arc::new));
+        let index = if rank == 0 { &index[..] } else { &[] };
+        let share = Vec::from_iter(index.iter().chain(share).map(file).map(Arc::new));
         lock(&FILES).extend(share.iter().cloned());
         Self(share)
     }

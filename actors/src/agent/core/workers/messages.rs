@@ -69,12 +69,7 @@ impl Workers {
             FromWorker::ProbesLinks => worker.probes_links = true,
             FromWorker::ChecksLoads => worker.checks_loads = true,
             FromWorker::ReadStall(time) => worker.read_stall = time,
-            FromWorker::Upload(upload) => {
-                worker.upload = Some(upload);
-                if upload.is_running {
-                    self.on_save_begun(cx, upload.save);
-                }
-            }
+            FromWorker::Upload(upload) => worker.upload = Some(upload),
             FromWorker::ConnectedInBackground(took) => {
                 tracing::info!(?took, "communicators were created in the background");
                 self.pace.on_connected_in_background(took);

@@ -10,9 +10,6 @@ use job::{
 
 use super::{Context, Workers};
 
-/// The user is warned when so many meshes in a row have begun a save, and none has committed.
-const MESHES_WITHOUT_COMMIT: usize = 3;
-
 impl Workers {
     pub(in crate::agent::core) fn uploads(&self) -> Vec<(WorkerId, Upload)> {
         self.running.iter().filter_map(|(id, worker)| Some((*id, worker.upload?))).collect()
@@ -36,28 +33,5 @@ impl Workers {
             worker.watchdog.activity.as_ref().is_some_and(|now| now.phase == Phase::Loading)
         });
         loading.map(|worker| worker.read_stall).max().unwrap_or_default()
-    }
-
-    /// ALERT-2: warns if the mesh changes faster than the job can save.
-    pub(super) fn on_save_begun(
-        &mut self,
-        cx: &mut Context,
-        save @ (step, era, generation): SaveKey,
-    ) {
-        let saved = cx.newest_checkpoint();
-        let begun = &mut self.uncommitted_saves;
-        begun.retain(|(step, ..)| *step > saved);
-        if begun.last().is_some_and(|last| last.0 == step || (last.1, last.2) == (era, generation))
-        {
-            return;
-        }
-        begun.push(save);
-        if begun.len() == MESHES_WITHOUT_COMMIT {
-            begun.remove(0);
-            cx.warn_rarely(format!(
-                "no step after step {saved} is saved: the mesh keeps changing before a checkpoint \
-                 is complete. Use steadier nodes or faster storage"
-            ));
-        }
     }
 }

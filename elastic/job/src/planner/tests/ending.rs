@@ -605,20 +605,6 @@ fn st_4_a_last_checkpoint_that_turns_out_damaged_after_a_loss_is_saved_again() {
     check(&mut world, &[plan]);
 }
 
-/// Before a seal, the leader's agent checks only the index.
-#[test]
-fn ckpt_1_retention_verifies_only_once_the_seal_is_committed() {
-    let mut world = World::training(2, |spec| spec.keep_latest_k = 1);
-    world.checkpoint(5);
-    world.checkpoint(10);
-    world.kill_worker(2);
-    world.follow();
-    world.seal_members(|_| Position::Open(Step(12)));
-    assert_eq!(world.act().effects, []);
-    assert!(world.state.is_sealed());
-    check(&mut world, &["verify 10"]);
-}
-
 #[test]
 fn stop_5_a_new_leader_keeps_a_warned_node_that_it_has_not_heard() {
     let mut world = World::training(2, |_| ());

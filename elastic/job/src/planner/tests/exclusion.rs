@@ -190,7 +190,7 @@ fn add_node(world: &mut World, number: u64, gpus: u32) {
     }
 }
 
-/// The job of `docs/running/spot.md` on its fewest nodes.
+/// The job of `examples/pretrain-8b-spot.toml` on its fewest nodes.
 const SPOT: Job = Job { nodes: 3, gpus: 8, min_nodes: 3, replica: None, gbit: 25.0 };
 
 #[test]

@@ -117,12 +117,12 @@ fn load_1_a_smaller_mesh_hashes_the_files_that_it_loads() {
 }
 
 #[test]
-fn each_data_file_has_one_rank_and_the_index_none() {
+fn each_file_has_one_rank() {
     let saves = Saves::of_ranks(4);
     let counts = |ranks| Vec::from_iter((0..ranks).map(|rank| saves.start(rank, ranks).0.len()));
-    assert_eq!(counts(1), [4]);
-    assert_eq!(counts(3), [2, 1, 1]);
-    assert_eq!(counts(8), [1, 0, 1, 0, 1, 0, 1, 0]);
+    assert_eq!(counts(1), [5]);
+    assert_eq!(counts(3), [3, 1, 1]);
+    assert_eq!(counts(8), [2, 0, 1, 0, 1, 0, 1, 0]);
 }
 
 #[test]
@@ -177,6 +177,14 @@ fn load_1_every_mesh_finds_a_foreign_or_damaged_file() {
             assert!(error.is_damage() && error.to_string().contains("__1_0.distcp"), "{error}");
         }
     }
+}
+
+#[test]
+fn load_1_rank_0_finds_a_changed_index() {
+    let saves = Saves::new();
+    saves.change(".stage-0-1-1/.metadata", |bytes| bytes[100] ^= 1);
+    let error = saves.start(0, 2).finish().unwrap_err();
+    assert!(error.is_damage() && error.to_string().contains(".metadata"), "{error}");
 }
 
 #[test]
