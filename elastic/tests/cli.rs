@@ -71,7 +71,7 @@ fn errors_name_the_real_cause() {
     check(&["run", "--out_dir", "x"], 2, "use --dump-folder");
     check(&["run", "axolotl.yml"], 2, "axolotl.yml: Axolotl files are not read");
     check(&["config", "import", "axolotl.yml"], 2, "axolotl.yml: Axolotl files are not read");
-    check(&["plan", "Llama-3.1-8B"], 2, "name a model on the hub as OWNER/NAME");
+    check(&["plan", "Llama-3.1-8B"], 2, "a model on the hub is named OWNER/NAME");
     check(&["logs"], 2, "OUTPUT_FOLDER/nodes/NAME");
     check(&["run", "--training.dtype=bfloat16"], 2, "set training.mixed_precision_param");
     check(&["status", "bad.toml"], 2, "did you mean training.steps?");

@@ -64,6 +64,7 @@ fn is_unknown(accepted: &[String], word: &str) -> bool {
 fn equivalent(flag: &str, usable: fn(&Key) -> bool) -> Option<String> {
     let advice = match flag.replace('_', "-").as_str() {
         "--resume" => "a job resumes automatically when it is started with the same output folder",
+        "--data" => "use --training.dataset_path",
         "--out-dir" | "--output-dir" => "use --dump-folder",
         "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" => {
             "set the number of GPUs per node with --nproc-per-node"

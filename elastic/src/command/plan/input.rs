@@ -114,7 +114,7 @@ fn starter(model: &str, keys: Keys) -> Result<NamedTempFile> {
 /// Loads the keys, and fills in the omitted size flags. Also returns a note that names their keys.
 fn resolve(args: &mut PlanArgs, options: &Options) -> Result<(Resolved, String)> {
     if let Some(name) = args.config.as_deref().filter(|it| is_name(it) && it.iter().count() == 1) {
-        bail!("there is no file {}: name a model on the hub as OWNER/NAME", name.display());
+        bail!("there is no file {}; a model on the hub is named OWNER/NAME", name.display());
     }
     let starter = model(args).map(|model| starter(model, Keys(&args.overrides))).transpose();
     let starter = starter.context("cannot write a temporary job file")?;

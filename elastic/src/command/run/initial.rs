@@ -177,8 +177,8 @@ fn inherits(config: &Config, folder: &Folder) -> Result<bool> {
     })?;
     keep_assets(config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
     console::err(&format!(
-        "elastic: resuming from {path}; the job's record is lost, so only the model's shape is \
-         checked against the configuration"
+        "elastic: resuming from {path}; the job's status file is lost, so only the model's shape \
+         is checked against the configuration"
     ));
     Ok(true)
 }
