@@ -215,8 +215,8 @@ impl Resolved {
         let mut command = python_module("_elastic.describe");
         command.arg(request.to_string()).args(is_dry_run.then_some("--dry-run"));
         let install = format!(
-            "install the Python package elastic-train with `make wheel && pip install \
-             \"$(echo dist/*.whl)[engine]\"` in elastic's source folder, or set {PYTHON}"
+            "install the Python package elastic-train, as the manual's quickstart shows, or set \
+             {PYTHON}"
         );
         ensure!(!lacks_package(), "{} cannot load the package: {install}", python.display());
         let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
