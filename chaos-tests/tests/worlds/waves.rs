@@ -79,6 +79,12 @@ fn stop_3_a_node_that_was_just_dropped_takes_part_in_the_last_save() {
     }
 }
 
+/// A wave aborts the resharding that follows a silent loss, and there is no time for two transfers.
+#[test]
+fn stop_3_a_save_that_must_reshard_hands_over_in_the_same_transfer() {
+    check(scenario, [51_034, 51_267]);
+}
+
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_stop_5_more_waves() {

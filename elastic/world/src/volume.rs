@@ -31,10 +31,12 @@ impl Volume {
         (self.transfer as f64 / self.save as f64).min(1.0)
     }
 
-    /// The time in which a rank receives the parts of `wanted` that it does not hold.
-    pub(crate) fn time_to_receive(&self, wanted: &[Shard], held: &[Shard]) -> Micros {
+    /// The time in which a rank receives the parts of `wanted` that it does not hold. Each of the
+    /// `tensor` ranks of a group has the same slice of every matrix in all layouts.
+    pub(crate) fn time_to_receive(&self, wanted: &[Shard], held: &[Shard], tensor: u32) -> Micros {
         let has = |shards: &[Shard], part: u32| {
-            shards.iter().any(|shard| part * shard.of / PARTS == shard.index)
+            let index = |shard: &Shard| part * shard.of / PARTS / tensor * tensor + part % tensor;
+            shards.iter().any(|shard| index(shard) == shard.index)
         };
         let missing = (0..PARTS).filter(|part| has(wanted, *part) && !has(held, *part));
         self.transfer * missing.count() as u64 / u64::from(PARTS)

@@ -65,8 +65,9 @@ impl JobState {
         self.sealed_to_save
     }
 
-    /// The ranks of a new plan whose shards get a copy on the other ranks.
-    fn ranks_handing_over(&self, plan: &Plan) -> Vec<u32> {
+    /// The ranks of an unsealed plan whose shards get a copy on the other ranks. Only its seal can
+    /// tell that the same ranks must reshard, because their last resharding was aborted.
+    fn ranks_handing_over(&self, plan: &Plan, reshards: bool) -> Vec<u32> {
         let ranks_of = |selects: &dyn Fn(&NodeId) -> bool| {
             let ranks = (0..).zip(&plan.members);
             Vec::from_iter(ranks.filter(|(_, of)| selects(&of.worker.node)).map(|(rank, _)| rank))
@@ -78,6 +79,7 @@ impl JobState {
         if plan.purpose == Purpose::SaveAndStop {
             // STOP-3: the first snapshot waits for no transfer, unless shards have to move anyway.
             let is_first = !self.sealed_to_save
+                && !reshards
                 && plan.members.iter().map(|member| &member.worker).eq(&self.sealed_members);
             let leavers = ranks_of(&leaves);
             return if is_first || leavers.len() == plan.members.len() {
@@ -103,7 +105,7 @@ impl JobState {
                 node.held_back = false;
             }
         }
-        self.leavers = self.ranks_handing_over(plan);
+        self.leavers = self.ranks_handing_over(plan, /* reshards */ false);
         self.non_writers.on_plan(plan);
         self.shards = None;
         self.plan_cause = None;
@@ -138,7 +140,14 @@ impl JobState {
             return None;
         }
         let members: Vec<_> = plan.members.iter().map(|member| member.worker.clone()).collect();
-        self.sealed_to_save = plan.purpose == Purpose::SaveAndStop;
+        let saves = plan.purpose == Purpose::SaveAndStop;
+        if let Restore::Live { sources, .. } = &seal.restore
+            && saves
+            && sources.iter().any(|source| source.shard.layout() != self.mesh().shard(0).layout())
+        {
+            self.leavers = self.ranks_handing_over(plan, /* reshards */ true);
+        }
+        self.sealed_to_save = saves;
         let restore = seal.restore.step();
         self.incidents.seal(&seal, self.committed);
         self.judge_redone_steps(&members, &seal.restore);

@@ -229,13 +229,14 @@ impl World {
     /// the mesh lacks, while they receive.
     fn traffic(&self, w: usize, phase: Phase) -> Micros {
         let Some((volume, (mesh, _))) = self.volume.zip(self.mesh_of(w)) else { return 0 };
+        let tensor = self.settings.parallel.tensor.max(1);
         let missing = |w: &usize| {
             let Shards { wanted, held, .. } = &self.workers[*w].device.shards;
-            volume.time_to_receive(wanted, held)
+            volume.time_to_receive(wanted, held, tensor)
         };
         match phase {
             Phase::Loading => {
-                volume.time_to_receive(&self.workers[w].device.shards.wanted[..1], &[])
+                volume.time_to_receive(&self.workers[w].device.shards.wanted[..1], &[], tensor)
             }
             Phase::Resharding => {
                 let total: Micros = mesh.workers.iter().map(missing).sum();
