@@ -49,6 +49,7 @@ pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
     }
     let has_handed_over = state.sealed_to_save && !state.leavers().is_empty();
     let moves_shards = usual.iter().map(|member| &member.worker).ne(&state.sealed_members)
+        || (!state.is_sealed() && !handover::has_restored(state, view))
         || (has_handed_over && writers::hand_over_first(state, view, &usual));
     let is_mixed = handover::has_notice(state, &usual) && !staying(state, &usual).is_empty();
     let gives_shards_back = moves_shards && is_mixed;

@@ -136,9 +136,8 @@ pub(super) fn train_on(
 /// Whether the new mesh still builds its shards and copies. Nodes that are planned out stay for
 /// that long, since a further loss may make their shards the last ones.
 pub(super) fn is_transferring(state: &JobState, view: &View) -> bool {
-    let Some(plan) = &state.plan else { return false };
     let may_have_copies = view.has_copies() || is_uninformed(state, view);
-    restores_from_memory(state) && may_have_copies && !has_restored(state, view, plan)
+    restores_from_memory(state) && may_have_copies && !has_restored(state, view)
 }
 
 /// Whether nodes are leaving, and a new leader does not know yet which shards they and the ranks
@@ -164,11 +163,13 @@ pub(super) fn has_new_leavers(state: &JobState, plan: &Plan) -> bool {
     })
 }
 
-/// Whether any rank has restored, which it does only once all have their new shards.
-fn has_restored(state: &JobState, view: &View, plan: &Plan) -> bool {
-    plan.members.iter().filter_map(|member| view.worker(state, &member.worker)).any(|report| {
-        report.resumed.is_some_and(|timing| timing.generation == plan.generation)
-            || report.progress.is_some_and(|progress| progress.generation == plan.generation)
+/// Whether any rank of the newest sealed generation has restored, which it does only once all have
+/// their new shards.
+pub(super) fn has_restored(state: &JobState, view: &View) -> bool {
+    let generation = state.chain.last().map(|seal| seal.generation);
+    state.sealed_members.iter().filter_map(|worker| view.worker(state, worker)).any(|report| {
+        report.resumed.map(|timing| timing.generation) == generation
+            || report.progress.map(|progress| progress.generation) == generation
     })
 }
 
@@ -273,7 +274,7 @@ pub(super) fn hold_old_layout(
         let answer = view.worker(state, worker).and_then(|report| report.sealed.as_ref());
         view.shards(state, worker).iter().copied().chain(answer.map(|answer| answer.shard))
     });
-    (!has_restored(state, view, plan)).then(|| is_complete(shards))
+    (!has_restored(state, view)).then(|| is_complete(shards))
 }
 
 /// Whether `shards` include every shard of at least one layout.

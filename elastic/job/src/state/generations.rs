@@ -65,9 +65,8 @@ impl JobState {
         self.sealed_to_save
     }
 
-    /// The ranks of an unsealed plan whose shards get a copy on the other ranks. Only its seal can
-    /// tell that the same ranks must reshard, because their last resharding was aborted.
-    fn ranks_handing_over(&self, plan: &Plan, reshards: bool) -> Vec<u32> {
+    /// The ranks of a new plan whose shards get a copy on the other ranks.
+    fn ranks_handing_over(&self, plan: &Plan) -> Vec<u32> {
         let ranks_of = |selects: &dyn Fn(&NodeId) -> bool| {
             let ranks = (0..).zip(&plan.members);
             Vec::from_iter(ranks.filter(|(_, of)| selects(&of.worker.node)).map(|(rank, _)| rank))
@@ -77,16 +76,8 @@ impl JobState {
                 || self.nodes.get(name).is_some_and(|node| node.standing == Standing::Leaving)
         };
         if plan.purpose == Purpose::SaveAndStop {
-            // STOP-3: the first snapshot waits for no transfer, unless shards have to move anyway.
-            let is_first = !self.sealed_to_save
-                && !reshards
-                && plan.members.iter().map(|member| &member.worker).eq(&self.sealed_members);
             let leavers = ranks_of(&leaves);
-            return if is_first || leavers.len() == plan.members.len() {
-                Vec::new()
-            } else {
-                leavers
-            };
+            return if leavers.len() == plan.members.len() { Vec::new() } else { leavers };
         }
         let non_writers = ranks_of(&|name| !self.is_writer(name));
         let leavers = ranks_of(&|name| leaves(name) || !self.is_writer(name));
@@ -105,7 +96,7 @@ impl JobState {
                 node.held_back = false;
             }
         }
-        self.leavers = self.ranks_handing_over(plan, /* reshards */ false);
+        self.leavers = self.ranks_handing_over(plan);
         self.non_writers.on_plan(plan);
         self.shards = None;
         self.plan_cause = None;
@@ -134,6 +125,13 @@ impl JobState {
             && !self.is_sealed()
     }
 
+    /// Whether the state has another layout than the newest plan. After an aborted resharding, it
+    /// does even on the same ranks.
+    fn reshards(&self, seal: &Seal) -> bool {
+        let Restore::Live { sources, .. } = &seal.restore else { return false };
+        sources.iter().any(|source| source.shard.layout() != self.mesh().shard(0).layout())
+    }
+
     pub(super) fn seal(&mut self, seal: Seal) -> Option<Vec<Event>> {
         let plan = self.plan.as_ref()?;
         if plan.members.is_empty() || !self.accepts_seal(&seal) {
@@ -141,11 +139,10 @@ impl JobState {
         }
         let members: Vec<_> = plan.members.iter().map(|member| member.worker.clone()).collect();
         let saves = plan.purpose == Purpose::SaveAndStop;
-        if let Restore::Live { sources, .. } = &seal.restore
-            && saves
-            && sources.iter().any(|source| source.shard.layout() != self.mesh().shard(0).layout())
+        // STOP-3: the first snapshot waits for no transfer, unless shards have to move anyway.
+        if saves && !self.sealed_to_save && members == self.sealed_members && !self.reshards(&seal)
         {
-            self.leavers = self.ranks_handing_over(plan, /* reshards */ true);
+            self.leavers.clear();
         }
         self.sealed_to_save = saves;
         let restore = seal.restore.step();

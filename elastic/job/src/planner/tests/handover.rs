@@ -123,8 +123,8 @@ fn stop_3_leavers_take_their_snapshot_first_and_hand_over_while_it_is_written() 
         world.state.spec.min_nodes = min_nodes;
         preempt(&mut world, &[2, 3]);
         assert_eq!(world.state.plan.as_ref().map(|plan| plan.purpose), Some(Purpose::SaveAndStop));
-        assert!(world.state.leavers().is_empty(), "no transfer delays the snapshot");
         restore(&mut world);
+        assert!(world.state.leavers().is_empty(), "no transfer delays the snapshot");
         check(&mut world, &[]);
 
         world.pass(1_200);
@@ -141,6 +141,29 @@ fn stop_3_leavers_take_their_snapshot_first_and_hand_over_while_it_is_written() 
             _ => check(&mut world, &[]),
         }
     }
+}
+
+#[test]
+fn stop_3_an_aborted_resharding_is_not_repeated_if_the_nodes_that_stay_hold_every_shard() {
+    let mut world = World::training(4, |spec| spec.sharding = Sharding::Zero3);
+    world.state.spec.min_nodes = 2;
+    for (number, shards) in [(1, &[0, 1, 2, 3][..]), (2, &[1]), (3, &[2])] {
+        hold(&mut world, number, shards);
+    }
+    let (old, lineage) = (world.state.mesh(), Some((Era(1), Generation(1))));
+    world.kill_worker(4);
+    world.follow();
+    for number in 1..=3 {
+        let (generation, position) = (Generation(2), Position::Open(Step(10)));
+        let shard = old.shard(number as u32 - 1);
+        world.answer(number, Sealed { generation, position, lineage, verdict: None, shard });
+    }
+    world.follow();
+    assert!(world.state.is_sealed());
+    preempt(&mut world, &[3]);
+    assert_eq!((world.members(), world.state.is_sealed()), (vec![1, 2], false));
+    preempt(&mut world, &[2]);
+    assert_eq!(world.members(), [1]);
 }
 
 #[test]
