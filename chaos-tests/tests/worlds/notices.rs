@@ -114,6 +114,8 @@ fn stop_3_a_notice_loses_no_step_that_could_be_kept() {
 #[test]
 fn stop_3_pinned() {
     check(scenario, [44, 65, 79]);
+    // During the stop, a new leader has not yet heard the only node that holds the state.
+    check(scenario, [790]);
     // Ordinary copies fill the memory of the nodes that stay.
     check(scenario, [412, 567]);
     // The notices come a second apart.

@@ -148,7 +148,7 @@ pub(super) fn is_uninformed(state: &JobState, view: &View) -> bool {
     let leavers = || state.nodes.keys().filter(leaves);
     let ranks = state.latest_workers().filter(|worker| state.is_current(worker));
     let mut nodes = leavers().chain(ranks.map(|worker| &worker.node));
-    state.phase == Phase::Running
+    (state.phase == Phase::Running || state.stopped_by_departures())
         && leavers().next().is_some()
         && nodes.any(|name| !view.heard.contains_key(name))
 }
