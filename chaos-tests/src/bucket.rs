@@ -31,6 +31,8 @@ pub enum Fault {
     Delay(Duration),
     /// Answers all with 503.
     Outage,
+    /// Answers all requests that contain this text with 503.
+    OutageOf(&'static str),
     /// Answers all writes with 503.
     WriteOutage,
     /// Forwards all, but replaces every n-th response with a 503.
@@ -264,6 +266,7 @@ impl Proxy {
             Fault::Throttle(n) if state.requests.len().is_multiple_of(n) => (false, 503),
             Fault::LoseResponse(n) if state.requests.len().is_multiple_of(n) => (true, 503),
             Fault::Outage => (false, 503),
+            Fault::OutageOf(text) if head.contains(text) => (false, 503),
             Fault::WriteOutage if is_write(head) => (false, 503),
             Fault::Once(status) if !head.contains("/.hold ") => {
                 state.fault = Fault::None;

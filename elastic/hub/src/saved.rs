@@ -101,8 +101,12 @@ pub fn newest(path: &Path) -> Result<PathBuf, Error> {
     if is_checkpoint(&dir) || !has_steps(&dir) {
         return check_not_above_jobs(&dir).map(|()| dir);
     }
-    let existing = found(&dir)?.into_iter().rev().find(|found| found.size().is_some());
-    Ok(existing.ok_or(Error::Nothing(dir))?.path)
+    for found in found(&dir)?.into_iter().rev() {
+        if found.size()?.is_some() {
+            return Ok(found.path);
+        }
+    }
+    Err(Error::Nothing(dir))
 }
 
 /// Each guess at what a path names would wait for a bucket that is down, and then take it for empty.
@@ -177,16 +181,15 @@ pub fn found(path: &Path) -> Result<Vec<Found>, Error> {
     let names = dir.list()?;
     let mut steps: BTreeMap<_, _> =
         names.iter().filter_map(|name| Some((step_of(name)?, dir.path_of(name)))).collect();
-    // List a committed checkpoint even if its folder is gone, unless it was moved to quarantine.
+    // List a committed checkpoint even if its folder is gone, unless it is in quarantine.
     let folder = Folder::look(dir);
-    let quarantined = |step: u64| {
-        !is_url(path) && names.iter().any(|name| name.starts_with(&format!("quarantine-{step}-")))
+    let is_quarantined = |commit: &Commit| match is_url(path) {
+        // In a bucket, it stays where it is, beside a marker.
+        true => names.contains(&format!("quarantine-{}", commit.stage)),
+        false => names.iter().any(|name| name.starts_with(&format!("quarantine-{}-", commit.step))),
     };
-    for (step, commit) in commits.iter().filter(|(step, _)| !quarantined(**step)) {
-        // In a bucket, a quarantined checkpoint stays where it is.
-        let is_marked = names.contains(&format!("quarantine-{}", commit.stage));
-        let path = if is_marked { folder.step(*step) } else { folder.dir_of(commit).path() };
-        steps.entry(*step).or_insert(path);
+    for (step, commit) in commits.iter().filter(|(_, commit)| !is_quarantined(commit)) {
+        steps.entry(*step).or_insert(folder.dir_of(commit).path());
     }
     if steps.is_empty() {
         check_not_above_jobs(path)?;
@@ -207,14 +210,17 @@ fn commits(root: &Path) -> Result<BTreeMap<u64, Commit>, Error> {
 }
 
 impl Found {
-    /// Bytes of all files; `None` when there are none.
-    pub fn size(&self) -> Option<u64> {
-        let dir = Dir::at(&self.path).ok()?;
-        let names = dir.list().ok().filter(|names| !names.is_empty())?;
-        Some(match &self.commit {
+    /// Bytes of all files; `None` when there are none. Fails if the storage is unavailable.
+    pub fn size(&self) -> Result<Option<u64>, Error> {
+        let Ok(dir) = Dir::at(&self.path) else { return Ok(None) };
+        let names = match dir.list() {
+            Err(error) if error.is_unavailable() => return Err(error.into()),
+            names => names.unwrap_or_default(),
+        };
+        Ok((!names.is_empty()).then(|| match &self.commit {
             // Use the recorded sizes, because an object store would need a request per file.
             Some(commit) => commit.files.iter().map(|file| file.bytes).sum(),
             None => names.iter().filter_map(|name| Some(dir.open(name).ok()?.len())).sum(),
-        })
+        }))
     }
 }

@@ -117,3 +117,14 @@ fn campaign_store_6_ckpt_verify_gives_up_on_an_outage_after_one_request() {
     // After the first seconds, retries are at least a second apart.
     assert!(requests.len() <= 30, "{requests:#?}");
 }
+
+#[test]
+#[ignore = "campaign: waits for 20 s of retries"]
+fn campaign_store_6_a_checkpoint_that_cannot_be_listed_is_not_taken_for_missing() {
+    let setup = Setup { steps: 20, checkpoint_interval: 10, ..fake("unlisted", 1, 20) };
+    let mut fleet = Fleet::new(setup);
+    fleet.start([1]);
+    fleet.finish();
+    fleet.bucket.inject(Fault::OutageOf(".stage-0-1-20"));
+    says(fleet.login(&["ckpt", "ls", &fleet.bucket.url("run")]), 1, "unavailable for");
+}

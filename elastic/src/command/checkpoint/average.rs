@@ -77,11 +77,13 @@ fn sources(args: &AverageArgs) -> Result<Vec<PathBuf>, Error> {
         ([folder], Some(last)) if !is_checkpoint(folder) => (folder, usize::from(last)),
         _ => return refuse("--last needs one folder of checkpoints"),
     };
-    let mut all = found(folder)?;
-    all.retain(|it| {
-        it.step.is_some_and(|step| step.is_multiple_of(args.every.unwrap_or(1)))
-            && it.size().is_some()
-    });
+    let mut all = Vec::new();
+    for it in found(folder)? {
+        let is_wanted = it.step.is_some_and(|step| step.is_multiple_of(args.every.unwrap_or(1)));
+        if is_wanted && it.size()?.is_some() {
+            all.push(it);
+        }
+    }
     let Some(first) = all.len().checked_sub(last) else {
         let (folder, count) = (folder.display(), all.len());
         return refuse(&format!("--last {last}: {folder} has only {count} such checkpoints"));

@@ -183,7 +183,7 @@ fn steps(dir: &Path) -> Result<String, Error> {
     };
     let kept = kept.into_iter().map(|found| (found, "set aside"));
     for (found, unrecorded) in kept.chain(all.into_iter().map(|found| (found, "no record"))) {
-        let size = found.size();
+        let size = found.size()?;
         let Found { step, path, commit } = found;
         let (state, size) = match (&commit, size) {
             (Some(commit), Some(size)) => {
