@@ -43,34 +43,25 @@ fn status(name: &str) -> u64 {
     line.trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap()
 }
 
-/// Two ranks connect after `prepare`, and sum when they have a mesh.
+/// Two ranks connect after `prepare`, and sum when they have a mesh. As in a job, one rank's error
+/// aborts the other, and a rank stops waiting for descriptors long before its peer's deadline.
 fn pair(generation: u64, listeners: &[Listener], prepare: impl Fn()) -> Vec<Result<(), Error>> {
     let ready = Barrier::new(3);
+    let aborts = [(); 2].map(|()| AbortHandle::new().unwrap());
+    let connect_and_sum = |rank: usize| {
+        let spec = spec(generation, rank, listeners);
+        ready.wait();
+        ready.wait();
+        let mut mesh = listeners[rank].connect(spec, soon(), &aborts[rank])?;
+        let (ones, mut sum) = ([1.0_f32; 8], [0.0_f32; 8]);
+        let shares = Shares::even(2, 2);
+        mesh.all_reduce_tree(&shares, &[View::of(&ones)], ViewMut::of(&mut sum), soon())?;
+        assert_eq!(sum, [2.0; 8]);
+        Ok(())
+    };
+    let run = |rank| connect_and_sum(rank).inspect_err(|_| aborts[1 - rank].abort("a peer failed"));
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..2)
-            .map(|rank| {
-                let ready = &ready;
-                scope.spawn(move || {
-                    let abort = AbortHandle::new().unwrap();
-                    let spec = spec(generation, rank, listeners);
-                    ready.wait();
-                    ready.wait();
-                    let deadline = Instant::now() + Duration::from_millis(500);
-                    let mut mesh = listeners[rank].connect(spec, deadline, &abort)?;
-                    let mut sum = [0.0_f32; 8];
-                    let shares = Shares::even(2, 2);
-                    let ones = [1.0_f32; 8];
-                    mesh.all_reduce_tree(
-                        &shares,
-                        &[View::of(&ones)],
-                        ViewMut::of(&mut sum),
-                        soon(),
-                    )?;
-                    assert_eq!(sum, [2.0; 8]);
-                    Ok(())
-                })
-            })
-            .collect();
+        let threads: Vec<_> = (0..2).map(|rank| scope.spawn(move || run(rank))).collect();
         ready.wait();
         prepare();
         ready.wait();
