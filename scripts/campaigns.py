@@ -40,7 +40,10 @@ NAMESPACES = (
 RELEASES = "the released packages, built from git", "python3 chaos-tests/released/package.py"
 CHROMIUM = "Chromium, on PATH or in CHROMIUM", '"${CHROMIUM:-chromium}" --version'
 LLAMA_CPP = "llama.cpp from conda-forge, and its converter from PyPI", "scripts/llama_cpp.sh"
+# moto copies a whole object for each range that is read of it, and then answers too late.
+MINIO = "minio or micromamba on PATH", "scripts/tool.sh minio minio-server"
 NEEDS = {
+    "exceed_the_read_buffer": MINIO,
     "campaign_llama_cpp": LLAMA_CPP,
     "real_trackers": TOOLS,
     "campaign_litgpt": TOOLS,
@@ -84,6 +87,10 @@ class Campaign:
     def has_chosen_seeds(self) -> bool:
         """Its duration then depends on their number. Each of its waits has a limit of its own."""
         return any(part in self.name and name in os.environ for part, name in SEEDS.items())
+
+    @property
+    def needs(self) -> list[tuple[str, str]]:
+        return [need for part, need in NEEDS.items() if part in self.name]
 
     @property
     def is_large(self) -> bool:
@@ -155,6 +162,8 @@ class Attempt:
         env = os.environ | {"ELASTIC_TEST_NAME": campaign.name}
         if campaign.is_large:
             env["TMPDIR"] = env["ELASTIC_TEST_DISK"]
+        if MINIO in campaign.needs:
+            env["ELASTIC_TEST_MINIO"] = subprocess.getoutput(MINIO[1])
         self.process = subprocess.Popen(
             [os.environ["ELASTIC_TEST_MEASURE"], *campaign.command],
             cwd=campaign.folder,
@@ -207,8 +216,7 @@ def fetch(command: str) -> bool:
 
 def lacks(campaign: Campaign) -> str | None:
     """Fetches what it needs, and names what is not available."""
-    needs = (need for part, need in NEEDS.items() if part in campaign.name)
-    return next((what for what, command in needs if not fetch(command)), None)
+    return next((what for what, command in campaign.needs if not fetch(command)), None)
 
 
 def idle_cpus() -> float:

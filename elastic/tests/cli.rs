@@ -274,7 +274,7 @@ fn a_python_without_the_package_gets_one_message() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     std::fs::write(folder.path().join("a.py"), "").expect("a file");
     let error = String::from_utf8(elastic(folder.path(), &["run", "a.py"]).stderr).expect("text");
-    assert!(error.lines().count() == 1 && error.contains("`pip install "), "{error}");
+    assert!(error.lines().count() == 1 && error.contains("quickstart"), "{error}");
 }
 
 #[test]

@@ -26,7 +26,7 @@ FENCE = re.compile(r"^ *```(\w*).*\n((?s:.*?))^ *```", re.MULTILINE)
 # Buckets, other hosts, and the metadata service of a cloud.
 REMOTE = re.compile(r"\w://|\bhost\d|preemption.notice")
 NUMBER = r"-?\d+(?:[.,:]\d+)*(?:e[-+]?\d+)?"
-UNIT = r"(?: ?(?:[kKMGT]i?B|[kKMGTB]|bytes|ms|s|min|h)\b)?"
+UNIT = r"(?: ?(?:[kKMGT]i?B|[kKMGTB]|bytes|ms|s|min|h|seconds|minutes|hours)\b)?"
 VARIABLE = re.compile(rf"\b[0-9a-f]{{8,}}\b|{NUMBER}{UNIT}(?: {NUMBER} ?(?:s|min)\b)?")
 
 
