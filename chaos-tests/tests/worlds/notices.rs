@@ -206,7 +206,12 @@ fn stop_3_a_handover_does_not_displace_a_save_that_waits_for_an_upload() {
         setup.agenda[0].0 = (32 + 3 * seed) * SECOND;
         setup.scenario(seed, "STOP-3")
     };
-    check(scenario, 0..4);
+    check(scenario, 2..4);
+    // The invariant's cautious estimate finds no route here, so it would excuse a loss.
+    for seed in 0..2 {
+        let excuses = crate::live(scenario, seed).unwrap().excuses;
+        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
+    }
 }
 
 #[test]
