@@ -183,12 +183,9 @@ pub fn found(path: &Path) -> Result<Vec<Found>, Error> {
         names.iter().filter_map(|name| Some((step_of(name)?, dir.path_of(name)))).collect();
     // List a committed checkpoint even if its folder is gone, unless it is in quarantine.
     let folder = Folder::look(dir);
-    let is_quarantined = |commit: &Commit| match is_url(path) {
-        // In a bucket, it stays where it is, beside a marker.
-        true => names.contains(&format!("quarantine-{}", commit.stage)),
-        false => names.iter().any(|name| name.starts_with(&format!("quarantine-{}-", commit.step))),
-    };
-    for (step, commit) in commits.iter().filter(|(_, commit)| !is_quarantined(commit)) {
+    for (step, commit) in
+        commits.iter().filter(|(_, commit)| !folder.is_quarantined(commit, &names))
+    {
         steps.entry(*step).or_insert(folder.dir_of(commit).path());
     }
     if steps.is_empty() {
@@ -222,5 +219,30 @@ impl Found {
             Some(commit) => commit.files.iter().map(|file| file.bytes).sum(),
             None => names.iter().filter_map(|name| Some(dir.open(name).ok()?.len())).sum(),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dcp::folder::{Record, next_seq, stage_name};
+
+    use super::*;
+
+    #[test]
+    fn a_quarantined_checkpoint_of_a_bucket_is_skipped() {
+        let path = Path::new("memory:///saved-quarantine");
+        let folder = Folder::found(Dir::at(path).unwrap()).unwrap();
+        let commits = [10, 20].map(|step| {
+            let (stage, files) = (stage_name(0, 1, step), Vec::new());
+            Commit { step, stage, era: 0, generation: 1, files, micro_batches: None }
+        });
+        for commit in &commits {
+            let seq = next_seq(&folder.history().unwrap());
+            folder.append(seq, &Record::Commit(commit.clone())).unwrap();
+        }
+        let steps = || Vec::from_iter(found(path).unwrap().iter().map(|found| found.step));
+        assert_eq!(steps(), [Some(10), Some(20)]);
+        folder.quarantine(&commits[1]).unwrap();
+        assert_eq!(steps(), [Some(10)]);
     }
 }

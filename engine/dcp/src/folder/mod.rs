@@ -407,7 +407,7 @@ impl Folder {
                 Err(reason) if reason.is_damage() => {
                     let path = self.quarantine(commit)?;
                     // A checkpoint that was quarantined earlier is old news.
-                    if path.is_some() || !self.was_quarantined(step)? {
+                    if path.is_some() || !self.is_quarantined(commit, &self.root.list()?) {
                         tracing::warn!(step, %reason, "checkpoint quarantined");
                         newest.quarantined.push(Quarantined { step, path, reason });
                     }

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use super::quarantine::has_marker;
 use super::record::{live, stage_step};
 use super::retire::RETIRED;
 use super::{Commit, Error, Folder, Record, stage_key, step_key};
@@ -81,12 +82,10 @@ impl Folder {
         if renames {
             names = self.root.list()?;
         }
-        let marked = |stage: &str| {
-            ["quarantine", "kept"].iter().any(|mark| names.contains(&format!("{mark}-{stage}")))
-        };
         // Where names stay, the record alone publishes.
-        let published =
-            |commit: &Commit| names.contains(&self.key_of(commit)) && !marked(&commit.stage);
+        let published = |commit: &Commit| {
+            names.contains(&self.key_of(commit)) && !has_marker(&names, &commit.stage)
+        };
         let newest = live
             .values()
             .rev()
@@ -94,7 +93,7 @@ impl Folder {
             .map(|commit| commit.step);
         let staged = |name: &str| live.values().any(|commit| stage_key(&commit.stage) == *name);
         for name in &names {
-            let stage = name.strip_prefix(".stage-").filter(|stage| !marked(stage));
+            let stage = name.strip_prefix(".stage-").filter(|stage| !has_marker(&names, stage));
             let stage = stage.and_then(stage_step);
             if stage.is_some_and(|step| Some(step) <= newest) && (renames || !staged(name)) {
                 self.root.remove(name)?;

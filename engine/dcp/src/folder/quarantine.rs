@@ -19,7 +19,7 @@ impl Folder {
             return Ok(Some(self.dir_of(commit).path()));
         }
         let nonce = Uuid::new_v4().simple().to_string();
-        let to = format!("quarantine-{step}-{}", &nonce[..8]);
+        let to = prefix(step) + &nonce[..8];
         let moved = self.rename(&step_key(step), &to, "quarantine")?;
         Ok(moved.then(|| self.root.path_of(&to)))
     }
@@ -29,12 +29,27 @@ impl Folder {
         Ok(!self.root.storage().renames() && self.root.file_exists(&mark(commit))?)
     }
 
-    pub(super) fn was_quarantined(&self, step: u64) -> Result<bool, Error> {
-        let prefix = format!("quarantine-{step}-");
-        Ok(self.root.list()?.iter().any(|name| name.starts_with(&prefix)))
+    /// Whether a checkpoint is in quarantine, according to `names`, a listing of the folder.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_quarantined(&self, commit: &Commit, names: &[String]) -> bool {
+        match self.root.storage().renames() {
+            true => names.iter().any(|name| name.starts_with(&prefix(commit.step))),
+            // In a bucket, it stays where it is, beside a marker.
+            false => names.contains(&mark(commit)),
+        }
     }
+}
+
+/// Whether a bucket's listing has a marker that quarantines a stage or sets it aside.
+pub(super) fn has_marker(names: &[String], stage: &str) -> bool {
+    ["quarantine", "kept"].iter().any(|mark| names.contains(&format!("{mark}-{stage}")))
 }
 
 fn mark(commit: &Commit) -> String {
     format!("quarantine-{}", commit.stage)
+}
+
+fn prefix(step: u64) -> String {
+    format!("quarantine-{step}-")
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::ledger::is_missing;
+use super::quarantine::has_marker;
 use super::record::{parse_stage, stage_name};
 use super::{Commit, Error, Folder, Record, live, newest_era, next_seq, stage_key};
 use crate::digest::{Digest, FileDigest, SUMS, from_sums};
@@ -68,9 +69,7 @@ impl Folder {
 
     fn find_complete(&self, is_wanted: impl Fn(&Commit) -> bool) -> Result<Vec<Commit>, Error> {
         let names = self.root.list()?;
-        let is_marked = |stage: &str| {
-            ["quarantine", "kept"].iter().any(|mark| names.contains(&format!("{mark}-{stage}")))
-        };
+        let is_marked = |stage: &str| has_marker(&names, stage);
         // The name `step-N` has no era or generation, so assume era 0 and generation 1.
         let parse = |name: &String| match self.root.storage().renames() {
             true => Some((0, 1, name.strip_prefix("step-")?.parse().ok()?)),
