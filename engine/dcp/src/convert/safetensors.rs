@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::dtype::Dtype;
+use crate::index::safetensors::DTYPES;
 use crate::region::Region;
 use crate::storage::Upload;
 
@@ -85,7 +85,7 @@ struct Total {
 
 #[derive(Serialize)]
 struct Entry<'a> {
-    dtype: &'static str,
+    dtype: safetensors::Dtype,
     shape: &'a [u64],
     data_offsets: [u64; 2],
 }
@@ -163,31 +163,10 @@ fn json(value: &impl Serialize, pretty: bool) -> Vec<u8> {
     text.unwrap_or_default()
 }
 
-fn name(tensor: &Tensor) -> Result<&'static str, Error> {
-    Ok(match tensor.dtype {
-        Dtype::F64 => "F64",
-        Dtype::F32 => "F32",
-        Dtype::F16 => "F16",
-        Dtype::BF16 => "BF16",
-        Dtype::I64 => "I64",
-        Dtype::I32 => "I32",
-        Dtype::I16 => "I16",
-        Dtype::I8 => "I8",
-        Dtype::U64 => "U64",
-        Dtype::U32 => "U32",
-        Dtype::U16 => "U16",
-        Dtype::U8 => "U8",
-        Dtype::Bool => "BOOL",
-        Dtype::C64 => "C64",
-        Dtype::F8E4M3Fn => "F8_E4M3",
-        Dtype::F8E4M3Fnuz => "F8_E4M3FNUZ",
-        Dtype::F8E5M2 => "F8_E5M2",
-        Dtype::F8E5M2Fnuz => "F8_E5M2FNUZ",
-        Dtype::F8E8M0Fnu => "F8_E8M0",
-        other => {
-            let detail =
-                format!("safetensors does not support {other}: convert it to another dtype");
-            return Err(Error::Name { fqn: tensor.fqn.clone(), detail });
-        }
+fn name(tensor: &Tensor) -> Result<safetensors::Dtype, Error> {
+    let dtype = tensor.dtype;
+    DTYPES.iter().find(|(_, ours)| *ours == dtype).map(|(theirs, _)| *theirs).ok_or_else(|| {
+        let detail = format!("safetensors does not support {dtype}: convert it to another dtype");
+        Error::Name { fqn: tensor.fqn.clone(), detail }
     })
 }

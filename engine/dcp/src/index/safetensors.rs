@@ -23,6 +23,28 @@ const WEIGHT_MAPS: [&str; 2] =
     ["model.safetensors.index.json", "diffusion_pytorch_model.safetensors.index.json"];
 /// The format's own limit.
 const HEADER_LIMIT: u64 = 100_000_000;
+/// The types that both safetensors and PyTorch have.
+pub(crate) const DTYPES: [(safetensors::Dtype, Dtype); 19] = [
+    (safetensors::Dtype::BOOL, Dtype::Bool),
+    (safetensors::Dtype::U8, Dtype::U8),
+    (safetensors::Dtype::I8, Dtype::I8),
+    (safetensors::Dtype::F8_E5M2, Dtype::F8E5M2),
+    (safetensors::Dtype::F8_E4M3, Dtype::F8E4M3Fn),
+    (safetensors::Dtype::F8_E8M0, Dtype::F8E8M0Fnu),
+    (safetensors::Dtype::F8_E4M3FNUZ, Dtype::F8E4M3Fnuz),
+    (safetensors::Dtype::F8_E5M2FNUZ, Dtype::F8E5M2Fnuz),
+    (safetensors::Dtype::I16, Dtype::I16),
+    (safetensors::Dtype::U16, Dtype::U16),
+    (safetensors::Dtype::F16, Dtype::F16),
+    (safetensors::Dtype::BF16, Dtype::BF16),
+    (safetensors::Dtype::I32, Dtype::I32),
+    (safetensors::Dtype::U32, Dtype::U32),
+    (safetensors::Dtype::F32, Dtype::F32),
+    (safetensors::Dtype::C64, Dtype::C64),
+    (safetensors::Dtype::F64, Dtype::F64),
+    (safetensors::Dtype::I64, Dtype::I64),
+    (safetensors::Dtype::U64, Dtype::U64),
+];
 
 #[derive(Deserialize)]
 struct WeightMap {
@@ -220,29 +242,7 @@ fn join(shards: &[Shard]) -> Result<TensorEntry, String> {
 }
 
 fn dtype(name: safetensors::Dtype) -> Option<Dtype> {
-    use safetensors::Dtype as Theirs;
-    Some(match name {
-        Theirs::BOOL => Dtype::Bool,
-        Theirs::U8 => Dtype::U8,
-        Theirs::I8 => Dtype::I8,
-        Theirs::F8_E5M2 => Dtype::F8E5M2,
-        Theirs::F8_E4M3 => Dtype::F8E4M3Fn,
-        Theirs::F8_E8M0 => Dtype::F8E8M0Fnu,
-        Theirs::F8_E4M3FNUZ => Dtype::F8E4M3Fnuz,
-        Theirs::F8_E5M2FNUZ => Dtype::F8E5M2Fnuz,
-        Theirs::I16 => Dtype::I16,
-        Theirs::U16 => Dtype::U16,
-        Theirs::F16 => Dtype::F16,
-        Theirs::BF16 => Dtype::BF16,
-        Theirs::I32 => Dtype::I32,
-        Theirs::U32 => Dtype::U32,
-        Theirs::F32 => Dtype::F32,
-        Theirs::C64 => Dtype::C64,
-        Theirs::F64 => Dtype::F64,
-        Theirs::I64 => Dtype::I64,
-        Theirs::U64 => Dtype::U64,
-        _ => return None,
-    })
+    DTYPES.iter().find(|(theirs, _)| *theirs == name).map(|(_, ours)| *ours)
 }
 
 fn entry(dir: &Dir, name: &str, fqn: &str, detail: impl Into<String>) -> Error {
