@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::region::Region;
 
-use super::reader::{Read, plain};
+use super::reader::{Read, plain, read_stacked};
 use super::{Error, Reader, Source, Tensor};
 
 /// Whose names they are.
@@ -297,22 +297,7 @@ impl Names {
         if let [one] = all {
             return read(one, region, into);
         }
-        let (first, rows) = (region.offsets[0], region.sizes[0]);
-        let row = into.len() / rows as usize;
-        let (mut start, mut done) = (0, 0);
-        for own in all {
-            let end = start + own.shape[0];
-            let (from, to) = (first.max(start), (first + rows).min(end));
-            if from < to {
-                let mut part = region.clone();
-                (part.offsets[0], part.sizes[0]) = (from - start, to - from);
-                let length = row * (to - from) as usize;
-                read(own, &part, &mut into[done..done + length])?;
-                done += length;
-            }
-            start = end;
-        }
-        Ok(())
+        read_stacked(read, all.iter().map(|own| (own, 0..own.shape[0])), region, into)
     }
 
     /// Reads the heads that the rows are of, whole; then gives the rows in their order.

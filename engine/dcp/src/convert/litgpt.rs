@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::hugging_face::odd;
-use super::reader::{Read, plain};
+use super::reader::{Read, plain, read_stacked};
 use super::views::named;
 use super::{Error, Reader, Source, Tensor};
 use crate::Region;
@@ -180,21 +180,8 @@ impl Table {
         if region.is_empty() {
             return Ok(());
         }
-        let (first, count) = (region.offsets[0], region.sizes[0]);
-        let (row_bytes, mut start) = (into.len() / count as usize, 0);
-        for (stored, rows) in &found.1 {
-            let end = start + rows.end - rows.start;
-            // This part supplies the rows `start..end`, of which the region wants `from..to`.
-            let (from, to) = (first.max(start), (first + count).min(end));
-            if from < to {
-                let mut part = region.clone();
-                (part.offsets[0], part.sizes[0]) = (rows.start + from - start, to - from);
-                let [from, to] = [from, to].map(|row| (row - first) as usize * row_bytes);
-                read(stored, &part, &mut into[from..to])?;
-            }
-            start = end;
-        }
-        Ok(())
+        let parts = found.1.iter().map(|(stored, rows)| (stored, rows.clone()));
+        read_stacked(read, parts, region, into)
     }
 }
 

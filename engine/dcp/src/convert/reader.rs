@@ -1,5 +1,6 @@
 //! Reads a state dict ([`Source`]) ahead on several threads, in *pieces*: regions of its tensors.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::{Error, Source, Tensor};
@@ -148,4 +149,28 @@ pub(super) fn read_bytes(
     let mut bytes = vec![0; region.elements() as usize * tensor.dtype.size()];
     read(tensor, region, &mut bytes)?;
     Ok(bytes)
+}
+
+/// Reads a nonempty region of a tensor that consists of `parts`, each some rows of a stored tensor.
+pub(super) fn read_stacked<'t>(
+    read: Read<'_>,
+    parts: impl Iterator<Item = (&'t Tensor, Range<u64>)>,
+    region: &Region,
+    into: &mut [u8],
+) -> Result<(), Error> {
+    let (first, count) = (region.offsets[0], region.sizes[0]);
+    let (row_bytes, mut start) = (into.len() / count as usize, 0);
+    for (stored, rows) in parts {
+        let end = start + rows.end - rows.start;
+        // This part supplies the rows `start..end`, of which the region wants `from..to`.
+        let (from, to) = (first.max(start), (first + count).min(end));
+        if from < to {
+            let mut part = region.clone();
+            (part.offsets[0], part.sizes[0]) = (rows.start + from - start, to - from);
+            let [from, to] = [from, to].map(|row| (row - first) as usize * row_bytes);
+            read(stored, &part, &mut into[from..to])?;
+        }
+        start = end;
+    }
+    Ok(())
 }
