@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use crate::checkpoint::Checkpoint;
 use crate::digest::{Digest, FileDigest, SUMS, from_sums};
@@ -14,7 +14,7 @@ use crate::load::check_tensor;
 use crate::payload::Tensor;
 use crate::region::Region;
 use crate::storage::Object as _;
-use crate::threads::{in_parallel, look_up};
+use crate::threads::{in_parallel, lock, look_up};
 
 /// How many different problems are told; the rest is counted.
 const TOLD: usize = 4;
@@ -249,9 +249,4 @@ fn add(problems: &Mutex<Problems>, problem: Error) -> Result<(), Error> {
         problems.first.push(problem);
     }
     Ok(())
-}
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Lists stay true whatever a panicking thread did.
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

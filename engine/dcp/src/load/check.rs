@@ -9,12 +9,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::prefetch::MAX_BATCH_BYTES;
 use crate::digest::{Digester, FileDigest, read_pieces};
 use crate::error::Error;
 use crate::storage::{Dir, Object};
+use crate::threads::lock;
 
 /// The reads of a batch may end in any order, and all be of one file. So a gap is filled only once
 /// more bytes than this wait in all of a rank's files, and only in a file that has more than its part.
@@ -197,10 +198,6 @@ impl Object for Hashing {
     fn request_cost(&self) -> u64 {
         self.object.request_cost()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

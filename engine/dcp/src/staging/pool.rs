@@ -56,7 +56,8 @@ impl Buffers {
 
     /// Waits until all are free.
     pub(super) fn wait_all(&self) {
-        self.0.wait_all();
+        let waited = self.0.returned.wait_while(self.0.free(), |free| free.len() < self.0.count);
+        drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 }
 
@@ -101,12 +102,6 @@ impl Pool {
     pub(super) fn put(&self, buffer: MmapMut) {
         self.free().push(buffer);
         self.returned.notify_all();
-    }
-
-    /// Waits until no buffer is taken.
-    fn wait_all(&self) {
-        let waited = self.returned.wait_while(self.free(), |free| free.len() < self.count);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
     fn free(&self) -> MutexGuard<'_, Vec<MmapMut>> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use object_store::aws::{AmazonS3, AmazonS3Builder};
@@ -18,6 +18,7 @@ use url::Url;
 use super::credentials::{INTERVAL, Source};
 use super::environment::{self, Options, invalid};
 use super::retry::{Connector, to_io};
+use crate::threads::lock;
 
 pub(super) trait Store: ObjectStore + MultipartStore {
     /// `None` for the store in memory, which has no pages.
@@ -124,10 +125,6 @@ impl Client {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A parsed URL.
