@@ -66,9 +66,9 @@ pub(crate) struct Party {
     pub(crate) encrypted: bool,
 }
 
-/// Wakes a poll loop of another thread.
+/// Wakes a poll loop of another thread or process.
 #[derive(Debug)]
-pub(crate) struct Wake(OwnedFd);
+pub(crate) struct Wake(pub(crate) OwnedFd);
 
 /// One peer to call.
 struct Call {

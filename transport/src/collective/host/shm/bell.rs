@@ -6,16 +6,7 @@
 //! whether somebody sleeps. Of the two looks one sees the other's mark, since a
 //! full fence lies between each mark and look.
 
-use std::{
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
-    sync::atomic::{AtomicU64, Ordering, fence},
-};
-
-use rustix::event::{EventfdFlags, eventfd};
-
-/// The event file of one rank; peers hold copies of it.
-#[derive(Debug)]
-pub(crate) struct Bell(OwnedFd);
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 /// A word that one rank writes and others read. Loads acquire and stores release.
 pub(crate) trait Mark {
@@ -71,39 +62,6 @@ impl Mark for AtomicU64 {
 
     fn fence() {
         fence(Ordering::SeqCst);
-    }
-}
-
-impl Bell {
-    pub(super) fn new() -> rustix::io::Result<Self> {
-        eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).map(Self)
-    }
-
-    /// For a peer.
-    pub(super) fn copy(&self) -> rustix::io::Result<OwnedFd> {
-        rustix::io::fcntl_dupfd_cloexec(&self.0, 0)
-    }
-
-    pub(super) fn ring(&self) {
-        // Fails only when the counter is full, and then it rings already.
-        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
-    }
-
-    pub(super) fn silence(&self) {
-        // Fails when it has not rung.
-        let _ = rustix::io::read(&self.0, &mut [0; 8]);
-    }
-}
-
-impl From<OwnedFd> for Bell {
-    fn from(file: OwnedFd) -> Self {
-        Self(file)
-    }
-}
-
-impl AsFd for Bell {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
     }
 }
 

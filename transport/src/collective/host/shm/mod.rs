@@ -18,11 +18,11 @@ mod staged;
 use std::sync::Arc;
 
 use job_types::Token;
-use rustix::fd::OwnedFd;
+use rustix::{fd::OwnedFd, io::fcntl_dupfd_cloexec};
 
-use crate::collective::Error;
+use crate::collective::{Error, host::bootstrap::dial::Wake};
 
-pub(crate) use bell::{Bell, come};
+pub(crate) use bell::come;
 pub(crate) use ffi::{Mapping, memory_file};
 pub(crate) use meet::{Door, HOST, NAME, Neighbour, host};
 pub(crate) use region::Region;
@@ -65,7 +65,8 @@ const WRITER: usize = 128;
 #[derive(Debug)]
 pub(crate) struct Segment {
     memory: Arc<Mapping>,
-    bell: Arc<Bell>,
+    /// The event file of this rank; peers hold copies of it.
+    bell: Wake,
     file: OwnedFd,
 }
 
@@ -75,7 +76,7 @@ pub(crate) struct Rings {
     writer: ring::Writer<RingMemory>,
     reader: ring::Reader<RingMemory>,
     theirs: Arc<Mapping>,
-    bell: Arc<Bell>,
+    bell: Wake,
 }
 
 #[derive(Debug)]
@@ -101,13 +102,12 @@ impl Segment {
         let file = memory_file(&format!("elastic-mesh-{token}"), length(neighbours));
         let file = file.map_err(failed)?;
         let memory = Arc::new(Mapping::new(&file, length(neighbours)).map_err(failed)?);
-        let bell = Bell::new().map_err(|errno| Error::system("eventfd", errno))?;
-        Ok(Self { memory, bell: Arc::new(bell), file })
+        Ok(Self { memory, bell: Wake::new()?, file })
     }
 
     /// The memory file, and the file of the bell.
     pub(crate) fn files(&self) -> rustix::io::Result<[OwnedFd; 2]> {
-        Ok([rustix::io::fcntl_dupfd_cloexec(&self.file, 0)?, self.bell.copy()?])
+        Ok([fcntl_dupfd_cloexec(&self.file, 0)?, fcntl_dupfd_cloexec(&self.bell, 0)?])
     }
 
     /// Connects with a neighbour through its files. `own` and `their` are the
@@ -130,7 +130,7 @@ impl Segment {
             writer: ring::Writer::new(writes),
             reader: ring::Reader::new(reads),
             theirs,
-            bell: Arc::new(Bell::from(bell)),
+            bell: Wake(bell),
         })
     }
 
@@ -138,7 +138,7 @@ impl Segment {
         &self.memory
     }
 
-    pub(crate) fn bell(&self) -> &Bell {
+    pub(crate) fn bell(&self) -> &Wake {
         &self.bell
     }
 
@@ -150,7 +150,7 @@ impl Segment {
     /// Awake again.
     pub(crate) fn rouse(&self) {
         bell::rouse(self.memory.word(MARK));
-        self.bell.silence();
+        self.bell.clear();
     }
 }
 
@@ -201,7 +201,7 @@ impl Rings {
     /// Wakes the neighbour if it sleeps: something in shared memory has changed.
     pub(crate) fn wake(&self) {
         if bell::must_ring(self.theirs.word(MARK)) {
-            self.bell.ring();
+            self.bell.wake();
         }
     }
 }
