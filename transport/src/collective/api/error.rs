@@ -83,14 +83,7 @@ impl Error {
     /// each rank, and with no accusation the group could only try again.
     #[must_use]
     pub fn peer(&self) -> Option<usize> {
-        match self {
-            Self::PeerLost { rank, .. } | Self::Protocol { rank, .. } => Some(*rank),
-            Self::Deadline { waiting_for, .. } => waiting_for.first().copied(),
-            Self::Aborted { .. }
-            | Self::Refused { .. }
-            | Self::Stuck { .. }
-            | Self::System { .. } => None,
-        }
+        self.peers().first().copied()
     }
 
     /// All ranks that may be at the root.

@@ -2,6 +2,7 @@
 
 use std::{marker::PhantomData, ops::Range};
 
+use super::splits::bytes_of;
 use crate::collective::{Dtype, Element, Error};
 
 /// Elements to read, wherever they lie.
@@ -141,7 +142,7 @@ impl<'a> View<'a> {
     /// When the range leaves the view.
     #[must_use]
     pub fn slice(self, range: Range<usize>) -> Self {
-        let range = in_bytes(self.dtype, &range);
+        let range = bytes_of(self.dtype, &range);
         let memory = match self.memory {
             Memory::Host(bytes) => Memory::Host(&bytes[range]),
             Memory::Cuda(cuda) => Memory::Cuda(cuda.slice(range)),
@@ -254,7 +255,7 @@ impl<'a> ViewMut<'a> {
     /// When the range leaves the view.
     #[must_use]
     pub fn slice(self, range: Range<usize>) -> Self {
-        let range = in_bytes(self.dtype, &range);
+        let range = bytes_of(self.dtype, &range);
         let memory = match self.memory {
             MemoryMut::Host(bytes) => MemoryMut::Host(&mut bytes[range]),
             MemoryMut::Cuda(cuda) => MemoryMut::Cuda(cuda.slice(range)),
@@ -323,10 +324,6 @@ impl<'a, T: Element, const N: usize> From<&'a mut [T; N]> for ViewMut<'a> {
 /// An empty slice that is aligned for every type.
 fn no_bytes() -> &'static mut [u8] {
     bytemuck::cast_slice_mut::<u64, u8>(&mut [])
-}
-
-fn in_bytes(dtype: Dtype, range: &Range<usize>) -> Range<usize> {
-    range.start * dtype.size()..range.end * dtype.size()
 }
 
 fn check(dtype: Dtype, bytes: &[u8]) -> Result<(), Error> {
