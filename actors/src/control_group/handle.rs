@@ -242,10 +242,8 @@ impl<S: StateMachine> Handle<S> {
         }
         let room = self.room(command.len()).ok_or(ProposeError::Busy)?;
         let (reply, answer) = oneshot::channel();
-        self.send(Input::Propose { ticket, command, reply, room }).map_err(|full| match full {
-            Refusal::Full => ProposeError::Busy,
-            Refusal::Stopped => ProposeError::Stopped,
-        })?;
+        let input = Input::Propose { ticket, command, reply, room };
+        self.send(input, ProposeError::Busy, ProposeError::Stopped)?;
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
@@ -257,10 +255,7 @@ impl<S: StateMachine> Handle<S> {
     /// See [`ReadError`].
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         let (reply, answer) = oneshot::channel();
-        self.send(Input::Read(reply)).map_err(|full| match full {
-            Refusal::Full => ReadError::Busy,
-            Refusal::Stopped => ReadError::Stopped,
-        })?;
+        self.send(Input::Read(reply), ReadError::Busy, ReadError::Stopped)?;
         answer.await.unwrap_or(Err(ReadError::Stopped))
     }
 
@@ -271,10 +266,7 @@ impl<S: StateMachine> Handle<S> {
     /// See [`ChangeError`].
     pub async fn change(&self, change: Change) -> Result<(), ChangeError> {
         let (reply, answer) = oneshot::channel();
-        self.send(Input::Change { change, reply }).map_err(|full| match full {
-            Refusal::Full => ChangeError::Busy,
-            Refusal::Stopped => ChangeError::Stopped,
-        })?;
+        self.send(Input::Change { change, reply }, ChangeError::Busy, ChangeError::Stopped)?;
         answer.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
@@ -285,10 +277,7 @@ impl<S: StateMachine> Handle<S> {
     pub fn step(&self, bytes: &[u8]) -> Result<(), StepError> {
         let message = wire::decode(bytes, self.inner.id)?;
         let room = self.room(bytes.len()).ok_or(StepError::Busy)?;
-        self.send(Input::Step(Box::new(message), room)).map_err(|full| match full {
-            Refusal::Full => StepError::Busy,
-            Refusal::Stopped => StepError::Stopped,
-        })
+        self.send(Input::Step(Box::new(message), room), StepError::Busy, StepError::Stopped)
     }
 
     /// Tells what became of an [`super::Outbound`] with `snapshot`: whether the
@@ -351,7 +340,7 @@ impl<S: StateMachine> Handle<S> {
 
     /// For what may be lost: the member repeats it or notices by itself.
     fn tell(&self, input: Input<S>) {
-        if let Err(Refusal::Full) = self.send(input) {
+        if let Err(TrySendError::Full(_)) = self.inner.inbox.try_send(input) {
             tracing::debug!("the control group is busy, a hint was dropped");
         }
     }
@@ -361,15 +350,10 @@ impl<S: StateMachine> Handle<S> {
         Arc::clone(&self.inner.room).try_acquire_many_owned(kib).ok()
     }
 
-    fn send(&self, input: Input<S>) -> Result<(), Refusal> {
+    fn send<E>(&self, input: Input<S>, busy: E, stopped: E) -> Result<(), E> {
         self.inner.inbox.try_send(input).map_err(|e| match e {
-            TrySendError::Full(_) => Refusal::Full,
-            TrySendError::Disconnected(_) => Refusal::Stopped,
+            TrySendError::Full(_) => busy,
+            TrySendError::Disconnected(_) => stopped,
         })
     }
-}
-
-enum Refusal {
-    Full,
-    Stopped,
 }

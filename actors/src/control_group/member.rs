@@ -76,11 +76,6 @@ pub(super) enum Input<S: StateMachine> {
 }
 
 type ProposeReply<E> = oneshot::Sender<Result<Proposed<E>, ProposeError>>;
-type Channels<S> = (
-    watch::Sender<Arc<Snapshot<S>>>,
-    watch::Sender<Status>,
-    broadcast::Sender<Arc<Applied<<S as StateMachine>::Event>>>,
-);
 
 pub(super) struct Member<S: StateMachine> {
     pub(super) id: u64,
@@ -199,9 +194,37 @@ pub(super) fn make<S: StateMachine>(
         store_error: disk.error(),
         applied: events.downgrade(),
     });
-    let channels = (states, status_in, events);
-    let raft = (raft, replica, applied);
-    let member = Member::new((id, stop, tickets), now, options, raft, disk, outbound, channels);
+    let member = Member {
+        id,
+        now,
+        next_tick: now + period(&options),
+        stop,
+        tickets,
+        options,
+        raft,
+        replica,
+        disk,
+        applied,
+        unstored_since: None,
+        proposals: HashMap::new(),
+        reads: Reads::default(),
+        change: None,
+        changed: Vec::new(),
+        held: VecDeque::new(),
+        new_term: None,
+        unsent: Vec::new(),
+        states,
+        events,
+        outbound,
+        status: status_in,
+        turns: None,
+        refused: None,
+        contact: BTreeMap::new(),
+        contacted: Vec::new(),
+        snapshots: BTreeMap::new(),
+        leading: (false, 0),
+        leading_since: None,
+    };
     Ok(Made { member, inputs, handle, applied: receiver })
 }
 
@@ -268,49 +291,6 @@ fn serve<S: StateMachine>(mut member: Member<S>, inputs: &Receiver<Input<S>>) {
 }
 
 impl<S: StateMachine> Member<S> {
-    fn new(
-        (id, stop, tickets): (u64, Arc<AtomicBool>, Tickets),
-        now: Instant,
-        options: Options,
-        (raft, replica, applied): (RawNode<Log>, Replica<S>, u64),
-        disk: Box<dyn LogWriter>,
-        outbound: mpsc::Sender<Outbound>,
-        (states, status, events): Channels<S>,
-    ) -> Self {
-        let next_tick = now + period(&options);
-        Self {
-            id,
-            now,
-            next_tick,
-            stop,
-            tickets,
-            options,
-            raft,
-            replica,
-            disk,
-            applied,
-            unstored_since: None,
-            proposals: HashMap::new(),
-            reads: Reads::default(),
-            change: None,
-            changed: Vec::new(),
-            held: VecDeque::new(),
-            new_term: None,
-            unsent: Vec::new(),
-            states,
-            events,
-            outbound,
-            status,
-            turns: None,
-            refused: None,
-            contact: BTreeMap::new(),
-            contacted: Vec::new(),
-            snapshots: BTreeMap::new(),
-            leading: (false, 0),
-            leading_since: None,
-        }
-    }
-
     fn run(&mut self, inputs: &Receiver<Input<S>>) -> Result<(), String> {
         while !self.stop.load(Ordering::Acquire) {
             let wake = self.look(Instant::now())?;

@@ -190,14 +190,7 @@ impl Store {
         let lock = lock(&dir)?;
         let path = dir.join("raft.redb");
         // The state holds the key of the job's CA: for the owner's eyes only.
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(&path)
-            .map_err(io(&path))?;
+        let file = open_private(&path).map_err(io(&path))?;
         let db = Some(open_database(&path, file)?);
         File::open(&dir).and_then(|d| d.sync_all()).map_err(io(&dir))?;
         let mut store =
@@ -438,18 +431,16 @@ fn open_database(path: &Path, file: File) -> Result<Database, StoreError> {
         })
 }
 
+/// Opens a file as it is, or creates one that only its owner can read.
+fn open_private(path: &Path) -> std::io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
 /// Takes the directory for this process; the file says who has it.
 fn lock(dir: &Path) -> Result<File, StoreError> {
     let path = dir.join("raft.lock");
     let io = |source| StoreError::Io { path: path.clone(), source };
-    let mut file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(&path)
-        .map_err(io)?;
+    let mut file = open_private(&path).map_err(io)?;
     let began = Instant::now();
     let locked = loop {
         match file.try_lock() {
