@@ -76,10 +76,7 @@ struct InJob {
 }
 
 #[derive(Serialize)]
-struct TurnedAwayLine<'a> {
-    seen: u64,
-    node: &'a NodeId,
-    kind: &'static str,
+struct TurnedAway {
     port: &'static str,
     #[serde(flatten)]
     counts: BTreeMap<&'static str, u64>,
@@ -173,9 +170,7 @@ impl Recorder {
     /// (SEC-1). It is this node's own observation and no fact of the group.
     pub fn turned_away(&mut self, port: &'static str, counts: &[(&'static str, u64)]) {
         let counts = counts.iter().copied().collect();
-        let seen = clock::timestamp().0;
-        let line = TurnedAwayLine { seen, node: &self.node, kind: TURNED_AWAY, port, counts };
-        write(&self.events, &line);
+        self.observed(TURNED_AWAY, &TurnedAway { port, counts });
     }
 
     /// Records how a rank on this node saw a generation's collectives end. Other ranks
