@@ -27,7 +27,6 @@ mod needs;
 pub mod norm;
 pub mod optimizer;
 mod out_of_memory;
-mod pages;
 pub mod placement;
 mod policy;
 pub mod reduce_scatter;
