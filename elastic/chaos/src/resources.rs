@@ -58,13 +58,15 @@ impl Process {
     /// Ports on which it listens or that its datagram sockets have.
     #[must_use]
     pub fn ports(&self) -> BTreeSet<u16> {
-        let folder = format!("/proc/{}", self.pid);
-        let sockets = Sockets::of(&folder);
-        let own = links(&folder).unwrap_or_default().into_iter();
-        let own = own.filter_map(|link| sockets.0.get(&inode(&link)?));
+        let sockets = Sockets::of(&format!("/proc/{}", self.pid));
+        let own = self.socket_inodes().filter_map(|inode| sockets.0.get(&inode));
         own.filter(|socket| socket.kind == "tcp listening" || socket.kind == "udp")
             .filter_map(|socket| socket.port)
             .collect()
+    }
+
+    pub(crate) fn socket_inodes(&self) -> impl Iterator<Item = u64> {
+        links(&format!("/proc/{}", self.pid)).into_iter().flatten().filter_map(|link| inode(&link))
     }
 }
 
@@ -120,25 +122,21 @@ impl Sockets {
     /// As a process sees them, whose network may be its own.
     fn of(process: &str) -> Self {
         let mut sockets = BTreeMap::new();
-        for (table, port_at, state_at, inode_at) in [
-            ("tcp", 1, Some(3), 9),
-            ("tcp6", 1, Some(3), 9),
-            ("udp", 1, None, 9),
-            ("udp6", 1, None, 9),
-        ] {
+        for table in ["tcp", "tcp6", "udp", "udp6"] {
             let text = fs::read_to_string(format!("{process}/net/{table}")).unwrap_or_default();
             for line in text.lines().skip(1) {
                 let words: Vec<&str> = line.split_whitespace().collect();
                 let word = |at: usize| words.get(at).copied().unwrap_or_default();
-                let port = word(port_at).rsplit(':').next();
+                let (address, state, inode) = (word(1), word(3), word(9));
+                let port = address.rsplit(':').next();
                 let port = port.and_then(|port| u16::from_str_radix(port, 16).ok());
-                let kind = match state_at.map(word) {
-                    Some(TIME_WAIT) => continue,
-                    Some(LISTEN) => "tcp listening",
-                    Some(_) => "tcp",
-                    None => "udp",
+                let kind = match state {
+                    _ if table.starts_with("udp") => "udp",
+                    TIME_WAIT => continue,
+                    LISTEN => "tcp listening",
+                    _ => "tcp",
                 };
-                if let Ok(inode) = word(inode_at).parse() {
+                if let Ok(inode) = inode.parse() {
                     // Orphans of the kernel have inode 0 in common.
                     let key = if inode == 0 { u64::MAX - sockets.len() as u64 } else { inode };
                     sockets.insert(key, Socket { kind: kind.into(), port });

@@ -139,12 +139,12 @@ impl Effect {
                 | Kind::PauseWorkers
                 | Kind::PauseAgent
                 | Kind::PauseAgents
-                | Kind::Starve
-                | Kind::NetworkDown
-                | Kind::PacketLoss,
+                | Kind::Starve,
                 _,
-            ) => {
-                let effect = timed(lasts, degrade(job, fault, node, lasts, result));
+            ) => timed(lasts, pause_or_starve(job, fault, node, lasts, result)),
+            (Kind::NetworkDown | Kind::PacketLoss, _)
+            | (Kind::Partition | Kind::PartitionIn | Kind::PartitionOut | Kind::Delay, Some(_)) => {
+                let effect = timed(lasts, impair_links(job, fault, node));
                 effect.impair(job);
                 effect
             }
@@ -183,14 +183,6 @@ impl Effect {
             }
             (Kind::Pause | Kind::Slow, Some(node)) => {
                 timed(lasts, throttle(job, fault, node, lasts, now, result))
-            }
-            (
-                Kind::Partition | Kind::PartitionIn | Kind::PartitionOut | Kind::Delay,
-                Some(node),
-            ) => {
-                let effect = timed(lasts, cut_or_delay_links(job, fault, node));
-                effect.impair(job);
-                effect
             }
             (Kind::FlipGradient, Some(node)) => {
                 create(&job.fault_file(node, FLIP))?;
@@ -390,19 +382,23 @@ fn throttle(
     State::Throttled { processes, share, credit: 0.0, updated: now }
 }
 
-fn cut_or_delay_links(job: &LocalJob, fault: &Fault, node: usize) -> State {
+/// Cuts or delays the links of one node or else of all, or makes them drop packets.
+fn impair_links(job: &LocalJob, fault: &Fault, node: Option<usize>) -> State {
+    let nodes = node.map_or(job.all(), |node| node..node + 1);
     let delay = fault.latency.map_or(DEFAULT_LATENCY, |time| time.0);
+    let lost_per_mille = (fault.loss.unwrap_or(DEFAULT_LOSS) * 1000.0).round() as u32;
     let (way, condition) = match fault.kind {
         Kind::PartitionIn => (Way::Inward, Condition::CUT),
         Kind::PartitionOut => (Way::Outward, Condition::CUT),
-        Kind::Partition => (Way::Each, Condition::CUT),
+        Kind::Partition | Kind::NetworkDown => (Way::Each, Condition::CUT),
+        Kind::PacketLoss => (Way::Each, Condition { lost_per_mille, ..Condition::FINE }),
         _ => (Way::Each, Condition { delay, ..Condition::FINE }),
     };
-    impaired(job, node..node + 1, way, condition)
+    State::Impaired { packets_before: affected_packets(job, nodes.clone()), nodes, way, condition }
 }
 
-/// Pauses or starves processes, or drops packets, on one node or else on all.
-fn degrade(
+/// Pauses or starves processes, on one node or else on all.
+fn pause_or_starve(
     job: &LocalJob,
     fault: &Fault,
     node: Option<usize>,
@@ -410,15 +406,6 @@ fn degrade(
     result: &mut Injected,
 ) -> State {
     let nodes = node.map_or(job.all(), |node| node..node + 1);
-    match fault.kind {
-        Kind::NetworkDown => return impaired(job, nodes, Way::Each, Condition::CUT),
-        Kind::PacketLoss => {
-            let lost_per_mille = (fault.loss.unwrap_or(DEFAULT_LOSS) * 1000.0).round() as u32;
-            let lossy = Condition { lost_per_mille, ..Condition::FINE };
-            return impaired(job, nodes, Way::Each, lossy);
-        }
-        _ => {}
-    }
     let find = |name: String| match fault.kind {
         Kind::PauseWorker => Vec::from_iter(job.cluster.workers(&name).pop()),
         Kind::PauseWorkers => job.cluster.workers(&name),
@@ -438,10 +425,6 @@ fn degrade(
         return State::Starved(Starvation::new(processes, latency, job.max_step));
     }
     State::Throttled { processes, share: 0.0, credit: 0.0, updated: Instant::now() }
-}
-
-fn impaired(job: &LocalJob, nodes: Range<usize>, way: Way, condition: Condition) -> State {
-    State::Impaired { packets_before: affected_packets(job, nodes.clone()), nodes, way, condition }
 }
 
 /// Among several nodes, the proxy counts each packet at both ends.

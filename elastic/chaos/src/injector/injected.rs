@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// When and where a fault fired, and whether it took effect.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Injected {
     /// Its kind.
     pub kind: Kind,
@@ -42,9 +42,10 @@ pub struct Injected {
 }
 
 /// How far a fault got.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// The fault's time or step was not reached.
+    #[default]
     Pending,
     /// The scenario's duration ended before the fault was due.
     CutOff,
@@ -58,15 +59,8 @@ impl Injected {
             kind: fault.kind,
             node: fault.node,
             phase: fault.phase,
-            at_s: None,
-            timestamp: None,
-            step: None,
-            took_effect: false,
             detail: "the run ended before it was due".into(),
-            progress: Progress::Pending,
-            ended: 0,
-            damaged: None,
-            is_undetected: false,
+            ..Self::default()
         }
     }
 

@@ -38,7 +38,7 @@ fn scan(folder: &Path) -> Table {
     let mut nodes = HashMap::new();
     for process in &processes {
         if let Some(node) = node_of(process, &processes) {
-            nodes.extend(socket_inodes(process).map(|inode| (inode, node)));
+            nodes.extend(process.socket_inodes().map(|inode| (inode, node)));
         }
     }
     let entry = |line: &str| {
@@ -56,13 +56,6 @@ fn node_of(process: &Process, all: &[Process]) -> Option<usize> {
     };
     let Role::Agent(name) = &agent.role else { return None };
     node_index(name)
-}
-
-fn socket_inodes(process: &Process) -> impl Iterator<Item = u64> {
-    let entries = fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
-    let links = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
-    links
-        .filter_map(|link| link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok())
 }
 
 /// As `/proc/net/tcp` writes an address.

@@ -82,9 +82,7 @@ impl Rules {
         self.lock().1
     }
 
-    /// A stranger's traffic is fine: it is no node.
-    pub(super) fn of(&self, plane: Plane, from: Option<usize>, to: usize) -> Condition {
-        let Some(from) = from else { return Condition::FINE };
+    pub(super) fn of(&self, plane: Plane, from: usize, to: usize) -> Condition {
         self.lock().0.get(&(plane, from, to)).copied().unwrap_or(Condition::FINE)
     }
 

@@ -5,7 +5,7 @@ use std::{
     cmp::Reverse,
     collections::BinaryHeap,
     io,
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{SocketAddr, UdpSocket},
     sync::{
         Arc,
         atomic::Ordering::Relaxed,
@@ -64,9 +64,8 @@ fn receive(shared: &Shared, faces: &[UdpSocket], to: usize, queue: &SyncSender<L
     while !shared.rules.is_closed() {
         // A face whose node is down reports that the last datagram was refused.
         let Ok((length, source)) = faces[to].recv_from(&mut buffer) else { continue };
-        let from = node_at(shared, source);
+        let Some(from) = node_at(shared, source) else { continue };
         let condition = shared.rules.of(Plane::Control, from, to);
-        let Some(from) = from else { continue };
         if condition != Condition::FINE {
             for node in [from, to] {
                 shared.affected[node].fetch_add(1, Relaxed);
@@ -103,9 +102,8 @@ fn deliver(shared: &Shared, faces: &[UdpSocket], to: usize, late: &Receiver<Late
         while let Some(Reverse(late)) = waiting.peek()
             && late.due <= now
         {
-            if let Some(Reverse(late)) = waiting.pop() {
-                send(&faces[late.from], &late.bytes, target);
-            }
+            send(&faces[late.from], &late.bytes, target);
+            waiting.pop();
         }
         let next = waiting.peek().map_or(LOOK, |Reverse(late)| late.due - now);
         match late.recv_timeout(next.min(LOOK)) {
@@ -125,9 +123,5 @@ fn send(face: &UdpSocket, bytes: &[u8], target: SocketAddr) {
 }
 
 fn node_at(shared: &Shared, source: SocketAddr) -> Option<usize> {
-    let is = |node: &usize| -> bool {
-        let real: IpAddr = shared.real(*node, 0).ip();
-        real == source.ip()
-    };
-    (0..shared.nodes).find(is)
+    (0..shared.nodes).find(|node| shared.real(*node, 0).ip() == source.ip())
 }

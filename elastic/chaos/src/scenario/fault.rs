@@ -10,7 +10,7 @@ use super::{
 };
 
 /// One fault. It fires once all triggers that are set (`at`, `step`, `phase`) are met.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
     /// What happens.
@@ -45,19 +45,7 @@ impl Fault {
     /// A fault without a trigger.
     #[must_use]
     pub fn new(kind: Kind, phase: Option<Phase>) -> Self {
-        Self {
-            kind,
-            node: None,
-            at: None,
-            step: None,
-            phase,
-            lasts: None,
-            notice: None,
-            factor: None,
-            latency: None,
-            loss: None,
-            silent: false,
-        }
+        Self { kind, phase, ..Self::default() }
     }
 
     /// Whether this is a disk or bucket fault in a phase that does not recur during training.

@@ -8,10 +8,11 @@ use serde::{
 };
 
 /// What a fault does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// SIGKILL to one worker.
+    #[default]
     KillWorker,
     /// SIGKILL to a node's agent and workers.
     KillNode,
