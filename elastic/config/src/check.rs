@@ -97,19 +97,11 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
         broken.extend(config.check_extensions().err().map(describe));
     }
     broken.extend(config.check_checkpoint_keys().err().map(describe));
-    let mut rule = |holds: bool, text: String| {
-        if !holds {
-            broken.push(text);
-        }
-    };
     if let Err(inconsistent) = config.timeouts() {
-        rule(
-            false,
-            format!(
-                "elastic.failure_budget_ms = {} with elastic.step_timeout_s = {}: {inconsistent}",
-                elastic.failure_budget_ms, elastic.step_timeout_s
-            ),
-        );
+        broken.push(format!(
+            "elastic.failure_budget_ms = {} with elastic.step_timeout_s = {}: {inconsistent}",
+            elastic.failure_budget_ms, elastic.step_timeout_s
+        ));
     }
     broken
 }

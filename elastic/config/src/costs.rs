@@ -43,12 +43,10 @@ impl Config {
         if self.is_script() {
             return Ok(self.script_model(&self.script_sizes()?));
         }
-        let keys = &self.parallelism;
         Ok(Model {
             frozen: self.frozen(mesh),
             auto_recompute: self.recomputes_automatically(),
-            always_reshards: keys.fsdp_reshard_after_forward == Reshard::Always,
-            max_round: keys.fsdp_max_micro_batches.unwrap_or(u32::MAX),
+            max_round: self.parallelism.fsdp_max_micro_batches.unwrap_or(u32::MAX),
             kernels: self.kernels(),
             experts: self.expert_costs(),
             muon: self.muon_costs(),
@@ -62,6 +60,7 @@ impl Config {
         Model {
             gpu: self.uses_gpus().then(|| self.gpu_options()),
             auto: self.shards_automatically(),
+            always_reshards: self.parallelism.fsdp_reshard_after_forward == Reshard::Always,
             max_copies: if has_copies { self.elastic.max_peer_copies } else { 0 },
             requires_copies: self.elastic.peer_copies == PeerCopies::On,
             checkpoints: self.checkpoint.enable,
@@ -76,7 +75,6 @@ impl Config {
             frozen,
             is_script: true,
             script: Some(sizes.memory()),
-            always_reshards: self.parallelism.fsdp_reshard_after_forward == Reshard::Always,
             max_round: self.parallelism.fsdp_max_micro_batches.unwrap_or(1),
             max_copies: if self.sharding().is_sharded() { model.max_copies } else { 0 },
             ..model

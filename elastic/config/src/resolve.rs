@@ -14,7 +14,7 @@ use super::{check, schema, startup::Folders, trainer_script::Fallback};
 const ALIASES: &[(&str, &str)] = &[("debug.seed", "training.seed")];
 
 /// A configuration and how it came about.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Resolved {
     /// The configuration.
     pub config: Config,
@@ -35,15 +35,7 @@ pub struct Resolved {
 /// As if it had come from other processes.
 impl From<Config> for Resolved {
     fn from(config: Config) -> Self {
-        Self {
-            config,
-            origins: BTreeMap::new(),
-            given: BTreeMap::new(),
-            notes: Vec::new(),
-            is_fresh: false,
-            folders: Folders::default(),
-            fallback: None,
-        }
+        Self { config, ..Self::default() }
     }
 }
 
@@ -66,7 +58,7 @@ pub(super) fn checked(resolved: Resolved) -> Result<Resolved, ConfigError> {
 
 /// Applies layers of assignments, weakest first. An overridden value is not checked.
 pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigError> {
-    let mut resolved = Resolved::from(Config::default());
+    let mut resolved = Resolved::default();
     let mut problems = Vec::new();
     for (index, layer) in layers.iter().enumerate() {
         let is_final = |key: &str| {

@@ -247,10 +247,6 @@ impl Resolved {
         let given = self.origins.iter().filter(
             |(_, origin)| matches!(origin, Origin::File(file, _) if Some(file.as_path()) == script),
         );
-        let argument = |(key, _): (&String, _)| match self.get(key) {
-            Value::Text(text) => format!("--{key}={text}"),
-            value => format!("--{key}={value}"),
-        };
-        given.map(argument).collect()
+        given.map(|(key, _)| format!("--{key}={}", crate::value::plain(&self.get(key)))).collect()
     }
 }

@@ -134,7 +134,7 @@ pub fn split_arguments(arguments: Vec<String>) -> (Vec<String>, Vec<String>) {
             rest.push(argument);
             continue;
         };
-        let takes = match (written.value, written.flag()) {
+        let takes = match (written.value, is_flag(&written.key)) {
             (Some(_), _) => false,
             (None, true) => arguments.peek().is_some_and(|next| is_bool(next)),
             (None, false) => arguments.peek().is_some_and(|next| !next.starts_with("--")),
@@ -158,7 +158,7 @@ pub(super) fn arguments(overrides: &[String]) -> Result<Vec<Assignment>, ConfigE
         })?;
         let value = match written.value {
             Some(value) => value.to_owned(),
-            None if written.flag() => overrides
+            None if is_flag(&written.key) => overrides
                 .next_if(|next| is_bool(next))
                 .map_or_else(|| "true".to_owned(), Clone::clone),
             None => {
@@ -244,23 +244,16 @@ impl<'a> Written<'a> {
             return Some(Self { key, schema: Some(schema), negated: false, value });
         }
         let positive = last.strip_prefix("no_").map(|last| format!("{section}.{last}"));
-        let bool_key = |key: &String| match Key::find(key) {
-            Some(known) => known.kind == Kind::Bool,
-            None => torchtitan::is_bool(key),
-        };
-        Some(match positive.filter(bool_key) {
+        Some(match positive.filter(|key| is_flag(key)) {
             Some(key) => Self { schema: Key::find(&key), key, negated: true, value },
             None => Self { key, schema: None, negated: false, value },
         })
     }
+}
 
-    /// Whether the argument may stand alone.
-    fn flag(&self) -> bool {
-        match self.schema {
-            Some(key) => key.kind == Kind::Bool,
-            None => torchtitan::is_bool(&self.key),
-        }
-    }
+/// Whether the argument for this key may stand alone.
+fn is_flag(key: &str) -> bool {
+    Key::find(canonical(key)).map_or_else(|| torchtitan::is_bool(key), |key| key.kind == Kind::Bool)
 }
 
 fn is_bool(text: &str) -> bool {

@@ -12,7 +12,7 @@ use super::{
     Config, Key, Origin, Resolved, applies_to_scripts,
     schema::KEYS,
     script::SHARDING_KEYS,
-    value::{Allowed, Field, Value},
+    value::{Allowed, Value, plain},
 };
 
 /// The value of `job.script` that names the package's script.
@@ -276,7 +276,6 @@ impl Resolved {
 
     /// A key's value as on a command line.
     fn text_of(&self, key: &str) -> String {
-        let plain = |value: &Value| String::from_value(value).unwrap_or_else(|| value.to_string());
         match self.get(key) {
             Value::List(items) => Vec::from_iter(items.iter().map(plain)).join(","),
             value => plain(&value),

@@ -265,12 +265,8 @@ impl Field for Modules {
     const KIND: Kind = Kind::Text;
     const CHOICES: &'static [&'static str] = &["a list of lists of modules"];
     fn from_value(value: &Value) -> Option<Self> {
-        let name = |value: &Value| match value {
-            Value::Text(name) => Some(name.clone()),
-            _ => None,
-        };
         let part = |value: &Value| match value {
-            Value::List(names) => names.iter().map(name).collect::<Option<Vec<_>>>(),
+            Value::List(names) => names.iter().map(String::from_value).collect::<Option<Vec<_>>>(),
             _ => None,
         };
         match value {

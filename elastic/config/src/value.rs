@@ -69,11 +69,13 @@ pub trait Field: Sized {
     fn to_value(&self) -> Value;
     /// The value as plain text, for names that other crates look up.
     fn text(&self) -> String {
-        match self.to_value() {
-            Value::Text(text) => text,
-            value => value.to_string(),
-        }
+        plain(&self.to_value())
     }
+}
+
+/// A value as TOML writes it, but text without quotes.
+pub(crate) fn plain(value: &Value) -> String {
+    String::from_value(value).unwrap_or_else(|| value.to_string())
 }
 
 /// Implements [`Field`] for an enum: the first name is the one it prints, the
@@ -194,11 +196,7 @@ impl fmt::Display for Value {
             Self::Real(x) => write!(f, "{x:?}"),
             Self::Text(x) => toml::Value::String(x.clone()).fmt(f),
             Self::List(items) => {
-                f.write_str("[")?;
-                for (i, item) in items.iter().enumerate() {
-                    write!(f, "{}{item}", if i == 0 { "" } else { ", " })?;
-                }
-                f.write_str("]")
+                write!(f, "[{}]", Vec::from_iter(items.iter().map(Self::to_string)).join(", "))
             }
         }
     }

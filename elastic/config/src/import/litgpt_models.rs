@@ -26,14 +26,14 @@ const FLAVORS: [(&str, &str, &str); 7] = [
     ("Mistral-7B-v0.3", "mistral", "7B"),
 ];
 
-/// Each row of [`TABLE`]: its settings, and the names of the models that have them.
-fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
-    TABLE.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "))
+/// Each row of a table: the settings in [`TABLE`] or the owner in [`HUB`], and the models' names.
+fn rows(table: &'static str) -> impl Iterator<Item = (&'static str, &'static str)> {
+    table.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "))
 }
 
 /// The names of LitGPT's models that can be trained here without the hub's `config.json`.
 pub fn litgpt_names() -> impl Iterator<Item = &'static str> {
-    rows().flat_map(|(_, names)| names.split(' '))
+    rows(TABLE).flat_map(|(_, names)| names.split(' '))
 }
 
 /// One of LitGPT's models on the hub.
@@ -49,9 +49,7 @@ pub(super) struct OnHub {
 pub(super) fn on_hub(given: &str) -> Option<OnHub> {
     let bare = |name: &str| name.to_lowercase().trim_end_matches("-hf").to_owned();
     let wanted = bare(given.rsplit('/').next().unwrap_or_default());
-    let rows =
-        HUB.lines().filter(|line| !line.starts_with('#')).filter_map(|it| it.split_once(": "));
-    rows.flat_map(|(owner, names)| names.split(' ').map(move |name| (owner, name))).find_map(
+    rows(HUB).flat_map(|(owner, names)| names.split(' ').map(move |name| (owner, name))).find_map(
         |(owner, entry)| {
             let (name, theirs) = entry.split_once('=').unwrap_or((entry, entry));
             let repository = format!("{}/{theirs}", owner.trim_start_matches('+'));
@@ -65,7 +63,7 @@ pub(super) fn on_hub(given: &str) -> Option<OnHub> {
 }
 
 fn settings_of(name: &str) -> Option<Settings> {
-    let (row, _) = rows().find(|(_, names)| names.split(' ').any(|known| known == name))?;
+    let (row, _) = rows(TABLE).find(|(_, names)| names.split(' ').any(|known| known == name))?;
     let mut settings = Settings::from([
         ("norm_class_name".into(), json!("RMSNorm")),
         ("mlp_class_name".into(), json!("LLaMAMLP")),

@@ -30,7 +30,8 @@ pub use self::{
     recipe::RECIPE_ADVICE,
     spelling::flag_advice,
 };
-use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
+use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source};
+use crate::value::{Value, plain};
 
 /// The TOML text, and one line for each setting that was not carried over.
 pub fn import(file: &Path) -> Result<(String, Vec<String>)> {
@@ -174,10 +175,6 @@ impl Import {
         }
         text
     }
-}
-
-fn plain(value: &Value) -> String {
-    String::from_value(value).unwrap_or_else(|| value.to_string())
 }
 
 #[cfg(test)]
