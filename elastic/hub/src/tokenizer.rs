@@ -117,6 +117,10 @@ impl Tokenizer {
         }
     }
 
+    fn file(&self) -> Option<&FileTokenizer> {
+        if let Self::File(file) = self { Some(file) } else { None }
+    }
+
     /// What a dataset says of it.
     #[must_use]
     pub fn description(&self) -> tokens::Tokenizer {
@@ -131,10 +135,7 @@ impl Tokenizer {
     /// Its `tokenizer.json`, if it has one.
     #[must_use]
     pub fn json(&self) -> Option<&[u8]> {
-        match self {
-            Self::Byte => None,
-            Self::File(file) => Some(&file.json),
-        }
+        Some(&self.file()?.json)
     }
 
     /// Every token is below it.
@@ -151,28 +152,19 @@ impl Tokenizer {
     /// The token that begins a document.
     #[must_use]
     pub fn bos(&self) -> Option<u32> {
-        match self {
-            Self::Byte => None,
-            Self::File(file) => file.bos,
-        }
+        self.file()?.bos
     }
 
     /// The token that ends a document, where another one begins it.
     #[must_use]
     pub fn eos(&self) -> Option<u32> {
-        match self {
-            Self::Byte => None,
-            Self::File(file) => file.eos,
-        }
+        self.file()?.eos
     }
 
     /// The text of one token, as the tokenizer has it.
     #[must_use]
     pub fn token(&self, id: u32) -> Option<String> {
-        match self {
-            Self::Byte => None,
-            Self::File(file) => file.inner.id_to_token(id),
-        }
+        self.file()?.inner.id_to_token(id)
     }
 
     /// The tokens of each text, with nothing around them; on all cores.
@@ -185,8 +177,8 @@ impl Tokenizer {
                 Ok(texts.iter().map(|text| text.bytes().map(u32::from).collect()).collect())
             }
             Self::File(file) => {
-                let encoded = file.inner.encode_batch_fast(texts.to_vec(), false);
-                let encoded = encoded.map_err(|error| Error::Refused(error.to_string()))?;
+                let encoded =
+                    file.inner.encode_batch_fast(texts.to_vec(), false).map_err(refused)?;
                 Ok(encoded.iter().map(|encoding| encoding.get_ids().to_vec()).collect())
             }
         }
@@ -218,8 +210,7 @@ impl Tokenizer {
     #[doc(hidden)]
     #[must_use]
     pub fn control_token(&self, text: &str) -> Option<u32> {
-        let Self::File(file) = self else { return None };
-        let added = file.inner.get_added_tokens_decoder();
+        let added = self.file()?.inner.get_added_tokens_decoder();
         let is_written = |content: &str| !content.trim().is_empty() && text.contains(content);
         let ids = self.encode_one(text).ok()?.into_iter();
         ids.filter(|id| added.get(id).is_some_and(|token| is_written(&token.content)))
@@ -274,7 +265,7 @@ impl Tokenizer {
             }
             Self::File(file) => {
                 let ids: Vec<u32> = ids.iter().filter_map(|id| u32::try_from(*id).ok()).collect();
-                file.inner.decode(&ids, true).map_err(|error| Error::Refused(error.to_string()))
+                file.inner.decode(&ids, true).map_err(refused)
             }
         }
     }

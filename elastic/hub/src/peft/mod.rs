@@ -22,7 +22,7 @@ use self::{
     adapted::{Adapted, Parts},
     keys::Part,
     settings::Settings,
-    whole::{Head, Replaced, Saved},
+    whole::{Head, Saved},
 };
 use super::{
     Files,
@@ -141,7 +141,7 @@ impl Adapter {
                 is_tied: self.was_tied && self.head == Head::Unchanged,
                 ..Changes::default()
             };
-            changes.apply(Replaced::over(model, Saved::new(self.file.clone()), self.head)?)
+            changes.apply(whole::replace(model, Saved::new(self.file.clone()), self.head)?)
         };
         let model = resized().map_err(|error| match self.settings.text("task_type") {
             Some(task) if !["CAUSAL_LM", "FEATURE_EXTRACTION"].contains(&task) => anyhow!(

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, rc::Rc};
 use dcp::{
     Region,
     convert::{Error, Source, Tensor, WeightFiles, experts},
+    unstable::{Composed, Origin},
 };
 
 use super::{
@@ -63,93 +64,66 @@ impl Source for Saved {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Origin {
-    Base,
-    Saved,
-}
-
 /// A base model in which the [`Saved`] tensors replace the original ones.
-pub(super) struct Replaced {
+pub(super) fn replace(
     base: Box<dyn Source>,
-    saved: Box<dyn Source>,
-    /// By name: the stored tensor, and where to read it.
-    tensors: BTreeMap<String, (Tensor, Origin)>,
-    /// The rows of the saved embedding or head.
-    vocab_size: Option<u64>,
-}
-
-impl Replaced {
-    pub(super) fn over(
-        base: Box<dyn Source>,
-        saved: Saved,
-        head: Head,
-    ) -> Result<Box<dyn Source>, Error> {
-        if saved.tensors.is_empty() && head == Head::Unchanged {
-            return Ok(base);
+    saved: Saved,
+    head: Head,
+) -> Result<Box<dyn Source>, Error> {
+    if saved.tensors.is_empty() && head == Head::Unchanged {
+        return Ok(base);
+    }
+    let head_name = HF_VOCABULARY[1];
+    let of_saved = |stored| Origin { source: 0, stored, within: None };
+    let of_base = |stored| Origin { source: 1, stored, within: None };
+    let entry = |stored: Tensor| (stored.fqn.clone(), of_base(stored));
+    let mut tensors = BTreeMap::from_iter(base.tensors().into_iter().map(entry));
+    let embedding = |tensors: &BTreeMap<String, Origin>| {
+        tensors.iter().find_map(|(name, entry)| keys::is_embedding(name).then(|| entry.clone()))
+    };
+    let base_embedding = embedding(&tensors);
+    let saved = experts::stack(saved)?;
+    let mut saved_head = None;
+    for stored in saved.tensors() {
+        if stored.fqn == head_name {
+            saved_head = Some(of_saved(stored));
+            continue;
         }
-        let head_name = HF_VOCABULARY[1];
-        let entry = |stored: Tensor| (stored.fqn.clone(), (stored, Origin::Base));
-        let mut tensors = BTreeMap::from_iter(base.tensors().into_iter().map(entry));
-        let embedding = |tensors: &BTreeMap<String, (Tensor, Origin)>| {
-            tensors.iter().find_map(|(name, entry)| keys::is_embedding(name).then(|| entry.clone()))
+        let names = keys::stored_names(&stored.fqn);
+        let Some(name) = names.into_iter().find(|name| tensors.contains_key(name)) else {
+            let detail = "the adapter has this tensor, but its base model does not".into();
+            return Err(Error::Name { fqn: stored.fqn, detail });
         };
-        let base_embedding = embedding(&tensors);
-        let saved = experts::stack(saved)?;
-        let mut saved_head = None;
-        for stored in saved.tensors() {
-            if stored.fqn == head_name {
-                saved_head = Some((stored, Origin::Saved));
-                continue;
-            }
-            let names = keys::stored_names(&stored.fqn);
-            let Some(name) = names.into_iter().find(|name| tensors.contains_key(name)) else {
-                let detail = "the adapter has this tensor, but its base model does not".into();
-                return Err(Error::Name { fqn: stored.fqn, detail });
-            };
-            tensors.insert(name, (stored, Origin::Saved));
-        }
-        let new_head = saved_head.or(match head {
-            Head::Unchanged => None,
-            Head::BaseEmbedding => base_embedding,
-            Head::Embedding => embedding(&tensors),
-        });
-        tensors.extend(new_head.map(|found| (head_name.to_owned(), found)));
-        let matrices = saved.tensors().into_iter().filter(|it| is_vocabulary(&it.fqn));
-        let vocab_size = matrices.filter_map(|it| it.shape.first().copied()).max();
-        for (name, (stored, _)) in tensors.iter().filter(|(name, _)| is_vocabulary(name)) {
-            if stored.shape.first().copied() < vocab_size {
-                left_out::say_once(format!(
-                    "warning: the adapter has new tokens, but PEFT has not saved their rows of \
-                     {name}, so they get the mean of the others: to keep them, list both the \
-                     embedding and the head in modules_to_save"
-                ));
-            }
-        }
-        Ok(Box::new(Self { base, saved: Box::new(saved), tensors, vocab_size }))
+        tensors.insert(name, of_saved(stored));
     }
-}
-
-impl Source for Replaced {
-    fn tensors(&self) -> Vec<Tensor> {
-        let all = self.tensors.iter().map(|(name, (stored, _))| renamed(stored, name));
-        let mut all = Vec::from_iter(all);
+    let new_head = saved_head.or(match head {
+        Head::Unchanged => None,
+        Head::BaseEmbedding => base_embedding,
+        Head::Embedding => embedding(&tensors),
+    });
+    tensors.extend(new_head.map(|found| (head_name.to_owned(), found)));
+    let matrices = saved.tensors().into_iter().filter(|it| is_vocabulary(&it.fqn));
+    let vocab_size = matrices.filter_map(|it| it.shape.first().copied()).max();
+    for (name, Origin { stored, .. }) in tensors.iter().filter(|(name, _)| is_vocabulary(name)) {
+        if stored.shape.first().copied() < vocab_size {
+            left_out::say_once(format!(
+                "warning: the adapter has new tokens, but PEFT has not saved their rows of \
+                 {name}, so they get the mean of the others: to keep them, list both the \
+                 embedding and the head in modules_to_save"
+            ));
+        }
+    }
+    let tensors = tensors.into_iter().map(|(name, origin)| {
+        let mut tensor = renamed(&origin.stored, &name);
         // If the vocabulary has shrunk, PEFT may have saved only one of its two matrices.
-        let limit = self.vocab_size.unwrap_or(u64::MAX);
-        for tensor in all.iter_mut().filter(|it| is_vocabulary(&it.fqn)) {
-            if let Some(rows) = tensor.shape.first_mut() {
-                *rows = limit.min(*rows);
-            }
+        if is_vocabulary(&name)
+            && let Some(rows) = tensor.shape.first_mut()
+        {
+            *rows = vocab_size.unwrap_or(u64::MAX).min(*rows);
         }
-        all
-    }
-
-    fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
-        let found = self.tensors.get(&tensor.fqn);
-        let (stored, origin) = found.ok_or_else(|| Error::Missing(tensor.fqn.clone()))?;
-        let source = if *origin == Origin::Base { &self.base } else { &self.saved };
-        source.read(stored, region, into)
-    }
+        (tensor, origin)
+    });
+    Ok(Box::new(Composed::new(vec![Box::new(saved), base], tensors)))
 }
 
 fn renamed(stored: &Tensor, name: &str) -> Tensor {
