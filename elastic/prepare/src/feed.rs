@@ -99,7 +99,7 @@ impl<'a> Feed<'a> {
     ) -> Result<(), Error> {
         let (path, recipe) = (content.path, self.recipe);
         let key = recipe.text_key.as_str();
-        records::read(table, content, &[key], &mut |place, values| match &values[0] {
+        records::read(table, content, &[key], &mut |place, values, _| match &values[0] {
             Value::String(text) if !text.is_empty() => {
                 counts.documents += 1;
                 let is_held_out =

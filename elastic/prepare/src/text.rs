@@ -161,7 +161,8 @@ fn boundary(tokenizer: &Tokenizer, text: &str) -> Result<usize, Error> {
     Ok(last)
 }
 
-fn char_start(text: &str, at: usize) -> usize {
+/// The last character boundary up to byte `at`.
+pub(super) fn char_start(text: &str, at: usize) -> usize {
     (0..=at).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0)
 }
 

@@ -9,10 +9,10 @@ use hub::tokenizer::Tokenizer;
 use super::{
     notes::{Remark, Remarks},
     record::{Conversation, Example},
-    render::{Chat, prefix},
+    render::Chat,
     stops::Stops,
 };
-use crate::{Reader, records::UNSUPPORTED};
+use crate::{Reader, records::UNSUPPORTED, text::char_start};
 
 /// Extra tokens to encode, because truncating a text can change its last few tokens.
 const MARGIN: usize = 256;
@@ -132,7 +132,7 @@ impl Encoder<'_> {
         // To avoid tokenizing all of a huge text, guess 6 bytes per token, and double as needed.
         let mut bytes = 6 * (self.max_len + MARGIN);
         loop {
-            let head = prefix(text, bytes);
+            let head = &text[..char_start(text, bytes.min(text.len()))];
             let mut tokens = self.tokenizer.encode_with_offsets(head)?;
             if head.len() == text.len() || tokens.len() > self.max_len + MARGIN {
                 tokens.truncate(self.max_len + 1);

@@ -325,7 +325,7 @@ impl Builder<'_> {
                 let record = legacy::Record { values, json: json.to_vec() };
                 push(place, Record::Legacy(record), json.len())
             };
-            records::read_with_json(table, content, &legacy::FIELDS, &mut sink)?;
+            records::read(table, content, &legacy::FIELDS, &mut sink)?;
         } else {
             records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
                 let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };

@@ -344,10 +344,5 @@ fn appears(piece: &str, mut text: &str) -> bool {
 
 fn shared_bytes(first: &str, second: &str) -> usize {
     let same = first.bytes().zip(second.bytes()).take_while(|(a, b)| a == b).count();
-    prefix(first, same).len()
-}
-
-/// Truncates `text` to at most `bytes`, at a character boundary.
-pub(super) fn prefix(text: &str, bytes: usize) -> &str {
-    (0..=bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    crate::text::char_start(first, same)
 }

@@ -37,7 +37,7 @@ pub(super) fn read(
             column.map_or(Ok(Value::Null), |column| value(batch.column(column), row))
         };
         let values = columns.iter().map(cell).collect::<Result<_, _>>();
-        sink(place, values.map_err(|error| place.error(path, describe(error)))?)
+        sink(place, values.map_err(|error| place.error(path, describe(error)))?, &[])
     })
 }
 

@@ -26,7 +26,7 @@ pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), 
             None => Ok(Value::Null),
         };
         let values = layout.columns.iter().map(value).collect::<Result<_, _>>();
-        sink(place, values.map_err(|_| place.error(path, NOT_UTF8))?)
+        sink(place, values.map_err(|_| place.error(path, NOT_UTF8))?, &[])
     })
 }
 

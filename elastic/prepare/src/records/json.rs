@@ -9,14 +9,14 @@ use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
 use super::{
-    Content, Error, JsonSink, MAX_RECORD_BYTES, NOT_UTF8, ObjectSink, Place, is_named,
+    Content, Error, MAX_RECORD_BYTES, NOT_UTF8, ObjectSink, Place, Sink, is_named,
     json_scanner::Scanner, select, too_large,
 };
 
 /// A file is refused if it starts with more than this many records without a requested field.
 const SCHEMA_RECORDS: usize = 1000;
 
-pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<(), Error> {
+pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
     let path = content.path;
     let mut scanner = Scanner::new(BufReader::with_capacity(1 << 16, content.reader));
     let mut bytes = Vec::new();

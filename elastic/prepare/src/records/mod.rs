@@ -55,8 +55,9 @@ impl fmt::Display for Place {
     }
 }
 
-/// Receives a record's value for each requested field, null where it has none.
-pub(super) type Sink<'a> = &'a mut dyn FnMut(Place, Vec<Value>) -> Result<(), Error>;
+/// Receives a record's value for each requested field, null where it has none, and the text of a
+/// JSON record, which is empty in other formats.
+pub(super) type Sink<'a> = &'a mut dyn FnMut(Place, Vec<Value>, &[u8]) -> Result<(), Error>;
 
 /// Reads all records in order. The file must have at least one of `fields`.
 pub(super) fn read(
@@ -66,25 +67,9 @@ pub(super) fn read(
     sink: Sink,
 ) -> Result<(), Error> {
     match table {
-        Table::Json => json::read(content, fields, &mut |place, values, _| sink(place, values)),
+        Table::Json => json::read(content, fields, sink),
         Table::Csv => csv::read(content, fields, sink),
         _ => columnar::read(table, content, fields, sink),
-    }
-}
-
-/// A [`Sink`] that also receives the text of a JSON record, which is empty in other formats.
-pub(super) type JsonSink<'a> = &'a mut dyn FnMut(Place, Vec<Value>, &[u8]) -> Result<(), Error>;
-
-/// [`read`] for a [`JsonSink`].
-pub(super) fn read_with_json(
-    table: Table,
-    content: Content,
-    fields: &[&str],
-    sink: JsonSink,
-) -> Result<(), Error> {
-    match table {
-        Table::Json => json::read(content, fields, sink),
-        _ => read(table, content, fields, &mut |place, values| sink(place, values, &[])),
     }
 }
 
