@@ -17,7 +17,7 @@ use crate::exit::Exit;
 
 use super::bar::Bar;
 use super::hugging_face::{from_hf, to_hf, to_litgpt};
-use super::{AddedCommand, Error, average, is_checkpoint, newest, torchtitan};
+use super::{AddedCommand, Error, average, conclude, is_checkpoint, newest, torchtitan};
 
 /// What safetensors hold.
 const TENSORS: &str = "tensors";
@@ -59,20 +59,22 @@ pub(super) fn run(command: CkptCommand) -> Exit {
         }
         CkptCommand::Ls { .. } | CkptCommand::Verify { .. } | CkptCommand::Show(_) => Ok(()),
     };
-    done.map_or_else(|error| fail(Exit::Failed, &error), |()| Exit::Finished)
+    conclude(done)
 }
 
-pub(super) fn run_added(command: &AddedCommand) -> Result<(), Error> {
-    match command {
-        AddedCommand::Average(args) => {
-            converted(&args.out, TENSORS, |progress| average::run(args, progress))
-        }
-        AddedCommand::ToLitgpt(args) => {
-            converted(&args.target, TENSORS, |progress| to_litgpt(args, progress))
-        }
-        AddedCommand::ToTorchtitan(args) => {
-            converted(&args.target, VALUES, |progress| torchtitan::run(args, progress))
-        }
+impl AddedCommand {
+    pub(in crate::command) fn run(&self) -> Exit {
+        conclude(match self {
+            Self::Average(args) => {
+                converted(&args.out, TENSORS, |progress| average::run(args, progress))
+            }
+            Self::ToLitgpt(args) => {
+                converted(&args.target, TENSORS, |progress| to_litgpt(args, progress))
+            }
+            Self::ToTorchtitan(args) => {
+                converted(&args.target, VALUES, |progress| torchtitan::run(args, progress))
+            }
+        })
     }
 }
 

@@ -17,18 +17,15 @@ use dcp::{
 use hub::{CONFIG_FILE, folders::move_aside};
 
 use super::{
-    Error, Lines, Selected,
+    Error, FILE_BYTES, Lines, Selected,
     convert::{dtype, opened},
-    hugging_face::{Model, ToLitgptArgs, to_hf, to_litgpt},
+    hugging_face::{Model, NO_FLAGS, ToLitgptArgs, to_hf, to_litgpt},
     is_model, lora, newest,
 };
 use crate::{
     cli::{HfModel, ToHfArgs},
     console,
 };
-
-/// Bytes of a file of weights, as Hugging Face's programs cut them.
-const FILE: u64 = 5_000_000_000;
 
 /// What a job exports when it has finished.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,7 +108,9 @@ fn export(mine: &Config) -> Result<Option<PathBuf>> {
     };
     actors::breakpoint::Point::Exporting.pass();
     let work = || Ok(ensure(config, format, &folder, asks)?);
-    let exported = one_at_a_time(mine, work).flatten();
+    // In a bucket an export is written in place, and each node that starts late attempts it.
+    let exported =
+        if dcp::storage::is_url(&folder) { locked(mine, work).flatten() } else { work() };
     exported.map(Some).context("cannot export the model weights")
 }
 
@@ -158,12 +157,9 @@ fn ensure(
     match format {
         Format::Peft => lora::to_peft(&source, &target, export_dtype, progress)?,
         Format::HuggingFace => {
-            let model =
-                HfModel { heads: None, hf_assets_path, model_name: None, model_flavor: None };
-            to_hf(
-                &ToHfArgs { source, target, model, export_dtype, max_shard_size: FILE },
-                progress,
-            )?
+            let model = HfModel { hf_assets_path, ..NO_FLAGS };
+            let args = ToHfArgs { source, target, model, export_dtype, max_shard_size: FILE_BYTES };
+            to_hf(&args, progress)?
         }
         Format::Litgpt => {
             to_litgpt(&ToLitgptArgs { source, target, hf_assets_path, export_dtype }, progress)?
@@ -178,15 +174,6 @@ fn ensure(
         }
     };
     Ok(result)
-}
-
-/// In a bucket an export is written in place, and each node that starts late attempts it.
-fn one_at_a_time<T: Send>(config: &Config, work: impl FnOnce() -> T + Send) -> Result<T> {
-    if dcp::storage::is_url(&config.checkpoint_folder()) {
-        locked(config, work)
-    } else {
-        Ok(work())
-    }
 }
 
 /// Runs `work` on the checkpoint folder while no other node does.

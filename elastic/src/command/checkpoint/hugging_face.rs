@@ -32,7 +32,7 @@ use crate::{
     tokenizer::Tokenizer,
 };
 
-const NO_FLAGS: HfModel =
+pub(super) const NO_FLAGS: HfModel =
     HfModel { heads: None, hf_assets_path: None, model_name: None, model_flavor: None };
 
 /// The model in a checkpoint, with any adapters merged in.
@@ -197,9 +197,8 @@ pub(in crate::command) struct ToLitgptArgs {
 }
 
 pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<Report, Error> {
-    let hf_assets_path = args.hf_assets_path.clone();
     let model = Model::open(&args.source)?;
-    let given = HfModel { hf_assets_path, ..NO_FLAGS };
+    let given = HfModel { hf_assets_path: args.hf_assets_path.clone(), ..NO_FLAGS };
     let exported = model.export(&given, args.export_dtype, |weights, mut files| {
         let config = hub::parse(files.get(CONFIG_FILE).ok_or(Error::Model)?);
         let yaml = config.and_then(|config| {

@@ -83,23 +83,22 @@ pub(super) enum AddedCommand {
     ToTorchtitan(torchtitan::ToTorchtitanArgs),
 }
 
-impl AddedCommand {
-    pub(super) fn run(&self) -> Exit {
-        match convert::run_added(self) {
-            Ok(()) => Exit::Finished,
-            Err(error @ Error::Arguments(_)) => fail(Exit::Usage, &error),
-            Err(error) => fail(Exit::Failed, &error),
-        }
-    }
-}
-
 /// Runs one of the commands.
 pub(super) fn run(command: CkptCommand) -> Exit {
     match command {
         CkptCommand::Ls { dir } => list(&dir),
         CkptCommand::Verify { dir } => verify(&dir),
-        CkptCommand::Show(args) => show::show(&args),
+        CkptCommand::Show(args) => conclude(show::show(&args).map(|text| print(&text))),
         other => convert::run(other),
+    }
+}
+
+/// Prints a command's error, if any, and returns its exit code.
+fn conclude(result: Result<(), Error>) -> Exit {
+    match result {
+        Ok(()) => Exit::Finished,
+        Err(error @ Error::Arguments(_)) => fail(Exit::Usage, &error),
+        Err(error) => fail(Exit::Failed, &error),
     }
 }
 
@@ -107,13 +106,7 @@ pub(super) fn run(command: CkptCommand) -> Exit {
 fn list(dir: &Path) -> Exit {
     let list = |dir: PathBuf| if is_checkpoint(&dir) { tensors(&dir) } else { steps(&dir) };
     let text = readable(&saved::checkpoint_folder(dir)).and_then(list);
-    match text {
-        Ok(text) => {
-            print(&text);
-            Exit::Finished
-        }
-        Err(error) => fail(Exit::Failed, &error),
-    }
+    conclude(text.map(|text| print(&text)))
 }
 
 /// Verifies one checkpoint, or all of a folder.

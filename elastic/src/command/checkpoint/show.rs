@@ -11,8 +11,6 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use crate::cli::ShowArgs;
-use crate::command::{fail, print};
-use crate::exit::Exit;
 
 use super::bar::Bar;
 use super::{Error, newest};
@@ -22,16 +20,10 @@ const SUMS_LIMIT: u64 = 64 << 20;
 /// Values of objects are cut here.
 const LONGEST_VALUE: usize = 80;
 
-/// Shows one checkpoint.
-pub(super) fn show(args: &ShowArgs) -> Exit {
-    match content(args) {
-        Ok(content) => {
-            let text = if args.json { json_text(&content) } else { content.text() };
-            print(&text);
-            Exit::Finished
-        }
-        Err(error) => fail(Exit::Failed, &error),
-    }
+/// The text that shows one checkpoint.
+pub(super) fn show(args: &ShowArgs) -> Result<String, Error> {
+    let content = content(args)?;
+    Ok(if args.json { json_text(&content) } else { content.text() })
 }
 
 fn json_text(content: &Content) -> String {
