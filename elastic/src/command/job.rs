@@ -70,11 +70,6 @@ impl<'a> Agents<'a> {
         Self { dump, flags, remote: None }
     }
 
-    /// The error says what has become of the job.
-    fn ask(&mut self, what: &Request) -> Result<Response, String> {
-        self.try_ask(what).map_err(|unanswered| self.look_up(unanswered).why)
-    }
-
     pub(super) fn try_ask(&mut self, what: &Request) -> Result<Response, Unanswered> {
         if let Some(Ok(response)) = self.remote.as_ref().map(|remote| remote.ask(what)) {
             return Ok(response);
@@ -216,7 +211,7 @@ fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
                 continue;
             };
             // An index counts within the log of its era.
-            let log = value.get("log").and_then(serde_json::Value::as_u64).unwrap_or(0);
+            let log = number("log").unwrap_or(0);
             let again = (within.0, within.1) == (log, index);
             within = (log, index, if again { within.2 + 1 } else { 0 });
             // A node that catches up late may record an event without its `failure_kind`.
@@ -235,7 +230,13 @@ pub(super) fn drain(args: &DrainArgs, remote: &RemoteArgs) -> Exit {
 }
 
 fn tell(mut job: Agents<'_>, what: &Request) -> Exit {
-    match job.ask(what) {
+    // The error says what has become of the job.
+    print_answer(job.try_ask(what).map_err(|unanswered| job.look_up(unanswered).why))
+}
+
+/// Prints whether an agent has accepted a request, or why none has answered.
+pub(super) fn print_answer(answer: Result<Response, String>) -> Exit {
+    match answer {
         Ok(Response::Accepted(text)) => {
             print_line(&text);
             Exit::Finished

@@ -5,7 +5,10 @@ use actors::{
     unstable::admin::Request,
 };
 
-use super::{fail, job::ask_any, print_line};
+use super::{
+    job::{ask_any, print_answer},
+    print_line,
+};
 use crate::{cli::TokenCommand, exit::Exit};
 
 pub(super) fn run(command: &TokenCommand) -> Exit {
@@ -15,17 +18,11 @@ pub(super) fn run(command: &TokenCommand) -> Exit {
         TokenCommand::Revoke { id, target } => (target, TokenRequest::Revoke { id: id.clone() }),
     };
     match ask_any(&target.dump_folder, &Request::Token(request)) {
-        Ok(Response::Accepted(text)) => {
-            print_line(&text);
-            Exit::Finished
-        }
         Ok(Response::Tokens(tokens)) => {
             tokens.iter().for_each(|token| print_line(&line(token)));
             Exit::Finished
         }
-        Ok(Response::Refused(why)) => fail(Exit::Failed, &why),
-        Ok(Response::Status(_)) => fail(Exit::Failed, &"the agent sent an unexpected response"),
-        Err(why) => fail(Exit::NoJob, &why),
+        answer => print_answer(answer),
     }
 }
 
