@@ -118,34 +118,25 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
     Some(format!("there is no command `{command}`: {advice}"))
 }
 
-/// Translates LitGPT's flags, given the user's own keys, into keys and notes.
-type Translate = fn(&[(String, String)], &[String]) -> Result<(Vec<String>, Vec<String>)>;
-
 pub(super) fn pretrain(arguments: Vec<String>) -> Result<Status, ExitError> {
     if arguments == ["list"] {
         print(&String::from_iter(litgpt_names().map(|name| format!("{name}\n"))));
         return Ok(Exit::Finished.into());
     }
-    let is_extra_flag = |name: &str| {
-        PRETRAIN_NAMES.contains(&name) || PRETRAIN_PREFIXES.iter().any(|it| name.starts_with(it))
-    };
-    run_as(arguments, Vec::new(), is_extra_flag, "model_name", pretrain_keys)
+    run_as(arguments, Vec::new(), /* finetunes */ false)
 }
 
 /// Runs `elastic finetune`. With `full`, all weights are trained by default.
 pub(super) fn run(args: FinetuneArgs, full: bool) -> Result<Status, ExitError> {
     let flags = Vec::from_iter(full.then(|| ("lora_r".to_owned(), "0".to_owned())));
-    run_as(args.arguments, flags, |_| false, "checkpoint_dir", finetune_keys)
+    run_as(args.arguments, flags, /* finetunes */ true)
 }
 
-/// Translates LitGPT's flags and starts `elastic run`. `is_extra_flag` recognizes the command's
-/// flags beyond [`NAMES`], and `model` is the flag that the positional argument stands for.
+/// Translates LitGPT's flags and starts `elastic run`.
 fn run_as(
     arguments: Vec<String>,
     mut flags: Vec<(String, String)>,
-    is_extra_flag: fn(&str) -> bool,
-    model: &str,
-    translate: Translate,
+    finetunes: bool,
 ) -> Result<Status, ExitError> {
     let mut run_line = vec!["elastic".into(), "run".into()];
     let mut arguments = arguments.into_iter().peekable();
@@ -161,7 +152,9 @@ fn run_as(
             continue;
         }
         let is_common = NAMES.contains(&&*name) || PREFIXES.iter().any(|it| name.starts_with(it));
-        if !is_common && !is_extra_flag(&name) {
+        let is_pretrain = PRETRAIN_NAMES.contains(&&*name)
+            || PRETRAIN_PREFIXES.iter().any(|it| name.starts_with(it));
+        if !is_common && (finetunes || !is_pretrain) {
             run_line.push(argument);
             continue;
         }
@@ -171,7 +164,9 @@ fn run_as(
             None => return Err(ExitError::msg(Exit::Usage, format!("{flag} needs a value"))),
         }
     }
-    let command = if model == "model_name" { "pretrain" } else { "finetune" };
+    // `model` is the flag that the positional argument stands for.
+    let (command, model) =
+        if finetunes { ("finetune", "checkpoint_dir") } else { ("pretrain", "model_name") };
     let mut run = match parse(&run_line, &|flag| Some(unknown_flag(command, flag))) {
         Ok(Extended::New(Command::Run(run))) => run,
         other => return Ok(other.err().unwrap_or(Exit::Usage).into()),
@@ -185,8 +180,8 @@ fn run_as(
     let name = args.config.take().map(|name| name.display().to_string());
     let (typed, keys) = (flags.clone(), join_line::shared(args));
     flags.extend(name.clone().map(|name| (model.into(), name)));
-    use_flags_in_messages(command == "finetune", &flags, Keys(&args.keys()));
-    add_keys(args, &flags, translate, command == "finetune")?;
+    use_flags_in_messages(finetunes, &flags, Keys(&args.keys()));
+    add_keys(args, &flags, finetunes)?;
     // The join line is the command that the job prints for other machines. They need the folder
     // that --resume has named, but may not have it yet.
     let folder = Keys(&args.overrides).get("job.dump_folder");
@@ -238,12 +233,8 @@ fn unknown_flag(command: &str, flag: &str) -> String {
 }
 
 /// Adds the translated `flags` to `run`, and makes it standalone if nothing suggests other nodes.
-fn add_keys(
-    run: &mut RunArgs,
-    flags: &[(String, String)],
-    translate: Translate,
-    finetunes: bool,
-) -> Result<()> {
+fn add_keys(run: &mut RunArgs, flags: &[(String, String)], finetunes: bool) -> Result<()> {
+    let translate = if finetunes { finetune_keys } else { pretrain_keys };
     let (mut keys, mut notes) = translate(flags, &run.keys())?;
     let mut automatic = keys.clone();
     if finetunes {
