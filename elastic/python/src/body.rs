@@ -18,7 +18,7 @@ use actors::worker::TrainerError;
 use job::{Era, Generation, Step, failure::FailureKind, report::SCRIPT_FAILED};
 use pyo3::{FromPyObject, IntoPyObject, pybacked::PyBackedBytes};
 use serde::{Deserialize, Serialize};
-use shards::transfer::all_gather;
+use shards::{transfer::all_gather, unstable::policy::Context};
 use transport::collective::Communicator;
 
 use crate::{
@@ -245,53 +245,37 @@ impl Body {
 
 impl<S: Strategy> ScriptTrainer<S> {
     /// Returns when this step's body has ended everywhere. Every rank calls it.
-    pub(crate) fn run_body(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<()> {
+    pub(crate) fn run_body(&mut self, cx: &mut Context) -> Result<()> {
         // A rollout that a mesh change has interrupted continues in its step.
-        self.drive_body(|status| status.rollout.has_begun(), mesh, abort, deadline)
+        self.drive_body(|status| status.rollout.has_begun(), cx)
     }
 
     /// Gives every rank the samples of the next step, if the trainer generates them.
-    pub(crate) fn run_rollout(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<()> {
+    pub(crate) fn run_rollout(&mut self, cx: &mut Context) -> Result<()> {
         loop {
-            self.drive_body(|_| false, mesh, abort, deadline)?;
+            self.drive_body(|_| false, cx)?;
             let Some(gathers) = self.body.next_rollout else { return Ok(()) };
             self.body.begin_rollout(gathers);
         }
     }
 
     /// Runs until the body has settled, or until `yields_to` is true of some rank.
-    fn drive_body(
-        &mut self,
-        yields_to: fn(&Status) -> bool,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<()> {
+    fn drive_body(&mut self, yields_to: fn(&Status) -> bool, cx: &mut Context) -> Result<()> {
         while self.body.exists && !self.body.settled {
-            if abort() {
+            if (cx.abort)() {
                 return Err(TrainerError::Aborted);
             }
             if let Some(Request::Raised(raised)) = &self.body.request {
                 raised.check_gpu()?;
             }
-            let all = all_gather(mesh, &self.body_status(), deadline).map_err(failed)?;
+            let all = all_gather(cx.comm, &self.body_status(), cx.deadline).map_err(failed)?;
             match all.into_iter().collect::<Option<Vec<_>>>() {
                 Some(all) if all.iter().any(yields_to) => {
                     self.body.saves = false;
                     break;
                 }
-                Some(all) => self.act(&all, mesh, deadline)?,
-                None => self.settle(mesh, deadline)?,
+                Some(all) => self.act(&all, cx.comm, cx.deadline)?,
+                None => self.settle(cx.comm, cx.deadline)?,
             }
         }
         Ok(())

@@ -90,13 +90,11 @@ impl<S: Strategy> ScriptTrainer<S> {
                 (body != Stage::Done).then_some((BODY_DUE, Value::Int(1))),
                 (self.protection.check_interval > 0 && last_checked != step)
                     .then(|| (CHECKED_STEP, Value::Int(last_checked.0.cast_signed()))),
-            ];
-            let for_exports = [
                 description.map(|text| (DESCRIPTION, Value::Str(text))),
                 (!omitted.is_empty()).then_some((OMITTED, Value::Int(omitted.len() as i64))),
             ];
             let required = KEYS.into_iter().zip(counts.into_iter().chain(rest));
-            objects.extend(required.chain(optional.into_iter().chain(for_exports).flatten()));
+            objects.extend(required.chain(optional.into_iter().flatten()));
         }
         let device = (self.sizes.gpu, /* must_pin */ false);
         let staged = save::stage(pieces, 0, &mut self.staging, device, |copy| {

@@ -16,7 +16,7 @@ use job::{
     report::{FinalReport, SCRIPT_FAILED},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use shards::unstable::policy::report_of;
+use shards::unstable::policy::{Context, report_of};
 use transport::collective::Communicator;
 
 use crate::{
@@ -86,27 +86,23 @@ impl<S: Strategy> ScriptTrainer<S> {
     }
 
     /// Before a step, completes any due validation on all ranks, and agrees on whether to stop.
-    pub(crate) fn agree_on_callbacks(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<()> {
+    pub(crate) fn agree_on_callbacks(&mut self, cx: &mut Context) -> Result<()> {
         self.control.stopping = false;
         if !self.control.has_callbacks {
             return Ok(());
         }
         let own = if self.failed.is_none() { self.progress } else { None };
-        let all = gather(&own.map(|own| (own.stop, own.validated)), MAX_BYTES, mesh, deadline)?;
+        let all =
+            gather(&own.map(|own| (own.stop, own.validated)), MAX_BYTES, cx.comm, cx.deadline)?;
         let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else {
             // A rank's script has raised an exception, and the ranks now assign the blame for it.
-            return self.settle(mesh, deadline);
+            return self.settle(cx.comm, cx.deadline);
         };
         let (step, validation) = (self.progress().step.0, &self.config.validation);
         let is_due = self.validates() && step > 0 && step.is_multiple_of(validation.freq);
         if is_due && all.iter().any(|(_, validation_loss)| validation_loss.is_none()) {
-            self.validate_and_settle(mesh, abort, deadline)?;
-            return self.agree_on_callbacks(mesh, abort, deadline);
+            self.validate_and_settle(cx)?;
+            return self.agree_on_callbacks(cx);
         }
         let stop = all.iter().filter_map(|(stop, _)| *stop).max();
         self.progress.iter_mut().for_each(|progress| progress.stop = stop);
@@ -115,17 +111,12 @@ impl<S: Strategy> ScriptTrainer<S> {
     }
 
     /// Validates this step and calls the callbacks. If any rank already has the loss, it is reused.
-    pub(crate) fn run_validation(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<f64> {
+    pub(crate) fn run_validation(&mut self, cx: &mut Context) -> Result<f64> {
         let known =
-            gather(&self.progress.and_then(|own| own.validated), MAX_BYTES, mesh, deadline)?;
+            gather(&self.progress.and_then(|own| own.validated), MAX_BYTES, cx.comm, cx.deadline)?;
         let loss = match known.into_iter().flatten().next() {
             Some(loss) => loss,
-            None => self.validation_loss(mesh, abort, deadline)?,
+            None => self.validation_loss(cx)?,
         };
         let Some(own) = self.progress.filter(|own| own.validated.is_none()) else {
             return Ok(loss);
@@ -142,14 +133,9 @@ impl<S: Strategy> ScriptTrainer<S> {
         Ok(loss)
     }
 
-    pub(crate) fn validate_and_settle(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<f64> {
-        let loss = self.run_validation(mesh, abort, deadline)?;
-        self.settle(mesh, deadline)?;
+    pub(crate) fn validate_and_settle(&mut self, cx: &mut Context) -> Result<f64> {
+        let loss = self.run_validation(cx)?;
+        self.settle(cx.comm, cx.deadline)?;
         Ok(loss)
     }
 

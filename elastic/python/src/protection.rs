@@ -62,7 +62,7 @@ impl<S: Strategy> Rank for ScriptTrainer<S> {
     }
 
     fn begin_step(&mut self, cx: &mut Context) -> Result<bool> {
-        self.agree_on_callbacks(cx.comm, cx.abort, cx.deadline)?;
+        self.agree_on_callbacks(cx)?;
         Ok(!self.control.stopping)
     }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 use actors::worker::{Applied, Trainer};
 use config::Config;
 use job::{Era, Generation, JobId, Token, unstable::FinalDigests};
+use shards::unstable::policy::Context;
 use transport::collective::Solo;
 
 use crate::{
@@ -38,7 +39,7 @@ pub(crate) fn train<S: Strategy>(mut trainer: ScriptTrainer<S>) -> Result<()> {
         }
         exploded = explosion;
         if trainer.validates() && step < steps && step.is_multiple_of(validation.freq) {
-            let loss = trainer.run_validation(mesh, abort, deadline)?;
+            let loss = trainer.run_validation(&mut Context { comm: mesh, abort, deadline })?;
             trainer.replica.log(format!("validate step {step}  loss {loss:.5}"))?;
         }
     }

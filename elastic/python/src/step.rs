@@ -1,12 +1,10 @@
 //! Applies a script's step and computes its validation loss, independently of the mesh (TRAJ-1).
 
-use std::time::Instant;
-
 use actors::worker::{Applied, TrainerError};
 use job::{codec, report::Usage, shares::Shares, tree};
 use sha2::{Digest, Sha256};
+use shards::unstable::policy::Context;
 use trajectory::vote::Verdict;
-use transport::collective::Communicator;
 
 use crate::{
     control::gather,
@@ -122,34 +120,29 @@ impl<S: Strategy> ScriptTrainer<S> {
         })
     }
 
-    pub(crate) fn validation_loss(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<f64> {
+    pub(crate) fn validation_loss(&mut self, cx: &mut Context) -> Result<f64> {
         let size = u64::from(self.config.training.local_batch_size);
         let batches = u64::try_from(self.config.validation.steps).unwrap_or(u64::MAX);
         let count = self.sizes.validation_samples.min(batches.saturating_mul(self.global_batch()));
         let total = u32::try_from(count.div_ceil(size)).map_err(fatal)?;
-        let own = Shares::even(total, mesh.size() as u32).of(self.rank);
+        let own = Shares::even(total, cx.comm.size() as u32).of(self.rank);
         let mut sums = Vec::new();
         // All ranks take equally many turns: a rank without a batch still serves its shards.
-        for turn in 0..total.div_ceil(mesh.size() as u32) {
-            if abort() {
+        for turn in 0..total.div_ceil(cx.comm.size() as u32) {
+            if (cx.abort)() {
                 return Err(TrainerError::Aborted);
             }
             let first = own.clone().nth(turn as usize).map(|index| u64::from(index) * size);
             let task = first.map(|first| Task::Evaluate {
                 samples: (first..count.min(first + size)).collect(),
             });
-            let loss = self.run_together(task, deadline)?;
+            let loss = self.run_together(task, cx.deadline)?;
             sums.extend(loss.map(|(loss, weight)| (loss * weight as f64, weight)));
         }
-        self.settle(mesh, deadline)?;
+        self.settle(cx.comm, cx.deadline)?;
         let add = |a: Loss, b: Loss| (a.0 + b.0, a.1 + b.1);
         let partials = tree::partials(own.start, total, sums, add);
-        let pieces = gather(&partials, 1 << 16, mesh, deadline)?.concat();
+        let pieces = gather(&partials, 1 << 16, cx.comm, cx.deadline)?.concat();
         let (sum, weight) = tree::combine(total, pieces, add).map_err(fatal)?.unwrap_or_default();
         Ok(sum / weight.max(1) as f64)
     }

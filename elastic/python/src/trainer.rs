@@ -3,7 +3,7 @@
 //! the ranks agree on exceptions, and `run_body`, which runs the body of the script's own loop.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::Instant,
 };
@@ -145,8 +145,6 @@ pub(crate) struct ScriptTrainer<S> {
     /// The host communicator of [`Strategy::split`], for the latest mesh that was connected in the
     /// background.
     next_comm: Arc<Mutex<Option<Box<dyn Communicator>>>>,
-    /// This node's folder, for scratch files. `None` under plain Python.
-    pub(crate) folder: Option<PathBuf>,
 }
 
 pub(crate) fn fatal(error: impl ToString) -> TrainerError {
@@ -216,7 +214,6 @@ impl<S: Strategy> ScriptTrainer<S> {
             next_comm: Arc::default(),
             host_memory: config::machine::memory().unwrap_or(0),
             mesh: Mesh::SOLO,
-            folder: None,
         })
     }
 
@@ -242,8 +239,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let ledger = Ledger::create(&folder.join("ledger").join(name));
         self.ledger = Some(ledger.map_err(|error| error.to_string())?);
         let folder = std::path::absolute(folder).map_err(|error| error.to_string())?;
-        self.replica.set_folder(folder.clone()).map_err(explain)?;
-        self.folder = Some(folder);
+        self.replica.set_folder(folder).map_err(explain)?;
         self.control.checkpoint_folder = Some(start.checkpoint_folder.clone());
         self.node = start.node.to_string();
         self.parallel = start.spec.parallel;
@@ -269,7 +265,7 @@ impl<S: Strategy> ScriptTrainer<S> {
     }
 
     fn diverged(&mut self, diverged: Diverged) -> TrainerError {
-        let advice = self.folder.as_ref().map_or("", |_| {
+        let advice = self.control.checkpoint_folder.as_ref().map_or("", |_| {
             ". A restart resumes from the last healthy checkpoint: lower the learning rate, and \
              run again with --job.reconfigure"
         });
@@ -450,19 +446,19 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if self.position() == Some(Step(0)) && !self.body.exists {
             self.copy_initial_state(mesh, deadline)?;
         }
-        self.run_body(mesh, abort, deadline)?;
+        let cx = &mut Context { comm: mesh, abort, deadline };
+        self.run_body(cx)?;
         let limit = self.config.training.max_non_finite_steps;
         // A run that has diverged ends below, and may be unable to sample.
         if self.progress().non_finite < limit.into() {
-            self.run_rollout(mesh, abort, deadline)?;
+            self.run_rollout(cx)?;
         }
         self.is_new_mesh = false;
         // With `steps_optimizer`, no trial pass fits between the last step and its save.
         if self.steps_optimizer && self.progress().step.next().0 == self.config.training.steps {
-            policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })?;
+            policy::check_integrity(self, cx)?;
         }
         let may_roll_back = self.config.may_roll_back();
-        let cx = &mut Context { comm: mesh, abort, deadline };
         policy::before_step(self, limit, may_roll_back, cx)?
             .map_err(|diverged| self.diverged(diverged))
     }
@@ -482,13 +478,14 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         deadline: Instant,
     ) -> Result<()> {
         self.settle(mesh, deadline)?;
+        let cx = &mut Context { comm: mesh, abort, deadline };
         // The last step is saved before its body, and `before_step` has checked the one before it.
         let is_last = self.progress().step.0 >= self.config.training.steps;
         // On a new mesh, ranks that are at different points of the body would differ.
         if self.is_new_mesh || (self.steps_optimizer && !is_last) {
-            self.run_body(mesh, abort, deadline)?;
+            self.run_body(cx)?;
         }
-        policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })
+        policy::check_integrity(self, cx)
     }
 
     fn prepare(
@@ -553,12 +550,13 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Option<f64>> {
+        let cx = &mut Context { comm: mesh, abort, deadline };
         if self.body.exists {
             let reports = self.rank == 0 && !self.body.settled;
-            self.run_body(mesh, abort, deadline)?;
+            self.run_body(cx)?;
             return Ok(self.progress().validated.filter(|_| reports));
         }
-        let loss = self.run_validation(mesh, abort, deadline)?;
+        let loss = self.run_validation(cx)?;
         Ok((self.rank == 0).then_some(loss))
     }
 
@@ -572,12 +570,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if let Some(report) = self.earlier_end(mesh, deadline)? {
             return Ok(report);
         }
-        self.run_body(mesh, abort, deadline)?;
+        let cx = &mut Context { comm: mesh, abort, deadline };
+        self.run_body(cx)?;
         let has_loss = self.validates() || self.body.exists && self.progress().validated.is_some();
-        let validate = has_loss.then_some(|trainer: &mut Self, cx: &mut Context| {
-            trainer.validate_and_settle(cx.comm, cx.abort, cx.deadline)
-        });
-        let (loss, cx) = (self.progress().loss, &mut Context { comm: mesh, abort, deadline });
+        let validate = has_loss.then_some(Self::validate_and_settle);
+        let loss = self.progress().loss;
         let (report, checksums) = policy::finish(self, loss, validate, S::final_digests, cx)?
             .map_err(|diverged| self.diverged(diverged))?;
         self.final_checksums = checksums;
