@@ -13,10 +13,9 @@ mod table;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use common::print::{fail, print};
-use common::{error::describe, exit::Exit};
+use common::{exit::Exit, print::print};
 
-use crate::CheckpointArgs;
+use crate::{CheckpointArgs, write_file};
 use ours::State;
 use python::Python;
 use table::{Figures, Place};
@@ -31,10 +30,7 @@ const TORCH_SAVES: [(u32, bool, &str); 4] = [
 
 /// Runs the benchmark.
 pub fn checkpoint(args: &CheckpointArgs) -> Exit {
-    match measure(args) {
-        Ok(()) => Exit::Finished,
-        Err(error) => fail(Exit::Failed, &describe(error)),
-    }
+    crate::exit(measure(args))
 }
 
 fn measure(args: &CheckpointArgs) -> Result<()> {
@@ -46,7 +42,8 @@ fn measure(args: &CheckpointArgs) -> Result<()> {
         places.push(figures);
     }
     if let Some(path) = &args.json {
-        table::write_json(path, &places)?;
+        let json = serde_json::to_string_pretty(&places)? + "\n";
+        write_file(path, json).map_err(anyhow::Error::msg)?;
     }
     Ok(())
 }
@@ -70,7 +67,7 @@ fn rounds(args: &CheckpointArgs, state: &State, dir: &Path) -> Result<Place> {
         figures.add("raw write", raw::write(&at("raw"), &state.bytes)?);
         figures.add("save", ours::save(state, &at("ours"))?);
         figures.add("raw read", raw::read(&at("ours"))?);
-        figures.add("load", ours::load(state, &at("ours"))?);
+        figures.add("load", ours::reshard(state, &at("ours"), /* ranks */ 1)?.0);
         figures.add("async", background.save(state, &at("async"))?);
         remove(&at("async"))?;
         if let Some(python) = &mut single {

@@ -3,36 +3,22 @@
 
 use std::fmt::Write as _;
 
-use common::{
-    exit::Exit,
-    print::{fail, print},
-};
+use anyhow::{Error, Result};
+use common::{exit::Exit, print::print};
 use serde::Serialize;
 use world::{
     scale::{Figures, LINK, Traffic},
     unstable::{gpus_per_node, measure_with_search},
 };
 
-use super::failed;
-use crate::ControlArgs;
+use crate::{ControlArgs, write_file};
 
 /// Nodes that share a switch and a supply.
 const RACK: u32 = 64;
 
 /// Runs the benchmark.
 pub fn control(args: &ControlArgs) -> Exit {
-    let measured = measure(args).and_then(|rows| {
-        print(&text(&rows));
-        args.json.as_ref().map_or(Ok(()), |path| {
-            let json = serde_json::to_vec_pretty(&rows).map_err(|error| error.to_string())?;
-            std::fs::write(path, json)
-                .map_err(|error| format!("cannot write {}: {error}", path.display()))
-        })
-    });
-    match measured.map_err(failed) {
-        Ok(()) => Exit::Finished,
-        Err((exit, why)) => fail(exit, &why),
-    }
+    crate::exit(measure(args))
 }
 
 /// One loss.
@@ -54,17 +40,20 @@ struct Row {
     search_ms: f64,
 }
 
-fn measure(args: &ControlArgs) -> Result<Vec<Row>, String> {
+fn measure(args: &ControlArgs) -> Result<()> {
     let mut rows = Vec::new();
     for nodes in &args.nodes {
         let mut losses = vec![1, RACK, nodes / 3];
         losses.retain(|lost| *lost <= nodes / 3);
         losses.dedup();
         for lost in losses {
-            rows.push(Row::of(measure_with_search(*nodes as usize, lost as usize)?));
+            let measured = measure_with_search(*nodes as usize, lost as usize);
+            rows.push(Row::of(measured.map_err(Error::msg)?));
         }
     }
-    Ok(rows)
+    print(&text(&rows));
+    let Some(path) = &args.json else { return Ok(()) };
+    write_file(path, serde_json::to_vec_pretty(&rows)?).map_err(Error::msg)
 }
 
 impl Row {

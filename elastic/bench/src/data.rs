@@ -13,7 +13,6 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use common::{
-    error::describe,
     exit::Exit,
     print::{bytes, fail, grouped, print_line},
 };
@@ -21,7 +20,7 @@ use datasets::{Split, TokenFile};
 use nix::sys::resource::{UsageWho, getrusage};
 use prepare::MAX_RECORD_BYTES;
 
-use crate::BenchDataArgs;
+use crate::{BenchDataArgs, figures::spread};
 
 const SCRIPT: &str = include_str!("data.py");
 const DOCUMENT_BYTES: usize = 4000;
@@ -34,7 +33,7 @@ pub fn data(args: &BenchDataArgs) -> Exit {
             &"--tokenizer byte has no Python counterpart: pass a tokenizer.json",
         );
     }
-    measure(args).map_or_else(|error| fail(Exit::Failed, &describe(error)), |()| Exit::Finished)
+    crate::exit(measure(args))
 }
 
 fn measure(args: &BenchDataArgs) -> Result<()> {
@@ -84,9 +83,8 @@ fn measure(args: &BenchDataArgs) -> Result<()> {
     let threads = rayon::current_num_threads();
     print_line(&format!("{} identical tokens, on {threads} threads", grouped(tokens)));
     let megabytes = fs::metadata(&corpus)?.len() as f64 / 1e6;
-    let [ours, theirs] = [("elastic", ours), ("Python", theirs)].map(|(name, mut seconds)| {
-        seconds.sort_by(f64::total_cmp);
-        let median = seconds[seconds.len() / 2];
+    let [ours, theirs] = [("elastic", ours), ("Python", theirs)].map(|(name, seconds)| {
+        let [median, ..] = spread(&seconds);
         print_line(&format!("{name:8}{median:8.2} s{:8.1} MB/s", megabytes / median));
         median
     });

@@ -76,11 +76,8 @@ pub(super) fn quiet_step(record: &Record, generation: u64) -> Option<Micros> {
 /// From one step's commit to the next one's: what the first step of the
 /// generation took is not among them.
 fn steps_of(record: &Record, generation: u64) -> Vec<Micros> {
-    let seen: Vec<(u64, Micros)> =
-        record.steps.get(&generation).into_iter().flatten().map(|(s, t)| (*s, *t)).collect();
-    let next = |pair: &&[(u64, Micros)]| pair[1].0 == pair[0].0 + 1;
-    let took = |pair: &[(u64, Micros)]| pair[1].1.saturating_sub(pair[0].1);
-    seen.windows(2).filter(next).map(took).collect()
+    let Some(seen) = record.steps.get(&generation) else { return Vec::new() };
+    seen.iter().filter_map(|(step, at)| Some(seen.get(&(step + 1))?.saturating_sub(*at))).collect()
 }
 
 fn sorted(values: impl Iterator<Item = Micros>) -> Vec<Micros> {

@@ -25,10 +25,11 @@ use std::{os::unix::process::CommandExt, path::Path, process::Command};
 
 pub use args::{BenchDataArgs, CheckpointArgs, ControlArgs, RecoveryArgs};
 use chaos::{Cluster, Group};
+use clap::ValueEnum;
 pub use collectives::args::CollectivesArgs;
 pub use collectives::collectives;
 use common::print::{fail, print};
-use common::{exit::Exit, process::die_with_launcher, scratch::Scratch};
+use common::{error::describe, exit::Exit, process::die_with_launcher, scratch::Scratch};
 use config::{Config, Resolved};
 pub use control::control;
 pub use data::data;
@@ -58,12 +59,26 @@ fn failed(why: String) -> Failure {
     (Exit::Failed, why)
 }
 
+/// Reports the error of a benchmark, if it has one.
+fn exit(result: anyhow::Result<()>) -> Exit {
+    result.map_or_else(|error| fail(Exit::Failed, &describe(error)), |()| Exit::Finished)
+}
+
+fn write_file(path: &Path, contents: impl AsRef<[u8]>) -> Result<(), String> {
+    std::fs::write(path, contents)
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+/// A choice as the command line spells it.
+fn spelling(choice: impl ValueEnum) -> String {
+    choice.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
+}
+
 /// Starts the job. `default` is its configuration unless the arguments name one.
 fn launch(args: &RecoveryArgs, default: &str, folder: &Scratch) -> Result<Group, Failure> {
     let config = configuration(args, default, folder.path())?;
     let file = folder.path().join("bench.toml");
-    std::fs::write(&file, config.print())
-        .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
+    write_file(&file, config.print()).map_err(failed)?;
     let mut group = Group::new(Cluster::new(config.config.job.dump_folder.into()));
     // This very program, even if its file was replaced meanwhile.
     let mut command = Command::new("/proc/self/exe");
@@ -122,8 +137,7 @@ fn configuration(args: &RecoveryArgs, default: &str, folder: &Path) -> Result<Re
         Some(file) => file.clone(),
         None => {
             let file = folder.join("default.toml");
-            std::fs::write(&file, default)
-                .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
+            write_file(&file, default).map_err(failed)?;
             file
         }
     };

@@ -60,12 +60,11 @@ pub(super) fn measure(args: &RecoveryArgs, cases: &[Case]) -> Result<(), Failure
         print(&format!("{kind:<12}{median_ms:>8}{min_ms:>8}{max_ms:>8}\n"));
     }
     let Some(path) = &args.json else { return Ok(()) };
-    std::fs::write(path, format!("{:#}\n", serde_json::json!(rows)))
-        .map_err(|error| failed(format!("cannot write {}: {error}", path.display())))
+    super::write_file(path, format!("{:#}\n", serde_json::json!(rows))).map_err(failed)
 }
 
 fn row(args: &RecoveryArgs, case: Case) -> Result<Row, Failure> {
-    let kind = case.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default();
+    let kind = super::spelling(case);
     let mut samples_ms = Vec::new();
     for round in 1..=args.rounds {
         let name = format!("round {round}/{}, {kind}", args.rounds);

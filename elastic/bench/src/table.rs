@@ -83,7 +83,7 @@ pub(super) fn write_json(path: &Path, figures: &[Figures]) -> Result<(), String>
     };
     let rows: Vec<Row> = figures.iter().map(row).collect();
     let json = serde_json::to_vec_pretty(&rows).map_err(|error| error.to_string())?;
-    std::fs::write(path, json).map_err(|error| format!("cannot write {}: {error}", path.display()))
+    super::write_file(path, json)
 }
 
 fn millis(micros: Micros) -> String {

@@ -90,11 +90,6 @@ pub(super) fn save_ranks(state: &State, path: &Path, ranks: u32) -> Result<()> {
     Ok(())
 }
 
-/// Seconds to load the whole state into memory that is there.
-pub(super) fn load(state: &State, path: &Path) -> Result<f64> {
-    reshard(state, path, 1).map(|(seconds, _)| seconds)
-}
-
 /// Seconds to load the parts of so many ranks into memory that is there, and
 /// how many times the bytes needed were read.
 pub(super) fn reshard(state: &State, path: &Path, ranks: u32) -> Result<(f64, f64)> {

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
@@ -19,8 +19,6 @@ pub(super) struct Python {
 
 struct Rank {
     child: Child,
-    /// Gone when it is to end.
-    commands: Option<ChildStdin>,
     answers: Lines<BufReader<ChildStdout>>,
     log: PathBuf,
 }
@@ -30,8 +28,7 @@ impl Python {
     pub(super) fn start(python: &Path, folder: &Path, world: u32, state: &State) -> Result<Self> {
         // A file torch.py would be what it imports as torch.
         let script = folder.join("pytorch.py");
-        std::fs::write(&script, SCRIPT)
-            .with_context(|| format!("cannot write {}", script.display()))?;
+        crate::write_file(&script, SCRIPT).map_err(anyhow::Error::msg)?;
         let store = folder.join(format!("store-{}", uuid::Uuid::new_v4().simple()));
         let mut ranks = Vec::new();
         for rank in 0..world {
@@ -51,9 +48,8 @@ impl Python {
                 .stderr(stderr)
                 .spawn()
                 .with_context(|| format!("cannot run {}", python.display()))?;
-            let commands = child.stdin.take();
             let answers = child.stdout.take().context("a child without a standard output")?;
-            ranks.push(Rank { child, commands, answers: BufReader::new(answers).lines(), log });
+            ranks.push(Rank { child, answers: BufReader::new(answers).lines(), log });
         }
         let mut group = Self { ranks };
         group.ranks.iter_mut().try_for_each(|rank| rank.answer().map(|_| ()))?;
@@ -78,7 +74,7 @@ impl Python {
     /// Gives all of them a command; the time of the slowest.
     fn run(&mut self, command: &Value) -> Result<f64> {
         for rank in &mut self.ranks {
-            let told = rank.commands.as_mut().map(|commands| writeln!(commands, "{command}"));
+            let told = rank.child.stdin.as_mut().map(|commands| writeln!(commands, "{command}"));
             told.transpose().map_err(|error| rank.ended(&error.to_string()))?;
         }
         let mut slowest = 0f64;
@@ -108,7 +104,7 @@ impl Rank {
 
 impl Drop for Rank {
     fn drop(&mut self) {
-        self.commands = None;
+        self.child.stdin = None;
         // It ends by itself; one that hangs in a collective does not.
         for _ in 0..50 {
             if !matches!(self.child.try_wait(), Ok(None)) {

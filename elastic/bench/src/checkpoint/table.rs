@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 
-use anyhow::{Context, Result};
 use serde::Serialize;
 
 use super::TORCH_SAVES;
@@ -89,23 +88,15 @@ impl Place {
             })
         };
         let torch = |name: &str| figures.median(name);
+        let reshard = |name: &'static str| {
+            let raw = format!("{name}, raw read");
+            row(name, torch(&format!("torch {name}")), Some(&raw), 1.5, 0.8)
+        };
         let rows = [
             row("save", best_save, Some("raw write"), 1.5, 0.9),
             row("load", torch("torch load"), Some("raw read"), 1.5, 0.8),
-            row(
-                "reshard 4 to 2",
-                torch("torch reshard 4 to 2"),
-                Some("reshard 4 to 2, raw read"),
-                1.5,
-                0.8,
-            ),
-            row(
-                "reshard 2 to 3",
-                torch("torch reshard 2 to 3"),
-                Some("reshard 2 to 3, raw read"),
-                1.5,
-                0.8,
-            ),
+            reshard("reshard 4 to 2"),
+            reshard("reshard 2 to 3"),
             row("async", torch("torch async"), None, 2.0, 1.0),
         ];
         Self {
@@ -163,12 +154,6 @@ pub(super) fn text(place: &Place, mebibytes: u64, rounds: u32) -> String {
         let _ = writeln!(text, "  {name:<32}{median:>10}{min:>10}{max:>10}");
     }
     text
-}
-
-/// All folders, with the seconds of every round.
-pub(super) fn write_json(path: &Path, places: &[Place]) -> Result<()> {
-    let text = serde_json::to_string_pretty(places)?;
-    std::fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

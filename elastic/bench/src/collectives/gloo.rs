@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Op, Row, row, sizes};
+use super::{Backend, Op, Row, row, sizes};
 use crate::CollectivesArgs;
 
 const SCRIPT: &str = include_str!("gloo.py");
@@ -33,7 +33,7 @@ pub(super) fn measure(python: &Path, args: &CollectivesArgs, ranks: usize) -> Re
         let (bytes, micros) = line.split_once(' ')?;
         let micros: Vec<f64> =
             micros.split(' ').map(|word| word.parse().ok()).collect::<Option<_>>()?;
-        Some(row(Op::AllReduce, "gloo", ranks, bytes.parse().ok()?, &micros, 0))
+        Some(row(Op::AllReduce, Backend::Gloo, ranks, bytes.parse().ok()?, &micros, 0))
     };
     text.lines().map(|line| parse(line).with_context(|| format!("{name} printed {line}"))).collect()
 }

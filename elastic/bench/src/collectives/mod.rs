@@ -22,7 +22,7 @@ use common::{error::describe, exit::Exit};
 use serde::{Deserialize, Serialize};
 use transport::collective::{Gpu, Libraries};
 
-use super::{fail, print};
+use super::{print, spelling};
 use crate::{
     CollectivesArgs,
     collectives::args::{Backend, Op},
@@ -50,29 +50,12 @@ struct Row {
     limit_share: Option<f64>,
 }
 
-impl Backend {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Shm => "shm",
-            Self::ShmCopy => "shm-copy",
-            Self::Tcp => "tcp",
-            Self::TcpEncrypted => "tcp-encrypted",
-            Self::Nccl => "nccl",
-            Self::Gloo => "gloo",
-        }
-    }
-}
-
 /// Runs the benchmark, or one rank of it.
 pub fn collectives(args: &CollectivesArgs) -> Exit {
-    let ran = match args.rank {
+    crate::exit(match args.rank {
         Some(rank) => rank::run(args, rank),
         None => measure(args),
-    };
-    match ran {
-        Ok(()) => Exit::Finished,
-        Err(error) => fail(Exit::Failed, &describe(error)),
-    }
+    })
 }
 
 fn measure(args: &CollectivesArgs) -> Result<()> {
@@ -131,12 +114,12 @@ fn group(args: &CollectivesArgs, backend: Backend, ranks: usize) -> Result<Vec<R
     let spawn = |rank: usize| {
         let mut command = Command::new(&program);
         command.args(["bench", "collectives", "--rank", &rank.to_string()]);
-        command.args(["--ranks", &ranks.to_string(), "--backends", backend.name()]);
+        command.args(["--ranks", &ranks.to_string(), "--backends", &spelling(backend)]);
         command.args(["--begin", &args.begin.to_string(), "--end", &args.end.to_string()]);
         command.args(["--factor", &args.factor.to_string()]);
         command.args(["--iterations", &args.iterations.to_string()]);
         for op in &args.ops {
-            command.args(["--ops", op.name()]);
+            command.args(["--ops", &spelling(*op)]);
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         command.spawn().with_context(|| program.display().to_string())
@@ -163,7 +146,7 @@ fn group(args: &CollectivesArgs, backend: Backend, ranks: usize) -> Result<Vec<R
     }
     for child in &mut children.0 {
         let status = child.wait()?;
-        ensure!(status.success(), "a rank of {} ended with {status}", backend.name());
+        ensure!(status.success(), "a rank of {} ended with {status}", spelling(backend));
     }
     Ok(rows)
 }
@@ -182,11 +165,11 @@ impl Drop for Children {
 }
 
 /// `micros` has the time of each iteration.
-fn row(op: Op, backend: &str, ranks: usize, bytes: usize, micros: &[f64], wrong: usize) -> Row {
+fn row(op: Op, backend: Backend, ranks: usize, bytes: usize, micros: &[f64], wrong: usize) -> Row {
     let [median_us, min_us, max_us] = spread(micros);
     let algbw_gbps = bytes as f64 / median_us / 1e3;
     let busbw_gbps = algbw_gbps * op.bus_factor(ranks);
-    let backend = backend.to_owned();
+    let backend = spelling(backend);
     let (limit_us, limit_share) = (None, None);
     Row {
         op,
@@ -205,14 +188,14 @@ fn row(op: Op, backend: &str, ranks: usize, bytes: usize, micros: &[f64], wrong:
 }
 
 fn table(backend: Backend, ranks: usize, rows: &[Row]) -> String {
-    let mut text = format!("# {} over {ranks} ranks\n", backend.name());
+    let mut text = format!("# {} over {ranks} ranks\n", spelling(backend));
     text += "#       size         count    type              op      time     algbw     busbw  \
              #wrong     limit  reached       min       max\n";
     text += "#        (B)    (elements)                             (us)    (GB/s)    (GB/s)  \
              \x20           (us)               (us)      (us)\n";
     for row in rows {
         let Row { op, bytes, median_us, algbw_gbps, busbw_gbps, wrong, .. } = row;
-        let (count, op) = (bytes / 4, op.name());
+        let (count, op) = (bytes / 4, spelling(*op));
         text += &format!(
             "{bytes:>12}  {count:>12}     f32  {op:>16}  {median_us:>8.1}  {algbw_gbps:>8.3}  \
              {busbw_gbps:>8.3}  {wrong:>6}"
@@ -233,7 +216,7 @@ mod tests {
 
     #[test]
     fn bandwidths_are_those_of_nccl_tests() {
-        let row = row(Op::AllReduce, "tcp", 4, 1 << 20, &[3000.0, 900.0, 1000.0], 0);
+        let row = row(Op::AllReduce, Backend::Tcp, 4, 1 << 20, &[3000.0, 900.0, 1000.0], 0);
         assert!((row.algbw_gbps - 1.048_576).abs() < 1e-9, "{row:?}");
         assert!((row.busbw_gbps - 1.572_864).abs() < 1e-9, "{row:?}");
         let table = table(Backend::Tcp, 4, &[row]);

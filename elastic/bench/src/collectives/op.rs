@@ -8,18 +8,6 @@ use transport::collective::{Buffer, Communicator, Error, Reduce, View};
 use crate::collectives::args::Op;
 
 impl Op {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::AllReduce => "all_reduce",
-            Self::ReduceScatter => "reduce_scatter",
-            Self::AllGather => "all_gather",
-            Self::Broadcast => "broadcast",
-            Self::AllToAll => "all_to_all",
-            Self::SendReceive => "send_receive",
-            Self::AllReduceTree => "all_reduce_tree",
-        }
-    }
-
     /// Bytes that cross the slowest link for each byte of the buffer.
     pub(super) fn bus_factor(self, ranks: usize) -> f64 {
         let others = (ranks - 1) as f64 / ranks as f64;
@@ -41,12 +29,6 @@ impl Op {
             Self::ReduceScatter => ranks + 1.0,
             Self::AllGather | Self::Broadcast => ranks,
         }
-    }
-
-    /// What this rank brings: in each place its rank plus one, a value whose sums
-    /// are exact.
-    pub(super) fn prepare(self, rank: usize, elements: usize) -> Vec<f32> {
-        vec![(rank + 1) as f32; elements]
     }
 
     /// Runs it once.
@@ -84,7 +66,7 @@ impl Op {
         }
     }
 
-    /// Elements that are not what one run from [`Self::prepare`] gives.
+    /// Elements that are not what one run gives, if each rank brings its number plus one.
     pub(super) fn wrong(self, comm: &dyn Communicator, buffer: View, other: View) -> usize {
         let (rank, size) = (comm.rank(), comm.size());
         let (Ok(buffer), Ok(other)) = (buffer.typed::<f32>(), other.typed::<f32>()) else {

@@ -14,7 +14,7 @@ use transport::collective::{
 use uuid::Uuid;
 
 use super::{Backend, Op, Row, row, sizes};
-use crate::CollectivesArgs;
+use crate::{CollectivesArgs, spelling};
 
 /// Longer than any measurement.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -28,7 +28,7 @@ pub(super) fn run(args: &CollectivesArgs, rank: usize) -> Result<()> {
     for &op in &args.ops {
         for bytes in sizes(args) {
             let row = measure(&mut *comm, backend, op, bytes, args.iterations)
-                .with_context(|| format!("{} of {bytes} bytes", op.name()))?;
+                .with_context(|| format!("{} of {bytes} bytes", spelling(op)))?;
             if rank == 0 {
                 let line = serde_json::to_string(&row)?;
                 println!("{line}");
@@ -79,7 +79,8 @@ fn measure(
         }
     }
     let [mut buffer, mut other] = buffers;
-    let own = op.prepare(comm.rank(), elements);
+    // The sums of these values are exact.
+    let own = vec![(comm.rank() + 1) as f32; elements];
     buffer.write(&own)?;
     op.run(comm, &mut buffer, &mut other, deadline())?;
     comm.synchronize(deadline())?;
@@ -111,7 +112,7 @@ fn measure(
         if number(0, 1) == 1 {
             let micros: Vec<f64> = times.iter().map(|&nanos| nanos as f64 / 1e3).collect();
             let wrong = (0..all.len()).map(|rank| number(rank, 2)).sum::<u64>() as usize;
-            return Ok(row(op, backend.name(), comm.size(), bytes, &micros, wrong));
+            return Ok(row(op, backend, comm.size(), bytes, &micros, wrong));
         }
     }
 }
