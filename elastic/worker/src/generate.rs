@@ -153,17 +153,7 @@ fn generate(arguments: &Arguments) -> Result<String> {
 }
 
 /// What the model goes on with after `prompt`, by its tokenizer.
-pub(crate) fn speak(
-    engine: &Engine,
-    tokenizer: &Tokenizer,
-    prompt: &[i64],
-    tokens: usize,
-    draw: (f64, u64),
-) -> Result<String> {
-    speak_until(engine, tokenizer, prompt, tokens, draw, &Stop::eos(tokenizer))
-}
-
-fn speak_until(
+pub(crate) fn speak_until(
     engine: &Engine,
     tokenizer: &Tokenizer,
     prompt: &[i64],

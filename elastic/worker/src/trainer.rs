@@ -15,7 +15,7 @@ use actors::worker::{
 use anyhow::{Context as _, Result, anyhow};
 use common::error::describe;
 use config::machine;
-use config::{Config, RankPlan, RemoteWeights};
+use config::{Config, RankPlan, RemoteWeights, chat::Stop};
 use dcp::staging::Buffers;
 use engine::{
     Device, Engine,
@@ -47,7 +47,7 @@ use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 use crate::{
     bit_flips::BitFlips,
     cuda, dataset,
-    generate::speak,
+    generate::speak_until,
     out_of_memory,
     profile::Profiler,
     settings::{dtype, engine_config, options, reduction, shape},
@@ -328,7 +328,8 @@ fn fatal(error: anyhow::Error) -> TrainerError {
 fn sample(engine: &mut Engine, seed: u64) -> Option<String> {
     let tokenizer = Tokenizer::of_dataset(&engine.config().dataset).ok()??;
     let prompt = tokenizer.prompt("").ok()?;
-    speak(engine, &tokenizer, &prompt, SAMPLE_TOKENS, (SAMPLE_TEMPERATURE, seed)).ok()
+    let stop = Stop::eos(&tokenizer);
+    speak_until(engine, &tokenizer, &prompt, SAMPLE_TOKENS, (SAMPLE_TEMPERATURE, seed), &stop).ok()
 }
 
 /// Process ids come again.

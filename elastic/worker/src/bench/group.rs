@@ -5,7 +5,7 @@
 
 use std::{
     io::{BufRead, BufReader, Lines, Write},
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    process::{Child, ChildStdout, Command, Stdio},
     time::Instant,
 };
 
@@ -23,7 +23,6 @@ pub(super) struct Group {
 
 struct Rank {
     child: Child,
-    commands: Option<ChildStdin>,
     answers: Lines<BufReader<ChildStdout>>,
 }
 
@@ -98,7 +97,7 @@ impl Group {
 
     fn tell(&mut self, line: &str) -> Result<()> {
         for rank in &mut self.ranks {
-            let told = rank.commands.as_mut().map(|commands| writeln!(commands, "{line}"));
+            let told = rank.child.stdin.as_mut().map(|commands| writeln!(commands, "{line}"));
             told.transpose().with_context(|| format!("a rank of {} ended", self.name))?;
         }
         Ok(())
@@ -120,9 +119,8 @@ impl Rank {
         let program = command.get_program().to_owned();
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child.with_context(|| format!("cannot run {}", program.display()))?;
-        let commands = child.stdin.take();
         let answers = child.stdout.take().context("a child without a standard output")?;
-        Ok(Self { child, commands, answers: BufReader::new(answers).lines() })
+        Ok(Self { child, answers: BufReader::new(answers).lines() })
     }
 }
 
@@ -130,7 +128,7 @@ impl Drop for Group {
     fn drop(&mut self) {
         // The end of its input is the end of a rank's work; of all, since they may wait for
         // each other.
-        self.ranks.iter_mut().for_each(|rank| rank.commands = None);
+        self.ranks.iter_mut().for_each(|rank| rank.child.stdin = None);
         for rank in &mut self.ranks {
             let _ = rank.child.wait();
         }
