@@ -9,6 +9,7 @@ pub mod cli;
 pub mod command;
 pub mod config;
 pub mod dataset;
+mod exit_status;
 mod http;
 mod launch;
 #[doc(hidden)]

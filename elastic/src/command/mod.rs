@@ -7,7 +7,6 @@ mod checkpoint;
 mod completions;
 mod config;
 pub(crate) mod doctor;
-mod exit_status;
 mod extended;
 mod finetune;
 mod generate;
@@ -41,14 +40,13 @@ use self::{
 };
 use crate::cli::{self, BenchCommand, Cli, DataCommand, WorkerArgs};
 use crate::exit::Exit;
+pub(crate) use crate::exit_status::{ExitError, Status};
+use actors::unstable::admin::Request;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
-pub(crate) use exit_status::{ExitError, Status};
 use remote::RemoteArgs;
 pub use run::script::run_as_worker;
-pub(crate) use run::{
-    FOUNDER, explosion, has_notice, join_line, leave_result, leave_weights, start_anew,
-    time_to_finish, torchrun, uncreatable,
-};
+pub(crate) use run::torchrun;
+use run::{join_line, uncreatable};
 
 /// Runs the command line of this process. [`Exit`] has no variant for exit code 77, so in that
 /// case it exits instead of returning.
@@ -116,8 +114,12 @@ fn run_command(command: Command) -> Result<Status, ExitError> {
         Command::Drain { args, remote } => job::drain(&args, &remote),
         Command::Stop { args, remote, flags } => stop::stop(&args, &remote, &flags)?,
         Command::Resume { target, folder } => stop::resume(&target.dump_folder, &folder.into())?,
-        Command::Evict(args) => job::membership::evict(args),
-        Command::Readmit(args) => job::membership::readmit(args),
+        Command::Evict { nodes, target, remote } => {
+            job::tell(&target, &remote, &Request::Evict { nodes })
+        }
+        Command::Readmit { node, target, remote } => {
+            job::tell(&target, &remote, &Request::Readmit { node })
+        }
         Command::Ckpt(New(command)) => command.run(),
         Command::Data(New(Data::Examples(args))) => prepare::script::run(&args),
         Command::Bench(New(Bench::Recovery { args, silent })) => bench::recovery(&args, &silent),

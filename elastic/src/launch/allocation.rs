@@ -7,7 +7,7 @@ use actors::agent::Script;
 use anyhow::{Result, bail, ensure};
 use config::{Config, Origin, Resolved};
 
-use super::{STANDALONE_NODES, hints::Hint, slurm};
+use super::{hints::Hint, role, slurm};
 use crate::cli::RunArgs;
 
 /// The variables for the number of nodes and for this node's index: of Kubeflow and torchrun,
@@ -81,8 +81,9 @@ impl Allocation {
         port: u16,
     ) -> Result<Self> {
         let Some(script) = discovery else {
-            let mut found = Self::parse(args, resolved, port, &variable)?;
-            if resolved.config.elastic.max_nodes > 1 {
+            let group = role().group().map(|group| group.nodes);
+            let mut found = Self::parse(args, resolved, port, group, &variable)?;
+            if resolved.config.elastic.max_nodes > 1 && role().ends_command() {
                 found.notes.extend(mpi_note(&variable));
             }
             return Ok(found);
@@ -99,12 +100,19 @@ impl Allocation {
     }
 
     /// The first of these decides: `--join`, a limit of one node, a scheduler, and a [`Hint`].
-    fn parse(args: &RunArgs, resolved: &Resolved, port: u16, env: Environment) -> Result<Self> {
+    /// `group` is the size of this node's standalone group.
+    fn parse(
+        args: &RunArgs,
+        resolved: &Resolved,
+        port: u16,
+        group: Option<u32>,
+        env: Environment,
+    ) -> Result<Self> {
         let is_set = |key: &str| resolved.origins.contains_key(key);
         let scheduled = Self::of_scheduler(port, env);
         if !args.join.is_empty() {
             // A scheduler's step may run several jobs, so its size yields to `elastic.min_nodes`.
-            let size = match env(STANDALONE_NODES).and_then(|nodes| nodes.parse().ok()) {
+            let size = match group {
                 Some(nodes) => Some(Size { nodes, source: format!("--standalone {nodes}") }),
                 None if is_set("elastic.min_nodes") => None,
                 None => scheduled.ok().and_then(|found| found.size),
@@ -271,9 +279,7 @@ fn mpi_note(env: Environment) -> Option<String> {
     let is_first_of_several = |size: &str, rank: &str| {
         env(rank).as_deref() == Some("0") && env(size).is_some_and(|size| size != "1")
     };
-    let note = if env(STANDALONE_NODES).is_some() {
-        return None;
-    } else if is_first_of_several("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK") {
+    let note = if is_first_of_several("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK") {
         "by default, mpirun ends all nodes when one leaves or fails. To train on, give Open MPI \
          5 --runtime-options error-nonzero-status=false,recoverable=true"
     } else if is_first_of_several("PMI_SIZE", "PMI_RANK") && env("SLURM_STEP_NODELIST").is_none() {
@@ -354,7 +360,8 @@ mod tests {
         let env = |name: &str| {
             words.iter().find_map(|word| Some(word.strip_prefix(name)?.strip_prefix('=')?.into()))
         };
-        Ok((Allocation::parse(&args, &resolved, 7, &env)?.checked(has("member"))?, resolved.config))
+        let found = Allocation::parse(&args, &resolved, 7, has("standalone").then_some(4), &env)?;
+        Ok((found.checked(has("member"))?, resolved.config))
     }
 
     #[track_caller]
@@ -473,7 +480,7 @@ mod tests {
             "PET_NNODES=4 PET_NODE_RANK=# bucket",
             "SKYPILOT_NUM_NODES=4 SKYPILOT_NODE_RANK=# SKYPILOT_NODE_IPS=a\nb\nc\nd",
             "OMPI_COMM_WORLD_SIZE=4 OMPI_COMM_WORLD_RANK=# bucket",
-            "ELASTIC_STANDALONE_NODES=4 join",
+            "standalone join",
         ];
         // With the micro-batches that the job must have.
         let keys = [

@@ -1,9 +1,8 @@
 //! Gives every worker on this machine its own GPU: NCCL refuses two ranks on one.
 
 use anyhow::{Result, anyhow, bail};
+use common::print::counted;
 use transport::collective::{Gpu, Libraries};
-
-use crate::command::counted;
 
 /// Selects the GPUs of a process. A worker uses the one whose index is its slot.
 pub(crate) const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";

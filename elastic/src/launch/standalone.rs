@@ -12,30 +12,20 @@ use std::{
 };
 
 use actors::unstable::admin;
-use anyhow::{Context, Result, anyhow};
-use common::error::describe;
-use common::process::die_with_launcher;
-use config::Config;
+use anyhow::{Context, Result};
+use common::{error::describe, print::fail, process::die_with_launcher};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{Pid, PidfdFlags, pidfd_open},
 };
 
 use super::{
-    STANDALONE, STANDALONE_CUDA,
     gpus::VISIBLE_DEVICES,
-    supervisor::{self, Report},
+    role::{Inherited, Role},
+    supervisor,
     voices::Voices,
 };
-use crate::{
-    cli::RunArgs,
-    command::{
-        ExitError, FOUNDER, Status, explosion, fail, has_notice, join_line, leave_result,
-        leave_weights, start_anew, time_to_finish, uncreatable,
-    },
-    console,
-    exit::Exit,
-};
+use crate::{cli::RunArgs, console, exit::Exit, exit_status::Status};
 
 /// Between two looks, while all nodes run, for a signal that came before the wait that it
 /// should have ended; and for a node that is to start.
@@ -57,70 +47,54 @@ struct Node {
     ended: Option<Exit>,
 }
 
-struct Group<'a> {
-    args: &'a RunArgs,
-    config: &'a Config,
-    folder: PathBuf,
-    token: String,
+/// The nodes to run, and what they are told.
+pub(crate) struct Group<'a> {
+    pub(crate) args: &'a RunArgs,
+    pub(crate) nodes: u32,
+    /// The job's output folder.
+    pub(crate) folder: &'a Path,
+    pub(crate) token: String,
+    /// The GPUs of each node; empty on the CPU.
+    pub(crate) gpus: Vec<String>,
+    pub(crate) resume_command: String,
+    /// Added to [`OTHERS`] once the job has finished.
+    pub(crate) time_to_finish: Duration,
+    /// Whether this machine has a preemption notice now.
+    pub(crate) has_notice: &'a dyn Fn() -> bool,
+}
+
+struct Launcher<'a> {
+    group: Group<'a>,
     launch_id: String,
     voices: Voices,
     nodes: Vec<Node>,
-    /// The GPUs of each node; empty on the CPU.
-    gpus: Vec<String>,
-    /// Added to [`OTHERS`] once the job has finished.
-    time_to_finish: Duration,
-}
-
-/// Runs a group of nodes to its end.
-pub(crate) fn standalone(
-    args: &RunArgs,
-    config: &Config,
-    nodes: u32,
-    gpus: Vec<String>,
-) -> Result<Exit, ExitError> {
-    let folder = PathBuf::from(&config.job.dump_folder);
-    fs::create_dir_all(&folder).map_err(|error| uncreatable(&folder, &error))?;
-    let _lock = lock(&folder)?;
-    if args.fresh {
-        start_anew(config)?;
-    }
-    supervisor::report(Report::StartedFresh);
-    let token = token(args, &folder).map_err(ExitError::failed)?;
-    super::interrupts::listen().map_err(ExitError::failed)?;
-    let now = Instant::now();
-    let node = |number: u32| Node {
-        name: format!("n{number}"),
-        child: None,
-        voice: None,
-        starts: 0,
-        born: now,
-        short_lives: 0,
-        start_at: now,
-        ended: None,
-    };
-    let (voices, nodes) = (Voices::default(), (1..=nodes).map(node).collect());
-    let mut group = Group {
-        args,
-        config,
-        folder,
-        token,
-        launch_id: supervisor::launch_id(),
-        voices,
-        nodes,
-        gpus,
-        time_to_finish: time_to_finish(config),
-    };
-    let exit = group.run();
-    for node in &mut group.nodes {
-        node.kill();
-    }
-    if exit == Exit::DoNotRequeue && explosion::has_finished_exploded(config) {
-        let _ = leave_weights(config);
-    }
-    Ok(if exit == Exit::Finished { leave_result(config, config.checkpoint.enable) } else { exit })
 }
 
 impl Group<'_> {
+    /// Runs the nodes to their end.
+    pub(crate) fn run(self) -> Result<Exit> {
+        super::interrupts::listen()?;
+        let now = Instant::now();
+        let node = |number: u32| Node {
+            name: format!("n{number}"),
+            child: None,
+            voice: None,
+            starts: 0,
+            born: now,
+            short_lives: 0,
+            start_at: now,
+            ended: None,
+        };
+        let nodes = (1..=self.nodes).map(node).collect();
+        let launch_id = supervisor::launch_id();
+        let mut launcher = Launcher { group: self, launch_id, voices: Voices::default(), nodes };
+        let exit = launcher.run();
+        launcher.nodes.iter_mut().for_each(Node::kill);
+        Ok(exit)
+    }
+}
+
+impl Launcher<'_> {
     fn run(&mut self) -> Exit {
         let mut first_end: Option<Instant> = None;
         let mut interrupts = 0;
@@ -142,7 +116,7 @@ impl Group<'_> {
             if ends.iter().any(|end| *end != Exit::Left) {
                 let since = *first_end.get_or_insert_with(Instant::now);
                 let has_finished = ends.contains(&Exit::Finished);
-                if since.elapsed() > OTHERS + self.time_to_finish * u32::from(has_finished) {
+                if since.elapsed() > OTHERS + self.group.time_to_finish * u32::from(has_finished) {
                     return worst(&ends);
                 }
             }
@@ -197,35 +171,33 @@ impl Group<'_> {
     }
 
     fn command(&self, index: usize) -> Command {
-        let args = self.args;
+        let Group { args, nodes, token, gpus, resume_command, .. } = &self.group;
         // This very program, even if its file was replaced meanwhile.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("elastic");
-        command.arg("run").env(STANDALONE, "1");
-        if let Some(gpus) = self.gpus.get(index) {
-            command.env(STANDALONE_CUDA, "1").env(VISIBLE_DEVICES, gpus);
-        }
+        command.arg("run").envs(gpus.get(index).map(|gpus| (VISIBLE_DEVICES, gpus)));
         if let Some(config) = &args.config {
             command.arg(config);
         }
         let name = &self.nodes[index].name;
         command.args(["--node-id", name, "--listen", "127.0.0.1:0"]);
-        command.env(super::STANDALONE_NODES, self.nodes.len().to_string());
-        command.env(super::STANDALONE_FLAGS, serde_json::json!(console::flags()).to_string());
-        if index == 0 && self.nodes[0].starts == 0 {
-            command.env(super::STANDALONE_OPENS, "1");
-        }
-        command.env(join_line::LAUNCHER_COMMAND, join_line::resuming());
+        let inherited = Inherited {
+            nodes: *nodes,
+            is_founder: index == 0,
+            is_restart: self.nodes[index].starts > 0,
+            uses_gpus: !gpus.is_empty(),
+            has_generated_token: args.token.is_none(),
+            resume_command: resume_command.clone(),
+            flags: console::flags().to_vec(),
+        };
+        Role::InGroup(inherited).assign(&mut command);
         command.env(super::LAUNCH_ID, &self.launch_id);
         // Other users can read the arguments of a process.
-        command.env("ELASTIC_TOKEN", &self.token);
-        if args.token.is_none() {
-            command.env(join_line::GENERATED_TOKEN, "1");
-        }
+        command.env("ELASTIC_TOKEN", token);
         let mut join: Vec<String> = Vec::new();
         if index == 0 {
             // Whatever runs of this job runs under this launcher.
-            command.env(FOUNDER, "1").arg("--reform");
+            command.arg("--reform");
             join.push(self.address(0).unwrap_or_else(|| "127.0.0.1:0".into()));
         }
         join.extend(
@@ -245,7 +217,7 @@ impl Group<'_> {
     /// Where a node listens, or did when it ran last.
     fn address(&self, index: usize) -> Option<String> {
         let name = &self.nodes[index].name;
-        let path = self.folder.join("nodes").join(name).join("address");
+        let path = self.group.folder.join("nodes").join(name).join("address");
         let text = fs::read_to_string(path).ok()?;
         let text = text.trim();
         (!text.is_empty()).then(|| text.to_owned())
@@ -256,9 +228,9 @@ impl Group<'_> {
         console::err(
             "elastic: saving a checkpoint and stopping; interrupt again to exit immediately",
         );
-        let is_request = !has_notice(self.config);
+        let is_request = !(self.group.has_notice)();
         for node in self.nodes.iter().filter(|node| is_request && node.child.is_some()) {
-            let folder = self.folder.join("nodes").join(&node.name);
+            let folder = self.group.folder.join("nodes").join(&node.name);
             if admin::request_blocking(&folder, &admin::Request::Stop).is_ok() {
                 return;
             }
@@ -334,49 +306,4 @@ fn node_summary(path: &Path, index: usize, name: &str) -> PathBuf {
 fn worst(ends: &[Exit]) -> Exit {
     let order = [Exit::DoNotRequeue, Exit::Usage, Exit::Failed, Exit::Interrupted, Exit::Finished];
     order.into_iter().find(|exit| ends.contains(exit)).unwrap_or(Exit::Left)
-}
-
-/// One launcher a folder: the lock goes with the process.
-fn lock(folder: &Path) -> Result<nix::fcntl::Flock<fs::File>> {
-    let path = folder.join("launcher.lock");
-    let file =
-        fs::File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-    nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock).map_err(
-        |(_, error)| {
-            if error != nix::errno::Errno::EWOULDBLOCK {
-                let path = path.display();
-                return anyhow!(
-                    "cannot lock {path} ({error}): job.dump_folder needs a file system with flock"
-                );
-            }
-            let line = join_line::printable(&folder.join("nodes/n1")).unwrap_or_default();
-            anyhow!(
-                "a job is running in {}; to add a node to it:\n  {}",
-                folder.display(),
-                line.trim()
-            )
-        },
-    )
-}
-
-/// The group's join secret, the same over restarts of the launcher.
-fn token(args: &RunArgs, folder: &Path) -> Result<String> {
-    use std::{io::Write, os::unix::fs::OpenOptionsExt};
-    if let Some(token) = &args.token {
-        return Ok(token.clone());
-    }
-    let path = folder.join("token");
-    if let Ok(token) = fs::read_to_string(&path) {
-        return Ok(token.trim().to_owned());
-    }
-    let token = format!("E1.{}", uuid::Uuid::new_v4().simple());
-    fs::OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(&path)
-        .and_then(|mut file| file.write_all(token.as_bytes()))
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(token)
 }

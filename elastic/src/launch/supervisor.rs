@@ -14,16 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::error::describe;
+use common::{error::describe, print::fail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{LAUNCH_ID, die_with_launcher, interrupts};
-use crate::{
-    cli::RunArgs,
-    command::{Status, fail},
-    console,
-    exit::Exit,
-};
+use super::{LAUNCH_ID, die_with_launcher, interrupts, role};
+use crate::{cli::RunArgs, console, exit::Exit, exit_status::Status};
 
 /// `PID:FD` of the supervisor's pipe. The node opens it by name, so its workers do not inherit it.
 const PIPE: &str = "ELASTIC_SUPERVISOR_PIPE";
@@ -78,7 +73,7 @@ fn pipe_path() -> Option<String> {
     let value = env::var(PIPE).ok()?;
     let (pid, fd) = value.split_once(':')?;
     let is_parent = pid == std::os::unix::process::parent_id().to_string();
-    (is_parent || env::var_os(super::STANDALONE).is_some()).then(|| format!("/proc/{pid}/fd/{fd}"))
+    (is_parent || role().group().is_some()).then(|| format!("/proc/{pid}/fd/{fd}"))
 }
 
 pub(crate) fn supervise(args: &RunArgs) -> Status {

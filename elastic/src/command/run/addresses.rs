@@ -5,6 +5,8 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use anyhow::{Context, Result, anyhow, bail};
 use job::NodeId;
 
+use crate::launch::role;
+
 /// The default port of torchrun's rendezvous.
 pub(super) const DEFAULT_PORT: u16 = 29400;
 
@@ -52,13 +54,9 @@ fn is_this_node(address: SocketAddr, listen: SocketAddr, advertise: Option<Socke
         return address == listen;
     }
     let local = UdpSocket::bind(SocketAddr::new(address.ip(), 0)).is_ok();
-    local
-        && (address.port() == listen.port()
-            || listen.port() == 0 && std::env::var_os(FOUNDER).is_some())
+    let is_founder = role().group().is_some_and(|group| group.is_founder);
+    local && (address.port() == listen.port() || listen.port() == 0 && is_founder)
 }
-
-/// Set by the launcher for the node that creates the job.
-pub(crate) const FOUNDER: &str = "ELASTIC_STANDALONE_FOUNDER";
 
 pub(super) fn host_name() -> Result<NodeId> {
     let system = rustix::system::uname();

@@ -7,7 +7,7 @@ use config::{Config, Resolved, Start};
 use datasets::mixture;
 use prepare::examples::{Counts, Leeway};
 
-use crate::launch::{self, allocation};
+use crate::launch::{allocation, role};
 
 /// Packing is reported once it divides the number of steps by this.
 const FEWER_STEPS: f64 = 1.5;
@@ -23,7 +23,7 @@ pub(super) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
     let nodes = if is_bounded {
         keys.max_nodes
     } else {
-        let group = standalone.or_else(launch::standalone_nodes);
+        let group = standalone.or(role().group().map(|group| group.nodes));
         keys.min_nodes.max(group.max(allocation::scheduled_nodes()).unwrap_or(1))
     };
     let parallel = config.parallel();

@@ -116,14 +116,14 @@ fn preemption(state: &JobState) -> Option<String> {
 }
 
 /// Exports the weights, if the job asks for that.
-pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
+pub(super) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
     let export = export_patiently(config).map_err(|error| fail(Exit::Failed, &describe(error)))?;
     export.iter().for_each(|path| say(&format!("weights {}", path.display())));
     Ok(export)
 }
 
 /// [`leave_weights`] for a job that has ended well, with the commands that use its result.
-pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
+pub(super) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(mut export) = leave_weights(config) else { return Exit::Failed };
     if config.is_trainer_script() {
         // The package's own fine-tuning script has saved its model here.

@@ -1,5 +1,5 @@
 //! Prepares and checks the data before a job is created or restarted. `Start` says which stored job
-//! or checkpoint it continues. `STANDALONE` is set in the nodes that `--standalone` starts.
+//! or checkpoint it continues.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,7 @@ use prepare::{
 
 use super::reader::Choice;
 use super::{batch, epochs::last_step, lengths::Lengths};
-use crate::{command::ExitError, console, exit::Exit, launch::STANDALONE, tokenizer::Tokenizer};
+use crate::{command::ExitError, console, exit::Exit, launch::role, tokenizer::Tokenizer};
 
 /// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
 const PREVIEW_BYTES: u64 = 8 << 20;
@@ -36,8 +36,7 @@ const SAMPLED_BYTES: u64 = 4 << 30;
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
 pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
     prepare_quietly(resolved, standalone)?;
-    // Under `--standalone`, the launcher has already printed these reports.
-    if resolved.config.sft.enable && std::env::var_os(STANDALONE).is_none() {
+    if resolved.config.sft.enable && role().prints_notes() {
         for (_, folder) in entries(&resolved.config).unwrap_or_default() {
             examples::report(&folder);
         }
@@ -73,8 +72,7 @@ fn prepare_with(resolved: &mut Resolved, start: &Start, leeway: Leeway) -> Resul
     }
     download(config, start)?;
     tokenize(config, leeway, start)?;
-    // Print notes only at the job's first start, and under `--standalone` only in the launcher.
-    let is_first_start = std::env::var_os(STANDALONE).is_none() && start.resumed_job().is_none();
+    let is_first_start = role().prints_notes() && start.resumed_job().is_none();
     if is_first_start && let Some(note) = other_data_note(config, start) {
         console::err(&format!("elastic: note: {note}"));
     }
@@ -199,7 +197,7 @@ fn download(config: &mut Config, start: &Start) -> Result<(), ExitError> {
     if pins.is_empty() {
         pins = start.dataset_commits().to_vec();
         let is_branch = matches!(start, Start::Branch(_));
-        if is_branch && !pins.is_empty() && std::env::var_os(STANDALONE).is_none() {
+        if is_branch && !pins.is_empty() && role().prints_notes() {
             console::err(
                 "elastic: note: a branch reads the hub's datasets at the commits of its source: for \
                  newer data, name a commit with @ in training.dataset_path",
@@ -356,8 +354,7 @@ fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), Ex
         config.sft.prompt_style = PromptStyle::Plain;
     }
     config.training.dataset_path = joined(&entries);
-    // Under `--standalone`, the launcher has already compared the tokenizers.
-    if std::env::var_os(STANDALONE).is_none() {
+    if role().checks_start() {
         check_tokenizers(config, &entries)?;
     }
     Ok(())

@@ -14,12 +14,12 @@ use job::{
     },
 };
 
-use super::{closing, explosion, leave_result, leave_weights, signals::Received};
+use super::{closing, explosion, signals::Received};
 use crate::{
     command::{Status, fail, hold::Hold},
     console,
     exit::Exit,
-    launch::STANDALONE,
+    launch::role,
 };
 
 /// Prints the last lines, exports, and returns the exit code, which is `success` if all finished.
@@ -43,7 +43,7 @@ pub(super) fn conclude(
         hold.ask_for_nodes_promptly(Overview::of(state));
     }
     // `alone`: no `--standalone` launcher prints for this node. `speaks`: it reports for the job.
-    let alone = std::env::var_os(STANDALONE).is_none();
+    let alone = role().ends_command();
     if ended.speaks {
         closing::farewell(ended, kind, config);
     }
@@ -53,7 +53,7 @@ pub(super) fn conclude(
     }
     if let Some(why) = explosion::verdict(ended, config) {
         if alone && ended.speaks {
-            let _ = leave_weights(config);
+            let _ = closing::leave_weights(config);
         }
         return if ended.speaks || alone {
             fail(Exit::DoNotRequeue, &why).into()
@@ -78,10 +78,12 @@ pub(super) fn conclude(
     let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);
     let is_preempted_in = |job: &JobState| is_preempted(job, node, had_notice());
     let exit = match &ended.outcome {
-        Outcome::Finished if alone && ended.speaks => match leave_result(config, has_checkpoint) {
-            Exit::Finished => success,
-            exit => exit,
-        },
+        Outcome::Finished if alone && ended.speaks => {
+            match closing::leave_result(config, has_checkpoint) {
+                Exit::Finished => success,
+                exit => exit,
+            }
+        }
         Outcome::Finished => success,
         Outcome::Stopped if ended.state.as_deref().is_some_and(is_preempted_in) => Exit::Left,
         Outcome::Stopped | Outcome::Interrupted => Exit::Interrupted,
@@ -119,8 +121,7 @@ pub(super) fn stays_out(ended: Option<&Ended>, kind: FailureKind, received: &Rec
         }
         _ => false,
     };
-    // One node of a local group does not decide for the others.
-    let is_alone = std::env::var_os(STANDALONE).is_none();
+    let is_alone = role().ends_command();
     received.preempted.get().is_some()
         || has_failed_to_stop
         || (is_alone && (received.any() || has_left || kind == FailureKind::Quarantined))

@@ -41,7 +41,7 @@ const OUTDATED: &str = "--fresh: this rollback has been applied before, and the 
     roll back again, skip other batches";
 
 /// Applies `--fresh` in the launcher of `--standalone`.
-pub(crate) fn start_anew(config: &Config) -> Result<()> {
+pub(super) fn start_anew(config: &Config) -> Result<()> {
     if !folder(config)?.is_bucket() {
         return if is_running(config, &[])? { Err(busy_error(config)) } else { move_aside(config) };
     }

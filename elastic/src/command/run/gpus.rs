@@ -21,7 +21,7 @@ use crate::{
     command::{ExitError, doctor, usage},
     console,
     exit::Exit,
-    launch::{self, STANDALONE},
+    launch::{self, role},
 };
 
 /// The environment variable with the seconds to wait for a driver that is still starting.
@@ -89,7 +89,7 @@ pub(super) fn assign(
     let assigned = launch::gpus::assign(nodes, workers, "--standalone").map_err(|error| {
         cannot_train(args, config, node, ExitError::new(Exit::DoNotRequeue, error))
     })?;
-    if std::env::var_os(STANDALONE).is_none() {
+    if role().prints_notes() {
         let gpus = crate::machine::gpu_count();
         let used = nodes * workers;
         let unused = match nodes {

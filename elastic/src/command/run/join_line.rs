@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use common::print::quoted;
 use config::{Config, Keys};
 
-use crate::cli::RunArgs;
+use crate::{cli::RunArgs, launch::role};
 
 /// File in the node's folder with the whole command, readable by its owner only.
 const FILE: &str = "join-line";
@@ -15,12 +15,6 @@ const FILE: &str = "join-line";
 const RESUME_FILE: &str = "resume-line";
 /// Exists in the folder of a node that was ever given a token by the user.
 const GIVEN: &str = "token-given";
-
-/// Set by the standalone launcher when it has generated its nodes' token.
-pub(crate) const GENERATED_TOKEN: &str = "ELASTIC_STANDALONE_GENERATED_TOKEN";
-
-/// Set by the standalone launcher to its own command, from [`resuming`].
-pub(crate) const LAUNCHER_COMMAND: &str = "ELASTIC_STANDALONE_COMMAND";
 
 /// The environment variables that stand for flags of `elastic run`, apart from the token.
 const FLAG_VARIABLES: [&str; 3] =
@@ -99,7 +93,7 @@ pub(super) fn keep(folder: &Path, line: &str) -> String {
 }
 
 /// The stored command of a node, as it may be printed.
-pub(crate) fn printable(folder: &Path) -> Option<String> {
+pub(super) fn printable(folder: &Path) -> Option<String> {
     Some(redact(folder, fs::read_to_string(folder.join(FILE)).ok()?.trim()))
 }
 
@@ -119,7 +113,7 @@ pub(crate) fn for_shell(words: &[String]) -> String {
 }
 
 /// The user's command without `--fresh`, and with the folder that it ran in.
-pub(crate) fn resuming() -> String {
+pub(super) fn resuming() -> String {
     let mut words = Vec::from_iter(env::args_os().map(|word| word.to_string_lossy().into_owned()));
     let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
     words.extract_if(..end, |word| word == "--fresh").for_each(drop);
@@ -127,7 +121,7 @@ pub(crate) fn resuming() -> String {
     let assignment = |name| Some(format!("{name}={} ", quoted(&env::var(name).ok()?)));
     let variables = String::from_iter(FLAG_VARIABLES.into_iter().filter_map(assignment));
     let own = format!("cd {folder} && {variables}{}", for_shell(&words));
-    env::var(LAUNCHER_COMMAND).unwrap_or(own)
+    role().group().map_or(own, |group| group.resume_command.clone())
 }
 
 /// Stores the command that resumes the job, for `elastic resume`.

@@ -19,8 +19,8 @@ use prometheus_client::{
 };
 use tokio::net::TcpListener;
 
-use super::addresses::{FOUNDER, address};
-use crate::{command::status_storage::StorageSummary, http, launch::STANDALONE};
+use super::addresses::address;
+use crate::{command::status_storage::StorageSummary, http, launch::role};
 
 /// Scrapes at a time; further ones are hung up on.
 const CONNECTIONS: usize = 8;
@@ -147,10 +147,9 @@ fn standing(standing: &Standing) -> &'static str {
     }
 }
 
-/// Where this node is to be scraped. Nodes of one launcher share their configuration,
-/// and so the address: the one that founds has it.
+/// Where this node is to be scraped.
 pub(super) fn listen(config: &Config) -> Result<Option<tokio::net::TcpListener>> {
-    if std::env::var_os(STANDALONE).is_some() && std::env::var_os(FOUNDER).is_none() {
+    if !role().serves_metrics() {
         return Ok(None);
     }
     let Some(listen) = config.metrics.prometheus_listen.as_deref() else {

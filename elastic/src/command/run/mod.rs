@@ -13,7 +13,7 @@ pub(super) mod dataset;
 mod ending;
 mod epochs;
 mod examples;
-pub(crate) mod explosion;
+mod explosion;
 mod fresh;
 mod frozen;
 mod gpus;
@@ -52,15 +52,10 @@ use anyhow::{Context, Result, anyhow};
 use config::Config;
 use job::NodeId;
 
-pub(crate) use addresses::FOUNDER;
 pub(super) use args::Run;
-pub(crate) use closing::{leave_result, leave_weights};
-pub(crate) use fresh::start_anew;
-pub(crate) use preemption::has_notice;
-pub(crate) use watch::time_to_finish;
 
 use super::{Status, fail};
-use crate::{cli::RunArgs, command::ExitError, console, exit::Exit, launch};
+use crate::{cli::RunArgs, command::ExitError, console, exit::Exit, launch::role};
 
 /// Runs this node, or a group of nodes.
 fn run(args: RunArgs) -> Status {
@@ -70,7 +65,7 @@ fn run(args: RunArgs) -> Status {
 /// An error is the status of a run that did not start. Its cause has been printed.
 fn try_run(args: RunArgs) -> Result<Status, Status> {
     setup::check_hold_and_driver(&args)?;
-    launch::inherit_flags();
+    role().group().inspect(|group| console::set_flags(group.flags.clone()));
     console::detach()
         .map_err(|error| fail(Exit::Failed, &format!("cannot start a thread: {error}")))?;
 

@@ -25,8 +25,8 @@ use crate::{
     console,
     exit::Exit,
     launch::{
-        STANDALONE,
         allocation::Size,
+        role,
         supervisor::{self, Report},
     },
 };
@@ -78,7 +78,7 @@ fn prepare_start(args: &RunArgs, config: &Config, options: &Options) -> Result<(
     if args.fresh {
         fresh::prepare_node(config, options)?;
     }
-    if std::env::var_os(STANDALONE).is_none() {
+    if role().ends_command() {
         supervisor::report(Report::StartedFresh);
     }
     if options.founds {
@@ -118,7 +118,7 @@ fn choose_batch(config: &Config, size: Option<Size>, options: &mut Options) -> O
 fn prepare_folder(args: &RunArgs, config: &Config, folder: &Path) -> Result<(), Status> {
     logs::start(folder).map_err(|error| unfit::exit(config, usage_error(error)))?;
     usage::record_gpus(folder, if config.uses_gpus() { crate::machine::gpu_count() } else { 0 });
-    if args.token.is_some() && std::env::var_os(join_line::GENERATED_TOKEN).is_none() {
+    if args.token.is_some() && !role().group().is_some_and(|group| group.has_generated_token) {
         join_line::mark_given(folder).map_err(usage_error)?;
     }
     Ok(())

@@ -8,7 +8,7 @@ use job::{mesh::Mesh, model::PRETRAINED, unstable::JobState};
 use super::restart::Restart;
 use crate::{
     command::{counted, grouped},
-    launch,
+    launch::role,
 };
 
 /// Describes the job that this node has entered. The node may have left the job's keys out, and
@@ -86,9 +86,9 @@ fn devices(mine: &Config, state: &JobState) -> String {
     let workers = counted(mine.elastic.nproc_per_node as usize, unit);
     let least = counted(state.spec.min_nodes as usize, "node");
     let backend = if mine.uses_gpus() { ", backend nccl" } else { "" };
-    match launch::standalone_nodes() {
-        Some(nodes) => {
-            let nodes = counted(nodes as usize, "node");
+    match role().group() {
+        Some(group) => {
+            let nodes = counted(group.nodes as usize, "node");
             format!("{nodes} on this machine, with {workers} per node{backend}")
         }
         None => format!("{workers} on this node{backend}; training needs {least}"),

@@ -24,8 +24,8 @@ use crate::{
     cli::RunArgs,
     console,
     launch::{
-        STANDALONE,
         allocation::{self, Allocation, Size},
+        role,
     },
 };
 
@@ -71,8 +71,7 @@ pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
     let founds = join
         .first()
         .is_none_or(|first| is_first.unwrap_or_else(|| names_this_node(first, listen, advertise)));
-    // The launcher of a local group has checked this for its nodes.
-    if founds && std::env::var_os(STANDALONE).is_none() {
+    if founds && role().checks_start() {
         let nodes_here = 1;
         config.check_start(config.elastic.min_nodes, nodes_here)?;
     }

@@ -39,7 +39,7 @@ use crate::{
     command::{timeline, usage::Usage},
     console::{self, out as say},
     launch::{
-        STANDALONE, STANDALONE_OPENS,
+        role,
         supervisor::{self, Report},
     },
 };
@@ -54,8 +54,6 @@ pub(super) struct Printer {
     join_command: String,
     watch: Watch,
     received: Received,
-    /// Whether this node is one of a local group.
-    standalone: bool,
     silence: Silence,
     pace: Pace,
     epochs: Option<Epochs>,
@@ -96,7 +94,6 @@ impl Printer {
         let runtime = tokio::runtime::Handle::current();
         tokio::task::spawn_blocking(move || {
             let config = &restart.resolved.config;
-            let standalone = std::env::var_os(STANDALONE).is_some();
             let printer = Self {
                 folder: node_folder(config, &node),
                 pace: Pace::new(config),
@@ -107,16 +104,15 @@ impl Printer {
                 join_command,
                 watch,
                 received,
-                standalone,
                 silence,
                 recoveries: Recoveries::default(),
                 dead_gpu: DeadGpu::default(),
                 wait: None,
                 newest: None,
                 noted: Vec::new(),
-                opens: !standalone || std::env::var_os(STANDALONE_OPENS).is_some(),
-                warns_of_loss: !standalone,
-                points_to_steps: !standalone,
+                opens: role().prints_opening(),
+                warns_of_loss: role().prints_notes(),
+                points_to_steps: role().prints_notes(),
                 was_admitted: false,
             };
             runtime.block_on(printer.run(notices))
@@ -159,7 +155,7 @@ impl Printer {
                 relaunch::note_admission(&self.folder);
             }
             // It may crash before it has left.
-            Notice::Drained if !self.standalone => supervisor::report(Report::StaysOut),
+            Notice::Drained if role().ends_command() => supervisor::report(Report::StaysOut),
             Notice::Drained => {}
             Notice::Stepped { progress, state } => self.on_step(&progress, &state),
             Notice::Validated { step, loss } => self.on_validation(step.0, loss),
@@ -167,7 +163,7 @@ impl Printer {
             Notice::Vitals(vitals) => {
                 // Nothing would replace a node of a standalone group.
                 if let Some(why) = self.dead_gpu.reason(&vitals, &self.node)
-                    && !self.standalone
+                    && role().ends_command()
                 {
                     self.received.dead_gpu.get_or_init(|| why);
                 }
@@ -200,7 +196,7 @@ impl Printer {
         let restart = &self.restart;
         if std::mem::take(&mut self.opens) {
             let here =
-                if self.standalone { String::new() } else { format!(", node {}", self.node) };
+                if role().prints_notes() { format!(", node {}", self.node) } else { String::new() };
             say(&format!("job {}{here}\n{}", short(state), opening::summary(restart, state)));
         }
         // The summary has said it.
@@ -218,12 +214,12 @@ impl Printer {
         let config = &self.restart.resolved.config;
         let line = join_line::keep(&self.folder, command);
         let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
-        let preemption = if self.standalone { None } else { preemption::note(config) };
+        let preemption = if role().prints_notes() { preemption::note(config) } else { None };
         let notes = [config.schedule_note(), config.precision_note(ranks, None), preemption];
         for note in notes.iter().flatten() {
             console::err(&format!("elastic: note: {note}"));
         }
-        if !self.standalone {
+        if role().prints_notes() {
             say(&format!(
                 "listening on {address}; {}",
                 join_line::invite(config, &self.folder, &line)
@@ -291,7 +287,9 @@ impl Printer {
         }
         let changes_usage = match event {
             Event::Sealed { .. } => leads,
-            Event::NodeAdmitted { node, .. } => leads || (*node == self.node && !self.standalone),
+            Event::NodeAdmitted { node, .. } => {
+                leads || (*node == self.node && role().prints_notes())
+            }
             _ => false,
         };
         if changes_usage {

@@ -7,7 +7,7 @@ use config::{Config, Start};
 use datasets::{Split, TokenFile};
 use prepare::{Reader, examples::Leeway};
 
-use crate::{console, launch::STANDALONE};
+use crate::{console, launch::role};
 
 /// How a job prepares its raw files.
 pub(super) struct Choice<'a> {
@@ -64,8 +64,7 @@ fn fingerprint(folder: &Path, config: &Config) -> Option<u64> {
 
 /// Says so if the job keeps the legacy reader, unless the user has `configured` it.
 fn note_if_legacy(configured: Option<Reader>, reader: Reader) {
-    // Under `--standalone`, the launcher has already printed this.
-    if configured.is_none() && reader == Reader::Legacy && std::env::var_os(STANDALONE).is_none() {
+    if configured.is_none() && reader == Reader::Legacy && role().prints_notes() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
              jobs have 6, which honors more fields of records and more names of held-out files; to \

@@ -14,13 +14,12 @@ use crate::{
     command::{Status, fail, hold::Hold, preflight, worker},
     console,
     exit::Exit,
-    launch::{STANDALONE, STANDALONE_CUDA},
+    launch::role,
 };
 
-/// Refuses a job that is on hold, and a machine whose GPU driver does not work. The launcher of a
-/// local group checks both for its nodes.
+/// Refuses a job that is on hold, and a machine whose GPU driver does not work.
 pub(super) fn check_hold_and_driver(args: &RunArgs) -> Result<(), Status> {
-    if std::env::var_os(STANDALONE).is_some() {
+    if !role().checks_start() {
         return Ok(());
     }
     // Before the driver, the model and the data, which may take minutes.
@@ -53,16 +52,15 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
         None => usage_error(error).into(),
     })?;
     worker::check_engine(&resolved.config).map_err(usage_error)?;
-    if std::env::var_os(STANDALONE).is_none() {
+    if let Some(group) = role().group() {
+        resolved.config.elastic.device = if group.uses_gpus { Device::Cuda } else { Device::Cpu };
+    } else {
         resolved.notes.extend(resolved.config.resolve_device());
         resolved.notes.extend(resolved.config.cpu_precision_note());
         if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
             resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());
         }
         resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
-    } else {
-        let cuda = std::env::var_os(STANDALONE_CUDA).is_some();
-        resolved.config.elastic.device = if cuda { Device::Cuda } else { Device::Cpu };
     }
     Ok(resolved)
 }

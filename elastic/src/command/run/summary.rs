@@ -14,13 +14,11 @@ use actors::{agent::Outcome, unstable::Ended};
 use config::Config;
 use job::{
     NodeId, Step,
-    incident::LastStep,
+    incident::{Incident, LastStep},
     state::Phase,
     unstable::{JobState, record::Pause},
 };
 use serde::Serialize;
-
-use crate::command::timeline::Phases;
 
 #[derive(Debug, Serialize)]
 struct Summary<'a> {
@@ -197,7 +195,6 @@ fn tokens(state: &JobState, config: &Config) -> Option<f64> {
 
 fn incident(state: &JobState, index: usize, pause: Pause) -> IncidentSummary<'_> {
     let (incident, (before, after)) = (&state.incidents()[index], state.eras_of_incident(index));
-    let phases = Phases::of(incident);
     IncidentSummary {
         cause: &incident.cause,
         failure: incident.failure,
@@ -206,18 +203,33 @@ fn incident(state: &JobState, index: usize, pause: Pause) -> IncidentSummary<'_>
         mesh_before: &incident.mesh_before,
         mesh_after: &incident.mesh_after,
         pause_ms: pause.micros() as f64 / 1e3,
-        phases_ms: [
-            ("agree", phases.agree),
-            ("stop_and_seal", phases.stop),
-            ("rebuild", phases.rebuild),
-            ("restore", phases.restore),
-            ("first_step", phases.first_step),
-            ("total", phases.total),
-        ]
-        .into(),
+        phases_ms: phases_ms(incident).into(),
         steps_redone: incident.steps_redone,
         steps_redone_is_lower_bound: pause.steps_redone_is_lower_bound,
         restore_tier: &incident.tier,
         restore_step: incident.restore.map(|step| step.0),
     }
+}
+
+/// Milliseconds of an incident by phase. They add up to the time from the loss being noticed to the
+/// first step after it, less what nobody measured.
+fn phases_ms(incident: &Incident) -> [(&'static str, f64); 6] {
+    let between = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e3;
+    // An incident that is still open may have been planned again since its last seal.
+    let sealed = incident.sealed.map_or(0, |at| at.0).max(incident.planned.0);
+    let resumed = incident.resumed.map_or(sealed, |at| at.0);
+    let timing = &incident.timing;
+    [
+        // Agreeing on a plan.
+        ("agree", between(incident.noticed.0, incident.planned.0)),
+        // Stopping the old generation, and agreeing on where to go on from.
+        ("stop_and_seal", between(incident.planned.0, sealed)),
+        // Connecting the new mesh, as the slowest rank saw it.
+        ("rebuild", timing.rebuild_micros as f64 / 1e3),
+        // Restoring state, as the slowest rank saw it.
+        ("restore", timing.restore_micros as f64 / 1e3),
+        // The first step, which would have taken time anyway.
+        ("first_step", timing.step_micros as f64 / 1e3),
+        ("total", between(incident.noticed.0, resumed)),
+    ]
 }

@@ -16,14 +16,14 @@ use crate::{
     command::{ExitError, Status, fail},
     console,
     exit::Exit,
-    launch::STANDALONE,
+    launch::role,
 };
 
 /// The exit for a problem with this machine's GPUs, disks or mounts. If the job runs on other
 /// machines, they do not have the problem.
 pub(super) fn exit(config: &Config, otherwise: Exit) -> Status {
     let ends_job = matches!(otherwise, Exit::Usage | Exit::DoNotRequeue);
-    if !ends_job || std::env::var_os(STANDALONE).is_some() || is_running(config) != Some(true) {
+    if !ends_job || !role().ends_command() || is_running(config) != Some(true) {
         return otherwise.into();
     }
     console::err("elastic: the job is running on other nodes: repair or replace this one");

@@ -123,7 +123,7 @@ pub(super) async fn on_signal(source: Option<&Source>, preempted: &OnceLock<()>)
 }
 
 /// Polls once, for a launcher that has received a signal. Blocking.
-pub(crate) fn has_notice(config: &Config) -> bool {
+pub(super) fn has_notice(config: &Config) -> bool {
     let Ok(Some(source)) = Source::new(config) else { return false };
     let Ok(runtime) = super::node::runtime() else { return false };
     let wish = runtime.block_on(on_signal(Some(&source), &OnceLock::new()));

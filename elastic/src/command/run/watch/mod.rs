@@ -54,7 +54,7 @@ const LAST_FLUSH: Duration = Duration::from_secs(60);
 const GRACE: Duration = Duration::from_millis(200);
 
 /// How long a node may take to exit after the job has finished, beyond the usual.
-pub(crate) fn time_to_finish(config: &Config) -> Duration {
+pub(super) fn time_to_finish(config: &Config) -> Duration {
     let Config { metrics, checkpoint, .. } = config;
     let sends = metrics.enable_wandb || metrics.enable_mlflow;
     match &checkpoint.command {
@@ -272,6 +272,6 @@ fn name(config: &Config, dump_folder: &Path) -> String {
 fn log_to<'a>(command: &'a mut Command, log: &Path) -> &'a mut Command {
     let open = || File::options().create(true).append(true).open(log);
     let output = || open().map_or(Stdio::null(), Stdio::from);
-    let own = [webhook::URL, "ELASTIC_TOKEN", crate::launch::STANDALONE, super::FOUNDER];
-    own.iter().fold(command.stdout(output()).stderr(output()), Command::env_remove)
+    command.stdout(output()).stderr(output()).env_remove(webhook::URL).env_remove("ELASTIC_TOKEN");
+    crate::launch::Role::Alone.assign(command)
 }

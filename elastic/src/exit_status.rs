@@ -1,7 +1,7 @@
 //! The exit codes of the process. The public [`Exit`] cannot gain a variant, so `Status` adds one.
 
 use anyhow::anyhow;
-use common::error::describe;
+use common::{error::describe, print::fail};
 
 use crate::exit::Exit;
 
@@ -45,7 +45,7 @@ impl Status {
     }
 
     /// Returns the [`Exit`], or ends the process if no `Exit` has this status's code.
-    pub(super) fn or_exit(self) -> Exit {
+    pub(crate) fn or_exit(self) -> Exit {
         match self {
             Self::Exit(exit) => exit,
             // `EX_NOPERM` of `sysexits.h`.
@@ -57,12 +57,12 @@ impl Status {
 /// An error, with the exit code that it causes.
 #[derive(Debug)]
 pub(crate) struct ExitError {
-    pub(super) exit: Exit,
-    pub(super) error: anyhow::Error,
+    pub(crate) exit: Exit,
+    pub(crate) error: anyhow::Error,
 }
 
 impl ExitError {
-    pub(super) fn new(exit: Exit, error: impl Into<anyhow::Error>) -> Self {
+    pub(crate) fn new(exit: Exit, error: impl Into<anyhow::Error>) -> Self {
         Self { exit, error: error.into() }
     }
 
@@ -70,21 +70,21 @@ impl ExitError {
         Self::new(Exit::Failed, error)
     }
 
-    pub(super) fn no_job(error: impl Into<anyhow::Error>) -> Self {
+    pub(crate) fn no_job(error: impl Into<anyhow::Error>) -> Self {
         Self::new(Exit::NoJob, error)
     }
 
-    pub(super) fn usage(error: impl Into<anyhow::Error>) -> Self {
+    pub(crate) fn usage(error: impl Into<anyhow::Error>) -> Self {
         Self::new(Exit::Usage, error)
     }
 
-    pub(super) fn msg(exit: Exit, message: impl Into<String>) -> Self {
+    pub(crate) fn msg(exit: Exit, message: impl Into<String>) -> Self {
         Self::new(exit, anyhow!(message.into()))
     }
 
     /// Prints the error, and returns the exit code.
-    pub(super) fn report(self) -> Exit {
-        super::fail(self.exit, &describe(self.error))
+    pub(crate) fn report(self) -> Exit {
+        fail(self.exit, &describe(self.error))
     }
 }
 
