@@ -10,41 +10,6 @@ use job::{
 
 use super::overview;
 
-/// Milliseconds of an incident by phase, for the run summary. They add up to the time from the loss
-/// being noticed to the first step after it, less what nobody measured.
-pub(super) struct Phases {
-    /// Agreeing on a plan.
-    pub(super) agree: f64,
-    /// Stopping the old generation, and agreeing on where to go on from.
-    pub(super) stop: f64,
-    /// Connecting the new mesh, as the slowest rank saw it.
-    pub(super) rebuild: f64,
-    /// Restoring state, as the slowest rank saw it.
-    pub(super) restore: f64,
-    /// The first step, which would have taken time anyway.
-    pub(super) first_step: f64,
-    /// All of it.
-    pub(super) total: f64,
-}
-
-impl Phases {
-    pub(super) fn of(incident: &Incident) -> Self {
-        let between = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e3;
-        // An incident that is still open may have been planned again since its last seal.
-        let sealed = incident.sealed.map_or(0, |at| at.0).max(incident.planned.0);
-        let resumed = incident.resumed.map_or(sealed, |at| at.0);
-        let timing = &incident.timing;
-        Self {
-            agree: between(incident.noticed.0, incident.planned.0),
-            stop: between(incident.planned.0, sealed),
-            rebuild: timing.rebuild_micros as f64 / 1e3,
-            restore: timing.restore_micros as f64 / 1e3,
-            first_step: timing.step_micros as f64 / 1e3,
-            total: between(incident.noticed.0, resumed),
-        }
-    }
-}
-
 /// A pause as the console and the alerts give it.
 pub(super) fn duration(pause: Pause) -> String {
     let time = Duration::from_micros(pause.micros());
