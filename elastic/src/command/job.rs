@@ -1,8 +1,7 @@
 //! Asks an agent of the job, on this machine if there is one: for `elastic status`, `events`,
-//! `drain` and `stop`.
+//! `drain`, `evict`, `readmit` and `stop`.
 
 pub(super) mod events;
-pub(super) mod membership;
 mod recorded;
 mod stacks;
 
@@ -226,10 +225,11 @@ fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
 }
 
 pub(super) fn drain(args: &DrainArgs, remote: &RemoteArgs) -> Exit {
-    tell(Agents::new(&args.target.dump_folder, remote), &Request::Drain { node: args.node.clone() })
+    tell(&args.target, remote, &Request::Drain { node: args.node.clone() })
 }
 
-fn tell(mut job: Agents<'_>, what: &Request) -> Exit {
+pub(super) fn tell(target: &Target, remote: &RemoteArgs, what: &Request) -> Exit {
+    let mut job = Agents::new(&target.dump_folder, remote);
     // The error says what has become of the job.
     print_answer(job.try_ask(what).map_err(|unanswered| job.look_up(unanswered).why))
 }

@@ -3,16 +3,14 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use job::NodeId;
 
 use super::{
     checkpoint::AddedCommand,
     extended::Extended,
     finetune::PRETRAIN_FLAGS,
     init::StarterArgs,
-    job::{
-        events::DetailArgs,
-        membership::{EvictArgs, ReadmitArgs},
-    },
+    job::events::DetailArgs,
     plan::Plan,
     remote::{FolderArgs, RemoteArgs},
     run::{Run, torchrun::accelerate},
@@ -88,9 +86,25 @@ pub(super) enum Command {
         folder: FolderArgs,
     },
     /// Declare silent nodes dead, so that the job stops waiting for their state.
-    Evict(EvictArgs),
+    Evict {
+        /// Names of the nodes whose machines are gone.
+        #[arg(required = true, value_name = "NODE", value_parser = |name: &str| NodeId::new(name))]
+        nodes: Vec<NodeId>,
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
     /// Let a node that was excluded or quarantined train again.
-    Readmit(ReadmitArgs),
+    Readmit {
+        /// Name of the node.
+        #[arg(value_parser = |name: &str| NodeId::new(name))]
+        node: NodeId,
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
     /// Pretrain a model, with LitGPT's model names and flags.
     #[command(override_usage = "elastic pretrain MODEL --data PATH [FLAGS]")]
     #[command(after_help = PRETRAIN_FLAGS)]
