@@ -3,7 +3,7 @@
 use job::{spec::Sharding, unstable::Event};
 use world::{
     Micros, Settings,
-    unstable::{Access, Inheritance, Volume, prelude::*},
+    unstable::{Access, Inheritance, Volume},
 };
 
 use crate::scripted::{SECOND, Script, endless};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use job::{spec::Sharding, timeouts::Timeouts};
 use world::{
     Random, Settings, World,
-    unstable::{Change, Seen, prelude::*},
+    unstable::{Change, Seen},
 };
 
 use crate::{

@@ -1,7 +1,7 @@
 //! GN-6: communicators for an announced change are created while the old mesh trains.
 
 use job::{Generation, activity::Phase, spec::Sharding, unstable::Event};
-use world::{Micros, Random, Settings, unstable::prelude::*};
+use world::{Micros, Random, Settings};
 
 use crate::scripted::{SECOND, Script, endless};
 

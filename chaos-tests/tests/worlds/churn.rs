@@ -4,7 +4,7 @@ use job::{activity::Phase, spec::Sharding};
 use world::{
     Random, Settings,
     replay::{Change, Options, Replay},
-    unstable::{Inheritance, prelude::*},
+    unstable::Inheritance,
 };
 
 use crate::{

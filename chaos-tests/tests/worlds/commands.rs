@@ -1,7 +1,7 @@
 //! Worlds with a `checkpoint.command` (CMD-1).
 
 use job::spec::Sharding;
-use world::{Random, Settings, World, unstable::prelude::*};
+use world::{Random, Settings, World};
 
 use crate::{
     END, Injector, Scenario, check,

@@ -5,10 +5,7 @@ use job::{
     Step, divergence::Divergence, failure::FailureKind, spec::Sharding, state::Phase,
     unstable::Event,
 };
-use world::{
-    Random, Settings, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Random, Settings, World, unstable::Seen};
 
 use crate::{
     END,

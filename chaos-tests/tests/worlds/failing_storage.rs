@@ -6,7 +6,7 @@ use job::{
     spec::Sharding,
     unstable::{Event, JobState},
 };
-use world::{Micros, Random, Settings, World, unstable::prelude::*};
+use world::{Micros, Random, Settings, World};
 
 use crate::{
     END, Scenario, invariants, layout,

@@ -1,7 +1,7 @@
 //! What goes wrong, and when: storms with quiet spells between them, out of the seed.
 
 use job::unstable::JobState;
-use world::{Cut, Micros, Random, World, nodes, unstable::prelude::*};
+use world::{Cut, Micros, Random, World, nodes};
 
 pub(crate) struct Faults {
     random: Random,

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use job::{mesh::Parallel, spec::Sharding, timeouts::Timeouts};
-use world::{
-    Cut, Micros, Random, Settings, World, nodes,
-    unstable::{Process, prelude::*},
-};
+use world::{Cut, Micros, Random, Settings, World, nodes, unstable::Process};
 
 use crate::{
     BUDGET, Scenario, check, invariants,

@@ -14,10 +14,7 @@ use job::{
         cost::{Costs, Machine, Model, Speeds},
     },
 };
-use world::{
-    Random, Settings, World,
-    unstable::{Hardware, prelude::*},
-};
+use world::{Random, Settings, World, unstable::Hardware};
 
 use crate::{
     Scenario, check,

@@ -1,7 +1,7 @@
 //! Resuming from a checkpoint, and ending with one, when files are damaged or reads hang.
 
 use job::{Step, activity::Phase, spec::Sharding, unstable::Event};
-use world::{Micros, Settings, World, unstable::prelude::*};
+use world::{Micros, Settings, World};
 
 use crate::{
     scripted::{SECOND, Script, endless},

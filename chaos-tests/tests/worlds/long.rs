@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use job::{activity::Phase, timeouts::Timeouts};
-use world::{Micros, Random, Settings, World, unstable::prelude::*};
+use world::{Micros, Random, Settings, World};
 
 use crate::{BUDGET, Scenario, invariants, layout};
 

@@ -53,10 +53,7 @@ use std::{
 };
 
 use job::{mesh::Parallel, spec::Sharding, timeouts::Timeouts};
-use world::{
-    Micros, Random, Settings, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, Random, Settings, World, unstable::Seen};
 
 use chronicle::Chronicle;
 use faults::Faults;

@@ -1,10 +1,7 @@
 //! MEM-1: a rank that runs out of memory costs a pause. If that cannot be helped, no step is lost.
 
 use job::{activity::Phase, spec::Sharding, unstable::Event};
-use world::{
-    Random, Settings,
-    unstable::{MemoryFault, prelude::*},
-};
+use world::{Random, Settings, unstable::MemoryFault};
 
 use crate::{
     layout,

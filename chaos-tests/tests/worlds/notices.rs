@@ -10,7 +10,7 @@ use job::{
 };
 use world::{
     Micros, Random, Settings,
-    unstable::{Access, Inheritance, Volume, prelude::*},
+    unstable::{Access, Inheritance, Volume},
 };
 
 use crate::{

@@ -8,7 +8,7 @@ use job::{
     spec::Sharding,
     unstable::Event,
 };
-use world::{Random, Settings, unstable::prelude::*};
+use world::{Random, Settings};
 
 use crate::{
     layout,

@@ -1,7 +1,7 @@
 //! Recovery checkpoints time and rotate themselves, and an interrupted save is repeated (CKPT-3).
 
 use job::{activity::Phase, spec::Sharding};
-use world::{Settings, unstable::prelude::*};
+use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};
 

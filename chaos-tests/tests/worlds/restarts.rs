@@ -2,7 +2,7 @@
 //! new hosts (RES-1) with new settings (RES-2).
 
 use job::{mesh::Parallel, spec::Sharding, unstable::Event};
-use world::{Random, Settings, unstable::prelude::*};
+use world::{Random, Settings};
 
 use crate::{
     layout,

@@ -1,10 +1,7 @@
 //! A world that a test drives itself, under the safety invariants.
 
 use job::{mesh::Parallel, spec::Sharding, unstable::Event};
-use world::{
-    Micros, Settings, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, Settings, World, unstable::Seen};
 
 use crate::{
     chronicle::Chronicle,

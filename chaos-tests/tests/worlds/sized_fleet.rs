@@ -9,7 +9,7 @@ use job::{
 };
 use world::{
     Micros, Nodes, Random, Settings, World,
-    unstable::{Access, Hardware, Inheritance, Latency, Volume, prelude::*},
+    unstable::{Access, Hardware, Inheritance, Latency, Volume},
 };
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use dcp::folder::{Record, live};
 use job::{activity::Phase, spec::Sharding};
-use world::{Micros, Settings, unstable::prelude::*};
+use world::{Micros, Settings};
 
 use crate::scripted::{SECOND, Script, endless};
 

@@ -4,10 +4,7 @@
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use job::{spec::Sharding, timeouts::Timeouts};
-use world::{
-    Micros, Random, Settings, World,
-    unstable::{Inheritance, prelude::*},
-};
+use world::{Micros, Random, Settings, World, unstable::Inheritance};
 
 use crate::{
     BUDGET, Scenario, check,

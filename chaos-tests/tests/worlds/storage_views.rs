@@ -6,7 +6,7 @@ use std::{cell::RefCell, rc::Rc};
 use job::{spec::Sharding, state::Phase, unstable::Event};
 use world::{
     Micros, Random, Settings, World,
-    unstable::{Access, Inheritance, Latency, prelude::*},
+    unstable::{Access, Inheritance, Latency},
 };
 
 use crate::{

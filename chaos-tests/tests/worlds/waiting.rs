@@ -4,10 +4,7 @@
 use std::{cell::Cell, rc::Rc};
 
 use job::{activity::Phase, spec::Sharding};
-use world::{
-    Micros, Random, Settings, World,
-    unstable::{Process, prelude::*},
-};
+use world::{Micros, Random, Settings, World, unstable::Process};
 
 use crate::{
     Scenario, check,

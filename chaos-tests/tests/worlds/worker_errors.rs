@@ -4,7 +4,7 @@
 use job::{Step, mesh::Parallel, spec::Sharding, state::Phase, unstable::Event};
 use world::{
     Random, Settings,
-    unstable::{ErrorScope, WorkerError, prelude::*},
+    unstable::{ErrorScope, WorkerError},
 };
 
 use crate::{

@@ -263,29 +263,13 @@ impl Journal {
         in_era.max_by_key(|steps| steps.len()).unwrap_or_default()
     }
 }
+
 /// Feeds a [`Journal`] from sources besides logs: the job's record, and a running node's status.
-pub trait JobSources {
+impl Journal {
     /// Creates an empty journal for a job of which only this checkpoint folder is available.
     #[must_use]
-    fn without_logs(folder: &Path) -> Self;
-
-    /// Whether the journal reads the logs of a dump folder.
-    #[must_use]
-    fn has_logs(&self) -> bool;
-
-    /// Whether the logs are those of the job with this record.
-    #[must_use]
-    fn belongs_to(&self, record: &JobRecord) -> bool;
-
-    /// Sets the status that a running node has reported, which is newer than any file.
-    fn set_live(&mut self, overview: Option<Overview>);
-
-    /// Sets the job's latest record. Drops it if the logs belong to another job.
-    fn set_record(&mut self, record: JobRecord);
-}
-
-impl JobSources for Journal {
-    fn without_logs(folder: &Path) -> Self {
+    #[doc(hidden)]
+    pub fn without_logs(folder: &Path) -> Self {
         Self {
             dump: None,
             folder: folder.file_name().map(|name| name.to_string_lossy().into_owned()),
@@ -299,19 +283,29 @@ impl JobSources for Journal {
         }
     }
 
-    fn has_logs(&self) -> bool {
+    /// Whether the journal reads the logs of a dump folder.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn has_logs(&self) -> bool {
         self.dump.is_some()
     }
 
-    fn belongs_to(&self, record: &JobRecord) -> bool {
+    /// Whether the logs are those of the job with this record.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn belongs_to(&self, record: &JobRecord) -> bool {
         self.about.as_ref().is_some_and(|about| about.job == record.job.to_string())
     }
 
-    fn set_live(&mut self, overview: Option<Overview>) {
+    /// Sets the status that a running node has reported, which is newer than any file.
+    #[doc(hidden)]
+    pub fn set_live(&mut self, overview: Option<Overview>) {
         self.live = overview;
     }
 
-    fn set_record(&mut self, record: JobRecord) {
+    /// Sets the job's latest record. Drops it if the logs belong to another job.
+    #[doc(hidden)]
+    pub fn set_record(&mut self, record: JobRecord) {
         if self.dump.is_none() {
             self.about = Some(About::of_record(&record));
             self.history = None;

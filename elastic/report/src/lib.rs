@@ -20,8 +20,5 @@ pub use view::View;
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]
 pub mod unstable {
-    pub use crate::{
-        journal::{Events, JobSources},
-        view::set_liveness,
-    };
+    pub use crate::{journal::Events, view::set_liveness};
 }

@@ -14,10 +14,7 @@ use anyhow::{Context, Result, anyhow};
 use dcp::Folder;
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
 use job::unstable::record::Overview;
-use report::{
-    Journal,
-    unstable::{JobSources, set_liveness},
-};
+use report::{Journal, unstable::set_liveness};
 use tokio::sync::watch;
 
 use super::{

@@ -5,38 +5,25 @@ use job::timeouts::Timeouts;
 use crate::world::World;
 
 /// Enables stall alerts, and exposes the true state of the simulation to check them against.
-pub trait Alerts {
+impl World {
     /// From now on, records alerts and delivers the nodes' messages about them. Those messages draw
     /// random numbers, so the same seed then gives a different run.
-    fn enable_alerts(&mut self);
-
-    /// The job's timeouts.
-    #[must_use]
-    fn timeouts(&self) -> Timeouts;
-
-    /// An ID of a node's agent process that is stable across eras. `None` once it begins to exit.
-    #[must_use]
-    fn agent_process(&self, node: usize) -> Option<u64>;
-
-    /// Whether a node's agent is paused.
-    #[must_use]
-    fn is_paused(&self, node: usize) -> bool;
-
-    /// Whether two agents run in one era, and messages pass both ways.
-    #[must_use]
-    fn are_connected(&self, a: usize, b: usize) -> bool;
-}
-
-impl Alerts for World {
-    fn enable_alerts(&mut self) {
+    #[doc(hidden)]
+    pub fn enable_alerts(&mut self) {
         self.alerts = true;
     }
 
-    fn timeouts(&self) -> Timeouts {
+    /// The job's timeouts.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn timeouts(&self) -> Timeouts {
         self.timeouts
     }
 
-    fn agent_process(&self, node: usize) -> Option<u64> {
+    /// An ID of a node's agent process that is stable across eras. `None` once it begins to exit.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn agent_process(&self, node: usize) -> Option<u64> {
         let node = &self.nodes[node];
         // A process gets a new boot ID in each era, and has no agent between two eras.
         let first_boot = node.former_boots.first().copied();
@@ -47,11 +34,17 @@ impl Alerts for World {
         }
     }
 
-    fn is_paused(&self, node: usize) -> bool {
+    /// Whether a node's agent is paused.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_paused(&self, node: usize) -> bool {
         self.nodes[node].stopped(self.now).is_some()
     }
 
-    fn are_connected(&self, a: usize, b: usize) -> bool {
+    /// Whether two agents run in one era, and messages pass both ways.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn are_connected(&self, a: usize, b: usize) -> bool {
         let era = |node: usize| self.nodes[node].agent.as_ref().map(|it| it.core.job().era);
         let reaches = |from, to| self.runs(from) && (a == b || self.links.pass(from, to, self.now));
         era(a) == era(b) && reaches(a, b) && reaches(b, a)

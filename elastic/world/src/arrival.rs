@@ -6,7 +6,7 @@ use std::time::Duration;
 use actors::agent::{ledger, storage::SharedFolder};
 use job::{Era, reforming::Pulse, unstable::era::Claim};
 
-use crate::{queue::Micros, views::StorageViews, world::World};
+use crate::{queue::Micros, world::World};
 
 /// Signs of a running job: its newest era, its storage heartbeat, and the number of heartbeats
 /// written by nodes that have lost their quorum.

@@ -25,7 +25,6 @@ use crate::{
     agent::Do,
     gray::Process,
     queue::Micros,
-    views::StorageViews,
     worker::{Happening, PIPE, Worker},
     world::{Event, Mail, Seen, Task, World},
 };

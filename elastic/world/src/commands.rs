@@ -55,29 +55,17 @@ struct Runner {
 }
 
 /// Runs and disturbs `checkpoint.command`.
-pub trait CheckpointCommands {
+impl World {
     /// Gives every node a `checkpoint.command`. Call it before the first [`World::step`].
-    fn enable_commands(&mut self, longest: Micros, failure_percent: u64);
-
-    /// Sends SIGTERM to a node's command, if one runs. With a handler, it exits with its own code.
-    fn terminate_command(&mut self, node: usize, has_handler: bool) -> bool;
-
-    /// Whether a leader, or a node whose agent has ended, may still run commands.
-    #[must_use]
-    fn awaits_commands(&self) -> bool;
-
-    /// Whether the folder holds a published checkpoint.
-    #[must_use]
-    fn has_checkpoint(&self, step: u64) -> bool;
-}
-
-impl CheckpointCommands for World {
-    fn enable_commands(&mut self, longest: Micros, failure_percent: u64) {
+    #[doc(hidden)]
+    pub fn enable_commands(&mut self, longest: Micros, failure_percent: u64) {
         self.commands.behavior = Some((longest, failure_percent));
         self.later(POLL, Event::PollCommands);
     }
 
-    fn terminate_command(&mut self, node: usize, has_handler: bool) -> bool {
+    /// Sends SIGTERM to a node's command, if one runs. With a handler, it exits with its own code.
+    #[doc(hidden)]
+    pub fn terminate_command(&mut self, node: usize, has_handler: bool) -> bool {
         let runner = self.commands.runners.get_mut(&node);
         let Some(Runner { task: Some((Task::Run(_), ends)), signalled, .. }) = runner else {
             return false;
@@ -87,14 +75,20 @@ impl CheckpointCommands for World {
         true
     }
 
-    fn awaits_commands(&self) -> bool {
+    /// Whether a leader, or a node whose agent has ended, may still run commands.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn awaits_commands(&self) -> bool {
         self.commands.runners.keys().any(|node| {
             let agent = self.nodes[*node].agent.as_ref();
             agent.is_none_or(|agent| agent.core.leads() || agent.core.is_exiting())
         })
     }
 
-    fn has_checkpoint(&self, step: u64) -> bool {
+    /// Whether the folder holds a published checkpoint.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn has_checkpoint(&self, step: u64) -> bool {
         self.memory.open().dir().exists(&format!("step-{step}")).unwrap_or(false)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use job::{Era, Step, command::Event as Fact, state::JobState};
 
-use crate::{History, Micros, Place, World, unstable::Seen as LiveSeen, world::Hosting};
+use crate::{History, Micros, Place, World, unstable::Seen as LiveSeen};
 
 /// Something that a test may want to know.
 #[derive(Clone, Debug)]

@@ -6,11 +6,9 @@ use actors::{agent::Wish, unstable::agent::Input};
 use job::{Incarnation, NodeId, StoreId};
 
 use crate::{
-    gray::GrayFaults,
     links::{Cut, Nodes},
     node::Node,
     queue::Micros,
-    spot::SpotFleet,
     worker::Worker,
     world::{Event, Settings, World},
 };
@@ -280,21 +278,17 @@ impl World {
     }
 }
 /// Changes of the configuration between starts.
-pub trait Revisions {
+impl World {
     /// Changes a key that defines the trajectory, for the machines that are added from now on.
-    fn revise(&mut self);
-
-    /// Whether a node's command line lacks such a change.
-    #[must_use]
-    fn is_outdated(&self, node: usize) -> bool;
-}
-
-impl Revisions for World {
-    fn revise(&mut self) {
+    #[doc(hidden)]
+    pub fn revise(&mut self) {
         self.revision += 1;
     }
 
-    fn is_outdated(&self, node: usize) -> bool {
+    /// Whether a node's command line lacks such a change.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_outdated(&self, node: usize) -> bool {
         self.nodes[node].revision != self.revision
     }
 }

@@ -21,87 +21,74 @@ pub enum Process {
 }
 
 /// Gray faults, and the workers that they can hit.
-pub trait GrayFaults {
+impl World {
     /// Sets the workers per node. Call it before the first [`World::step`].
-    fn set_slots(&mut self, slots: u32);
-
-    /// Makes new workers report this model and hardware, for the leader's cost model.
-    fn set_hardware(&mut self, hardware: std::sync::Arc<crate::hardware::Hardware>);
-
-    /// From now on, a control connection closes when it has been idle, as QUIC's does, and is
-    /// opened again once packets pass.
-    fn enable_idle_timeouts(&mut self);
-
-    /// The live workers of a node.
-    #[must_use]
-    fn workers_on(&self, node: usize) -> Vec<usize>;
-
-    /// Every worker that was ever started. A dead one keeps its last state.
-    #[must_use]
-    fn workers(&self) -> &[crate::Worker];
-
-    /// SIGSTOP now and SIGCONT at `until`. Its inputs wait in order, and its clock runs on.
-    fn pause(&mut self, process: Process, until: Micros);
-
-    /// The process runs only for milliseconds at a time, with gaps of up to `longest_gap`.
-    fn starve(&mut self, process: Process, until: Micros, longest_gap: Micros);
-
-    /// Packets from some nodes to others are lost at random, and retransmitted.
-    fn lose_packets(&mut self, links: (Nodes, Nodes), percent: u64, until: Micros);
-
-    /// Writes to a node's Raft store block.
-    fn hang_disk(&mut self, node: usize, until: Micros);
-
-    /// A node's requests to the checkpoint folder block.
-    fn hang_folder(&mut self, node: usize, until: Micros);
-
-    /// Only its reads of shards block.
-    fn hang_reads(&mut self, node: usize, until: Micros);
-}
-
-impl GrayFaults for World {
-    fn set_slots(&mut self, slots: u32) {
+    #[doc(hidden)]
+    pub fn set_slots(&mut self, slots: u32) {
         self.slots = slots;
     }
 
-    fn set_hardware(&mut self, hardware: std::sync::Arc<crate::hardware::Hardware>) {
+    /// Makes new workers report this model and hardware, for the leader's cost model.
+    #[doc(hidden)]
+    pub fn set_hardware(&mut self, hardware: std::sync::Arc<crate::hardware::Hardware>) {
         (self.slots, self.hardware) = (hardware.costs.machine.ranks, Some(hardware));
     }
 
-    fn enable_idle_timeouts(&mut self) {
+    /// From now on, a control connection closes when it has been idle, as QUIC's does, and is
+    /// opened again once packets pass.
+    #[doc(hidden)]
+    pub fn enable_idle_timeouts(&mut self) {
         self.later(KEEP_ALIVE, Event::KeepAlive);
     }
 
-    fn workers_on(&self, node: usize) -> Vec<usize> {
+    /// The live workers of a node.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn workers_on(&self, node: usize) -> Vec<usize> {
         let is_there = |w: &usize| self.workers[*w].node == node && self.workers[*w].alive;
         (0..self.workers.len()).filter(is_there).collect()
     }
 
-    fn workers(&self) -> &[crate::Worker] {
+    /// Every worker that was ever started. A dead one keeps its last state.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn workers(&self) -> &[crate::Worker] {
         &self.workers
     }
 
-    fn pause(&mut self, process: Process, until: Micros) {
+    /// SIGSTOP now and SIGCONT at `until`. Its inputs wait in order, and its clock runs on.
+    #[doc(hidden)]
+    pub fn pause(&mut self, process: Process, until: Micros) {
         self.deschedule(process, until, None);
     }
 
-    fn starve(&mut self, process: Process, until: Micros, longest_gap: Micros) {
+    /// The process runs only for milliseconds at a time, with gaps of up to `longest_gap`.
+    #[doc(hidden)]
+    pub fn starve(&mut self, process: Process, until: Micros, longest_gap: Micros) {
         self.deschedule(process, until, Some(longest_gap));
     }
 
-    fn lose_packets(&mut self, (from, to): (Nodes, Nodes), percent: u64, until: Micros) {
+    /// Packets from some nodes to others are lost at random, and retransmitted.
+    #[doc(hidden)]
+    pub fn lose_packets(&mut self, (from, to): (Nodes, Nodes), percent: u64, until: Micros) {
         self.links.lose(Loss { from, to, percent, until });
     }
 
-    fn hang_disk(&mut self, node: usize, until: Micros) {
+    /// Writes to a node's Raft store block.
+    #[doc(hidden)]
+    pub fn hang_disk(&mut self, node: usize, until: Micros) {
         self.nodes[node].disk_hangs_until = until;
     }
 
-    fn hang_folder(&mut self, node: usize, until: Micros) {
+    /// A node's requests to the checkpoint folder block.
+    #[doc(hidden)]
+    pub fn hang_folder(&mut self, node: usize, until: Micros) {
         self.nodes[node].folder_hangs_until = until;
     }
 
-    fn hang_reads(&mut self, node: usize, until: Micros) {
+    /// Only its reads of shards block.
+    #[doc(hidden)]
+    pub fn hang_reads(&mut self, node: usize, until: Micros) {
         self.nodes[node].reads_hang_until = until;
     }
 }

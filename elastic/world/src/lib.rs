@@ -63,13 +63,4 @@ pub mod unstable {
     pub use crate::{
         commands::CommandEvent, gray::Process, hardware::Hardware, spot::Inheritance, world::Seen,
     };
-
-    /// The traits with the unstable methods of [`World`](crate::World) and [`Worker`](crate::Worker).
-    pub mod prelude {
-        pub use crate::{
-            alerts::Alerts, commands::CheckpointCommands, faults::Revisions, gray::GrayFaults,
-            spot::SpotFleet, views::StorageViews, worker::WorkerState, worker_errors::WorkerErrors,
-            world::Hosting,
-        };
-    }
 }

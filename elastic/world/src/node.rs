@@ -22,9 +22,8 @@ use crate::{
     arrival::Arrival,
     links::Connection,
     queue::Micros,
-    spot::SpotFleet,
     storage::{BUCKET, Memory, Mount},
-    views::{Access, Latency, StorageViews},
+    views::{Access, Latency},
     worker::Happening,
     world::{Costs, Event, Seen, World, address},
 };

@@ -18,11 +18,10 @@ use job::{
 
 use crate::{
     Micros, Nodes, Settings, World,
-    gray::{GrayFaults, Process},
+    gray::Process,
     hardware::{Hardware, Held},
-    spot::SpotFleet,
     worker::Happening,
-    world::{Event, Hosting, Seen},
+    world::{Event, Seen},
 };
 use unstable::Pause;
 

@@ -2,7 +2,7 @@
 
 use actors::unstable::agent::{AgentCore, Input, Request};
 
-use crate::{gray::GrayFaults, queue::Micros, views::StorageViews, volume::Volume, world::World};
+use crate::{queue::Micros, volume::Volume, world::World};
 
 /// The interval between writes of the job's record while only the step changes.
 const RECORD_INTERVAL: Micros = 10_000_000;
@@ -19,58 +19,38 @@ pub struct Inheritance {
 }
 
 /// Zones, machines that vanish, and operators' commands.
-pub trait SpotFleet {
+impl World {
     /// Assigns nodes to failure domains round-robin. Call it before the first [`World::step`].
-    fn set_zones(&mut self, zones: usize);
-
-    /// Makes the leader keep the job's record in the checkpoint folder, for a restart.
-    fn keep_record(&mut self);
-
-    /// Sets the size of the training state. This implies [`Self::keep_record`].
-    fn set_volume(&mut self, volume: Volume);
-
-    /// A node's `--failure-domain`.
-    #[must_use]
-    fn zone(&self, node: usize) -> Option<String>;
-
-    /// A machine loses its power. No peer gets a reset, on any connection.
-    fn vanish(&mut self, node: usize);
-
-    /// Starts a new machine in place of one that has vanished, with the same command.
-    fn replace(&mut self, old: usize, takes: Inheritance);
-
-    /// `elastic drain`, answered by the agent of `via`.
-    fn request_drain(&mut self, via: usize, node: usize);
-
-    /// `elastic evict`, answered by the agent of `via`.
-    fn declare_dead(&mut self, via: usize, node: usize);
-
-    /// The agent of a node, for what `elastic status` would show.
-    #[must_use]
-    fn agent(&self, node: usize) -> Option<&AgentCore>;
-}
-
-impl SpotFleet for World {
-    fn set_zones(&mut self, zones: usize) {
+    #[doc(hidden)]
+    pub fn set_zones(&mut self, zones: usize) {
         self.zones = zones;
     }
 
-    fn keep_record(&mut self) {
+    /// Makes the leader keep the job's record in the checkpoint folder, for a restart.
+    #[doc(hidden)]
+    pub fn keep_record(&mut self) {
         self.keeps_record = true;
     }
 
-    fn set_volume(&mut self, volume: Volume) {
+    /// Sets the size of the training state. This implies [`Self::keep_record`].
+    #[doc(hidden)]
+    pub fn set_volume(&mut self, volume: Volume) {
         self.keep_record();
         self.volume = Some(volume);
         // A step has several micro-batches, so an abort takes only a small part of it.
         self.turn = Some(self.settings.step_micros / 8);
     }
 
-    fn zone(&self, node: usize) -> Option<String> {
+    /// A node's `--failure-domain`.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn zone(&self, node: usize) -> Option<String> {
         node.checked_rem(self.zones).map(|zone| format!("zone-{zone}"))
     }
 
-    fn vanish(&mut self, node: usize) {
+    /// A machine loses its power. No peer gets a reset, on any connection.
+    #[doc(hidden)]
+    pub fn vanish(&mut self, node: usize) {
         for worker in self.workers_on(node) {
             (self.workers[worker].faulty, self.workers[worker].at) = (true, None);
             self.exit(worker, "vanishes");
@@ -82,7 +62,9 @@ impl SpotFleet for World {
         self.nodes[node].is_silent = false;
     }
 
-    fn replace(&mut self, old: usize, takes: Inheritance) {
+    /// Starts a new machine in place of one that has vanished, with the same command.
+    #[doc(hidden)]
+    pub fn replace(&mut self, old: usize, takes: Inheritance) {
         let new = self.nodes.len();
         self.add_node();
         if takes.name || takes.disk {
@@ -98,7 +80,9 @@ impl SpotFleet for World {
         (0..new).for_each(|peer| self.send_input(peer, Input::PeerDied(gone.store, gone.boot)));
     }
 
-    fn request_drain(&mut self, via: usize, node: usize) {
+    /// `elastic drain`, answered by the agent of `via`.
+    #[doc(hidden)]
+    pub fn request_drain(&mut self, via: usize, node: usize) {
         let name = self.name(node).clone();
         let known = self.nodes[via].agent.as_ref().and_then(|of| of.core.job().nodes.get(&name));
         if let Some(incarnation) = known.map(|known| known.incarnation) {
@@ -106,11 +90,16 @@ impl SpotFleet for World {
         }
     }
 
-    fn declare_dead(&mut self, via: usize, node: usize) {
+    /// `elastic evict`, answered by the agent of `via`.
+    #[doc(hidden)]
+    pub fn declare_dead(&mut self, via: usize, node: usize) {
         self.send_input(via, Input::DeclareDead(vec![self.name(node).clone()]));
     }
 
-    fn agent(&self, node: usize) -> Option<&AgentCore> {
+    /// The agent of a node, for what `elastic status` would show.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn agent(&self, node: usize) -> Option<&AgentCore> {
         let node = &self.nodes[node];
         let previous = node.between_eras.as_ref().map(|(core, _)| &**core);
         node.agent.as_ref().map(|agent| &agent.core).or(previous)

@@ -56,45 +56,38 @@ impl View {
 }
 
 /// The checkpoint folder as each node finds it.
-pub trait StorageViews {
+impl World {
     /// Keeps the checkpoints in a bucket. Call it before the first [`World::step`].
-    fn use_bucket(&mut self);
-
-    /// Changes what a node finds under `checkpoint.folder`.
-    fn set_access(&mut self, node: usize, access: Access);
-
-    /// See [`Self::set_access`].
-    #[must_use]
-    fn access(&self, node: usize) -> Access;
-
-    /// Whether a node can write to the job's folder now.
-    #[must_use]
-    fn can_write(&self, node: usize) -> bool;
-
-    /// Sets the latency of one node's requests, or with `None`, the default for all nodes.
-    fn set_latency(&mut self, node: Option<usize>, latency: Latency);
-}
-
-impl StorageViews for World {
-    fn use_bucket(&mut self) {
+    #[doc(hidden)]
+    pub fn use_bucket(&mut self) {
         self.memory.make_bucket();
         self.create_job();
     }
 
-    fn set_access(&mut self, node: usize, access: Access) {
+    /// Changes what a node finds under `checkpoint.folder`.
+    #[doc(hidden)]
+    pub fn set_access(&mut self, node: usize, access: Access) {
         let view = self.nodes[node].storage.view();
         *view.access.lock().unwrap_or_else(PoisonError::into_inner) = access;
     }
 
-    fn access(&self, node: usize) -> Access {
+    /// See [`Self::set_access`].
+    #[must_use]
+    #[doc(hidden)]
+    pub fn access(&self, node: usize) -> Access {
         self.nodes[node].storage.view().access()
     }
 
-    fn can_write(&self, node: usize) -> bool {
+    /// Whether a node can write to the job's folder now.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn can_write(&self, node: usize) -> bool {
         self.access(node) == Access::Works && self.now >= self.full_until
     }
 
-    fn set_latency(&mut self, node: Option<usize>, latency: Latency) {
+    /// Sets the latency of one node's requests, or with `None`, the default for all nodes.
+    #[doc(hidden)]
+    pub fn set_latency(&mut self, node: Option<usize>, latency: Latency) {
         match node {
             Some(node) => self.nodes[node].latency = Some(latency),
             None => self.latency = latency,

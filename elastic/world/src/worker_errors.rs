@@ -35,27 +35,22 @@ impl WorkerError {
 }
 
 /// Makes workers report a fatal error.
-pub trait WorkerErrors {
+impl World {
     /// From now on, workers have this error.
-    fn set_worker_error(&mut self, error: WorkerError);
-
-    /// Ends the error that was set.
-    fn clear_worker_error(&mut self);
-
-    /// Makes a node's current worker run out of memory.
-    fn set_memory_fault(&mut self, node: usize, fault: MemoryFault);
-}
-
-impl WorkerErrors for World {
-    fn set_worker_error(&mut self, error: WorkerError) {
+    #[doc(hidden)]
+    pub fn set_worker_error(&mut self, error: WorkerError) {
         self.worker_error = Some(error);
     }
 
-    fn clear_worker_error(&mut self) {
+    /// Ends the error that was set.
+    #[doc(hidden)]
+    pub fn clear_worker_error(&mut self) {
         self.worker_error = None;
     }
 
-    fn set_memory_fault(&mut self, node: usize, fault: MemoryFault) {
+    /// Makes a node's current worker run out of memory.
+    #[doc(hidden)]
+    pub fn set_memory_fault(&mut self, node: usize, fault: MemoryFault) {
         if let Some(worker) = self.worker_on(node) {
             self.workers[worker].device.memory_fault = Some(fault);
         }

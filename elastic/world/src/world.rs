@@ -35,7 +35,6 @@ use crate::{
     queue::{Micros, Queue},
     random::Random,
     replica::Facts,
-    spot::SpotFleet,
     storage::Memory,
     views::Latency,
     worker::{Happening, Mesh, Place, Worker},
@@ -613,61 +612,52 @@ impl World {
     }
 }
 /// Sets the course of training, and observes it.
-pub trait Hosting {
+impl World {
     /// The newest committed state of the newest era.
     #[must_use]
-    fn state(&self) -> Option<&JobState>;
+    #[doc(hidden)]
+    pub fn state(&self) -> Option<&JobState> {
+        self.truth.as_deref()
+    }
 
     /// What a checkpoint of a state holds, published or still in its stage.
     ///
     /// # Errors
     /// Says what is wrong with it.
-    fn load_checkpoint(&self, state: &JobState, step: Step) -> Result<History, String>;
-
-    /// From now on a phase takes exactly this long on every rank.
-    fn set_exact_length(&mut self, phase: activity::Phase, length: Micros);
-
-    /// Makes every trainer end training once it has applied `step`, as a script's callback can.
-    fn stop_early_at(&mut self, step: Step);
-
-    /// The step at which the job is to finish.
-    #[must_use]
-    fn last_step(&self) -> Step;
-
-    /// What happened since the last call.
-    fn observe(&mut self) -> Vec<Seen>;
-
-    /// From now on, the messages of agents, and the inputs and effects of workers, are observed.
-    fn enable_trace(&mut self);
-}
-
-impl Hosting for World {
-    fn state(&self) -> Option<&JobState> {
-        self.truth.as_deref()
-    }
-
-    fn load_checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
+    #[doc(hidden)]
+    pub fn load_checkpoint(&self, state: &JobState, step: Step) -> Result<History, String> {
         let record = state.checkpoints.get(&step).ok_or("there is no record of it")?;
         self.memory.load(step.0, &record.stage)
     }
 
-    fn set_exact_length(&mut self, phase: activity::Phase, length: Micros) {
+    /// From now on a phase takes exactly this long on every rank.
+    #[doc(hidden)]
+    pub fn set_exact_length(&mut self, phase: activity::Phase, length: Micros) {
         self.exact.insert(phase, length);
     }
 
-    fn stop_early_at(&mut self, step: Step) {
+    /// Makes every trainer end training once it has applied `step`, as a script's callback can.
+    #[doc(hidden)]
+    pub fn stop_early_at(&mut self, step: Step) {
         self.early_stop = Some(step);
     }
 
-    fn last_step(&self) -> Step {
+    /// The step at which the job is to finish.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn last_step(&self) -> Step {
         Step(self.settings.steps).min(self.early_stop.unwrap_or(Step(u64::MAX)))
     }
 
-    fn observe(&mut self) -> Vec<Seen> {
+    /// What happened since the last call.
+    #[doc(hidden)]
+    pub fn observe(&mut self) -> Vec<Seen> {
         std::mem::take(&mut self.seen)
     }
 
-    fn enable_trace(&mut self) {
+    /// From now on, the messages of agents, and the inputs and effects of workers, are observed.
+    #[doc(hidden)]
+    pub fn enable_trace(&mut self) {
         self.traces = true;
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use job::timeouts::Timeouts;
 use world::{
     Micros, World,
-    unstable::{Alert, Change, Seen, prelude::*},
+    unstable::{Alert, Change, Seen},
 };
 
 use super::Invariant;

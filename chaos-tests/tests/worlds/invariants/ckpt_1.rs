@@ -2,10 +2,7 @@
 //! state of its step, and damage is never loaded.
 
 use job::{plan::Restore, unstable::Event};
-use world::{
-    World,
-    unstable::{Seen, prelude::*},
-};
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -9,7 +9,7 @@ use job::{
 };
 use world::{
     World,
-    unstable::{CommandEvent, Position, Seen, prelude::*},
+    unstable::{CommandEvent, Position, Seen},
 };
 
 use super::Invariant;

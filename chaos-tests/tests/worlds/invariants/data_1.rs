@@ -3,10 +3,7 @@
 //! official one all of them.
 
 use job::Step;
-use world::{
-    World,
-    unstable::{Seen, prelude::*},
-};
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -4,10 +4,7 @@
 use std::{cell::Cell, rc::Rc};
 
 use job::unstable::Event;
-use world::{
-    Micros, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, World, unstable::Seen};
 
 use super::Invariant;
 use crate::{chronicle::Chronicle, scripted::SECOND};

@@ -3,10 +3,7 @@
 use std::{cell::RefCell, rc::Rc};
 
 use job::{state::Standing, unstable::Event};
-use world::{
-    Micros, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, World, unstable::Seen};
 
 use super::{
     Invariant, Orders,

@@ -40,10 +40,7 @@ use std::{
     rc::Rc,
 };
 
-use world::{
-    Micros, Nodes, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, Nodes, World, unstable::Seen};
 
 use crate::{chronicle::Chronicle, scripted::SECOND};
 pub(crate) use excuses::{Excuse, too_frequent};

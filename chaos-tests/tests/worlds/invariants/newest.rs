@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use job::{Era, Generation, plan::Shard, unstable::Event};
-use world::{
-    History, Worker, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{History, Worker, World, unstable::Seen};
 
 use crate::chronicle::Chronicle;
 

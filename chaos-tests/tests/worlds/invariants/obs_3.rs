@@ -4,10 +4,7 @@
 use std::collections::BTreeMap;
 
 use job::{Era, Generation, unstable::Event};
-use world::{
-    World,
-    unstable::{Seen, prelude::*},
-};
+use world::{World, unstable::Seen};
 
 use super::{Invariant, trained::Trained};
 use crate::chronicle::Chronicle;

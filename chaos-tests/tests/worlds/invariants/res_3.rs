@@ -6,7 +6,7 @@ use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 use job::unstable::Event;
 use world::{
     Micros, World,
-    unstable::{Access, Seen, prelude::*},
+    unstable::{Access, Seen},
 };
 
 use super::{Invariant, Orders};

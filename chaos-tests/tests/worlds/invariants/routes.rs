@@ -6,10 +6,7 @@
 //! arrive first, so each gets only the share of the link that the other leaves.
 
 use job::plan::Shard;
-use world::{
-    Micros, Worker, World,
-    unstable::{Volume, prelude::*},
-};
+use world::{Micros, Worker, World, unstable::Volume};
 
 use super::{Orders, newest::lives, trained::Trained};
 use crate::scripted::SECOND;

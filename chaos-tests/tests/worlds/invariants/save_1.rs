@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use world::{
     Micros, World,
-    unstable::{Seen, WriteState, prelude::*},
+    unstable::{Seen, WriteState},
 };
 
 use super::{

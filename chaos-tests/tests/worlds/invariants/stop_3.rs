@@ -7,10 +7,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
-use world::{
-    Micros, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, World, unstable::Seen};
 
 use super::{
     Excuse, Invariant, Orders,

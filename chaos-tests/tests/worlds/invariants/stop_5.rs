@@ -8,7 +8,7 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use world::{
     Micros, World,
-    unstable::{Seen, WriteState, prelude::*},
+    unstable::{Seen, WriteState},
 };
 
 use super::{

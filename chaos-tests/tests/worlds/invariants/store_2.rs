@@ -4,10 +4,7 @@
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
 use job::unstable::Event;
-use world::{
-    Micros, Worker, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, Worker, World, unstable::Seen};
 
 use super::{
     Excuse, Invariant, Orders,

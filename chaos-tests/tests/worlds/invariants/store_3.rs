@@ -2,10 +2,7 @@
 //! storage.
 
 use job::Era;
-use world::{
-    Micros, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, World, unstable::Seen};
 
 use super::Invariant;
 use crate::{WATCH, chronicle::Chronicle, scripted::SECOND};

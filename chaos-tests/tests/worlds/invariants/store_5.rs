@@ -3,10 +3,7 @@
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
 use job::Era;
-use world::{
-    Micros, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{Micros, World, unstable::Seen};
 
 use super::{
     Excuse, Invariant, Orders,

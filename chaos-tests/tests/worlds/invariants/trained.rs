@@ -4,10 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use job::{Era, Generation, plan::Shard};
-use world::{
-    History, Worker, World,
-    unstable::{Seen, prelude::*},
-};
+use world::{History, Worker, World, unstable::Seen};
 
 use super::newest::lives;
 

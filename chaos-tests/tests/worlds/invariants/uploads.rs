@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 
 use job::{Era, Generation, Step};
-use world::{
-    Worker, World,
-    unstable::{WriteState, prelude::*},
-};
+use world::{Worker, World, unstable::WriteState};
 
 pub(super) type SaveKey = (Era, Generation, Step);
 

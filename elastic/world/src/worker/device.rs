@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     worker_errors::WorkerError,
-    world::{Event, Hosting, Seen},
+    world::{Event, Seen},
 };
 
 /// How often a micro-batch checks the abort flag: between model blocks, forward and backward.

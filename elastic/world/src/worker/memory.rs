@@ -7,7 +7,7 @@ use job::{
     unstable::cost::{Retreat, Tradeoffs},
 };
 
-use crate::world::{Hosting, World};
+use crate::world::World;
 
 /// A worker's device is too small for what it does in a phase.
 #[derive(Clone, Copy, Debug)]

@@ -31,7 +31,6 @@ use crate::{
     gray::Process,
     history::History,
     queue::Micros,
-    spot::SpotFleet,
     worker_errors::WorkerError,
     world::{Event, Seen, World, address},
 };
@@ -107,38 +106,32 @@ impl Worker {
 }
 
 /// What invariants need to know of a worker.
-pub trait WorkerState {
+impl Worker {
     /// The shards of its state that it holds, peer copies included.
     #[must_use]
-    fn shards(&self) -> &[Shard];
-
-    /// Whether an injected fault killed it or its agent, or made it hang for ever.
-    #[must_use]
-    fn is_faulty(&self) -> bool;
-
-    /// When its latest write of a checkpoint ends.
-    #[must_use]
-    fn writes_until(&self) -> Micros;
-
-    /// Every write that it has begun, oldest first.
-    #[must_use]
-    fn writes(&self) -> &[(SaveId, WriteState)];
-}
-
-impl WorkerState for Worker {
-    fn shards(&self) -> &[Shard] {
+    #[doc(hidden)]
+    pub fn shards(&self) -> &[Shard] {
         &self.device.shards.held
     }
 
-    fn is_faulty(&self) -> bool {
+    /// Whether an injected fault killed it or its agent, or made it hang for ever.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_faulty(&self) -> bool {
         self.faulty
     }
 
-    fn writes_until(&self) -> Micros {
+    /// When its latest write of a checkpoint ends.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn writes_until(&self) -> Micros {
         self.device.writes_until
     }
 
-    fn writes(&self) -> &[(SaveId, WriteState)] {
+    /// Every write that it has begun, oldest first.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn writes(&self) -> &[(SaveId, WriteState)] {
         &self.device.writes
     }
 }
