@@ -8,7 +8,6 @@ use super::{
         FromWorkerExt, Heartbeat,
     },
     message::{AgentMessage, FromWorker},
-    readmission::{READMISSION, from_drain},
 };
 use crate::{
     failure::legacy,
@@ -160,6 +159,9 @@ mirror! {
     }
 }
 
+/// The released enum has no `Readmit`, so it uses a `Drain` of this impossible incarnation.
+const READMISSION: crate::Incarnation = crate::Incarnation(u64::MAX);
+
 mirror! {
     AgentMessage <=> LiveAgentMessage [
         Answer { sent_micros, pulse }, Tokens(change),
@@ -167,7 +169,8 @@ mirror! {
         Verify { id, step, record }, Verified { id, intact }, AbandonIn(time), Hurry(generation),
     ]
     to_live {
-        AgentMessage::Drain(node, incarnation) => from_drain(node, incarnation),
+        AgentMessage::Drain(node, READMISSION) => Self::Readmit(node),
+        AgentMessage::Drain(node, incarnation) => Self::Drain(node, incarnation),
         AgentMessage::Orphan { reaches } =>
             Self::Survivor(Box::new(crate::era::Survivor { reaches, ..Default::default() })),
         AgentMessage::Beat { sent_micros, report } => legacy::heartbeat(sent_micros, report).into(),

@@ -17,7 +17,6 @@ pub(crate) mod log;
 pub mod message;
 pub(crate) mod planner;
 mod pulse;
-mod readmission;
 pub(crate) mod reasons;
 pub(crate) mod state;
 mod state_ext;

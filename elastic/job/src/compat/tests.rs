@@ -96,3 +96,19 @@ fn the_notice_of_an_earlier_incarnation_stays_in_the_snapshot_and_has_no_effect(
     assert!(!state.is_preempted(&name()));
     assert!(state.snapshot().ends_with(br#""preempted":{"n1":1}}"#));
 }
+
+#[test]
+fn a_released_readmission_is_a_drain_of_an_impossible_incarnation() {
+    use crate::{message::AgentMessage as Released, unstable::AgentMessage};
+
+    let node = NodeId::new("n1").unwrap();
+    for (message, incarnation) in [
+        (AgentMessage::Readmit(node.clone()), Incarnation(u64::MAX)),
+        (AgentMessage::Drain(node.clone(), Incarnation(3)), Incarnation(3)),
+    ] {
+        assert_eq!(codec::decode::<AgentMessage>(&codec::encode(&message)).unwrap(), message);
+        let released = Released::Drain(node.clone(), incarnation);
+        assert_eq!(Released::try_from(message.clone()), Ok(released.clone()));
+        assert_eq!(AgentMessage::from(released), message);
+    }
+}

@@ -33,7 +33,6 @@ use crate::{
 /// A message between agents. It is never stored. Raise `transport::control::PROTOCOL` once in a
 /// release that changes it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[serde(remote = "Self")]
 pub enum AgentMessage {
     // To the leader.
     Heartbeat(Box<Heartbeat>),
