@@ -27,7 +27,7 @@ pub struct Composed<'a> {
 struct Table(BTreeMap<String, (Tensor, Origin)>);
 
 impl<'a> Composed<'a> {
-    /// Each origin must have its tensor's shape, and a dtype that can be cast to its tensor's.
+    /// Each origin must have its tensor's shape or more rows, and a dtype that can be cast to its own.
     pub fn new(
         sources: Vec<Box<dyn Source + 'a>>,
         tensors: impl IntoIterator<Item = (Tensor, Origin)>,
