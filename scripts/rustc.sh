@@ -10,6 +10,6 @@ if [[ " $* " = *" --test "* ]]; then
     actors:*) level=1 ;;
     *) level=0 ;;
     esac
-    set -- "$@" -C opt-level=$level -C codegen-units=16 -C debug-assertions=off
+    set -- "$@" -C opt-level=$level -C codegen-units=16 -C debug-assertions=off -C link-arg="${0%/*}/quick_exit.c"
 fi
 exec ${ELASTIC_RUSTC_WRAPPER:+"$ELASTIC_RUSTC_WRAPPER"} "$@"
