@@ -76,7 +76,17 @@ fn check(total: u32, ranks: usize, elements: usize, seed: u64) {
 
 #[test]
 fn sums_have_the_bits_of_the_sequential_tree() {
-    for total in 1..=40 {
+    check_totals((1..=9).chain([15, 16, 17, 23, 32, 33, 40]));
+}
+
+#[test]
+#[ignore = "campaign: every number of leaves"]
+fn campaign_sums_of_up_to_40_leaves_have_the_bits_of_the_sequential_tree() {
+    check_totals(1..=40);
+}
+
+fn check_totals(totals: impl Iterator<Item = u32>) {
+    for total in totals {
         for ranks in 1..=6 {
             check(total, ranks, 67, u64::from(total) * 8 + ranks as u64);
         }

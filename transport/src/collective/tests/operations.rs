@@ -173,12 +173,33 @@ fn check(way: Way, ranks: usize, dtype: Dtype, elements: usize, root: usize) {
     });
 }
 
+const RANKS: [usize; 4] = [1, 2, 3, 5];
+const ELEMENTS: [usize; 4] = [0, 1, 33, 5000];
+
+/// Each way meets every pair of a type, a number of ranks and a size.
 #[test]
 fn every_operation_is_that_of_the_reference() {
+    for (shift, way) in Way::ALL.into_iter().enumerate() {
+        for (number, dtype) in Dtype::ALL.into_iter().enumerate() {
+            let sizes = ELEMENTS.into_iter().cycle().skip(shift + number);
+            for (ranks, elements) in RANKS.into_iter().zip(sizes) {
+                check(way, ranks, dtype, elements, number % ranks);
+            }
+        }
+        check(way, 8, Dtype::F32, 70_001, 7);
+        // The largest split of each has more than a megabyte.
+        check(way, 2, Dtype::Bf16, 700_001, 1);
+        check(way, 4, Dtype::I64, 300_001, 2);
+    }
+}
+
+#[test]
+#[ignore = "campaign: every combination, and larger buffers"]
+fn campaign_every_operation_is_that_of_the_reference() {
     for way in Way::ALL {
         for (number, dtype) in Dtype::ALL.into_iter().enumerate() {
-            for ranks in [1, 2, 3, 5] {
-                for elements in [0, 1, 33, 5000] {
+            for ranks in RANKS {
+                for elements in ELEMENTS {
                     check(way, ranks, dtype, elements, number % ranks);
                 }
             }
@@ -189,15 +210,25 @@ fn every_operation_is_that_of_the_reference() {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..Default::default() })]
-    #[test]
-    fn any_operation_is_that_of_the_reference(
+fn check_drawn(cases: u32) {
+    let config = ProptestConfig { cases, failure_persistence: None, ..Default::default() };
+    proptest!(config, |(
         way in 0..3_usize, ranks in 1..=8_usize, dtype in 0..7_usize, elements in 0..200_000_usize,
         root in 0..8_usize,
-    ) {
+    )| {
         check(Way::ALL[way], ranks, Dtype::ALL[dtype], elements, root % ranks);
-    }
+    });
+}
+
+#[test]
+fn any_operation_is_that_of_the_reference() {
+    check_drawn(3);
+}
+
+#[test]
+#[ignore = "campaign: more cases"]
+fn campaign_any_operation_is_that_of_the_reference() {
+    check_drawn(48);
 }
 
 /// TRAJ-1, the strided form: any number of leaves over any number of ranks.
