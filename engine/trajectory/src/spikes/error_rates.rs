@@ -1,5 +1,5 @@
 //! How often the default detector is wrong about seeded synthetic loss curves. The manual quotes
-//! these counts.
+//! the campaigns' counts.
 
 use job_types::Step;
 
@@ -7,6 +7,8 @@ use super::{LossMonitor, Policy};
 use crate::vote::Verdict;
 
 const CURVES: u64 = 1000;
+/// The curves of each kind that `make test` takes.
+const SAMPLE: u64 = 100;
 const STEPS: u64 = 2000;
 
 /// `SplitMix64`, which no update of a dependency can change.
@@ -82,9 +84,19 @@ const HEALTHY: [(&str, Curve); 11] = [
 
 #[test]
 fn div_2_healthy_curves_raise_no_alarm() {
+    check_healthy(SAMPLE);
+}
+
+#[test]
+#[ignore = "campaign: 12,000 curves"]
+fn campaign_div_2_healthy_curves_raise_no_alarm() {
+    check_healthy(CURVES);
+}
+
+fn check_healthy(curves: u64) {
     let count = |curve, first: u64, data_steps| {
         let steps = |seed: u64| if seed.is_multiple_of(CURVES) { 100 * STEPS } else { STEPS };
-        let seeds = first * CURVES..(first + 1) * CURVES;
+        let seeds = first * CURVES..first * CURVES + curves;
         seeds.filter_map(|seed| alarm(curve, seed, steps(seed), data_steps)).count()
     };
     let kinds = HEALTHY.into_iter().zip(1..);
@@ -98,6 +110,16 @@ fn div_2_healthy_curves_raise_no_alarm() {
 
 #[test]
 fn div_2_explosions_are_caught() {
+    check_explosions(SAMPLE);
+}
+
+#[test]
+#[ignore = "campaign: 8,000 curves"]
+fn campaign_div_2_explosions_are_caught() {
+    check_explosions(CURVES);
+}
+
+fn check_explosions(curves: u64) {
     // Each has the step by which it must be found.
     let explosions: [(&str, u64, Curve); 8] = [
         ("sudden", 1100, |p| p.pretraining + f64::from(p.t > 1000.0) * 5.0 * 1e6_f64.powf(p.a)),
@@ -117,7 +139,7 @@ fn div_2_explosions_are_caught() {
         }),
     ];
     let missed = explosions.map(|(name, steps, curve)| {
-        (name, (0..CURVES).filter(|seed| alarm(curve, *seed, steps, u64::MAX).is_none()).count())
+        (name, (0..curves).filter(|seed| alarm(curve, *seed, steps, u64::MAX).is_none()).count())
     });
     assert_eq!(missed, explosions.map(|(name, ..)| (name, 0)));
 }
