@@ -584,14 +584,28 @@ proptest::proptest! {
         let (_, overrides) = split_arguments(arguments);
         let _ = Config::load(None, &overrides);
     }
+}
 
-    #[test]
-    fn any_text_is_printed_so_that_it_reads_back(description: String, lr in 0.0..1e300_f64) {
+#[test]
+fn any_text_is_printed_so_that_it_reads_back() {
+    check_printed_texts(32);
+}
+
+#[test]
+#[ignore = "campaign: more cases"]
+fn campaign_any_text_is_printed_so_that_it_reads_back() {
+    check_printed_texts(256);
+}
+
+fn check_printed_texts(cases: u32) {
+    let cases = proptest::test_runner::Config::with_cases(cases);
+    let texts = proptest::prelude::any::<String>();
+    proptest::proptest!(cases, |(description in texts, lr in 0.0..1e300_f64)| {
         let mut config = Config::default();
         config.job.description = description;
         config.optimizer.lr = lr;
         let printed = Resolved::from(config.clone()).print();
         let again = source::parse(Path::new(FILE), &printed).and_then(|layer| resolve(&[layer]));
         proptest::prop_assert_eq!(again.map(|again| again.config).map_err(|e| e.to_string()), Ok(config));
-    }
+    });
 }

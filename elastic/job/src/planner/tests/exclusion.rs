@@ -274,15 +274,24 @@ fn troubles() -> impl Strategy<Value = Vec<Trouble>> {
     prop::sample::subsequence(vec![BrokenLinks, BadHost, Unstable, Slow, LostGpu], 0..=2)
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..Default::default() })]
+#[test]
+fn live_1_exclusions_leave_enough_nodes_and_each_idle_node_has_one_reason() {
+    check_exclusions(40);
+}
 
-    #[test]
-    fn live_1_exclusions_leave_enough_nodes_and_each_idle_node_has_one_reason(
+#[test]
+#[ignore = "campaign: more cases"]
+fn campaign_live_1_exclusions_leave_enough_nodes_and_each_idle_node_has_one_reason() {
+    check_exclusions(200);
+}
+
+fn check_exclusions(cases: u32) {
+    let config = ProptestConfig { cases, failure_persistence: None, ..Default::default() };
+    proptest!(config, |(
         nodes in prop::collection::vec(troubles(), 3..=6),
         min_nodes in 2..=3_u32,
         gbit in prop::sample::select(vec![10.0, 400.0]),
-    ) {
+    )| {
         // The first three nodes train, and the others arrive with the troubles.
         let job = Job { nodes: 3, gpus: 4, min_nodes, replica: None, gbit };
         let mut fleet = Fleet::new(job, true);
@@ -313,7 +322,7 @@ proptest! {
         idle.sort();
         let named = Vec::from_iter(fleet.standbys().into_iter().map(|(name, _)| name));
         prop_assert!(training.is_empty() || named == idle, "{:?} of {:?}", named, idle);
-    }
+    });
 }
 
 impl Fleet {
