@@ -157,13 +157,24 @@ mod tests {
 
     #[test]
     fn a_rank_receives_what_it_lacks_once_and_in_the_order_of_its_donors() {
-        for (lanes, dense) in [(1, false), (2, false), (2, true)] {
+        // Each pair of layouts, with one of the three placements.
+        check_moves(3);
+    }
+
+    #[test]
+    #[ignore = "campaign: each pair of layouts with every placement"]
+    fn campaign_a_rank_receives_what_it_lacks_once_with_every_placement() {
+        check_moves(1);
+    }
+
+    fn check_moves(every: usize) {
+        for (number, (lanes, dense)) in [(1, false), (2, false), (2, true)].into_iter().enumerate()
+        {
             let placement = &placement(Sharding::Zero3, 2, lanes as usize, dense);
             let layouts = [(1, 1), (3, 1), (4, 2), (7, 1), (6, 3)];
             let layouts = layouts.map(|(of, stages)| shards(of * lanes, stages));
-            for (old, new) in
-                layouts.iter().flat_map(|old| layouts.iter().map(move |new| (old, new)))
-            {
+            let pairs = layouts.iter().flat_map(|old| layouts.iter().map(move |new| (old, new)));
+            for (old, new) in pairs.skip(number % every).step_by(every) {
                 let ranks = 2 * old.len().max(new.len());
                 let (mut held, wanted) = (with_copies(old, ranks), with_copies(new, ranks));
                 held[0].clear();
