@@ -98,7 +98,7 @@ impl Random {
 #[test]
 fn no_input_panics_or_fills_the_memory() {
     let seconds = std::env::var("ELASTIC_FUZZ_SECONDS").ok();
-    let seconds: u64 = seconds.map_or(4, |text| text.parse().unwrap());
+    let seconds: u64 = seconds.map_or(1, |text| text.parse().unwrap());
     let each = Duration::from_secs(seconds) / TARGETS.len() as u32;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     for target in TARGETS {

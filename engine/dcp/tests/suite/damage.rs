@@ -68,17 +68,29 @@ fn a_flipped_byte_is_found_by_crc_alone() {
     assert!(told.unwrap_err().to_string().contains("bytes changed"));
 }
 
-/// Every file cut at every length, and every byte flipped.
 #[test]
 fn no_single_byte_can_change_unnoticed() {
+    check_bytes(7);
+}
+
+#[test]
+#[ignore = "campaign: every length"]
+fn campaign_no_file_can_be_cut_unnoticed() {
+    check_bytes(1);
+}
+
+/// Every file cut at the multiples of `stride` and before its last byte, and every byte flipped.
+fn check_bytes(stride: usize) {
     let scratch = tempfile::tempdir().unwrap();
     save(scratch.path(), 1);
     for name in [".metadata", "__0_0.distcp", "__1_0.distcp"] {
         let path = scratch.path().join(name);
         let good = fs::read(&path).unwrap();
         for at in 0..good.len() {
-            fs::write(&path, &good[..at]).unwrap();
-            assert!(verify(scratch.path()).is_err(), "{name} cut at {at}");
+            if at.is_multiple_of(stride) || at + 1 == good.len() {
+                fs::write(&path, &good[..at]).unwrap();
+                assert!(verify(scratch.path()).is_err(), "{name} cut at {at}");
+            }
             let mut bad = good.clone();
             bad[at] ^= 1 << (at % 8);
             fs::write(&path, &bad).unwrap();

@@ -33,7 +33,9 @@ impl Tensor {
     /// The bytes of a region, one element at a time: slow and plainly right.
     pub(crate) fn region(&self, region: &Region) -> Vec<u8> {
         let mut out = Vec::new();
-        for n in 0..region.elements() {
+        // The elements of the last dimension are adjacent.
+        let run = region.sizes.last().map_or(1, |size| *size as usize).max(1);
+        for n in (0..region.elements()).step_by(run) {
             let (mut rest, mut at, mut stride) = (n, 0, 1);
             for d in (0..self.shape.len()).rev() {
                 at += (region.offsets[d] + rest % region.sizes[d]) * stride;
@@ -41,7 +43,7 @@ impl Tensor {
                 stride *= self.shape[d];
             }
             let item = self.dtype.size();
-            out.extend(&self.bytes[at as usize * item..][..item]);
+            out.extend_from_slice(&self.bytes[at as usize * item..][..run * item]);
         }
         out
     }
