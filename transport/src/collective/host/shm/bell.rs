@@ -110,7 +110,19 @@ mod tests {
 
     #[test]
     fn nobody_sleeps_through_the_last_arrival() {
-        loom::model(|| {
+        check_last_arrival(Some(3));
+    }
+
+    #[test]
+    #[ignore = "campaign: any number of preemptions"]
+    fn campaign_nobody_sleeps_through_the_last_arrival() {
+        check_last_arrival(None);
+    }
+
+    fn check_last_arrival(preemptions: Option<usize>) {
+        let mut model = loom::model::Builder::new();
+        model.preemption_bound = preemptions;
+        model.check(|| {
             let [mark, one, two] = [(); 3].map(|()| Arc::new(atomic::AtomicU64::new(0)));
             let arrive = |own: &Arc<atomic::AtomicU64>, other: &Arc<atomic::AtomicU64>| {
                 let (mark, own, other) = (Arc::clone(&mark), Arc::clone(own), Arc::clone(other));
