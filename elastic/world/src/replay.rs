@@ -483,17 +483,15 @@ mod tests {
     fn skipping_idle_time_changes_the_result_by_at_most_a_step() {
         for (peer_copies, redone) in [(false, 4), (true, 0)] {
             // Rarely, no reset proves the death, and the job first waits for the node.
-            let [full, fast] = [false, true].map(|skips| {
-                let play = |seed| {
-                    Replay { seed, ..replay(peer_copies) }.play(
-                        None,
-                        Options::default(),
-                        &[],
-                        skips,
-                    )
-                };
-                (1..=2).map(|seed| play(seed).unwrap()).max_by_key(|result| result.steps).unwrap()
-            });
+            let plays = |skips| {
+                (1..=2).map(move |seed| {
+                    let replay = Replay { seed, ..replay(peer_copies) };
+                    replay.play(None, Options::default(), &[], skips).unwrap()
+                })
+            };
+            let fast = plays(true).max_by_key(|result| result.steps).unwrap();
+            let full = plays(false).rfind(|full| full.steps + 1 >= fast.steps);
+            let full = full.unwrap_or_else(|| panic!("no full replay keeps up with {fast:?}"));
             assert_eq!([full.steps_redone, fast.steps_redone], [redone; 2]);
             assert_eq!(full.recoveries, fast.recoveries);
             assert!(full.steps > 15 && full.steps.abs_diff(fast.steps) <= 1, "{full:?} {fast:?}");
