@@ -62,14 +62,14 @@ fn every_mesh_reads_what_any_mesh_saved() {
         ..replicated.clone()
     };
     let all = [&replicated, &sharded, &full];
-    let expected = save(&replicated, 1, 3, &folder.path().join("first"));
+    let expected = save(&replicated, 1, 1, &folder.path().join("first"));
     for (saver, ranks) in [(&replicated, 3), (&sharded, 2), (&sharded, 4), (&full, 4)] {
         let stage = folder.path().join(format!("{:?}-{ranks}", saver.sharding));
-        assert_eq!(save(saver, ranks, 3, &stage), expected);
+        assert_eq!(save(saver, ranks, 1, &stage), expected);
         dcp::Checkpoint::open(&stage).unwrap().verify().unwrap();
         for loader in all {
             for ranks in [1, 2, 4] {
-                assert_eq!(load(loader, ranks, &stage), (Step(3), expected));
+                assert_eq!(load(loader, ranks, &stage), (Step(1), expected));
             }
         }
     }

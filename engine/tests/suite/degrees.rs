@@ -55,10 +55,20 @@ pub(crate) fn furthest(a: &[(f64, f64)], b: &[(f64, f64)], of: impl Fn(&(f64, f6
 
 #[test]
 fn losses_are_those_of_one_process() {
+    check_losses(6);
+}
+
+#[test]
+#[ignore = "campaign: more steps"]
+fn campaign_twenty_losses_are_those_of_one_process() {
+    check_losses(20);
+}
+
+fn check_losses(steps: u64) {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
-    (plain.training.steps, plain.training.global_batch_size) = (20, 2);
+    (plain.training.steps, plain.training.global_batch_size) = (steps, 2);
     let expected = curve(&plain);
     for degree in degrees() {
         let mut config = with(&plain, degree);
@@ -168,7 +178,8 @@ fn a_checkpoint_of_any_degree_loads_at_any_other() {
     // CKPT-2
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
-    let plain = config(folder.path());
+    let mut plain = config(folder.path());
+    plain.training.global_batch_size = 4;
     let mut all = vec![(plain.clone(), 1)];
     for degree in degrees() {
         let sharded = Config { sharding: Sharding::Zero3, ..with(&plain, degree) };

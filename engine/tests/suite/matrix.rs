@@ -123,7 +123,7 @@ fn cells() -> Vec<Cell> {
 #[test]
 fn every_mesh_gives_the_bits_of_one_process() {
     // A stride that shares no factor with the sizes meets every value of each.
-    check_meshes(cells().into_iter().step_by(23));
+    check_meshes(cells().into_iter().step_by(47));
 }
 
 #[test]

@@ -133,7 +133,8 @@ fn peer_1_survivors_hold_the_lost_shards() {
         ((Sharding::Zero3, [1, 1, 2, 0], 4), 4),
         ((Sharding::Zero1, [1, 2, 1, 0], 2), 4),
     ] {
-        let config = configure(folder.path(), layout);
+        let mut config = configure(folder.path(), layout);
+        config.training.global_batch_size = 5;
         let finish = finisher(&config);
         let mut engines = generation(&config, layout.2, Vec::new(), |engine, comm| {
             train(engine, comm, Step(2));
@@ -174,7 +175,8 @@ fn stop_1_copies_that_leavers_hand_over_follow_further_steps() {
 #[test]
 fn peer_1_a_loss_while_ranks_switch_layouts_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let config = configure(folder.path(), (Sharding::Zero3, [1, 1, 1, 0], 3));
+    let mut config = configure(folder.path(), (Sharding::Zero3, [1, 1, 1, 0], 3));
+    config.training.global_batch_size = 5;
     let finish = finisher(&config);
     for switched in 0..=3 {
         let engines =

@@ -143,7 +143,8 @@ fn parts_of_matrices_and_sequences_move_live_to_another_mesh() {
     // HEAL-1, TRAJ-1
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
-    let plain = config(folder.path());
+    let mut plain = config(folder.path());
+    plain.training.global_batch_size = 6;
     let with = |sharding, (stages, context)| {
         let mesh = Parallel { stages, layers: 2, context, tensor: 2, ..Parallel::default() };
         let parallelism = Parallelism { mesh, ..Parallelism::default() };

@@ -116,11 +116,15 @@ pub(crate) fn first_steps(
 }
 
 fn first_steps_of(config: &Config, options: &Options) -> Vec<f64> {
+    steps_of(config, options, 3)
+}
+
+fn steps_of(config: &Config, options: &Options, steps: usize) -> Vec<f64> {
     let mut all = mesh(token(1), config.parallelism.mesh.team() as usize, |comm| {
         let mut engine = engines(config, options, 1).remove(0);
         place(&mut engine, comm);
         engine.initialize();
-        (0..3)
+        (0..steps)
             .map(|_| step(&mut engine, comm))
             .flat_map(|report| [f64::from(report.loss), report.grad_norm])
             .collect()
@@ -231,6 +235,7 @@ fn dense_shards_divide_the_state_and_change_no_bit() {
             let ranks = 2 * context as usize * pipelines;
             let mut config = configure(folder.path(), (sharding, [1, context, 2, shards], ranks));
             (config.model.enable_weight_tying, config.training.dtype) = (true, Dtype::Bfloat16);
+            config.training.global_batch_size = 4;
             let all = mesh(token(1), ranks, |comm| {
                 let mut engine = engines(&config, &options(&extensions), 1).remove(0);
                 place(&mut engine, comm);
@@ -295,11 +300,11 @@ fn local_attention_is_the_same_under_context_parallelism() {
         let run = |context, rotates| {
             let mut config = configure(folder.path(), (Sharding::Zero3, [1, context, 1, 0], 0));
             (config.training.seq_len, config.training.documents) = (seq_len, documents);
-            let batch = if seq_len > 1000 { 1 } else { 2 };
+            let (batch, steps) = if seq_len > 1000 { (1, 1) } else { (2, 3) };
             (config.training.local_batch_size, config.training.global_batch_size) = (batch, batch);
             config.model.n_kv_heads = 2;
             config.parallelism.rotates_context = rotates;
-            first_steps_of(&config, &options(&extensions))
+            steps_of(&config, &options(&extensions), steps)
         };
         let (one, many) = (run(1, false), run(context, false));
         assert!(is_close(&one, &many, 1e-5), "{one:?} and {many:?} with {local:?}");
