@@ -19,10 +19,20 @@ fn succeeds(command: &mut Command) {
 }
 
 #[test]
-fn ptx_assembles_for_five_architectures() {
+fn ptx_assembles_for_the_oldest_and_the_newest_architecture() {
+    assemble(&["sm_75", "sm_120"]);
+}
+
+#[test]
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_ptx_assembles_for_the_architectures_in_between() {
+    assemble(&["sm_80", "sm_90", "sm_100"]);
+}
+
+fn assemble(architectures: &[&str]) {
     let output = tempfile::NamedTempFile::new().unwrap();
     for file in FILES.into_iter().chain([FUSED]) {
-        for architecture in ["sm_75", "sm_80", "sm_90", "sm_100", "sm_120"] {
+        for &architecture in architectures {
             // Through the loader, because unpacking the wheel does not make ptxas executable.
             let mut ptxas = Command::new("/lib64/ld-linux-x86-64.so.2");
             ptxas.arg(Path::new(LIBTORCH).join("bin/ptxas"));

@@ -52,8 +52,7 @@ fn traj_1_rank_counts_shardings_and_schedules_have_one_digest() {
         Mesh::data(Zero2, 2),
         Mesh::data(Replicated, 3),
         Mesh::data(Zero1, 3),
-        Mesh::fsdp(7),
-        Mesh::fsdp(8),
+        Mesh::fsdp(3),
         Mesh::HSDP,
     ];
     let pipelines = [
@@ -62,9 +61,15 @@ fn traj_1_rank_counts_shardings_and_schedules_have_one_digest() {
         Mesh { pipeline: Some(Interleaved), ..Mesh::SOLO },
         Mesh { pipeline: Some(ZeroBubble), ..Mesh::data(Replicated, 1) },
     ];
-    let mut ranks = spawn(8);
+    let mut ranks = spawn(4);
     check(&mut ranks, Dtype::Bfloat16, &meshes);
     check(&mut ranks, Dtype::Bfloat16, &pipelines);
+}
+
+#[test]
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_traj_1_seven_and_eight_ranks_have_one_digest() {
+    check(&mut spawn(8), Dtype::Bfloat16, &[Mesh::fsdp(7), Mesh::fsdp(8)]);
 }
 
 #[test]
