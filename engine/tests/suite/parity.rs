@@ -34,6 +34,8 @@ use crate::{
 };
 
 const STEPS: u64 = 30;
+/// Enough for the warmup, a step at the full learning rate, and the decay.
+const FEW_STEPS: u64 = 12;
 
 /// What `reference.py` writes down, a value for each step.
 #[derive(Debug, Deserialize)]
@@ -98,7 +100,7 @@ fn all_ids(config: &Config) -> Vec<i64> {
     };
     let tokens = TokenFile::open(&config.dataset.join(TRAIN_FILE)).unwrap();
     let batches = Batches::new(tokens, sizes, training.seed).unwrap();
-    (0..STEPS)
+    (0..training.steps)
         .flat_map(|step| (0..batches.micro_batches()).map(move |m| (Step(step), m)))
         .flat_map(|(step, m)| batches.micro_batch(step, m, None).unwrap().ids)
         .collect()
@@ -218,7 +220,7 @@ fn campaign_float64_follows_pytorch_to_nine_digits() {
     check_in_float64(1);
 }
 
-/// Trains 30 steps here and there; the losses differ by at most `tolerance`,
+/// Trains all steps here and there; the losses differ by at most `tolerance`,
 /// relative.
 #[track_caller]
 fn check(change: impl FnOnce(&mut Config), tolerance: f64) {
@@ -235,7 +237,7 @@ fn check(change: impl FnOnce(&mut Config), tolerance: f64) {
     let mut reports = vec![step(&mut engine, &mut comm)];
     let after = self::files(&folder.path().join("after"), &engine, &[]);
     check_gradients(&after.checkpoint, &folder.path().join("out.gradients"));
-    reports.extend((1..STEPS).map(|_| step(&mut engine, &mut comm)));
+    reports.extend((1..config.training.steps).map(|_| step(&mut engine, &mut comm)));
 
     let largest = |difference: &dyn Fn(usize, &StepReport) -> f64| {
         reports.iter().enumerate().map(|(s, r)| difference(s, r)).fold(0.0, f64::max)
@@ -249,7 +251,7 @@ fn check(change: impl FnOnce(&mut Config), tolerance: f64) {
         config.model.name,
         config.micro_batches(),
         reports[0].loss,
-        reports[29].loss,
+        reports[reports.len() - 1].loss,
     );
     assert!(loss <= tolerance, "losses differ by {loss:e}: {reports:?} {expected:?}");
     assert!(norm <= 100.0 * tolerance, "norms differ by {norm:e}: {reports:?} {expected:?}");
@@ -289,7 +291,11 @@ fn campaign_one_micro_batch_follows_pytorch() {
 
 #[test]
 fn eight_micro_batches_follow_pytorch() {
-    check(|config| config.training.local_batch_size = 1, 1e-5);
+    check_micro_batches(FEW_STEPS);
+}
+
+fn check_micro_batches(steps: u64) {
+    check(|config| (config.training.local_batch_size, config.training.steps) = (1, steps), 1e-5);
 }
 
 #[test]
@@ -300,10 +306,22 @@ fn campaign_other_architectures_follow_pytorch() {
     }
 }
 
-/// Against PyTorch on each document alone.
 #[test]
 fn packed_documents_follow_pytorch() {
+    check_packed_documents(FEW_STEPS);
+}
+
+#[test]
+#[ignore = "campaign: more steps"]
+fn campaign_micro_batches_and_packed_documents_follow_pytorch_for_30_steps() {
+    check_micro_batches(STEPS);
+    check_packed_documents(STEPS);
+}
+
+/// Against PyTorch on each document alone.
+fn check_packed_documents(steps: u64) {
     let lines = |config: &mut Config| {
+        config.training.steps = steps;
         config.training.documents = Some(Boundary::After(b'\n'.into()));
     };
     check(lines, 1e-5);

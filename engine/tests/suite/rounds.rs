@@ -89,7 +89,7 @@ fn traj_1_rounds_and_hops_change_no_bit() {
         (Dtype::Float32, 13, [2, 1, 0], [6, 4], 99),
         (Dtype::Float32, 7, [1, 2, 0], [6, 4], 99),
         // Three hops.
-        (Dtype::Float32, 139, [1, 1, 0], [66, 2], 99),
+        (Dtype::Float32, 73, [1, 1, 0], [66, 2], 99),
     ] {
         let mut config = fsdp(folder.path(), dtype, micro_batches);
         config.parallelism.mesh = Parallel { context, tensor, shards, ..Parallel::default() };
