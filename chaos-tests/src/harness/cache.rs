@@ -9,7 +9,10 @@ use std::{
 use super::{elastic, program};
 
 /// A folder that `fill` has written, once for each `key` and build of the programs and tests.
-pub(super) fn cached(key: &str, fill: impl FnOnce(&Path)) -> PathBuf {
+///
+/// # Panics
+/// When the temporary folder cannot be written.
+pub fn cached(key: &str, fill: impl FnOnce(&Path)) -> PathBuf {
     let mut hash = DefaultHasher::new();
     key.hash(&mut hash);
     let tests = std::env::current_exe().expect("the path of this test binary");

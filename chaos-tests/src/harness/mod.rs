@@ -31,6 +31,7 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use cache::cached;
 pub use chaos::{
     Event, History, Line, Place, Process, Random, Resources, Role, SEED, Sockets, processes, send,
     shared_memory, wall_clock,

@@ -4,7 +4,7 @@
 use std::{fs, path::Path, sync::LazyLock};
 
 use actors::breakpoint;
-use chaos_tests::harness::{Digests, Random, Role, Run, Setup};
+use chaos_tests::harness::{Digests, Random, Role, Run, Setup, cached};
 use gpu_tests::{Counter::PeakAllocated, Counters};
 use job::activity::Phase;
 use nix::sys::signal::Signal;
@@ -47,10 +47,16 @@ fn setup(Draw { nodes, sharding, mode, .. }: Draw, folder: &Path) -> Setup {
 
 /// The digests of a job without faults, and the most bytes that it allocates.
 static QUIET: LazyLock<(Digests, i64)> = LazyLock::new(|| {
-    let folder = tempfile::tempdir().expect("a temporary file");
-    let digests = Run::start(setup(Draw { nodes: 1, ..IN_A_STEP }, folder.path())).finish(LIMIT);
-    let peaks = Counters::read_all(folder.path()).into_iter().map(|it| it[PeakAllocated]);
-    (digests, peaks.max().expect("a rank"))
+    const FILE: &str = "quiet.json";
+    let shared = cached("gpu-retreat", |shared| {
+        let folder = tempfile::tempdir().expect("a temporary file");
+        let digests =
+            Run::start(setup(Draw { nodes: 1, ..IN_A_STEP }, folder.path())).finish(LIMIT);
+        let peaks = Counters::read_all(folder.path()).into_iter().map(|it| it[PeakAllocated]);
+        let quiet = serde_json::to_vec(&(digests, peaks.max().expect("a rank"))).expect("JSON");
+        fs::write(shared.join(FILE), quiet).expect("a temporary file");
+    });
+    serde_json::from_slice(&fs::read(shared.join(FILE)).expect(FILE)).expect("JSON")
 });
 
 /// Returns the console's output.
