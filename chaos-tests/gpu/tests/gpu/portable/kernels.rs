@@ -60,7 +60,17 @@ fn ptx_matches_its_source() {
 }
 
 #[test]
-fn one_gpu_updates_a_million_values_with_the_bits_of_a_cpu() {
-    let differences: Vec<Value> = Ranks::spawn(1).ask(&Request::CompareKernels(1_000_003));
+fn one_gpu_updates_values_with_the_bits_of_a_cpu() {
+    compare_kernels(&Request::CompareKernels(200_003));
+}
+
+#[test]
+#[ignore = "campaign: `make test-gpu` runs it too"]
+fn campaign_gpus_a_million_values_are_updated_with_the_bits_of_a_cpu() {
+    compare_kernels(&Request::CompareKernels(1_000_003));
+}
+
+fn compare_kernels(request: &Request) {
+    let differences: Vec<Value> = Ranks::spawn(1).ask(request);
     assert_eq!(differences, [json!({"adamw": 0, "adam": 0, "sgd": 0, "block_squares": 0})]);
 }
