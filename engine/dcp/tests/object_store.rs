@@ -26,7 +26,8 @@ fn s3_keeps_the_promises_of_a_storage() {
     storage::check(&**server.dir("run").storage());
     // Several parts, in flight together.
     let storage = server.dir("large");
-    let bytes: Vec<u8> = (0..50_000_000u32).map(|n| (n % 253) as u8).collect();
+    let mut bytes = Vec::from_iter(0..253_u8).repeat(50_000_000 / 253 + 1);
+    bytes.truncate(50_000_000);
     let mut upload = storage.create("x").unwrap();
     upload.write(&bytes).unwrap();
     assert!(!storage.exists("x").unwrap(), "an unfinished upload is visible");

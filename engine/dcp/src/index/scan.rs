@@ -284,11 +284,22 @@ mod tests {
 
     #[test]
     fn a_damaged_index_is_read_alike_or_left_to_the_pickle_machine() {
+        check_damage(4);
+    }
+
+    #[test]
+    #[ignore = "campaign: every bit"]
+    fn campaign_an_index_with_any_flipped_bit_is_read_alike_or_left_to_the_pickle_machine() {
+        check_damage(1);
+    }
+
+    /// Cuts the index at every length, and flips one in `stride` bits of every byte.
+    fn check_damage(stride: usize) {
         let mut bytes = ours("file_per_item");
         assert_eq!(scanned(&[&bytes[..], b"."].concat()), None);
         for at in 0..bytes.len() {
             assert_eq!(scanned(&bytes[..at]), None);
-            for bit in 0..8 {
+            for bit in (at % stride..8).step_by(stride) {
                 bytes[at] ^= 1 << bit;
                 if let Some(index) = scanned(&bytes) {
                     assert_eq!(Some(index), parse(&bytes, Path::new("")).ok(), "{at}, bit {bit}");
