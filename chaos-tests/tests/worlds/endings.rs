@@ -92,7 +92,17 @@ fn div_1_the_kind_of_an_error_decides_and_its_text_only_without_one() {
 
 #[test]
 fn res_1_a_stop_and_a_restart_blame_no_node() {
-    for seed in 0..SEEDS {
+    check_stop_and_restart(0..8);
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_res_1_more_stops_and_restarts() {
+    check_stop_and_restart(8..SEEDS);
+}
+
+fn check_stop_and_restart(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut random = Random::new(seed);
         let mut world = world(seed, &mut random);
         run(&mut world, seed, |event| matches!(event, Event::CheckpointCommitted { .. }));

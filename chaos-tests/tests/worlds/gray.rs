@@ -184,7 +184,7 @@ fn gray_1_gray_faults_lose_no_step_and_no_process() {
 
 #[test]
 fn gray_1_only_real_kills_lose_steps() {
-    check(with_kills, seeds(0..60));
+    check(with_kills, seeds(0..20));
 }
 
 #[test]
@@ -229,5 +229,5 @@ fn campaign_gray_1_worlds_without_kills() {
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_gray_1_worlds_with_kills() {
-    check(with_kills, 5_000..6_500);
+    check(with_kills, (20..60).chain(5_000..6_500));
 }

@@ -77,19 +77,29 @@ fn scenario(seed: u64) -> Scenario {
 
 #[test]
 fn the_guarantees_hold_while_layouts_change() {
-    check(scenario, seeds(0..48).step_by(8));
+    check(scenario, seeds(0..24).step_by(8));
 }
 
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_the_guarantees_hold_while_more_layouts_change() {
-    check(scenario, (48..200).step_by(8));
+    check(scenario, (24..200).step_by(8));
 }
 
 #[test]
 fn peer_1_no_change_of_layout_makes_a_single_loss_roll_back() {
+    check_single_losses(seeds(0..64));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_peer_1_more_single_losses_while_layouts_change() {
+    check_single_losses(0..200);
+}
+
+fn check_single_losses(seeds: std::ops::Range<u64>) {
     let (mut degrees, mut voluntary) = (BTreeSet::new(), 0);
-    for seed in seeds(0..200).step_by(8) {
+    for seed in seeds.step_by(8) {
         let mut random = Random::new(seed);
         let settings = endless(random.range(4, 9) as usize, Sharding::Zero3);
         let mut job =

@@ -313,13 +313,13 @@ fn worlds_that_were_wrong_once() {
 
 #[test]
 fn worlds() {
-    check_worlds(seeds(0..40));
+    check_worlds(seeds(0..12));
 }
 
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_more_worlds() {
-    check_worlds(40..200);
+    check_worlds(12..200);
 }
 
 fn check_worlds(seeds: Range<u64>) {

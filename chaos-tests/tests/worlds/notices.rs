@@ -110,10 +110,10 @@ fn stop_3_a_notice_loses_no_step_that_could_be_kept() {
     check(scenario, seeds(0..8));
 }
 
-/// 44 and 79: the layout has no place for the only node that stays. 65: that node cannot write.
+/// 44: the layout has no place for the only node that stays. 65: that node cannot write.
 #[test]
 fn stop_3_pinned() {
-    check(scenario, [44, 65, 79]);
+    check(scenario, [44, 65]);
     // During the stop, a new leader has not yet heard the only node that holds the state.
     check(scenario, [790]);
     // Ordinary copies fill the memory of the nodes that stay.

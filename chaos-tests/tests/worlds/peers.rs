@@ -139,7 +139,19 @@ fn peer_1_any_two_nodes_may_be_lost_together_and_then_two_more() {
 
 #[test]
 fn stop_1_any_warned_nodes_hand_over_without_storage() {
-    for (seed, ranks) in sets(3).chain(sets(5)) {
+    // Both groups, two sets across the groups, and two sets of five. Each pair gets both notices.
+    let some = [0b01_0101, 0b10_1010, 0b00_0111, 0b11_1000, 0b11_1101, 0b01_1111];
+    check_handovers(|set| some.contains(&set));
+}
+
+#[test]
+#[ignore = "campaign: all sets of three and of five nodes"]
+fn campaign_stop_1_every_set_of_warned_nodes_hands_over() {
+    check_handovers(|_| true);
+}
+
+fn check_handovers(is_chosen: impl Fn(u64) -> bool) {
+    for (seed, ranks) in sets(3).chain(sets(5)).filter(|(set, _)| is_chosen(*set)) {
         let mut job = six_nodes(seed, 10 * SECOND);
         job.world.set_phase_length(Phase::Saving, 800 * SECOND);
         let leavers: Vec<usize> = ranks.iter().map(|rank| job.mesh()[*rank]).collect();

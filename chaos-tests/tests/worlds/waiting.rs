@@ -136,10 +136,17 @@ fn campaign_gray_3_more_short_pauses() {
 
 #[test]
 fn gray_3_a_restarted_worker_costs_one_mesh_change() {
-    check(|seed| one_loss(seed, Loss::WorkerCrash), seeds(0..200).step_by(29));
+    check(|seed| one_loss(seed, Loss::WorkerCrash), seeds(0..87).step_by(29));
 }
 
 #[test]
 fn gray_3_the_wait_for_a_silent_node_is_short() {
-    check(|seed| one_loss(seed, Loss::SilentDeath), seeds(0..200).step_by(29));
+    check(|seed| one_loss(seed, Loss::SilentDeath), seeds(0..87).step_by(29));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_gray_3_more_losses() {
+    check(|seed| one_loss(seed, Loss::WorkerCrash), (87..200).step_by(29));
+    check(|seed| one_loss(seed, Loss::SilentDeath), (87..200).step_by(29));
 }

@@ -189,7 +189,17 @@ fn blame_1_an_error_of_the_job_ends_it_and_blames_no_node() {
 
 #[test]
 fn blame_1_a_resumed_job_outlasts_an_outage_in_which_no_worker_starts() {
-    for seed in seeds(0..6) {
+    check_outage(seeds(0..2));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_blame_1_more_outages_in_which_no_worker_starts() {
+    check_outage(2..6);
+}
+
+fn check_outage(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut case = Case::new(seed, &[Onset::ResumeBeforeReady]);
         case.inject(ErrorScope::All, false);
         let end = case.job.world.now() + 90 * SECOND;
