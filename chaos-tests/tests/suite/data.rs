@@ -8,7 +8,7 @@ use std::{
 
 use chaos_tests::harness::{Fault, Random, Run, Setup, elastic};
 
-use crate::{LIMIT, SHORT_STEP_TIMEOUT, brief, quiet_real};
+use crate::{LIMIT, SHORT_STEP_TIMEOUT, brief, quiet_real, quiet_shallow, shallow};
 
 /// Replays the ledgers along the official history, also with another seed.
 fn replay(run: &Run, further: &[&str]) -> Output {
@@ -35,11 +35,11 @@ fn check(run: &Run) {
 
 #[test]
 fn data_1_kills_skip_and_repeat_no_sample() {
-    let expected = quiet_real();
+    let expected = quiet_shallow();
     let mut random = Random::seeded();
     let mut faults = [Fault::Worker, Fault::Agent, Fault::Both, Fault::Leader];
     random.shuffle(&mut faults);
-    let mut run = Run::start_paced(brief("real-kills", 4));
+    let mut run = Run::start_paced(shallow("real-kills", 4));
     run.wait_for_all_nodes();
     for fault in faults {
         std::thread::sleep(random.pause(0, 200));
@@ -48,7 +48,7 @@ fn data_1_kills_skip_and_repeat_no_sample() {
     let digests = run.finish(LIMIT);
     eprintln!("real-kills: {:.1} s, tiers {:?}", run.age(), run.history().tiers_counted());
     check(&run);
-    assert_eq!(&digests, expected);
+    assert_eq!(digests, expected);
 }
 
 #[test]

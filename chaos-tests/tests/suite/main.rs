@@ -119,6 +119,11 @@ fn brief(name: &'static str, nodes: u32) -> Setup {
 /// The model of [`real`] with one layer instead of four, for jobs without pipeline stages.
 const ONE_LAYER: [&str; 3] = ["--model.dim=32", "--model.hidden_dim=64", "--model.n_layers=1"];
 
+/// [`brief`] with [`ONE_LAYER`].
+fn shallow(name: &'static str, nodes: u32) -> Setup {
+    Setup { arguments: ONE_LAYER.map(String::from).into(), ..brief(name, nodes) }
+}
+
 /// The real engine with a million parameters, where the size of files or the length of a step
 /// matters.
 fn large(name: &'static str, nodes: u32) -> Setup {
@@ -144,6 +149,11 @@ fn quiet() -> &'static Digests {
 fn quiet_real() -> &'static Digests {
     static QUIET: OnceLock<Digests> = OnceLock::new();
     QUIET.get_or_init(|| Run::reference(brief("real-quiet-1", 1), LIMIT))
+}
+
+/// What one undisturbed node computes in a [`shallow`] job.
+fn quiet_shallow() -> Digests {
+    Run::reference(shallow("real-shallow-quiet", 1), LIMIT)
 }
 
 /// One node that saves three checkpoints of 12.6 MB, and computes little else.

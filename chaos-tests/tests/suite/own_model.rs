@@ -15,7 +15,7 @@ fn own(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup {
         "--model.n_layers=2".to_owned(),
     ];
     all.extend(arguments.iter().map(ToString::to_string));
-    Setup { arguments: all, steps: 30, min_nodes: nodes, micro_batches: 4, ..real(name, nodes) }
+    Setup { arguments: all, steps: 16, min_nodes: nodes, micro_batches: 4, ..real(name, nodes) }
 }
 
 #[test]

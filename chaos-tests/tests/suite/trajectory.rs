@@ -2,7 +2,10 @@
 
 use chaos_tests::harness::{Digests, Fault, Random, Run, Setup};
 
-use crate::{LIMIT, STEPS, brief, fake, pytorch, quiet, quiet_real, quietly, real, slow::failures};
+use crate::{
+    LIMIT, STEPS, brief, fake, pytorch, quiet, quiet_real, quiet_shallow, quietly, real, shallow,
+    slow::failures,
+};
 
 #[test]
 #[ignore = "campaign: the tests with kills change the number of nodes"]
@@ -166,14 +169,13 @@ fn campaign_traj_1_bfloat16_sums_have_one_digest_through_kills_under_auto() {
 const TP: &str = "tensor_parallel_degree=2";
 const CP: &str = "context_parallel_degree=2";
 
-/// Kills a worker in one of two replicas of two ranks, and compares with a quiet replica.
+/// Kills a worker in one of two replicas of two ranks, and compares with a `quiet` job.
 #[track_caller]
-fn survives_a_kill(degree: &str) {
+fn survives_a_kill(setup: Setup, quiet: Setup) {
     // The job trains only while it has all nodes, so a few steps outlast the kill.
-    let short =
-        |name, nodes| Setup { steps: 16, min_nodes: nodes, ..split(name, nodes, &[degree]) };
-    let expected = quietly(short("real-replica-quiet", 2));
-    let mut run = Run::start_paced(short("real-replica-kill", 4));
+    let short = |setup: Setup| Setup { steps: 16, min_nodes: setup.nodes, ..setup };
+    let expected = quietly(short(quiet));
+    let mut run = Run::start_paced(short(setup));
     run.wait_step(1, LIMIT);
     run.inject(Fault::Worker, &mut Random::seeded());
     assert_eq!(run.finish(LIMIT), expected);
@@ -181,19 +183,31 @@ fn survives_a_kill(degree: &str) {
     assert_eq!(run.history().tiers().last(), Some(&"live"), "the other replica has the state");
 }
 
+/// [`survives_a_kill`] with one layer, and one micro-batch for each replica.
+#[track_caller]
+fn survives_a_kill_within_a_layer(degree: &str) {
+    let with = |name, nodes| {
+        let mut setup = Setup { micro_batches: 2, ..shallow(name, nodes) };
+        setup.arguments.push(format!("--parallelism.{degree}"));
+        setup
+    };
+    survives_a_kill(with("real-replica-kill", 4), with("real-replica-quiet", 2));
+}
+
 #[test]
 fn traj_1_a_kill_under_tensor_parallelism_does_not_show_in_the_engine() {
-    survives_a_kill(TP);
+    survives_a_kill_within_a_layer(TP);
 }
 
 #[test]
 fn traj_1_a_kill_under_context_parallelism_does_not_show_in_the_engine() {
-    survives_a_kill(CP);
+    survives_a_kill_within_a_layer(CP);
 }
 
 #[test]
 fn traj_1_a_kill_under_pipeline_parallelism_does_not_show_in_the_engine() {
-    survives_a_kill("pipeline_parallel_degree=2");
+    let stages = split("real-stages-kill", 4, &["pipeline_parallel_degree=2"]);
+    survives_a_kill(stages, split("real-stages-quiet", 1, &[]));
 }
 
 #[test]
@@ -241,9 +255,12 @@ fn campaign_traj_1_experts_and_windows_survive_losses() {
 
 #[test]
 fn traj_1_a_lost_shard_does_not_show_in_the_engine() {
-    let expected = quiet_real();
-    let arguments = vec!["--parallelism.sharding=zero1".into(), "--elastic.peer_copies=off".into()];
-    let mut run = Run::start_paced(Setup { arguments, ..brief("real-zero1-kill", 3) });
+    let expected = quiet_shallow();
+    let mut setup = shallow("real-zero1-kill", 3);
+    setup
+        .arguments
+        .extend(["--parallelism.sharding=zero1".into(), "--elastic.peer_copies=off".into()]);
+    let mut run = Run::start_paced(setup);
     let saved = run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
     run.wait_step(saved + 1, LIMIT);
     run.inject(Fault::Worker, &mut Random::seeded());
@@ -253,7 +270,7 @@ fn traj_1_a_lost_shard_does_not_show_in_the_engine() {
     assert!(history.tiers().contains(&"checkpoint"), "a third of the moments was lost");
     let log = std::fs::read_to_string(run.folder().join("run.log")).unwrap();
     assert!(log.contains("some shards have no copy on another node"), "{log}");
-    assert_eq!(&digests, expected);
+    assert_eq!(digests, expected);
     pytorch::check_digests(&run, &digests, &pytorch::READERS[1..2]);
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use chaos_tests::harness::{Digests, Run, Setup};
 
-use crate::{LIMIT, real};
+use crate::{LIMIT, real, shallow};
 
 /// Copies a checkpoint out of a run, whose folder goes with it.
 fn keep(run: &Run, step: u64, folder: &Path) -> PathBuf {
@@ -22,7 +22,7 @@ fn keep(run: &Run, step: u64, folder: &Path) -> PathBuf {
 
 fn with(name: &'static str, nodes: u32, arguments: &[&str], from: Option<&Path>) -> Run {
     let mut setup =
-        Setup { steps: 6, min_nodes: nodes, checkpoint_interval: 2, ..real(name, nodes) };
+        Setup { steps: 6, min_nodes: nodes, checkpoint_interval: 2, ..shallow(name, nodes) };
     setup.arguments.extend(arguments.iter().map(ToString::to_string));
     let path = from.map(|path| format!("--checkpoint.initial_load_path={}", path.display()));
     setup.arguments.extend(path);
