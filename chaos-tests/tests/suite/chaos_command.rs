@@ -233,15 +233,17 @@ fn an_interrupt_leaves_no_process_not_even_a_leaked_one() {
 #[test]
 fn a_trace_is_replayed_scaled_and_simulated_in_full() {
     let chaos = Chaos::new(Some("none"));
-    let counts = [("00", 6), ("10", 5), ("12", 4), ("20", 6), ("30", 6)];
-    let lines = counts.map(|(minute, count)| format!("2021-12-10, 13:{minute}:00, {count}\n"));
+    let counts = [("00:00", 6), ("01:00", 5), ("01:12", 4), ("02:00", 6), ("03:00", 6)];
+    let lines = counts.map(|(time, count)| format!("2021-12-10, 13:{time}, {count}\n"));
     chaos.write("trace.txt", &lines.concat());
     let json = chaos.run("--trace=trace.txt --nodes=3 --duration=3s --seed=1", &[]);
     let kinds: Vec<_> = list(&json["faults"]).map(|fault| text(&fault["kind"])).collect();
     assert_eq!((kinds, effects(&json)), (vec!["remove-node", "add-node"], vec![true; 2]));
     assert!(fs::read_to_string(text(&json["scenario"])).unwrap().contains("silent = true"));
 
-    let json = chaos.run("--trace=trace.txt --simulate --intervals=100,5 --seed=1 --seeds=2", &[]);
+    let simulate = "--trace=trace.txt --simulate --step-time=3s --save-time=6s --startup-time=3s \
+                    --connect-time=1s --transfer-time=500ms";
+    let json = chaos.run(&format!("{simulate} --intervals=100,5 --seed=1 --seeds=2"), &[]);
     let redone: Vec<_> =
         list(&json["simulations"]).filter_map(|row| row["steps_redone"].as_u64()).collect();
     assert!(redone[0] > redone[1] && redone[1] > 0 && redone[2..] == [0; 4], "{redone:?}");
