@@ -178,14 +178,18 @@ def answer_for(world: World | None) -> None:
         rebind(replacements())
 
 
+# Stands for `id`, whose every call would run the audit hooks.
+identity = object.__hash__
+
+
 @cache
 def replacements() -> dict[int, Callable[..., Any]]:
-    """Maps the `id` of each original function to its replacement."""
+    """Maps the `identity` of each original function to its replacement."""
     names = [name for name in vars(Group) if not name.startswith("__") and hasattr(dist, name)]
-    found = {id(getattr(dist, name)): emulated(name, getattr(dist, name)) for name in names}
+    found = {identity(getattr(dist, name)): emulated(name, getattr(dist, name)) for name in names}
     for name in ("gather", "gather_object", "reduce"):
         stock = getattr(accelerate.utils, name)
-        found[id(stock)] = with_warnings(f"accelerate.utils.{name}", stock)
+        found[identity(stock)] = with_warnings(f"accelerate.utils.{name}", stock)
     return found
 
 
@@ -195,10 +199,9 @@ def rebind(functions: dict[int, Callable[..., Any]]) -> None:
         is_wanted = name.partition(".")[0] not in LIBRARIES or module in (dist, accelerate.utils)
         if is_wanted and issubclass(type(module), ModuleType):
             namespace = object.__getattribute__(module, "__dict__")
-            found = [
-                (key, value) for key, value in list(namespace.items()) if id(value) in functions
-            ]
-            namespace.update({key: functions[id(value)] for key, value in found})
+            if not functions.keys().isdisjoint(map(identity, namespace.values())):
+                for key, value in list(namespace.items()):
+                    namespace[key] = functions.get(identity(value), value)
 
 
 def emulated(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
