@@ -291,10 +291,11 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
 
     fn retreat(&mut self) -> Option<Retreat> {
         std::mem::take(&mut self.is_out_of_memory).then_some(())?;
-        let can_shard = self.config.shards_automatically() && self.mesh.replicas > 1;
+        let is_auto = self.config.shards_automatically();
         let retreat = match self.cap {
-            None if can_shard => Retreat::from_replicas(self.mesh),
-            cap => Retreat { cap, from: None },
+            None if is_auto && self.mesh.replicas > 1 => Retreat::from_replicas(self.mesh),
+            // Without a cap, the last try could get replicas, which need more memory.
+            _ => Retreat { cap: is_auto.then_some(0), from: None },
         };
         self.cap = retreat.cap;
         Some(retreat)

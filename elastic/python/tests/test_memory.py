@@ -7,7 +7,7 @@ import shlex
 from pathlib import Path
 
 from commands import elastic, result, write_model, write_records
-from harness import ELASTIC, Process
+from harness import ELASTIC, SCRIPTS, Process, run
 
 TUNE = "finetune model --data data.jsonl --sft.examples_per_step 1 --train.epochs 1 --lora_mlp true"
 TUNE += " --data.val_split_fraction 0"
@@ -51,3 +51,12 @@ def test_a_stored_fine_tune_keeps_its_layout():
     ]:
         elastic(f"{line} --out_dir {folder} {keys}")
         assert (both in elastic(f"{line} --out_dir {folder} --print-config")) == is_automatic
+
+
+def test_a_script_that_runs_out_of_memory_gets_no_replicas():
+    said = run(
+        2, "--min-nodes=2", "--parallelism.sharding=auto", SCRIPTS / "short_once.py"
+    ).finish()
+    assert "saves before it tries again" in said, said
+    events = Path("outputs/nodes/n1/events.jsonl").read_text()
+    assert set(re.findall(r"dp_shard (\d) \(auto", events)) == {"2"}
