@@ -26,6 +26,7 @@ import struct
 import sys
 import tempfile
 import threading
+import weakref
 from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
@@ -51,7 +52,7 @@ TRANSFORMERS = Level(
     "transformers",
     "HF_|HUGGING|TRANSFORMERS_|DATASETS_|TQDM_|XDG_CACHE_HOME|HOME$",
     """transformers:Trainer transformers:AutoTokenizer transformers:LlamaForCausalLM peft
-    bitsandbytes datasets""",
+    transformers:GPT2LMHeadModel bitsandbytes datasets""",
 )
 MOTO = Level("moto", "MOTO_", "moto.server moto.s3.urls")
 # A program gets the levels of the first row that has one of its packages.
@@ -230,6 +231,12 @@ def preload(level: Level, request: Request) -> None:
     gc.disable()
     for name in level.imports.split():
         pkgutil.resolve_name(name if ":" in name else f"{name}:")
+    if level is TRANSFORMERS:
+        # Its first call compiles hundreds of patterns.
+        sys.modules["transformers.conversion_mapping"].get_checkpoint_conversion_mapping("llama")
+    # Otherwise each fork would unregister torch's Python operators at its exit.
+    for finalizer in weakref.finalize._registry:  # type: ignore[attr-defined]
+        finalizer.atexit = False
     # Otherwise a fork's first full collection would copy every page.
     gc.freeze()
     gc.enable()
