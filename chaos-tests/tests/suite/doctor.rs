@@ -95,7 +95,9 @@ fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
 fn three_nodes_pass_and_write_one_report() {
     let mut cluster = Cluster::new();
     let _pacer = pace(&cluster.fleet);
-    for output in cluster.run(3, &["--training.steps=20", "--model.n_layers=1"], 0) {
+    let keys = "--training.steps=20 --training.seq_len=8 --model.n_layers=1 --model.dim=32 \
+                --model.hidden_dim=32";
+    for output in cluster.run(3, &Vec::from_iter(keys.split(' ')), 0) {
         // A busy machine may make a link look slow.
         let links = [lines(&output, "ok", "links"), lines(&output, "note", "links")].concat();
         assert!(links[0].starts_with("3 links, from"));
