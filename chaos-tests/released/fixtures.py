@@ -29,6 +29,7 @@ import promises
 import python_programs
 from driver import HERE, RELEASES, Elastic
 
+VERSIONS = {"all": slice(None), "oldest": slice(1), "later": slice(1, None)}
 ADVICE = """\
 TRAJ-1: {names} ended with other digests than {release} did on
   {recorded}
@@ -140,6 +141,7 @@ def main() -> None:
     parser.add_argument("programs", type=Path, help="folder with elastic and elastic-worker")
     parser.add_argument("names", nargs="*", help=f"groups, cases or jobs: {' '.join(jobs.NAMES)}")
     parser.add_argument("--layouts", action="store_true", help="the new jobs, not the stopped ones")
+    parser.add_argument("--versions", choices=VERSIONS, default="all", help="of each program")
     parser.add_argument("--release", choices=[it.name for it in RELEASES], help="only its jobs")
     parser.add_argument("--source", type=Path, default=HERE / "../..", help="their checkout")
     parser.add_argument("--folder", type=Path, help="work here, and keep the last job's files")
@@ -161,7 +163,8 @@ def main() -> None:
                 names = [it for it in names if arguments.release in (None, jobs.recorded_by(it))]
                 check_digests(elastic, arguments.names or names)
             case "programs":
-                python_programs.check(elastic.with_python(), arguments.names)
+                versions = VERSIONS[arguments.versions]
+                python_programs.check(elastic.with_python(), arguments.names, versions)
             case "promises":
                 promises.check(elastic.with_python(), arguments.names)
             case "native":

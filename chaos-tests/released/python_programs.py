@@ -138,7 +138,8 @@ GROUPS = {
 }
 
 
-def check(elastic: Elastic, groups: list[str]) -> None:
+def check(elastic: Elastic, groups: list[str], versions: slice) -> None:
+    """`versions` selects among those of each program, which are in the order of the releases."""
     stored = {file.stem for it in RELEASES for file in it.glob("programs/*")}
     if odd := stored ^ {name for group in GROUPS.values() for name in group}:
         sys.exit(f"these programs are not both stored and listed in GROUPS: {sorted(odd)}")
@@ -149,7 +150,7 @@ def check(elastic: Elastic, groups: list[str]) -> None:
             pip = "-m pip install --quiet --no-deps --no-compile --target=site"
             elastic.python(*pip.split(), *FROM_PYPI[group].split())
         for name, program in GROUPS[group].items():
-            for file in sorted(HERE.glob(f"*/programs/{name}.txt")):
+            for file in [it for at in RELEASES for it in at.glob(f"programs/{name}.txt")][versions]:
                 print(file, file=sys.stderr)
                 own = elastic.within(str(file.relative_to(HERE)))
                 for given in inputs.folder.iterdir():

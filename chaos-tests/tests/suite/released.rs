@@ -199,13 +199,19 @@ fn a_stopped_accelerator_job_starts_its_trackers_from_its_state() {
 }
 
 #[test]
-fn python_examples_of_each_release_run() {
-    stdout(check("programs").arg("examples"));
+fn the_oldest_version_of_each_python_example_runs() {
+    stdout(check("programs").args(["examples", "--versions=oldest"]));
 }
 
 #[test]
-fn documented_python_programs_of_each_release_run() {
-    stdout(check("programs").arg("docs"));
+fn the_oldest_version_of_each_documented_python_program_runs() {
+    stdout(check("programs").args(["docs", "--versions=oldest"]));
+}
+
+#[test]
+#[ignore = "campaign: each release adds some"]
+fn campaign_later_versions_of_the_python_programs_run() {
+    stdout(check("programs").args(["examples", "docs", "--versions=later"]));
 }
 
 #[test]
