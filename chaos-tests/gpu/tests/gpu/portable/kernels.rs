@@ -30,7 +30,7 @@ fn campaign_gpus_ptx_assembles_for_the_architectures_in_between() {
 }
 
 fn assemble(architectures: &[&str]) {
-    let output = tempfile::NamedTempFile::new().unwrap();
+    let output = tempfile::NamedTempFile::new().expect("a temporary file");
     for file in FILES.into_iter().chain([FUSED]) {
         for &architecture in architectures {
             // Through the loader, because unpacking the wheel does not make ptxas executable.
