@@ -27,9 +27,9 @@ DEFINITIONS = (type, FunctionType, ModuleType)
 MAX_MESSAGE = 500
 CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".py", ".gin")
 FINETUNE = os.path.join(os.path.dirname(__file__), "scripts", "finetune.py")
-# The garbage collector's thresholds until training begins. With the default ones, it takes a tenth
+# The garbage collector's first threshold until training begins. With the default, it takes a tenth
 # of the time of importing torch and transformers, whose objects all stay alive.
-DEFAULT_THRESHOLDS, SETUP_THRESHOLDS = gc.get_threshold(), (10_000, *gc.get_threshold()[1:])
+SETUP_THRESHOLD, DEFAULT_THRESHOLD = 10_007, gc.get_threshold()[0]
 
 
 @dataclass
@@ -161,7 +161,7 @@ def run_script(launch: Launch) -> str | None:
     launch.source = Path(script).read_bytes()
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = launch.path
-    gc.set_threshold(*SETUP_THRESHOLDS)
+    gc.set_threshold(SETUP_THRESHOLD)
     try:
         exec(compile(launch.source, launch.path, "exec", dont_inherit=True), vars(main))
         if launch.is_finetune and launch.checkpoint_folder() is None:
@@ -241,9 +241,9 @@ def serve(launch: Launch, replica: object) -> None:
     """Lets Rust train. Returns for each loop body, and in one worker for the rest of the script."""
     assert launch.worker
     launch.replica = replica
-    # A step's garbage may hold activations. The script's own thresholds stay.
-    if gc.get_threshold() == SETUP_THRESHOLDS:
-        gc.set_threshold(*DEFAULT_THRESHOLDS)
+    # A step's garbage may hold activations. A script's own threshold stays, and is a round number.
+    if gc.get_threshold()[0] == SETUP_THRESHOLD:
+        gc.set_threshold(DEFAULT_THRESHOLD)
     launch.worker.serve(replica)
 
 

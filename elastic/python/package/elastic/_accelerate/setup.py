@@ -160,6 +160,7 @@ def schedulers_of(optimizers: list[Any], prepared: list[Any]) -> list[Any]:
 
 def instances(kind: type) -> list[Any]:
     """All live objects of a class. `isinstance` would make lazy objects load themselves."""
+    gc.collect(1)  # Young garbage waits longer than usual during the set-up.
     return [one for one in gc.get_objects() if issubclass(type(one), kind)]
 
 

@@ -201,7 +201,8 @@ def rebind(functions: dict[int, Callable[..., Any]]) -> None:
             namespace = object.__getattribute__(module, "__dict__")
             if not functions.keys().isdisjoint(map(identity, namespace.values())):
                 for key, value in list(namespace.items()):
-                    namespace[key] = functions.get(identity(value), value)
+                    if identity(value) in functions:
+                        namespace[key] = functions[identity(value)]
 
 
 def emulated(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
