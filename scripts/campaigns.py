@@ -163,7 +163,8 @@ class Attempt:
         if campaign.is_large:
             env["TMPDIR"] = env["ELASTIC_TEST_DISK"]
         if MINIO in campaign.needs:
-            env["ELASTIC_TEST_MINIO"] = subprocess.getoutput(MINIO[1])
+            path = subprocess.check_output(MINIO[1], shell=True, cwd=ROOT, text=True)
+            env["ELASTIC_TEST_MINIO"] = path.strip()
         self.process = subprocess.Popen(
             [os.environ["ELASTIC_TEST_MEASURE"], *campaign.command],
             cwd=campaign.folder,
