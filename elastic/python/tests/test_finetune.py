@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 import shlex
 import shutil
@@ -217,7 +218,17 @@ def test_campaign_a_job_stays_on_its_commit_of_a_hub_model(monkeypatch, rank):
         assert json.loads(Path(folder, "config.json").read_text())["num_hidden_layers"] == 2
 
 
-@pytest.mark.usefixtures("alerts")
+@pytest.fixture
+def bucket(request, monkeypatch):
+    """`alerts` without its hub, whose HF_ENDPOINT would start another fork server."""
+    offline = {name: value for name, value in os.environ.items() if name.startswith("HF_")}
+    request.getfixturevalue("alerts")
+    monkeypatch.delenv("HF_ENDPOINT")
+    for name, value in offline.items():
+        monkeypatch.setenv(name, value)
+
+
+@pytest.mark.usefixtures("bucket")
 def test_the_result_reaches_the_bucket_and_only_the_same_data_resumes(monkeypatch):
     write_other_model("gpt_neox")
     monkeypatch.setenv("KILL_UPLOAD", "1")

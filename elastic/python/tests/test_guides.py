@@ -67,15 +67,16 @@ SHRUNK = (
 
 
 @pytest.fixture(autouse=True)
-def hub(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def hub(sandbox: None) -> Iterator[pytest.MonkeyPatch]:
+    """Yields the changes to the environment that lead to the hub's test double."""
     write_records()
     Path("text.txt").write_text(" ".join(map(str, range(3000))))
-    with hub_double(Path("hub").absolute()) as address:
-        monkeypatch.setenv("HF_ENDPOINT", address)
-        monkeypatch.setenv("HF_HOME", str(Path("home").absolute()))
+    with hub_double(Path("hub").absolute()) as address, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HF_ENDPOINT", address)
+        patch.setenv("HF_HOME", str(Path("home").absolute()))
         for name in ("HF_HUB_OFFLINE", "HF_HUB_CACHE", "HF_TOKEN"):
-            monkeypatch.delenv(name, raising=False)
-        yield Path("hub")
+            patch.delenv(name, raising=False)
+        yield patch
 
 
 def test_litgpts_lines_are_accepted() -> None:
@@ -93,7 +94,7 @@ def test_litgpts_lines_are_accepted() -> None:
         assert Path(resolved["model"]["hf_assets_path"], "tokenizer.json").exists(), line
 
 
-def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dataset_on_the_hub_trains_like_its_files(hub: pytest.MonkeyPatch) -> None:
     write_model()
     card = (
         "---\nconfigs:\n- config_name: a\n  data_files: a/*\n- config_name: b\n  data_dir: b\n---\n"
@@ -122,12 +123,12 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
     packed = f"{tune} some/packed --print-examples"
     elastic(f"{packed} --training.dataset_commits some/packed@main={COMMIT}")
     assert "a part of the split" in elastic(packed, 2)
-    monkeypatch.setenv("HF_DATASETS_OFFLINE", "1")
+    hub.setenv("HF_DATASETS_OFFLINE", "1")
     write_records("hub/datasets/some/new/all.jsonl")
     for is_cached in (False, True):
         said = elastic(f"{tune} some/new --print-examples")
         assert ("although HF_DATASETS_OFFLINE is set" not in said) == is_cached, said
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    hub.setenv("HF_HUB_OFFLINE", "1")
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
     said = elastic(f"{tune} some/plain", 2)
     assert "lacks the files of this path" in said and "--repo-type dataset some/plain" in said, said
@@ -203,11 +204,15 @@ def test_the_fine_tuning_starter_trains() -> None:
 
 
 @pytest.mark.parametrize("line", ["run --model.pretrained other", f"pretrain pythia-14m {TEXT}"])
-def test_the_script_that_a_refusal_offers_trains_the_model(line: str) -> None:
+def test_the_script_that_a_refusal_offers_trains_the_model(
+    line: str, hub: pytest.MonkeyPatch
+) -> None:
     before = write_model("other", "gpt_neox")
     command = re.search(r"`elastic (init .*?)`", elastic(line, 2))
     assert command
     elastic(command[1])
+    # The script needs no hub, and its own HF_ENDPOINT would start another fork server.
+    hub.undo()
     script = "trainer/train.py -- --max_steps 2 --batch_size 2 --max_seq_length 32 --model other"
     assert result(elastic(f"run --standalone 1 {script}"))[0] == 2
     after = AUTO.from_pretrained("out/trainer").get_input_embeddings().weight
