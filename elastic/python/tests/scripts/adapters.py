@@ -17,8 +17,9 @@ from elastic._model import blocks
 from elastic._sharding.sharded import Sharded
 from elastic._sharding.switching import Tables
 
-LAYERS, WIDTH = 24, 64
 mode = sys.argv[1] if len(sys.argv) > 1 else ""
+# Of eight layers, the one that "distant" changes is still three away from the one that runs.
+LAYERS, WIDTH = 8 if mode == "distant" else 24, 64
 counts = Counter()
 steps_done = [0]
 # The storage of each layer's frozen weights, once a pass has shown it.
