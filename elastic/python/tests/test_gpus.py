@@ -178,8 +178,24 @@ FLASH_BACKWARD = "flash_bwd_dq_dk_dv"
 MASKED_BACKWARD = "fmha_cutlassB"
 
 
-def test_masked_attention_fills_the_gpu_and_new_memory_is_not_filled() -> None:
-    output = on_gpus(PYTHON, SCRIPTS / "masked_on_gpu.py").finish()
+@pytest.fixture(scope="module")
+def two_scripts(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
+    """Their folder and output. They share a process, because the null runtime needs a cold one."""
+    scripts = [str(SCRIPTS / name) for name in ("masked_on_gpu.py", "gpu_loaders.py")]
+    code = f"import runpy\nfor script in {scripts}: runpy.run_path(script, run_name='__main__')"
+    with contextlib.chdir(folder := tmp_path_factory.mktemp("two_scripts")):
+        return folder, on_gpus(PYTHON, "-c", code).finish()
+
+
+def test_loader_workers_load_although_cuda_fails_after_a_fork(two_scripts) -> None:
+    _, output = two_scripts
+    # The trainer loads the first of the four steps itself.
+    assert output.count("loaded by a worker") >= 6, output
+
+
+def test_masked_attention_fills_the_gpu_and_new_memory_is_not_filled(two_scripts) -> None:
+    folder, output = two_scripts
+    os.chdir(folder)
     assert "warning" not in output and "is from elastic._kernels.autotuner" in output, output
     # The self-check comes first. Then there are five trial passes and two steps.
     assert launches(FLASH_BACKWARD)[-7:] == [136] * 7 and not launches(MASKED_BACKWARD)

@@ -222,14 +222,6 @@ def test_device_pointers_go_to_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     assert Path("scratch-of-the-replica").exists()
 
 
-def test_loader_workers_load_although_cuda_fails_after_a_fork() -> None:
-    null = [ROOT / "chaos-tests/gpu/null/run.sh", PYTHON, SCRIPTS / "gpu_loaders.py"]
-    env = {"CUDA_VISIBLE_DEVICES": "0", "CARGO_TARGET_DIR": str(PROGRAMS.parent)}
-    output = Process(*null, **env, ELASTIC_TEST_PYTHON=PYTHON).finish()
-    # The trainer loads the first of the four steps itself.
-    assert output.count("loaded by a worker") >= 6, output
-
-
 @pytest.mark.parametrize("reduction", ["ordered", "fast"])
 def test_campaign_torch_cuda_on_the_null_runtime(reduction: str) -> None:
     null = [ROOT / "chaos-tests/gpu/null/run.sh", ELASTIC, "run", "--dump-folder=outputs"]
