@@ -84,8 +84,8 @@ def check_script_guide(page: Page) -> None:
     assert weights(output) == weights(Process(PYTHON, "train.py").finish())
 
 
-def test_readme() -> None:
-    write_model(f"hub/models/{SMALL_MODEL}")
+def check_readme() -> tuple[int, str]:
+    """Returns the result of its job."""
     with Page("README.md", MORE_STEPS) as page:
         page.skip("make train")
         output = train_through_a_kill(page, "elastic init", "outputs/finetune")
@@ -93,13 +93,14 @@ def test_readme() -> None:
         AUTO.from_pretrained(page.folder / "hf-model")
         page.substitute("s3://my-bucket/my-run", "bucket --elastic.device cpu --print-config")
         assert re.search(r"\nmin_nodes = 4\b", page.run("--min-nodes 4"))
-        page.substitute("elastic init demo", "elastic init quiet")
-        page.substitute("cd demo", "cd quiet")
-        assert result(page.run("elastic init")) == result(output)
+    return result(output)
 
 
-def test_quickstart() -> None:
+def test_readme_and_quickstart() -> None:
+    """Both pages have the same job, so one run without a kill is the reference of both."""
     write_model(f"hub/models/{SMALL_MODEL}")
+    of_readme = check_readme()
+    Path("demo").rename("readme")
     with Page("docs/quickstart.md", MORE_STEPS) as page:
         page.skip("make wheel")
         page.run("elastic init")
@@ -108,7 +109,7 @@ def test_quickstart() -> None:
         output = train_through_a_kill(page, "--standalone 3", "outputs/finetune")
         events = page.shell("elastic events outputs/finetune", page.folder).finish()
         assert "lost node" in events
-        assert result(page.run("--standalone 1")) == result(output)
+        assert result(page.run("--standalone 1")) == result(output) == of_readme
         page.run("elastic generate")
 
 
