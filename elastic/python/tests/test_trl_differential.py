@@ -173,10 +173,14 @@ def check_bits(seed, name=None):
 
 @pytest.mark.parametrize(
     ("seed", "name"),
-    [(18, "GRPO"), (29, "GRPO"), (6, "RLOO"), (15, "Distillation"), (4, "KTO")],
+    [(18, "GRPO"), (6, "RLOO"), (15, "Distillation"), (4, "KTO")],
 )
 def test_weights_and_logs_are_the_stock_ones(seed, name):
     check_fidelity(seed, name)
+
+
+def test_campaign_a_second_grpo_program_gives_the_stock_weights_and_logs():
+    check_fidelity(29, "GRPO")
 
 
 def test_kills_a_resize_and_a_restart_change_no_bit():
