@@ -86,7 +86,7 @@ def write_records(name: str = "data.jsonl", count: int = 40) -> None:
 
 
 @contextmanager
-def slow_steps() -> Iterator[None]:
+def slow_steps(growth: float = 1.1) -> Iterator[None]:
     """Makes each step slower than the last, so that a short job outlasts a restart under load."""
     # A worker appends to this file before it computes, and waits until it is empty again.
     gate = Path("computing")
@@ -98,7 +98,7 @@ def slow_steps() -> Iterator[None]:
         while not has_ended.wait(delay):
             if gate.read_bytes():
                 gate.write_bytes(b"")
-                delay = min(delay * 1.1, 3)
+                delay = min(delay * growth, 3)
 
     thread = threading.Thread(target=release_steps)
     thread.start()

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from commands import elastic, write_model, write_records
 from harness import ELASTIC, ROOT, Process, free_port
+from test_launch import paced  # noqa: F401
 
 TUNE = "finetune model --data data.jsonl --train.epochs 1 --train.global_batch_size 2"
 PRETRAIN = (
@@ -43,6 +44,7 @@ def follow_advice(said: str) -> int:
     return len(lines)
 
 
+@pytest.mark.usefixtures("paced")
 def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
     flags = f"{PRETRAIN} --training.steps=1000000 --checkpoint.interval=1000000".split()
     job = Process(ELASTIC, "run", "--standalone=2", "--fresh", *flags)

@@ -7,12 +7,13 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from commands import elastic, write_model, write_records
+from commands import elastic, slow_steps, write_model, write_records
 from harness import ELASTIC, PYTHON, ROOT, SCRIPTS, Process, free_port, run, weights
 
 NULL = ROOT / "chaos-tests/gpu/null/run.sh"
@@ -30,6 +31,14 @@ def job(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("text.txt").write_text(" ".join(map(str, range(5000))))
     monkeypatch.setenv("XDG_CACHE_HOME", os.getcwd())
     monkeypatch.setenv("ELASTIC_TOKEN", "a-secret-of-the-cluster")
+
+
+@pytest.fixture
+def paced(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Keeps an endless job from using the CPUs while the test waits."""
+    monkeypatch.setenv("ELASTIC_FAULT_BREAKPOINTS", os.getcwd())
+    with slow_steps(growth=1):
+        yield
 
 
 def node(index: int, port: int, *flags: str, prefix: Any = (), **env: str) -> Process:
@@ -58,6 +67,7 @@ def old_driver() -> dict[str, str]:
     return {"LD_LIBRARY_PATH": f"{driver()}:{Path(torch.__file__).with_name('lib')}"}
 
 
+@pytest.mark.usefixtures("paced")
 def test_a_late_node_of_a_slurm_step_trains_and_one_too_many_is_named() -> None:
     port, step = free_port(), {"SLURM_STEP_NODELIST": "127.0.0.[1-2]"}
     says(first := node(1, port, **step), "\nstep ")
@@ -87,6 +97,7 @@ def test_a_rollback_keeps_the_batch_on_more_nodes() -> None:
     assert weights(again) == weights(first) and "is unset" not in again
 
 
+@pytest.mark.usefixtures("paced")
 def test_idle_gpus_are_named_and_the_join_line_uses_all() -> None:
     says(first := node(1, free_port(), prefix=[NULL], CUDA_VISIBLE_DEVICES="0,1,2"), "\nstep ")
     assert "this machine uses 1 of its 3 GPUs" in first.output()
@@ -130,6 +141,7 @@ def test_campaign_doctor_kills_and_freezes_the_workers_of_a_script() -> None:
     assert "of live state" in output and "ok   digests" in output and "ok   freeze" in output
 
 
+@pytest.mark.usefixtures("paced")
 def test_a_node_with_a_dead_gpu_hands_over_and_exits_with_77() -> None:
     runtime = Process(NULL, "printenv", "LD_PRELOAD").finish().strip()
     folder = driver("-DOVER_NULL_RUNTIME", "-Wl,--no-as-needed", runtime)
@@ -180,6 +192,7 @@ def test_campaign_a_node_waits_for_as_long_as_the_first_one_downloads() -> None:
     assert "mesh dp2" in first.finish() + second.finish()
 
 
+@pytest.mark.usefixtures("paced")
 def test_a_script_that_fails_on_one_machine_does_not_end_a_running_job() -> None:
     failure = 'assert not os.getenv("BROKEN"), "a dead GPU"\nmodel ='
     Path("train.py").write_text(SLOW_SCRIPT.replace("model =", failure))
