@@ -1,6 +1,7 @@
 """`make test` runs these tests through chaos-tests/tests/suite/python.rs."""
 
 import compileall
+import gc
 import os
 import shutil
 import sys
@@ -15,9 +16,12 @@ from harness import PROGRAMS, PYTHON, ROOT, Process
 def package(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Puts the package together with the extension module and the program that cargo built."""
     site = tmp_path_factory.mktemp("site")
-    shutil.copytree(ROOT / "elastic/python/package", site, dirs_exist_ok=True)
-    # Under PYTHONDONTWRITEBYTECODE, every process would compile it again.
-    compileall.compile_dir(site, quiet=1)
+    source = ROOT / "elastic/python/package"
+    # Under PYTHONDONTWRITEBYTECODE, every process would compile it again. The copy keeps the files'
+    # times, so all sessions share this bytecode.
+    compileall.compile_dir(source, quiet=1)
+    # Another session may be writing bytecode under a temporary name.
+    shutil.copytree(source, site, ignore=shutil.ignore_patterns("*.pyc.*"), dirs_exist_ok=True)
     (site / "_elastic/native.abi3.so").symlink_to(PROGRAMS / "libelastic_native.so")
     (site / "_elastic/bin").mkdir()
     (site / "_elastic/bin/elastic").symlink_to(PROGRAMS / "elastic")
@@ -29,6 +33,9 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> None:
 @pytest.fixture(autouse=True)
 def sandbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.chdir(tmp_path)
+    # Each `Trainer.train` collects garbage, and would visit all that earlier tests have imported.
+    gc.collect()
+    gc.freeze()
     yield
     while Process.started:
         Process.started.pop().kill()
