@@ -14,8 +14,6 @@ import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
 from harness import ELASTIC, ROOT, SCRIPTS, Process, run, weights
-from moto.server import create_backend_app
-from werkzeug.serving import make_server
 
 SCRIPT = SCRIPTS / "frozen_base.py"
 OMIT = "--checkpoint.save_frozen_weights=false"
@@ -135,6 +133,9 @@ def test_a_job_that_was_stored_without_its_frozen_weights_resumes():
 @pytest.mark.parametrize("mode", ["replicated", "sharded"])
 def test_campaign_a_save_fits_into_a_notice_on_a_slow_bucket(mode, monkeypatch):
     """The frozen weights would take 60 s, and the notice is 20 s."""
+    from moto.server import create_backend_app
+    from werkzeug.serving import make_server
+
     write_base(width=1024)
     s3, lock, rate, received = create_backend_app("s3"), threading.Lock(), 200_000, []
     s3.test_client().put("/bucket")
