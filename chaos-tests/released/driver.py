@@ -17,7 +17,7 @@ from typing import Any
 
 HERE = Path(__file__).resolve().parent
 # The fixtures of 9c79ed2 are in this folder, and those of each later release in its own.
-COMMITS = ["27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548"]
+COMMITS = ["27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30"]
 RELEASES = [HERE / commit for commit in COMMITS]
 TIMEOUT_S = 300
 # docs/internals/arithmetic.md explains these.

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from driver import HERE, RELEASES, Elastic, standalone
-from hub_double import FIRST_COMMIT, LATER_COMMIT, serving_hub
-from incidents import cause_incidents
+from hub_double import LATER_COMMIT, serving_hub
+from incidents import cause_retreat
 from stored_bucket import serving
 
 SHORT = "--training.steps=6"
@@ -122,6 +122,10 @@ STOPPED = {
         ["run", "sft.toml", *PADDED.split(), *standalone(2, spares=1)],
         uses_hub=True,
     ),
+    "7d581d30-retreat": Stopped(
+        HERE / "7d581d30/retreat.tar.gz",
+        ["run", "retreat_job.py", "--parallelism.sharding=auto", *standalone(2)],
+    ),
 }
 NAMES = [*LAYOUTS, *STOPPED]
 # An exclusion ends when the node runs on another machine.
@@ -166,14 +170,11 @@ def archive(elastic: Elastic, job: Stopped, *inputs: str) -> None:
 
 def record_stopped_jobs(elastic: Elastic) -> None:
     """Those of the newest release."""
-    shutil.copy(HERE / "f358a09f/sft.toml", elastic.folder)
+    shutil.copy(HERE / "7d581d30/retreat_job.py", elastic.folder)
     elastic.environment |= SAME_MACHINE
 
-    job = STOPPED["19da8548-sft"]
-    (elastic.folder / "sick-n3").touch()
-    with (
-        serving_hub(elastic, main=FIRST_COMMIT),
-        elastic.running(*job.command, until="outputs/nodes/n1/metrics.jsonl", step_s=0.7),
-    ):
-        cause_incidents(elastic)
-    archive(elastic, job, "sft.toml")
+    job = STOPPED["7d581d30-retreat"]
+    python = job.programs(elastic)
+    with python.running(*job.command, until="outputs/nodes/n1/metrics.jsonl", step_s=0.5):
+        cause_retreat(python)
+    archive(elastic, job, "retreat_job.py")

@@ -114,6 +114,7 @@ GROUPS = {
         "reading_data": Program(
             None, None, prints="'labels': [-100, -100, -100, -100, -100, 6, 0]", preamble=CHATS
         ),
+        "variables_of_one_process": Program(None, None, preamble="import elastic\n"),
         "inspect_and_convert": Program(None, None, prints="torch.Size([256, 16])"),
     },
     "guides": {

@@ -153,7 +153,7 @@ fn a_stopped_job_in_a_bucket_repeats_neither_of_its_two_rollbacks() {
 }
 
 /// The job trains on example batches. Its caches are gone, and the dataset has a newer commit. Its
-/// Raft log has the incidents of `released/incidents.py`, which end with an exclusion of n3.
+/// Raft log has a failed health check, broken connections, pauses, and crashes that exclude n3.
 #[track_caller]
 fn resume_sft(name: &str, stopped_at: u64) {
     let (folder, era) = resume(name, 3, stopped_at, 70);
@@ -181,6 +181,17 @@ fn a_stopped_sft_job_with_a_record_keeps_its_hub_commit_and_its_exclusion() {
 #[test]
 fn a_stopped_sft_job_of_revision_2_keeps_its_arithmetic() {
     resume_sft("19da8548-sft", 36);
+}
+
+/// Its Raft log has a retreat from replicas to shards, and its checkpoint has no frozen weights.
+#[test]
+fn a_stopped_script_job_that_has_retreated_resumes_without_stored_frozen_weights() {
+    let stopped_at = 5;
+    let (folder, era) = resume("7d581d30-retreat", 2, stopped_at, 40);
+    assert_eq!(era, Some(0));
+    let found: Value = serde_json::from_str(&read(folder.path().join("loop.json"))).unwrap();
+    let (seen, seen_here) = (Vec::from_iter(1..=40), Vec::from_iter(stopped_at + 1..=40));
+    assert_eq!(found, json!({"seen": seen, "seen_here": seen_here}));
 }
 
 /// It was stopped in its second epoch, and its script does not call `init_trackers` again.
@@ -277,7 +288,9 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    for release in [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548"] {
+    for release in
+        [".", "27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30"]
+    {
         let file = fixture(release).join("defaults.toml");
         assert_eq!(values(&[&file.to_string_lossy()]), defaults, "{release}");
     }
