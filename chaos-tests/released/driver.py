@@ -97,7 +97,9 @@ class Elastic:
         """The same build, with its Python package on the path of ELASTIC_TEST_PYTHON."""
         site = self.folder / "site"
         shutil.rmtree(site, ignore_errors=True)
-        shutil.copytree(self.source / "elastic/python/package", site)
+        # Another test may be writing bytecode under a temporary name.
+        temporary = shutil.ignore_patterns("*.pyc.*")
+        shutil.copytree(self.source / "elastic/python/package", site, ignore=temporary)
         (site / "_elastic/native.abi3.so").symlink_to(self.programs / "libelastic_native.so")
         (site / "_elastic/bin").mkdir()
         (site / "_elastic/bin/elastic").symlink_to(self.programs / "elastic")

@@ -22,6 +22,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> None:
     compileall.compile_dir(source, quiet=1)
     # Another session may be writing bytecode under a temporary name.
     shutil.copytree(source, site, ignore=shutil.ignore_patterns("*.pyc.*"), dirs_exist_ok=True)
+    compileall.compile_dir(site, quiet=1)  # The checkout may be read-only.
     (site / "_elastic/native.abi3.so").symlink_to(PROGRAMS / "libelastic_native.so")
     (site / "_elastic/bin").mkdir()
     (site / "_elastic/bin/elastic").symlink_to(PROGRAMS / "elastic")
