@@ -30,7 +30,7 @@ impl Tensor {
         }
     }
 
-    /// The bytes of a region, one element at a time: slow and plainly right.
+    /// The bytes of a region, one row at a time.
     pub(crate) fn region(&self, region: &Region) -> Vec<u8> {
         let mut out = Vec::new();
         // The elements of the last dimension are adjacent.

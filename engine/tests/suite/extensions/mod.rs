@@ -235,7 +235,6 @@ fn dense_shards_divide_the_state_and_change_no_bit() {
             let ranks = 2 * context as usize * pipelines;
             let mut config = configure(folder.path(), (sharding, [1, context, 2, shards], ranks));
             (config.model.enable_weight_tying, config.training.dtype) = (true, Dtype::Bfloat16);
-            config.training.global_batch_size = 4;
             let all = mesh(token(1), ranks, |comm| {
                 let mut engine = engines(&config, &options(&extensions), 1).remove(0);
                 place(&mut engine, comm);
