@@ -18,3 +18,4 @@ include!("987d6b15.rs");
 include!("f358a09f.rs");
 include!("f820014b.rs");
 include!("19da8548.rs");
+include!("7d581d30.rs");
