@@ -112,7 +112,7 @@ fn check_single_losses(seeds: std::ops::Range<u64>) {
             job.train(random.range(2, 6));
             job.world.add_node();
             job.wait(random.range(0, 2 * SECOND));
-            let victim = random.pick(&job.mesh()).unwrap();
+            let victim = random.pick(&job.mesh()).expect("the mesh has nodes");
             if random.percent(70) {
                 job.world.destroy(victim)
             } else {
