@@ -85,6 +85,12 @@ fn stop_3_a_save_that_must_reshard_hands_over_in_the_same_transfer() {
     check(scenario, [51_034, 51_267]);
 }
 
+/// Two replicas of two shards have no memory for copies. One node stays, and a second one arrives.
+#[test]
+fn stop_3_a_newcomer_takes_the_shard_that_the_staying_nodes_lack() {
+    check(scenario, [346]);
+}
+
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_stop_5_more_waves() {

@@ -17,7 +17,7 @@ use crate::{
     planner::{
         Limits,
         handover::{self, Save},
-        idle,
+        idle, layout,
         mesh::{self, is_leaving},
         view::View,
         writers,
@@ -138,11 +138,26 @@ pub(super) fn next_move(
     if let Some(ranks) =
         with_newcomers(state, view, &plan.members, &ready, &newcomers).filter(adds_heirs)
     {
+        let ranks = spread_heirs(state, view, ranks);
         return Some((if widens(&ranks) { Move::WidenSave } else { Move::HandOver }, ranks));
     }
     let ranks = writers::all_writers(state, view);
     let helps = widens(&ranks) && handover::hold_every_shard(state, view, plan, &ranks);
     helps.then_some((Move::WidenSave, ranks))
+}
+
+/// Puts the nodes that stay first, if only then their own shards make up a replica. They may have
+/// no host memory for copies.
+fn spread_heirs(state: &JobState, view: &View, ranks: Vec<Member>) -> Vec<Member> {
+    let Some(mesh) = layout::of(state, view, ranks.len()) else { return ranks };
+    let leaves = |member: &Member| is_leaving(state, &member.worker.node);
+    let own_every_shard = |ranks: &[Member]| {
+        let heirs = (0..).zip(ranks).filter(|(_, member)| !leaves(member));
+        handover::is_complete(heirs.map(|(rank, _)| mesh.shard(rank)))
+    };
+    let mut heirs_first = ranks.clone();
+    heirs_first.sort_by_key(leaves);
+    if own_every_shard(&heirs_first) && !own_every_shard(&ranks) { heirs_first } else { ranks }
 }
 
 pub(super) fn staying(state: &JobState, members: &[Member]) -> Vec<Member> {
