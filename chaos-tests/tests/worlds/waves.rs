@@ -91,6 +91,21 @@ fn stop_3_a_newcomer_takes_the_shard_that_the_staying_nodes_lack() {
     check(scenario, [346]);
 }
 
+/// The same with two replicas of two pipeline stages.
+#[test]
+fn stop_3_a_newcomer_takes_the_stage_that_the_staying_nodes_lack() {
+    let scenario = |seed| {
+        let mut setup = four_nodes(3, 30 * SECOND);
+        setup.settings.sharding = Sharding::Replicated;
+        (setup.settings.parallel.stages, setup.settings.parallel.layers) = (2, 32);
+        setup.limits.volume.room = 0;
+        setup.agenda.push((5 * SECOND, Action::Join));
+        setup.ends_early = true;
+        setup.scenario(seed, "STOP-3")
+    };
+    check(scenario, 0..6);
+}
+
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_stop_5_more_waves() {

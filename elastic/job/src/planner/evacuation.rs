@@ -8,7 +8,7 @@
 //! **Once those nodes (the *heirs*) hold every shard, only `elastic stop` may put that at risk:**
 //! no other resharding gives a shard back to a preempted node, or exceeds the device memory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     NodeId,
@@ -146,8 +146,8 @@ pub(super) fn next_move(
     helps.then_some((Move::WidenSave, ranks))
 }
 
-/// Puts the nodes that stay first, if only then their own shards make up a replica. They may have
-/// no host memory for copies.
+/// Moves the nodes that stay into the first replica, if only then they own every shard. They may
+/// have no host memory for copies.
 fn spread_heirs(state: &JobState, view: &View, ranks: Vec<Member>) -> Vec<Member> {
     let Some(mesh) = layout::of(state, view, ranks.len()) else { return ranks };
     let leaves = |member: &Member| is_leaving(state, &member.worker.node);
@@ -155,9 +155,16 @@ fn spread_heirs(state: &JobState, view: &View, ranks: Vec<Member>) -> Vec<Member
         let heirs = (0..).zip(ranks).filter(|(_, member)| !leaves(member));
         handover::is_complete(heirs.map(|(rank, _)| mesh.shard(rank)))
     };
-    let mut heirs_first = ranks.clone();
-    heirs_first.sort_by_key(leaves);
-    if own_every_shard(&heirs_first) && !own_every_shard(&ranks) { heirs_first } else { ranks }
+    let mut nodes = Vec::from_iter(ranks.chunk_by(|a, b| a.worker.node == b.worker.node));
+    let mut first_ranks = Vec::from_iter(
+        nodes.iter().scan(0, |next, node| Some(std::mem::replace(next, *next + node.len() as u32))),
+    );
+    // With pipeline stages, the ranks of a replica are not consecutive.
+    first_ranks.sort_by_key(|&rank| mesh.copy(rank));
+    nodes.sort_by_key(|node| node.iter().any(leaves));
+    let placed = BTreeMap::from_iter(first_ranks.into_iter().zip(nodes));
+    let spread = Vec::from_iter(placed.into_values().flatten().cloned());
+    if own_every_shard(&spread) && !own_every_shard(&ranks) { spread } else { ranks }
 }
 
 pub(super) fn staying(state: &JobState, members: &[Member]) -> Vec<Member> {
