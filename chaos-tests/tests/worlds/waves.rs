@@ -100,10 +100,12 @@ fn stop_3_a_newcomer_takes_the_stage_that_the_staying_nodes_lack() {
         (setup.settings.parallel.stages, setup.settings.parallel.layers) = (2, 32);
         setup.limits.volume.room = 0;
         setup.agenda.push((5 * SECOND, Action::Join));
-        setup.ends_early = true;
         setup.scenario(seed, "STOP-3")
     };
-    check(scenario, 0..6);
+    for seed in 0..6 {
+        let excuses = live(scenario, seed).unwrap().excuses;
+        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
+    }
 }
 
 #[test]
