@@ -13,7 +13,7 @@ VARIANTS = {
     "stock": {
         "import elastic": "",
         "elastic.device().type": '"cpu"',
-        "elastic.hf(GRPOTrainer, rollout_batches=3)": "GRPOTrainer",
+        "elastic.hf(GRPOTrainer, rollout_batches=3, save_frozen_weights=False)": "GRPOTrainer",
     },
     "elastic.hf": {"rollout_batches=3": "rollout_batches=1"},
 }
