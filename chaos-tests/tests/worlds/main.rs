@@ -255,6 +255,14 @@ const TRACE: usize = 60;
 /// Failing seeds whose last lines are printed.
 const MAX_FAILURES: usize = 4;
 
+/// Fails if a world loses a step, even where the invariants would excuse that.
+fn check_without_excuses(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
+    for seed in seeds {
+        let excuses = live(scenario, seed).expect("the invariants hold").excuses;
+        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
+    }
+}
+
 /// Lives through many worlds on all cores.
 fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
     let seeds: Vec<u64> = seeds.into_iter().collect();

@@ -14,7 +14,7 @@ use world::{
 };
 
 use crate::{
-    Scenario, check,
+    Scenario, check, check_without_excuses,
     invariants::Limits,
     scripted::{SECOND, Script, endless},
     seeds,
@@ -208,10 +208,7 @@ fn stop_3_a_handover_does_not_displace_a_save_that_waits_for_an_upload() {
     };
     check(scenario, 2..4);
     // The invariant's cautious estimate finds no route here, so it would excuse a loss.
-    for seed in 0..2 {
-        let excuses = crate::live(scenario, seed).unwrap().excuses;
-        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
-    }
+    check_without_excuses(scenario, 0..2);
 }
 
 #[test]

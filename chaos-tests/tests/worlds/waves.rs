@@ -5,7 +5,7 @@ use job::spec::Sharding;
 use world::{Micros, Random, unstable::Volume};
 
 use crate::{
-    Scenario, check, live,
+    Scenario, check, check_without_excuses,
     notices::four_nodes,
     scripted::SECOND,
     seeds,
@@ -73,10 +73,7 @@ fn stop_5_waves_of_notices_lose_no_step_that_the_links_could_keep() {
 /// All nodes are warned while the mesh shrinks after a silent loss and a first notice.
 #[test]
 fn stop_3_a_node_that_was_just_dropped_takes_part_in_the_last_save() {
-    for seed in [114, 21_164] {
-        let excuses = live(scenario, seed).unwrap().excuses;
-        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
-    }
+    check_without_excuses(scenario, [114, 21_164]);
 }
 
 /// A wave aborts the resharding that follows a silent loss, and there is no time for two transfers.
@@ -102,10 +99,7 @@ fn stop_3_a_newcomer_takes_the_stage_that_the_staying_nodes_lack() {
         setup.agenda.push((5 * SECOND, Action::Join));
         setup.scenario(seed, "STOP-3")
     };
-    for seed in 0..6 {
-        let excuses = live(scenario, seed).unwrap().excuses;
-        assert!(excuses.is_empty(), "seed={seed}: {excuses:?}");
-    }
+    check_without_excuses(scenario, 0..6);
 }
 
 #[test]
