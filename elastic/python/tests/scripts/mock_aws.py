@@ -64,6 +64,8 @@ def resolved(resources):
 
 def update(resources, template, parameters, create=parsing.ResourceMap.update):
     """moto follows no references in an update, and would replace the group and its instances."""
+    # Also at creation: a node of a removed stack may have asked while the new one was empty.
+    stack.clear()
     if "Group" not in resources._parsed_resources:
         return create(resources, template, parameters)
     before = resolved(resources)
@@ -89,7 +91,6 @@ def update(resources, template, parameters, create=parsing.ResourceMap.update):
             resource.launch_template_version = str(properties["LaunchTemplate"]["Version"])
         elif not isinstance(resource, LambdaFunction):
             parsing.parse_and_update_resource(name, source, resources, ACCOUNT, REGION)
-    stack.clear()
 
 
 def launch_template(instance):
