@@ -85,7 +85,7 @@ fn stop_3_a_save_that_must_reshard_hands_over_in_the_same_transfer() {
 /// Two replicas of two shards have no memory for copies. One node stays, and a second one arrives.
 #[test]
 fn stop_3_a_newcomer_takes_the_shard_that_the_staying_nodes_lack() {
-    check(scenario, [346]);
+    check_without_excuses(scenario, [346]);
 }
 
 /// The same with two replicas of two pipeline stages.
