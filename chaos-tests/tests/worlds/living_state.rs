@@ -105,6 +105,8 @@ fn store_5_an_idle_minority_displaces_no_newer_state() {
     check(idle_minority, seeds(0..8));
     // The network returns during the new group's first step, and the storage only after it.
     check(idle_minority, [900_447]);
+    // Both groups have trained, and the old one still uploads when its storage returns.
+    check(idle_minority, [230]);
 }
 
 #[test]

@@ -85,7 +85,9 @@ impl Invariant for UploadsAreFinished {
 
     fn watch(&mut self, world: &World) -> Result<(), String> {
         for save in uploads::running(world) {
-            if !self.debts.contains_key(&save.key) {
+            // Once a newer era has trained, the ledger accepts no save of the old one.
+            let (era, ..) = save.key;
+            if era >= self.trained.era && !self.debts.contains_key(&save.key) {
                 self.debts.extend(self.debt(world, &save).map(|debt| (save.key, debt)));
             }
         }
