@@ -274,6 +274,55 @@ def test_reading_ahead_is_refused_with_its_replacement() -> None:
 
 
 @pytest.mark.parametrize("shard", [False, True])
+@pytest.mark.parametrize("layers", [1, 2])
+@pytest.mark.parametrize("steps", [False, True])
+def test_a_plain_backward_is_refused_with_its_replacement(shard, layers, steps) -> None:
+    import elastic
+
+    accelerator = elastic.Accelerator(shard=shard)
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(layers)))
+    parts = model, torch.optim.SGD(model.parameters()), DataLoader(DATA, 2)
+    model, optimizer, loader = accelerator.prepare(*parts)
+    with pytest.raises(RuntimeError, match=r"call accelerator.backward\(loss\) instead") as raised:
+        for _ in accelerator.epochs(1):
+            for x in loader:
+                model(x).mean().backward()
+                if steps:
+                    optimizer.step()
+                    optimizer.zero_grad()
+    assert not re.search("shard=|count_items", str(raised.value))
+
+
+def test_a_prepared_teacher_may_be_torchscript() -> None:
+    found = []
+    for convert in (lambda module: module, torch.jit.script):
+        accelerator, model, optimizer, loader = prepared()
+        teacher = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1)).eval().requires_grad_(False)
+        teacher = accelerator.prepare(convert(teacher))
+        for _ in accelerator.epochs(2):
+            for x in loader:
+                with accelerator.accumulate(model):
+                    accelerator.backward((model(x) - teacher(x)).square().mean())
+                    optimizer.step()
+                    optimizer.zero_grad()
+        found.append(model.state_dict())
+    assert_same(*found)
+
+
+def test_a_gradient_penalty_still_needs_a_model_that_is_not_sharded() -> None:
+    import elastic
+
+    accelerator = elastic.Accelerator(shard=True)
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    parts = model, torch.optim.SGD(model.parameters()), DataLoader(DATA, 2)
+    model, _, loader = accelerator.prepare(*parts)
+    with pytest.raises(RuntimeError, match="pass shard=False"):
+        for _ in accelerator.epochs(1):
+            for x in loader:
+                torch.autograd.grad(model(x.requires_grad_()).sum(), x)
+
+
+@pytest.mark.parametrize("shard", [False, True])
 def test_clipping_in_the_loop_has_the_bits_of_max_norm(shard: bool) -> None:
     options = {"gradient_accumulation_steps": 1, "devices": 3, "shard": shard}
     declared = train(max_norm=0.3, **options)

@@ -254,6 +254,18 @@ def test_each_epoch_starts_a_step_and_has_each_sample_once() -> None:
     assert rows_of(ordered) == list(range(12)) * 2
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit")
+@pytest.mark.parametrize("shard", [False, True])
+@pytest.mark.parametrize("is_traced", [False, True])
+def test_a_torchscript_submodule_is_refused_by_name(shard: bool, is_traced: bool) -> None:
+    inner = nn.Linear(2, 2).requires_grad_(False)
+    inner = torch.jit.trace(inner, torch.ones(2)) if is_traced else torch.jit.script(inner)
+    model = nn.Sequential(nn.Linear(2, 2))
+    model.add_module("features", inner)
+    with pytest.raises(TypeError, match="the submodule features of the model is TorchScript"):
+        fit(model=model, shard=shard)
+
+
 def test_the_seed_changes_the_run_and_loader_workers_do_not() -> None:
     def collate(rows: list[int]) -> list[Any]:
         return [(row, random.random(), torch.rand(()).item(), os.getpid()) for row in rows]

@@ -185,6 +185,10 @@ def test_what_is_not_allowed_is_refused_by_name() -> None:
         trainer.train()
     with pytest.raises(TypeError, match="not Adafactor"):
         build(partial(ours, shard=True), "causal", optim="adafactor").train()
+    trainer = build(ours, "causal")
+    trainer.model.features = torch.jit.script(torch.nn.Linear(1, 1))
+    with pytest.raises(TypeError, match="submodule features of the model is TorchScript"):
+        trainer.train()
     trainer = build(ours, "causal", max_steps=1, save_only_model=True)
     trainer.train()
     with pytest.raises(ValueError, match="checkpoint-1 has no optimizer.pt"):

@@ -20,6 +20,7 @@ A `MicroBatch` is for TRAIN, or for a TRIAL whose gradient is dropped, as in an 
 """
 
 from collections import Counter
+from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import replace
 from types import FrameType
@@ -28,8 +29,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from .._base.exceptions import OWN_BACKWARD
 from .._base.source import place_of
 from .._data.batches import Generators, to_device
+from .._model.absent import unguarded
 from .._process import device, reseed
 from .._sharding.passes import Interrupted
 from .._state.nodes import is_number
@@ -331,6 +334,8 @@ class Iterations:
 
     def step(self, optimizer: Optimizer) -> None:
         """Implements `optimizer.step()`. The last optimizer to step ends the update."""
+        if self.phase is Phase.FORWARD:
+            self.refuse_own_backward(parameters_of([optimizer]))
         if optimizer not in self.unstepped:
             return
         if self.is_applied_early():
@@ -346,6 +351,12 @@ class Iterations:
         ends_here = isinstance(self.driver.request, Update) or self.position.ending is Ending.STEP
         if ends_here and not self.unstepped:
             self.end_update(Ending.STEP)
+
+    def refuse_own_backward(self, parameters: Iterable[Tensor]) -> None:
+        """Before `accelerator.backward`, a gradient comes from the script's own backward pass."""
+        with unguarded():
+            if any(parameter.grad is not None for parameter in parameters):
+                raise RuntimeError(OWN_BACKWARD)
 
     def complete_update(self) -> None:
         """Makes the update early, because a call that needs the other ranks must be in a body."""
@@ -428,6 +439,7 @@ class Iterations:
     def end_iteration(self) -> None:
         assert self.iteration
         if self.phase is Phase.FORWARD:
+            self.refuse_own_backward(self.script.parameters)
             raise RuntimeError(
                 "the script took another batch before it called accelerator.backward for the "
                 "last. It cannot read ahead: take batches one at a time, and for the tokens of a "

@@ -19,6 +19,7 @@ from .._base.copies import restore
 from .._base.source import is_library, place_of
 from .._base.tensors import NUMBERS, sample, tensors_in
 from .._model.absent import storage_id, unguarded
+from .._model.isolation import eager_modules
 from .._model.state import LOOP, Snapshot, Stateful, map_leaves
 from .._sharding.sharded import Sharded
 from .._state.tracker import SLOTS
@@ -184,7 +185,7 @@ class Rewind:
         self.tables = [
             (name_of(other), module._buffers, dict(module._buffers))
             for other in self.other_models
-            for module in other.model.modules()
+            for module in eager_modules(other.model).values()
             if module._buffers
         ]
         self.storages = {storage_id(data): one.name for one in self.models for data in one.data}

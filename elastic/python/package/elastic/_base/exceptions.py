@@ -15,6 +15,10 @@ LESS_MEMORY = (
     "To need less memory, lower per_device_train_batch_size or local_batch_size, shorten the "
     "longest samples, use activation checkpointing, or shard the model over more GPUs"
 )
+OWN_BACKWARD = (
+    "the loop calls loss.backward(), whose gradient never reaches the other ranks: call "
+    "accelerator.backward(loss) instead, once for each batch, with the sum of its losses"
+)
 
 
 class Raised(NamedTuple):

@@ -31,6 +31,7 @@ from .._model.dry_run import activation_bytes
 from .._model.optimizers import members
 from .._process import derive_seed, device, setting, warn
 from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER, ROUND_KEY, find_units
+from .._training.checks import refuse_torchscript
 from .._training.identity import dropout_rates, schedule_of
 from . import allowed
 from .arguments import Request
@@ -73,6 +74,7 @@ class Setup:
             refused += support.refusals(trainer, options.rollout_batches, bool(request.shards()))
         if refused:
             raise ValueError("elastic.hf cannot honor " + "\n  and ".join(refused))
+        refuse_torchscript(trainer.model)
         request.apply(trainer.model)
         is_default = options.shard is None and options.dtype is None and options.units is None
         if request.shards() is False and is_default:

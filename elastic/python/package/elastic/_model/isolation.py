@@ -23,6 +23,12 @@ def tables_of(module: nn.Module) -> list[dict[Any, Any]]:
     return [vars(module), module._buffers, *(getattr(module, name) for name in HOOKS)]
 
 
+def eager_modules(model: nn.Module) -> dict[str, nn.Module]:
+    """The modules by name, without TorchScript's, which keep their attributes in C++."""
+    named = model.named_modules()
+    return {name: one for name, one in named if not isinstance(one, torch.jit.ScriptModule)}
+
+
 class Isolation:
     def __init__(self, *models: nn.Module) -> None:
         modules = [module for model in models for module in model.modules()]

@@ -18,6 +18,7 @@ from torch.utils.hooks import RemovableHandle
 
 from _elastic import native
 
+from .._base.exceptions import OWN_BACKWARD
 from .._base.tensors import tensors_in
 from .._model.absent import ABSENT
 from .._model.units import Unit
@@ -323,6 +324,10 @@ class Passes:
     def reached(self, at: int, call: int, is_recomputed: bool, _: object) -> None:
         """Backward has reached `call`. Later calls are done: autograd runs newer nodes first."""
         if self.take is None:
+            # Only an `Accelerator`'s forward pass cannot unwind. The second test is false under
+            # `autograd.grad()` and `backward(inputs=...)`, which need no gradient of the weights.
+            if not self.can_unwind and torch.autograd._is_checkpoint_valid():  # type: ignore[no-untyped-call]
+                raise RuntimeError(OWN_BACKWARD)
             raise RuntimeError(
                 "with shard=True, the script cannot call backward() or autograd.grad() through the "
                 "model: pass shard=False"

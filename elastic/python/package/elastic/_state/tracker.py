@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from .._base.tensors import tensors_in
 from .._base.wire import decode, encode
 from .._model.absent import storage_id, unguarded
+from .._model.isolation import eager_modules
 from .._model.state import OPTIONAL, State, uncompiled
 from . import entries, local, nodes
 from .entries import Entry
@@ -75,7 +76,7 @@ class Tracker:
 
     def add_model(self, name: str, model: nn.Module) -> None:
         """Tracks a model's attributes, but not its tensors, which are training state already."""
-        modules = {uncompiled(f"{name}.{path}."): one for path, one in model.named_modules()}
+        modules = {uncompiled(f"{name}.{path}."): one for path, one in eager_modules(model).items()}
         self.roots |= modules
         self.settings |= modules.keys()
         self.bounds.layers |= set(map(id, modules.values()))

@@ -34,6 +34,16 @@ def check_data(name: str, data: Any) -> Samples:
     return cast(Samples, data)
 
 
+def refuse_torchscript(model: nn.Module) -> None:
+    for name, module in model.named_modules():
+        if isinstance(module, torch.jit.ScriptModule):
+            raise TypeError(
+                f"{f'the submodule {name} of ' if name else ''}the model is TorchScript, whose "
+                "parameters and attributes elastic cannot track: leave out torch.jit.script and "
+                "trace, or keep a frozen module outside the model that you train"
+            )
+
+
 def check_model(
     model: nn.Module, optimizer: torch.optim.Optimizer, scheduler: object, shard: bool
 ) -> None:
@@ -42,6 +52,7 @@ def check_model(
     classes = {base.__name__ for module in model.modules() for base in type(module).__mro__}
     if wrappers := classes & WRAPPERS:
         raise TypeError(f"pass the model without {min(wrappers)}, or use `elastic torchrun`")
+    refuse_torchscript(model)
     for one in members(optimizer) + members(scheduler):
         if isinstance(one, torch.optim.LBFGS | torch.optim.SparseAdam):
             name = type(one).__name__

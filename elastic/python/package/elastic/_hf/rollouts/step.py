@@ -14,6 +14,7 @@ from _elastic import launch
 from ..._base.patching import patched
 from ..._base.tensors import digest, sample
 from ..._base.wire import decode, encode
+from ..._model.isolation import eager_modules
 from ..._model.state import OPTIONAL
 from ..._process import reseed
 from ..._state.tracker import SLOTS
@@ -73,7 +74,7 @@ class RolloutStep(TrainingStep):
         models = [one for one in scorers if isinstance(one, torch.nn.Module)]
         loop.tracker.exclude(*models)
         for model in models:
-            loop.script.isolation.add_attributes(list(model.modules()))
+            loop.script.isolation.add_attributes([*eager_modules(model).values()])
         if launch.current and launch.current.worker:
             # The canary, a digest that the workers compare, covers these too.
             loop.script.also_equal = [trl_version(), *(sample(one.parameters()) for one in models)]
