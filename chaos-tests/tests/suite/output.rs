@@ -11,12 +11,18 @@ use crate::{
     quiet,
 };
 
-#[test]
-fn a_job_finishes_while_nobody_reads_its_output() {
-    let (mut full, _reader) = UnixStream::pair().expect("a socket pair");
+/// A stream that blocks every write, and its other end.
+fn full_stream() -> (UnixStream, UnixStream) {
+    let (mut full, reader) = UnixStream::pair().expect("a socket pair");
     full.set_nonblocking(true).expect("a socket");
     while full.write(b"x").is_ok() {}
     full.set_nonblocking(false).expect("a socket");
+    (full, reader)
+}
+
+#[test]
+fn a_job_finishes_while_nobody_reads_its_output() {
+    let (full, _reader) = full_stream();
     let stream = || OwnedFd::from(full.try_clone().expect("a second handle"));
     let mut job = Job::fake();
     job.write("pace", "0");
@@ -24,6 +30,18 @@ fn a_job_finishes_while_nobody_reads_its_output() {
     job.spawn("a", command.stdout(stream()).stderr(stream()));
     job.exit(&["a"], 0);
     assert_eq!((job.history().generation(), &job.digest("a")), (1, &quiet().state));
+}
+
+#[test]
+fn a_job_says_how_much_of_its_output_nobody_has_read() {
+    let (full, _reader) = full_stream();
+    let mut job = Job::fake();
+    job.write("pace", "0");
+    let errors = fs::File::create(job.path("errors")).expect("a file");
+    let mut command = job.command("a", "a", "--training.steps 2");
+    job.spawn("a", command.stdout(OwnedFd::from(full)).stderr(errors));
+    job.exit(&["a"], 0);
+    assert_says(&job.read("errors"), "B of elastic's own stdout, because its reader had stopped");
 }
 
 #[test]

@@ -62,6 +62,16 @@ pub fn err(line: &str) {
     }
 }
 
+/// Says how much of standard output its reader will miss. Call it last, before the process exits.
+pub fn report_unread() {
+    if let Some(bytes @ 1..) = OUT.get().map(BackgroundWriter::unread_bytes) {
+        let size = crate::print::bytes(bytes as u64);
+        err(&format!(
+            "elastic: warning: dropped {size} of elastic's own stdout, because its reader had stopped"
+        ));
+    }
+}
+
 /// Flushes each line to keep stdout and stderr in order. The first flush after a reader blocks
 /// waits for a timeout, so the agent's async runtime must not print during a job.
 fn write(mut to: impl Write, line: &str) {

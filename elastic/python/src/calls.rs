@@ -114,6 +114,7 @@ calls! {
         fn on_step(step: u64, loss: f32, norm: f64, lr: f64, counts: (u64, Option<u64>, f64));
         fn after_validation(step: u64, loss: f64);
         fn on_validation(step: u64, loss: f64);
+        fn set_finishing(is_finishing: bool);
         fn on_end(end: (u64, bool));
         fn take_stop() -> Option<bool>;
         fn log(line: String);

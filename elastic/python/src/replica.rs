@@ -117,7 +117,11 @@ impl Replica {
     where
         R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
     {
-        let result = self.wait(&self.send(method, arguments), || ());
+        let result = self.wait(&self.send(method, arguments), || {
+            if HAS_PROGRESSED.swap(false, Ordering::Relaxed) {
+                self.monitor.iter().for_each(Monitor::progress);
+            }
+        });
         self.monitor.iter().for_each(Monitor::progress);
         result
     }

@@ -355,6 +355,7 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         if let Some(ledger) = &mut self.ledger {
             ledger.enter(token, self.rank);
         }
+        self.replica.set_finishing(false)?;
         Ok(self.replica.release()?)
     }
 
@@ -567,6 +568,8 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<FinalReport> {
+        // The worker has written the last checkpoint by now (ST-4).
+        self.replica.set_finishing(true)?;
         self.settle(mesh, deadline)?;
         if let Some(report) = self.earlier_end(mesh, deadline)? {
             return Ok(report);

@@ -1,6 +1,6 @@
 //! Whether this process is a node that `--standalone` has started, and what follows from that.
 
-use std::{env, process::Command, sync::LazyLock};
+use std::{env, os::fd::RawFd, process::Command, sync::LazyLock};
 
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,8 @@ pub(crate) struct Inherited {
     pub(crate) resume_command: String,
     /// The launcher's [`console::flags`](crate::console::flags), so that messages name keys alike.
     pub(crate) flags: Vec<(String, String)>,
+    /// The launcher's stderr, if the nodes run a script.
+    pub(crate) stderr: Option<RawFd>,
 }
 
 /// The role of this process.

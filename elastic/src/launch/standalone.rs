@@ -4,7 +4,10 @@
 
 use std::{
     fs,
-    os::unix::process::{CommandExt, ExitStatusExt},
+    os::{
+        fd::RawFd,
+        unix::process::{CommandExt, ExitStatusExt},
+    },
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     thread::JoinHandle,
@@ -57,6 +60,8 @@ pub(crate) struct Group<'a> {
     /// The GPUs of each node; empty on the CPU.
     pub(crate) gpus: Vec<String>,
     pub(crate) resume_command: String,
+    /// See [`Inherited::stderr`].
+    pub(crate) stderr: Option<RawFd>,
     /// Added to [`OTHERS`] once the job has finished.
     pub(crate) time_to_finish: Duration,
     /// Whether this machine has a preemption notice now.
@@ -189,6 +194,7 @@ impl Launcher<'_> {
             has_generated_token: args.token.is_none(),
             resume_command: resume_command.clone(),
             flags: console::flags().to_vec(),
+            stderr: self.group.stderr,
         };
         Role::InGroup(inherited).assign(&mut command);
         command.env(super::LAUNCH_ID, &self.launch_id);

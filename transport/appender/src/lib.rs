@@ -92,6 +92,8 @@ struct Queue {
     bytes: usize,
     /// Records dropped since the last one that was queued.
     gap: u64,
+    /// The size of all records that were dropped.
+    dropped_bytes: usize,
     /// The start of the write in progress.
     writing: Option<Instant>,
     was_slow: bool,
@@ -160,6 +162,7 @@ impl Appender {
         let is_new_outage = (is_full || hangs) && queue.begin_outage();
         if is_full {
             queue.gap += 1;
+            queue.dropped_bytes += record.len();
             queue.outage = queue.outage.map(|dropped| dropped + 1);
         } else {
             queue.push(record);

@@ -29,6 +29,16 @@ impl BackgroundWriter {
         let _ = file.open();
         Appender::file(path, file, None).map(Self)
     }
+
+    /// The bytes that were dropped or are still queued because the destination has blocked. It is
+    /// 0 for one that fails, as a closed pipe does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unread_bytes(&self) -> usize {
+        self.0.flush();
+        let queue = self.0.0.lock();
+        if queue.failing { 0 } else { queue.dropped_bytes + queue.bytes }
+    }
 }
 
 impl Write for &BackgroundWriter {

@@ -4,7 +4,7 @@ import json
 import os
 import sys
 
-from _elastic.console import protect_standard_streams
+from _elastic import console
 from _elastic.files import watch_writes
 from _elastic.launch import Launch, Stored, run_script
 from _elastic.unprotected import stop_at_first_update
@@ -13,7 +13,8 @@ if __name__ == "__main__":
     config, overrides, stored = json.loads(sys.argv[1])
     answer = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # The script's own output must not mix with the answer.
-    protect_standard_streams()
+    console.protect_standard_streams(user_stderr_fd=2)
+    console.waits = True
     # `elastic run` reads until the pipe closes.
     os.register_at_fork(after_in_child=answer.close)
     print(file=answer, flush=True)  # The blank line shows that the package has loaded.

@@ -20,7 +20,7 @@ from types import FrameType, FunctionType, ModuleType
 from typing import Any, NoReturn, TextIO
 from urllib.parse import unquote
 
-from _elastic import files, native
+from _elastic import console, files, native
 
 DEFINITIONS = (type, FunctionType, ModuleType)
 # The most characters of an exception's message that its summary keeps.
@@ -250,7 +250,7 @@ def serve(launch: Launch, replica: object) -> None:
 def print_to_terminal(launch: Launch) -> None:
     launch.log = os.dup(2)
     os.dup2(launch.stdout.fileno(), 1)
-    os.dup2(launch.stderr.fileno(), 2)
+    os.dup2(console.user_stderr.fileno(), 2)
     # The agent writes to the same terminal, and must not land between the arguments of a print.
     for stream in _open_streams():
         stream.reconfigure(write_through=False, line_buffering=True)
@@ -284,6 +284,7 @@ def conclude(launch: Launch, failure: str | None) -> None:
     for stream in _open_streams():
         with contextlib.suppress(OSError):
             stream.reconfigure(write_through=True)
+    console.report_dropped()
     os.dup2(launch.log, 1)
     os.dup2(launch.log, 2)
     launch.failure = failure  # Rust asks for it in `serve`.

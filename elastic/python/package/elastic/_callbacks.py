@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from dataclasses import dataclass, fields
 from typing import IO, Any
 
+from _elastic import console as streams
 from _elastic import files, launch
 
 from ._base.patching import patched
@@ -124,9 +125,11 @@ def stop() -> None:
 @contextmanager
 def console() -> Iterator[None]:
     """Prints to the agent's terminal instead of the worker's log."""
-    streams = launch.current or sys
-    moved = {id(sys.stdout): streams.stdout, id(sys.stderr): streams.stderr}
-    with redirect_stdout(streams.stdout), redirect_stderr(streams.stderr), ExitStack() as stack:
+    stdout, stderr = sys.stdout, sys.stderr
+    if run := launch.current:
+        stdout, stderr = run.stdout, streams.user_stderr if streams.waits else run.stderr
+    moved = {id(sys.stdout): stdout, id(sys.stderr): stderr}
+    with redirect_stdout(stdout), redirect_stderr(stderr), ExitStack() as stack:
         # `logging.basicConfig` keeps the stream that it has found.
         for handler in logging.root.handlers:
             if type(handler) is logging.StreamHandler and id(handler.stream) in moved:

@@ -59,7 +59,9 @@ use crate::{cli::RunArgs, command::ExitError, console, exit::Exit, launch::role}
 
 /// Runs this node, or a group of nodes.
 fn run(args: RunArgs) -> Status {
-    try_run(args).unwrap_or_else(|refusal| refusal)
+    let status = try_run(args).unwrap_or_else(|refusal| refusal);
+    console::report_unread();
+    status
 }
 
 /// An error is the status of a run that did not start. Its cause has been printed.

@@ -77,7 +77,7 @@ pub(super) fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, O
     }
     let worker = worker_program(&config)?;
     let timeouts = config.timeouts()?;
-    let console = config.is_script().then(script::share_console).transpose()?;
+    let console = if config.is_script() { script::share_console()? } else { Vec::new() };
     let options = Options {
         node,
         dump_folder: absolute(Path::new(&config.job.dump_folder))?,

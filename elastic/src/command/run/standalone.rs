@@ -1,14 +1,14 @@
 //! `elastic run --standalone`: what the launcher of a group does before and after its nodes run.
 
-use std::{fs, path::Path};
+use std::{fs, io, path::Path};
 
 use anyhow::{Context, Result, anyhow};
 use config::Config;
 use job::NodeId;
 
 use super::{
-    closing, dataset, explosion, fresh, gpus, initial, join_line, preemption, uncreatable, unfit,
-    usage_error, watch,
+    closing, dataset, explosion, fresh, gpus, initial, join_line, preemption, script, uncreatable,
+    unfit, usage_error, watch,
 };
 use crate::{
     cli::RunArgs,
@@ -42,6 +42,11 @@ pub(super) fn run(args: &RunArgs, config: &Config, nodes: u32) -> Result<Exit, E
         token: token(args, folder).map_err(failed)?,
         gpus,
         resume_command: join_line::resuming(),
+        stderr: config
+            .is_script()
+            .then(|| script::share(io::stderr()))
+            .transpose()
+            .map_err(failed)?,
         time_to_finish: watch::time_to_finish(config),
         has_notice: &|| preemption::has_notice(config),
     };

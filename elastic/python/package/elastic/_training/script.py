@@ -29,12 +29,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 
+from _elastic import console as streams
 from _elastic import launch
 
 from .._base.exceptions import Raised, add_adviser, describe
 from .._base.tensors import Memory, digest
 from .._base.wire import decode, encode
-from .._callbacks import Callbacks, StepInfo, ValidationInfo, console
+from .._callbacks import Callbacks, StepInfo, ValidationInfo
 from .._data.batches import Batches, Order, Samples, fetch, to_device
 from .._data.streams import Streams
 from .._kernels import choices
@@ -328,6 +329,7 @@ class Script:
 
     def describe_save(self) -> tuple[list[str], list[str], str | None]:
         """The weights that a checkpoint may leave out, those that it does, and its description."""
+        streams.report_dropped()  # After a stop or a notice, there is no later occasion.
         description = json.dumps(self.described) if self.described else None
         return [*self.omissible], [*self.state.omitted], description
 
@@ -604,6 +606,12 @@ class Script:
     def on_validation(self, step: int, loss: float) -> None:
         self.report(step, self.callbacks.on_validation, ValidationInfo(step, loss))
 
+    def set_finishing(self, is_finishing: bool) -> None:
+        """From the last save to the end of the generation, output waits for its reader."""
+        # The report waits only at the script's end, so it delays no code that saves the model.
+        streams.report_dropped()
+        streams.waits = is_finishing
+
     def on_end(self, end: tuple[int, bool]) -> None:
         step, exits = end
         self.release()
@@ -630,8 +638,8 @@ class Script:
         print(line, flush=True)
 
     def show(self, text: str) -> None:
-        with console():
-            sys.stderr.write(text)
+        streams.report_dropped()  # The job may be about to fail.
+        (launch.current or sys).stderr.write(text)
 
     def explain(self, error: BaseException) -> Raised:
         if launch.current is None:

@@ -147,7 +147,7 @@ impl Node {
         };
         let json = serde_json::to_string(&launch)?;
         options.worker_environment =
-            vec![script::share_console()?, (supervisor::ARGUMENTS.into(), json)];
+            [script::share_console()?, vec![(supervisor::ARGUMENTS.into(), json)]].concat();
         Ok(Self { options, folder, preemption, _name_lock: lock, _temporary: temporary })
     }
 }
