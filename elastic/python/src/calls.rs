@@ -78,7 +78,7 @@ calls! {
         fn release();
 
         fn sample(batch: u64, later: u64, index: u32) -> Vec<u64>;
-        fn prefetch(upcoming: Vec<(u64, u32, Vec<u64>)>);
+        fn prefetch(upcoming: Vec<(u64, u32, Vec<u64>)>, epochs: (u64, u64));
         fn stream_positions(indices: Vec<u32>) -> Vec<Position>;
         fn stage_positions(positions: Vec<Position>);
 

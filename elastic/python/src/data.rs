@@ -100,7 +100,9 @@ impl<S: Strategy> ScriptTrainer<S> {
             .take(own.len() + lookahead)
             .map(|(later, index)| Ok((next + later, index, self.samples_after(later, index)?)))
             .collect::<Result<_>>()?;
-        Ok(self.replica.prefetch(upcoming)?)
+        let (first, length) = (self.cursor(), self.epoch_length().max(1));
+        let last = first.wrapping_add(self.global_batch() - 1);
+        Ok(self.replica.prefetch(upcoming, (first / length, last / length))?)
     }
 
     /// Counts the items of the next step on all ranks, if the loss `accumulates`: such a loss

@@ -77,12 +77,17 @@ def refuse_to_omit(name: str, origin: str) -> ValueError:
     )
 
 
-def mapped(tensors: Mapping[str, Tensor]) -> set[str]:
-    """The names of the tensors that are mapped from files, and so take no memory."""
+def mapped_spans() -> list[range]:
+    """The addresses that are mapped from files, in ascending order."""
     files = re.findall(
         r"(?m)^(\w+)-(\w+) .* /(?!dev/zero)", Path("/proc/self/maps").read_text(errors="replace")
     )
-    spans = [range(int(start, 16), int(end, 16)) for start, end in files]
+    return [range(int(start, 16), int(end, 16)) for start, end in files]
+
+
+def mapped(tensors: Mapping[str, Tensor]) -> set[str]:
+    """The names of the tensors that are mapped from files, and so take no memory."""
+    spans = mapped_spans()
     return {
         name
         for name, tensor in tensors.items()

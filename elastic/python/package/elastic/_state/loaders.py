@@ -1,11 +1,18 @@
-"""Sends the script's changes of its dataset and collator to the loader's workers."""
+"""Sends the script's changes of its dataset and collator to the loader's workers.
+
+Stock PyTorch forks new workers for each epoch. These last for the whole job, because a fork during
+training would inherit the tensor connections. So each step compares the script's objects, but only
+a part of each large container, and each epoch reads those in full.
+"""
 
 import pickle
 
 from .._data.batches import Batches
 from . import entries, nodes
+from .contents import Contents
+from .reports import Reason
 from .tracker import Tracker
-from .walk import Bounds, Walk
+from .walk import Bounds, Change, Walk
 
 
 class LoaderState:
@@ -17,6 +24,9 @@ class LoaderState:
         excluded = dict.fromkeys([*tracker.bounds.layers, id(tracker.state.optimizer)])
         bounds = Bounds(excluded, storages=tracker.bounds.storages)
         self.walk = Walk(roots, bounds, self.known({}))
+        # The checksum of each large container as the workers have it, by `id`.
+        self.checksums = self.read_containers(known={})
+        self.epoch: object = None
         data.workers.on_change = self.receive
 
     def known(self, own: dict[int, nodes.Node]) -> Walk:
@@ -25,7 +35,17 @@ class LoaderState:
         walk.nodes = own | self.tracker.walk.nodes
         return walk
 
-    def send(self) -> None:
+    def read_containers(self, known: dict[int, int | None]) -> dict[int, int | None]:
+        """The checksums of the values that the walk does not enter. It reads those not `known`."""
+        contents = Contents(self.walk.nodes.keys() | self.walk.bounds.excluded.keys())
+        return {
+            key: known[key] if key in known else contents.read(node.value)
+            for key, node in self.walk.nodes.items()
+            if node.is_summarized or type(node) is nodes.Opaque
+        }
+
+    def send(self, epoch: object) -> None:
+        """Runs before each step. `epoch` changes when a step has samples of another epoch."""
         if not self.data.num_workers:
             return
         previous = self.walk
@@ -41,7 +61,24 @@ class LoaderState:
             try:
                 self.data.workers.send_change(pickle.dumps(changes, pickle.HIGHEST_PROTOCOL))
             except Exception:
-                self.data.bypass_workers()
+                return self.data.bypass_workers()
+        if epoch != self.epoch:
+            self.epoch = epoch
+            self.compare_containers()
+        elif changes:
+            self.checksums = self.read_containers(self.checksums)
+
+    def compare_containers(self) -> None:
+        before, self.checksums = self.checksums, self.read_containers(known={})
+        edited = [key for key, now in self.checksums.items() if before.get(key, now) != now]
+        for key in edited:
+            # The tracker has missed the edit too, and a rank that joins or restarts will lack it.
+            path, value = self.tracker.walk.paths.get(key), self.walk.nodes[key].value
+            if path and path not in self.tracker.saved:
+                self.tracker.lose(Change(path, value, value), Reason.NOT_SAVED)
+        if edited:
+            self.tracker.reports.flush()
+            self.data.bypass_workers()
 
     def receive(self, changes: bytes) -> None:
         for path, is_in_place, values in pickle.loads(changes):

@@ -37,6 +37,7 @@ from .._base.tensors import Memory, digest
 from .._base.wire import decode, encode
 from .._callbacks import Callbacks, StepInfo, ValidationInfo
 from .._data.batches import Batches, Order, Samples, fetch, to_device
+from .._data.sampled import Sampled
 from .._data.streams import Streams
 from .._kernels import choices
 from .._model import blocks, frozen
@@ -398,9 +399,10 @@ class Script:
     def order(self) -> Order:
         return self.data.order()
 
-    def prefetch(self, upcoming: list[tuple[int, int, list[int]]]) -> None:
+    def prefetch(self, upcoming: list[tuple[int, int, list[int]]], epochs: tuple[int, int]) -> None:
+        """`epochs` are those of the next step's first and last sample, if Rust chooses these."""
         if self.loader_state:
-            self.loader_state.send()
+            self.loader_state.send(self.data.epoch if isinstance(self.data, Sampled) else epochs)
         self.data.prefetch(upcoming)
 
     def stream_positions(self, indices: list[int]) -> list[tuple[int, StreamPosition]]:

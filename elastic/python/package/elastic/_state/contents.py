@@ -1,0 +1,130 @@
+"""Reads all of a large container, where the `Checksum` of each step reads only a part."""
+
+import array
+import ctypes
+import zlib
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Container, Iterator
+from itertools import islice
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from _elastic import native
+
+from .._base.source import package
+from .._model.frozen import mapped_spans
+from . import nodes
+from .walk import DATA, HOLDERS
+
+# The items that are pickled at a time. A pickler's memory grows with the objects that it has seen.
+CHUNK_ITEMS = 10_000
+# The bytes of a tensor or an array that are read at a time, which may take a copy.
+CHUNK_BYTES = 64 << 20
+
+
+class Contents(nodes.Checksum):
+    """Its checksums include addresses, so only those of one process can be compared."""
+
+    def __init__(self, elsewhere: Container[int]) -> None:
+        """`elsewhere` has the `id` of each object that is not read as a part of another."""
+        super().__init__()
+        self.elsewhere = elsewhere
+        spans = mapped_spans()
+        self.file_starts = [0, *(span.start for span in spans)]
+        self.file_ends = [0, *(span.stop for span in spans)]
+
+    def read(self, value: Any) -> int | None:
+        """The checksum of `value`, or `None` if it cannot be read."""
+        self.crc, self.root = 0, value
+        items = iter([value])
+        if isinstance(value, dict | list | tuple | deque):
+            items = iter(dict.items(value) if isinstance(value, dict) else value)
+        try:
+            while chunk := list(islice(items, CHUNK_ITEMS)):
+                self.clear_memo()
+                self.dump(chunk)
+        except Exception:  # It nests too deeply, or pandas cannot hash a column.
+            return None
+        return self.crc
+
+    def write(self, data: Any) -> None:
+        self.crc = zlib.crc32(data, self.crc)
+        native.report_progress()  # A large dataset may take longer than the step timeout.
+
+    def is_mapped(self, address: int) -> bool:
+        """A mapped file is not read: it may be far larger than memory."""
+        return address < self.file_ends[bisect_right(self.file_starts, address) - 1]
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is int:
+            return NotImplemented
+        if id(value) in self.elsewhere and value is not self.root:
+            return int, (), id(value)
+        if issubclass(type(value), (nn.Module, dict, list, tuple, deque)):
+            return super().reducer_override(value)
+        return int, (), self.summarize(value)
+
+    def summarize(self, value: Any) -> object:
+        kind = type(value)
+        if issubclass(kind, Tensor):
+            return self.summarize_tensor(value)
+        if issubclass(kind, np.ndarray | np.generic):
+            return self.summarize_array(value)
+        if issubclass(kind, array.array | bytearray):
+            return zlib.crc32(value)
+        if issubclass(kind, PurePath):
+            return str(value)
+        if package(kind) == "pandas" and kind.__name__ in ("DataFrame", "Series"):
+            return self.summarize_table(value)
+        fields = nodes.Attributes(value).contents
+        if nodes.is_own(kind.__module__) and fields:
+            return fields
+        # Another library object may fill caches as it is used, so it counts only by its identity.
+        is_data = all(issubclass(type(one), DATA) for one in fields.values())
+        if value is not self.root and (is_data or issubclass(kind, HOLDERS)):
+            return id(value), {name: one for name, one in fields.items() if name[:1] != "_"}
+        return id(value)
+
+    def summarize_tensor(self, tensor: Tensor) -> object:
+        if not nodes.has_values(tensor):
+            return id(tensor)
+        if not tensor.is_cpu or self.is_mapped(tensor.data_ptr()):
+            return tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
+        for chunk in chunks_of(tensor):
+            dense = chunk.contiguous()
+            self.write(ctypes.string_at(dense.data_ptr(), dense.nbytes))
+        return tuple(tensor.shape)
+
+    def summarize_array(self, values: Any) -> object:
+        if values.dtype.hasobject:
+            return values.tolist()
+        if values.ndim and self.is_mapped(address := values.__array_interface__["data"][0]):
+            return address
+        for chunk in chunks_of(values):
+            self.write(chunk.tobytes())
+        return values.shape
+
+    def summarize_table(self, table: Any) -> object:
+        """Reads a DataFrame or a Series by its values, since pandas may rearrange its memory."""
+        from pandas.util import hash_pandas_object
+
+        columns = [table] if table.ndim == 1 else [column for _, column in table.items()]
+        for column in (one for one in columns if one.dtype != object):
+            for start in range(0, len(column), CHUNK_ITEMS):
+                self.write(hash_pandas_object(column.iloc[start : start + CHUNK_ITEMS]).to_numpy())
+        return [column.to_numpy() for column in columns if column.dtype == object]
+
+
+def chunks_of(values: Any) -> Iterator[Any]:
+    """Splits a tensor or an array into parts of at most `CHUNK_BYTES`."""
+    if values.nbytes <= CHUNK_BYTES or not values.ndim:
+        yield values
+    elif rows := CHUNK_BYTES * len(values) // values.nbytes:
+        yield from (values[start : start + rows] for start in range(0, len(values), rows))
+    else:
+        for row in values:
+            yield from chunks_of(row)
