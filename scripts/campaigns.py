@@ -40,6 +40,7 @@ NAMESPACES = (
 RELEASES = "the released packages, built from git", "python3 chaos-tests/released/package.py"
 CHROMIUM = "Chromium, on PATH or in CHROMIUM", '"${CHROMIUM:-chromium}" --version'
 LLAMA_CPP = "llama.cpp from conda-forge, and its converter from PyPI", "scripts/llama_cpp.sh"
+OPTIMIZERS = "the Trainer's optional optimizers from PyPI", "scripts/optimizers.sh"
 # moto copies a whole object for each range that is read of it, and then answers too late.
 MINIO = "minio or micromamba on PATH", "scripts/tool.sh minio minio-server"
 NEEDS = {
@@ -48,6 +49,7 @@ NEEDS = {
     "real_trackers": TOOLS,
     "campaign_litgpt": TOOLS,
     "test_fleet.py": CLOUD,
+    "campaign_each_optim": OPTIMIZERS,
     "published_model": HUB,
     "SmolLM2": HUB,
     "hub_templates": HUB,

@@ -104,6 +104,16 @@ fn restored_variables() {
 }
 
 #[test]
+fn optimizer_state() {
+    pytest(&["test_optimizer_state.py"]);
+}
+
+#[test]
+fn loader_workers() {
+    pytest(&["test_loader_workers.py"]);
+}
+
+#[test]
 fn accelerator() {
     pytest(&["test_accelerator.py", "test_processes.py"]);
 }

@@ -23,6 +23,8 @@ use crate::{
 const REPORT_LIMIT: usize = 16 << 20;
 /// The signature of every exception that says that memory has run out.
 pub(crate) const OUT_OF_MEMORY: &str = "out of memory";
+/// The signature of the exception for an entry of the training state that no checkpoint can hold.
+pub(crate) const UNSAVABLE: &str = "unsavable state";
 
 /// Whether a wave is sent in the dtype of sums, and this rank's micro-batches with their samples.
 pub(crate) type Wave = (bool, Vec<(u32, Vec<u64>)>);

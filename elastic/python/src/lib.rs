@@ -209,6 +209,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
     module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
     module.add("OUT_OF_MEMORY", exceptions::OUT_OF_MEMORY)?;
+    module.add("UNSAVABLE", exceptions::UNSAVABLE)?;
+    module.add("HEADER_LIMIT", state::HEADER_LIMIT)?;
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;
     module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
     module.add_function(wrap_pyfunction!(replica::expect_progress, module)?)?;

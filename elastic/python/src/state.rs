@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use job::codec;
+use job::{codec, failure::FailureKind, report::SCRIPT_FAILED};
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
@@ -19,19 +19,32 @@ use transport::collective::{Communicator, Dtype};
 use crate::{
     block::Block,
     control::gather,
+    exceptions::UNSAVABLE,
     replica::Entry,
     strategy::Strategy,
     trainer::{Progress, Result, ScriptTrainer, failed},
 };
 
 /// The most bytes of an [`Offer`], and so of the skeleton.
-const HEADER_LIMIT: usize = 64 << 20;
+pub(crate) const HEADER_LIMIT: usize = 64 << 20;
 
 /// What a rank with state tells the others: its last integrity check, and a digest of its list of
 /// tensors. The lowest such rank adds its progress, loss history and skeleton.
 type Offer = (Checked, [u8; 32], Option<(Progress, LossMonitor, Vec<u8>)>);
 
 impl<S: Strategy> ScriptTrainer<S> {
+    /// The skeleton and the tensors. State that cannot be saved fails the job, because a restarted
+    /// worker would train to the same step, and fail in the same way.
+    pub(crate) fn list_state(&mut self) -> Result<(Vec<u8>, Vec<Entry>)> {
+        match self.replica.list_state() {
+            Err(raised) if raised.signature == UNSAVABLE => {
+                let why = format!("{SCRIPT_FAILED} on node {}: {}", self.node, raised.summary);
+                Err(self.fail_job(FailureKind::Script, why))
+            }
+            listed => Ok(listed?),
+        }
+    }
+
     /// Copies rank 0's state to all ranks, since the script may have initialized them differently.
     pub(crate) fn copy_initial_state(
         &mut self,
@@ -53,7 +66,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         let receives = receivers.contains(&self.rank);
         let (skeleton, entries): (Vec<u8>, Vec<Entry>) = match receives || receivers.is_empty() {
             true => Default::default(),
-            false => self.replica.list_state()?,
+            false => self.list_state()?,
         };
         let list: Vec<_> = entries.iter().map(|entry| (&entry.name, entry.nbytes)).collect();
         let progress = (!receives && !receivers.is_empty()).then(|| self.progress());
@@ -124,11 +137,11 @@ impl<S: Strategy> ScriptTrainer<S> {
 
     /// SHA-256 of the model's tensors and of all tensors: name, shape and bytes, sorted by name.
     fn hash_replica(
-        &self,
+        &mut self,
         abort: &dyn Fn() -> bool,
         progress: &dyn Fn(u64, u64),
     ) -> Result<[[u8; 32]; 2]> {
-        let (_, entries): (Vec<u8>, Vec<Entry>) = self.replica.list_state()?;
+        let (_, entries) = self.list_state()?;
         let (mut done, total) = (0, entries.iter().map(|entry| entry.nbytes as u64).sum());
         let mut model_hash = Sha256::new();
         let mut state_hash = Sha256::new();

@@ -3,10 +3,12 @@ from typing import Any
 
 DEFAULT_SEED: int
 GATHER_LIMIT: int
+HEADER_LIMIT: int
 NCCL_ENVIRONMENT: list[tuple[str, str]]
 # The optimizers of shard=True, with the names of their state tensors.
 OPTIMIZER_STATE: dict[str, list[str]]
 OUT_OF_MEMORY: str
+UNSAVABLE: str
 
 class Worker:
     config: str

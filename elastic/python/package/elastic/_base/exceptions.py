@@ -21,6 +21,10 @@ OWN_BACKWARD = (
 )
 
 
+class Unsavable(TypeError):
+    """No checkpoint can hold an entry of the training state, so a restart would not help."""
+
+
 class Raised(NamedTuple):
     summary: str
     # Equal for exceptions that have the same cause.
@@ -34,6 +38,8 @@ def describe(error: BaseException) -> Raised:
         summary = f"{summary.rstrip('. ')}. {LESS_MEMORY}"
         # The signature omits the failing line, which depends on how much memory a GPU has free.
         signature = native.OUT_OF_MEMORY
+    elif isinstance(error, Unsavable):
+        signature = native.UNSAVABLE
     else:
         frames = traceback.extract_tb(error.__traceback__)[-1:]
         signature = repr([type(error).__name__, *((frame.name, frame.lineno) for frame in frames)])

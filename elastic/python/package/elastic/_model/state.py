@@ -4,19 +4,25 @@ import copy
 import io
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from .._base.tensors import Memory, digest, memory_of
+from .._base.exceptions import Unsavable
+from .._base.tensors import Memory, digest, memory_of, tensors_in
 from .._process import warn
+from . import restorable
+from .wrappers import Subclass, is_record, split_subclass
 
 # The key in `State.parts` of the script's own loop. Either the script or a checkpoint may lack it.
 LOOP = "train_state.loop"
 # The key prefix of other parts that either may lack.
 OPTIONAL = "train_state.optional."
+# The key of what an optimizer keeps in `state` for no parameter, as MADGRAD does its step count.
+SHARED_STATE = "state_of_no_parameter"
 
 
 class Stateful(Protocol):
@@ -64,12 +70,66 @@ def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any
     if isinstance(value, dict):
         # Keeps the type, and the version numbers that a module's state dict has as an attribute.
         result = copy.copy(value)
-        for key, item in value.items():
-            result[key] = map_leaves(item, f"{name}.{key}" if name else key, convert)
+        for index, (key, item) in enumerate(value.items()):
+            # Two tensors may print alike.
+            label = index if isinstance(key, Tensor) else key
+            result[key] = map_leaves(item, f"{name}.{label}" if name else key, convert)
         return result
     if type(value) in (list, tuple):
         return type(value)(map_leaves(item, f"{name}.{i}", convert) for i, item in enumerate(value))
     return convert(uncompiled(name), value)
+
+
+class Extraction:
+    """Replaces the tensors in state dicts by `None`, and keeps them by name."""
+
+    def __init__(self) -> None:
+        self.tensors: dict[str, Tensor] = {}
+        self.specs: dict[str, Any] = {}
+        # The fields of a `Subclass`, after those of any that it wraps.
+        self.subclasses: dict[str, tuple[Any, ...]] = {}
+        # Each record without its tensors, by the original's `id`. Several entries may share one.
+        self.records: dict[int, object] = {}
+
+    def take(self, prefix: str, name: str, value: Any) -> Any:
+        take = partial(self.take, prefix)
+        if prefix == "optimizer" and is_record(value) and list(tensors_in(vars(value))):
+            if id(value) not in self.records:
+                record = self.records[id(value)] = copy.copy(value)
+                vars(record).update(map_leaves(vars(value), name, take))
+            return self.records[id(value)]
+        if not isinstance(value, Tensor):
+            return value.item() if isinstance(value, np.generic) else value
+        is_subclass = type(value.data) is not Tensor
+        if is_subclass and prefix == "optimizer":
+            subclass, inner = split_subclass(name, value)
+            map_leaves(inner, name, take)
+            self.subclasses[name] = tuple(subclass)
+            return None
+        if name in self.specs or is_subclass or value.layout != torch.strided:
+            raise Unsavable(
+                f"{name} ({restorable.class_name(type(value))}, {value.layout}): state must be "
+                "plain dense tensors with distinct names"
+            )
+        self.tensors[name] = value.data
+        strides = None if value.is_contiguous() else torch.empty_like(value).stride()
+        self.specs[name] = (value.dtype, list(value.shape), strides, value.is_cpu, prefix == "")
+        return None
+
+
+def fill(skeleton: dict[str, Any], loaded: dict[str, Tensor]) -> dict[str, Any]:
+    """The state dicts of a skeleton, with their tensors: the inverse of `Extraction`."""
+    tensors = {name: loaded[name] for name in skeleton["specs"]}
+    for name, fields in skeleton.get("subclasses", {}).items():
+        subclass = Subclass(*fields)
+        tensors[name] = subclass.rebuild({one: tensors[f"{name}.{one}"] for one in subclass.inner})
+
+    def put(name: str, value: Any) -> Any:
+        if is_record(value):
+            vars(value).update(map_leaves(vars(value), name, put))
+        return tensors.get(name, value)
+
+    return {key: map_leaves(tree, key, put) for key, tree in skeleton["trees"].items()}
 
 
 class State:
@@ -99,6 +159,8 @@ class State:
         # Steps that the schedule had taken before this job began.
         self.first_step = 0
         self.tensors: dict[str, Tensor] = {}
+        # The entries of the last export that a load would not restore.
+        self.obstacles: list[restorable.Obstacle] = []
         # The checksums of the frozen weights that a checkpoint leaves out.
         self.omitted: dict[str, str] = {}
         self.loading: dict[str, Any] | None = None
@@ -157,24 +219,17 @@ class State:
             groups = zip(trees["optimizer"]["param_groups"], self.pinned.groups, strict=False)
             trees["optimizer"]["param_groups"] = [now | before for now, before in groups]
         by_index = trees["optimizer"]["state"]
-        trees["optimizer"]["state"] = {self.names[i]: state for i, state in by_index.items()}
-        self.tensors = {}
-        specs: dict[str, Any] = {}
-
-        def extract(name: str, value: Any) -> Any:
-            if not isinstance(value, Tensor):
-                return value.item() if isinstance(value, np.generic) else value
-            if name in specs or type(value.data) is not Tensor or value.layout != torch.strided:
-                raise TypeError(f"{name}: state must be plain dense tensors with distinct names")
-            self.tensors[name] = value.data
-            strides = None if value.is_contiguous() else torch.empty_like(value).stride()
-            specs[name] = (value.dtype, list(value.shape), strides, value.is_cpu, prefix == "")
-            return None
-
+        by_name = {self.names[i]: state for i, state in by_index.items() if type(i) is int}
+        if shared := {key: state for key, state in by_index.items() if type(key) is not int}:
+            trees["optimizer"][SHARED_STATE] = shared
+        trees["optimizer"]["state"] = by_name
+        extraction = Extraction()
         for prefix in trees:
-            trees[prefix] = map_leaves(trees[prefix], prefix, extract)
-        skeleton = {"trees": trees, "specs": specs, "fingerprint": self.fingerprint}
-        return skeleton | ({"omitted": self.omitted} if self.omitted else {})
+            trees[prefix] = map_leaves(trees[prefix], prefix, partial(extraction.take, prefix))
+        self.tensors = extraction.tensors
+        skeleton = {"trees": trees, "specs": extraction.specs, "fingerprint": self.fingerprint}
+        optional = {"omitted": self.omitted, "subclasses": extraction.subclasses}
+        return skeleton | {key: value for key, value in optional.items() if value}
 
     def entries(self, skeleton: dict[str, Any]) -> list[Entry]:
         return [
@@ -185,13 +240,15 @@ class State:
     def export(self) -> tuple[bytes, list[Entry]]:
         self.loading, self.opened = None, []
         skeleton, file = self.collect(), io.BytesIO()
+        self.obstacles = restorable.find_obstacles(skeleton)
         torch.save(skeleton, file)
+        self.obstacles += restorable.check_size(file.tell())
         return file.getvalue(), self.entries(skeleton)
 
     def begin_load(self, saved: bytes) -> list[Entry]:
         """Lists the tensors to fill. Existing ones are reused."""
         self.opened = []
-        skeleton = torch.load(io.BytesIO(saved), weights_only=True)
+        skeleton = restorable.load(saved)
         unmatched = skeleton["trees"].keys() ^ self.parts.keys()
         if differing := {key for key in unmatched if not key.startswith((LOOP, OPTIONAL))}:
             raise ValueError(f"only one of the script and the saved state has {sorted(differing)}")
@@ -221,8 +278,7 @@ class State:
             tensor.copy_(contiguous)
         skeleton, self.loading = self.loading, None
         assert skeleton is not None
-        tensors = {name: self.tensors[name] for name in skeleton["specs"]}
-        trees = {key: map_leaves(tree, key, tensors.get) for key, tree in skeleton["trees"].items()}
+        trees = fill(skeleton, self.tensors)
         keys = {uncompiled(key): key for key in self.parts[""].state_dict()}
         for key in list(trees[""]):
             trees[""][keys.get(uncompiled(key), key)] = trees[""].pop(key)
@@ -233,7 +289,7 @@ class State:
             trees["optimizer"]["param_groups"], trees["lr_scheduler"] = initial
         by_name = trees["optimizer"]["state"]
         by_index = {i: by_name[name] for i, name in enumerate(self.names) if name in by_name}
-        trees["optimizer"]["state"] = by_index
+        trees["optimizer"]["state"] = by_index | trees["optimizer"].pop(SHARED_STATE, {})
         for prefix, part in self.parts.items():
             if prefix == "" and isinstance(part, nn.Module) and is_quantized(part):
                 # A quantized model saves scales that it does not load. They were filled in place.

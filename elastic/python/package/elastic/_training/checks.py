@@ -1,8 +1,6 @@
 """What `fit` refuses or warns of before training begins."""
 
-import io
 import os
-import pickle
 import tempfile
 from collections.abc import Sized
 from typing import Any, cast
@@ -15,6 +13,7 @@ from _elastic import launch
 from .._data.batches import Samples
 from .._data.streams import Streams
 from .._model.optimizers import members
+from .._model.restorable import Effect
 from .._process import check_stream, device, manual_seed, warn
 from .script import Script
 
@@ -84,13 +83,10 @@ def check_model(
 def check_replica(replica: Script) -> None:
     if isinstance(replica.data, Streams):
         replica.data.check()
-    try:
-        torch.load(io.BytesIO(replica.state.export()[0]), weights_only=True)
-    except (pickle.PickleError, AttributeError) as error:
-        raise TypeError(
-            "a state_dict() holds an object that cannot be restored safely: "
-            "use tensors, numbers, strings, lists and dicts"
-        ) from error
+    replica.state.export()
+    for obstacle in replica.state.obstacles:
+        if obstacle.effect is Effect.NO_LOAD:
+            raise TypeError(str(obstacle))
     forward = [replica.probe(index) for index in range(3)]
     if any(replica.probe(index) != forward[index] for index in (1, 0)):
         warn(

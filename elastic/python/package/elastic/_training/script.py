@@ -12,7 +12,6 @@ canary is a digest that must be equal on all workers. Three helpers keep the ran
 """
 
 import ast
-import io
 import json
 import logging
 import os
@@ -40,7 +39,7 @@ from .._data.batches import Batches, Order, Samples, fetch, to_device
 from .._data.sampled import Sampled
 from .._data.streams import Streams
 from .._kernels import choices
-from .._model import blocks, frozen
+from .._model import blocks, frozen, restorable
 from .._model.isolation import Isolation
 from .._model.optimizers import members
 from .._model.state import LOOP, Entry, State
@@ -179,6 +178,9 @@ class Script:
         # The index of the running micro-batch.
         self.index = 0
         self.checked_step = 0
+        # Whether the state has been checked since an update, and what it has been warned to hold.
+        self.is_state_checked = False
+        self.unrestorable: set[str] = set()
         self.tracker = Tracker(self.model, self.state)
         self.tracker.roots |= {"loss": self.loss} if callable(self.loss) else {}
         self.tracker.roots |= {k: one for k, one in vars(self.callbacks).items() if callable(one)}
@@ -319,7 +321,20 @@ class Script:
         return torch.cuda.max_memory_reserved(self.device), capacity
 
     def list_state(self) -> tuple[bytes, list[Entry]]:
-        return self.state.export()
+        listed = self.state.export()
+        for obstacle in self.state.obstacles:
+            # Plain Python has no restarts.
+            is_due = launch.current and self.tracker.reports.is_main
+            if is_due and obstacle.holds not in self.unrestorable:
+                self.unrestorable.add(obstacle.holds)
+                warn(f"{obstacle}. Until then, {obstacle.effect.value}")
+        return listed
+
+    def check_state(self) -> None:
+        """Repeats the start's check after the first update, which creates the optimizer's state."""
+        self.is_state_checked = True
+        self.list_state()
+        self.state.tensors = {}  # The optimizer may replace them, which should free them.
 
     def before_save(self) -> None:
         self.state.warn_if_changed()
@@ -339,7 +354,7 @@ class Script:
         if self.described and description:
             # The checkpoint's frozen weights replace the script's, which may be others by now.
             self.described["samples"] = json.loads(description).get("samples", {})
-        checksums = torch.load(io.BytesIO(skeleton), weights_only=True).get("omitted", {})
+        checksums = restorable.load(skeleton).get("omitted", {})
         self.expect_checksums(checksums)
         return list(checksums)
 
@@ -362,6 +377,7 @@ class Script:
         if predates_slots := SLOTS not in self.state.loading["trees"]:
             self.tracker.load({})
         self.state.end_load(step)
+        self.is_state_checked = step > 0  # It has just been restored, and each save checks it.
         if predates_slots:
             self.tracker.apply(self.tracker.saved)
         is_first = not (self.tracker.steps or self.tracker.restored.names)
@@ -560,6 +576,8 @@ class Script:
             self.tracker.record()
         if not self.loop:  # Otherwise `check_body` follows.
             self.trainable.check()
+        if applied and not self.is_state_checked:
+            self.check_state()
         seconds, self.data_seconds = self.data_seconds, 0.0
         return int(seconds * 1e6)
 

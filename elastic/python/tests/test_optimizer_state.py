@@ -1,0 +1,170 @@
+"""What an optimizer keeps after its first update is restored, or named by step 2."""
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+from harness import PYTHON, ROOT, SCRIPTS, Process, failures, run, weights
+from test_loops import warnings_in
+
+AVERAGES = SCRIPTS / "averages.py"
+OPTIMIZER = SCRIPTS / "optimizer.py"
+
+
+def job(*arguments, nodes=1, flags=(), script=AVERAGES, code=0):
+    flags = [f"--min-nodes={nodes}", "--metrics.log_freq=1", *flags]
+    return run(nodes, *flags, script, "--", *arguments).finish(code)
+
+
+def quiet(*arguments, script=AVERAGES):
+    return weights(Process(PYTHON, script, *arguments).finish())
+
+
+def steps_in(output):
+    return [int(step) for step in re.findall(r"(?m)^step +(\d+)/", output)]
+
+
+def check_kill_and_resume(kind, *options):
+    output = job(kind, 4, *options, 2, nodes=2)
+    assert re.search(" live +0 ", failures()) and not warnings_in(output), output
+    output = job(kind, 6, *options)
+    assert steps_in(output) == [5, 6] and weights(output) == quiet(kind, 6, *options)
+
+
+def test_torchao_s_state_keeps_its_bits_through_a_kill_and_a_resume():
+    check_kill_and_resume("quantized")
+
+
+@pytest.mark.parametrize("kind", ["object", "subclass", "shared"])
+def test_campaign_other_kinds_keep_their_bits_through_a_kill_and_a_resume(kind):
+    check_kill_and_resume(kind, "allow")
+
+
+def test_an_object_gets_a_warning_whose_cure_resumes_the_job():
+    output = job("object", 4)
+    [warning] = warnings_in(output)
+    cure = "call torch.serialization.add_safe_globals([Average])"
+    assert "optimizer.state.weight.average holds an instance of __main__.Average" in warning
+    assert cure in warning
+    assert "finished: step 4" in output
+    assert cure in job("object", 6, code=3).splitlines()[-1]
+    assert weights(job("object", 6, "allow")) == quiet("object", 6)
+
+
+def test_state_that_no_save_can_hold_ends_the_job_in_step_1():
+    output = job("subclass", 9, code=3)
+    last = output.splitlines()[-1]
+    assert "in the update of step 1" in last and max(steps_in(output), default=0) <= 1
+    assert "optimizer.state.weight.average holds an instance of __main__.Tagged" in last
+    assert "add_safe_globals([Tagged])" in last
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("when", ["first", "late"])
+def test_campaign_an_unpicklable_object_asks_for_no_restart(when, nodes):
+    output = job("lock", 9, when, nodes=nodes, flags=["--checkpoint.interval=4"], code=3)
+    assert "state.weight.lock holds an instance of _thread.lock" in output.splitlines()[-1]
+    assert "lost node" not in output
+    assert max(steps_in(output), default=0) <= (4 if when == "late" else 1)
+
+
+def test_campaign_state_under_parameters_as_keys_gets_a_warning():
+    [warning] = warnings_in(job("keyed", 4))
+    assert "optimizer.param_groups.0.own holds a dict with tensors as keys" in warning
+
+
+class Projector:
+    def __init__(self, rows):
+        self.matrix = torch.randn(rows, 1024)
+
+
+def state_with(**entries):
+    from elastic._model.state import State
+
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for parameter in model.parameters() if entries else ():
+        optimizer.state[parameter] = dict(entries)
+    return State(model, optimizer, None, {}, None)
+
+
+def test_an_object_s_tensors_are_sent_like_others_and_it_stays_shared():
+    projector = Projector(1024)
+    sender, receiver = state_with(projector=projector), state_with()
+    with torch.serialization.safe_globals([Projector]):
+        skeleton, _ = sender.export()
+        assert len(skeleton) < 10_000 and not sender.obstacles
+        for entry in receiver.begin_load(skeleton):
+            receiver.tensors[entry.name].copy_(sender.tensors[entry.name])
+        receiver.end_load(1)
+    first, second = (one["projector"] for one in receiver.optimizer.state.values())
+    assert first is second and torch.equal(first.matrix, projector.matrix)
+
+
+def test_a_skeleton_that_is_too_large_for_a_join_is_named():
+    state = state_with(text="x" * (64 << 20))
+    state.export()
+    assert [one.effect.value for one in state.obstacles] == ["no node can join"]
+
+
+@pytest.mark.parametrize("name", ["object-0.5.0", "object", "quantized", "subclass", "shared"])
+def test_campaign_a_stored_job_resumes_with_its_optimizer_s_state(name):
+    """Each fixture has 4 steps, the first by 0.5.0's package. Never record them again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/optimizer-state.tar.gz")
+    Path(name).rename("outputs")
+    kind = name.partition("-")[0]
+    output = job(kind, 6, "allow", script="averages.py")
+    assert steps_in(output) == [5, 6]
+    # Another CPU has recorded it. The last loss follows from an update with the restored state.
+    expected = Process(PYTHON, "averages.py", kind, 6, "allow").finish()
+    resumed, alone = (
+        re.search(r"finished: step 6 +loss (\S+)", one)[1] for one in (output, expected)
+    )
+    assert float(resumed) == pytest.approx(float(alone), abs=2e-5)
+
+
+def reference():
+    """The reference's table: what happens, by the value of `optim`."""
+    page = (ROOT / "docs/reference/trainer.md").read_text()
+    section = page.partition("## Optimizers\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"(?m)^\| (`.*`) \| \*\*(.*?)\.\*\*", section)
+    return {name: verdict for names, verdict in rows for name in re.findall(r"`(\w+)`", names)}
+
+
+def test_the_reference_has_every_value_of_optim():
+    from transformers.training_args import OptimizerNames
+
+    assert reference().keys() == {name.value for name in OptimizerNames}
+
+
+def check_trainer_is_kept(optim, *options):
+    first = job(optim, *options, 2, nodes=2, flags=["--training.steps=5"], script=OPTIMIZER)
+    assert re.search(" live +0 ", failures()) and "restored safely" not in first, first
+    resumed = job(optim, *options, script=OPTIMIZER)
+    assert steps_in(resumed) == [6, 7, 8]
+    assert weights(resumed) == quiet(optim, script=OPTIMIZER)
+
+
+@pytest.mark.parametrize(("optim", "verdict"), reference().items(), ids=reference())
+def test_campaign_each_optim_is_kept_or_named(optim, verdict, monkeypatch):
+    packages = subprocess.check_output("scripts/optimizers.sh", cwd=ROOT, text=True).strip()
+    monkeypatch.setenv("PYTHONPATH", f"{os.environ['PYTHONPATH']}:{packages}")
+    if verdict == "Kept":
+        check_trainer_is_kept(optim)
+    elif verdict == "Refused":
+        assert f"optim={optim!r}" in job(optim, script=OPTIMIZER, code=2)
+    elif verdict == "Not tested":
+        Process(PYTHON, OPTIMIZER, optim, "stock").finish(1)
+    else:
+        # Without checkpoints, only the check after the first update can warn.
+        output = job(optim, flags=["--checkpoint.enable=false"], script=OPTIMIZER)
+        [warning] = [one for one in warnings_in(output) if "cannot be restored" in one]
+        assert ("add_safe_globals" in warning) == (verdict == "Kept if you allow it")
+        assert "finished: step 8" in output
+        if verdict != "Not kept":
+            shutil.rmtree("outputs")
+            check_trainer_is_kept(optim, "allow")
