@@ -114,9 +114,9 @@ def test_a_container_is_read_once_in_an_epoch_and_a_replacement_keeps_the_worker
     type(data).__len__ = lambda _: 8
     reads, read = [0], Contents.read
 
-    def counting(contents, value):
+    def counting(contents, value, holders):
         reads[-1] += value is data.rows
-        return read(contents, value)
+        return read(contents, value, holders)
 
     def after_step(step):
         reads.append(0)
@@ -131,17 +131,31 @@ def test_a_container_is_read_once_in_an_epoch_and_a_replacement_keeps_the_worker
     assert seen[5:10] == [([7, 7], True)] * 5 and seen[12] == ([8, 8], False)
 
 
-def test_a_mapped_file_is_not_read(monkeypatch):
+@pytest.mark.parametrize(
+    "make",
+    [
+        "[numpy.memmap('tokens', mode='r')[i << 20 :][: 1 << 20] for i in range(300)]",
+        "numpy.lib.stride_tricks.sliding_window_view(numpy.zeros(20_000, 'f4'), 500)",
+        "torch.zeros(20_000).unfold(0, 500, 1)",
+    ],
+    ids=["mapped", "array_windows", "tensor_windows"],
+)
+def test_mapped_files_and_overlapping_rows_are_not_read_in_full(make, monkeypatch):
     from elastic._state.contents import Contents
 
     with open("tokens", "wb") as file:
         file.truncate(1 << 30)
-    make = "[numpy.memmap('tokens', mode='r')[i << 20 :][: 1 << 20] for i in range(300)]"
     data, _ = records(monkeypatch, make, "rows[0][0]")
     sizes, write = [], Contents.write
     monkeypatch.setattr(Contents, "write", lambda *of: sizes.append(len(of[1])) or write(*of))
     assert seen_by_fit(data, lambda _: None, epochs=2) == [([0, 0], True)] * 4
     assert 0 < sum(sizes) < 1 << 20
+
+
+def test_another_name_for_a_record_is_no_edit(monkeypatch):
+    data, _ = records(monkeypatch, *CONTAINERS["slots"])
+    seen = seen_by_fit(data, lambda step: setattr(data, "anchor", data.rows[step]), epochs=3)
+    assert seen == [([0, 0], True)] * 6
 
 
 def test_an_epoch_that_was_cut_short_is_followed_by_a_read(monkeypatch):

@@ -6,11 +6,13 @@ import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Container, Iterator
+from functools import cached_property
 from itertools import islice
-from pathlib import PurePath
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from _elastic import native
@@ -29,17 +31,21 @@ CHUNK_BYTES = 64 << 20
 class Contents(nodes.Checksum):
     """Its checksums include addresses, so only those of one process can be compared."""
 
-    def __init__(self, elsewhere: Container[int]) -> None:
-        """`elsewhere` has the `id` of each object that is not read as a part of another."""
+    def __init__(self, excluded: Container[int]) -> None:
         super().__init__()
-        self.elsewhere = elsewhere
-        spans = mapped_spans()
-        self.file_starts = [0, *(span.start for span in spans)]
-        self.file_ends = [0, *(span.stop for span in spans)]
+        self.excluded = excluded
 
-    def read(self, value: Any) -> int | None:
-        """The checksum of `value`, or `None` if it cannot be read."""
-        self.crc, self.root = 0, value
+    @cached_property
+    def files(self) -> list[range]:
+        return [range(0), *mapped_spans()]
+
+    def read(self, value: Any, holders: Container[int | None]) -> int | None:
+        """The checksum of `value`, or `None` if it cannot be read.
+
+        `holders` has the `id` of the objects that lead to it. If a record refers back to one, each
+        chunk would otherwise read all records again.
+        """
+        self.crc, self.root, self.holders = 0, value, holders
         items = iter([value])
         if isinstance(value, dict | list | tuple | deque):
             items = iter(dict.items(value) if isinstance(value, dict) else value)
@@ -57,12 +63,12 @@ class Contents(nodes.Checksum):
 
     def is_mapped(self, address: int) -> bool:
         """A mapped file is not read: it may be far larger than memory."""
-        return address < self.file_ends[bisect_right(self.file_starts, address) - 1]
+        return address in self.files[bisect_right(self.files, address, key=attrgetter("start")) - 1]
 
     def reducer_override(self, value: Any) -> Any:
         if value is int:
             return NotImplemented
-        if id(value) in self.elsewhere and value is not self.root:
+        if id(value) in self.excluded or id(value) in self.holders:
             return int, (), id(value)
         if issubclass(type(value), (nn.Module, dict, list, tuple, deque)):
             return super().reducer_override(value)
@@ -74,10 +80,8 @@ class Contents(nodes.Checksum):
             return self.summarize_tensor(value)
         if issubclass(kind, np.ndarray | np.generic):
             return self.summarize_array(value)
-        if issubclass(kind, array.array | bytearray):
+        if issubclass(kind, array.array):
             return zlib.crc32(value)
-        if issubclass(kind, PurePath):
-            return str(value)
         if package(kind) == "pandas" and kind.__name__ in ("DataFrame", "Series"):
             return self.summarize_table(value)
         fields = nodes.Attributes(value).contents
@@ -85,16 +89,19 @@ class Contents(nodes.Checksum):
             return fields
         # Another library object may fill caches as it is used, so it counts only by its identity.
         is_data = all(issubclass(type(one), DATA) for one in fields.values())
-        if value is not self.root and (is_data or issubclass(kind, HOLDERS)):
-            return id(value), {name: one for name, one in fields.items() if name[:1] != "_"}
-        return id(value)
+        is_read = value is not self.root and (is_data or issubclass(kind, HOLDERS))
+        return id(value), {name: one for name, one in fields.items() if is_read and name[:1] != "_"}
 
     def summarize_tensor(self, tensor: Tensor) -> object:
         if not nodes.has_values(tensor):
             return id(tensor)
         if not tensor.is_cpu or self.is_mapped(tensor.data_ptr()):
             return tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
-        for chunk in chunks_of(tensor):
+        whole = tensor
+        if tensor.nbytes > tensor.untyped_storage().nbytes():
+            # Its rows overlap, as after `unfold`.
+            whole = tensor.new_empty(0, dtype=torch.uint8).set_(tensor.untyped_storage())
+        for chunk in chunks_of(whole):
             dense = chunk.contiguous()
             self.write(ctypes.string_at(dense.data_ptr(), dense.nbytes))
         return tuple(tensor.shape)
@@ -104,7 +111,11 @@ class Contents(nodes.Checksum):
             return values.tolist()
         if values.ndim and self.is_mapped(address := values.__array_interface__["data"][0]):
             return address
-        for chunk in chunks_of(values):
+        whole = base = values
+        while (base := getattr(base, "base", None)) is not None:
+            # Sliding windows are larger than the array that they show.
+            whole = base if isinstance(base, np.ndarray) and base.nbytes < whole.nbytes else whole
+        for chunk in chunks_of(whole):
             self.write(chunk.tobytes())
         return values.shape
 

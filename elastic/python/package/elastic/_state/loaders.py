@@ -37,12 +37,14 @@ class LoaderState:
 
     def read_containers(self, known: dict[int, int | None]) -> dict[int, int | None]:
         """The checksums of the values that the walk does not enter. It reads those not `known`."""
-        contents = Contents(self.walk.nodes.keys() | self.walk.bounds.excluded.keys())
-        return {
-            key: known[key] if key in known else contents.read(node.value)
-            for key, node in self.walk.nodes.items()
-            if node.is_summarized or type(node) is nodes.Opaque
-        }
+        contents, checksums = Contents(self.walk.bounds.excluded), {}
+        by_path = {path: key for key, path in self.walk.paths.items()}
+        for key, node in self.walk.nodes.items():
+            if node.is_summarized or type(node) is nodes.Opaque:
+                path = self.walk.paths[key]
+                holders = {by_path.get(path[:end]) for end in range(1, len(path))}
+                checksums[key] = known[key] if key in known else contents.read(node.value, holders)
+        return checksums
 
     def send(self, epoch: object) -> None:
         """Runs before each step. `epoch` changes when a step has samples of another epoch."""
