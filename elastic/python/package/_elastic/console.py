@@ -47,13 +47,13 @@ class Stream(io.FileIO):
         poll.register(self, select.POLLOUT)
         try:
             while rest:
+                if waits and not poll.poll(0):
+                    native.report_progress()  # A slow reader is no hang of the script.
                 if poll.poll(0 if self.is_stalled and not waits else PATIENCE_MS):
                     # A pipe that is ready takes only this much without blocking.
                     rest = rest[super().write(rest[: select.PIPE_BUF]) or 0 :]
                 elif not waits:
                     break
-                if waits:
-                    native.report_progress()  # A slow reader is no hang of the script.
         except BrokenPipeError:
             return rest[:0], ""  # The reader wants no more, as with `| head`.
         except OSError as error:
