@@ -1,11 +1,13 @@
 """What an optimizer keeps after its first update is restored, or named by step 2."""
 
+import collections
 import os
 import re
 import shutil
 import subprocess
 from pathlib import Path
 
+import numpy
 import pytest
 import torch
 from harness import PYTHON, ROOT, SCRIPTS, Process, failures, run, weights
@@ -92,17 +94,52 @@ def state_with(**entries):
     return State(model, optimizer, None, {}, None)
 
 
-def test_an_object_s_tensors_are_sent_like_others_and_it_stays_shared():
-    projector = Projector(1024)
-    sender, receiver = state_with(projector=projector), state_with()
+def transferred(**entries):
+    """The size of the skeleton, and each parameter's state in a rank that has received it."""
+    sender, receiver = state_with(**entries), state_with()
     with torch.serialization.safe_globals([Projector]):
         skeleton, _ = sender.export()
-        assert len(skeleton) < 10_000 and not sender.obstacles
+        assert not sender.obstacles
         for entry in receiver.begin_load(skeleton):
             receiver.tensors[entry.name].copy_(sender.tensors[entry.name])
         receiver.end_load(1)
-    first, second = (one["projector"] for one in receiver.optimizer.state.values())
-    assert first is second and torch.equal(first.matrix, projector.matrix)
+    return len(skeleton), list(receiver.optimizer.state.values())
+
+
+def test_an_object_s_tensors_are_sent_like_others_and_it_stays_shared():
+    projector = Projector(1024)
+    size, (first, second) = transferred(projector=projector)
+    assert size < 10_000 and first["projector"] is second["projector"]
+    assert torch.equal(first["projector"].matrix, projector.matrix)
+
+
+def test_views_in_objects_still_share_their_memory():
+    whole, part = Projector(2), Projector(1)
+    part.matrix = whole.matrix[1]
+    _, (state, _) = transferred(whole=whole, part=part)
+    state["whole"].matrix.fill_(7)
+    assert state["part"].matrix[0] == 7
+
+
+@pytest.mark.parametrize("value", [collections.deque([1]), numpy.ones(1)], ids=["deque", "array"])
+def test_add_safe_globals_is_not_advised_where_it_would_not_help(value):
+    state = state_with(history=value)
+    skeleton, _ = state.export()
+    [obstacle] = state.obstacles
+    assert obstacle.entry == "optimizer.state.weight.history"
+    assert obstacle.cure.startswith("use tensors")
+    with pytest.raises(ValueError, match="cannot be restored safely: use tensors"):
+        state.begin_load(skeleton)
+
+
+def test_entries_under_tensors_as_keys_keep_their_released_names():
+    from elastic._model.state import map_leaves
+
+    def names(*keys):
+        return list(map_leaves(dict.fromkeys(keys), "ema", lambda name, _: name).values())
+
+    assert names(torch.ones(1), torch.zeros(1)) == ["ema.tensor([1.])", "ema.tensor([0.])"]
+    assert names(torch.ones(1), torch.ones(1)) == ["ema.0", "ema.1"]
 
 
 def test_a_skeleton_that_is_too_large_for_a_join_is_named():

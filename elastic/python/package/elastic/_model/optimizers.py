@@ -44,7 +44,8 @@ class Optimizers(Optimizer):
         groups: list[dict[str, Any]] = []
         for member in self.members:
             own, first = member.state_dict(), sum(len(group["params"]) for group in groups)
-            if extra := own.keys() - {"state", "param_groups"}:
+            shared = {key for key in own["state"] if type(key) is not int}
+            if extra := own.keys() - {"state", "param_groups"} | shared:
                 name = type(member).__name__
                 raise TypeError(f"{name} cannot be one of several optimizers: it saves {extra}")
             state |= {first + index: value for index, value in own["state"].items()}

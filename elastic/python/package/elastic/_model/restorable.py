@@ -6,20 +6,24 @@ A skeleton is loaded with `weights_only`, which builds only the classes that PyT
 
 import io
 import pickle
-from collections import OrderedDict
+import sys
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from enum import Enum
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.serialization import get_unsafe_globals_in_checkpoint
+from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
 from _elastic import native
 
 from .._base.exceptions import Unsavable
 
 SCALARS = (type(None), bool, int, float, str)
+# Ends the name of an entry that is a key of a dict.
+KEYS = "keys()"
 USE_PLAIN_DATA = "use tensors, numbers, strings, lists and dicts"
 
 
@@ -52,67 +56,80 @@ def allow(names: list[str]) -> str:
     return f"call torch.serialization.add_safe_globals([{listed}]) before training"
 
 
-def unsafe_classes(saved: bytes) -> list[str]:
+def can_load(saved: bytes) -> bool:
     try:
-        return get_unsafe_globals_in_checkpoint(io.BytesIO(saved))
+        torch.load(io.BytesIO(saved), "cpu", weights_only=True)
     except pickle.UnpicklingError:
-        return []
+        return False
+    return True
+
+
+def cure_for(saved: bytes) -> str:
+    """Advises `add_safe_globals` only if a trial shows that it helps. For a deque it does not."""
+    with suppress(pickle.UnpicklingError):
+        names = get_unsafe_globals_in_checkpoint(io.BytesIO(saved))
+        places = (name.rpartition(".") for name in names)
+        found: list[Any] = [getattr(sys.modules.get(at), name, None) for at, _, name in places]
+        if all(isinstance(one, type) for one in found):
+            with safe_globals(found):
+                return allow(names) if can_load(saved) else USE_PLAIN_DATA
+    return USE_PLAIN_DATA
 
 
 def load(saved: bytes) -> Any:
     try:
         return torch.load(io.BytesIO(saved), weights_only=True)
     except pickle.UnpicklingError as error:
-        if names := unsafe_classes(saved):
-            raise ValueError(
-                f"the saved state holds an instance of {min(names)}, which is restored only if the "
-                f"script allows it: {allow(names)}"
-            ) from error
-        raise
+        names = get_unsafe_globals_in_checkpoint(io.BytesIO(saved))
+        holds = ", ".join(sorted(names)) or "an object"
+        obstacle = Obstacle("the saved state", holds, cure_for(saved), Effect.NO_LOAD)
+        raise ValueError(str(obstacle)) from error
 
 
-def try_round_trip(entry: str, value: object) -> Obstacle | None:
+def try_round_trip(entries: dict[str, object]) -> Obstacle | None:
+    """Saves and loads these values of one class. An obstacle names the first of them."""
+    entry, value = next(iter(entries.items()))
     holds, file = f"an instance of {class_name(type(value))}", io.BytesIO()
     try:
-        torch.save(value, file)
+        torch.save(list(entries.values()), file)
     except (pickle.PickleError, AttributeError, TypeError):
         return Obstacle(entry, holds, USE_PLAIN_DATA, Effect.NO_SAVE)
-    try:
-        torch.load(io.BytesIO(file.getvalue()), weights_only=True)
-    except pickle.UnpicklingError:
-        names = unsafe_classes(file.getvalue())
-        # The loader also refuses to fill a subclass of list or dict that was allowed.
-        can_allow = names and not isinstance(value, list | dict)
-        return Obstacle(entry, holds, allow(names) if can_allow else USE_PLAIN_DATA, Effect.NO_LOAD)
-    return None
+    saved = file.getvalue()
+    return None if can_load(saved) else Obstacle(entry, holds, cure_for(saved), Effect.NO_LOAD)
 
 
-def obstacles(entry: str, value: Any, tried: set[int]) -> Iterator[Obstacle]:
-    """Searches a part of a skeleton. Only what is not plain data costs a trial save and load."""
+def unusual_entries(entry: str, value: Any) -> Iterator[tuple[str, object]]:
+    """The parts of a skeleton that are not plain data, including keys."""
     items: Any = ()
-    if isinstance(value, dict) and any(isinstance(key, Tensor) for key in value):
-        # A load would give copies as keys, under which the owner finds nothing.
-        cure = "keep each parameter's values in the optimizer's `state`"
-        yield Obstacle(entry, "a dict with tensors as keys", cure, Effect.LOST)
-    elif type(value) in (dict, OrderedDict):
-        items = [*value.items(), *((key, key) for key in value)]
+    if type(value) in (dict, OrderedDict):
+        items = [*value.items(), *((KEYS, key) for key in value)]
     elif type(value) in (list, tuple):
         items = enumerate(value)
-    elif not (type(value) is bytes and value) and id(value) not in tried:
-        tried.add(id(value))
-        yield from filter(None, [try_round_trip(entry, value)])
+    elif not (type(value) is bytes and value):  # Empty bytes are pickled as a call of `bytes`.
+        yield entry, value
     for key, item in items:
         if type(item) not in SCALARS:
-            yield from obstacles(f"{entry}.{key}".lstrip("."), item, tried)
+            label = key if type(key) in SCALARS else type(key).__name__
+            yield from unusual_entries(f"{entry}.{label}".lstrip("."), item)
 
 
 def find_obstacles(skeleton: dict[str, Any]) -> list[Obstacle]:
-    """Raises for an entry that cannot even be saved."""
-    parts = skeleton["trees"] | skeleton.get("subclasses", {})
-    found = list(obstacles("", parts, set()))
-    for obstacle in found:
-        if obstacle.effect is Effect.NO_SAVE:
-            raise Unsavable(str(obstacle))
+    """At most one for each class. Raises for an entry that cannot even be saved."""
+    by_class = defaultdict[type, dict[str, object]](dict)
+    for entry, value in unusual_entries("", skeleton["trees"] | skeleton.get("subclasses", {})):
+        by_class[type(value)][entry] = value
+    found = []
+    for kind, entries in by_class.items():
+        first = next(iter(entries))
+        if issubclass(kind, Tensor) and first.startswith("optimizer.") and first.endswith(KEYS):
+            # A load gives copies as keys, under which the optimizer finds nothing.
+            cure = "keep each parameter's values in the optimizer's `state`"
+            entry = first.removesuffix(f".{KEYS}")
+            found.append(Obstacle(entry, "a dict with tensors as keys", cure, Effect.LOST))
+        elif obstacle := try_round_trip(entries):
+            if obstacle.effect is Effect.NO_SAVE:
+                raise Unsavable(str(obstacle))
+            found.append(obstacle)
     return found
 
 

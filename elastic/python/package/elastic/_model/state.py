@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from .._base.exceptions import Unsavable
-from .._base.tensors import Memory, digest, memory_of, tensors_in
+from .._base.tensors import Memory, digest, memory_of
 from .._process import warn
 from . import restorable
-from .wrappers import Subclass, is_record, split_subclass
+from .wrappers import Subclass, is_record, separable_records, split_subclass
 
 # The key in `State.parts` of the script's own loop. Either the script or a checkpoint may lack it.
 LOOP = "train_state.loop"
@@ -70,10 +70,11 @@ def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any
     if isinstance(value, dict):
         # Keeps the type, and the version numbers that a module's state dict has as an attribute.
         result = copy.copy(value)
-        for index, (key, item) in enumerate(value.items()):
-            # Two tensors may print alike.
-            label = index if isinstance(key, Tensor) else key
-            result[key] = map_leaves(item, f"{name}.{label}" if name else key, convert)
+        names = [f"{name}.{key}" if name else key for key in value]
+        if len(set(names)) < len(names):  # Tensors as keys may print alike.
+            names = [f"{name}.{index}" for index in range(len(names))]
+        for inner, (key, item) in zip(names, value.items(), strict=True):
+            result[key] = map_leaves(item, inner, convert)
         return result
     if type(value) in (list, tuple):
         return type(value)(map_leaves(item, f"{name}.{i}", convert) for i, item in enumerate(value))
@@ -83,7 +84,10 @@ def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any
 class Extraction:
     """Replaces the tensors in state dicts by `None`, and keeps them by name."""
 
-    def __init__(self) -> None:
+    def __init__(self, optimizer_state: dict[str, Any]) -> None:
+        leaves: list[object] = []
+        map_leaves(optimizer_state, "optimizer", lambda _, leaf: leaves.append(leaf))
+        self.separable = separable_records(leaves)
         self.tensors: dict[str, Tensor] = {}
         self.specs: dict[str, Any] = {}
         # The fields of a `Subclass`, after those of any that it wraps.
@@ -93,7 +97,7 @@ class Extraction:
 
     def take(self, prefix: str, name: str, value: Any) -> Any:
         take = partial(self.take, prefix)
-        if prefix == "optimizer" and is_record(value) and list(tensors_in(vars(value))):
+        if id(value) in self.separable:
             if id(value) not in self.records:
                 record = self.records[id(value)] = copy.copy(value)
                 vars(record).update(map_leaves(vars(value), name, take))
@@ -223,7 +227,7 @@ class State:
         if shared := {key: state for key, state in by_index.items() if type(key) is not int}:
             trees["optimizer"][SHARED_STATE] = shared
         trees["optimizer"]["state"] = by_name
-        extraction = Extraction()
+        extraction = Extraction(trees["optimizer"])
         for prefix in trees:
             trees[prefix] = map_leaves(trees[prefix], prefix, partial(extraction.take, prefix))
         self.tensors = extraction.tensors

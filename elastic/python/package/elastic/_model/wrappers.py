@@ -3,12 +3,15 @@
 The inner tensors are then saved and sent like all others, and arrive on the receiver's own device.
 """
 
+from collections import Counter
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from .._base.exceptions import Unsavable
+from .._base.tensors import tensors_in
 from .restorable import SCALARS, allow, class_name
 
 # The methods with which a class decides for itself how it is pickled.
@@ -58,6 +61,17 @@ def is_record(value: object) -> bool:
     if any(getattr(kind, name, None) is not getattr(object, name, None) for name in PICKLING):
         return False
     return all(map(is_plain, fields.values()))
+
+
+def separable_records(values: list[object]) -> set[int]:
+    """The `id` of each record whose tensors share no memory, which only pickling would preserve."""
+    storages = {
+        id(value): [one.untyped_storage().data_ptr() for one in tensors_in(vars(value))]
+        for value in values
+        if is_record(value)
+    }
+    users = Counter(chain.from_iterable(storages.values()))
+    return {key for key, own in storages.items() if own and all(users[one] == 1 for one in own)}
 
 
 def is_plain(value: Any) -> bool:
