@@ -1,14 +1,13 @@
 """Reads all of a large container, where the `Checksum` of each step reads only a part."""
 
 import array
-import ctypes
 import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Container, Iterator
 from functools import cached_property
 from itertools import islice
-from operator import attrgetter
+from operator import attrgetter, mul
 from typing import Any
 
 import numpy as np
@@ -24,8 +23,9 @@ from .walk import DATA, HOLDERS
 
 # The items that are pickled at a time. A pickler's memory grows with the objects that it has seen.
 CHUNK_ITEMS = 10_000
-# The bytes of a tensor or an array that are read at a time, which may take a copy.
+# The bytes of an array that are read at a time, which may take a copy.
 CHUNK_BYTES = 64 << 20
+INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Contents(nodes.Checksum):
@@ -77,7 +77,11 @@ class Contents(nodes.Checksum):
     def summarize(self, value: Any) -> object:
         kind = type(value)
         if issubclass(kind, Tensor):
-            return self.summarize_tensor(value)
+            if not (nodes.has_values(value) and value.is_cpu):
+                return id(value)
+            # NumPy lacks some dtypes, such as bfloat16.
+            integers = value.detach().view(INTEGERS.get(value.itemsize, value.dtype))
+            return self.summarize_array(integers.numpy())
         if issubclass(kind, np.ndarray | np.generic):
             return self.summarize_array(value)
         if issubclass(kind, array.array):
@@ -92,32 +96,19 @@ class Contents(nodes.Checksum):
         is_read = value is not self.root and (is_data or issubclass(kind, HOLDERS))
         return id(value), {name: one for name, one in fields.items() if is_read and name[:1] != "_"}
 
-    def summarize_tensor(self, tensor: Tensor) -> object:
-        if not nodes.has_values(tensor):
-            return id(tensor)
-        if not tensor.is_cpu or self.is_mapped(tensor.data_ptr()):
-            return tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
-        whole = tensor
-        if tensor.nbytes > tensor.untyped_storage().nbytes():
-            # Its rows overlap, as after `unfold`.
-            whole = tensor.new_empty(0, dtype=torch.uint8).set_(tensor.untyped_storage())
-        for chunk in chunks_of(whole):
-            dense = chunk.contiguous()
-            self.write(ctypes.string_at(dense.data_ptr(), dense.nbytes))
-        return tuple(tensor.shape)
-
     def summarize_array(self, values: Any) -> object:
         if values.dtype.hasobject:
             return values.tolist()
-        if values.ndim and self.is_mapped(address := values.__array_interface__["data"][0]):
+        if values.ndim and self.is_mapped(address := values.ctypes.data):
             return address
-        whole = base = values
-        while (base := getattr(base, "base", None)) is not None:
-            # Sliding windows are larger than the array that they show.
-            whole = base if isinstance(base, np.ndarray) and base.nbytes < whole.nbytes else whole
-        for chunk in chunks_of(whole):
+        shape, size = values.shape, values.itemsize
+        span = size + sum(map(mul, shape, values.strides)) - sum(values.strides)
+        if span < values.nbytes and min(values.strides) >= 0:
+            # Sliding windows overlap, and are far larger than their memory.
+            values = np.lib.stride_tricks.as_strided(values, [span // size], [size])
+        for chunk in chunks_of(values):
             self.write(chunk.tobytes())
-        return values.shape
+        return shape
 
     def summarize_table(self, table: Any) -> object:
         """Reads a DataFrame or a Series by its values, since pandas may rearrange its memory."""
@@ -131,7 +122,7 @@ class Contents(nodes.Checksum):
 
 
 def chunks_of(values: Any) -> Iterator[Any]:
-    """Splits a tensor or an array into parts of at most `CHUNK_BYTES`."""
+    """Splits an array into parts of at most `CHUNK_BYTES`."""
     if values.nbytes <= CHUNK_BYTES or not values.ndim:
         yield values
     elif rows := CHUNK_BYTES * len(values) // values.nbytes:
