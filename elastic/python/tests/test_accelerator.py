@@ -293,6 +293,14 @@ def test_a_plain_backward_is_refused_with_its_replacement(shard, layers, steps) 
     assert not re.search("shard=|count_items", str(raised.value))
 
 
+def test_a_plain_backward_after_the_accelerator_s_gets_the_same_advice() -> None:
+    from _elastic.launch import advice_for
+
+    with pytest.raises(RuntimeError) as raised:
+        train("model(x).mean().backward()", gradient_accumulation_steps=1)
+    assert "call accelerator.backward(loss) instead" in advice_for(raised.value)
+
+
 def test_a_prepared_teacher_may_be_torchscript() -> None:
     found = []
     for convert in (lambda module: module, torch.jit.script):

@@ -262,8 +262,18 @@ def test_a_torchscript_submodule_is_refused_by_name(shard: bool, is_traced: bool
     inner = torch.jit.trace(inner, torch.ones(2)) if is_traced else torch.jit.script(inner)
     model = nn.Sequential(nn.Linear(2, 2))
     model.add_module("features", inner)
-    with pytest.raises(TypeError, match="the submodule features of the model is TorchScript"):
+    with pytest.raises(TypeError, match="the submodule 'features' of the model is TorchScript"):
         fit(model=model, shard=shard)
+
+
+def test_an_optimizer_with_its_own_form_of_state_dict_is_refused_by_name() -> None:
+    class Lookahead(torch.optim.SGD):
+        def state_dict(self) -> Any:
+            return {"inner": super().state_dict()}
+
+    model = nn.Linear(2, 1)
+    with pytest.raises(TypeError, match=r"Lookahead.state_dict\(\) lacks"):
+        fit(model=model, optimizer=Lookahead(model.parameters()))
 
 
 def test_the_seed_changes_the_run_and_loader_workers_do_not() -> None:

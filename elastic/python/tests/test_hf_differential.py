@@ -187,7 +187,7 @@ def test_what_is_not_allowed_is_refused_by_name() -> None:
         build(partial(ours, shard=True), "causal", optim="adafactor").train()
     trainer = build(ours, "causal")
     trainer.model.features = torch.jit.script(torch.nn.Linear(1, 1))
-    with pytest.raises(TypeError, match="submodule features of the model is TorchScript"):
+    with pytest.raises(TypeError, match="submodule 'features' of the model is TorchScript"):
         trainer.train()
     trainer = build(ours, "causal", max_steps=1, save_only_model=True)
     trainer.train()

@@ -49,7 +49,7 @@ def test_campaign_other_kinds_keep_their_bits_through_a_kill_and_a_resume(kind):
 def test_an_object_gets_a_warning_whose_cure_resumes_the_job():
     output = job("object", 4)
     [warning] = warnings_in(output)
-    cure = "call torch.serialization.add_safe_globals([Average])"
+    cure = "add `import torch; torch.serialization.add_safe_globals([Average])`"
     assert "optimizer.state.weight.average holds an instance of __main__.Average" in warning
     assert cure in warning
     assert "finished: step 4" in output

@@ -26,7 +26,7 @@ from _elastic import launch
 
 from .._base import presence
 from .._base.coroutine import Coroutine
-from .._base.exceptions import add_adviser
+from .._base.exceptions import OWN_BACKWARD, add_adviser
 from .._base.patching import patched
 from .._data.batches import Generators
 from .._data.sampled import sampler_of
@@ -101,6 +101,7 @@ class Driver(Accumulating):
         """Starts the trainer, and yields each epoch from the job's current one on."""
         keys = self.build()
         add_adviser(advise_on_division)
+        add_adviser(advise_on_backward)
         self.scopes = Scopes(self.script.tracker, consumer())
         turns = train(self.script, keys)
         self.trainer = Coroutine(lambda: self.serve(turns))
@@ -431,6 +432,13 @@ def advise_on_division(error: BaseException) -> str | None:
             f"iterations even without accumulation: divide by it only under {GUARD}"
         )
     return None
+
+
+def advise_on_backward(error: BaseException) -> str | None:
+    """Autograd cannot add to the placeholder that a gradient is after `accelerator.backward`."""
+    names = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)]
+    is_own = names[-1:] == ["_engine_run_backward"] and "run_backward" not in names
+    return OWN_BACKWARD if is_own and "single memory location" in str(error) else None
 
 
 def restart(why: str) -> NoReturn:

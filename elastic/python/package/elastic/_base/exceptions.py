@@ -16,8 +16,8 @@ LESS_MEMORY = (
     "longest samples, use activation checkpointing, or shard the model over more GPUs"
 )
 OWN_BACKWARD = (
-    "the loop calls loss.backward(), whose gradient never reaches the other ranks: call "
-    "accelerator.backward(loss) instead, once for each batch, with the sum of its losses"
+    "the loop calls loss.backward() itself: call accelerator.backward(loss) instead, once for each "
+    "batch, with the sum of its losses"
 )
 
 

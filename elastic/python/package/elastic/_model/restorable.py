@@ -53,7 +53,9 @@ def class_name(kind: type) -> str:
 
 def allow(names: list[str]) -> str:
     listed = ", ".join(sorted(name.removeprefix("__main__.") for name in names))
-    return f"call torch.serialization.add_safe_globals([{listed}]) before training"
+    modules = sorted({name.rpartition(".")[0] for name in names} - {"__main__"} | {"torch"})
+    code = f"import {', '.join(modules)}; torch.serialization.add_safe_globals([{listed}])"
+    return f"add `{code}` before training"
 
 
 def can_load(saved: bytes) -> bool:
@@ -80,9 +82,7 @@ def load(saved: bytes) -> Any:
     try:
         return torch.load(io.BytesIO(saved), weights_only=True)
     except pickle.UnpicklingError as error:
-        names = get_unsafe_globals_in_checkpoint(io.BytesIO(saved))
-        holds = ", ".join(sorted(names)) or "an object"
-        obstacle = Obstacle("the saved state", holds, cure_for(saved), Effect.NO_LOAD)
+        obstacle = Obstacle("the saved state", "an object", cure_for(saved), Effect.NO_LOAD)
         raise ValueError(str(obstacle)) from error
 
 

@@ -37,7 +37,7 @@ def refuse_torchscript(model: nn.Module) -> None:
     for name, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule):
             raise TypeError(
-                f"{f'the submodule {name} of ' if name else ''}the model is TorchScript, whose "
+                f"{f'the submodule {name!r} of ' if name else ''}the model is TorchScript, whose "
                 "parameters and attributes elastic cannot track: leave out torch.jit.script and "
                 "trace, or keep a frozen module outside the model that you train"
             )
@@ -60,6 +60,12 @@ def check_model(
             raise TypeError(
                 "ReduceLROnPlateau needs a metric: put it into state, not scheduler, and step it "
                 "in after_validation"
+            )
+    for one in members(optimizer):
+        if not one.state_dict().keys() >= {"state", "param_groups"}:
+            raise TypeError(
+                f"{type(one).__name__}.state_dict() lacks PyTorch's keys state and param_groups, "
+                "so it cannot be saved: use another optimizer, or `elastic torchrun`"
             )
     trained = {p for group in optimizer.param_groups for p in group["params"]}
     if not trained <= set(model.parameters()):
