@@ -41,7 +41,10 @@ CONTAINERS = {
     "slots": ("[Slotted(0, text(i)) for i in range(N)]", "rows[AT].label"),
     "namespaces": ("[types.SimpleNamespace(label=0) for _ in range(N)]", "rows[AT].label"),
     "tensors": ("[torch.zeros(2, dtype=torch.bfloat16) for _ in range(N)]", "rows[AT].data[1]"),
-    "arrays": ("[numpy.zeros(2) for _ in range(N)]", "rows[AT][1]"),
+    "arrays": (
+        "[numpy.zeros(2) if i else numpy.ones((9, 5))[:0, 0] for i in range(N)]",
+        "rows[AT][1]",
+    ),
     "windows": ("torch.zeros(100_000).unfold(0, 8, 1)", "rows.data[99_992, 7]"),
     "reversed": ("numpy.zeros(40_000_000, 'f4')[::-1]", "rows[12_345_678]"),
     "array_module": ("array.array('q', [0] * N)", "rows[AT]"),

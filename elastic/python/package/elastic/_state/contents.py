@@ -23,6 +23,8 @@ from .walk import DATA, HOLDERS
 
 # The items that are pickled at a time. A pickler's memory grows with the objects that it has seen.
 CHUNK_ITEMS = 10_000
+# Each chunk reads what the records share again, which may be as large as all of them.
+MAX_CHUNKS = 16
 # The bytes of an array that are read at a time, which may take a copy.
 CHUNK_BYTES = 64 << 20
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -46,11 +48,12 @@ class Contents(nodes.Checksum):
         chunk would otherwise read all records again.
         """
         self.crc, self.root, self.holders = 0, value, holders
-        items = iter([value])
+        items, size = iter([value]), CHUNK_ITEMS
         if isinstance(value, dict | list | tuple | deque):
             items = iter(dict.items(value) if isinstance(value, dict) else value)
+            size = max(size, len(value) // MAX_CHUNKS)
         try:
-            while chunk := list(islice(items, CHUNK_ITEMS)):
+            while chunk := list(islice(items, size)):
                 self.clear_memo()
                 self.dump(chunk)
         except Exception:  # It nests too deeply, or pandas cannot hash a column.
@@ -80,7 +83,7 @@ class Contents(nodes.Checksum):
             if not (nodes.has_values(value) and value.is_cpu):
                 return id(value)
             # NumPy lacks some dtypes, such as bfloat16.
-            integers = value.detach().view(INTEGERS.get(value.itemsize, value.dtype))
+            integers = value.detach().resolve_conj().view(INTEGERS.get(value.itemsize, value.dtype))
             return self.summarize_array(integers.numpy())
         if issubclass(kind, np.ndarray | np.generic):
             return self.summarize_array(value)
@@ -103,7 +106,7 @@ class Contents(nodes.Checksum):
             return address
         shape, size = values.shape, values.itemsize
         span = size + sum(map(mul, shape, values.strides)) - sum(values.strides)
-        if span < values.nbytes and min(values.strides) >= 0:
+        if 0 < span < values.nbytes and min(values.strides) >= 0:
             # Sliding windows overlap, and are far larger than their memory.
             values = np.lib.stride_tricks.as_strided(values, [span // size], [size])
         for chunk in chunks_of(values):
