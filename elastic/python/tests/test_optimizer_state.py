@@ -49,7 +49,7 @@ def test_campaign_other_kinds_keep_their_bits_through_a_kill_and_a_resume(kind):
 def test_an_object_gets_a_warning_whose_cure_resumes_the_job():
     output = job("object", 4)
     [warning] = warnings_in(output)
-    cure = "add `import torch; torch.serialization.add_safe_globals([Average])`"
+    cure = "add `torch.serialization.add_safe_globals([Average])`"
     assert "optimizer.state.weight.average holds an instance of __main__.Average" in warning
     assert cure in warning
     assert "finished: step 4" in output
@@ -128,8 +128,28 @@ def test_add_safe_globals_is_not_advised_where_it_would_not_help(value):
     [obstacle] = state.obstacles
     assert obstacle.entry == "optimizer.state.weight.history"
     assert obstacle.cure.startswith("use tensors")
-    with pytest.raises(ValueError, match="cannot be restored safely: use tensors"):
+    with pytest.raises(ValueError, match="cannot be restored safely"):
         state.begin_load(skeleton)
+
+
+class Counted:
+    built = 0
+
+    def __init__(self):
+        Counted.built += 1
+
+    def __reduce__(self):
+        return Counted, ()
+
+
+def test_a_load_builds_no_class_that_was_not_allowed():
+    state = state_with(harmless={1}, counted={Counted()})
+    skeleton, _ = state.export()
+    assert [one.entry for one in state.obstacles] == ["optimizer.state.weight.counted"]
+    built = Counted.built
+    with pytest.raises(ValueError, match=f"import {__name__}; .*add_safe_globals.*Counted"):
+        state.begin_load(skeleton)
+    assert Counted.built == built
 
 
 def test_entries_under_tensors_as_keys_keep_their_released_names():
@@ -139,7 +159,7 @@ def test_entries_under_tensors_as_keys_keep_their_released_names():
         return list(map_leaves(dict.fromkeys(keys), "ema", lambda name, _: name).values())
 
     assert names(torch.ones(1), torch.zeros(1)) == ["ema.tensor([1.])", "ema.tensor([0.])"]
-    assert names(torch.ones(1), torch.ones(1)) == ["ema.0", "ema.1"]
+    assert names(torch.ones(1), torch.ones(1)) == ["ema.tensor([1.]).0", "ema.tensor([1.]).1"]
 
 
 def test_a_skeleton_that_is_too_large_for_a_join_is_named():

@@ -9,7 +9,6 @@ import pickle
 import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
-from contextlib import suppress
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -51,51 +50,48 @@ def class_name(kind: type) -> str:
     return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
 
 
-def allow(names: list[str]) -> str:
-    listed = ", ".join(sorted(name.removeprefix("__main__.") for name in names))
-    modules = sorted({name.rpartition(".")[0] for name in names} - {"__main__"} | {"torch"})
-    code = f"import {', '.join(modules)}; torch.serialization.add_safe_globals([{listed}])"
-    return f"add `{code}` before training"
+def allow(kinds: list[type]) -> str:
+    modules = sorted({kind.__module__ for kind in kinds} - {"__main__"})
+    listed = ", ".join(sorted(class_name(kind).removeprefix("__main__.") for kind in kinds))
+    imports = "".join(f"import {module}; " for module in modules)
+    return f"add `{imports}torch.serialization.add_safe_globals([{listed}])` before training"
 
 
-def can_load(saved: bytes) -> bool:
+def unsafe_classes(saved: bytes) -> list[type]:
+    """The classes that a load refuses. It is empty if the load also needs something else."""
     try:
-        torch.load(io.BytesIO(saved), "cpu", weights_only=True)
-    except pickle.UnpicklingError:
-        return False
-    return True
-
-
-def cure_for(saved: bytes) -> str:
-    """Advises `add_safe_globals` only if a trial shows that it helps. For a deque it does not."""
-    with suppress(pickle.UnpicklingError):
         names = get_unsafe_globals_in_checkpoint(io.BytesIO(saved))
-        places = (name.rpartition(".") for name in names)
-        found: list[Any] = [getattr(sys.modules.get(at), name, None) for at, _, name in places]
-        if all(isinstance(one, type) for one in found):
-            with safe_globals(found):
-                return allow(names) if can_load(saved) else USE_PLAIN_DATA
-    return USE_PLAIN_DATA
+    except pickle.UnpicklingError:
+        return []
+    places = (name.rpartition(".") for name in names)
+    found: list[Any] = [getattr(sys.modules.get(module), name, None) for module, _, name in places]
+    return found if all(isinstance(one, type) for one in found) else []
 
 
 def load(saved: bytes) -> Any:
     try:
         return torch.load(io.BytesIO(saved), weights_only=True)
     except pickle.UnpicklingError as error:
-        obstacle = Obstacle("the saved state", "an object", cure_for(saved), Effect.NO_LOAD)
+        # No trial of the cure here: it would build whatever classes the checkpoint names.
+        cure = allow(kinds) if (kinds := unsafe_classes(saved)) else USE_PLAIN_DATA
+        obstacle = Obstacle("the saved state", "an object", cure, Effect.NO_LOAD)
         raise ValueError(str(obstacle)) from error
 
 
-def try_round_trip(entries: dict[str, object]) -> Obstacle | None:
-    """Saves and loads these values of one class. An obstacle names the first of them."""
-    entry, value = next(iter(entries.items()))
-    holds, file = f"an instance of {class_name(type(value))}", io.BytesIO()
+def round_trip(value: object) -> tuple[str, Effect] | None:
+    """Saves and loads a value of this process. Returns the cure and the effect of a failure."""
+    file = io.BytesIO()
     try:
-        torch.save(list(entries.values()), file)
+        torch.save(value, file)
     except (pickle.PickleError, AttributeError, TypeError):
-        return Obstacle(entry, holds, USE_PLAIN_DATA, Effect.NO_SAVE)
-    saved = file.getvalue()
-    return None if can_load(saved) else Obstacle(entry, holds, cure_for(saved), Effect.NO_LOAD)
+        return USE_PLAIN_DATA, Effect.NO_SAVE
+    kinds = unsafe_classes(file.getvalue())
+    try:
+        with safe_globals([*kinds]):
+            torch.load(io.BytesIO(file.getvalue()), "cpu", weights_only=True)
+    except Exception:  # Allowing a deque does not help, and a class's own code may raise.
+        return USE_PLAIN_DATA, Effect.NO_LOAD
+    return (allow(kinds), Effect.NO_LOAD) if kinds else None
 
 
 def unusual_entries(entry: str, value: Any) -> Iterator[tuple[str, object]]:
@@ -115,21 +111,22 @@ def unusual_entries(entry: str, value: Any) -> Iterator[tuple[str, object]]:
 
 def find_obstacles(skeleton: dict[str, Any]) -> list[Obstacle]:
     """At most one for each class. Raises for an entry that cannot even be saved."""
-    by_class = defaultdict[type, dict[str, object]](dict)
+    by_class = defaultdict[type, list[tuple[str, object]]](list)
     for entry, value in unusual_entries("", skeleton["trees"] | skeleton.get("subclasses", {})):
-        by_class[type(value)][entry] = value
+        by_class[type(value)].append((entry, value))
     found = []
     for kind, entries in by_class.items():
-        first = next(iter(entries))
+        first = entries[0][0]
         if issubclass(kind, Tensor) and first.startswith("optimizer.") and first.endswith(KEYS):
             # A load gives copies as keys, under which the optimizer finds nothing.
             cure = "keep each parameter's values in the optimizer's `state`"
             entry = first.removesuffix(f".{KEYS}")
             found.append(Obstacle(entry, "a dict with tensors as keys", cure, Effect.LOST))
-        elif obstacle := try_round_trip(entries):
-            if obstacle.effect is Effect.NO_SAVE:
-                raise Unsavable(str(obstacle))
-            found.append(obstacle)
+        elif failure := round_trip([value for _, value in entries]):
+            entry = next((entry for entry, value in entries if round_trip(value)), first)
+            found.append(Obstacle(entry, f"an instance of {class_name(kind)}", *failure))
+            if found[-1].effect is Effect.NO_SAVE:
+                raise Unsavable(str(found[-1]))
     return found
 
 

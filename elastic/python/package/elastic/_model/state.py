@@ -3,6 +3,7 @@
 import copy
 import io
 import warnings
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -72,7 +73,8 @@ def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any
         result = copy.copy(value)
         names = [f"{name}.{key}" if name else key for key in value]
         if len(set(names)) < len(names):  # Tensors as keys may print alike.
-            names = [f"{name}.{index}" for index in range(len(names))]
+            counts = Counter(names)
+            names = [f"{one}.{at}" if counts[one] > 1 else one for at, one in enumerate(names)]
         for inner, (key, item) in zip(names, value.items(), strict=True):
             result[key] = map_leaves(item, inner, convert)
         return result

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from .._base.exceptions import Unsavable
 from .._base.tensors import tensors_in
+from .absent import storage_id
 from .restorable import SCALARS, allow, class_name
 
 # The methods with which a class decides for itself how it is pickled.
@@ -48,7 +49,7 @@ def split_subclass(entry: str, tensor: Any) -> tuple[Subclass, dict[str, Tensor]
     else:
         raise Unsavable(f"{refusal}: use plain tensors, or give the class __tensor_flatten__")
     if kind not in torch.serialization.get_safe_globals():
-        raise Unsavable(f"{refusal}: use plain tensors, or {allow([class_name(kind)])}")
+        raise Unsavable(f"{refusal}: use plain tensors, or {allow([kind])}")
     return Subclass(kind, list(inner), context, list(tensor.shape), list(tensor.stride())), inner
 
 
@@ -65,11 +66,10 @@ def is_record(value: object) -> bool:
 
 def separable_records(values: list[object]) -> set[int]:
     """The `id` of each record whose tensors share no memory, which only pickling would preserve."""
-    storages = {
-        id(value): [one.untyped_storage().data_ptr() for one in tensors_in(vars(value))]
-        for value in values
-        if is_record(value)
-    }
+    objects = [one for one in values if hasattr(one, "__dict__") and not isinstance(one, Tensor)]
+    if not all(map(is_record, objects)):
+        return set()  # Another kind of object may refer to a record, or to its memory.
+    storages = {id(one): [*map(storage_id, tensors_in(vars(one)))] for one in objects}
     users = Counter(chain.from_iterable(storages.values()))
     return {key for key, own in storages.items() if own and all(users[one] == 1 for one in own)}
 
