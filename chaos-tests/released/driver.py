@@ -20,6 +20,8 @@ HERE = Path(__file__).resolve().parent
 COMMITS = ["27db1be", "2e5bf5e", "987d6b15", "f358a09f", "f820014b", "19da8548", "7d581d30"]
 RELEASES = [HERE / commit for commit in COMMITS]
 TIMEOUT_S = 300
+# Under any other name, the package would count as a part of the script in the folder above it.
+SITE = "site-packages"
 # docs/internals/arithmetic.md explains these.
 PINS = {
     "MKL_CBWR": "COMPATIBLE",
@@ -95,7 +97,7 @@ class Elastic:
 
     def with_python(self) -> "Elastic":
         """The same build, with its Python package on the path of ELASTIC_TEST_PYTHON."""
-        site = self.folder / "site"
+        site = self.folder / SITE
         shutil.rmtree(site, ignore_errors=True)
         # Another test may be writing bytecode under a temporary name.
         temporary = shutil.ignore_patterns("*.pyc.*")

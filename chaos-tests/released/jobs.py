@@ -5,7 +5,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from driver import HERE, RELEASES, Elastic, standalone
+from driver import HERE, RELEASES, SITE, Elastic, standalone
 from hub_double import LATER_COMMIT, serving_hub
 from incidents import cause_retreat
 from stored_bucket import serving
@@ -48,9 +48,18 @@ class Stopped:
     command: list[str]
     lost: tuple[str, ...] = ()
     uses_hub: bool = False
+    # The stored digest of a script, if it covers the release's own package. No later package gives
+    # it, and another one would begin a new era, so a test double of `program_of` returns it.
+    program_digest: str = ""
 
     def programs(self, elastic: Elastic) -> Elastic:
-        return elastic.with_python() if self.command[1].endswith(".py") else elastic
+        if not self.command[1].endswith(".py"):
+            return elastic
+        python = elastic.with_python()
+        if self.program_digest:
+            with (python.folder / SITE / "elastic/_training/identity.py").open("a") as module:
+                print(f"program_of = lambda run: {self.program_digest!r}", file=module)
+        return python
 
 
 # Some jobs have stored this value. A restart with another one would begin a new era from the
@@ -125,6 +134,7 @@ STOPPED = {
     "7d581d30-retreat": Stopped(
         HERE / "7d581d30/retreat.tar.gz",
         ["run", "retreat_job.py", "--parallelism.sharding=auto", *standalone(2)],
+        program_digest="7f9cd089da88",
     ),
 }
 NAMES = [*LAYOUTS, *STOPPED]

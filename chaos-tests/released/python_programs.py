@@ -9,7 +9,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from driver import HERE, RELEASES, Elastic
+from driver import HERE, RELEASES, SITE, Elastic
 
 RUN = "run train.py --standalone=1 --summary=summary.json"
 SHORT = f"{RUN} --training.steps=2"
@@ -148,7 +148,7 @@ def check(elastic: Elastic, groups: list[str], versions: slice) -> None:
     inputs.python(str(HERE / "program_inputs.py"))
     for group in groups or GROUPS:
         if group in FROM_PYPI:
-            pip = "-m pip install --quiet --no-deps --no-compile --target=site"
+            pip = f"-m pip install --quiet --no-deps --no-compile --target={SITE}"
             elastic.python(*pip.split(), *FROM_PYPI[group].split())
         for name, program in GROUPS[group].items():
             for file in [it for at in RELEASES for it in at.glob(f"programs/{name}.txt")][versions]:
