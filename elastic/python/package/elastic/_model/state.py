@@ -129,13 +129,15 @@ def fill(skeleton: dict[str, Any], loaded: dict[str, Tensor]) -> dict[str, Any]:
     for name, fields in skeleton.get("subclasses", {}).items():
         subclass = Subclass(*fields)
         tensors[name] = subclass.rebuild({one: tensors[f"{name}.{one}"] for one in subclass.inner})
-
-    def put(name: str, value: Any) -> Any:
-        if is_record(value):
-            vars(value).update(map_leaves(vars(value), name, put))
-        return tensors.get(name, value)
-
+    put = partial(put_back, tensors)
     return {key: map_leaves(tree, key, put) for key, tree in skeleton["trees"].items()}
+
+
+def put_back(tensors: dict[str, Tensor], name: str, value: Any) -> Any:
+    """As a recursive closure, this would keep `tensors` alive until a garbage collection."""
+    if is_record(value):
+        vars(value).update(map_leaves(vars(value), name, partial(put_back, tensors)))
+    return tensors.get(name, value)
 
 
 class State:

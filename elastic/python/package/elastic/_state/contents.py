@@ -19,7 +19,7 @@ from _elastic import native
 from .._base.source import package
 from .._model.frozen import mapped_spans
 from . import nodes
-from .walk import DATA, HOLDERS
+from .walk import HOLDERS, are_data
 
 # The items that are pickled at a time. A pickler's memory grows with the objects that it has seen.
 CHUNK_ITEMS = 10_000
@@ -95,8 +95,7 @@ class Contents(nodes.Checksum):
         if nodes.is_own(kind.__module__) and fields:
             return fields
         # Another library object may fill caches as it is used, so it counts only by its identity.
-        is_data = all(issubclass(type(one), DATA) for one in fields.values())
-        is_read = value is not self.root and (is_data or issubclass(kind, HOLDERS))
+        is_read = value is not self.root and (are_data(fields) or issubclass(kind, HOLDERS))
         return id(value), {name: one for name, one in fields.items() if is_read and name[:1] != "_"}
 
     def summarize_array(self, values: Any) -> object:

@@ -53,6 +53,11 @@ def is_handle(value: object, depth: int = 4) -> bool:
     return False
 
 
+def are_data(fields: Mapping[str, object]) -> bool:
+    """Whether a library's object with these attributes is only a holder of the script's data."""
+    return bool(fields) and all(issubclass(type(one), DATA) for one in fields.values())
+
+
 @dataclass
 class Bounds:
     """Where a walk stops. Objects are given by their `id`."""
@@ -224,8 +229,7 @@ class Walk:
         if hasattr(kind, "__next__"):
             self.uninspected.append(value)
             return None
-        fields = nodes.attributes_of(value).values()
-        is_data = bool(fields) and all(issubclass(type(one), DATA) for one in fields)
+        is_data = are_data(nodes.attributes_of(value))
         return nodes.Attributes if is_data or hasattr(kind, "load_state_dict") else nodes.Opaque
 
     def reserve(self, size: int) -> bool:
