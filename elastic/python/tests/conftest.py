@@ -5,7 +5,9 @@ import gc
 import os
 import shutil
 import sys
+import threading
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -29,6 +31,49 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> None:
     sys.path.insert(0, str(site))
     os.environ.update(PYTHONPATH=str(site), ELASTIC_PYTHON=PYTHON)
     os.environ.update(CUDA_VISIBLE_DEVICES="", HF_HUB_OFFLINE="1")
+
+
+class MockCloud(BaseHTTPRequestHandler):
+    """Denies access. A closed port would be retried for seconds."""
+
+    error_message_format = "<Error><Code>AccessDenied</Code><Message>%(message)s</Message></Error>"
+
+    def do_GET(self) -> None:
+        self.send_error(403, "MockCloud denies all")
+
+    do_HEAD = do_PUT = do_POST = do_DELETE = do_GET
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture(scope="session", autouse=True)
+def clouds() -> Iterator[None]:
+    """Points every cloud's buckets and credential service at loopback, with made-up keys.
+
+    Even `elastic plan` opens the buckets that a job names. A test that needs a working bucket sets
+    AWS_ENDPOINT_URL again.
+    """
+    for name in [it for it in os.environ if it.startswith(("AWS_", "GOOGLE_", "GCE_", "AZURE_"))]:
+        del os.environ[name]
+    with ThreadingHTTPServer(("127.0.0.1", 0), MockCloud) as server:
+        threading.Thread(target=server.serve_forever, args=[0.1], daemon=True).start()
+        host = f"127.0.0.1:{server.server_port}"
+        url = f"http://{host}"
+        os.environ.update(
+            AWS_ENDPOINT_URL=url,
+            AWS_ACCESS_KEY_ID="testing",
+            AWS_SECRET_ACCESS_KEY="testing",
+            AWS_METADATA_ENDPOINT=url,
+            AWS_EC2_METADATA_DISABLED="true",
+            GOOGLE_BASE_URL=url,
+            GOOGLE_BEARER_TOKEN="testing",
+            GCE_METADATA_HOST=host,
+            GCE_METADATA_IP=host,
+            AZURE_STORAGE_CONNECTION_STRING=f"AccountName=testing;AccountKey=a2V5;BlobEndpoint={url}",
+        )
+        yield
+        server.shutdown()
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""The harness's waits follow progress."""
+"""The harness's waits follow progress, and its buckets are on loopback."""
 
 import itertools
 from pathlib import Path
@@ -31,3 +31,9 @@ def test_a_wait_ends_with_the_first_period_without_progress(
     with pytest.raises(AssertionError):
         harness.Process("sleep", "600").until(grow)
     assert next(polls) - 1 == periods
+
+
+@pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
+def test_a_bucket_that_no_test_serves_is_denied_on_loopback(scheme: str) -> None:
+    said = harness.Process(harness.ELASTIC, "ckpt", "ls", f"{scheme}://my-bucket/run").finish(1)
+    assert "MockCloud denies all" in said, said

@@ -5,9 +5,7 @@ import re
 import runpy
 import shlex
 import shutil
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from threading import Thread
 
 import pytest
 from commands import hub_double, printed, write_model, write_records
@@ -18,26 +16,6 @@ COMMAND = (
     f"init fleet --spot aws --job job.toml --wheel {WHEEL} --zone us-east-1a "
     "--instance-type g6.xlarge --checkpoint.folder s3://bucket/run --elastic.max_nodes 2"
 )
-
-
-class MockBucket(BaseHTTPRequestHandler):
-    """Denies access. A closed port would be retried for seconds."""
-
-    def do_GET(self):
-        self.send_error(403)
-
-    do_HEAD = do_GET
-
-
-@pytest.fixture(autouse=True)
-def bucket(monkeypatch):
-    with HTTPServer(("127.0.0.1", 0), MockBucket) as server:
-        Thread(target=server.serve_forever, args=[0.01]).start()
-        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
-        for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-            monkeypatch.setenv(name, "testing")
-        yield
-        server.shutdown()
 
 
 @pytest.mark.parametrize(
