@@ -37,6 +37,13 @@ fn store_1_a_full_disk_at_a_periodic_and_at_the_final_save_costs_no_step() {
     survives(&Chaos::new(None), &format!("--nodes=1 {outages}"), 2);
 }
 
+#[test]
+fn two_storage_faults_that_wait_for_one_save_both_take_effect() {
+    let faults = "--faults=storage-full@saving:2s,storage-error@saving:1s --count=2 --every=1ms";
+    let json = Chaos::new(None).run(&format!("--nodes=1 --reference-nodes=1 {faults}"), &[]);
+    assert_eq!(effects(&json), [true; 2]);
+}
+
 /// An outage of all nodes or of `node` in each phase.
 #[track_caller]
 fn in_every_phase(kind: &str, node: Option<&str>, seconds: u32, bucket: Option<&Bucket>) {

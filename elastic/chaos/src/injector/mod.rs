@@ -201,6 +201,7 @@ impl<'a> Injector<'a> {
     /// Why a fault that is due cannot fire yet.
     fn obstacle(&self, job: &LocalJob, fault: &Fault) -> Option<&'static str> {
         let flips = |(index, _): &(usize, Effect)| self.results[*index].kind == Kind::FlipGradient;
+        let is_storage = |(index, _): &(usize, Effect)| self.results[*index].kind.is_storage();
         match fault.kind {
             Kind::DamageShard if latest_shard(job).is_none() => Some("the job had no checkpoint"),
             _ if !self.scenario.paced => None,
@@ -208,6 +209,13 @@ impl<'a> Injector<'a> {
             _ if self.active.iter().any(flips) => Some("a node was flipping bits"),
             kind if kind.waits_for_outage() && !fault.is_one_off() && self.has_outage() => {
                 Some("another outage had not ended")
+            }
+            // An operation fails only once, so the earlier fault would hide this one.
+            kind if kind.is_storage()
+                && !fault.is_one_off()
+                && self.active.iter().any(is_storage) =>
+            {
+                Some("another storage fault had not ended")
             }
             Kind::DamageShard if !self.may_continue(job) => Some("the job had not recovered"),
             _ => None,
