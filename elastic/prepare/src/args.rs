@@ -8,7 +8,8 @@ use clap::Args;
 /// Arguments of `elastic data prepare`.
 #[derive(Clone, Debug, Args)]
 pub struct PrepareArgs {
-    /// Files, folders, bucket URLs, or - for standard input, read in this order.
+    /// Files, folders, bucket URLs, hf://datasets/OWNER/NAME, or - for standard input, read in this
+    /// order.
     #[arg(value_name = "TEXT", required = true)]
     pub texts: Vec<PathBuf>,
     /// Folder or bucket URL for the dataset.

@@ -130,7 +130,13 @@ fn open_tokenizer(name: &Path) -> Result<Tokenizer, Error> {
 }
 
 fn write(args: &PrepareArgs) -> Result<Dataset, Error> {
-    let listing = input::list(&args.texts, &args.out, Reader::Current)?;
+    let config = config::Config::default();
+    let local = |path: &std::path::PathBuf| match path.to_str() {
+        Some(text) => script::local_path(text, &config),
+        None => Ok(path.clone()),
+    };
+    let texts = args.texts.iter().map(local).collect::<Result<Vec<_>, _>>()?;
+    let listing = input::list(&texts, &args.out, Reader::Current)?;
     let recipe = Recipe::of(args)?;
     listing.report();
     build(&recipe, &listing.inputs, Staging::lock(&args.out)?)

@@ -121,7 +121,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
 }
 
 /// The local path of `data`. A dataset on the Hugging Face Hub is downloaded first.
-fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> {
+pub(crate) fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> {
     let path = config::import::data_path(data);
     let path = Path::new(&path);
     if !hub::datasets::is_path(path) {
