@@ -118,6 +118,20 @@ impl Mixture {
         counts(&self.weights, end)
     }
 
+    /// How many samples of `seq_len` tokens come before a dataset is used up. Validation reads those.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn samples_in_one_pass(&self, seq_len: u64) -> u64 {
+        let held = |file: &TokenFile| file.header().count.saturating_sub(1) / seq_len.max(1);
+        let fits = |samples: u64| {
+            let mut counts = self.counts(samples).into_iter().zip(self.files());
+            counts.all(|(count, file)| count <= held(file))
+        };
+        // A binary search for the longest prefix that fits.
+        let bits = (0..u64::BITS).rev().map(|bit| 1u64 << bit);
+        bits.fold(0, |most, bit| if fits(most | bit) { most | bit } else { most })
+    }
+
     /// Returns the index of the dataset at `position`, and how many earlier positions it supplies.
     #[must_use]
     pub fn locate(&self, position: u64) -> (usize, u64) {

@@ -259,13 +259,7 @@ impl Validation {
         sizes.check()?;
         let Sizes { seq_len, local_batch, .. } = sizes;
         let reader = Reader::new(mixture, seq_len, local_batch as u64)?;
-        let fits = |samples: u64| {
-            let mut counts = reader.mixture().counts(samples).into_iter().zip(reader.ranges());
-            counts.all(|(count, range)| count <= range.end - range.start)
-        };
-        // A binary search for the longest prefix that fits.
-        let bits = (0..u64::BITS).rev().map(|bit| 1u64 << bit);
-        let samples = bits.fold(0, |most, bit| if fits(most | bit) { most | bit } else { most });
+        let samples = reader.mixture().samples_in_one_pass(seq_len as u64);
         Ok(Self { reader, local_batch, batches: samples / local_batch as u64 })
     }
 

@@ -303,6 +303,22 @@ impl Evaluation {
         turn.max(self.step.wire.gathered_per_round() / link)
     }
 
+    /// The time in which each rank validates one micro-batch, of the `turns` that it trains on in a
+    /// step. Training one takes as long as `passes` forward passes. Validation has no rounds, so it
+    /// gathers the weights each time.
+    #[must_use]
+    pub fn validation_seconds(&self, speeds: Speeds, turns: u32, passes: f64) -> f64 {
+        let (turns, step) = (f64::from(turns.max(1)), &self.step);
+        let compute = self.turns * speeds.turn / turns / passes;
+        step.wire.forward_alone(compute, turns, (&step.rates, speeds.link))
+    }
+
+    /// The share of a step's traffic between nodes that the same sends.
+    #[must_use]
+    pub fn validation_traffic(&self) -> f64 {
+        self.step.wire.gathered_per_round() / 2.0 / self.bytes_between_nodes().max(1.0)
+    }
+
     /// The time in which a node receives its shards and peer copies.
     #[must_use]
     pub fn transfer_seconds(&self, link: f64) -> f64 {

@@ -167,7 +167,7 @@ impl From<&Workload> for Kernels {
 pub(crate) struct Step {
     pub(crate) kernels: StepTime,
     pub(crate) wire: Wire,
-    rates: Rates,
+    pub(crate) rates: Rates,
     bubble: f64,
     /// The seconds of CPU offload, and of the updates of a rank's peer copies.
     offload: f64,

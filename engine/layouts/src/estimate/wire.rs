@@ -110,6 +110,22 @@ impl Wire {
         gathers.map(|flow| flow.far).sum::<f64>() / self.round_count()
     }
 
+    /// The seconds of one micro-batch's forward pass on its own, which takes `compute` seconds of
+    /// compute and gathers its weights. A step has `turns` micro-batches.
+    pub(crate) fn forward_alone(&self, compute: f64, turns: f64, rates: (&Rates, f64)) -> f64 {
+        let [_, every_pass, _, _, blocking] = self.seconds(rates, /* copies */ false);
+        compute.max(every_pass / 2.0 / self.round_count()) + blocking / 2.0 / turns
+    }
+
+    /// The seconds of a step's collectives, by the compute that they overlap with.
+    fn seconds(&self, (rates, link): (&Rates, f64), copies: bool) -> [f64; 5] {
+        let mut seconds = [0.0; 5];
+        for flow in self.flows.iter().filter(|flow| copies || flow.purpose != Purpose::Copies) {
+            seconds[flow.during as usize] += (flow.near / rates.nvlink).max(flow.far / link);
+        }
+        seconds
+    }
+
     fn round_count(&self) -> f64 {
         self.rounds.iter().map(|of| of.count).sum()
     }
@@ -117,11 +133,8 @@ impl Wire {
     /// The seconds that communication adds to `compute` seconds of compute. `link` is a node's
     /// bytes per second, and `copies` includes the traffic of peer copies.
     pub(crate) fn exposed(&self, compute: f64, (rates, link): (&Rates, f64), copies: bool) -> f64 {
-        let mut seconds = [0.0; 5];
-        for flow in self.flows.iter().filter(|flow| copies || flow.purpose != Purpose::Copies) {
-            seconds[flow.during as usize] += (flow.near / rates.nvlink).max(flow.far / link);
-        }
-        let [first_forward, every_pass, reduce, last_backward, blocking] = seconds;
+        let [first_forward, every_pass, reduce, last_backward, blocking] =
+            self.seconds((rates, link), copies);
         let gather = every_pass / 2.0 / self.round_count();
         let pass = |share: f64, traffic: f64| {
             let compute = share * compute;
