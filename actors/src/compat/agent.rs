@@ -178,7 +178,7 @@ pub(super) fn released(notice: LiveNotice) -> Option<Notice> {
         LiveNotice::Founded { address, token, state } =>
             Notice::Founded { address, token, state: released_state(&state) },
         LiveNotice::Joined { state } => Notice::Joined { state: released_state(&state) },
-        LiveNotice::Stepped { progress, state } =>
+        LiveNotice::Stepped { progress, state, .. } =>
             Notice::Stepped { progress, state: released_state(&state) },
         LiveNotice::Event { event, state, leads } =>
             Notice::Event { event: event.try_into().ok()?, state: released_state(&state), leads },

@@ -427,7 +427,11 @@ impl Device {
     fn validate(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
         let driver = &*self.thread.driver;
         let mesh = connected(self.mesh.as_deref_mut())?;
+        let started = Instant::now();
         let loss = self.trainer.validate(mesh, &abort_check(driver), deadline)?;
+        if loss.is_some() {
+            driver.report(FromWorker::ValidationTime(started.elapsed()));
+        }
         if self.trainer.wants_save() {
             driver.handle(Input::WantsSave);
         }
@@ -437,7 +441,12 @@ impl Device {
     fn finish(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
         let driver = &*self.thread.driver;
         let mesh = connected(self.mesh.as_deref_mut())?;
-        let report = self.trainer.finish(mesh, &abort_check(driver), deadline)?;
+        let report = self.trainer.finish(mesh, &abort_check(driver), deadline);
+        let validated_for = driver.monitor.take_validation_time();
+        let report = report?;
+        if report.validation_loss.is_some() {
+            driver.report(FromWorker::ValidationTime(validated_for));
+        }
         if let Some(sums) = self.trainer.final_checksums()
             && !report.weights_sha256.is_empty()
         {

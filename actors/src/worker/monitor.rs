@@ -28,6 +28,8 @@ pub struct Monitor(Arc<Shared>);
 struct Shared {
     count: AtomicU64,
     aborted: AtomicBool,
+    /// The time in [`Monitor::validating`] that has not been reported.
+    validation_micros: AtomicU64,
     stages: Mutex<Stages>,
     /// The channel to the agent, and when the next line about a task is due.
     console: Mutex<(mpsc::WeakSender<FromWorker>, Duration)>,
@@ -45,6 +47,7 @@ impl Monitor {
         Self(Arc::new(Shared {
             count: AtomicU64::new(0),
             aborted: AtomicBool::new(false),
+            validation_micros: AtomicU64::new(0),
             stages: Mutex::default(),
             console: Mutex::new((reports, Duration::ZERO)),
         }))
@@ -68,6 +71,20 @@ impl Monitor {
             *due = now + TASK_INTERVAL;
             let _ = reports.try_send(FromWorker::TaskProgress { task: task.into(), done, total });
         }
+    }
+
+    /// Times a validation. A trainer calls it for that of [`Trainer::finish`](super::Trainer::finish).
+    #[doc(hidden)]
+    pub fn validating<T>(this: Option<&Self>, validate: impl FnOnce() -> T) -> T {
+        let started = clock::now();
+        let result = validate();
+        let micros = clock::micros(clock::now().saturating_sub(started));
+        this.inspect(|it| _ = it.0.validation_micros.fetch_add(micros, Ordering::Relaxed));
+        result
+    }
+
+    pub(super) fn take_validation_time(&self) -> Duration {
+        Duration::from_micros(self.0.validation_micros.swap(0, Ordering::Relaxed))
     }
 
     /// The next action of [`Trainer::schedule`](super::Trainer::schedule) begins.

@@ -179,6 +179,21 @@ fn journey() {
 }
 
 #[test]
+fn bill() {
+    pytest(&["test_bill.py"]);
+}
+
+#[test]
+fn waste() {
+    pytest(&["test_waste.py"]);
+}
+
+#[test]
+fn pretraining() {
+    pytest(&["test_pretraining.py"]);
+}
+
+#[test]
 fn install() {
     pytest(&["test_install.py"]);
 }

@@ -27,6 +27,29 @@ impl Config {
         Ok(words)
     }
 
+    /// The most regular checkpoints that exist at once, in a job that has `saves` of them in all.
+    /// Retention deletes an old one only after the next is complete.
+    #[must_use]
+    pub fn kept_checkpoints(&self, saves: u64) -> u64 {
+        let keys = &self.checkpoint;
+        let permanent = keys.permanent_interval.map_or(0, |steps| self.training.steps / steps);
+        match u64::from(keys.keep_latest_k) {
+            0 => saves,
+            latest => saves.min(latest + 1 + permanent + u64::from(keys.keep_best)),
+        }
+    }
+
+    /// The regular saves after step `from`, by `checkpoint.interval`. The last step has one.
+    #[must_use]
+    pub fn saves_after(&self, from: u64) -> u64 {
+        let (keys, last) = (&self.checkpoint, self.training.steps);
+        if !keys.enable || from >= last {
+            return 0;
+        }
+        let first = keys.enable_first_step_checkpoint && from == 0 && keys.interval.min(last) > 1;
+        (last - 1) / keys.interval - from / keys.interval + 1 + u64::from(first)
+    }
+
     /// Checks the permanent interval, the export for LitGPT and the syntax of the command.
     pub(super) fn check_checkpoint_keys(&self) -> Result<()> {
         let keys = &self.checkpoint;
@@ -105,6 +128,10 @@ mod tests {
             checkpoint_folder: "s3://b/c".into(),
             save_interval: Some(Duration::from_secs(90)),
             permanent_interval: 1000,
+            checkpoint_interval: 250,
+            keep_best: true,
+            validation_freq: 10,
+            validation_steps: 4,
             recovery: !config.checkpoint.recovery,
             background_connect: !config.elastic.background_connect,
             min_growth: 25,
@@ -122,7 +149,9 @@ mod tests {
         config.job.script = Some("train.py".into());
         config.activation_checkpoint.mode = crate::schema::Recomputation::Auto;
         config.job.script_sizes = Some(r#"{"rollout_batches":6,"rollout_steps":2}"#.into());
-        let Config { checkpoint, elastic, metrics, .. } = &mut config;
+        let Config { checkpoint, elastic, metrics, validation, .. } = &mut config;
+        (checkpoint.interval, checkpoint.keep_best) = (250, true);
+        (validation.enable, validation.steps) = (true, 4);
         (checkpoint.folder, checkpoint.interval_minutes) = ("s3://b/c".into(), Some(1.5));
         (checkpoint.permanent_interval, checkpoint.recovery) = (Some(1000), expected.recovery);
         (elastic.background_connect, elastic.storage_timeout_s) =

@@ -75,6 +75,7 @@ pub use load::Context;
 pub use machines::{RankPlan, gpu_machine, planned_gpu};
 pub use memory::memory_parts;
 pub use model::query;
+pub use pretrained::assets_folder;
 pub use print::reference;
 pub use remote_weights::RemoteWeights;
 pub use resolve::Resolved;

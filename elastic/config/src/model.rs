@@ -42,7 +42,13 @@ impl Config {
                 Family::names().join(", ")
             );
         }
-        self.sized(model::find(name, &self.model.flavor.0)?)
+        self.sized(model::find(name, &self.model.flavor.0).map_err(|error| match error {
+            model::Error::Flavor { .. } => anyhow!(
+                "{error}; for any other, take one of these, and set model.dim, n_layers, n_heads, \
+                 n_kv_heads and hidden_dim, as examples/pretrain-1b-spot.toml does for 1B"
+            ),
+            error => error.into(),
+        })?)
     }
 
     /// A flavor's shape, apart from what is said beside it.

@@ -25,6 +25,7 @@ pub(super) fn apply(resolved: &mut Resolved) -> Result<()> {
     } else {
         ensure!(resolved.config.model.revision.is_none(), "model.revision needs model.pretrained");
         from_initial_checkpoint(resolved)?;
+        fetch_assets(resolved);
     }
     start_from_export(resolved)?;
     keep_derived(resolved)?;
@@ -39,6 +40,9 @@ fn follow_paths(resolved: &mut Resolved) -> Result<()> {
     if let Some(name) = resolved.config.checkpoint.initial_load_path.as_mut().filter(is_part) {
         *name = hub::model_behind(name).ok().flatten().map_or_else(|| name.clone(), text);
     }
+    if let Some(path) = &mut resolved.config.model.hf_assets_path {
+        *path = assets_folder(path).into();
+    }
     let job = resolved.config.model.pretrained.as_ref().and_then(|_| own_job(resolved));
     if let Some(name) = &mut resolved.config.model.pretrained {
         // An existing job keeps its model, whatever has become of the job that exported it.
@@ -51,6 +55,34 @@ fn follow_paths(resolved: &mut Resolved) -> Result<()> {
         *name = behind.map_or_else(|| name.clone(), text);
     }
     Ok(())
+}
+
+/// The folder that `model.hf_assets_path` means. Like `--tokenizer`, it may name the file in it.
+#[must_use]
+pub fn assets_folder(path: &str) -> &str {
+    match path.strip_suffix(job::tokens::TOKENIZER_FILE).filter(|_| Path::new(path).is_file()) {
+        Some("") => ".",
+        folder => folder.filter(|it| it.ends_with('/')).unwrap_or(path),
+    }
+}
+
+/// Replaces a hub name in `model.hf_assets_path`, as `data prepare --tokenizer` takes one. It may
+/// also be a missing folder, which a job with prepared data does not need, so a failure is a note.
+fn fetch_assets(resolved: &mut Resolved) {
+    let config = &mut resolved.config;
+    // The weights would then be read from there, and only model.pretrained downloads those.
+    let has_weights =
+        config.checkpoint.initial_load_in_hf && config.checkpoint.initial_load_path.is_none();
+    let is_wanted = |name: &&mut String| !has_weights && hub::is_bare_name(name);
+    let Some(name) = config.model.hf_assets_path.as_mut().filter(is_wanted) else {
+        return;
+    };
+    match hub::assets_folder(name) {
+        Ok(folder) => *name = folder.display().to_string(),
+        Err(error) => resolved
+            .notes
+            .push(format!("model.hf_assets_path = {name:?} is no folder: {}", describe(error))),
+    }
 }
 
 /// The stored configuration of the job that is resumed or rolled back.

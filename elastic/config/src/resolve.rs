@@ -191,6 +191,11 @@ fn elsewhere(resolved: &mut Resolved, given: &Assignment) -> Result<(), ConfigEr
 }
 
 fn hint(key: &str) -> String {
+    if key.ends_with(".max_tokens") || key.ends_with(".tokens") {
+        return ": set training.steps to the tokens ÷ (training.global_batch_size × \
+                training.seq_len)"
+            .into();
+    }
     if let Some(nearest) = nearest(key) {
         return format!(": did you mean {nearest}?");
     }

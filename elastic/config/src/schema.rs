@@ -570,6 +570,9 @@ schema! {
         async_mode: AsyncMode = AsyncMode::Async, Anything, Node;
         /// Number of checkpoints to keep; 0 keeps all.
         keep_latest_k: u32 = 10, Integers(0, 1 << 20), Job;
+        /// Also keep the checkpoint with the lowest validation loss, among those whose step was
+        /// validated.
+        keep_best: bool = JobSettings::DEFAULT.keep_best, Anything, Job added;
         /// Steps between checkpoints that are never deleted, and that keep_latest_k does not count.
         /// A multiple of interval.
         permanent_interval: Option<u64> = None, Integers(1, MAX), Job added;
@@ -614,7 +617,7 @@ schema! {
         enable: bool = false, Anything, Job;
         /// Steps between validations; the last step always validates.
         freq: u64 = 10, Integers(1, MAX), Job;
-        /// Batches per validation; -1 uses the whole validation set.
+        /// Micro-batches per validation (whole batches in `fit`); -1 uses the whole validation set.
         steps: i64 = -1, AutoOr(1, MAX), Job;
     }
     /// Logging, experiment trackers and Prometheus.

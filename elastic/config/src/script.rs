@@ -91,7 +91,7 @@ pub fn applies_to_scripts(key: &Key) -> bool {
              mixed_precision_reduce",
         ),
         "checkpoint" => among(
-            "enable folder interval interval_minutes recovery async_mode keep_latest_k \
+            "enable folder interval interval_minutes recovery async_mode keep_latest_k keep_best \
              enable_first_step_checkpoint permanent_interval command command_timeout_s \
              save_frozen_weights",
         ),

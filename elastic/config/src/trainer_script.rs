@@ -51,11 +51,12 @@ const ARGUMENTS: [(&str, &str); 24] = [
 ];
 
 /// Like [`ARGUMENTS`], but passed only if the user set the key: the script has its own default.
-const ARGUMENTS_IF_SET: [(&str, &str); 4] = [
+const ARGUMENTS_IF_SET: [(&str, &str); 5] = [
     ("training.steps", "max_steps"),
     ("validation.steps", "eval_batches"),
     ("lora.target_modules", "lora_targets"),
     ("activation_checkpoint.mode", "activation_checkpointing"),
+    ("sft.tiled_loss", "tiled_loss"),
 ];
 
 /// Keys of which the script implements only some values.

@@ -12,9 +12,10 @@ use super::{
 };
 
 /// Keys by their prefix, and the key and value that they need to take effect.
-const SWITCHES: [(&str, &str, &str); 5] = [
+const SWITCHES: [(&str, &str, &str); 6] = [
     ("activation_checkpoint.memory_budget", "activation_checkpoint.mode", "memory_budget"),
     ("activation_checkpoint.selective_ac_option", "activation_checkpoint.mode", "selective"),
+    ("checkpoint.keep_best", "validation.enable", "true"),
     ("optimizer.momentum", "optimizer.name", "SGD"),
     ("profiling.", "profiling.enable_profiling", "true"),
     ("validation.", "validation.enable", "true"),

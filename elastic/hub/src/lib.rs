@@ -86,6 +86,13 @@ pub fn assets_folder(name: &str) -> Result<PathBuf> {
     }
 }
 
+/// Whether a text can only mean a model on the hub: it is `OWNER/NAME`, and no folder `OWNER` exists.
+#[must_use]
+pub fn is_bare_name(text: &str) -> bool {
+    let owner = text.split_once('/').map(|(owner, _)| Path::new(owner));
+    download::is_name(text) && owner.is_some_and(|owner| !owner.exists())
+}
+
 /// Replaces a leading `~/` with the home folder.
 #[must_use]
 pub fn expand_home(path: &str) -> PathBuf {

@@ -76,7 +76,9 @@ impl fmt::Display for Activity {
             Phase::Applying => write!(f, "running the optimizer of step {next}"),
             Phase::Saving => f.write_str("saving a checkpoint"),
             Phase::Validating => write!(f, "validating step {done}"),
-            Phase::Finishing => f.write_str("computing the final digests"),
+            Phase::Finishing => {
+                f.write_str("finishing: any last validation, then the final digests")
+            }
             Phase::Stopping => f.write_str("leaving its generation"),
         }?;
         self.stage.iter().try_for_each(|stage| write!(f, " in {stage}"))

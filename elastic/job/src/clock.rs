@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{StoreId, incident::LastStep, leader::Moment, node_time::NodeTime, plan::Timestamp};
+use crate::{
+    StoreId, incident::LastStep, leader::Moment, node_time::NodeTime, plan::Timestamp,
+    validations::Validations,
+};
 
 /// Microseconds by which two nodes' clocks may differ before one is set.
 const TOLERANCE: u64 = 250_000;
@@ -24,6 +27,7 @@ pub struct Reading {
     is_synced: bool,
     last_step: Option<LastStep>,
     node_micros: Option<u64>,
+    validations: Validations,
 }
 
 /// One node's copy of the job's clock and node time, and the latest step that it has heard of.
@@ -40,6 +44,8 @@ pub struct JobClock {
     last_step: Option<LastStep>,
     #[doc(hidden)]
     pub node_time: NodeTime,
+    #[doc(hidden)]
+    pub validations: Validations,
 }
 
 impl JobClock {
@@ -53,6 +59,7 @@ impl JobClock {
             peers: BTreeMap::new(),
             last_step: None,
             node_time: NodeTime::default(),
+            validations: Validations::default(),
         }
     }
 
@@ -71,6 +78,7 @@ impl JobClock {
             is_synced: self.is_synced,
             last_step: self.last_step,
             node_micros: self.node_time.total(),
+            validations: self.validations,
         }
     }
 
@@ -127,11 +135,13 @@ impl JobClock {
         }
         self.on_step(theirs.last_step, now);
         self.node_time.merge(theirs.node_micros);
+        self.validations.merge(theirs.validations);
         let own_step_at = self.last_step.map_or(0, |step| step.at.0);
         let their_step_at = theirs.last_step.map_or(0, |step| step.at.0);
         self.time(now).0.abs_diff(theirs.time.0) > TOLERANCE
             || own_step_at > their_step_at.saturating_add(STALE_STEP)
             || self.node_time.is_ahead_of(theirs.node_micros)
+            || self.validations.micros() > theirs.validations.micros()
     }
 
     /// Takes the leader's reading, which it made between `sent` (this node's heartbeat) and `now`.
@@ -141,6 +151,7 @@ impl JobClock {
         self.reach(leader.time, now);
         self.on_step(leader.last_step, now);
         self.node_time.merge(leader.node_micros);
+        self.validations.merge(leader.validations);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Era, Generation, Step, plan::Timestamp, report::Progress};
+use crate::{Era, Generation, Step, plan::Timestamp, report::Progress, validations::Forecast};
 
 /// The most points that are stored, and the most validations.
 const MAX_POINTS: usize = 500;
@@ -124,16 +124,17 @@ impl Curve {
         thin(&mut self.validations, |(step, _)| *step, |_, _| {});
     }
 
-    /// The wall time of a step of the latest mesh, in microseconds.
+    /// The wall time of a step of the latest mesh without validation, in microseconds.
     #[must_use]
-    pub fn pace(&self) -> Option<u64> {
+    pub fn pace(&self, validation: &Forecast) -> Option<u64> {
         let last = self.points.last()?;
         let recent = self.points.iter().rev().take(PACE_POINTS);
         let first = recent
             .take_while(|point| (point.era, point.generation) == (last.era, last.generation))
             .last()?;
         let time = last.at.0.saturating_sub(first.at.0);
-        let pace = time.checked_div(last.step.0.saturating_sub(first.step.0));
+        let time = time.checked_sub(validation.between(first.step, last.step));
+        let pace = time.and_then(|it| it.checked_div(last.step.0.saturating_sub(first.step.0)));
         Some(pace.unwrap_or(last.micros))
     }
 
@@ -211,7 +212,7 @@ mod tests {
         assert!(steps.windows(2).all(|pair| (1..=256).contains(&(pair[1] - pair[0]))));
         assert!(stored.points().iter().any(|point| point.peak_loss == Some(99.0)));
         assert_eq!(stored.validations().last(), Some(&(Step(100_000), Some(1.0))));
-        assert_eq!(stored.pace(), Some(60));
+        assert_eq!(stored.pace(&Forecast::default()), Some(60));
         let bytes = serde_json::to_vec(&stored).unwrap().len();
         assert!(bytes < 100_000, "{bytes}");
     }

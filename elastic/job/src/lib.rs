@@ -173,6 +173,7 @@ pub mod timeouts;
 pub mod trust;
 #[doc(hidden)]
 pub mod unstable;
+mod validations;
 #[allow(missing_docs, reason = "only reachable through `unstable`")]
 mod vocabulary;
 pub mod voters;

@@ -18,6 +18,7 @@ use crate::{
     settings::DEFAULT_MAX_NODES,
     state::{Phase, Standing, preemption::StopCause},
     unstable::JobState,
+    validations::{Forecast, Validations},
 };
 
 const MAX_REASON: usize = 2000;
@@ -53,6 +54,8 @@ pub struct Overview {
     pub loss: Option<f32>,
     /// The latest validation loss.
     pub validation_loss: Option<f64>,
+    /// The time that validation has taken, and its lowest losses.
+    pub validations: Validations,
     /// While it trains: the time to its last step at the current pace, in microseconds.
     pub time_left: Option<u64>,
     /// See [`JobState::loss_explosion`].
@@ -141,6 +144,8 @@ pub struct Observation<'a> {
     pub last_step: Option<LastStep>,
     /// The losses.
     pub curve: &'a Curve,
+    /// The validations to come.
+    pub forecast: Forecast,
     /// Set while the agent has no leader: the number of nodes that it reaches, including its own.
     pub reachable: Option<u32>,
     /// What the job is waiting for.
@@ -239,7 +244,9 @@ impl Overview {
         };
         if condition == Condition::Training && overview.counts_steps() {
             let steps_left = job.spec.total_steps.0.saturating_sub(step.0);
-            overview.time_left = seen.curve.pace().map(|pace| pace.saturating_mul(steps_left));
+            let validating = seen.forecast.left(step, job.spec.total_steps);
+            let left = |pace: u64| pace.saturating_mul(steps_left).saturating_add(validating);
+            overview.time_left = seen.curve.pace(&seen.forecast).map(left);
         }
         if let Phase::Finished(report) = &job.phase {
             overview.step = report.step;
@@ -261,6 +268,7 @@ impl Overview {
             now: job.incidents.until(),
             last_step: None,
             curve: &Curve::default(),
+            forecast: Forecast::default(),
             reachable: None,
             waiting: None,
         };

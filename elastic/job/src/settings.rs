@@ -22,6 +22,14 @@ pub struct JobSettings {
     pub save_interval: Option<Duration>,
     /// `checkpoint.permanent_interval`; 0 is off.
     pub permanent_interval: u64,
+    /// `checkpoint.interval`
+    pub checkpoint_interval: u64,
+    /// `checkpoint.keep_best`
+    pub keep_best: bool,
+    /// `validation.freq`; 0 without `validation.enable`.
+    pub validation_freq: u64,
+    /// `validation.steps`; 0 for the whole validation set.
+    pub validation_steps: u64,
     /// `checkpoint.recovery`
     pub recovery: bool,
     /// `elastic.background_connect`
@@ -56,6 +64,10 @@ impl JobSettings {
         checkpoint_folder: String::new(),
         save_interval: None,
         permanent_interval: 0,
+        checkpoint_interval: 500,
+        keep_best: false,
+        validation_freq: 0,
+        validation_steps: 0,
         recovery: true,
         background_connect: true,
         min_growth: 0,
@@ -78,6 +90,7 @@ impl JobSettings {
         let default = Self::DEFAULT;
         let checkpoint = &config["checkpoint"];
         let elastic = &config["elastic"];
+        let validation = &config["validation"];
         let time = |value: &Value, unit| Duration::try_from_secs_f64(value.as_f64()? * unit).ok();
         let number = |value: &Value, default: u32| value.as_u64().map_or(default, |it| it as u32);
         let sizes = config["job"]["script_sizes"].as_str().unwrap_or_default();
@@ -89,6 +102,15 @@ impl JobSettings {
             permanent_interval: checkpoint["permanent_interval"]
                 .as_u64()
                 .unwrap_or(default.permanent_interval),
+            checkpoint_interval: checkpoint["interval"]
+                .as_u64()
+                .unwrap_or(default.checkpoint_interval),
+            keep_best: checkpoint["keep_best"] == true,
+            validation_freq: match validation["enable"] == true {
+                true => validation["freq"].as_u64().unwrap_or(0),
+                false => 0,
+            },
+            validation_steps: validation["steps"].as_u64().unwrap_or(0),
             recovery: checkpoint["recovery"].as_bool().unwrap_or(default.recovery),
             background_connect: elastic["background_connect"]
                 .as_bool()

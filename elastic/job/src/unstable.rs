@@ -35,6 +35,7 @@ pub mod record {
         node_time::NodeTime,
         overview::{Capacity, Condition, Observation, Overview, ResultDigests},
         state::preemption::StopCause,
+        validations::{COSTLY_SHARE, Forecast, Score, Validations},
     };
 }
 

@@ -575,9 +575,13 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
             return Ok(report);
         }
         let cx = &mut Context { comm: mesh, abort, deadline };
-        self.run_body(cx)?;
+        let monitor = self.replica.monitor.clone();
+        // A script's own loop validates in its body.
+        Monitor::validating(monitor.as_ref(), || self.run_body(cx))?;
         let has_loss = self.validates() || self.body.exists && self.progress().validated.is_some();
-        let validate = has_loss.then_some(Self::validate_and_settle);
+        let validate = has_loss.then_some(|of: &mut Self, cx: &mut Context| {
+            Monitor::validating(monitor.as_ref(), || of.validate_and_settle(cx))
+        });
         let loss = self.progress().loss;
         let (report, checksums) = policy::finish(self, loss, validate, S::final_digests, cx)?
             .map_err(|diverged| self.diverged(diverged))?;

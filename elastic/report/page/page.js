@@ -275,6 +275,7 @@ function renderHeader() {
   const { weights_sha256, weights_checksum } = data.digests ?? {};
   const digest = weights_sha256 ? `weights sha256 ${weights_sha256}` : weights_checksum && `weights checksum ${weights_checksum}`;
   $("doing").textContent = data.doing ?? digest ?? (data.error || silence ? "" : data.reason ?? "");
+  $("revisions").replaceChildren(...(data.revisions ?? []).map((text) => element("p", {}, text)));
   const figures = {
     "Verdict": chaos && status(chaos.verdict, chaos.verdict === "pass"),
     "State": silence && status("dead or unreachable", false),

@@ -90,6 +90,10 @@ pub(super) fn instead_of(command: &str) -> Option<String> {
         "logs" | "log" => {
             "logs are in OUTPUT_FOLDER/nodes/NAME, and `elastic events` lists failures"
         }
+        "eval" => &format!(
+            "`elastic ckpt to-hf CHECKPOINT DIR` writes a model for an evaluation harness. {}",
+            super::run::validation::advice("CHECKPOINT")
+        ),
         "launch" => "use `elastic accelerate launch`",
         "generate_full" => "use `elastic generate --ckpt CHECKPOINT --prompt TEXT`",
         "chat" => {
@@ -174,6 +178,13 @@ fn run_as(
     // A supervisor leaves the translation, which may need the hub, to its node.
     if run.supervises() {
         return run.execute();
+    }
+    let has_precision = flags.iter().any(|(flag, _)| flag == "precision");
+    if !finetunes && run.prints_job() && !has_precision && !config::machine::has_gpu() {
+        console::err(
+            "elastic: note: by default, this job file is for this machine, which has no GPU. For \
+             GPUs, add --precision bf16-mixed --devices N",
+        );
     }
     let args = &mut run.args;
     // The parser of `run` took the positional model for a configuration file.

@@ -6,7 +6,7 @@ use clap::{
     parser::ValueSource,
 };
 use common::error::describe;
-use config::{fold_arguments, split_arguments};
+use config::{Keys, fold_arguments, split_arguments, value::Value};
 
 use super::{
     advice,
@@ -52,6 +52,14 @@ pub(super) fn parse(
         }
         _ => (typed.to_vec(), Vec::new()),
     };
+    if name == "init"
+        && let Some(Value::Text(file)) = Keys(&keys).get("job.config_file")
+    {
+        let advice = config::import::torchtitan_advice(&file);
+        return Err(refuse(format!(
+            "a fleet needs a job file of elastic: {advice}, and pass --job job.toml"
+        )));
+    }
     let (words, dropped) = torchrun::translate(words).map_err(|error| refuse(describe(error)))?;
     if !dropped.is_empty() {
         let has_script = words.iter().any(|word| word.ends_with(".py"));

@@ -9,7 +9,10 @@ use job::mesh::Mesh;
 
 use super::{
     checkpoint::rehearse_export,
-    run::{dataset, initial, lengths::Lengths, preemption},
+    run::{
+        initial, preemption,
+        preview::{Preview, preview},
+    },
 };
 
 /// Refuses settings that would fail in the agent, in a worker or in the final export.
@@ -48,20 +51,20 @@ fn check_min_nodes(config: &Config) -> Result<()> {
 
 /// For commands that start nothing: [`check`], and what `run` checks later about the data and the
 /// initial weights. This machine's memory, GPUs and programs are not checked.
-/// Returns the configuration with the keys that follow from the data, and the lengths of a
-/// fine-tune's examples if they were read. See [`dataset::preview`] for `may_sample`.
+/// Returns the configuration with the keys that follow from the data. See [`preview`] for
+/// `estimates`.
 pub(super) fn dry_run(
     resolved: &Resolved,
     standalone: Option<u32>,
-    may_sample: bool,
-) -> Result<(Config, Option<Lengths>)> {
+    estimates: bool,
+) -> Result<(Config, Preview)> {
     check(resolved)?;
     let mut resolved = resolved.clone();
-    let (data, lengths) = dataset::preview(&mut resolved, standalone, may_sample)?;
-    for what in data.into_iter().chain(initial::preview(&resolved)?) {
+    let data = preview(&mut resolved, standalone, estimates)?;
+    for what in data.unchecked.iter().chain(&initial::preview(&resolved)?) {
         crate::console::err(&format!("elastic: note: not checked: {what}"));
     }
-    Ok((resolved.config, lengths))
+    Ok((resolved.config, data))
 }
 
 /// Returns the configured mesh on as many of `ranks` as the batch and the parallelism can use.

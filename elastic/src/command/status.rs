@@ -87,7 +87,7 @@ fn recorded_lines(record: &JobRecord) -> Vec<String> {
         let failures = counted(failures as usize, "failure");
         let changes = counted(changes as usize, "planned change");
         lines.push(format!("{failures}, {changes} (joins, departures and stops)"));
-        lines.push(timeline::wall_time(&history.incidents.accounting()));
+        lines.push(timeline::wall_time(&history.incidents.accounting(), job.validations.micros()));
     }
     lines
 }
@@ -188,7 +188,7 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
         text += &format!("automatic recovery from quorum loss is off: {}\n", job.reforming.why);
     }
     let accounting = job.incidents.accounting();
-    text += &format!("{}\n", timeline::wall_time(&accounting));
+    text += &format!("{}\n", timeline::wall_time(&accounting, overview.validations.micros()));
     let leader = agents.iter().filter(|agent| status.leader.as_ref() == Some(&agent.node));
     let mut leader_first = leader.chain([status]).chain(agents);
     if let Some(waiting) = leader_first.find_map(|agent| agent.waiting.as_ref())

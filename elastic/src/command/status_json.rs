@@ -23,6 +23,9 @@ pub(super) struct StatusJson<'a> {
     step: u64,
     loss: Option<f32>,
     validation_loss: Option<f64>,
+    best_validation: Option<job::unstable::record::Score>,
+    /// A part of the productive time.
+    validation_seconds: f64,
     time_left_seconds: Option<f64>,
     node_hours: Option<f64>,
     capacity: Capacity,
@@ -165,6 +168,8 @@ impl<'a> StatusJson<'a> {
             step: job.step.0,
             loss: job.loss,
             validation_loss: job.validation_loss,
+            best_validation: job.validations.best(),
+            validation_seconds: job.validations.micros() as f64 / 1e6,
             time_left_seconds: job.time_left.map(|micros| micros as f64 / 1e6),
             node_hours: job.node_hours(),
             capacity: job.capacity,

@@ -86,8 +86,8 @@ pub(super) fn table(incidents: &[(Arc<Incident>, Pause)]) -> String {
             nodes, and `restart` follows a stop. `redone` counts the steps that the job knows of.\n"
 }
 
-/// Where the time went (OBS-1), the largest part first.
-pub(super) fn wall_time(accounting: &Accounting) -> String {
+/// Where the time went (OBS-1), the largest part first. `validation` is a part of the productive.
+pub(super) fn wall_time(accounting: &Accounting, validation: u64) -> String {
     let total = accounting.total().max(1) as f64;
     let (phases, mut kinds): (Vec<_>, Vec<_>) =
         accounting.kinds().into_iter().partition(|(kind, _)| PHASES.contains(kind));
@@ -101,7 +101,12 @@ pub(super) fn wall_time(accounting: &Accounting) -> String {
             format!("{} {seconds:.1} s ({share:.0}%)", kind.replace('_', " "))
         })
         .collect();
-    format!("wall time: {}", shares.join(", "))
+    let validation = Some(validation.min(accounting.productive)).filter(|it| *it >= LEAST);
+    let validation = validation.map(|micros| {
+        let (seconds, share) = (micros as f64 / 1e6, micros as f64 / total * 100.0);
+        format!("\n  of the productive time, validation took {seconds:.1} s ({share:.0}% of all)")
+    });
+    format!("wall time: {}{}", shares.join(", "), validation.unwrap_or_default())
 }
 
 /// Microseconds that show.
@@ -123,7 +128,9 @@ mod tests {
             ..Default::default()
         };
         let expected = "wall time: productive 9.0 s (90%), recovery 1.0 s (10%)";
-        assert_eq!(wall_time(&accounting), expected);
+        assert_eq!(wall_time(&accounting, 0), expected);
+        let part = "\n  of the productive time, validation took 3.0 s (30% of all)";
+        assert_eq!(wall_time(&accounting, 3_000_000), format!("{expected}{part}"));
     }
 
     #[test]

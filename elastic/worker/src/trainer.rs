@@ -652,18 +652,20 @@ impl Trainer for EngineTrainer {
         let batches = self.validation_batches();
         let mut validated = self.final_validation;
         let mut partial = self.partial_hash.clone();
+        let (monitor, kind) = (self.monitor.clone(), self.config.elastic.final_digest);
         let validate =
             self.config.validation.enable.then_some(|of: &mut Engine, cx: &mut Context| {
                 let weights = of.checksums(cx.comm, cx.abort, cx.deadline)?.weights;
                 let mut known = all_gather(cx.comm, &validated, cx.deadline)?.into_iter().flatten();
                 let loss = match known.find(|(checksum, _)| *checksum == weights) {
                     Some((_, loss)) => loss,
-                    None => of.evaluate(cx.comm, batches, cx.abort, cx.deadline)?,
+                    None => Monitor::validating(monitor.as_ref(), || {
+                        of.evaluate(cx.comm, batches, cx.abort, cx.deadline)
+                    })?,
                 };
                 validated = Some((weights, loss));
                 Ok(loss)
             });
-        let (monitor, kind) = (self.monitor.clone(), self.config.elastic.final_digest);
         let checksums = kind.is_checksum(self.engine()?.layout().parameter_count());
         let progress =
             |done, total| monitor.iter().for_each(|of| of.task_progress(TASK, done, total));

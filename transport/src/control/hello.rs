@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The version that this release speaks.
-pub const PROTOCOL: u16 = 8;
+pub const PROTOCOL: u16 = 9;
 
 /// The largest opaque part of a hello, in bytes.
 pub const MAX_OPAQUE: usize = 4 << 10;

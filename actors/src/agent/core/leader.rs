@@ -384,9 +384,8 @@ impl Leadership {
         }
         self.verifications.discard_stale(cx, &mut self.planner);
         let limits = Limits::from(&cx.stretched());
-        if let Some(backlog) = &cx.backlog {
-            self.planner.retain_checkpoints(backlog.retained(&cx.job));
-        }
+        let awaited = cx.backlog.iter().flat_map(|backlog| backlog.retained(&cx.job));
+        self.planner.retain_checkpoints(awaited.chain(cx.best_checkpoints()).collect());
         // The planner decides nothing during a search for a layout, or until `proposal_ended`.
         let Some(mut decision) = self.planner.decide(&cx.job, &limits, cx.at, entropy) else {
             return cx.effects.extend(self.planner.take_search().map(Effect::Search));

@@ -29,6 +29,7 @@ pub enum Notice {
     Stepped {
         progress: Progress,
         state: Arc<JobState>,
+        forecast: job::unstable::record::Forecast,
     },
     /// A validation of rank 0 on this node.
     Validated {

@@ -10,7 +10,7 @@ use job::{
     leader::Moment,
     unstable::{
         AgentMessage, Command, Heartbeat, JobState, NewPlan,
-        record::{Curve, NodeTime, Observation, Overview, Point},
+        record::{Curve, Forecast, NodeTime, Observation, Overview, Point, Score, Validations},
     },
 };
 
@@ -19,7 +19,7 @@ use super::{
     io::{Effect, Record},
     notice::Notice,
 };
-use crate::{agent::ending::Ended, control_group::Role};
+use crate::{agent::ending::Ended, clock::micros, control_group::Role};
 
 /// How many steps' token totals are kept. A total arrives just before the report of its step.
 const RECENT_STEPS: usize = 64;
@@ -31,6 +31,10 @@ pub(super) struct Timekeeper {
     curve: Curve,
     /// The step and the loss of the latest validation on this node.
     pub(super) validation: Option<(Step, f64)>,
+    /// The time of the validation whose loss comes next.
+    pub(super) validated_for: Duration,
+    /// See [`AgentCore::expect_validation`].
+    validation_work: f64,
 }
 
 impl Timekeeper {
@@ -40,6 +44,8 @@ impl Timekeeper {
             tokens_seen: VecDeque::new(),
             curve: Curve::default(),
             validation: None,
+            validated_for: Duration::ZERO,
+            validation_work: 0.0,
         }
     }
 
@@ -106,6 +112,29 @@ impl Context {
         }
     }
 
+    pub(super) fn record_validation(&mut self, step: Step, loss: f64) {
+        let took = micros(std::mem::take(&mut self.time.validated_for));
+        self.time.clock.validations.record(Score { step, loss }, took, &self.job, &self.settings);
+    }
+
+    /// The validations to come, in a job whose steps take `step_micros`.
+    pub(super) fn validation_forecast(&self, step_micros: u64) -> Forecast {
+        let steps = self.time.validation_work / f64::from(self.job.micro_batches.unwrap_or(1));
+        let estimate = (steps * step_micros as f64) as u64;
+        self.time.clock.validations.forecast(self.settings.validation_freq, estimate)
+    }
+
+    /// The checkpoints that `checkpoint.keep_best` protects from retention.
+    pub(super) fn best_checkpoints(&self) -> Vec<Step> {
+        let clock = &self.time.clock;
+        match clock.node_time.total() {
+            _ if !self.settings.keep_best => Vec::new(),
+            // The earlier losses come with the earlier node time. Until then, any may be the best.
+            None => self.job.checkpoints.keys().copied().collect(),
+            Some(_) => Vec::from_iter(clock.validations.best_saved(&self.job).map(|it| it.step)),
+        }
+    }
+
     /// Writes into each new plan when training stopped. The planner knows only what this leader has
     /// seen since its election.
     pub(super) fn timestamp_plans(&self, commands: &mut [Command]) {
@@ -128,6 +157,11 @@ impl AgentCore {
         let clock = &mut self.cx.time.clock;
         last.into_iter().for_each(|last| clock.reach(last.at, now));
         clock.on_step(last, now);
+    }
+
+    /// Until a validation has been timed, it counts as this many micro-batches of training.
+    pub(in crate::agent) fn expect_validation(&mut self, work: f64) {
+        self.cx.time.validation_work = work;
     }
 
     /// The time and token total of a `Record::Step` that was just returned.
@@ -157,15 +191,18 @@ impl AgentCore {
         // A node that finds the job stopped is there to start it again.
         let awaits_start = cx.job.can_start() && self.member().is_none() && !self.is_exiting();
         let has_no_leader = cx.job.is_going() && self.has_lost_quorum() && !self.is_cut_off();
+        let step_micros = cx.time.curve.points().last().map_or(0, |last| last.micros);
         let seen = Observation {
             now: cx.at.clock,
             last_step: self.last_step(),
             curve: &cx.time.curve,
+            forecast: cx.validation_forecast(step_micros),
             reachable: (awaits_start || has_no_leader).then(|| cx.links.len() as u32 + 1),
             waiting: self.waiting(),
         };
         let mut overview = Overview::new(&cx.job, seen);
         overview.node_micros = self.node_time().total();
+        overview.validations = cx.time.clock.validations;
         overview
     }
 
@@ -189,8 +226,14 @@ impl AgentCore {
         &self.cx.time.curve
     }
 
-    /// Takes the losses and the node time that earlier leaders have recorded.
-    pub(in crate::agent) fn recall_record(&mut self, curve: &Curve, node_micros: u64) {
+    /// Takes the losses, node time and validations that earlier leaders have recorded.
+    pub(in crate::agent) fn recall_record(
+        &mut self,
+        curve: &Curve,
+        node_micros: u64,
+        validations: Validations,
+    ) {
+        self.cx.time.clock.validations.merge(validations);
         self.cx.time.curve.merge(curve);
         self.cx.time.clock.node_time.recall(node_micros);
     }
@@ -227,7 +270,7 @@ impl AgentCore {
                     self.cx.time.validation = Some((*step, *loss));
                     self.cx.time.curve.validate(*step, *loss);
                 }
-                Effect::Notice(Notice::Stepped { progress, state }) => {
+                Effect::Notice(Notice::Stepped { progress, state, .. }) => {
                     *state = Arc::new(self.job_at(Some(self.step_just_applied(progress.step))));
                 }
                 Effect::Exit(Some(Ended { state: Some(state), .. })) => {

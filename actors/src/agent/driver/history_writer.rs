@@ -116,7 +116,7 @@ impl HistoryWriter {
         if !term.is_merged
             && let Some(stored) = term.stored.get()
         {
-            agent.recall_record(&stored.curve, stored.node_micros());
+            agent.recall_record(&stored.curve, stored.node_micros(), stored.validations());
             term.is_merged = true;
         }
         if clock::now() < self.next_check {
@@ -184,6 +184,7 @@ impl HistoryWriter {
                 curve.merge(&stored.curve);
                 node_time.recall(stored.node_micros());
                 overview.node_micros = node_time.total();
+                overview.validations.merge(stored.validations());
             }
             let content = (job, Latest { last_step, overview: Some(overview), curve });
             sidecar::write(&folder, LAST_STEP, &serde_json::to_vec(&content)?)

@@ -49,6 +49,10 @@ impl Latest {
     pub(crate) fn node_micros(&self) -> u64 {
         self.overview.as_ref().and_then(|overview| overview.node_micros).unwrap_or(0)
     }
+
+    pub(crate) fn validations(&self) -> job::unstable::record::Validations {
+        self.overview.as_ref().map(|overview| overview.validations).unwrap_or_default()
+    }
 }
 
 impl Shared {

@@ -90,6 +90,7 @@ impl JobRecord {
         // A new leader may write the other files before it has read the earlier node time.
         let recorded = latest.overview.as_ref().and_then(|latest| latest.node_micros);
         overview.node_micros = overview.node_micros.max(recorded);
+        overview.validations.merge(latest.validations());
         if overview.checkpoint != in_ledger.job.checkpoint {
             overview.checkpoint = in_ledger.job.checkpoint;
             overview.saved_at = None;

@@ -160,6 +160,7 @@ impl Founder<'_> {
         let at = state.founded;
         let shared = history::Shared::read(folder);
         history::inherit(&mut state, stored, (shared, &node_folder), history::LOST_ALL_NODES, at);
+        state.note_revision(at, step, &revision.changes);
         self.admit_self(state, commits, &authority).map(Some)
     }
 

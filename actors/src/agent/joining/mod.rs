@@ -67,6 +67,8 @@ pub(crate) struct Entered {
     pub(crate) voters: Vec<SocketAddr>,
     /// See [`EntryPolicy::may_resume`].
     pub(crate) may_resume: bool,
+    /// See [`EntryPolicy::validation_work`].
+    pub(crate) validation_work: f64,
 }
 
 /// Makes this node a member of its job's control group, or breaks with the agent's outcome.
@@ -131,10 +133,19 @@ pub(crate) async fn enter(
     endpoint.record_address(&options.node, &checkpoints, notices, occasion.is_new_era());
     let (member, token) = started.open_gate(&endpoint.control, &state, node_folder)?;
 
+    let validation_work = policy.validation_work(&state.spec.config);
     let _ = notices.try_send(match is_founder {
         true => Notice::Founded { address: endpoint.address, token, state },
         false => Notice::Joined { state },
     });
     let may_resume = policy.may_resume();
-    Ok(ControlFlow::Continue(Entered { member, endpoint, checkpoints, seeds, voters, may_resume }))
+    Ok(ControlFlow::Continue(Entered {
+        member,
+        endpoint,
+        checkpoints,
+        seeds,
+        voters,
+        may_resume,
+        validation_work,
+    }))
 }

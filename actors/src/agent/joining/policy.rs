@@ -48,6 +48,12 @@ pub trait EntryPolicy: Policy {
         true
     }
 
+    /// How many micro-batches of training take as long as a validation of the job with this
+    /// `config`, by an estimate. 0 if that is unknown.
+    fn validation_work(&self, _config: &str) -> f64 {
+        0.0
+    }
+
     /// Refuses a node whose settings are outdated by the time that it enters the job.
     fn check_entry(&self) -> Result<(), String> {
         Ok(())

@@ -43,7 +43,20 @@ pub fn import(file: &Path) -> Result<(String, Vec<String>)> {
     if name.starts_with("torchtitan_recipes.") || file.extension().is_some_and(|end| end == "py") {
         bail!("{name} names no function: {RECIPE_ADVICE}");
     }
+    if file.extension().is_some_and(|end| end == "toml") {
+        bail!(
+            "{name} is no YAML file. If it is a file of torchtitan, {}",
+            torchtitan_advice(&name)
+        );
+    }
     convert(&source::text(file)?).with_context(|| name.to_string())
+}
+
+/// Says how a file of torchtitan 0.2.2 becomes a job file.
+#[must_use]
+pub fn torchtitan_advice(file: &str) -> String {
+    let file = common::print::quoted(file);
+    format!("convert it with `elastic run --job.config_file {file} --print-job > job.toml`")
 }
 
 fn convert(text: &str) -> Result<(String, Vec<String>)> {

@@ -17,6 +17,9 @@ use crate::{
 
 /// Characters of a job's error that become an incident's cause.
 const MAX_CAUSE: usize = 300;
+/// How many changes of the settings are kept, and the characters of each.
+const REVISIONS: usize = 16;
+const MAX_REVISION: usize = 1000;
 
 /// The latest step that is known to have been applied. Agents pass it on with their heartbeats. It
 /// is replicated only when the job finishes or stops, to spare a Raft entry for each step.
@@ -99,6 +102,9 @@ pub(crate) struct Totals {
     pub(super) steps_redone_is_lower_bound: bool,
     #[serde(skip_serializing_if = "Churn::is_empty")]
     pub(crate) churn: Churn,
+    /// The latest restarts with other settings, each described with its time.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    revisions: Vec<(Timestamp, String)>,
 }
 
 /// How many incidents of the job had begun and ended by the end of an era.
@@ -127,6 +133,16 @@ impl JobState {
                 _ => None,
             },
             worker_errors: self.worker_errors.clone(),
+        }
+    }
+
+    /// Notes that the job continues from `step` with these `changes` to its settings, if any.
+    pub fn note_revision(&mut self, at: Timestamp, step: Step, changes: &[String]) {
+        let revisions = &mut self.incidents.totals.revisions;
+        if !changes.is_empty() {
+            let text = format!("Restarted from step {step}: {}", changes.join("; "));
+            revisions.push((at, text.chars().take(MAX_REVISION).collect()));
+            revisions.drain(..revisions.len().saturating_sub(REVISIONS));
         }
     }
 
@@ -241,6 +257,12 @@ impl Timeline {
                 self.push(Incident::new(cause, from, before, reached, self.until()));
             }
         }
+    }
+
+    /// The latest restarts with other settings, oldest first.
+    #[must_use]
+    pub fn revisions(&self) -> &[(Timestamp, String)] {
+        &self.totals.revisions
     }
 
     fn end_era(&mut self, era: Era) {

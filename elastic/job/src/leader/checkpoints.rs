@@ -65,7 +65,7 @@ impl Leader {
         ranks_check
     }
 
-    /// Sets the checkpoints that retention must keep for `checkpoint.command`.
+    /// Sets the checkpoints that retention must keep for `checkpoint.command` and `keep_best`.
     pub fn retain_checkpoints(&mut self, steps: BTreeSet<Step>) {
         self.view.retained = steps;
     }

@@ -52,7 +52,7 @@ pub struct View {
     pub(crate) loadable: Option<Step>,
     /// The latest checkpoint that a rank could not load. Unlike its report, this outlasts a plan.
     pub(crate) unloadable: Option<Step>,
-    /// Checkpoints that wait for `checkpoint.command` (CMD-1).
+    /// Checkpoints that wait for `checkpoint.command` (CMD-1), and that of `checkpoint.keep_best`.
     pub(crate) retained: BTreeSet<Step>,
     /// The newest generation that has stopped early at a step whose save had begun, and that step.
     pub(crate) stops_after_save: Option<(Generation, Step)>,

@@ -144,6 +144,7 @@ pub fn record_message(worker: &mut Supervised, message: FromWorker) -> Urgency {
         | FromWorker::Upload(_)
         | FromWorker::ChecksLoads
         | FromWorker::ReadStall(_)
+        | FromWorker::ValidationTime(_)
         | FromWorker::TaskProgress { .. } => return Urgency::Routine,
     }
     Urgency::Now

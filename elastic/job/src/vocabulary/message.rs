@@ -303,4 +303,6 @@ pub enum FromWorker {
     ChecksLoads,
     /// How long the reads of its load have moved no bytes. Sent with each sample during a load.
     ReadStall(Duration),
+    /// How long a validation took. Comes before its [`Self::Validated`] or [`Self::Finished`].
+    ValidationTime(Duration),
 }

@@ -48,6 +48,8 @@ pub struct View<'a> {
     validation_loss: Option<f64>,
     time_left: Option<u64>,
     node_hours: Option<f64>,
+    /// The restarts with other settings.
+    revisions: Vec<&'a str>,
     /// Storage outages, the latest first.
     outages: Vec<&'a Outage>,
     /// How long an unfinished job has been unresponsive, once that exceeds the dashboard's limit.
@@ -136,6 +138,8 @@ impl Journal {
         if let Some(history) = &self.history {
             let end = (!view.is_going()).then_some(history.incidents.until().0);
             view.nodes.fill_from(history, end);
+            let revisions = Timeline::of(&history.incidents).revisions();
+            view.revisions = revisions.iter().map(|(_, text)| text.as_str()).collect();
             if self.events.iter().next().is_none() {
                 view.ranks = Timeline::of(&history.incidents).ranks();
             }

@@ -94,6 +94,13 @@ pub(in crate::command) fn run(
             print_line(&format!("{}  {sentence}", overview::time(incident.noticed)));
         }
     }
+    for (at, text) in latest.iter().flat_map(Timeline::revisions) {
+        print_line(&format!(
+            "{}  {}",
+            overview::time(*at),
+            actors::unstable::stacks::printable(text)
+        ));
+    }
     if details.verbose {
         for Broken { rank, generation, reason, operations } in of_kind(&log_lines, COLLECTIVE_BROKE)
         {

@@ -214,7 +214,7 @@ impl Planned {
     }
 }
 
-fn shortest_recovery_interval() -> f64 {
+pub(super) fn shortest_recovery_interval() -> f64 {
     job::recovery::interval(Default::default(), Default::default()).as_secs_f64()
 }
 

@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow};
 use clap::Args;
 use serde::Serialize;
 
-use super::Planned;
+use super::{Planned, totals::Totals};
 use crate::{
     cli::{PlanArgs, quantity},
     command::grouped,
@@ -45,22 +45,16 @@ pub(super) struct Cost {
 
 impl PriceArgs {
     /// `None` without a price. Idle nodes are paid for too.
-    pub(super) fn cost(
-        &self,
-        args: &PlanArgs,
-        planned: &Planned,
-        steps: Option<u64>,
-        step_seconds: Option<f64>,
-    ) -> Option<Cost> {
+    pub(super) fn cost(&self, args: &PlanArgs, planned: &Planned, totals: &Totals) -> Option<Cost> {
         let price = self.price?;
         let nodes = f64::from(args.nodes);
         // An empty sum of floats is -0.0.
         let step_traffic = self.traffic_price * planned.layout.bytes_between_zones().abs() / 1e9;
-        let all_steps = |each: f64| steps.map(|steps| steps as f64 * each);
-        let total = |price: f64| all_steps(price * nodes * step_seconds? / 3600.0 + step_traffic);
+        let traffic = totals.traffic_steps.map(|steps| steps * step_traffic);
+        let total = |price: f64| Some(price * nodes * totals.training_seconds? / 3600.0 + traffic?);
         Some(Cost {
             nodes_per_hour: price * nodes,
-            traffic: all_steps(step_traffic),
+            traffic,
             total: total(price),
             on_demand_total: self.on_demand_price.and_then(total),
         })

@@ -10,7 +10,7 @@ use tempfile::NamedTempFile;
 use super::Options;
 use crate::{
     cli::PlanArgs,
-    command::{init, preflight, run::lengths::Lengths},
+    command::{init, preflight, run::preview::Preview},
 };
 
 /// More than any cluster, and few enough to draw.
@@ -21,7 +21,9 @@ pub(in crate::command) struct Input {
     pub(super) args: PlanArgs,
     /// With the keys that follow from the data.
     pub(in crate::command) config: Config,
-    pub(super) lengths: Option<Lengths>,
+    pub(super) data: Preview,
+    /// `training.dataset_path` as it was given.
+    pub(super) data_path: String,
     /// Names the keys that the size comes from.
     pub(super) size_origin: String,
 }
@@ -56,8 +58,9 @@ impl Input {
             }
             checked => checked?,
         }
-        let may_sample = true;
-        let (mut config, lengths) = preflight::dry_run(&resolved, Some(largest), may_sample)?;
+        let data_path = resolved.config.training.dataset_path.clone();
+        let (mut config, data) =
+            preflight::dry_run(&resolved, Some(largest), /* estimates */ true)?;
         // Examples that were not read may each fill a sequence.
         if let (None, Some(examples)) = (config.micro_batches(), config.sft.examples_per_step)
             && config.sft.enable
@@ -72,7 +75,7 @@ impl Input {
         if max_nodes < largest {
             eprintln!("elastic: note: nodes beyond elastic.max_nodes = {max_nodes} are idle");
         }
-        Ok(Self { args, config, lengths, size_origin })
+        Ok(Self { args, config, data, data_path, size_origin })
     }
 }
 

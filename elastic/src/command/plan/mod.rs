@@ -12,15 +12,16 @@ mod sizes;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod totals;
 
 use anyhow::{Result, anyhow, bail};
 use clap::{Arg, Args};
 
-use self::cluster::Planned;
 pub(super) use self::{
     cluster::ClusterArgs, cost::PriceArgs, input::Input, instance_type::InstanceType, sizes::Sizes,
 };
-use super::{preflight, print};
+use self::{cluster::Planned, totals::Totals};
+use super::{preflight, print, run::validation};
 use crate::{
     cli::{PlanArgs, quantity},
     exit::Exit,
@@ -166,7 +167,7 @@ fn text(Plan { args, options }: Plan) -> Result<String> {
 }
 
 fn one_size(input: &Input, options: &Options) -> Result<String> {
-    let Input { args, config, lengths, .. } = input;
+    let Input { args, config, data, .. } = input;
     let ranks = args.nodes * args.gpus_per_node;
     let max_nodes = config.elastic.max_nodes;
     let largest_mesh = preflight::mesh(config, args.nodes.min(max_nodes) * args.gpus_per_node)?;
@@ -174,7 +175,7 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
         args,
         config,
         largest_mesh,
-        lengths.clone(),
+        data.lengths.clone(),
         /* prints_notes */ true,
     )?;
     if config.is_script() && args.svg {
@@ -198,9 +199,11 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
         return Ok(run.schedule.timeline(mesh.stages, chunks, run.turns(mesh)).svg());
     }
     let step_seconds = args.step_seconds.or(planned.step().map(|step| step.total()));
+    let totals = Totals::of(input, &planned, step_seconds);
+    warn_of_waste(config, &totals);
     let cost = match verdict.fits {
         Some(false) => None,
-        _ => options.prices.cost(args, &planned, summary::steps(config), step_seconds),
+        _ => options.prices.cost(args, &planned, &totals),
     };
     let assumptions = summary::assumptions(input, options, &planned, args.nodes);
     if options.json {
@@ -208,6 +211,9 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
             true => script::figures(config, &planned, &verdict)?,
             false => report::figures(args, config, &planned, &verdict),
         };
+        for (name, value) in serde_json::json!(totals).as_object().into_iter().flatten() {
+            figures[name] = value.clone();
+        }
         if options.prices.price.is_some() {
             figures["cost"] = serde_json::json!(cost);
         }
@@ -220,8 +226,16 @@ fn one_size(input: &Input, options: &Options) -> Result<String> {
     };
     let cost = cost.map(|cost| options.prices.describe(cost));
     let next = (verdict.fits != Some(false)).then(|| next::text(input, options, [args.nodes; 2]));
-    let summary = summary::text(input, &planned, &verdict, cost, &assumptions);
+    let summary = summary::text(input, &planned, (&verdict, &totals), cost, &assumptions);
     Ok(summary + &details + &next.unwrap_or_default())
+}
+
+fn warn_of_waste(config: &config::Config, totals: &Totals) {
+    let costly = totals.validation.filter(|it| it.share > job::unstable::record::COSTLY_SHARE);
+    let validation = costly.map(|it| validation::warning(config, it.share));
+    for warning in totals.epochs_warning(config).into_iter().chain(validation) {
+        eprintln!("elastic: warning: {warning}");
+    }
 }
 
 /// Lines of a name and a value.

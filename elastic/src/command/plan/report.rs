@@ -37,7 +37,6 @@ pub(super) fn figures(
     json!({
         "fits": verdict.fits,
         "steps": steps(config),
-        "training_seconds": planned.step().zip(steps(config)).map(|(it, n)| it.total() * n as f64),
         "standby_ranks": args.nodes * args.gpus_per_node - mesh.ranks(),
         "gpu": planned.gpu.map(|gpu| gpu.name),
         "tolerance": layout.tolerance,

@@ -6,7 +6,7 @@ use config::Config;
 use serde::Serialize;
 
 use super::{
-    Input, Options, Planned,
+    Input, Options, Planned, Table, Totals,
     cost::{Cost, amount, dollars},
     size,
     summary::{self, Verdict},
@@ -37,6 +37,8 @@ struct Row {
     idle_nodes: Option<u32>,
     step_seconds: Option<f64>,
     training_seconds: Option<f64>,
+    /// The part of `training_seconds` that is validation.
+    validation_seconds: Option<f64>,
     node_hours: Option<f64>,
     gpu_hours: Option<f64>,
     bytes_between_zones_per_step: Option<u64>,
@@ -89,7 +91,8 @@ impl Sizes {
 
 /// Plans the sizes from `args.nodes` to `max`.
 pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> {
-    let Input { args, config, lengths, .. } = input;
+    let Input { args, config, data, .. } = input;
+    let lengths = &data.lengths;
     let span = max - args.nodes;
     let gaps = span.min(MAX_ROWS - 1);
     if gaps < span {
@@ -117,6 +120,7 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
     let mut rows = Vec::new();
     let mut smallest = None;
     let mut remedy = None;
+    let mut all_totals = Vec::new();
     for index in 0..=gaps {
         let nodes = args.nodes + index * span / gaps.max(1);
         let args = PlanArgs { nodes, ..args.clone() };
@@ -149,7 +153,8 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
         });
         let step_seconds =
             args.step_seconds.map(|measured| measured * work / *measured_work).or(estimate);
-        let training_seconds = step_seconds.zip(steps).map(|(step, steps)| step * steps as f64);
+        let totals = Totals::of(input, &planned, step_seconds);
+        let training_seconds = totals.training_seconds;
         let node_hours = training_seconds.map(|seconds| f64::from(nodes) * seconds / 3600.0);
         let zone_bytes = planned.layout.bytes_between_zones() as u64;
         rows.push(Row {
@@ -159,15 +164,17 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
             idle_nodes: Some(nodes - planned.layout.order.len() as u32),
             step_seconds,
             training_seconds,
+            validation_seconds: totals.validation.and_then(|it| it.seconds),
             node_hours,
             gpu_hours: planned
                 .gpu
                 .and(node_hours)
                 .map(|hours| hours * f64::from(args.gpus_per_node)),
             bytes_between_zones_per_step: (planned.costs.machine.zones > 1).then_some(zone_bytes),
-            cost: options.prices.cost(&args, &planned, steps, step_seconds),
+            cost: options.prices.cost(&args, &planned, &totals),
             may_start: true,
         });
+        all_totals.push(totals);
     }
     let lacks_gpu_memory = remedy.is_some();
     if smallest.is_none()
@@ -178,7 +185,18 @@ pub(super) fn plan(input: &Input, max: u32, options: &Options) -> Result<Sizes> 
     if smallest.is_none() && options.cluster.chosen_gpu().is_none() {
         eprintln!("elastic: note: to plan for another machine's GPUs, pass --gpu");
     }
-    let (_, notes, assumptions) = smallest.unwrap_or_default();
+    let (_, mut notes, assumptions) = smallest.unwrap_or_default();
+    let share = |totals: &Totals| totals.validation.map_or(0.0, |it| it.share);
+    if let Some(worst) = all_totals.iter().max_by(|a, b| share(a).total_cmp(&share(b))) {
+        super::warn_of_waste(config, worst);
+        let mut table = Table::default();
+        all_totals[0].add_rows(&mut table);
+        if worst.validation.is_some() {
+            let percent = 100.0 * share(worst);
+            table.row("validation", format!("up to {percent:.1}% of these times and costs"));
+        }
+        notes += &format!("\n{}", table.0);
+    }
     Ok(Sizes { steps, rows, assumptions, notes, lacks_gpu_memory })
 }
 

@@ -5,7 +5,7 @@ use common::print::counted;
 use config::Config;
 use job::unstable::cost::{HEADROOM, PER_GBIT};
 
-use super::{Input, Options, Planned, Table, notice::NoticeEstimate, size};
+use super::{Input, Options, Planned, Table, Totals, notice::NoticeEstimate, size, totals};
 use crate::{
     cli::PlanArgs,
     command::{grouped, preflight},
@@ -92,7 +92,7 @@ impl Verdict {
 pub(super) fn text(
     Input { args, config, size_origin: origin, .. }: &Input,
     planned: &Planned,
-    verdict: &Verdict,
+    (verdict, totals): (&Verdict, &Totals),
     cost: Option<String>,
     assumptions: &[String],
 ) -> String {
@@ -113,17 +113,19 @@ pub(super) fn text(
         Some(steps) => table.row("steps", format!("{} steps, {each} each", grouped(steps))),
         None => table.row("steps", format!("unknown until the data is read; each has {each}")),
     }
+    totals.add_rows(&mut table);
     let seconds = args.step_seconds.or(planned.step().map(|step| step.total()));
-    let time = match (seconds, steps(config)) {
+    let time = match (seconds, totals.training_seconds) {
         _ if verdict.fits == Some(false) => "none, until the job fits".into(),
-        (Some(step), Some(steps)) => {
-            format!("about {} without failures", duration(step * steps as f64))
-        }
+        (_, Some(all)) => format!("about {} without failures", duration(all)),
         (Some(step), None) => format!("about {} for each step", duration(step)),
         (None, _) => "unknown: measure a step, and pass --step-seconds".into(),
     };
     let nodes = layout.order.len() as u32;
     table.row("training time", time);
+    if let Some(validation) = totals.validation.filter(|_| verdict.fits != Some(false)) {
+        table.row("  of which validation", validation.describe());
+    }
     if let Some(cost) = cost {
         table.row("cost", cost);
     }
@@ -162,11 +164,12 @@ pub(super) fn devices(args: &PlanArgs, planned: &Planned) -> String {
 
 /// What the times and costs on up to `nodes` nodes rest on, although neither flags nor data say so.
 pub(super) fn assumptions(
-    Input { args, config, .. }: &Input,
+    input: &Input,
     options: &Options,
     planned: &Planned,
     nodes: u32,
 ) -> Vec<String> {
+    let Input { args, config, .. } = input;
     let mut all = Vec::new();
     // A measured step needs no model of the hardware, unless it is scaled to other sizes.
     if planned.step().is_some() && (args.step_seconds.is_none() || nodes > args.nodes) {
@@ -188,6 +191,7 @@ pub(super) fn assumptions(
         Some(Some(one_in)) => all.push(format!("that a sample of 1 record in {one_in} is typical")),
         _ => {}
     }
+    all.extend(totals::assumption(input));
     all
 }
 

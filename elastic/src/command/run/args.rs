@@ -62,9 +62,13 @@ impl Run {
         }
     }
 
+    pub(in crate::command) fn prints_job(&self) -> bool {
+        self.args.print_config || self.print_job
+    }
+
     /// Whether this process only starts the node, and restarts it.
     pub(in crate::command) fn supervises(&self) -> bool {
-        let trains = !self.args.print_config && !self.print_job && self.print_examples.is_none();
+        let trains = !self.prints_job() && self.print_examples.is_none();
         self.restart && trains && !supervisor::is_supervised()
     }
 
@@ -87,7 +91,7 @@ fn print_config(args: &RunArgs, is_short: bool) -> Result<Exit> {
     resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
     resolved.config.check_pipelines(nodes)?;
-    let (fitted, _) = preflight::dry_run(&resolved, args.standalone, /* may_sample */ false)?;
+    let (fitted, _) = preflight::dry_run(&resolved, args.standalone, /* estimates */ false)?;
     preflight::check_group(&resolved.config, args.standalone)?;
     let text = if is_short { resolved.print_given() } else { resolved.print_beside(Some(&fitted)) };
     let shown = appender::hide_passwords(&text);

@@ -15,7 +15,7 @@ use job::{
     state::Phase,
     unstable::{
         JobState,
-        record::{Condition, Overview},
+        record::{Condition, Overview, Score},
     },
 };
 
@@ -48,8 +48,12 @@ pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
         }
     }
     if state.committed > Step(0) || state.incidents.last_step().is_some() {
+        let validating = Overview::of(state).validations.micros();
         text += &recovery::list(state);
-        text += &format!("{}\n", timeline::wall_time(&state.incidents.accounting()));
+        text += &format!("{}\n", timeline::wall_time(&state.incidents.accounting(), validating));
+    }
+    if let (Outcome::Finished, Phase::Finished(report)) = (&ended.outcome, &state.phase) {
+        text.extend(better_step(state, report.step, config));
     }
     if let Some(folder) = &newest {
         text += &format!("checkpoint {folder}");
@@ -60,6 +64,26 @@ pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     if !text.is_empty() {
         say(text.trim());
     }
+}
+
+/// Names the step with the lowest validation loss, and its checkpoint, unless that is the `last`.
+fn better_step(state: &JobState, last: Step, config: &Config) -> Option<String> {
+    let validations = Overview::of(state).validations;
+    let Score { step, loss } = validations.best().filter(|best| best.step != last)?;
+    let folder = |step| config.checkpoint_folder().join(format!("step-{step}"));
+    let checkpoint = match validations.best_saved(state).filter(|saved| saved.step != last) {
+        Some(saved) if saved.step == step => {
+            format!("its checkpoint is {}", folder(step).display())
+        }
+        Some(Score { step, loss }) => {
+            format!("the best checkpoint, with {loss:.5}, is {}", folder(step).display())
+        }
+        None => "it has no checkpoint".into(),
+    };
+    let is_saved = state.checkpoints.contains_key(&step);
+    let advice =
+        if is_saved || config.checkpoint.keep_best { "" } else { " (see checkpoint.keep_best)" };
+    Some(format!("step {step} had the lowest validation loss, {loss:.5}: {checkpoint}{advice}\n"))
 }
 
 /// The last line of a node, unless [`farewell`] or an error says why it ends.

@@ -4,7 +4,6 @@
 use std::{
     collections::BTreeMap,
     io::ErrorKind,
-    num::NonZeroU64,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
@@ -25,13 +24,8 @@ use prepare::{
 };
 
 use super::reader::Choice;
-use super::{batch, epochs::last_step, lengths::Lengths};
+use super::{batch, epochs::last_step};
 use crate::{command::ExitError, console, exit::Exit, launch::role, tokenizer::Tokenizer};
-
-/// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
-const PREVIEW_BYTES: u64 = 8 << 20;
-/// It can sample the examples of larger files up to this size. For that, it parses all of them.
-const SAMPLED_BYTES: u64 = 4 << 30;
 
 /// Prepares the data, and sets the keys that follow from it. `standalone` is that flag's value.
 pub(super) fn prepare(resolved: &mut Resolved, standalone: Option<u32>) -> Result<(), ExitError> {
@@ -64,7 +58,11 @@ pub(super) fn prepare_for(
     prepare_with(resolved, start, batch::leeway(resolved, standalone))
 }
 
-fn prepare_with(resolved: &mut Resolved, start: &Start, leeway: Leeway) -> Result<(), ExitError> {
+pub(super) fn prepare_with(
+    resolved: &mut Resolved,
+    start: &Start,
+    leeway: Leeway,
+) -> Result<(), ExitError> {
     let Resolved { config, origins, .. } = resolved;
     if config.training.epochs.is_some() {
         // Cache the position now: a running job may delete the checkpoint while this node prepares.
@@ -111,79 +109,6 @@ fn other_data_note(config: &Config, start: &Start) -> Option<String> {
             position.step
         )
     })
-}
-
-/// [`prepare`] and [`check`], without a download, much tokenizing or a write to the cache. Returns
-/// what is not checked, and the lengths of a fine-tune's examples. It skips the default path.
-/// With `may_sample`, the steps and lengths of a large file of examples are estimated.
-pub(in crate::command) fn preview(
-    resolved: &mut Resolved,
-    standalone: Option<u32>,
-    may_sample: bool,
-) -> Result<(Vec<String>, Option<Lengths>)> {
-    let config = &resolved.config;
-    if !resolved.origins.contains_key("training.dataset_path") || has_own_reader(config) {
-        return Ok((Vec::new(), None));
-    }
-    let (mut unchecked, mut bytes) = (Vec::new(), 0);
-    let entries = entries(config)?;
-    let may_sample = may_sample && config.sft.enable && entries.len() == 1;
-    for (_, path) in entries {
-        let is_local = !path.to_string_lossy().contains("://");
-        if is_local && TokenFile::open_split(&path, Split::Train).is_ok() {
-            continue;
-        }
-        if !is_local || !cache::is_raw(&path).unwrap_or(false) {
-            unchecked.push(format!("the data in {}, which is not on this machine", path.display()));
-            continue;
-        }
-        // Only the errors matter here: a missing tokenizer, or an unusable prompt format.
-        match config.sft.enable {
-            true => drop(Prompter::new(config, &example_tokenizer(config)?)?),
-            false => drop(text_tokenizer(config, &path)?),
-        }
-        bytes += cache::raw_bytes(&path, config)?;
-        if bytes > if may_sample { SAMPLED_BYTES } else { PREVIEW_BYTES } {
-            unchecked.push(format!("the content of {}, which is large", path.display()));
-        } else if let Ok(cache) = config::dataset::cache_folder(config).canonicalize()
-            && let Ok(data) = path.canonicalize()
-            && cache.starts_with(data)
-        {
-            // The preview uses a temporary cache, so it would read the real cache as data.
-            unchecked.push(format!("the content of {}, which holds the cache", path.display()));
-        }
-    }
-    if !unchecked.is_empty() {
-        return Ok((unchecked, None));
-    }
-    let cache = (bytes > 0).then(tempfile::tempdir).transpose();
-    let Ok(cache) = cache else {
-        return Ok((vec!["raw files, for lack of a temporary folder".into()], None));
-    };
-    if let Some(cache) = &cache {
-        resolved.config.training.dataset_cache_folder = Some(cache.path().display().to_string());
-    }
-    let sampling = NonZeroU64::new(bytes.div_ceil(PREVIEW_BYTES)).filter(|it| it.get() > 1);
-    let prepared = match sampling {
-        None => prepare(resolved, standalone),
-        Some(one_in) => {
-            console::err(&format!(
-                "elastic: note: the data is large, so the next notes count only 1 record in {one_in}"
-            ));
-            // The longest example may be outside the sample, so `seq_len` stays.
-            let leeway = Leeway { sampling, shrinks: false, ..batch::leeway(resolved, standalone) };
-            prepare_with(resolved, &Start::New, leeway)
-        }
-    };
-    match prepared.and_then(|()| check(&resolved.config)) {
-        Err(ExitError { exit: Exit::Usage, error }) if sampling.is_none() => Err(error),
-        Err(ExitError { error, .. }) => Ok((vec![format!("the data: {}", describe(error))], None)),
-        Ok(()) if resolved.config.sft.enable => {
-            let lengths = Lengths::sample(&resolved.start().with_revision(&resolved.config));
-            Ok((Vec::new(), lengths.map(|lengths| lengths.with_sampling(sampling))))
-        }
-        Ok(()) => Ok((Vec::new(), None)),
-    }
 }
 
 /// Replaces the datasets of the hub in `training.dataset_path` with their local files. A job that
@@ -250,12 +175,12 @@ pub(super) fn has_own_reader(config: &Config) -> bool {
             && !config.sft.enable
 }
 
-fn entries(config: &Config) -> Result<Vec<(f64, PathBuf)>> {
+pub(super) fn entries(config: &Config) -> Result<Vec<(f64, PathBuf)>> {
     mixture::parse(Path::new(&config.training.dataset_path)).context("training.dataset_path")
 }
 
 /// The tokenizer for raw examples.
-fn example_tokenizer(config: &Config) -> Result<Tokenizer> {
+pub(super) fn example_tokenizer(config: &Config) -> Result<Tokenizer> {
     let is_byte_model = config.footprint().is_ok_and(|model| model.facts.vocab_size == 256);
     let tokenizer = model_tokenizer(config)?.or(is_byte_model.then_some(Tokenizer::Byte));
     tokenizer.with_context(|| {
@@ -264,7 +189,7 @@ fn example_tokenizer(config: &Config) -> Result<Tokenizer> {
 }
 
 /// The model's tokenizer, unless the raw text at `path` could not be trained on with it.
-fn text_tokenizer(config: &Config, path: &Path) -> Result<Option<Tokenizer>> {
+pub(super) fn text_tokenizer(config: &Config, path: &Path) -> Result<Option<Tokenizer>> {
     let tokenizer = model_tokenizer(config)?;
     if Separator::is_needed(config) {
         let known = tokenizer.as_ref().map_or(tokens::Tokenizer::Unknown, Tokenizer::description);

@@ -14,7 +14,7 @@ use datasets::{
 use job::unstable::cost::Fill;
 use trajectory::permutation::Permutation;
 
-use super::dataset;
+use super::{dataset, validation};
 
 /// The most sequences and tokens that a sample reads.
 const MAX_SEQUENCES: u64 = 4096;
@@ -48,19 +48,47 @@ impl Lengths {
             return None;
         }
         let corpus = dataset::open(config).ok()?;
-        if corpus.train.files().iter().any(TokenFile::is_remote) {
+        let (seq_len, count) = (u64::from(config.training.seq_len.max(1)), sample_size(config));
+        // Shuffle, with seed 0 and epoch 0, because preparation has sorted the sequences by length.
+        let order = Permutation::new(0, 0, count);
+        let places = (0..count).map(|index| spread(&corpus.train, seq_len, order.at(index), count));
+        Self::read(config, &corpus.train, places)
+    }
+
+    /// The same for the micro-batches that a validation reads, which are the first held-out ones.
+    /// Only one record in `sampling` may have been prepared.
+    pub(super) fn sample_held_out(config: &Config, sampling: Option<NonZeroU64>) -> Option<Self> {
+        let corpus = dataset::open(config).ok()?;
+        let (mixture, one_in) = (corpus.validation.as_ref()?, sampling.map_or(1, u64::from));
+        let held_out = validation::held_out(config, &corpus)? * one_in;
+        let all = validation::micro_batches(config, held_out).div_ceil(one_in);
+        let batch = u64::from(config.micro_batch_size().max(1));
+        let count = all.min(sample_size(config) / batch);
+        let positions =
+            (0..count).flat_map(|index| (index * all / count * batch..).take(batch as usize));
+        Self::read(config, mixture, positions.map(|position| Some(mixture.locate(position))))
+    }
+
+    /// Reads the sequences at `places`, each of which is a dataset and an index in it.
+    fn read(
+        config: &Config,
+        mixture: &Mixture,
+        places: impl Iterator<Item = Option<(usize, u64)>>,
+    ) -> Option<Self> {
+        if mixture.files().iter().any(TokenFile::is_remote) {
             return None;
         }
         let seq_len = u64::from(config.training.seq_len.max(1));
         let batch = config.micro_batch_size().max(1) as usize;
-        let count = (MAX_TOKENS / seq_len).clamp(1, MAX_SEQUENCES).next_multiple_of(batch as u64);
-        // Shuffle, with seed 0 and epoch 0, because preparation has sorted the sequences by length.
-        let order = Permutation::new(0, 0, count);
         let compaction = config.compaction();
         let mut lengths = Self { batch, skips_unlabelled: compaction.is_some(), ..Self::default() };
         let mut used = Vec::new();
-        for position in 0..count {
-            let tokens = read(&corpus.train, seq_len, order.at(position), count)?;
+        for place in places {
+            let (dataset, index) = place?;
+            let (file, first) = (&mixture.files()[dataset], index * seq_len);
+            let mut tokens = Vec::new();
+            file.decode(first, &file.read_bytes(first, seq_len as usize).ok()?, &mut tokens)
+                .ok()?;
             used.push(lengths.add(&tokens));
         }
         for used in used.chunks(batch) {
@@ -131,8 +159,14 @@ impl Lengths {
     }
 }
 
-/// Reads the sequence at `position`, of `count` that are spread evenly over the mixture.
-fn read(mixture: &Mixture, seq_len: u64, position: u64, count: u64) -> Option<Vec<i64>> {
+/// The sequences of a sample, in whole micro-batches.
+fn sample_size(config: &Config) -> u64 {
+    let sequences = MAX_TOKENS / u64::from(config.training.seq_len.max(1));
+    sequences.clamp(1, MAX_SEQUENCES).next_multiple_of(config.micro_batch_size().max(1).into())
+}
+
+/// The place of the sequence at `position`, of `count` that are spread evenly over the mixture.
+fn spread(mixture: &Mixture, seq_len: u64, position: u64, count: u64) -> Option<(usize, u64)> {
     let (dataset, index_in_dataset) = mixture.locate(position);
     let file = &mixture.files()[dataset];
     let sequences = file.header().count.saturating_sub(1) / seq_len;
@@ -141,11 +175,7 @@ fn read(mixture: &Mixture, seq_len: u64, position: u64, count: u64) -> Option<Ve
     }
     let share = mixture.counts(count)[dataset];
     // Cut the file into `share` equal parts, and take the sequence in the middle of this part.
-    let first = (2 * index_in_dataset + 1) * sequences / (2 * share) * seq_len;
-    let bytes = file.read_bytes(first, seq_len as usize).ok()?;
-    let mut tokens = Vec::new();
-    file.decode(first, &bytes, &mut tokens).ok()?;
-    Some(tokens)
+    Some((dataset, (2 * index_in_dataset + 1) * sequences / (2 * share)))
 }
 
 #[cfg(test)]

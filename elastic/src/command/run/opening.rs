@@ -33,6 +33,7 @@ fn model(job: &Config) -> String {
     let built_in = match job.model.flavor.0.as_str() {
         // The sizes come from other keys.
         PRETRAINED => job.model.name.0.clone(),
+        _ if job.model.dim.is_some() => job.model.name.0.clone(),
         flavor => format!("{} {flavor}", job.model.name.0),
     };
     let script = job.trainer_argument("model").or(job.job.script.clone());

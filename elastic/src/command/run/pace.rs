@@ -6,7 +6,12 @@ use std::{
 };
 
 use config::Config;
-use job::{Era, Generation, mesh::Mesh, report::Progress, unstable::JobState};
+use job::{
+    Era, Generation, Step,
+    mesh::Mesh,
+    report::Progress,
+    unstable::{JobState, record::Forecast},
+};
 
 use super::{lengths::Lengths, progress::clock};
 
@@ -54,6 +59,10 @@ pub(super) struct Measured {
     pub(super) data_s: f64,
     /// Of it, in collectives, waiting for other ranks included.
     pub(super) communication_s: f64,
+    /// `step_s` without validation.
+    training_s: f64,
+    /// The time of the validations to come.
+    validation_left_s: f64,
     /// Floating-point operations of a rank in a second.
     pub(super) flops: f64,
 }
@@ -89,6 +98,7 @@ impl Pace {
         &mut self,
         progress: &Progress,
         state: &Arc<JobState>,
+        validation: &Forecast,
     ) -> Option<Measured> {
         let generation = (state.era, progress.generation);
         self.mesh.take_if(|(of, _)| *of != generation);
@@ -109,11 +119,13 @@ impl Pace {
             return None;
         }
         self.since = Some(fresh);
+        let mut validated = 0.0;
         let (tokens, spent, [data_micros, communication_micros], count) = if step > since.step
             && now > since.at
             && (step - since.step).is_multiple_of(self.period)
         {
             let count = (step - since.step) as f64;
+            validated = validation.between(Step(since.step), progress.step) as f64 / 1e6;
             let micros = [data_micros, communication_micros];
             (tokens, (now - since.at).as_secs_f64(), micros, count)
         } else {
@@ -129,6 +141,8 @@ impl Pace {
             tokens_per_s,
             rate_unit: self.rate_unit,
             step_s: spent / count,
+            training_s: (spent - validated).max(0.0) / count,
+            validation_left_s: validation.left(progress.step, Step(self.steps)) as f64 / 1e6,
             data_s: data_micros as f64 / 1e6 / count,
             communication_s: communication_micros as f64 / 1e6 / count,
             flops: self.flops_per_token * tokens_per_s / f64::from(mesh.ranks()),
@@ -152,6 +166,13 @@ impl Measured {
         (total > 0.0).then(|| (used / f64::from(1 << 30), 100.0 * used / total))
     }
 
+    /// The share of validation in the whole job's time, at this pace.
+    pub(super) fn validation_share(&self, validation: &Forecast) -> f64 {
+        let all = Forecast { done: Step(u64::MAX), ..*validation }.left(Step(0), Step(self.steps));
+        let validating = all as f64 / 1e6;
+        validating / (validating + self.training_s * self.steps as f64)
+    }
+
     /// The line for people.
     pub(super) fn line(&self, epoch: Option<f64>) -> String {
         let Self { progress, steps, mesh, tokens_per_s, step_s, communication_s, .. } = self;
@@ -170,7 +191,8 @@ impl Measured {
         if mesh.ranks() > 1 {
             text += &format!("  comm {:.0}%", 100.0 * communication_s / step_s);
         }
-        let eta = Duration::from_secs_f64(step_s * steps.saturating_sub(step) as f64);
+        let left = self.training_s * steps.saturating_sub(step) as f64 + self.validation_left_s;
+        let eta = Duration::try_from_secs_f64(left).unwrap_or_default();
         let mesh = mesh.brief();
         text += &format!("  mesh {mesh}  generation {generation}  eta {}", clock(eta));
         text.extend(epoch.map(|epoch| format!("  epoch {epoch:.2}")));

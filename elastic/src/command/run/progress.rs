@@ -16,11 +16,15 @@ use job::{
     NodeId,
     failure::FailureKind,
     report::Progress,
-    unstable::{Event, JobState},
+    unstable::{
+        Event, JobState,
+        record::{COSTLY_SHARE, Forecast},
+    },
 };
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{
+    disk,
     epochs::Epochs,
     gpus::DeadGpu,
     join_line, node_folder, opening,
@@ -32,6 +36,7 @@ use super::{
     signals::Received,
     silence::{Silence, TICK},
     tensorboard::{self, Board},
+    validation,
     watch::Watch,
 };
 use crate::{
@@ -69,6 +74,9 @@ pub(super) struct Printer {
     opens: bool,
     /// Whether the cost of losing a node is yet to be warned of here.
     warns_of_loss: bool,
+    /// Whether this node is yet to warn of costly validation, and to check the checkpoints' disk.
+    warns_of_validation: bool,
+    checks_disk: bool,
     /// Whether this node is yet to say that another one prints the steps.
     points_to_steps: bool,
     was_admitted: bool,
@@ -112,6 +120,8 @@ impl Printer {
                 noted: Vec::new(),
                 opens: role().prints_opening(),
                 warns_of_loss: role().prints_notes(),
+                warns_of_validation: true,
+                checks_disk: true,
                 points_to_steps: role().prints_notes(),
                 was_admitted: false,
             };
@@ -157,7 +167,9 @@ impl Printer {
             // It may crash before it has left.
             Notice::Drained if role().ends_command() => supervisor::report(Report::StaysOut),
             Notice::Drained => {}
-            Notice::Stepped { progress, state } => self.on_step(&progress, &state),
+            Notice::Stepped { progress, state, forecast } => {
+                self.on_step(&progress, &state, &forecast)
+            }
             Notice::Validated { step, loss } => self.on_validation(step.0, loss),
             Notice::Event { event, state, leads } => self.on_event(&event, &state, leads),
             Notice::Vitals(vitals) => {
@@ -227,7 +239,7 @@ impl Printer {
         }
     }
 
-    fn on_step(&mut self, progress: &Progress, state: &Arc<JobState>) {
+    fn on_step(&mut self, progress: &Progress, state: &Arc<JobState>, forecast: &Forecast) {
         self.wait = None;
         if let Some(board) = &mut self.board {
             board.stepped(progress, state);
@@ -235,8 +247,16 @@ impl Printer {
         if let Some(line) = skipped(progress, &self.restart.resolved.config) {
             say(&line);
         }
-        let Some(measured) = self.pace.measure(progress, state) else { return };
+        let Some(measured) = self.pace.measure(progress, state, forecast) else { return };
         say(&measured.line(self.epochs.as_ref().map(|epochs| epochs.at(progress.step.0))));
+        let share = measured.validation_share(forecast);
+        if self.warns_of_validation
+            && share > COSTLY_SHARE
+            && let Ok(job) = serde_json::from_str(&state.spec.config)
+        {
+            console::err(&format!("elastic: warning: {}", validation::warning(&job, share)));
+            self.warns_of_validation = false;
+        }
         let tokens_seen = state.incidents.last_step().and_then(|last| last.tokens_seen);
         let values = tensorboard::scalars(&measured, tokens_seen);
         if let Some(board) = &self.board {
@@ -277,6 +297,16 @@ impl Printer {
                 console::err(&format!("elastic: warning: {why}"));
                 self.warns_of_loss = false;
             }
+        }
+        // The first checkpoint may have only the weights.
+        if let Event::CheckpointCommitted { step, .. } = event
+            && leads
+            && step.0 > 0
+            && std::mem::take(&mut self.checks_disk)
+            && let Some(why) = disk::warning(state, &self.restart.resolved.config, *step)
+        {
+            console::err(&format!("elastic: warning: {why}"));
+            self.watch.on_alert("storage_too_small", why, self.silence.vitals());
         }
         if let Some(line) = describe(event, state) {
             tracing::info!("{}", unmarked(&line));

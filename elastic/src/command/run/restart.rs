@@ -16,6 +16,7 @@ use super::{
     batch::{self, kept_micro_batches},
     dataset,
     options::proposal,
+    validation,
 };
 use crate::{
     command::{counted, hold::Hold},
@@ -74,12 +75,19 @@ impl Restart {
         let is_local =
             |key: &str| is_export(key) || key == "training.max_high_loss_steps" && is_finished();
         let changes = changes.iter().filter(|change| !is_local(&change.key) && change.key != FACTS);
+        let asks_for_loss = changes.clone().any(|change| change.key.starts_with("validation."));
         let lines: Vec<String> = changes.map(ToString::to_string).collect();
         (!lines.is_empty()).then(|| {
+            let mine = &self.resolved.config;
+            let can_validate = asks_for_loss && !mine.is_script() && is_finished();
+            let advice = can_validate.then(|| {
+                format!(". {}", validation::advice(&mine.checkpoint_folder().to_string_lossy()))
+            });
             format!(
                 "not applied: {}. A change takes effect when an unfinished job is stopped and all \
-                 of its nodes are started with it",
-                lines.join(", ")
+                 of its nodes are started with it{}",
+                lines.join(", "),
+                advice.unwrap_or_default()
             )
         })
     }
@@ -90,8 +98,8 @@ impl Restart {
         (*old != new).then(|| {
             format!(
                 "training.dataset_path = {path:?} holds other data, or is packed or prepared \
-                 differently (hash {new:.12} instead of {old:.12}; with other training tokens, \
-                 the epoch starts over)"
+                 differently (hash {new:.12} instead of {old:.12}; each dataset that the job has \
+                 read continues where it was, and any other starts at its first sample)"
             )
         })
     }
@@ -124,12 +132,11 @@ impl Restart {
         let data_change = self.dataset_change(previous);
         // Without a checkpoint there is nothing that a change could contradict.
         if let Some(step) = previous.checkpoint {
-            let checked = match data_change {
-                Some(_) => {
-                    wanted.check_changes(&batch::with_derived_keys(&job, &self.resolved), step.0)
-                }
-                None => wanted.check_changes(&job, step.0),
+            let compared = match data_change {
+                Some(_) => batch::with_derived_keys(&job, &self.resolved),
+                None => job.clone(),
             };
+            let checked = wanted.check_changes(&compared, step.0);
             let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
             let advice = mine.start_another();
             // Other keys follow from the model and the data, so name these first.
@@ -141,18 +148,23 @@ impl Restart {
                 bail!("it trains {old}, not {new}: {advice}");
             }
             if previous.finished.is_some() && data_change.is_some() && !may_change {
-                let further = match checked {
+                let mut reconfigured = wanted.clone();
+                reconfigured.job.reconfigure = true;
+                let advice = match reconfigured.check_changes(&compared, step.0) {
                     Ok(()) if wanted.last_step() > step => {
-                        ". To train it further, add --job.reconfigure"
+                        format!(
+                            "to train it further, add --job.reconfigure. For a new job, {advice}"
+                        )
                     }
-                    Ok(()) => {
-                        ". To train it further, raise training.steps and add --job.reconfigure"
-                    }
-                    Err(_) => "",
+                    Ok(()) => format!(
+                        "to train it further, raise training.steps and add --job.reconfigure. For a \
+                         new job, {advice}"
+                    ),
+                    Err(_) => advice,
                 };
                 bail!(
                     "it finished at step {step}, and training.dataset_path = {:?} is other data or \
-                     is prepared differently{}: {advice}{further}",
+                     is prepared differently{}: {advice}",
                     self.data,
                     self.preparation_changes(&job)
                 );
@@ -207,6 +219,11 @@ impl Restart {
 impl EntryPolicy for Restart {
     fn may_resume(&self) -> bool {
         self.may_resume
+    }
+
+    fn validation_work(&self, config: &str) -> f64 {
+        let job = serde_json::from_str(config).ok();
+        job.and_then(|job| validation::work(&self.resolved.config.adopt(&job))).unwrap_or(0.0)
     }
 
     fn check_entry(&self) -> Result<(), String> {

@@ -16,7 +16,10 @@ use job::{
     NodeId, Step,
     incident::{Incident, LastStep},
     state::Phase,
-    unstable::{JobState, record::Pause},
+    unstable::{
+        JobState,
+        record::{Overview, Pause, Score},
+    },
 };
 use serde::Serialize;
 
@@ -37,6 +40,9 @@ struct Summary<'a> {
     final_step: Option<u64>,
     final_loss: Option<f32>,
     val_loss: Option<f64>,
+    best_validation: Option<Score>,
+    /// A part of the productive time in `accounting`.
+    validation_s: Option<f64>,
     loss_explosion: Option<job::explosion::Rise>,
     /// Target tokens of all steps that count.
     tokens_seen: Option<u64>,
@@ -134,6 +140,7 @@ fn summarize<'a>(
     let accounting = state.map(|state| state.incidents.accounting());
     let wall_s = accounting.map(|accounting| accounting.total() as f64 / 1e6);
     let last = state.and_then(|state| state.incidents.last_step());
+    let validations = state.map(|state| Overview::of(state).validations);
     let wall = wall_s.filter(|wall| *wall > 0.0 && !config.is_script());
     let tokens_per_s =
         state.zip(wall).and_then(|(state, wall)| Some(tokens(state, config)? / wall));
@@ -151,6 +158,8 @@ fn summarize<'a>(
         final_step: state.map(|state| final_step(state).0),
         final_loss: report.map(|report| report.loss),
         val_loss: report.and_then(|report| report.validation_loss),
+        best_validation: validations.and_then(|all| all.best()),
+        validation_s: validations.map(|all| all.micros() as f64 / 1e6),
         loss_explosion: state.and_then(JobState::loss_explosion),
         tokens_seen: last.and_then(|last| last.tokens_seen),
         tokens_per_s,

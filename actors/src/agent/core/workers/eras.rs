@@ -109,6 +109,7 @@ impl Worker {
             | FromWorker::Resumed(_)
             | FromWorker::Unloadable { .. }
             | FromWorker::Validated { .. }
+            | FromWorker::ValidationTime(_)
             | FromWorker::Finished(_)
             | FromWorker::OutOfData(_)
             | FromWorker::OutOfMemory(..)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use job::{
     Generation, Step, WorkerId,
-    report::{Progress, SaveFailed, ShardSaved},
+    report::{FinalReport, Progress, SaveFailed, ShardSaved},
     supervised::Urgency,
     unstable::{FromWorker, supervised::record_message},
 };
@@ -131,8 +131,13 @@ impl Workers {
                 ];
                 cx.emit(Effect::Record(Record::Rejected(counts)));
             }
+            FromWorker::ValidationTime(time) => cx.time.validated_for = time,
             FromWorker::Validated { step, loss } => {
+                cx.record_validation(step, loss);
                 cx.emit(Effect::Notice(Notice::Validated { step, loss }))
+            }
+            FromWorker::Finished(FinalReport { step, validation_loss: Some(loss), .. }) => {
+                cx.record_validation(step, loss);
             }
             FromWorker::TaskProgress { ref task, done, total } => {
                 cx.emit(Effect::Notice(Notice::TaskProgress { task: task.clone(), done, total }))
@@ -176,7 +181,8 @@ impl Workers {
         cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
         if rank == Some(0) {
             let state = Arc::clone(&cx.job);
-            cx.emit(Effect::Notice(Notice::Stepped { progress, state }));
+            let forecast = cx.validation_forecast(progress.micros);
+            cx.emit(Effect::Notice(Notice::Stepped { progress, state, forecast }));
         }
     }
 

@@ -51,8 +51,14 @@ fn a_job_that_dies_while_it_saves_for_a_stop_wants_no_nodes() {
 
     let curve = Default::default();
     let now = Timestamp(MINUTE);
-    let alone =
-        Observation { now, last_step: None, curve: &curve, reachable: Some(1), waiting: None };
+    let alone = Observation {
+        now,
+        last_step: None,
+        curve: &curve,
+        forecast: Default::default(),
+        reachable: Some(1),
+        waiting: None,
+    };
     let mut job = Overview::new(&state, alone);
     job.mark_silent();
     assert_eq!(summary(&job), (Condition::Silent, 0));

@@ -66,6 +66,16 @@ impl Job {
         (&self.file, [&self.keys[..], &["--elastic.device=auto".into()]].concat())
     }
 
+    /// A torchtitan file has other defaults, which only `--job.config_file` applies.
+    pub(super) fn torchtitan_advice(&self) -> Option<String> {
+        let text = std::fs::read_to_string(&self.file).ok()?;
+        let advice = format!(
+            "\nIf it is a file of torchtitan, {}",
+            config::import::torchtitan_advice(&self.file)
+        );
+        text.contains("data_parallel_shard_degree").then_some(advice)
+    }
+
     /// Takes over what only the fully loaded job tells.
     pub(super) fn follow_plan(&mut self, planned: &Config) {
         let workers = planned.elastic.nproc_per_node;
@@ -115,7 +125,13 @@ impl Job {
                 self.add("model.pretrained", Some(path))?;
             }
             // Otherwise the model replaces it. `--print-config` writes this machine's cache there.
-            None => self.add("model.hf_assets_path", config.model.hf_assets_path)?,
+            None => match config.model.hf_assets_path {
+                Some(name) if hub::is_bare_name(&name) => self.on_hub.push(name),
+                path => self.add(
+                    "model.hf_assets_path",
+                    path.map(|it| config::assets_folder(&it).into()),
+                )?,
+            },
         }
         self.add("sft.chat_template", config.sft.chat_template)?;
         self.add("checkpoint.initial_load_path", config.checkpoint.initial_load_path)

@@ -162,8 +162,9 @@ fn estimate(args: &SpotArgs, job: &Job) -> Result<(Input, Sizes)> {
         let (planned, sizes) = plan::fleet(job.on_this_machine(), nodes, workers, args.hardware())?;
         ensure!(
             sizes.may_start(),
-            "the job fits no size of this fleet:\n{}",
-            sizes.text().trim_end()
+            "the job fits no size of this fleet:\n{}{}",
+            sizes.text().trim_end(),
+            job.torchtitan_advice().unwrap_or_default()
         );
         Ok((planned, sizes))
     };
