@@ -49,6 +49,7 @@ NEEDS = {
     "real_trackers": TOOLS,
     "campaign_litgpt": TOOLS,
     "test_fleet.py": CLOUD,
+    "from_text_through_a_preemption": CLOUD,
     "campaign_each_optim": OPTIMIZERS,
     "published_model": HUB,
     "SmolLM2": HUB,

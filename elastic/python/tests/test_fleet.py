@@ -150,10 +150,16 @@ def test_campaign_the_spot_guide_leads_to_a_merged_model(fleet):
 
 
 def test_campaign_the_pretraining_fleet_leads_to_an_export(fleet):
-    page = Page("docs/guides/pretrain.md", {"--spot aws": f"--spot aws {fleet.endpoint}"})
-    # That guide leaves the fleet's commands to this one.
-    page.blocks += Page("docs/running/spot.md").blocks
+    """The job that continues an 8B model. test_pretraining.py has the guide's own."""
     job_file = Path(EXAMPLE.name)
+    substitutions = {
+        "--spot aws": f"--spot aws {fleet.endpoint}",
+        "pretrain-1b-spot.toml": EXAMPLE.name,
+        "p5.48xlarge": "p4de.24xlarge",
+    }
+    page = Page("docs/guides/pretrain.md", substitutions)
+    # That guide leaves the fleet's other commands to this one.
+    page.blocks += Page("docs/running/spot.md").blocks
 
     def run(words, code=0):
         return page.shell(page.take(words), ".").finish(code)
@@ -161,13 +167,14 @@ def test_campaign_the_pretraining_fleet_leads_to_an_export(fleet):
     def write_fleet(job):
         shell("rm -r fleet")
         job_file.write_text(job)
-        assert f"  {up}" in run(f"--job {job_file}")
+        assert f"  {up}" in shell(init_fleet)
 
-    # At its full size, the page's figures must be exact.
+    # At its full size, the job must fit, and the stack must be valid.
+    init_fleet = page.take("elastic init fleet")
     job = EXAMPLE.read_text()
     sizes = job.replace(f'pretrained = "{MODEL}"', 'name = "qwen3"\nflavor = "8B"')
     job_file.write_text(sizes.replace("last_save_in_hf = true", ""))
-    assert set(page.outputs[-1].splitlines()) <= set(run(f"--job {job_file}").splitlines())
+    assert re.search(r"\n +3 +0 .*\$(?s:.*)\n +8 +0 .*\$", shell(init_fleet))
     Process(TOOLS / "cfn-lint", "fleet/stack.yaml").finish()
     # The most that the AWS CLI deploys without a bucket for the template.
     assert Path("fleet/stack.yaml").stat().st_size < 51_200

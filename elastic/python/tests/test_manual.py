@@ -1,11 +1,13 @@
 """Runs the commands of the README and the guides, with tiny models and few steps.
 
-manual.py explains how a page's blocks are read. test_fleet.py has the guides' fleets.
+manual.py explains how a page's blocks are read. test_fleet.py and test_pretraining.py have the
+guides' fleets.
 """
 
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -19,6 +21,7 @@ from commands import AUTO, hub_double, result, slow_steps, write_model
 from harness import ELASTIC, PROGRAMS, PYTHON, ROOT, Process, free_port, weights
 from manual import Page, missing_lines, read_blocks
 from test_journey import write_sizes
+from test_spot_page import alerts  # noqa: F401
 
 # The hub's test double serves tiny models under these names.
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -155,17 +158,22 @@ def test_campaign_the_costs_are_those_of_the_plan() -> None:
             assert set(shown.splitlines()) <= set(output.splitlines()), output
 
 
-def test_campaign_pretrain_guide() -> None:
+@pytest.mark.usefixtures("alerts")
+def test_campaign_pretrain_guide(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The 1B job has its full size, so the page's figures must be exact."""
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     write_model(f"hub/models/{LARGE_MODEL}-Base")
+    write_model("hub/models/HuggingFaceTB/SmolLM2-135M")
     substitutions = {
         "2 job.toml": "2 job.toml --training.steps 30",
-        "corpus/": "text.txt",
+        "corpus/ ": "text.txt ",
         "s3://my-bucket/my-data": "data",
+        # Enough for a whole validation.
+        "fraction 0.001": "fraction 0.9",
     }
     with Page("docs/guides/pretrain.md", substitutions) as page:
-        # test_fleet.py writes the fleet, and checks its plan.
-        page.skip("--spot aws")
-        assert "total cost" in page.outputs.pop()
+        # test_pretraining.py runs these.
+        page.skip("init fleet", "fleet/up.sh", "lm_eval", "init last", "down.sh", "--print-job")
         page.run("elastic init tiny")
         starter = (page.folder / "job.toml").read_text().splitlines()
         assert set(page.take("[model]").splitlines()) <= set(starter)
@@ -173,7 +181,15 @@ def test_campaign_pretrain_guide() -> None:
         page.run("elastic generate")
         AUTO.from_pretrained(page.folder / "exported")
         page.run("elastic data prepare")
-        page.run("elastic plan")
+
+        Path("corpus").mkdir()
+        for part, words in {"web": 450_000, "code": 50_000}.items():
+            Path("corpus", part).write_text("word " * words)
+        page.shell(page.take("for part in"), ".").finish()
+        shutil.copy(ROOT / "examples/pretrain-1b-spot.toml", ".")
+        plan = page.shell(page.take("elastic plan"), ".").finish()
+        [shown] = page.outputs
+        assert set(shown.splitlines()) <= set(plan.splitlines()), plan
 
 
 def test_campaign_trainer_guide() -> None:
