@@ -94,6 +94,8 @@ class Launch:
     has_weights: bool = True
     # The version that `read_examples` has chosen, if the script left that to it.
     reader: int | None = None
+    # Whether `Pretrained.tile_loss` has taken effect.
+    tiles_loss: bool = False
 
     @property
     def is_finetune(self) -> bool:

@@ -16,6 +16,7 @@ from torch import nn
 from _elastic import launch, native
 
 from ._examples import Examples
+from ._hf.tiled_loss import tile_loss
 from ._model.converted import map_converted_weights
 from ._model.description import REVISION, describe, samples
 from ._model.dry_run import empty_model
@@ -169,6 +170,27 @@ class Pretrained:
                 )
             targets += named
         return sorted(set(targets))
+
+    def tile_loss(self, trainer: Any, enable: bool | None = None) -> None:
+        """Makes a trainer compute logits only where there is a label, for a few tokens at a time.
+
+        The trainer's `compute_loss_func` then gets outputs whose `logits` are `None`, and whose
+        `loss` is the summed cross-entropy over `num_items_in_batch`. It still gets the logits in
+        `predict`, in an evaluation with `compute_metrics`, and, after a warning, from a model that
+        does more to them than to scale and cap them.
+
+        Args:
+            trainer: A `Trainer` with a `compute_loss_func` and the model from `load`, before
+                `train()`.
+            enable: Whether to use tiles, which round differently. By default a new job does, and
+                a job that has trained keeps its choice.
+
+        Example:
+            ```python
+            source.tile_loss(trainer)
+            ```
+        """
+        tile_loss(trainer, enable)
 
     def save(self, trainer: Any, folder: str | os.PathLike[str]) -> None:
         """Writes a trainer's adapter, or its model with every tensor and file of this source.

@@ -51,6 +51,7 @@ add("--lora_targets", default="all-linear", help="as in q_proj,v_proj")
 add("--quantize", choices=["none", "nf4", "nf4-dq"], default="none", help="for QLoRA")
 add("--precision", choices=["float32", "bfloat16"], default="bfloat16" if has_gpu else "float32")
 add("--activation_checkpointing", choices=["none", "full", "auto"], help="auto is full if possible")
+add("--tiled_loss", choices=["true", "false"], help="false keeps the logits of all tokens")
 add("--learning_rate", type=float)
 add("--lr_scheduler_type", default="cosine")
 add("--warmup_steps", type=int, default=0)
@@ -122,7 +123,11 @@ if args.lora_r:
 
 def loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> Any:
     """The mean over a step's tokens. Some models' own loss would average the micro-batches."""
-    total = ForCausalLMLoss(outputs.logits, labels, outputs.logits.size(-1), num_items_in_batch)
+    if outputs.logits is None:
+        # `tile_loss` has computed it. For a loss that needs the logits, remove that call below.
+        total = outputs.loss
+    else:
+        total = ForCausalLMLoss(outputs.logits, labels, outputs.logits.size(-1), num_items_in_batch)
     if model.training and outputs.get("aux_loss") is not None:
         weight = getattr(model.config.get_text_config(), "router_aux_loss_coef", 0.0)
         total = total + weight * outputs.aux_loss * args.micro_batch_size / args.batch_size
@@ -168,6 +173,7 @@ trainer = ElasticTrainer(
     data_collator=transformers.DataCollatorForSeq2Seq(tokenizer),
     compute_loss_func=loss,
 )
+source.tile_loss(trainer, {"true": True, "false": False}.get(args.tiled_loss))
 # A short run has a shorter warmup. That is not in the arguments, so that the job can be extended.
 trainer.create_optimizer()
 warmup = min(args.warmup_steps, steps - 1)

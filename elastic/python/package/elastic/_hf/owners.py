@@ -12,6 +12,7 @@ from .._state.tracker import Tracker, is_public_scalar
 from .._state.views import SomeAttributes
 from .._state.walk import Change
 from . import allowed
+from .tiled_loss import Collator
 
 # Code that uses one of these computes numbers that belong to its own process.
 PROCESS_LOCAL = """
@@ -38,7 +39,8 @@ class Owners:
         for name in ("compute_loss_func", "compute_metrics", "compute_loss", "training_step"):
             tracker.roots[name] = vars(trainer).get(name)
         tracker.add_settings("args", trainer.args)
-        tracker.add_settings("collator", trainer.data_collator)
+        collator = trainer.data_collator
+        tracker.add_settings("collator", collator.own if type(collator) is Collator else collator)
         tracker.add_settings("trainer", trainer, is_trainer_setting)
         tracker.exclude(trainer, trainer.state, trainer.control, *callbacks)
         tracker.keeps_numbers = True

@@ -7,6 +7,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from _elastic import launch
+
+from .tiles import tile_bytes
+
 # bitsandbytes keeps one scale for this many weights.
 NF4_BLOCK = 64
 # For each logit: its value in the compute dtype and in float32, its log-softmax, and two gradients.
@@ -44,5 +48,9 @@ def activation_bytes(model: Any, args: Any, longest: int) -> int:
     if recomputes or args.gradient_checkpointing:
         # Only one layer's activations remain, and the input of each layer.
         kept = kept // config.num_hidden_layers + config.num_hidden_layers * config.hidden_size
-    per_token = kept * (2 if args.bf16 else 4) + LOGIT_BYTES * len(head.weight)
-    return int(per_token * longest * args.per_device_train_batch_size)
+    tokens = longest * args.per_device_train_batch_size
+    if launch.current and launch.current.tiles_loss:
+        loss = tile_bytes(head, config.vocab_size, tokens)
+    else:
+        loss = LOGIT_BYTES * len(head.weight) * tokens
+    return int(kept * (2 if args.bf16 else 4) * tokens + loss)

@@ -30,6 +30,8 @@ SAMPLE = 256
 TOLERANCE = 2e-5
 # Larger files are data, and no part of the program.
 MAX_CONFIGURATION = 1 << 20
+# The fact of a job that computes its loss in tiles. Jobs up to 0.5.0 never do.
+TILED_LOSS = "tiled_loss"
 
 
 def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
@@ -51,6 +53,9 @@ def identity(script: "Script", run: Launch, steps: int) -> dict[str, str]:
         keys["job.script_fingerprint"] += suffix
     if run.reader:
         facts["reader"] = str(run.reader)
+    facts.pop(TILED_LOSS, None)
+    if run.tiles_loss:
+        facts[TILED_LOSS] = "true"
     facts.pop(choices.FACT, None)
     if kernels := choices.of_job(script.device.type == "cuda"):
         facts[choices.FACT] = " ".join(kernels)
@@ -107,8 +112,8 @@ def differing(own: dict[str, str], old: dict[str, str]) -> list[str]:
     weights = (float(facts.get("initial_weights", math.nan)) for facts in (own, old))
     # 0.2.0 stored `max_steps`, which only extends a job.
     same = {"program", "max_steps"}
-    # The job decides on its kernels and its reader (the version of the rules for reading data).
-    same |= {choices.FACT, "reader"}
+    # The job decides on its kernels, its tiles and its reader (the version of the rules for data).
+    same |= {choices.FACT, TILED_LOSS, "reader"}
     same |= {"initial_weights"} if math.isclose(*weights, abs_tol=TOLERANCE) else set()
     return sorted(name for name in (own | old).keys() - same if own.get(name) != old.get(name))
 
