@@ -17,6 +17,8 @@ NF4_BLOCK = 64
 LOGIT_BYTES = 18
 # What a layer keeps of each token for its backward pass, in multiples of its matrices' widths.
 KEPT_WIDTHS = 3
+# What linear attention keeps in addition for each element of its values, without its fast kernels.
+LINEAR_ATTENTION_BYTES = 48
 
 
 def empty_model(skeleton: Any, dtype: torch.dtype, quantized: list[str]) -> Any:
@@ -43,14 +45,19 @@ def activation_bytes(model: Any, args: Any, longest: int) -> int:
         if len(shape) > 1 and config.vocab_size not in shape and "lora_" not in name:
             widths += sum(shape[-2:]) * (experts if len(shape) == 3 and "experts" in name else 1)
     kept = KEPT_WIDTHS * widths
+    linear_layers = list(getattr(config, "layer_types", None) or ()).count("linear_attention")
     is_new = hasattr(model, "is_activation_checkpointing")
     recomputes = model.is_activation_checkpointing if is_new else model.is_gradient_checkpointing
     if recomputes or args.gradient_checkpointing:
         # Only one layer's activations remain, and the input of each layer.
         kept = kept // config.num_hidden_layers + config.num_hidden_layers * config.hidden_size
+        linear_layers = min(linear_layers, 1)
+    heads = getattr(config, "linear_num_value_heads", 0)
+    values = linear_layers * heads * getattr(config, "linear_value_head_dim", 0)
+    per_token = kept * (2 if args.bf16 else 4) + LINEAR_ATTENTION_BYTES * values
     tokens = longest * args.per_device_train_batch_size
     if launch.current and launch.current.tiles_loss:
         loss = tile_bytes(head, config.vocab_size, tokens)
     else:
         loss = LOGIT_BYTES * len(head.weight) * tokens
-    return int(kept * (2 if args.bf16 else 4) * tokens + loss)
+    return int(per_token * tokens + loss)

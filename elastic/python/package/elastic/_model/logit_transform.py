@@ -37,9 +37,10 @@ def apply_transform(transform: Transform, logits: Tensor) -> Tensor:
 
 def find_transform(model: Any) -> Transform:
     """The operations between the model's head and its logits. Raises `Unsupported`."""
-    head, vocabulary = model.get_output_embeddings(), model.config.get_text_config().vocab_size
-    if head is None:
-        raise Unsupported("it has no output head")
+    head = model.get_output_embeddings()
+    vocabulary = getattr(model.config.get_text_config(), "vocab_size", 0)
+    if head is None or not vocabulary:
+        raise Unsupported("it names no output head or no vocabulary")
     count = SHAPE[0] * SHAPE[1] * vocabulary
     raw = torch.linspace(-LARGEST_LOGIT, LARGEST_LOGIT, count).view(*SHAPE, vocabulary)
     recorder = Recorder(raw.clone())
@@ -95,13 +96,14 @@ class LayersOutput:
 
 
 def run_without_layers(model: Any) -> Any:
-    inner = model.get_base_model() if hasattr(model, "get_base_model") else model
-    # Most models call their base model, and some its decoder.
-    bodies = {inner.base_model, inner.get_decoder()} - {inner}
+    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    # A model may call any of the nested modules that lead from its tokens to its hidden states.
+    contents = ((module, set(module.modules()) - {module}) for module in model.modules())
+    bodies = [module for module, inner in contents if embedding in inner and head not in inner]
     if not bodies:
         raise LookupError("it has no base model")
-    weight = next(inner.get_input_embeddings().parameters())
-    output = LayersOutput(weight.new_zeros(*SHAPE, inner.config.get_text_config().hidden_size))
+    weight = next(embedding.parameters())
+    output = LayersOutput(weight.new_zeros(*SHAPE, model.config.get_text_config().hidden_size))
     with ExitStack() as stack:
         for body in bodies:
             stack.enter_context(patched(body, forward=lambda *_, **__: output))
