@@ -131,7 +131,7 @@ mod tests {
             checkpoint_interval: 250,
             keep_best: true,
             validation_freq: 10,
-            validation_steps: 4,
+            validation_scope: "4 × 8".into(),
             recovery: !config.checkpoint.recovery,
             background_connect: !config.elastic.background_connect,
             min_growth: 25,

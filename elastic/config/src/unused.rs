@@ -29,8 +29,13 @@ fn is_plain_text(config: &Config) -> bool {
 /// Key names (a final `_` makes a prefix), the condition under which they have no effect, and why.
 type NoEffect = (&'static [&'static str], fn(&Config) -> bool, &'static str);
 
-const NO_EFFECT: [NoEffect; 10] = [
+const NO_EFFECT: [NoEffect; 11] = [
     (&["dataset_text_key"], is_plain_text, "on plain text"),
+    (
+        &["tiled_loss"],
+        |it| it.model.pretrained.is_none() || it.model.flavor.0 == job::model::PRETRAINED,
+        "in the built-in engine",
+    ),
     (
         &["mixture_schedule"],
         |it| it.mixture_schedule().is_ok_and(|stages| stages.iter().all(|it| it.1.len() == 1)),
@@ -105,7 +110,9 @@ impl Resolved {
         for ((name, _), (prefix, switch, on)) in flags.flat_map(|it| SWITCHES.map(|of| (it, of))) {
             // `elastic finetune` passes the keys of validation even if nothing is held out.
             let is_finetune = self.config.sft.enable || self.config.is_trainer_script();
-            let is_exempt = name == switch || prefix == "validation." && is_finetune;
+            // A script's own loop reports its validations without that key.
+            let is_loop = prefix == "checkpoint.keep_best" && self.config.is_script();
+            let is_exempt = name == switch || is_loop || prefix == "validation." && is_finetune;
             if name.starts_with(prefix) && !is_exempt && self.get(switch) != Value::guess(on) {
                 self.notes.push(format!("{name} has no effect without {switch} = {on}"));
             }

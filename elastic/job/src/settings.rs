@@ -28,8 +28,8 @@ pub struct JobSettings {
     pub keep_best: bool,
     /// `validation.freq`; 0 without `validation.enable`.
     pub validation_freq: u64,
-    /// `validation.steps`; 0 for the whole validation set.
-    pub validation_steps: u64,
+    /// The keys that decide what a validation reads, besides the dataset, as text.
+    pub validation_scope: String,
     /// `checkpoint.recovery`
     pub recovery: bool,
     /// `elastic.background_connect`
@@ -67,7 +67,7 @@ impl JobSettings {
         checkpoint_interval: 500,
         keep_best: false,
         validation_freq: 0,
-        validation_steps: 0,
+        validation_scope: String::new(),
         recovery: true,
         background_connect: true,
         min_growth: 0,
@@ -110,7 +110,7 @@ impl JobSettings {
                 true => validation["freq"].as_u64().unwrap_or(0),
                 false => 0,
             },
-            validation_steps: validation["steps"].as_u64().unwrap_or(0),
+            validation_scope: validation_scope(&config),
             recovery: checkpoint["recovery"].as_bool().unwrap_or(default.recovery),
             background_connect: elastic["background_connect"]
                 .as_bool()
@@ -133,5 +133,15 @@ impl JobSettings {
             rollout_batches: number(&sizes["rollout_batches"], default.rollout_batches),
             rollout_steps: number(&sizes["rollout_steps"], default.rollout_steps),
         }
+    }
+}
+
+fn validation_scope(config: &Value) -> String {
+    // A script's fingerprint begins with that of its data.
+    let script = config["job"]["script_fingerprint"].as_str().unwrap_or_default();
+    let data = script.split(", hyperparameters").next().unwrap_or_default();
+    match config["validation"]["steps"].as_u64() {
+        Some(steps) => format!("{data}{steps} × {}", config["training"]["local_batch_size"]),
+        None => data.into(),
     }
 }

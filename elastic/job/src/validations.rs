@@ -21,8 +21,12 @@ pub struct Validations {
     micros: u64,
     last_micros: u64,
     last_step: Step,
+    /// The steps between the latest two.
+    gap: u64,
     /// Identifies what was validated on. Losses on other data cannot be compared.
     basis: u64,
+    /// The best checkpoint before the basis last changed.
+    earlier: Option<Step>,
     /// The lowest loss comes first.
     scores: [Option<Score>; SCORES],
 }
@@ -52,21 +56,36 @@ pub struct Forecast {
 impl Validations {
     /// Adds a validation that took `micros`.
     pub fn record(&mut self, score: Score, micros: u64, job: &JobState, settings: &JobSettings) {
-        let data = job.digests.and_then(|digests| digests.dataset.first_chunk().copied());
-        let basis = data.map_or(0, u64::from_le_bytes) ^ settings.validation_steps;
+        let data = job.digests.map_or([0; 32], |digests| digests.dataset);
+        let bytes = data.into_iter().chain(settings.validation_scope.bytes());
+        // It is stored, and the standard library's hash may change.
+        let basis =
+            bytes.fold(0_u64, |hash, byte| hash.wrapping_mul(131).wrapping_add(byte.into()));
         let newest = job.saved_step();
         let may_be_saved = |step: Step| {
             job.checkpoints.contains_key(&step)
                 || step > newest && step.0.is_multiple_of(settings.checkpoint_interval)
         };
-        self.add(score, micros, basis, may_be_saved);
+        self.add(score, micros, basis, self.best_saved(job), may_be_saved);
     }
 
-    fn add(&mut self, new: Score, micros: u64, basis: u64, may_be_saved: impl Fn(Step) -> bool) {
+    fn add(
+        &mut self,
+        new: Score,
+        micros: u64,
+        basis: u64,
+        saved: Option<Score>,
+        may_be_saved: impl Fn(Step) -> bool,
+    ) {
         // A validation of the same or a later step has been rolled back.
         let earlier = self.scores().filter(|old| self.basis == basis && old.step < new.step);
-        let wanted = earlier.enumerate().filter(|(rank, old)| *rank == 0 || may_be_saved(old.step));
-        let mut scores = Vec::from_iter(wanted.map(|(_, old)| old).take(SCORES - 1));
+        let mut scores = Vec::from_iter(earlier);
+        let best = scores.first().copied();
+        // Saves that are yet to commit may fail, so they must not displace the best that has.
+        let is_needed = |old: &Score| [best, saved].contains(&Some(*old));
+        scores.retain(|old| is_needed(old) || may_be_saved(old.step));
+        scores.sort_by_key(|old| !is_needed(old));
+        scores.truncate(SCORES - 1);
         scores.extend(new.loss.is_finite().then_some(new));
         scores.sort_by(|a, b| a.loss.total_cmp(&b.loss));
         *self = Self {
@@ -74,7 +93,9 @@ impl Validations {
             micros: self.micros.saturating_add(micros.max(1)),
             last_micros: micros,
             last_step: new.step,
+            gap: if self.micros > 0 { new.step.0.saturating_sub(self.last_step.0) } else { 0 },
             basis,
+            earlier: saved.filter(|_| basis != self.basis).map(|it| it.step).or(self.earlier),
             scores: std::array::from_fn(|index| scores.get(index).copied()),
         };
     }
@@ -105,11 +126,18 @@ impl Validations {
         self.scores().find(|it| is_saved(it.step) && !job.is_recovery_checkpoint(it.step))
     }
 
-    /// Expects each validation to take as long as the latest, or `estimate` before the first.
+    /// The checkpoint that was the best until the validation's data changed.
+    #[must_use]
+    pub fn earlier_best(&self) -> Option<Step> {
+        self.earlier
+    }
+
+    /// Expects each validation to take as long as the latest, or `estimate` before the first. A
+    /// script's own loop has no `freq`, so it is expected to keep its pace.
     #[must_use]
     pub fn forecast(&self, freq: u64, estimate: u64) -> Forecast {
         let micros = if self.micros > 0 { self.last_micros } else { estimate };
-        Forecast { freq, micros, done: self.last_step }
+        Forecast { freq: if freq > 0 { freq } else { self.gap }, micros, done: self.last_step }
     }
 
     fn scores(&self) -> impl Iterator<Item = Score> {
@@ -157,10 +185,21 @@ mod tests {
         let mut all = Validations::default();
         for step in 1..=10_000_u64 {
             let loss = step.abs_diff(1234) as f64;
-            all.add(score(step, loss), 2, 0, |step| step.0.is_multiple_of(500));
+            all.add(score(step, loss), 2, 0, None, |step| step.0.is_multiple_of(500));
         }
         assert_eq!((all.micros(), all.best()), (20_000, Some(score(1234, 0.0))));
         assert_eq!(all.scores().nth(1), Some(score(1000, 234.0)));
+    }
+
+    #[test]
+    fn better_steps_whose_saves_fail_do_not_displace_the_best_checkpoint() {
+        let (mut all, saved) = (Validations::default(), score(2, 99.0));
+        all.add(saved, 5, 0, None, |_| true);
+        for step in 2..20 {
+            all.add(score(2 * step, -(step as f64)), 5, 0, Some(saved), |_| true);
+        }
+        assert_eq!(all.scores().last(), Some(saved));
+        assert_eq!(all.forecast(0, 0), Forecast { freq: 2, micros: 5, done: Step(38) });
     }
 
     #[test]
@@ -168,12 +207,12 @@ mod tests {
         let mut all = Validations::default();
         [(1, 3.0), (2, 1.0), (2, 4.0), (3, f64::NAN)]
             .into_iter()
-            .for_each(|(step, loss)| all.add(score(step, loss), 0, 0, |_| true));
+            .for_each(|(step, loss)| all.add(score(step, loss), 0, 0, None, |_| true));
         assert_eq!(all.best(), Some(score(1, 3.0)));
         let earlier = all;
-        all.add(score(4, 9.0), 0, 1, |_| true);
+        all.add(score(4, 9.0), 0, 1, all.best(), |_| true);
         all.merge(earlier);
-        assert_eq!(all.best(), Some(score(4, 9.0)));
+        assert_eq!((all.best(), all.earlier_best()), (Some(score(4, 9.0)), Some(Step(1))));
     }
 
     #[test]

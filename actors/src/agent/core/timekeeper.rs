@@ -131,7 +131,10 @@ impl Context {
             _ if !self.settings.keep_best => Vec::new(),
             // The earlier losses come with the earlier node time. Until then, any may be the best.
             None => self.job.checkpoints.keys().copied().collect(),
-            Some(_) => Vec::from_iter(clock.validations.best_saved(&self.job).map(|it| it.step)),
+            Some(_) => {
+                let best = clock.validations.best_saved(&self.job).map(|best| best.step);
+                best.into_iter().chain(clock.validations.earlier_best()).collect()
+            }
         }
     }
 

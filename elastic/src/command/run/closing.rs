@@ -83,7 +83,10 @@ fn better_step(state: &JobState, last: Step, config: &Config) -> Option<String> 
     let is_saved = state.checkpoints.contains_key(&step);
     let advice =
         if is_saved || config.checkpoint.keep_best { "" } else { " (see checkpoint.keep_best)" };
-    Some(format!("step {step} had the lowest validation loss, {loss:.5}: {checkpoint}{advice}\n"))
+    let since = validations.earlier_best().map_or("", |_| " since the data changed");
+    Some(format!(
+        "step {step} had the lowest validation loss{since}, {loss:.5}: {checkpoint}{advice}\n"
+    ))
 }
 
 /// The last line of a node, unless [`farewell`] or an error says why it ends.
@@ -126,11 +129,22 @@ pub(super) fn already_finished(config: &Config) {
 
 /// Prints the result of a job that had finished before this node started.
 pub(super) fn finished_earlier(config: &Config) {
-    let folder = dcp::Dir::at(&config.checkpoint_folder()).map(dcp::Folder::look);
-    let record = folder.ok().and_then(|folder| JobRecord::read(&folder).ok()?);
+    let record = record(config);
     let mut lines = vec![format!("finished: step {}", config.last_step())];
     lines.extend(record.iter().flat_map(|record| overview::digest_lines(&record.overview)));
     say(&lines.join("\n"));
+}
+
+/// Gives the `state` of a job that had finished before this node started its recorded validations.
+pub(super) fn recall_validations(state: &mut JobState, config: &Config) {
+    let mut overview = Overview::of(state);
+    record(config).inspect(|record| overview.validations.merge(record.overview.validations));
+    state.attach_overview(overview);
+}
+
+fn record(config: &Config) -> Option<JobRecord> {
+    let folder = dcp::Folder::look(dcp::Dir::at(&config.checkpoint_folder()).ok()?);
+    JobRecord::read(&folder).ok()?
 }
 
 /// The outcome of a job whose nodes were all preempted.

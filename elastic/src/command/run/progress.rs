@@ -252,6 +252,7 @@ impl Printer {
         let share = measured.validation_share(forecast);
         if self.warns_of_validation
             && share > COSTLY_SHARE
+            && progress.step < state.spec.total_steps
             && let Ok(job) = serde_json::from_str(&state.spec.config)
         {
             console::err(&format!("elastic: warning: {}", validation::warning(&job, share)));

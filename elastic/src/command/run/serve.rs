@@ -2,6 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -78,6 +79,9 @@ pub(super) async fn serve(
         }
         // A node that learned of the end from the ledger holds an outdated state.
         state.take_if(|state| !matches!(state.phase, Phase::Finished(_)));
+        if let Some(state) = state.as_mut().filter(|_| matches!(was_admitted, Ok(Ok(false)))) {
+            closing::recall_validations(Arc::make_mut(state), config);
+        }
     }
     if ending::stays_out(ended.as_ref().ok(), kind, received) {
         supervisor::report(Report::StaysOut);

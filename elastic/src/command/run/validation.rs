@@ -37,15 +37,16 @@ pub(super) fn work(config: &Config) -> Option<f64> {
 /// The warning for validation that takes too large a `share` of the time.
 pub(in crate::command) fn warning(config: &Config, share: f64) -> String {
     let (freq, percent) = (config.validation.freq, 100.0 * share);
+    let costs = format!("validation takes about {percent:.0}% of the training time");
+    if !config.validation.enable {
+        return format!("{costs}: make the script validate less often, or on less data");
+    }
     let less = match config.validation.steps {
         _ if config.is_script() && !config.is_trainer_script() => "validate on less data".into(),
         ..0 => "set validation.steps to validate on less than all held-out data".into(),
         steps => format!("lower validation.steps = {steps}"),
     };
-    format!(
-        "validation takes about {percent:.0}% of the training time: raise validation.freq = {freq}, \
-         or {less}"
-    )
+    format!("{costs}: raise validation.freq = {freq}, or {less}")
 }
 
 /// Says how to get the validation loss of `checkpoint`: by a new job whose one step changes nothing.
@@ -53,7 +54,7 @@ pub(in crate::command) fn advice(checkpoint: &str) -> String {
     format!(
         "For a checkpoint's validation loss, run its training command with these settings instead: --dump-folder \
          outputs/eval --checkpoint.folder checkpoint --checkpoint.initial_load_path {} \
-         --training.steps 1 --optimizer.lr 0 --validation.enable",
+         --training.steps 1 --optimizer.lr 0 --validation.enable --fresh",
         common::print::quoted(checkpoint)
     )
 }
