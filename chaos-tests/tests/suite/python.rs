@@ -134,6 +134,11 @@ fn finetune() {
 }
 
 #[test]
+fn tiled_loss() {
+    pytest(&["test_tiled_loss.py"]);
+}
+
+#[test]
 fn results() {
     pytest(&["test_results.py"]);
 }
@@ -181,6 +186,11 @@ fn journey() {
 #[test]
 fn bill() {
     pytest(&["test_bill.py"]);
+}
+
+#[test]
+fn new_models() {
+    pytest(&["test_new_models.py"]);
 }
 
 #[test]

@@ -92,10 +92,14 @@ pub fn explain(error: &datasets::Error) -> String {
             // The user named the folder, or a raw file, and not the token file in it.
             let is_absent =
                 |it: &&Path| !dcp::storage::is_url(it) && !Path::new(".").join(it).exists();
+            let name = path.parent().filter(is_absent).unwrap_or(path).display().to_string();
+            // A node whose disk is not mounted must not turn to the hub by itself.
+            let on_hub = hub::datasets::is_bare_name(&name)
+                .then(|| format!(". On the hub, its name is {}{name}", hub::datasets::PREFIX));
             format!(
-                "no dataset: {} does not exist; set training.dataset_path to your data files, or \
-                 to the folder written by `elastic data prepare TEXT --out DIR`",
-                path.parent().filter(is_absent).unwrap_or(path).display()
+                "no dataset: {name} does not exist; set training.dataset_path to your data files, \
+                 or to the folder written by `elastic data prepare TEXT --out DIR`{}",
+                on_hub.unwrap_or_default()
             )
         }
         _ => error.to_string(),

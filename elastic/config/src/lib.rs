@@ -22,6 +22,7 @@ mod experts;
 mod extensions;
 mod health_keys;
 mod identity;
+pub mod impatience;
 pub mod import;
 mod key;
 mod load;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow};
 use job::{
-    estimate::Run,
+    estimate::{Rates, Run},
     model::{Elements, Facts, Footprint},
     unstable::cost::{Activations, Frozen, ScriptMemory, UnitBytes},
 };
@@ -36,6 +36,47 @@ pub struct ScriptSizes {
     has_rounds: bool,
     /// An estimate for one micro-batch. Only the dry run of an `elastic.Pretrained` reports it.
     pub activations: Option<u64>,
+    /// The same dry run reports this.
+    pub work: Option<Work>,
+    /// Whether the model has kernels in flash-linear-attention. Only a dry run reports it.
+    #[serde(default)]
+    pub uses_fla: bool,
+}
+
+/// What a `Trainer` computes, as the package's `_model/work.py` counts it.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[non_exhaustive]
+pub struct Work {
+    /// These four are those of a micro-batch. `bytes` are moved by all other kernels.
+    matmul_flops: f64,
+    attention_flops: f64,
+    bytes: f64,
+    host_seconds: f64,
+    /// Whether the model computes in float32.
+    pub is_float32: bool,
+    /// Whether its layers are recomputed in the backward pass.
+    pub recomputes: bool,
+    /// The mean tokens of an example, without and with padding.
+    pub lengths: [f64; 2],
+    /// The examples of an epoch.
+    pub examples: u64,
+    /// The examples of a validation.
+    pub held_out: u64,
+}
+
+impl Work {
+    /// A rough time for one micro-batch, on a GPU that waits for nothing but its own CPU.
+    #[must_use]
+    pub fn seconds(&self, rates: &Rates) -> f64 {
+        let [matmul, attention] = match self.is_float32 {
+            true => [rates.float32; 2],
+            false => [rates.matmul, rates.flash_attention],
+        };
+        let kernels = self.matmul_flops / matmul
+            + self.attention_flops / attention
+            + self.bytes / rates.memory;
+        kernels.max(self.host_seconds)
+    }
 }
 
 impl ScriptSizes {
@@ -118,6 +159,8 @@ impl ScriptSizes {
             head: Some(memory.head),
             has_rounds: true,
             activations: None,
+            work: None,
+            uses_fla: false,
         }
     }
 }
@@ -128,6 +171,12 @@ impl Config {
     pub fn omitted_bytes(&self) -> u64 {
         let sizes = self.script_sizes().ok().filter(|_| !self.checkpoint.save_frozen_weights);
         sizes.map_or(0, |sizes| sizes.frozen())
+    }
+
+    /// What the script's dry run has counted, if anything.
+    #[must_use]
+    pub fn script_work(&self) -> Option<Work> {
+        self.script_sizes().ok()?.work
     }
 
     /// The sizes that the script reported. Fails if it has reported none.

@@ -130,6 +130,10 @@ fn open_tokenizer(name: &Path) -> Result<Tokenizer, Error> {
 }
 
 fn write(args: &PrepareArgs) -> Result<Dataset, Error> {
+    let names = args.texts.iter().filter_map(|path| path.to_str());
+    for name in names.filter(|name| hub::datasets::is_bare_name(name)) {
+        note(&format!("{name} is no local path, so it is read as {}{name}", hub::datasets::PREFIX));
+    }
     let config = config::Config::default();
     let local = |path: &std::path::PathBuf| match path.to_str() {
         Some(text) => script::local_path(text, &config),

@@ -1,11 +1,13 @@
 """What would waste a job's time or its result is said once, with the command or key that helps."""
 
+import contextlib
 import json
 import os
 import re
 import socket
 from pathlib import Path
 
+import boto3
 import pytest
 from commands import elastic, hub_double, write_model, write_records, write_tokenizer
 from harness import ELASTIC, Process
@@ -48,7 +50,7 @@ def test_costly_validation_is_priced_measured_and_named_once():
     summary = json.loads(Path("summary.json").read_text())
     assert 0 < summary["validation_s"] < summary["wall_s"]
     assert "validation" not in summary["accounting"]
-    status = elastic("status out --json", None)
+    status = elastic("status out --json", 4)
     status = json.JSONDecoder().raw_decode(status[status.index("{") :])[0]
     assert status["validation_seconds"] == summary["validation_s"]
 
@@ -71,8 +73,9 @@ def test_the_best_checkpoint_is_named_and_outlasts_retention_and_a_restart():
     losses = {int(n): float(it) for n, it in re.findall(r"validate step (\d+)  loss (\S+)", said)}
     best = min(losses, key=losses.get)
     assert best < 12, losses
+    said += elastic(f"{line} 24")  # The job has finished.
     named = re.findall(r"step (\d+) had the lowest .*: its checkpoint is (\S+)", said)
-    assert [int(step) for step, _ in named] == [best, best]
+    assert [int(step) for step, _ in named] == [best] * 3
     kept = {it.name for it in Path(named[1][1]).parent.glob("step-*")}
     assert f"step-{best}" in kept and not kept & {f"step-{n}" for n in range(best + 1, 16)}
     assert json.loads(Path("summary.json").read_text())["best_validation"]["step"] == best
@@ -107,6 +110,19 @@ def test_a_plan_warns_of_what_nodes_would_refuse_in_a_bucket():
     elastic(f"{line} {prepare(flags='--tokenizer tokenizer')}", 2)
 
 
+@pytest.mark.usefixtures("alerts")
+def test_a_plan_judges_the_job_in_a_bucket_but_not_its_hold():
+    job = f"{prepare()} --checkpoint.folder s3://my-bucket/run --training.steps"
+    elastic(f"run {TINY} {job} 2 --standalone 1")
+    assert "nodes would train nothing" in elastic(f"plan {PLANNED} {job} 2")
+    boto3.client("s3").put_object(Bucket="my-bucket", Key="run/.hold", Body=b"held")
+    said = elastic(f"plan {PLANNED} {job} 8")
+    assert "75% of these steps and costs remain" in said and "refuse" not in said
+    assert re.search(
+        "would refuse.*--job.reconfigure", elastic(f"plan {PLANNED} {job} 8 --optimizer.lr 1")
+    )
+
+
 @pytest.mark.parametrize("command", ["", "--model.pretrained model --lora.r 4"])
 def test_a_bucket_that_denies_access_is_not_checked(command):
     write_model()
@@ -117,12 +133,19 @@ def test_a_bucket_that_denies_access_is_not_checked(command):
 
 
 @pytest.mark.parametrize("command", ["", "--model.pretrained model --lora.r 4"])
-def test_campaign_a_silent_bucket_is_not_waited_for(monkeypatch, command):
+def test_campaign_a_silent_bucket_is_asked_once(monkeypatch, command):
     write_model()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
         buckets = "--training.dataset_path s3://b/data --checkpoint.folder s3://b/run"
         assert elastic(f"plan {command} {buckets}").count("has not answered within") == 2
+        # A job would connect again and again, for minutes.
+        silent.setblocking(False)
+        connections = 0
+        with contextlib.suppress(BlockingIOError):
+            while silent.accept()[0].close() is None:
+                connections += 1
+        assert 0 < connections < 5
 
 
 def test_a_finished_job_takes_a_last_phase_by_the_flag_that_its_refusal_names():
@@ -137,6 +160,9 @@ def test_a_finished_job_takes_a_last_phase_by_the_flag_that_its_refusal_names():
     line = line.replace("steps 2", "steps 4").replace("--training.dataset_path data", "")
     line += " --lr_scheduler.decay_ratio 0.5 --training.dataset_path 1:data,4:more"
     assert "to train it further, add --job.reconfigure" in elastic(line, 2)
+    planned = plan(line[4:].replace(TINY, PLANNED).replace("--standalone 1", "--job.reconfigure"))
+    read = [round(it["epochs"] * it["tokens"] / 8) for it in planned["datasets"]]
+    assert read == [8 + 2, 6]
     assert "starts over" not in elastic(f"{line} --job.reconfigure")
     assert re.search("Restarted from step 2: .*decay_ratio", elastic("events out"))
     elastic("report out --out page.html")
@@ -166,6 +192,7 @@ def test_hub_names_mean_the_same_to_every_command(monkeypatch):
         ("eval out", "--checkpoint.initial_load_path CHECKPOINT"),
         ("plan --model.flavor 1B", "examples/pretrain-1b-spot.toml"),
         ("plan --training.max_tokens 100e9", "set training.steps to the tokens"),
+        ("run --standalone 1 --training.dataset_path owner/texts", "hf://datasets/owner/texts"),
         ("config import t.toml", "--job.config_file t.toml --print-job"),
         ("init f --spot aws --job.config_file t.toml", "--job.config_file t.toml --print-job"),
     ],

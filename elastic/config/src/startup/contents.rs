@@ -7,12 +7,12 @@ use std::{
 };
 
 use anyhow::Result;
-use dcp::{Dir, Folder, folder::Record};
+use dcp::{Dir, Folder, folder::Record, storage::is_url};
 use hub::saved::step_of;
 use serde::Deserialize;
 
 use super::{Earlier, Note};
-use crate::Config;
+use crate::{Config, impatience};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
@@ -43,7 +43,9 @@ pub(super) struct Batch {
 impl Contents {
     /// A folder that cannot be read counts as empty. The agent reports it, if the job needs it.
     pub(super) fn at(path: &Path) -> Self {
-        let read = Dir::at(path).ok().and_then(|dir| Self::read(&Folder::look(dir)).ok());
+        let owned = path.to_owned();
+        let read = move || Self::read(&Folder::look(Dir::at(&owned).ok()?)).ok();
+        let read = if is_url(path) { impatience::promptly(read).flatten() } else { read() };
         read.unwrap_or_else(|| Self { path: path.to_owned(), ..Self::default() })
     }
 

@@ -173,8 +173,8 @@ pub(super) fn run(folder: &Path, mut args: StarterArgs) -> Result<Exit, ExitErro
             vec![("train.py", args.script(model, data.as_deref(), folder))],
             "run:\n  elastic run --standalone 1 --nproc-per-node auto train.py\n\
              it trains all weights; for LoRA, add `-- --lora_r 8`\n\
-             to estimate its cost on spot GPUs, with a step's time and a machine's hourly price:\n  \
-             elastic plan train.py --instance-type g6e.xlarge --step-seconds S --price DOLLARS",
+             to estimate its cost on spot GPUs, with a machine's price for an hour:\n  \
+             elastic plan train.py --instance-type g6e.xlarge --price DOLLARS -- --precision bfloat16",
         ),
         (None, None) => (
             vec![

@@ -128,10 +128,13 @@ impl ClusterArgs {
             kernels.fill = Some(lengths.fill(costs.model.run.turns(mesh), mesh.degree()));
             costs.model.turn = costs.model.turn_at(&costs.parallel, &machine.rates);
         }
+        // As in a job, no node stands by unless the speeds are known. A rough time does not count.
+        let has_step_time = costs.model.turn.is_some();
+        if let Some(work) = config.script_work().filter(|_| config.uses_gpus()) {
+            costs.model.turn = Some(work.seconds(&machine.rates));
+        }
         let speeds = Speeds { link: machine.rates.network * on_node, ..costs.assumed_speeds() };
         let conditions = Conditions::new(speeds);
-        // As in a job, no node stands by unless the speeds are known.
-        let has_step_time = costs.model.turn.is_some();
         let most = mesh.ranks();
         let fewest = config.elastic.min_nodes.max(2).saturating_mul(ranks);
         let rank_range = if has_step_time { fewest } else { most }..=most;
@@ -146,7 +149,7 @@ impl ClusterArgs {
             costs.script_hints(mesh, &conditions)
         };
         hints.iter().for_each(|hint| eprintln!("elastic: note: {hint}"));
-        if prints_notes && !has_step_time && self.gbit.is_some() {
+        if prints_notes && costs.model.turn.is_none() && self.gbit.is_some() {
             eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
         }
         Ok(Planned {

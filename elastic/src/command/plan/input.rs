@@ -21,7 +21,7 @@ pub(in crate::command) struct Input {
     pub(super) args: PlanArgs,
     /// With the keys that follow from the data.
     pub(in crate::command) config: Config,
-    pub(super) data: Preview,
+    pub(in crate::command) data: Preview,
     /// `training.dataset_path` as it was given.
     pub(super) data_path: String,
     /// Names the keys that the size comes from.
@@ -31,6 +31,7 @@ pub(in crate::command) struct Input {
 impl Input {
     /// Prints the job's notes and warnings.
     pub(super) fn load(mut args: PlanArgs, options: &Options) -> Result<Self> {
+        config::impatience::enable();
         let data = options.data.as_deref().map(config::import::data_path);
         args.overrides.extend(data.map(|path| format!("--training.dataset_path={path}")));
         let (mut resolved, size_origin) = resolve(&mut args, options)?;

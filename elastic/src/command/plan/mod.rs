@@ -156,6 +156,7 @@ fn text(Plan { args, options }: Plan) -> Result<String> {
     options.check(&args)?;
     options.cluster.check()?.inspect(|warning| eprintln!("elastic: warning: {warning}"));
     let input = Input::load(args, &options)?;
+    input.data.warnings.iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
     let Some(max) = options.max_nodes else { return one_size(&input, &options) };
     let sizes = sizes::plan(&input, max, &options)?;
     if options.json {

@@ -37,6 +37,7 @@ pub(super) fn figures(
         "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
         "bytes_between_zones_per_step": layout.bytes_between_zones() as u64,
         "checkpoint_bytes": planned.checkpoint_bytes() as u64,
+        "estimated_step": planned.step().map(|step| json!({"seconds": step.total(), "is_rough": true})),
         "estimated_notice": NoticeEstimate::of(config, planned),
     }))
 }
@@ -108,6 +109,10 @@ pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> Resul
         table.row("peer copies", format!("{copies} per rank, {memory} of host memory"));
     }
     table.row("communication per step", format!("about {} sent by each rank", size(sent)));
-    planned.bills(&mut table, config, args.step_seconds);
+    let step = planned.step().map(|step| step.total());
+    planned.bills(&mut table, config, args.step_seconds.or(step));
+    if let Some((seconds, gpu)) = step.zip(planned.gpu) {
+        table.row("estimated step time", format!("roughly {seconds:.2} s on {}s", gpu.name));
+    }
     Ok(table.0)
 }

@@ -183,6 +183,22 @@ pub(super) fn assumptions(
             all.push(format!("{gbit} Gbit/s for each node (--instance-type or --gbit)"));
         }
     }
+    if let Some(work) =
+        config.script_work().filter(|_| planned.step().is_some() && args.step_seconds.is_none())
+    {
+        all.push(
+            "a rough step time, from the model's matrices alone (--step-seconds replaces it)"
+                .into(),
+        );
+        if work.is_float32 && !config.is_trainer_script() {
+            all.push("float32, which the script has chosen on this machine".into());
+        }
+        if config.script_sizes().is_ok_and(|sizes| sizes.uses_fla) {
+            all.push(
+                "that the nodes have flash-linear-attention, which a new fleet installs".into(),
+            );
+        }
+    }
     match planned.lengths.as_ref().map(|lengths| lengths.sampling) {
         None if config.sft.enable => all.push(format!(
             "that all examples have {} tokens (training.seq_len), because they were not read",

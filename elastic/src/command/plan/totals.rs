@@ -1,6 +1,6 @@
 //! What a whole job does and needs: its tokens and epochs, its validations, and its checkpoints.
 
-use std::path::Path;
+use std::{ops::Range, path::Path};
 
 use config::Config;
 use datasets::{Mixture, mixture};
@@ -25,7 +25,7 @@ const MANY_EPOCHS: f64 = 16.0;
 #[derive(Serialize)]
 pub(super) struct Totals {
     pub(super) training_seconds: Option<f64>,
-    /// Without a fine-tune's padding, and with it. A script's are unknown.
+    /// Without a fine-tune's padding, and with it.
     tokens: Option<u64>,
     computed_tokens: Option<u64>,
     datasets: Vec<Dataset>,
@@ -68,7 +68,7 @@ impl Totals {
             steps.and_then(|steps| Validation::of(input, planned, steps, step_seconds));
         let with_validation =
             |index: usize| Some(steps? as f64 + validation.map_or(0.0, |it| it.in_steps[index]));
-        let stages = steps.map(|steps| stages(config, planned, steps));
+        let stages = steps.map(|steps| stages(config, planned, 0..steps));
         let sequences = stages.as_ref().map(|all| all.iter().map(|(_, count)| count).sum::<f64>());
         let [tokens, computed_tokens] = tokens(config, sequences, planned.lengths.as_ref());
         let saves = steps.map(|steps| saves(config, steps, step_seconds));
@@ -77,7 +77,7 @@ impl Totals {
             training_seconds: with_validation(0).zip(step_seconds).map(|(all, each)| all * each),
             tokens,
             computed_tokens,
-            datasets: stages.and_then(|stages| datasets(input, &stages)).unwrap_or_default(),
+            datasets: steps.and_then(|steps| datasets(input, planned, steps)).unwrap_or_default(),
             validation,
             saves,
             storage_bytes: (config.checkpoint.enable && kept < u64::MAX).then_some(storage as u64),
@@ -103,13 +103,15 @@ impl Totals {
     /// Warns of data that is repeated very often, unless the job asks for that.
     pub(super) fn epochs_warning(&self, config: &Config) -> Option<String> {
         let most = self.datasets.iter().max_by(|a, b| a.epochs.total_cmp(&b.epochs))?;
-        (most.epochs > MANY_EPOCHS && config.training.epochs.is_none()).then(|| {
-            format!(
-                "the job reads {} about {} times: add data, or lower training.steps",
-                most.path,
-                grouped(most.epochs.round() as u64)
-            )
-        })
+        (most.epochs > MANY_EPOCHS && config.training.epochs.is_none() && !config.is_script()).then(
+            || {
+                format!(
+                    "the job reads {} about {} times: add data, or lower training.steps",
+                    most.path,
+                    grouped(most.epochs.round() as u64)
+                )
+            },
+        )
     }
 }
 
@@ -124,16 +126,11 @@ impl Validation {
         let batch = f64::from(run.micro_batches) * f64::from(config.micro_batch_size());
         let held_out =
             read_held_out(input).unwrap_or_else(|| assumed_held_out(config, steps as f64 * batch));
-        let mut micro_batches = validation::micro_batches(config, held_out);
-        if let Some(limit @ 1..) =
-            config.trainer_argument("eval_batches").and_then(|it| it.parse().ok())
-        {
-            micro_batches = micro_batches.min(limit);
-        }
+        let micro_batches = validation::micro_batches(config, held_out);
+        let recomputes = layout.recomputes || config.script_work().is_some_and(|it| it.recomputes);
         let count = (steps - 1) / config.validation.freq + 1;
         let rounds = count as f64 * micro_batches.div_ceil(layout.mesh.degree().into()) as f64;
-        let (turns, passes) =
-            (run.turns(layout.mesh), validation::passes(config, layout.recomputes));
+        let (turns, passes) = (run.turns(layout.mesh), validation::passes(config, recomputes));
         let each = match planned.step() {
             Some(step) => layout.validation_seconds(planned.speeds, turns, passes) / step.total(),
             None => 1.0 / (f64::from(turns) * passes),
@@ -164,11 +161,9 @@ pub(super) fn assumption(input: &Input) -> Option<String> {
     if !config.validation.enable || read_held_out(input).is_some() {
         return None;
     }
-    let has_limit =
-        config.validation.steps > 0 || config.trainer_argument("eval_batches").is_some();
     match is_left_to_script(config) {
         true => Some("that the script's validation takes no time".into()),
-        false => (!has_limit).then(|| {
+        false => (config.validation.steps < 0).then(|| {
             let percent = 100.0 * held_out_fraction(config);
             format!("that {percent}% of the data is held out, and the job reads all the rest")
         }),
@@ -176,7 +171,7 @@ pub(super) fn assumption(input: &Input) -> Option<String> {
 }
 
 fn is_left_to_script(config: &Config) -> bool {
-    config.is_script() && !config.is_trainer_script()
+    config.is_script() && config.script_work().is_none()
 }
 
 fn one_in(input: &Input) -> u64 {
@@ -184,37 +179,39 @@ fn one_in(input: &Input) -> u64 {
 }
 
 fn read_held_out(input: &Input) -> Option<u64> {
+    if let Some(work) = input.config.script_work() {
+        return Some(work.held_out);
+    }
     Some(validation::held_out(&input.config, input.data.corpus.as_ref()?)? * one_in(input))
 }
 
 /// The held-out samples of data that was not read, for a job that trains on so many `samples`.
 fn assumed_held_out(config: &Config, samples: f64) -> u64 {
-    let of_script = config.trainer_argument("epochs").and_then(|it| it.parse().ok());
-    let epoch = samples / config.training.epochs.or(of_script).unwrap_or(1.0);
+    let epoch = samples / config.training.epochs.unwrap_or(1.0);
     let fraction = held_out_fraction(config);
     (epoch * fraction / (1.0 - fraction)).ceil() as u64
 }
 
 fn held_out_fraction(config: &Config) -> f64 {
-    let of_script = config.trainer_argument("val_split_fraction").and_then(|it| it.parse().ok());
-    let of_engine = config.sft.enable.then_some(config.sft.val_split_fraction);
-    of_script.or(of_engine).unwrap_or(USUAL_HELD_OUT)
+    if config.sft.enable { config.sft.val_split_fraction } else { USUAL_HELD_OUT }
 }
 
 /// The tokens of so many `sequences`, without and with the padding that is computed.
 fn tokens(config: &Config, sequences: Option<f64>, lengths: Option<&Lengths>) -> [Option<u64>; 2] {
-    let whole = [f64::from(config.training.seq_len); 2];
-    let sequences = sequences.filter(|_| !config.is_script());
+    let whole =
+        config.script_work().map_or([f64::from(config.training.seq_len); 2], |it| it.lengths);
+    let sequences = sequences.filter(|_| !is_left_to_script(config));
     let each = lengths.map_or(whole, |lengths| [lengths.useful(), lengths.computed()]);
     each.map(|length| Some((sequences? * length).round() as u64))
 }
 
 /// The first step and the sequences of each span with one batch size and one mixture.
-fn stages(config: &Config, planned: &Planned, steps: u64) -> Vec<(u64, f64)> {
+fn stages(config: &Config, planned: &Planned, steps: Range<u64>) -> Vec<(u64, f64)> {
     let sizes = &config.training.batch_size_schedule.0;
     let mixtures = config.mixture_schedule().unwrap_or_default();
     let changes = sizes.iter().map(|it| it.0).chain(mixtures.iter().map(|it| it.0));
-    let mut starts = Vec::from_iter(changes.filter(|step| *step < steps).chain([0, steps]));
+    let mut starts =
+        Vec::from_iter(changes.filter(|step| steps.contains(step)).chain([steps.start, steps.end]));
     starts.sort_unstable();
     let micro_batches = planned.costs.model.run.micro_batches;
     let largest = u64::from(micro_batches) * u64::from(config.micro_batch_size());
@@ -226,8 +223,26 @@ fn stages(config: &Config, planned: &Planned, steps: u64) -> Vec<(u64, f64)> {
 }
 
 /// `None` if the data was not read.
-fn datasets(input: &Input, stages: &[(u64, f64)]) -> Option<Vec<Dataset>> {
-    let (config, train) = (&input.config, &input.data.corpus.as_ref()?.train);
+fn datasets(input: &Input, planned: &Planned, steps: u64) -> Option<Vec<Dataset>> {
+    let config = &input.config;
+    // The steps so far may have had another mixture.
+    let earlier = input
+        .data
+        .position
+        .as_ref()
+        .filter(|it| it.step <= steps && !it.datasets.is_empty() && !config.is_script());
+    let stages = stages(config, planned, earlier.map_or(0, |it| it.step)..steps);
+    if let Some(work) = config.script_work() {
+        let path = config.trainer_argument("data").unwrap_or_else(|| "the script's data".into());
+        let (examples, read) = (work.examples.max(1) as f64, stages.first()?.1);
+        let tokens = (examples * work.lengths[0]).round() as u64;
+        return Some(vec![Dataset {
+            path: appender::hide_passwords(&path),
+            tokens,
+            epochs: read / examples,
+        }]);
+    }
+    let train = &input.data.corpus.as_ref()?.train;
     let mixtures = config.mixture_schedule().ok()?;
     let counts = |(step, sequences): &(u64, f64)| {
         let weights = mixtures.iter().rfind(|(from, _)| from <= step);
@@ -241,6 +256,8 @@ fn datasets(input: &Input, stages: &[(u64, f64)]) -> Option<Vec<Dataset>> {
     let all = paths.iter().zip(train.files()).enumerate().map(|(index, ((_, path), file))| {
         let samples = (file.header().count.saturating_sub(1) / seq_len * one_in(input)) as f64;
         let read: f64 = counts.iter().map(|counts| counts[index] as f64).sum();
+        let read = read
+            + earlier.and_then(|it| it.consumed(&[file.fingerprint(seq_len)])).unwrap_or(0) as f64;
         let path = appender::hide_passwords(&path.to_string_lossy());
         Dataset { path, tokens: (samples * length).round() as u64, epochs: read / samples.max(1.0) }
     });

@@ -358,14 +358,18 @@ fn check_fit(config: &Config, corpus: &Corpus) -> Result<()> {
         }
         let seq_len = config.training.seq_len;
         file.check_seq_len(seq_len as usize)?;
+        let is_held_out = index >= corpus.train.files().len();
         if count <= u64::from(seq_len) {
+            let advice = match is_held_out {
+                true => "hold out more (--validation-fraction), or turn validation.enable off",
+                false => "use more text or a shorter sequence",
+            };
             bail!(
                 "{name} has {count} tokens, too few for one sample of training.seq_len = \
-                 {seq_len}: use more text or a shorter sequence"
+                 {seq_len}: {advice}"
             );
         }
         let (samples, batch) = ((count - 1) / u64::from(seq_len), config.micro_batch_size());
-        let is_held_out = index >= corpus.train.files().len();
         if is_held_out && samples < u64::from(batch) {
             bail!(
                 "validation.enable needs a micro-batch of {batch} samples, but {name} has \

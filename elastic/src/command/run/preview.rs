@@ -1,12 +1,17 @@
-//! Checks a job's data and its stored job for commands that start nothing. It downloads nothing,
+//! Checks a job's data and its stored job for commands that start nothing. It downloads no data,
 //! tokenizes little, and does not write to the cache.
 
-use std::{io::ErrorKind, num::NonZeroU64, path::Path, sync::mpsc, thread, time::Duration};
+use std::{io::ErrorKind, num::NonZeroU64, path::Path};
 
-use actors::agent::restart::Policy;
+use actors::agent::restart::{Policy, Previous};
 use anyhow::Result;
 use common::error::describe;
-use config::{Resolved, Start, chat::Prompter};
+use config::{
+    Config, Resolved, Start,
+    chat::Prompter,
+    impatience::{self, promptly},
+    startup::Position,
+};
 use datasets::{Corpus, Split, TokenFile};
 use dcp::storage::is_url;
 use prepare::{cache, examples::Leeway};
@@ -28,21 +33,29 @@ use crate::{
 const PREVIEW_BYTES: u64 = 8 << 20;
 /// The examples of larger files up to this size can be sampled. For that, all of them are parsed.
 const SAMPLED_BYTES: u64 = 4 << 30;
-/// How long a bucket may take to give the data's description, and again to give the job.
-const BUCKET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the data tells about a job.
 #[derive(Default)]
 pub(in crate::command) struct Preview {
     pub(in crate::command) unchecked: Vec<String>,
+    /// What would go wrong on the nodes, by the data and the job in buckets.
+    pub(in crate::command) warnings: Vec<String>,
+    /// How far a job that continues with other settings has read its data.
+    pub(in crate::command) position: Option<Position>,
     /// Only the headers can still be read.
     pub(in crate::command) corpus: Option<Corpus>,
     /// The lengths of a fine-tune's examples, and of those that it validates on.
     pub(in crate::command) lengths: Option<Lengths>,
     pub(in crate::command) held_out: Option<Lengths>,
+    /// The job in the bucket, if it has a checkpoint.
+    pub(in crate::command) stored: Option<Config>,
     /// Whether the keys that follow from the data are those that a node would derive.
     is_exact: bool,
-    has_timed_out: bool,
+}
+
+enum Verdict {
+    Note(String),
+    Warning(String),
 }
 
 impl Preview {
@@ -60,14 +73,23 @@ pub(in crate::command) fn preview(
 ) -> Result<Preview> {
     let data = resolved.config.training.dataset_path.clone();
     let mut preview = read_data(resolved, standalone, estimates)?;
+    if estimates && resolved.config.job.reconfigure {
+        let start = resolved.start();
+        preview.position = promptly(move || start.position().cloned()).flatten();
+    }
     let folder = resolved.config.checkpoint_folder();
     if estimates && is_url(&folder) {
         let (resolved, is_exact) = (resolved.clone(), preview.is_exact);
-        let check = move || check_job(resolved, data, is_exact);
-        // A second wait for a bucket that is silent would tell nothing new.
-        match (!preview.has_timed_out).then(|| promptly(check)).flatten() {
-            Some(Ok(line)) => {
-                line.iter().for_each(|line| console::err(&format!("elastic: {line}")))
+        let check = move || read_job(resolved, data, is_exact);
+        match promptly(check) {
+            Some(Ok(None)) => {}
+            Some(Ok(Some((job, verdict)))) => {
+                match verdict {
+                    Verdict::Note(note) => console::err(&format!("elastic: note: {note}")),
+                    Verdict::Warning(warning) => preview.warnings.push(warning),
+                }
+                preview.stored =
+                    job.checkpoint.and_then(|_| serde_json::from_str(&job.config).ok());
             }
             unread => {
                 let why = unread.and_then(Result::err).map_or_else(silence, describe);
@@ -171,12 +193,11 @@ fn read_remote(resolved: &mut Resolved, standalone: Option<u32>) -> Preview {
         Ok((dataset::open(&copy.config).ok(), checked.map(|()| copy)))
     };
     match promptly(read) {
-        None => Preview { has_timed_out: true, ..unread(silence()) },
+        None => unread(silence()),
         Some(Err(why)) => unread(why),
         Some(Ok((_, Err(ExitError { exit: Exit::Failed, error })))) => unread(describe(error)),
         Some(Ok((corpus, Err(ExitError { error, .. })))) => {
-            console::err(&format!("elastic: {}", refusal(&describe(error))));
-            Preview { corpus, ..Preview::default() }
+            Preview { corpus, warnings: vec![refusal(&describe(error))], ..Preview::default() }
         }
         Some(Ok((corpus, Ok(prepared)))) => {
             *resolved = prepared;
@@ -197,50 +218,57 @@ fn is_readable(path: &Path) -> Result<(), String> {
     }
 }
 
-/// A line on the job in the checkpoint folder, if there is one. `data` is the path as it was given.
-fn check_job(resolved: Resolved, data: String, is_exact: bool) -> Result<Option<String>> {
+/// The job in the checkpoint folder, if there is one, and what nodes would make of it.
+fn read_job(
+    resolved: Resolved,
+    data: String,
+    is_exact: bool,
+) -> Result<Option<(Previous, Verdict)>> {
     let folder = fresh::folder(&resolved.config)?;
     folder.commits()?; // An unreadable folder would look empty.
     let Some(job) = actors::unstable::previous_job(&folder) else { return Ok(None) };
-    let (root, last) = (folder.root().display(), resolved.config.training.steps);
+    let verdict = check_job(&job, resolved, data, is_exact);
+    Ok(Some((job, verdict)))
+}
+
+/// What a node would make of the stored `job`. `data` is the data's path as it was given.
+fn check_job(job: &Previous, resolved: Resolved, data: String, is_exact: bool) -> Verdict {
+    let folder = resolved.config.checkpoint_folder();
+    let (root, last) = (folder.display(), resolved.config.training.steps);
     let step = job.checkpoint.unwrap_or_default().0;
     if !is_exact {
-        return Ok(Some(format!(
-            "note: not checked: whether these settings can continue the job in {root}, which is at \
+        return Verdict::Note(format!(
+            "not checked: whether these settings can continue the job in {root}, which is at \
              step {step}, because its data was not read in full"
-        )));
+        ));
     }
-    let hold = Hold::new(folder.root());
+    let hold = Hold::new(&folder);
     // The nodes of a fleet have no output folder in common with this machine, so it is not compared.
     let (is_first, reform, may_resume) = (true, true, true);
     let node = Restart { resolved, data, is_first, reform, batch: None, may_resume, hold };
-    Ok(Some(match job.finished {
-        Some(step) if !node.differs(&job) => format!(
-            "warning: the job in {root} finished at step {step}, so nodes would train nothing: \
+    match job.finished {
+        Some(step) if !node.differs(job) => Verdict::Warning(format!(
+            "the job in {root} finished at step {step}, so nodes would train nothing: \
              raise its steps or epochs, or choose another checkpoint.folder"
-        ),
-        _ => match node.revise(&job) {
-            Err(why) => refusal(&format!("cannot resume the job in {root}: {why}")),
-            Ok(_) => format!(
-                "note: the job in {root} is at step {}, so {:.0}% of these steps and costs remain",
+        )),
+        // A hold is no refusal here: a fleet lifts it when it starts.
+        _ => match node.revision(job).map_err(describe) {
+            Err(why) => {
+                Verdict::Warning(refusal(&format!("cannot resume the job in {root}: {why}")))
+            }
+            Ok(_) => Verdict::Note(format!(
+                "the job in {root} is at step {}, so {:.0}% of these steps and costs remain",
                 grouped(step),
                 100.0 * last.saturating_sub(step) as f64 / last.max(1) as f64
-            ),
+            )),
         },
-    }))
+    }
 }
 
 fn refusal(why: &str) -> String {
-    format!("warning: every node would refuse this job: {why}")
+    format!("every node would refuse this job: {why}")
 }
 
 fn silence() -> String {
-    format!("the bucket has not answered within {} s", BUCKET_TIMEOUT.as_secs())
-}
-
-/// `None` if `read` takes too long. It then goes on in the background, until the command exits.
-fn promptly<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (done, result) = mpsc::channel();
-    thread::Builder::new().spawn(move || _ = done.send(read())).ok()?;
-    result.recv_timeout(BUCKET_TIMEOUT).ok()
+    format!("the bucket has not answered within {} s", impatience::TIMEOUT.as_secs())
 }

@@ -117,11 +117,7 @@ impl Restart {
         if lines.is_empty() { String::new() } else { format!(" ({})", lines.join(", ")) }
     }
 
-    fn revision(&self, previous: &Previous) -> Result<Revision> {
-        // Check the hold again: this node may have waited for minutes since the last check.
-        if self.hold.is_set_promptly() {
-            bail!("it is on hold");
-        }
+    pub(super) fn revision(&self, previous: &Previous) -> Result<Revision> {
         let mine = &self.resolved.config;
         let job = match serde_json::from_str(&previous.config) {
             Ok(job) => job,
@@ -253,6 +249,10 @@ impl Policy for Restart {
     }
 
     fn revise(&self, previous: &Previous) -> Result<Revision, String> {
+        // Check the hold again: this node may have waited for minutes since the last check.
+        if self.hold.is_set_promptly() {
+            return Err("it is on hold".into());
+        }
         self.revision(previous).map_err(describe)
     }
 

@@ -29,10 +29,12 @@ from .._job import Job, overridden
 from .._model import frozen
 from .._model.dry_run import activation_bytes
 from .._model.optimizers import members
+from .._model.work import describe_work
 from .._process import derive_seed, device, setting, warn
 from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER, ROUND_KEY, find_units
 from .._training.checks import refuse_torchscript
 from .._training.identity import dropout_rates, schedule_of
+from .._training.slow_kernels import uses_fla
 from . import allowed
 from .arguments import Request
 from .checkpoints import find_origin
@@ -130,9 +132,12 @@ class Setup:
             del self.script.facts["output_dir"]
             tokens = f"tokens {examples._file.fingerprint():x}"
             self.script.data_fingerprint = f"{tokens} in {self.script.data_fingerprint}"
+        if run and run.is_dry_run and uses_fla(trainer.model):
+            self.script.estimates["uses_fla"] = True
         if run and not run.has_weights and isinstance(examples, Examples):
             activations = activation_bytes(trainer.model, args, examples._file.longest())
             self.script.estimates["activations"] = activations
+            self.script.estimates["work"] = describe_work(trainer, examples)
             # For `--print-examples`.
             self.keys["training.dataset_path"] = examples._folder
 

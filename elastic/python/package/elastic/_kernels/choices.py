@@ -1,5 +1,6 @@
 """Decides which kernel choices apply: a new job takes all, and keeps those that it began with."""
 
+import importlib.util
 import os
 
 import torch
@@ -13,7 +14,9 @@ FACT = "kernels"
 DEFAULT_WORKSPACE = "default_cublas_workspace"
 PINNED_AUTOTUNER = "pinned_autotuner"
 VARLEN_ATTENTION = "varlen_attention"
-CHOICES = (DEFAULT_WORKSPACE, PINNED_AUTOTUNER, VARLEN_ATTENTION)
+# transformers uses this package whenever it is installed. The job records that for its fleets.
+LINEAR_ATTENTION = "flash_linear_attention"
+CHOICES = (DEFAULT_WORKSPACE, PINNED_AUTOTUNER, VARLEN_ATTENTION, LINEAR_ATTENTION)
 # Any value of this variable disables `DEFAULT_WORKSPACE`. 0 in one of `VARIABLES` disables its key.
 WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 VARIABLES = {
@@ -44,6 +47,8 @@ def is_allowed(choice: str) -> bool:
     if choice == DEFAULT_WORKSPACE:
         # Earlier versions refuse deterministic matrix multiplications without the variable.
         return WORKSPACE not in os.environ and torch.__version__ >= "2.10"
+    if choice == LINEAR_ATTENTION:
+        return importlib.util.find_spec("fla") is not None
     variable = VARIABLES[choice]
     value = os.environ.get(variable) or "1"
     if value not in ("0", "1"):

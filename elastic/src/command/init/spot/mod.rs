@@ -3,6 +3,7 @@
 
 mod checks;
 mod job;
+mod kernels;
 mod render;
 
 use std::path::{Path, PathBuf};
@@ -131,6 +132,8 @@ pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
     let mut warnings = Vec::from_iter(args.hardware().0.check()?);
     let (planned, sizes) = estimate(args, &job)?;
     job.follow_plan(&planned.config);
+    warnings.extend(planned.data.warnings.clone());
+    warnings.extend(job.choose_kernels(&planned, args));
     warnings.extend(checks::warnings(args, &job, &planned.config, &sizes));
     let names = super::write(folder, &render::files(args, &job)?)?;
     print(&format!(

@@ -5,7 +5,7 @@ set -e
 export PYTHONPYCACHEPREFIX=$PWD/pycache
 cd job
 python -m pip install --quiet --no-compile @@packages@@
-touch ../started
+@@kernels@@touch ../started
 elastic run @@arguments@@ --elastic.device=@@device@@ --restart --dump-folder ../outputs
 # What remains is the job's output, such as the model that a script has saved.
 find . -type f ! -newer ../started -delete

@@ -14,6 +14,9 @@ ulimit -l unlimited
 secret() {
     aws secretsmanager get-secret-value --secret-id "$1" --query SecretString --output text
 }
+install_packages() {
+    apt-get update && NEEDRESTART_SUSPEND=1 apt-get -o DPkg::Lock::Timeout=300 install -y "$@"
+}
 upload_log() {
     tail -c 1M node.log | aws s3 cp - "$fleet/logs/$ELASTIC_NODE_ID.log"
     # What a library prints in a worker is only in that worker's log. Logs are rotated at 32 MiB.
@@ -28,9 +31,12 @@ while sleep 60; do upload_log; done &
     mkdir job
     tar --extract --touch --file job.tar --directory job
     if ! python3 -m venv venv; then
-        apt-get update
-        NEEDRESTART_SUSPEND=1 apt-get -o DPkg::Lock::Timeout=300 install -y python3-venv
+        install_packages python3-venv
         python3 -m venv venv
+    fi
+    # Triton compiles a C module for Python. A script that never calls Triton can do without.
+    if @@uses_triton@@ && ! { command -v gcc && ls /usr/include/python3*/Python.h; }; then
+        install_packages gcc python3-dev || true
     fi
     # up.sh writes this marker after the secrets.
     for _ in $(seq 60); do

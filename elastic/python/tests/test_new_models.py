@@ -1,0 +1,101 @@
+"""A model that only transformers can train gets a price, and its kernels on a fleet."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from commands import elastic, write_records
+from fleet import write_program
+from other_models import write_other_model
+from test_init_spot import WHEEL
+from test_journey import plan
+from test_spot_page import alerts  # noqa: F401
+
+PACKAGE = "flash-linear-attention"
+FLEET = (
+    f"--spot aws --job finetune.toml --wheel {WHEEL} --zone us-east-1a --nodes 1:1 "
+    "--checkpoint.folder s3://my-bucket/run --instance-type"
+)
+
+
+def start(kind):
+    write_other_model(kind)
+    write_records()
+    elastic("init --finetune model --data data.jsonl")
+    Path(WHEEL).touch()
+
+
+def installed(fleet, triton):
+    """Runs a node's `run.sh` with doubles of pip and elastic. Returns the calls of pip."""
+    node = Path(f"node-{fleet}-{triton}")
+    double = f'[ "$1" = -c ] && exec {sys.executable} "$@"; echo "$@" >>../installed'
+    write_program(node / "venv/bin/python", double)
+    write_program(node / "venv/bin/elastic", "")
+    (node / "venv/bin/activate").write_text(f"PATH={node.absolute()}/venv/bin:$PATH")
+    (node / "job").mkdir()
+    (node / "job/triton.py").write_text(f"__version__ = {triton!r}")
+    subprocess.run(["bash", Path(fleet, "run.sh").absolute()], cwd=node, check=True)
+    return (node / "installed").read_text().splitlines()
+
+
+def test_a_new_gpu_fleet_installs_the_kernels_and_compiles_nothing():
+    start("qwen3_next")
+    assert PACKAGE not in Path("requirements.txt").read_text()
+    said = elastic(f"init hopper {FLEET} p5.4xlarge --price 1")
+    assert "total cost" in said and "a rough step time" in said
+    for triton, needs in {"3.6.0": [PACKAGE, "tilelang"], "3.7.1": [PACKAGE]}.items():
+        _, *kernels = installed("hopper", triton)
+        assert [it.partition("--only-binary :all: ")[2] for it in kernels] == needs
+    assert "if true && ! { command -v gcc" in Path("hopper/stack.yaml").read_text()
+
+
+@pytest.mark.parametrize(
+    "kind, machine, count",
+    [
+        ("qwen3_5", "g6e.xlarge", 1),
+        ("qwen3_5", "p5.4xlarge --elastic.device cpu", 0),
+        ("olmo2", "p5.4xlarge", 0),
+    ],
+)
+def test_campaign_other_fleets_install_only_what_they_need(kind, machine, count):
+    start(kind)
+    elastic(f"init fleet {FLEET} {machine}")
+    assert len(installed("fleet", "3.6.0")) == 1 + count
+
+
+@pytest.mark.usefixtures("alerts")
+def test_campaign_an_existing_job_keeps_its_packages():
+    start("qwen3_next")
+    bucket = "--checkpoint.folder s3://my-bucket/run"
+    elastic(f"run finetune.toml --standalone 1 --training.steps 1 {bucket}")
+    said = elastic(f"init fleet {FLEET} p5.4xlarge --training.steps 2")
+    assert f"much slower without {PACKAGE}" in said and len(installed("fleet", "3.6.0")) == 1
+    with Path("requirements.txt").open("a") as requirements:
+        print(PACKAGE, file=requirements)
+    assert "much slower" not in elastic(f"init again {FLEET} p5.4xlarge --training.steps 2")
+
+
+def test_a_job_records_that_it_began_with_the_package(monkeypatch):
+    from elastic._kernels import choices
+
+    assert choices.LINEAR_ATTENTION not in choices.of_job(True)
+    Path("fla.py").touch()
+    monkeypatch.syspath_prepend(os.getcwd())
+    source = Path(__file__).parents[2] / "src/command/init/spot/kernels.rs"
+    fact = re.search('FACT: &str = "(.*)"', source.read_text())[1]
+    assert fact in choices.of_job(True) and fact not in choices.of_job(False)
+
+
+def test_campaign_a_measured_step_replaces_the_rough_one():
+    start("qwen3_5")
+    line = "finetune.toml --instance-type g6e.xlarge --price 3600"
+    rough = plan(line)
+    assert rough["estimated_step"]["is_rough"] and rough["datasets"][0]["epochs"] > 2
+    steps = rough["steps"] * rough["estimated_step"]["seconds"]
+    assert rough["cost"]["total"] == pytest.approx(steps + rough["validation"]["seconds"])
+    measured = plan(f"{line} --nodes 1:1 --step-seconds 7")
+    assert measured["sizes"][0]["step_seconds"] == 7
+    assert not any("rough" in it for it in measured["assumptions"])

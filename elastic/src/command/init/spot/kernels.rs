@@ -1,0 +1,52 @@
+//! Decides whether a fleet installs flash-linear-attention, without which some models are far slower.
+
+use config::{Config, schema::Device};
+
+use super::{Job, SpotArgs};
+use crate::command::plan::{Input, InstanceType};
+
+const PACKAGE: &str = "flash-linear-attention";
+/// Among a job's facts if its nodes had the package when it began. See the package's `choices.py`.
+const FACT: &str = "flash_linear_attention";
+const HOPPER: u32 = 90;
+
+/// Its other kernels, such as causal-conv1d, would have to be compiled.
+const INSTALL: &str = "\
+python -m pip install --quiet --no-compile --only-binary :all: flash-linear-attention
+";
+const INSTALL_ON_HOPPER: &str = "\
+# On these GPUs, that package refuses Triton from 3.4 to 3.7.0, unless it has tilelang.
+case $(python -c 'import triton; print(triton.__version__)') in
+3.[456].* | 3.7.0*) python -m pip install --quiet --no-compile --only-binary :all: tilelang ;;
+esac
+";
+
+impl Job {
+    /// Sets the lines of `run.sh` that install the kernels. Warns if the job has to do without.
+    pub(super) fn choose_kernels(&mut self, planned: &Input, args: &SpotArgs) -> Option<String> {
+        let is_used = planned.config.script_sizes().is_ok_and(|sizes| sizes.uses_fla);
+        if !is_used || self.config.elastic.device == Device::Cpu {
+            return None;
+        }
+        if planned.data.stored.as_ref().is_some_and(|job| !began_with_package(job)) {
+            let file = self.requirements.as_ref().map(|[here, _]| std::fs::read_to_string(here));
+            let is_required = file.and_then(Result::ok).is_some_and(|it| it.contains(PACKAGE));
+            return (!is_required).then(|| {
+                format!(
+                    "this model is much slower without {PACKAGE}, but the job began without it and \
+                     would round differently: to accept that, add it to requirements.txt, and for \
+                     H100s and H200s also tilelang"
+                )
+            });
+        }
+        let known = args.instance_type.as_deref().and_then(InstanceType::named);
+        let gpu = known.map(|machine| machine.gpu).or(args.gpu);
+        let is_hopper = gpu.is_none_or(|gpu| gpu.sm == HOPPER);
+        self.kernels = [INSTALL, if is_hopper { INSTALL_ON_HOPPER } else { "" }].concat();
+        None
+    }
+}
+
+fn began_with_package(job: &Config) -> bool {
+    job.job.script_facts.as_ref().is_some_and(|facts| facts.contains(FACT))
+}
