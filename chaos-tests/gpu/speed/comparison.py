@@ -1,4 +1,4 @@
-"""Compares a fine-tune under stock TRL, under `elastic.hf` and in the engine.
+"""Compares a fine-tune under stock TRL, under `elastic.hf`, in the engine and the generated script.
 
 `estimate` counts what each launches on the null runtime, and prices it on a model of a GPU
 (`make bench-finetune`). `time` measures SmolLM2-135M on one CPU (`make bench-finetune-cpu`).
@@ -22,10 +22,20 @@ from tempfile import TemporaryDirectory
 from pricing import Gpu
 from roofline import Json
 from rows import LLAMA_8B, Failure, Job, read_lines, run_until
-from ways import MODELS, SETTINGS, WAYS, Finetune, chat_lengths, write_model
+from ways import (
+    LIKE_SCRIPT,
+    MODELS,
+    SETTINGS,
+    WAYS,
+    Finetune,
+    chat_lengths,
+    write_model,
+    write_zero_weights,
+)
 
 HERE = Path(__file__).resolve().parent
-ROWS = [f"{model}-{method}" for model in MODELS for method in ("lora", "qlora", "full")]
+METHODS = "lora", "qlora", "full"
+ROWS = [*(f"{model}-{method}" for model in ("llama", "gemma") for method in METHODS), "qwen-lora"]
 # The null runtime's GPUs: what `elastic plan` calls each, and its SMs.
 GPUS = {"H100": ("H100", 132), "A100": ("A100-80GB", 108), "B200": ("B200", 148)}
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -74,9 +84,12 @@ def traced_environment(gpu: str) -> dict[str, str]:
 
 
 def variants(options: argparse.Namespace, setting: str) -> Iterator[tuple[str, str]]:
-    """Each way with each of TRL's settings, which the engine does not have."""
+    """Each way with each of TRL's settings, which the engine and the generated script lack."""
     for way in options.ways:
-        for chosen in [""] if way == "engine" else options.settings or [setting]:
+        settings = options.settings or [setting]
+        if way == "stock" and "script" in options.ways:
+            settings = dict.fromkeys([*settings, LIKE_SCRIPT])
+        for chosen in settings if way in ("stock", "hf") else [""]:
             yield way, chosen
 
 
@@ -89,7 +102,8 @@ class Estimate:
         plan = job.call("plan", "--json", f"--gpu={name}", "--gpus-per-node=8", *LLAMA_8B.split())
         self.gpu = Gpu(sms, json.loads(plan)["estimated_step"]["rates"])
 
-    def trace(self, row: str, way: str, setting: str) -> list[str]:
+    def trace(self, row: str, way: str, setting: str) -> tuple[list[str], Json]:
+        """With the plan for one GPU, if the way is the generated script."""
         options = self.options
         model, method = row.split("-")
         depth = {"num_hidden_layers": options.layers} if options.layers else {}
@@ -102,7 +116,13 @@ class Estimate:
                     return text.splitlines()
             return None
 
-        with TemporaryDirectory(ignore_cleanup_errors=True) as name:
+        count = options.examples_per_step
+        lengths = (
+            [options.length] * count if options.length else chat_lengths(count, options.median)
+        )
+        # On a RAM disk, reading the sparse weights would fill it.
+        on_disk = Path(self.environment["TRITON_CACHE_DIR"]).parent
+        with TemporaryDirectory(dir=on_disk, ignore_cleanup_errors=True) as name:
             folder = Path(name)
             write_model(folder / "model", MODELS[model] | depth)
             job = Finetune(
@@ -110,16 +130,24 @@ class Estimate:
                 lora=None if method == "full" else {"r": 16, "target_modules": "all-linear"},
                 is_quantized=method == "qlora",
                 is_on_gpu=True,
-                lengths=chat_lengths(options.examples_per_step, options.median),
-                examples_per_step=options.examples_per_step,
+                lengths=lengths,
+                examples_per_step=count,
                 # One warms up, one is traced, and the job is killed during the last.
                 steps=options.timed_steps + 3,
                 devices=1 if options.one_micro_batch else DEVICES,
             )
             command = job.command(way, setting, options.elastic, options.port, folder)
             environment = self.environment | {"FINETUNE_TRACE": name, "XDG_CACHE_HOME": name}
+            plan = {}
+            if way == "script":
+                write_zero_weights(folder / "model")
+                gpu = f"--gpu={GPUS[options.gpu][0]}", "--nodes=1", "--gpus-per-node=1"
+                arguments = "plan", "--json", *gpu, *job.script_arguments(folder)
+                plan = json.loads(
+                    output_of("env", f"XDG_CACHE_HOME={name}", options.elastic, *arguments)
+                )
             try:
-                return run_until(command, environment, folder, finished)
+                return run_until(command, environment, folder, finished), plan
             finally:
                 if options.keep:
                     kept = options.keep / f"{row}-{way}-{setting}".rstrip("-")
@@ -129,7 +157,7 @@ class Estimate:
                         shutil.copy(path, kept)
 
     def run(self, row: str, way: str, setting: str) -> Json:
-        lines = self.trace(row, way, setting)
+        lines, plan = self.trace(row, way, setting)
         _, traced, *timed = (json.loads(line) for line in lines if line.startswith(STEP))
         launches = [step["launches"] for step in timed]
         if any(abs(count / traced["launches"] - 1) > STEP_TOLERANCE for count in launches):
@@ -145,9 +173,10 @@ class Estimate:
             "flops": step.sum("flops"),
             "other_bytes": step.sum("bytes"),
             "fewest_blocks": min(step.of("blocks").values(), default=0),
-            "peak_bytes": step["peak", "bytes"],
+            "peak_bytes": max(step["peak", "bytes"], *(one["peak"] for one in (traced, *timed))),
             "host_seconds": host,
             "gpu_seconds": step.sum("seconds"),
+            "planned_seconds": plan["estimated_step"]["seconds"] if plan else None,
             "tokens_per_s": step["tokens", "useful"] / max(host, step.sum("seconds")),
             "tokens_per_gpu_s": step["tokens", "useful"] / step.sum("seconds"),
             "seconds_by_kernel": step.of("seconds"),
@@ -163,7 +192,11 @@ def estimate(options: argparse.Namespace, problems: list[str]) -> list[Json]:
     estimator = Estimate(options)
     results = []
     for row in options.rows:
-        for way, setting in variants(options, "packed"):
+        # The engine lacks Qwen3.5, and its linear attention would mix packed chats.
+        is_qwen = row.startswith("qwen")
+        for way, setting in variants(options, LIKE_SCRIPT if is_qwen else "packed"):
+            if is_qwen and way == "engine":
+                continue
             try:
                 result = estimator.run(row, way, setting)
             except Failure as failure:
@@ -236,37 +269,49 @@ COLUMNS = [
     ("TFLOP", "flops", 1e12, 0),
     ("other GB", "other_bytes", 1e9, 0),
     ("fewest blocks", "fewest_blocks", 1, 0),
-    ("peak GB", "peak_bytes", 1e9, 0),
+    ("peak GB", "peak_bytes", 1e9, 1),
     ("host ms", "host_seconds", 1e-3, 0),
     ("GPU ms", "gpu_seconds", 1e-3, 0),
+    ("plan ms", "planned_seconds", 1e-3, 0),
     ("seconds", "seconds", 1, 1),
     ("least", "least", 1, 1),
     ("most", "most", 1, 1),
     ("tokens/s", "tokens_per_s", 1, 0),
     ("of stock", "of_stock", 1, 2),
     ("GPU alone", "of_stock_on_gpu", 1, 2),
+    ("peak of stock", "peak_of_stock", 1, 2),
 ]
 
 
 def compare(results: list[Json]) -> None:
-    """Adds each speed relative to the fastest stock run of its row."""
+    """Adds each speed relative to the fastest stock run of its row.
+
+    The generated script's peak memory is relative to the stock run that has its batches.
+    """
     for result in results:
         stock = [one for one in results if (one["row"], one["way"]) == (result["row"], "stock")]
         for speed, ratio in (("tokens_per_s", "of_stock"), ("tokens_per_gpu_s", "of_stock_on_gpu")):
             if stock and speed in result:
                 result[ratio] = result[speed] / max(one[speed] for one in stock)
+        for one in stock:
+            if (result["way"], one["setting"]) == ("script", LIKE_SCRIPT):
+                result["peak_of_stock"] = result["peak_bytes"] / one["peak_bytes"]
 
 
 def report(title: str, results: list[Json]) -> None:
-    columns = [column for column in COLUMNS if all(column[1] in result for result in results)]
+    columns = [
+        column for column in COLUMNS if any(one.get(column[1]) is not None for one in results)
+    ]
     names = [f"{result['row']:12} {result['way']} {result['setting']}" for result in results]
-    print(f"{title}\n\n{'':31}", *(name.rjust(6) for name, *_ in columns), sep="  ")
+    print(f"{title}\n\n{'':36}", *(name.rjust(6) for name, *_ in columns), sep="  ")
     for name, result in zip(names, results, strict=True):
         cells = (
-            f"{result[key] / unit:{max(len(column), 6)},.{decimals}f}"
+            " " * max(len(column), 6)
+            if result.get(key) is None
+            else f"{result[key] / unit:{max(len(column), 6)},.{decimals}f}"
             for column, key, unit, decimals in columns
         )
-        print(f"{name:31}", *cells, sep="  ")
+        print(f"{name:36}", *cells, sep="  ")
     for name, result in zip(names, results, strict=True):
         if costs := list(result.get("seconds_by_kernel", {}).items())[:LARGEST_COSTS]:
             listed = ", ".join(f"{kernel} {seconds * 1e3:.0f}" for kernel, seconds in costs)
@@ -280,9 +325,10 @@ def parse_options() -> argparse.Namespace:
     for mode, examples, length in (("estimate", 64, 300), ("time", 8, 60)):
         add = modes.add_parser(mode, allow_abbrev=False).add_argument
         add("--elastic", type=Path, required=True, help="the Python package's command")
-        add("--ways", nargs="+", choices=WAYS, default=WAYS)
+        ways = [way for way in WAYS if mode == "estimate" or way != "script"]
+        add("--ways", nargs="+", choices=ways, default=ways)
         add("--settings", nargs="+", choices=SETTINGS, help="of TRL, instead of its best")
-        add("--examples-per-step", type=int, default=examples, help=f"a multiple of {DEVICES}")
+        add("--examples-per-step", type=int, default=examples, help="a multiple of the GPUs")
         add("--median", type=int, default=length, help="of the chats' lengths")
         add("--port", type=int, default=29600, help="on which the jobs listen")
         add("--json", action="store_true", help="print every count, as JSON")
@@ -293,13 +339,15 @@ def parse_options() -> argparse.Namespace:
             add("--rows", nargs="+", choices=ROWS, default=ROWS)
             add("--gpu", choices=GPUS, default="H100")
             add("--one-micro-batch", action="store_true", help="size the job for one GPU")
+            add("--length", type=int, help="of every chat, instead of --median")
             add("--layers", type=int, help="instead of the models' own depth")
             add("--timed-steps", type=int, default=6, help="of which the host's fastest counts")
             add("--keep", type=Path, help="a folder for each job's log and trace")
     options = parser.parse_args()
-    if options.examples_per_step < 1 or options.examples_per_step % DEVICES:
-        parser.error(f"--examples-per-step must be a positive multiple of {DEVICES}")
-    least = {"steps": 2, "rounds": 1, "timed_steps": 1, "layers": 1, "median": 1}
+    devices = 1 if getattr(options, "one_micro_batch", False) else DEVICES
+    if options.examples_per_step < 1 or options.examples_per_step % devices:
+        parser.error(f"--examples-per-step must be a positive multiple of {devices}")
+    least = {"steps": 2, "rounds": 1, "timed_steps": 1, "layers": 1, "median": 1, "length": 4}
     for name, value in vars(options).items():
         if name in least and value is not None and value < least[name]:
             parser.error(f"--{name.replace('_', '-')} must be at least {least[name]}")

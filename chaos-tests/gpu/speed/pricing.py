@@ -129,6 +129,12 @@ class Gpu:
         elif name in ("copy", "memset"):
             moved = int(details[-1]) * (2 if name == "copy" else 1)
             return Kernel(name, moved / (PLAIN * self.rates["memory"]), moved)
+        elif name == "aten::nll_loss_backward":
+            # It writes one element of each row. Another operator has zeroed the rest.
+            return Kernel("nll_loss_backward", SHORTEST_KERNEL)
+        elif "conv_depthwise" in details[-1]:
+            # It does not sum over channels, so memory limits it.
+            return replace(operator(event, self.rates), is_known=True)
         elif name.startswith("aten::"):
             return operator(event, self.rates)
         else:
@@ -149,9 +155,12 @@ class Gpu:
                 return Kernel(name, 0, is_known=False)
             lengths = [[end - start for start, end in pairwise(of)] for of in offsets]
             documents = list(zip(*lengths, strict=True))
-        is_causal = bool(arguments.get("is_causal") or arguments.get("custom_mask_type"))
-        window = arguments.get("window_size_left")
-        window = window if window is not None and window >= 0 else None
+        sides = [arguments.get(f"window_size_{side}") for side in ("left", "right")]
+        # A window is causal without that flag if one of its sides is 0.
+        is_causal = bool(
+            arguments.get("is_causal") or arguments.get("custom_mask_type") or 0 in sides
+        )
+        window = next((side for side in sides if side and side > 0), None)
         per_pair = (10 if "backward" in name else 4) * query[heads] * query[-1]
         flops = [per_pair * visible_pairs(*document, is_causal, window) for document in documents]
         rate = self.rates["cudnn_attention" if "cudnn" in name else "flash_attention"]

@@ -190,6 +190,8 @@ struct Unseen {
   c10::impl::ExcludeDispatchKeyGuard without_python{c10::python_ks};
 };
 
+int64_t peak_bytes() { return c10::getDeviceAllocator(at::kCUDA)->getDeviceStats(0).allocated_bytes[0].peak; }
+
 // Token 0 is padding.
 void count_tokens(const Tensor &table, const Tensor &tokens) {
   if (!table.is_cuda() || table.size(0) < MIN_VOCABULARY) return;
@@ -197,8 +199,7 @@ void count_tokens(const Tensor &table, const Tensor &tokens) {
   if (step != TRACED_STEP) return;
   Unseen unseen;
   int64_t useful = at::count_nonzero(values_of(tokens)).item<int64_t>();
-  int64_t peak = c10::getDeviceAllocator(at::kCUDA)->getDeviceStats(0).allocated_bytes[0].peak;
-  emit("tokens", field("computed", tokens.numel()) + field("useful", useful) + field("peak", peak));
+  emit("tokens", field("computed", tokens.numel()) + field("useful", useful) + field("peak", peak_bytes()));
 }
 
 // What this operator downloads, if that is known.
@@ -256,7 +257,8 @@ const at::CallbackHandle callbacks = at::addGlobalCallback(
     at::RecordFunctionCallback(begin, end).needsInputs(true).needsOutputs(true).scopes({at::RecordScope::FUNCTION}));
 
 void end_step() {
-  emit("step", field("launches", launches.exchange(0)) + field("nanoseconds", nanoseconds.exchange(0)));
+  emit("step", field("launches", launches.exchange(0)) + field("nanoseconds", nanoseconds.exchange(0)) +
+                   field("peak", peak_bytes()));
   if (++step > TRACED_STEP) at::disableCallback(callbacks);
 }
 

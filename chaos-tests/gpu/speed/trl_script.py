@@ -62,6 +62,8 @@ def load_model() -> Any:
         model = auto.from_config(transformers.AutoConfig.from_pretrained(job["model"]), dtype=dtype)
     if job["is_quantized"]:
         quantize(model)
+        # `from_pretrained` would never hold all weights in bfloat16.
+        torch.cuda.reset_peak_memory_stats()
     return model
 
 
