@@ -333,9 +333,8 @@ schema! {
         /// Convert records as LitGPT does for this dataset, if training.dataset_reader is at least
         /// 4. --data Deita and LongForm set it.
         litgpt_records: Option<LitgptRecords> = None, Anything, Node added;
-        /// For a model that the engine lacks: compute logits only for labelled tokens, a tile at a
-        /// time. false is the arithmetic of 0.5.0. If unset, a new job uses tiles, and a restart
-        /// keeps the job's choice.
+        /// For a model that the engine lacks, compute the loss in tiles. false rounds as 0.5.0
+        /// does. By default, only new jobs use tiles.
         tiled_loss: Option<bool> = None, Anything, Node added;
     }
     /// Low-rank adapters (LoRA) over frozen weights.

@@ -21,7 +21,7 @@ pub struct Validations {
     micros: u64,
     last_micros: u64,
     last_step: Step,
-    /// The steps between the latest two.
+    /// The steps between the latest two, in a script's own loop.
     gap: u64,
     /// Identifies what was validated on. Losses on other data cannot be compared.
     basis: u64,
@@ -67,6 +67,10 @@ impl Validations {
                 || step > newest && step.0.is_multiple_of(settings.checkpoint_interval)
         };
         self.add(score, micros, basis, self.best_saved(job), may_be_saved);
+        // A job that turns `validation.enable` off must not seem to go on at this pace.
+        if settings.validation_freq > 0 {
+            self.gap = 0;
+        }
     }
 
     fn add(

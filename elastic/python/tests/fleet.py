@@ -35,6 +35,7 @@ DOUBLES = {
     "mountpoint": "exit 1",
     "python3": NEW_VENV,
     "shutdown": "touch shutdown",
+    "sudo": "exit 1",
     "systemctl": "",
     "uv": NEW_VENV,
 }

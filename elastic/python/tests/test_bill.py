@@ -143,8 +143,7 @@ class Run:
         saves = re.findall(r"^(\d+)\t.*/step-(\d+)$", logs, re.M)
         self.saves = {int(step): int(size) for size, step in saves}
         folders = (it for it in Path("out/checkpoint").iterdir() if it.is_dir())
-        others = ("ledger", "export")
-        self.kept = sum(size_of(it) for it in folders if not it.name.startswith(others))
+        self.kept = sum(size_of(it) for it in folders if not it.name.startswith("ledger"))
         self.has_deleted = len([*Path("out/checkpoint").glob("step-*")]) < len(self.saves)
 
 

@@ -63,7 +63,7 @@ def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
     assert resume.endswith(f"  cd {Path.cwd()} && elastic run --standalone=2 {' '.join(flags)}\n")
     assert said.count("\n  model ") == 1, said
     for row in [
-        r"model +llama3 byte-1M: [\d,]+ parameters, all trained",
+        r"model +llama3: [\d,]+ parameters, all trained",
         r"data +text.txt",
         r"batch +2 sequences of 16 tokens, sized for 2 nodes \(--standalone 2\)",
         r"steps +1,000,000",
@@ -122,7 +122,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
         (
             "data.jsonl",
             "other.jsonl",
-            '"other.jsonl" is other data or is prepared differently: choose another --out_dir',
+            '"other.jsonl" is other data or is prepared differently: to train it further',
         ),
         ("--data", "--lora_r 4 --data", "--lora_r is 4"),
         ("--data", "--lora.r 4 --data", "lora.r is 4"),

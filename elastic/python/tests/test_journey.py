@@ -135,6 +135,7 @@ def test_a_model_is_planned_by_its_name_and_a_guess_is_named():
     assert not read["assumptions"] and read["cost"] == pytest.approx(unread["cost"], rel=0.05)
     said = elastic(f"plan {model} {flags} --data data.jsonl")
     elastic(shlex.join(shlex.split(journey.printed(said, "elastic init"))[1:]))
+    read["datasets"][0]["path"] = os.path.abspath("data.jsonl")
     assert plan(f"finetune.toml {flags}") == read
     assert plan(f"{model} --instance-type p5.48xlarge --lora.r 0")["checkpoint_bytes"] > 9e10
     # Examples in a bucket or on the hub are not read either.

@@ -21,8 +21,8 @@ FLEET = (
 )
 
 
-def start(kind):
-    write_other_model(kind)
+def start(kind, **sizes):
+    write_other_model(kind, **sizes)
     write_records()
     elastic("init --finetune model --data data.jsonl")
     Path(WHEEL).touch()
@@ -45,10 +45,13 @@ def test_a_new_gpu_fleet_installs_the_kernels_and_compiles_nothing():
     start("qwen3_next")
     assert PACKAGE not in Path("requirements.txt").read_text()
     said = elastic(f"init hopper {FLEET} p5.4xlarge --price 1")
+    assert "takes the job to be new" in said  # The tests' default bucket denies access.
     assert "total cost" in said and "a rough step time" in said
     for triton, needs in {"3.6.0": [PACKAGE, "tilelang"], "3.7.1": [PACKAGE]}.items():
-        _, *kernels = installed("hopper", triton)
-        assert [it.partition("--only-binary :all: ")[2] for it in kernels] == needs
+        calls = installed("hopper", triton)
+        assert [it.split()[-1] for it in calls] == needs
+        # In the first call, the job's pins hold for the package's dependencies.
+        assert "requirements.txt" in calls[0] and all("--only-binary" in it for it in calls)
     assert "if true && ! { command -v gcc" in Path("hopper/stack.yaml").read_text()
 
 
@@ -63,7 +66,8 @@ def test_a_new_gpu_fleet_installs_the_kernels_and_compiles_nothing():
 def test_campaign_other_fleets_install_only_what_they_need(kind, machine, count):
     start(kind)
     elastic(f"init fleet {FLEET} {machine}")
-    assert len(installed("fleet", "3.6.0")) == 1 + count
+    [call] = installed("fleet", "3.6.0")
+    assert call.endswith(PACKAGE) == bool(count)
 
 
 @pytest.mark.usefixtures("alerts")
@@ -72,7 +76,8 @@ def test_campaign_an_existing_job_keeps_its_packages():
     bucket = "--checkpoint.folder s3://my-bucket/run"
     elastic(f"run finetune.toml --standalone 1 --training.steps 1 {bucket}")
     said = elastic(f"init fleet {FLEET} p5.4xlarge --training.steps 2")
-    assert f"much slower without {PACKAGE}" in said and len(installed("fleet", "3.6.0")) == 1
+    assert f"much slower without {PACKAGE}" in said
+    assert not any(PACKAGE in it or "tilelang" in it for it in installed("fleet", "3.6.0"))
     with Path("requirements.txt").open("a") as requirements:
         print(PACKAGE, file=requirements)
     assert "much slower" not in elastic(f"init again {FLEET} p5.4xlarge --training.steps 2")
@@ -89,8 +94,11 @@ def test_a_job_records_that_it_began_with_the_package(monkeypatch):
     assert fact in choices.of_job(True) and fact not in choices.of_job(False)
 
 
-def test_campaign_a_measured_step_replaces_the_rough_one():
-    start("qwen3_5")
+@pytest.mark.parametrize(
+    "kind, sizes", [("qwen3_5", {}), ("gemma4", {"global_head_dim": 32})], ids=["qwen", "gemma"]
+)
+def test_campaign_a_measured_step_replaces_the_rough_one(kind, sizes):
+    start(kind, **sizes)
     line = "finetune.toml --instance-type g6e.xlarge --price 3600"
     rough = plan(line)
     assert rough["estimated_step"]["is_rough"] and rough["datasets"][0]["epochs"] > 2

@@ -272,3 +272,12 @@ def test_campaign_a_plan_counts_the_whole_logits_of_the_key_and_of_an_older_scri
     Path("script.toml").write_text(f'[job]\nscript = "train.py"\nscript_args = "{flags}"\n')
     for file in ("job.toml", "script.toml"):
         assert plan_on_l40s(file)["estimated_activation_bytes"] > 18 * 248_320 * 8000
+
+
+def test_a_loss_that_reads_tiled_logits_is_told_what_to_remove():
+    from elastic._hf.tiled_loss import with_cross_entropy
+
+    outputs = transformers.modeling_outputs.CausalLMOutput(loss=torch.ones(()))
+    loss = with_cross_entropy(lambda outputs, *_, **__: outputs.logits.sum())
+    with pytest.raises(ValueError, match="remove the script's call of tile_loss"):
+        loss(outputs, torch.zeros(1, 2))

@@ -183,7 +183,7 @@ fn run_as(
     if !finetunes && run.prints_job() && !has_precision && !config::machine::has_gpu() {
         console::err(
             "elastic: note: by default, this job file is for this machine, which has no GPU. For \
-             GPUs, add --precision bf16-mixed --devices N",
+             GPUs, pass --precision bf16-mixed, and their number as --devices",
         );
     }
     let args = &mut run.args;

@@ -174,10 +174,10 @@ class Pretrained:
     def tile_loss(self, trainer: Any, enable: bool | None = None) -> None:
         """Makes a trainer compute logits only where there is a label, for a few tokens at a time.
 
-        The trainer's `compute_loss_func` then gets outputs whose `logits` are `None`, and whose
-        `loss` is the summed cross-entropy over `num_items_in_batch`. It still gets the logits in
-        `predict`, in an evaluation with `compute_metrics`, and, after a warning, from a model that
-        does more to them than to scale and cap them.
+        The trainer's `compute_loss_func` then gets outputs whose `loss` is the summed
+        cross-entropy over `num_items_in_batch`. Their `logits` are `None`, except in `predict`, in
+        an evaluation with `compute_metrics`, and, after a warning, with a model that does more to
+        them than to scale and cap them.
 
         Args:
             trainer: A `Trainer` with a `compute_loss_func` and the model from `load`, before

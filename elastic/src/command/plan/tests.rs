@@ -367,7 +367,7 @@ fn a_plan_takes_the_jobs_own_size_and_answers_first() {
     );
     let first = |more: &str| {
         let text = plan_of(&Vec::from_iter(format!("{job} {more}").split_whitespace())).unwrap();
-        let values = text.lines().take(6).map(|line| line.get(28..).unwrap_or("").to_owned());
+        let values = text.lines().take(8).map(|line| line.get(28..).unwrap_or("").to_owned());
         Vec::from_iter(values)
     };
     let lines = first("--gpu=h100");
@@ -376,15 +376,16 @@ fn a_plan_takes_the_jobs_own_size_and_answers_first() {
         "4 nodes × 8 H100s with NVLink (from elastic.min_nodes and elastic.nproc_per_node)"
     );
     assert!(
-        lines[1].starts_with("yes: a GPU needs ") && lines[3].contains(" minutes"),
+        lines[1].starts_with("yes: a GPU needs ") && lines[5].contains(" minutes"),
         "{lines:?}"
     );
     assert_eq!(lines[2], "1,000 steps, 262,144 tokens each");
-    assert_eq!(lines[4], "3,600 Gbit/s for each node (--instance-type or --gbit)");
-    assert_eq!(lines[5], "the loss of any 2 nodes at once without a rollback");
+    assert_eq!(lines[3..5], ["262,144,000", "up to 5 at once, in 481.8 GB of storage"]);
+    assert_eq!(lines[6], "3,600 Gbit/s for each node (--instance-type or --gbit)");
+    assert_eq!(lines[7], "the loss of any 2 nodes at once without a rollback");
     let lines = first("--gpu=A10G --nodes=2 --gpus-per-node=1 --zones=2");
     assert!(lines[0] == "2 nodes × 1 A10G" && lines[1].starts_with("no: "), "{lines:?}");
-    assert!(lines[4].contains("too few for 1 peer"), "{lines:?}");
+    assert!(lines[6].contains("too few for 1 peer"), "{lines:?}");
     assert!(plan_of(&["--gpu=H1000"]).unwrap_err().contains("choose one of H100, "));
 }
 

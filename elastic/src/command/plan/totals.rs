@@ -2,7 +2,7 @@
 
 use std::{ops::Range, path::Path};
 
-use config::Config;
+use config::{Config, schema::ExportDtype};
 use datasets::{Mixture, mixture};
 use serde::Serialize;
 
@@ -272,7 +272,7 @@ fn saves(config: &Config, steps: u64, step_seconds: Option<f64>) -> u64 {
     config.saves_after(0).max(by_time.unwrap_or(0))
 }
 
-/// The most checkpoints that exist at once, and their bytes.
+/// The most checkpoints that exist at once, and their bytes with those of the final export.
 fn storage(
     config: &Config,
     planned: &Planned,
@@ -295,6 +295,12 @@ fn storage(
         let initial = (config.loads_weights() && keeps_first).then_some(&model.run);
         let once = initial.into_iter().chain(model.frozen.as_ref().map(|frozen| &frozen.run));
         bytes += once.map(|run| 4.0 * run.model.parameters as f64).sum::<f64>();
+        if keys.last_save_in_hf || keys.last_save_in_litgpt || keys.last_save_model_only {
+            let merged = model.frozen.as_ref().filter(|_| config.lora.merge);
+            let exported = merged.map_or(&model.run, |frozen| &frozen.run).model.parameters;
+            bytes +=
+                exported as f64 * if keys.export_dtype == ExportDtype::Float32 { 4.0 } else { 2.0 };
+        }
     }
     (kept, bytes)
 }

@@ -49,6 +49,8 @@ pub(in crate::command) struct Preview {
     pub(in crate::command) held_out: Option<Lengths>,
     /// The job in the bucket, if it has a checkpoint.
     pub(in crate::command) stored: Option<Config>,
+    /// Whether there may be one that could not be read.
+    pub(in crate::command) is_job_unread: bool,
     /// Whether the keys that follow from the data are those that a node would derive.
     is_exact: bool,
 }
@@ -93,6 +95,7 @@ pub(in crate::command) fn preview(
             }
             unread => {
                 let why = unread.and_then(Result::err).map_or_else(silence, describe);
+                preview.is_job_unread = true;
                 preview.unchecked.push(format!("any job in {}: {why}", folder.display()));
             }
         }

@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 import transformers
-from transformers.loss.loss_utils import ForCausalLMLoss
 
 import elastic
 
@@ -123,11 +122,8 @@ if args.lora_r:
 
 def loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> Any:
     """The mean over a step's tokens. Some models' own loss would average the micro-batches."""
-    if outputs.logits is None:
-        # `tile_loss` has computed it. For a loss that needs the logits, remove that call below.
-        total = outputs.loss
-    else:
-        total = ForCausalLMLoss(outputs.logits, labels, outputs.logits.size(-1), num_items_in_batch)
+    # `tile_loss` below computes this cross-entropy. To use `outputs.logits`, remove that call.
+    total = outputs.loss
     if model.training and outputs.get("aux_loss") is not None:
         weight = getattr(model.config.get_text_config(), "router_aux_loss_coef", 0.0)
         total = total + weight * outputs.aux_loss * args.micro_batch_size / args.batch_size

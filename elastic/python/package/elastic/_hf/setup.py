@@ -137,7 +137,10 @@ class Setup:
         if run and not run.has_weights and isinstance(examples, Examples):
             activations = activation_bytes(trainer.model, args, examples._file.longest())
             self.script.estimates["activations"] = activations
-            self.script.estimates["work"] = describe_work(trainer, examples)
+            try:
+                self.script.estimates["work"] = describe_work(trainer, examples)
+            except Exception as error:  # Any configuration may lack a size, and still train.
+                self.notes.append(f"the model's step time cannot be estimated: {error!r}")
             # For `--print-examples`.
             self.keys["training.dataset_path"] = examples._folder
 

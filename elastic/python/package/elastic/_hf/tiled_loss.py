@@ -21,11 +21,13 @@ from .._training.identity import TILED_LOSS
 # The entry of a batch that lists the positions whose next token has a label, over all its rows.
 POSITIONS = "labelled_positions"
 NO_LABEL = -100
+OWN_LOSS = "For another loss than the cross-entropy, remove the script's call of tile_loss"
 
 
 def tile_loss(trainer: Any, enable: bool | None) -> None:
     if trainer.compute_loss_func is None:
-        raise ValueError("tile_loss needs a trainer with a compute_loss_func")
+        raise ValueError(f"tile_loss needs a trainer with a compute_loss_func. {OWN_LOSS}")
+    trainer.compute_loss_func = with_cross_entropy(trainer.compute_loss_func)
     run = launch.current
     recorded = None
     if run and run.stored and (run.worker or run.stored.has_trained):
@@ -49,6 +51,23 @@ def tile_loss(trainer: Any, enable: bool | None) -> None:
     if run:
         run.tiles_loss = True
     install(trainer, transform)
+
+
+def with_cross_entropy(own_loss: Callable[..., Any]) -> Callable[..., Any]:
+    """Gives a script's loss `outputs.loss` without tiles too, so that it needs no second branch."""
+    from transformers.loss.loss_utils import ForCausalLMLoss
+
+    def loss(outputs: Any, labels: Tensor, num_items_in_batch: Any = None) -> Any:
+        if (logits := outputs.logits) is not None:
+            outputs["loss"] = ForCausalLMLoss(logits, labels, logits.size(-1), num_items_in_batch)
+        try:
+            return own_loss(outputs, labels, num_items_in_batch=num_items_in_batch)
+        except (AttributeError, TypeError) as error:
+            if logits is None and "NoneType" in str(error):
+                raise ValueError(f"a tiled loss has no logits. {OWN_LOSS}") from error
+            raise
+
+    return loss
 
 
 @dataclass
@@ -86,6 +105,11 @@ def install(trainer: Any, transform: Transform) -> None:
 
         # In the head's place, the tiles run under the model's autocast, and with gathered weights.
         def tiled_head(hidden: Tensor) -> Tensor:
+            if hidden.shape[:-1] != inputs["labels"].shape:
+                raise ValueError(
+                    f"the model's head gets {tuple(hidden.shape[:-1])} tokens, but the labels are "
+                    f"{tuple(inputs['labels'].shape)}. {OWN_LOSS}"
+                )
             loss = tiled_cross_entropy(
                 lambda rows: apply_transform(transform, stock_head(rows)),
                 trained_parameters(head),

@@ -54,10 +54,12 @@ def activation_bytes(model: Any, args: Any, longest: int) -> int:
         linear_layers = min(linear_layers, 1)
     heads = getattr(config, "linear_num_value_heads", 0)
     values = linear_layers * heads * getattr(config, "linear_value_head_dim", 0)
-    per_token = kept * (2 if args.bf16 else 4) + LINEAR_ATTENTION_BYTES * values
+    per_token = kept * (2 if args.bf16 else 4)
     tokens = longest * args.per_device_train_batch_size
     if launch.current and launch.current.tiles_loss:
         loss = tile_bytes(head, config.vocab_size, tokens)
+        # Whole logits come later and take more, so only without them is this the peak.
+        per_token += LINEAR_ATTENTION_BYTES * values
     else:
         loss = LOGIT_BYTES * len(head.weight) * tokens
     return int(per_token * tokens + loss)

@@ -36,6 +36,8 @@ NORM_LAUNCHES = 12
 DEQUANTIZE_LAUNCHES = 4
 # The time in which Python launches one. It is assumed: a busy 2.4 GHz EPYC took 30 to 50 us.
 LAUNCH_SECONDS = 25e-6
+# The types of layers whose time does not grow with the context.
+WITHOUT_ATTENTION = {"linear_attention", "mamba", "conv", "moe", "mlp"}
 
 
 def describe_work(trainer: Any, examples: Any) -> dict[str, object]:
@@ -63,7 +65,7 @@ def describe_work(trainer: Any, examples: Any) -> dict[str, object]:
         shape = getattr(weight, "quant_state", weight).shape
         if len(shape) == 1 and name.endswith("norm.weight"):
             # A narrower one is applied to each head.
-            heads = getattr(config, "num_attention_heads", 1)
+            heads = getattr(layer_config(config, 0), "num_attention_heads", 1)
             moved += passes * NORM_BYTES * tokens * min(shape[0] * heads, config.hidden_size)
             launches += passes * NORM_LAUNCHES
         if len(shape) < 2 or config.vocab_size in shape:
@@ -88,7 +90,7 @@ def describe_work(trainer: Any, examples: Any) -> dict[str, object]:
         "recomputes": passes > 2,
         "lengths": [useful, float(lengths.mean())],
         "examples": len(examples),
-        "held_out": len(trainer.eval_dataset) if isinstance(trainer.eval_dataset, Sized) else 0,
+        "held_out": count_examples(trainer.eval_dataset),
     }
 
 
@@ -103,9 +105,22 @@ def sample_lengths(examples: Any, batch: int) -> tuple[Any, float, float]:
 
 def attention_flops(config: Any, lengths: Any) -> float:
     """The mean FLOPs of one causal sequence in the forward pass of all layers."""
-    heads = getattr(config, "num_attention_heads", 0)
-    width = heads * (getattr(config, "head_dim", None) or config.hidden_size // max(heads, 1))
-    window = getattr(config, "sliding_window", None) or math.inf
-    contexts = {"full_attention": lengths / 2, "sliding_attention": np.minimum(lengths / 2, window)}
     kinds = getattr(config, "layer_types", None) or ["full_attention"] * config.num_hidden_layers
-    return float(sum(np.mean(4 * width * lengths * contexts.get(kind, 0)) for kind in kinds))
+    total = 0.0
+    for index, kind in enumerate(kinds):
+        layer = layer_config(config, index)
+        heads = 0 if kind in WITHOUT_ATTENTION else getattr(layer, "num_attention_heads", 0)
+        width = heads * (getattr(layer, "head_dim", None) or layer.hidden_size // max(heads, 1))
+        window = getattr(layer, "sliding_window", None) if kind == "sliding_attention" else None
+        total += np.mean(4 * width * lengths * np.minimum(lengths / 2, window or math.inf))
+    return float(total)
+
+
+def layer_config(config: Any, index: int) -> Any:
+    """If layers differ in a size, as Gemma 4's do, the whole model's configuration refuses it."""
+    return config.per_layer_config[index] if getattr(config, "is_heterogeneous", False) else config
+
+
+def count_examples(held_out: Any) -> int:
+    datasets = held_out.values() if isinstance(held_out, dict) else [held_out]
+    return sum(len(one) for one in datasets if isinstance(one, Sized))

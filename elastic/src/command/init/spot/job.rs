@@ -34,8 +34,8 @@ pub(super) struct Job {
     pub(super) requirements: Option<[String; 2]>,
     /// What the package's script needs, if the engine lacks the model.
     pub(super) packages: Vec<&'static str>,
-    /// The commands that install the model's GPU kernels.
-    pub(super) kernels: String,
+    /// The lines of `run.sh` that install what the model's GPU kernels need on this machine.
+    pub(super) kernels: &'static str,
 }
 
 impl Job {

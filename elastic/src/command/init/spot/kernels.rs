@@ -11,39 +11,49 @@ const FACT: &str = "flash_linear_attention";
 const HOPPER: u32 = 90;
 
 /// Its other kernels, such as causal-conv1d, would have to be compiled.
-const INSTALL: &str = "\
-python -m pip install --quiet --no-compile --only-binary :all: flash-linear-attention
-";
+const ONLY_WHEELS: &str = "--only-binary=flash-linear-attention,fla-core";
 const INSTALL_ON_HOPPER: &str = "\
-# On these GPUs, that package refuses Triton from 3.4 to 3.7.0, unless it has tilelang.
+# On these GPUs, flash-linear-attention refuses Triton from 3.4 to 3.7.0, unless it has tilelang.
 case $(python -c 'import triton; print(triton.__version__)') in
 3.[456].* | 3.7.0*) python -m pip install --quiet --no-compile --only-binary :all: tilelang ;;
 esac
 ";
 
 impl Job {
-    /// Sets the lines of `run.sh` that install the kernels. Warns if the job has to do without.
+    /// Adds the kernels to what the nodes install. Warns if the job has to do without.
     pub(super) fn choose_kernels(&mut self, planned: &Input, args: &SpotArgs) -> Option<String> {
         let is_used = planned.config.script_sizes().is_ok_and(|sizes| sizes.uses_fla);
         if !is_used || self.config.elastic.device == Device::Cpu {
             return None;
         }
         if planned.data.stored.as_ref().is_some_and(|job| !began_with_package(job)) {
-            let file = self.requirements.as_ref().map(|[here, _]| std::fs::read_to_string(here));
-            let is_required = file.and_then(Result::ok).is_some_and(|it| it.contains(PACKAGE));
-            return (!is_required).then(|| {
+            return (!self.requires_package()).then(|| {
                 format!(
-                    "this model is much slower without {PACKAGE}, but the job began without it and \
-                     would round differently: to accept that, add it to requirements.txt, and for \
-                     H100s and H200s also tilelang"
+                    "this model is much slower without {PACKAGE}, but the existing job keeps its \
+                     packages, because others would round differently. To accept that, add it to \
+                     requirements.txt, and for H100s and H200s also tilelang"
                 )
             });
         }
+        // One call of pip, so that the job's pins hold for this package's dependencies too.
+        self.packages.extend([ONLY_WHEELS, PACKAGE]);
         let known = args.instance_type.as_deref().and_then(InstanceType::named);
         let gpu = known.map(|machine| machine.gpu).or(args.gpu);
-        let is_hopper = gpu.is_none_or(|gpu| gpu.sm == HOPPER);
-        self.kernels = [INSTALL, if is_hopper { INSTALL_ON_HOPPER } else { "" }].concat();
-        None
+        if gpu.is_none_or(|gpu| gpu.sm == HOPPER) {
+            self.kernels = INSTALL_ON_HOPPER;
+        }
+        planned.data.is_job_unread.then(|| {
+            format!(
+                "the bucket was not read, so the fleet takes the job to be new, and installs \
+                 {PACKAGE}. A job that began without it would then round differently"
+            )
+        })
+    }
+
+    fn requires_package(&self) -> bool {
+        let file = self.requirements.as_ref().map(|[here, _]| std::fs::read_to_string(here));
+        let text = file.and_then(Result::ok).unwrap_or_default().to_lowercase().replace('_', "-");
+        text.lines().any(|line| [PACKAGE, "fla-core"].iter().any(|it| line.trim().starts_with(it)))
     }
 }
 

@@ -72,7 +72,9 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     values.set("files", shell_words(&job.files) + &String::from_iter(outside));
     values.set("secrets", shell_words(&args.secret));
     values.set("packages", shell_words(&packages));
-    values.set("kernels", &job.kernels);
+    values.set("kernels", job.kernels);
+    let runs_python = job.config.is_script() || !job.packages.is_empty();
+    values.set("uses_triton", runs_python && job.config.elastic.device != Device::Cpu);
     values.set("arguments", shell_words(&job.arguments));
     // Under `auto`, a machine with a broken driver would train on its CPUs.
     values.set("device", if job.config.elastic.device == Device::Cpu { "cpu" } else { "cuda" });
@@ -87,8 +89,6 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         values.set("wheel_yaml", json!(wheel));
         values.set("min_nodes", job.config.elastic.min_nodes);
         values.set("is_script", job.config.is_script());
-        let runs_python = job.config.is_script() || !job.packages.is_empty();
-        values.set("uses_triton", runs_python && job.config.elastic.device != Device::Cpu);
         values.set("inputs", shell_words(&job.urls));
         set_permissions(&mut values, &job.urls, checkpoints, &fleet)?;
         set_stack(&mut values, args, region);

@@ -17,6 +17,11 @@ setup: |
   cp ~/upload/* .
   tar --extract --touch --file job.tar --directory job
   ~/.local/bin/uv venv --seed --allow-existing --python 3.12 venv
+  # Triton compiles a C module for Python. A script that never calls Triton can do without.
+  include=$(venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("include"))')
+  if @@uses_triton@@ && ! { command -v gcc && ls "$include/Python.h"; }; then
+    { sudo apt-get update && sudo apt-get install -y gcc python3-dev; } || true
+  fi
 run: |
   cd ~/node
   # These describe a cluster of one node.
