@@ -94,6 +94,7 @@ pub enum Effect {
 
 /// Later inputs. Adding them to the exhaustive [`Input`] would have broken its users.
 #[non_exhaustive]
+#[allow(clippy::large_enum_variant, reason = "the released variant has its message unboxed")]
 pub enum InputExt {
     Peer(StoreId, AnyAgentMessage),
     Worker(WorkerId, FromWorkerExt),

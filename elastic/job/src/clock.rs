@@ -44,8 +44,7 @@ pub struct JobClock {
     last_step: Option<LastStep>,
     #[doc(hidden)]
     pub node_time: NodeTime,
-    #[doc(hidden)]
-    pub validations: Validations,
+    validations: Validations,
 }
 
 impl JobClock {
@@ -86,6 +85,17 @@ impl JobClock {
     #[must_use]
     pub fn last_step(&self) -> Option<LastStep> {
         self.last_step
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn validations(&self) -> Validations {
+        self.validations
+    }
+
+    #[doc(hidden)]
+    pub fn validations_mut(&mut self) -> &mut Validations {
+        &mut self.validations
     }
 
     /// Whether `time` was before this process started.

@@ -192,10 +192,14 @@ def test_hub_names_mean_the_same_to_every_command(monkeypatch):
         ("eval out", "--checkpoint.initial_load_path CHECKPOINT"),
         ("plan --model.flavor 1B", "examples/pretrain-1b-spot.toml"),
         ("plan --training.max_tokens 100e9", "set training.steps to the tokens"),
-        ("run --standalone 1 --training.dataset_path owner/texts", "hf://datasets/owner/texts"),
         ("config import t.toml", "--job.config_file t.toml --print-job"),
         ("init f --spot aws --job.config_file t.toml", "--job.config_file t.toml --print-job"),
     ],
 )
 def test_a_dead_end_names_the_command_that_works(line, advice):
     assert advice in elastic(line, 2)
+
+
+def test_a_job_does_not_take_a_missing_folder_for_a_name_on_the_hub():
+    said = elastic("run --standalone 1 --training.dataset_path owner/texts", 3)
+    assert "On the hub, its name is hf://datasets/owner/texts" in said

@@ -114,14 +114,19 @@ impl Context {
 
     pub(super) fn record_validation(&mut self, step: Step, loss: f64) {
         let took = micros(std::mem::take(&mut self.time.validated_for));
-        self.time.clock.validations.record(Score { step, loss }, took, &self.job, &self.settings);
+        self.time.clock.validations_mut().record(
+            Score { step, loss },
+            took,
+            &self.job,
+            &self.settings,
+        );
     }
 
     /// The validations to come, in a job whose steps take `step_micros`.
     pub(super) fn validation_forecast(&self, step_micros: u64) -> Forecast {
         let steps = self.time.validation_work / f64::from(self.job.micro_batches.unwrap_or(1));
         let estimate = (steps * step_micros as f64) as u64;
-        self.time.clock.validations.forecast(self.settings.validation_freq, estimate)
+        self.time.clock.validations().forecast(self.settings.validation_freq, estimate)
     }
 
     /// The checkpoints that `checkpoint.keep_best` protects from retention.
@@ -132,8 +137,8 @@ impl Context {
             // The earlier losses come with the earlier node time. Until then, any may be the best.
             None => self.job.checkpoints.keys().copied().collect(),
             Some(_) => {
-                let best = clock.validations.best_saved(&self.job).map(|best| best.step);
-                best.into_iter().chain(clock.validations.earlier_best()).collect()
+                let best = clock.validations().best_saved(&self.job).map(|best| best.step);
+                best.into_iter().chain(clock.validations().earlier_best()).collect()
             }
         }
     }
@@ -205,7 +210,7 @@ impl AgentCore {
         };
         let mut overview = Overview::new(&cx.job, seen);
         overview.node_micros = self.node_time().total();
-        overview.validations = cx.time.clock.validations;
+        overview.validations = cx.time.clock.validations();
         overview
     }
 
@@ -236,7 +241,7 @@ impl AgentCore {
         node_micros: u64,
         validations: Validations,
     ) {
-        self.cx.time.clock.validations.merge(validations);
+        self.cx.time.clock.validations_mut().merge(validations);
         self.cx.time.curve.merge(curve);
         self.cx.time.clock.node_time.recall(node_micros);
     }

@@ -71,6 +71,7 @@ pub enum ToWorkerExt {
 /// Extends [`AgentMessage`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
+#[allow(clippy::large_enum_variant, reason = "the released variant has its `Reading` unboxed")]
 pub enum AgentMessageExt {
     /// To the leader. Replaces [`AgentMessage::Beat`] and [`AgentMessage::HealthBeat`].
     Heartbeat(Box<Heartbeat>),

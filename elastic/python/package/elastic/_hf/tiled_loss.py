@@ -4,6 +4,7 @@ The process that describes the job decides, and `identity.py` records that as a 
 follow the fact, so all ranks round alike, whatever their nodes' arguments.
 """
 
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -57,6 +58,8 @@ def with_cross_entropy(own_loss: Callable[..., Any]) -> Callable[..., Any]:
     """Gives a script's loss `outputs.loss` without tiles too, so that it needs no second branch."""
     from transformers.loss.loss_utils import ForCausalLMLoss
 
+    # The script's variables are then still found through its own function.
+    @functools.wraps(own_loss)
     def loss(outputs: Any, labels: Tensor, num_items_in_batch: Any = None) -> Any:
         if (logits := outputs.logits) is not None:
             outputs["loss"] = ForCausalLMLoss(logits, labels, logits.size(-1), num_items_in_batch)
@@ -97,18 +100,19 @@ def install(trainer: Any, transform: Transform) -> None:
             return stock_loss(model, inputs, return_outputs, num_items_in_batch)
         inputs = dict(inputs)
         positions = inputs.pop(POSITIONS)
-        targets = inputs["labels"].flatten()[positions + 1]
-        size = tile_size(head, vocabulary, inputs["labels"].numel())
+        labels = inputs["labels"]
+        targets = labels.flatten()[positions + 1]
+        size = tile_size(head, vocabulary, labels.numel())
         divisor = len(positions) if num_items_in_batch is None else num_items_in_batch
         stock_head, own_loss = head.forward, trainer.compute_loss_func
         losses = []
 
         # In the head's place, the tiles run under the model's autocast, and with gathered weights.
         def tiled_head(hidden: Tensor) -> Tensor:
-            if hidden.shape[:-1] != inputs["labels"].shape:
+            if hidden.shape[:-1] != labels.shape:
                 raise ValueError(
                     f"the model's head gets {tuple(hidden.shape[:-1])} tokens, but the labels are "
-                    f"{tuple(inputs['labels'].shape)}. {OWN_LOSS}"
+                    f"{tuple(labels.shape)}. {OWN_LOSS}"
                 )
             loss = tiled_cross_entropy(
                 lambda rows: apply_transform(transform, stock_head(rows)),
