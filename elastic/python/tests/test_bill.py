@@ -243,7 +243,12 @@ VARIATIONS = {
     "permanent_checkpoints": ("job", 1, FEW_KEPT | {"checkpoint.permanent_interval": 6}),
     "growing_batch": ("job", 1, {"training.batch_size_schedule": "0:2,4:4"}),
     "two_examples_at_once": ("finetune", 1, {"training.local_batch_size": 2}),
-    "best_kept": ("finetune", 1, {"checkpoint.keep_latest_k": 2, "checkpoint.interval": 2}),
+    # All losses are equal, so the first checkpoint stays the best, as the plan must allow for.
+    "best_kept": (
+        "finetune",
+        1,
+        {"checkpoint.keep_latest_k": 2, "checkpoint.interval": 2, "optimizer.lr": 0},
+    ),
     "packed": ("finetune", 1, PACKED),
     "raw_text": ("job", 1, validating(-1) | {"training.dataset_path": "data.txt"}),
 }
