@@ -44,10 +44,14 @@ NON_BLOCKING = byref(
 )
 
 
+def last_error() -> str:
+    return str(nccl.ncclGetLastError(None).decode(errors="replace"))
+
+
 def becomes(read: Callable[[], object], wanted: object) -> None:
     end = time.monotonic() + TIMEOUT
     while (found := read()) != wanted:
-        assert time.monotonic() < end, f"{found} did not become {wanted}"
+        assert time.monotonic() < end, f"{found} did not become {wanted}: {last_error()}"
         time.sleep(0.002)
 
 
