@@ -107,3 +107,13 @@ def test_campaign_a_measured_step_replaces_the_rough_one(kind, sizes):
     measured = plan(f"{line} --nodes 1:1 --step-seconds 7")
     assert measured["sizes"][0]["step_seconds"] == 7
     assert not any("rough" in it for it in measured["assumptions"])
+
+
+def test_campaign_a_plan_says_why_it_has_no_step_time():
+    start("olmo2")
+    elastic("init trainer --trainer model --data data.jsonl")
+    script = Path("trainer/train.py")
+    fault = "import elastic._hf.setup\nelastic._hf.setup.describe_work = lambda *_: {}['width']\n"
+    script.write_text(script.read_text().replace("\nhas_gpu =", f"\n{fault}has_gpu ="))
+    Path("job.toml").write_text(f'[job]\nscript = "{script}"\n')
+    assert "cannot be estimated: KeyError('width')" in elastic("plan job.toml --gpu L40S")

@@ -11,7 +11,7 @@ import peft
 import pytest
 import torch
 import transformers
-from commands import elastic, printed, result, write_model, write_tokenizer
+from commands import elastic, printed, result, write_model, write_records, write_tokenizer
 from harness import PROGRAMS, ROOT
 from other_models import MULTIMODAL, TEXT_ONLY, write_other_model
 from test_finetune import TUNE, observed  # noqa: F401
@@ -274,10 +274,34 @@ def test_campaign_a_plan_counts_the_whole_logits_of_the_key_and_of_an_older_scri
         assert plan_on_l40s(file)["estimated_activation_bytes"] > 18 * 248_320 * 8000
 
 
-def test_a_loss_that_reads_tiled_logits_is_told_what_to_remove():
+def test_a_loss_that_reads_tiled_logits_is_told_how_to_get_them():
     from elastic._hf.tiled_loss import with_cross_entropy
 
     outputs = transformers.modeling_outputs.CausalLMOutput(loss=torch.ones(()))
     loss = with_cross_entropy(lambda outputs, *_, **__: outputs.logits.sum())
-    with pytest.raises(ValueError, match="remove the script's call of tile_loss"):
+    with pytest.raises(ValueError, match="Pass --tiled_loss false"):
         loss(outputs, torch.zeros(1, 2))
+
+
+def test_campaign_a_script_whose_loss_reads_the_logits_trains_as_advised():
+    write_other_model("olmo2")
+    write_records()
+    elastic("init trainer --trainer model --data data.jsonl")
+    script = Path("trainer/train.py")
+    penalty = "total = outputs.loss + outputs.logits.logsumexp(-1).square().mean()"
+    script.write_text(script.read_text().replace("total = outputs.loss", penalty))
+    line = f"run --standalone 1 {script} -- --max_steps 1 --batch_size 2"
+    advice = re.search("Pass (.*) to the script", elastic(f"{line} --out_dir tiled", 3))[1]
+    assert result(elastic(f"{line} --out_dir whole {advice}"))[0] == 1
+
+
+@pytest.mark.parametrize("recomputes", [False, True])
+def test_whole_logits_add_to_the_activations_that_are_not_recomputed(recomputes, monkeypatch):
+    from elastic._model import dry_run
+
+    with torch.device("meta"):
+        model = transformers.Qwen3_5ForCausalLM(transformers.Qwen3_5TextConfig(num_hidden_layers=4))
+    args = transformers.TrainingArguments("out", gradient_checkpointing=recomputes)
+    estimate = dry_run.activation_bytes(model, args, 8192)
+    monkeypatch.setattr(dry_run, "LINEAR_ATTENTION_BYTES", 0)
+    assert (estimate == dry_run.activation_bytes(model, args, 8192)) == recomputes

@@ -122,7 +122,7 @@ if args.lora_r:
 
 def loss(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> Any:
     """The mean over a step's tokens. Some models' own loss would average the micro-batches."""
-    # `tile_loss` below computes this cross-entropy. To use `outputs.logits`, remove that call.
+    # `tile_loss` below sets this cross-entropy. To use `outputs.logits`, pass `--tiled_loss false`.
     total = outputs.loss
     if model.training and outputs.get("aux_loss") is not None:
         weight = getattr(model.config.get_text_config(), "router_aux_loss_coef", 0.0)

@@ -140,7 +140,7 @@ class Setup:
             try:
                 self.script.estimates["work"] = describe_work(trainer, examples)
             except Exception as error:  # Any configuration may lack a size, and still train.
-                self.notes.append(f"the model's step time cannot be estimated: {error!r}")
+                warn(f"the model's step time cannot be estimated: {error!r}")
             # For `--print-examples`.
             self.keys["training.dataset_path"] = examples._folder
 

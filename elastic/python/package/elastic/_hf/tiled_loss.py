@@ -22,12 +22,12 @@ from .._training.identity import TILED_LOSS
 # The entry of a batch that lists the positions whose next token has a label, over all its rows.
 POSITIONS = "labelled_positions"
 NO_LABEL = -100
-OWN_LOSS = "For another loss than the cross-entropy, remove the script's call of tile_loss"
+WITHOUT_TILES = "Pass --tiled_loss false to the script, or enable=False to tile_loss"
 
 
 def tile_loss(trainer: Any, enable: bool | None) -> None:
     if trainer.compute_loss_func is None:
-        raise ValueError(f"tile_loss needs a trainer with a compute_loss_func. {OWN_LOSS}")
+        raise ValueError("tile_loss needs a trainer with a compute_loss_func. Remove the call")
     trainer.compute_loss_func = with_cross_entropy(trainer.compute_loss_func)
     run = launch.current
     recorded = None
@@ -67,7 +67,7 @@ def with_cross_entropy(own_loss: Callable[..., Any]) -> Callable[..., Any]:
             return own_loss(outputs, labels, num_items_in_batch=num_items_in_batch)
         except (AttributeError, TypeError) as error:
             if logits is None and "NoneType" in str(error):
-                raise ValueError(f"a tiled loss has no logits. {OWN_LOSS}") from error
+                raise ValueError(f"a tiled loss has no logits. {WITHOUT_TILES}") from error
             raise
 
     return loss
@@ -112,7 +112,7 @@ def install(trainer: Any, transform: Transform) -> None:
             if hidden.shape[:-1] != labels.shape:
                 raise ValueError(
                     f"the model's head gets {tuple(hidden.shape[:-1])} tokens, but the labels are "
-                    f"{tuple(labels.shape)}. {OWN_LOSS}"
+                    f"{tuple(labels.shape)}. {WITHOUT_TILES}"
                 )
             loss = tiled_cross_entropy(
                 lambda rows: apply_transform(transform, stock_head(rows)),

@@ -48,7 +48,8 @@ def activation_bytes(model: Any, args: Any, longest: int) -> int:
     linear_layers = list(getattr(config, "layer_types", None) or ()).count("linear_attention")
     is_new = hasattr(model, "is_activation_checkpointing")
     recomputes = model.is_activation_checkpointing if is_new else model.is_gradient_checkpointing
-    if recomputes or args.gradient_checkpointing:
+    recomputes = recomputes or args.gradient_checkpointing
+    if recomputes:
         # Only one layer's activations remain, and the input of each layer.
         kept = kept // config.num_hidden_layers + config.num_hidden_layers * config.hidden_size
         linear_layers = min(linear_layers, 1)
@@ -56,10 +57,12 @@ def activation_bytes(model: Any, args: Any, longest: int) -> int:
     values = linear_layers * heads * getattr(config, "linear_value_head_dim", 0)
     per_token = kept * (2 if args.bf16 else 4)
     tokens = longest * args.per_device_train_batch_size
-    if launch.current and launch.current.tiles_loss:
+    is_tiled = launch.current and launch.current.tiles_loss
+    if is_tiled:
         loss = tile_bytes(head, config.vocab_size, tokens)
-        # Whole logits come later and take more, so only without them is this the peak.
-        per_token += LINEAR_ATTENTION_BYTES * values
     else:
         loss = LOGIT_BYTES * len(head.weight) * tokens
+    # Whole logits take more than a recomputed layer, and never exist at the same time.
+    if is_tiled or not recomputes:
+        per_token += LINEAR_ATTENTION_BYTES * values
     return int(per_token * tokens + loss)
