@@ -176,8 +176,8 @@ class Pretrained:
 
         The trainer's `compute_loss_func` then gets outputs whose `loss` is the summed
         cross-entropy over `num_items_in_batch`. Their `logits` are `None`, except in `predict`, in
-        an evaluation with `compute_metrics`, and, after a warning, with a model that does more to
-        them than to scale and cap them.
+        an evaluation with `compute_metrics`, and, after a warning, in float16 or with a model that
+        does more to them than to scale and cap them.
 
         Args:
             trainer: A `Trainer` with a `compute_loss_func` and the model from `load`, before
