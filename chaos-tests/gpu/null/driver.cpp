@@ -20,6 +20,9 @@ API int cuDevicePrimaryCtxGetState(int gpu, unsigned *flags, int *active) {
 }
 API int cuCtxSetCurrent(Handle context) { return set_gpu(context - 1); }
 API int cuCtxGetCurrent(Handle *context) { return *context = current_gpu + 1, process_error(); }
+// Newer releases of libtorch add the driver's log to their errors. This one's is empty.
+SUCCEEDS(cuLogsRegisterCallback)
+SUCCEEDS(cuLogsUnregisterCallback)
 // The copies of the runtime inside NVIDIA's other libraries stop here.
 API int cuGetExportTable(void **table) { return *table = nullptr, NOT_FOUND; }
 
