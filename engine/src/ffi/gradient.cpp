@@ -71,9 +71,13 @@ char *elastic_link(const Tensor *output, const Tensor *const *inputs, size_t cou
       any = any || inputs[i]->requires_grad();
     }
     if (!any || !at::GradMode::is_enabled()) return nullptr;
-    std::shared_ptr<Linked> node(
-        new Linked(torch::autograd::collect_next_edges(from), std::move(owned)),
-        torch::autograd::deleteNode);
+    auto edges = torch::autograd::collect_next_edges(from);
+    // The release that added this header also changed how nodes are owned.
+#if __has_include(<torch/csrc/autograd/node.h>)
+    auto node = c10::make_intrusive<Linked>(std::move(edges), std::move(owned));
+#else
+    std::shared_ptr<Linked> node(new Linked(std::move(edges), std::move(owned)), torch::autograd::deleteNode);
+#endif
     torch::autograd::set_history(*output, node);
     return nullptr;
   } catch (const std::exception &error) {
