@@ -28,9 +28,9 @@ pub fn arithmetic_digest(device: Device) -> Result<[u8; 32], Error> {
 /// SHA-256 of the loss and the updated weights after one forward, backward and optimizer step of
 /// a small model in `dtype`, with a loss divisor of 1. It costs tens of milliseconds.
 ///
-/// A GPU's digest also covers its model, its number of SMs and the cuBLAS version, by which
-/// kernels for larger matrices are chosen. Call it before creating an engine: it switches the
-/// process to deterministic kernels.
+/// A GPU's digest also covers its model, its number of SMs and the versions of cuBLAS and torch,
+/// by which kernels for larger matrices are chosen. Call it before creating an engine: it switches
+/// the process to deterministic kernels.
 pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
     device.select(Reduction::Ordered)?;
     let (n_heads, n_kv_heads, multiple_of) = (4, 2, 32);
@@ -61,6 +61,11 @@ pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
         let cublas = ffi::cuda::cublas_version();
         let identity = (&gpu.name, gpu.multiprocessors, gpu.capability, cublas);
         hash.update(job_types::codec::encode(&identity));
+        // Existing jobs stored a digest of 2.11 without its version.
+        let torch = ffi::cuda::torch_version();
+        if !torch.starts_with(b"2.11.") {
+            hash.update(torch);
+        }
         if dtype != Dtype::Float32 {
             // Versions how attention is split into calls, which this short step cannot show.
             hash.update(b"attention 2");

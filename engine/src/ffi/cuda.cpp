@@ -14,6 +14,7 @@
 #include <ATen/ops/_scaled_dot_product_flash_attention_backward.h>
 #include <ATen/ops/constant_pad_nd.h>
 #include <ATen/ops/empty.h>
+#include <caffe2/core/common.h>
 
 #include <cstring>
 #include <limits>
@@ -59,6 +60,13 @@ Tensor *unpacked(const Tensor &tensor) { return new Tensor(tensor.transpose(0, 1
 } // namespace
 
 extern "C" {
+
+// Of the loaded libtorch, whose patch release may differ from that of the headers. Not to be freed.
+const char *elastic_torch_version() {
+  const auto &options = caffe2::GetBuildOptions();
+  auto found = options.find("TORCH_VERSION");
+  return found == options.end() ? "" : found->second.c_str();
+}
 
 char *elastic_cuda_select(int index, bool deterministic) {
   return guarded([&] {

@@ -18,6 +18,7 @@ type Inputs = *const *const C_tensor;
 type Outputs = *mut *mut C_tensor;
 
 unsafe extern "C" {
+    fn elastic_torch_version() -> *const c_char;
     fn elastic_cuda_select(index: c_int, deterministic: bool) -> *mut c_char;
     fn elastic_cuda_synchronize(index: c_int) -> *mut c_char;
     fn elastic_cuda_empty_cache() -> *mut c_char;
@@ -97,6 +98,12 @@ pub(crate) fn cublas_version() -> Option<[c_int; 3]> {
         unsafe { get(property, &raw mut value) };
         value
     }))
+}
+
+/// The version of the loaded libtorch, such as `2.11.0`.
+pub(crate) fn torch_version() -> &'static [u8] {
+    // SAFETY: it returns a string that lives as long as the process.
+    unsafe { CStr::from_ptr(elastic_torch_version()) }.to_bytes()
 }
 
 /// Sets the thread's current GPU and the process's choice of kernels.
