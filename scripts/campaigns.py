@@ -43,7 +43,13 @@ LLAMA_CPP = "llama.cpp from conda-forge, and its converter from PyPI", "scripts/
 OPTIMIZERS = "the Trainer's optional optimizers from PyPI", "scripts/optimizers.sh"
 # moto copies a whole object for each range that is read of it, and then answers too late.
 MINIO = "minio or micromamba on PATH", "scripts/tool.sh minio minio-server"
+NEWEST_TORCH = (
+    "the newest torch from PyPI",
+    "scripts/torch_venv.sh newest && scripts/setup.sh newest",
+)
 NEEDS = {
+    "test_libtorch.py": NEWEST_TORCH,
+    "the_wheel_trains": ("the newest tested torch from PyPI", "scripts/setup.sh newest"),
     "exceed_the_read_buffer": MINIO,
     "campaign_llama_cpp": LLAMA_CPP,
     "real_trackers": TOOLS,

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Fetches what a build and the example need, once: libtorch and a text.
+# Fetches what a build and the example need, once: libtorch and a text. `setup.sh newest`
+# instead fetches the newest tested torch, for the wheel.
 #
 #   DEPS      where to (default .deps)
 #   LIBTORCH  a libtorch 2.11.0 of your own: then none is fetched
@@ -73,6 +74,26 @@ cuda() {
     rm -r "$downloads"
 }
 
+# Keeps only what the engine's bindings are compiled and linked with.
+newest() {
+    local at=$deps/libtorch-newest list=scripts/libtorch-newest.txt downloads=$downloads/newest
+    if cmp --silent "$list" "$at/wheel.txt"; then
+        return
+    fi
+    echo "setup: fetching the headers and libraries of $(grep -o '^torch[^ ]*' "$list") (0.6 GB) into $at"
+    download "$list" --only-binary=:all: --python-version 3.12 --implementation cp \
+        --platform manylinux_2_28_x86_64
+    rm -rf "$at"
+    python3 - "$downloads"/torch-*.whl "$at" <<'PYTHON'
+import sys, zipfile
+wanted = ("torch/include/", "torch/lib/libtorch_cpu.so", "torch/lib/libc10.so")
+with zipfile.ZipFile(sys.argv[1]) as wheel:
+    wheel.extractall(sys.argv[2], [name for name in wheel.namelist() if name.startswith(wanted)])
+PYTHON
+    cp "$list" "$at/wheel.txt"
+    rm -r "$downloads"
+}
+
 text() {
     local at=$deps/shakespeare
     if [ -d "$at" ]; then
@@ -88,6 +109,10 @@ text() {
     mv "$at.partial" "$at"
 }
 
+if [ "${1:-}" = newest ]; then
+    newest
+    exit
+fi
 if [ -n "${LIBTORCH:-}" ] && [ "$LIBTORCH" != "$(realpath -ms "$deps")/libtorch/torch" ]; then
     [ -e "$LIBTORCH/lib/libtorch_cpu.so" ] ||
         fail "LIBTORCH=$LIBTORCH has no lib/libtorch_cpu.so: correct it or leave it unset"

@@ -19,7 +19,12 @@ if [ -n "$conda" ] && "$conda" create --quiet --yes --no-deps --prefix "$work/ma
 else
     echo "wheel: without micromamba or conda, it needs a glibc as new as this machine's" >&2
 fi
+if [ "$(uname -sm)" = "Linux x86_64" ]; then
+    scripts/setup.sh newest
+    ELASTIC_NEWEST_TORCH=$(realpath "${DEPS:-.deps}"/libtorch-newest/torch)
+    export ELASTIC_NEWEST_TORCH
+fi
 pip wheel --verbose --no-deps --wheel-dir "$work" .
-# The installed torch supplies libtorch.
-auditwheel repair --exclude 'libtorch*.so' --exclude 'libc10*.so' --wheel-dir "${DIST:-dist}" \
-    "$work"/*.whl
+# The installed torch supplies libtorch, and decides which of the bindings are loaded.
+auditwheel repair --exclude 'libtorch*.so' --exclude 'libc10*.so' --exclude libelastic_torch.so \
+    --wheel-dir "${DIST:-dist}" "$work"/*.whl

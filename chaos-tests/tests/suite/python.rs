@@ -34,6 +34,11 @@ fn run() {
 }
 
 #[test]
+fn libtorch() {
+    pytest(&["test_libtorch.py"]);
+}
+
+#[test]
 fn kernels() {
     pytest(&["test_kernels.py"]);
 }

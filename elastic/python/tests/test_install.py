@@ -94,6 +94,10 @@ def command_of(python: Path | str) -> Path:
     """The package's `elastic` command, as pip would install it for this interpreter."""
     site = Path("site").absolute()
     shutil.copytree(os.environ["PYTHONPATH"], site, symlinks=True)
+    # This command starts cargo's worker, which loads no bindings. Empty files stand in for them.
+    (site / "_elastic/bindings/2.11").mkdir(parents=True)
+    for name in ("bindings.cpp", "2.11/libelastic_torch.so"):
+        (site / "_elastic/bindings" / name).touch()
     command = site / "elastic-command"
     command.write_text(f"#!{python}\nfrom _elastic.cli import main\nmain()\n")
     command.chmod(0o755)
@@ -106,10 +110,10 @@ def test_only_the_built_in_engine_asks_for_its_torch() -> None:
     torch = elastic.with_name("torch")
     torch.mkdir()
     (torch / "__init__.py").touch()
-    (torch / "version.py").write_text("__version__ = '2.110.0+cpu'")
+    (torch / "version.py").write_text("__version__ = '2.9.1+cpu'")
     [line] = run(1, "--training.dataset_path=missing", elastic=elastic).finish(2).splitlines()
-    assert "needs torch 2.11, but torch 2.110.0 is installed" in line
-    assert f"{sys.executable} -m pip install 'elastic-train[engine]'" in line
+    assert "needs torch 2.11 or newer, but torch 2.9.1 is installed" in line
+    assert f"{sys.executable} -m pip install 'torch>=2.11'" in line
     assert line in Process(elastic, "chaos", "--nodes=2", "job.toml").finish(2)
     assert "FAIL" not in Process(elastic, "doctor", "--listen=127.0.0.1:0").finish()
     Process(elastic, "torchrun", "--no-python", "true").finish()
@@ -120,20 +124,23 @@ def start_engine(elastic: Path) -> Process:
     return run(1, "job.toml", "--training.steps=1", elastic=elastic)
 
 
+def python_with(torch: str) -> Path:
+    """Each environment takes 5 GB, and is kept beside libtorch."""
+    subprocess.run([ROOT / "scripts/torch_venv.sh", torch], check=True)
+    return ROOT / os.environ.get("DEPS", ".deps") / f"torch-{torch}/bin/python"
+
+
 @pytest.mark.parametrize("version", ["2.6.0", "newest"])
 def test_campaign_scripts_run_on_another_torch(
     version: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each environment takes 5 GB, and is kept beside libtorch."""
-    venv = ROOT / os.environ.get("DEPS", ".deps") / f"torch-{version}"
-    python = venv / "bin/python"
-    subprocess.run([sys.executable, "-m", "venv", venv], check=True)
-    torch = "torch" if version == "newest" else f"torch=={version}"
-    install = ["install", "--quiet", "--upgrade", "--no-cache-dir", torch, "numpy"]
-    subprocess.run([python, "-m", "pip", *install], check=True)
+    python = python_with(version)
     monkeypatch.delenv("ELASTIC_PYTHON")
     elastic = command_of(python)
-    assert "elastic-train[engine]" in start_engine(elastic).finish(2)
+    if version == "newest":
+        Process(elastic, "init").finish()
+    else:
+        assert "needs torch 2.11 or newer" in start_engine(elastic).finish(2)
     result, output = chaos("--training.steps=99999", "train.py", elastic=elastic)
     script = Path("train.py")
     script.write_text(script.read_text().replace("steps=500", f"steps={result['steps']}"))

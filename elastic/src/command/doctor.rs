@@ -24,7 +24,7 @@ pub(super) use machine::shared_memory;
 
 use super::{
     ExitError, bytes, counted, fail, print,
-    worker::{check_engine, no_engine},
+    worker::{check_engine, prepare_engine},
 };
 use crate::exit::Exit;
 
@@ -154,11 +154,7 @@ fn ask_engine(config: &Config, command: &str) -> Result<[String; 2]> {
 }
 
 fn libtorch(config: &Config, uses_gpus: bool) -> Finding {
-    if config.elastic.worker_bin.is_none()
-        && let Some(reason) = no_engine()
-    {
-        bail!(reason);
-    }
+    let note = if config.elastic.worker_bin.is_none() { prepare_engine()? } else { None };
     let [device, stderr] = ask_engine(config, "device").map_err(|error| {
         anyhow!(
             "{}. Keep elastic-worker next to elastic, and add the lib folder of torch 2.11 to \
@@ -167,7 +163,8 @@ fn libtorch(config: &Config, uses_gpus: bool) -> Finding {
         )
     })?;
     ensure!(!uses_gpus || device == "cuda", "{}", last_line(&stderr));
-    Ok(format!("elastic-worker loads it; the default device is {device}"))
+    let note = note.map(|note| format!("; {note}")).unwrap_or_default();
+    Ok(format!("elastic-worker loads it; the default device is {device}{note}"))
 }
 
 fn package() -> Finding {
@@ -186,7 +183,7 @@ fn package() -> Finding {
 /// NCCL comes with libtorch, so only the worker or torch can load the right one.
 fn nccl(config: &Config) -> Finding {
     let code = "import torch; print(*torch.cuda.nccl.version(), sep='.')";
-    let [version, _] = if no_engine().is_some() && config.elastic.worker_bin.is_none() {
+    let [version, _] = if config.elastic.worker_bin.is_none() && prepare_engine().is_err() {
         ask(python(), &["-c", code])?
     } else {
         ask_engine(config, "nccl")?

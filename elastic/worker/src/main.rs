@@ -1,4 +1,5 @@
-//! The `elastic-worker` program.
+//! The `elastic-worker` program. The wheel's build compiles this file again, with no other crate
+//! than `worker`.
 
 use std::{
     ffi::{c_int, c_void},
@@ -6,18 +7,18 @@ use std::{
     ptr::null_mut,
 };
 
-use nix::libc;
-
 unsafe extern "C" {
     fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
+    fn fflush(stream: *mut c_void) -> c_int;
+    fn _exit(status: c_int) -> !;
 }
 
 /// Runs before libtorch's destructors, which would take 0.2 s to unregister its operators.
 extern "C" fn skip_destructors(status: c_int, _: *mut c_void) {
     // SAFETY: a null stream means all streams, and `_exit` has no preconditions.
     unsafe {
-        libc::fflush(null_mut());
-        libc::_exit(status)
+        fflush(null_mut());
+        _exit(status)
     }
 }
 

@@ -1,40 +1,36 @@
 """The `elastic` command: tells the binary about this interpreter and its libtorch."""
 
 import os
-import re
 import shlex
 import sys
-from importlib.util import find_spec
 
-# elastic-worker links to the libtorch of this version.
-ENGINE_TORCH = "2.11"
+from . import libtorch
 
 
-def find_torch() -> tuple[str, str] | None:
-    """Finds torch's folder and version without importing it, which would take seconds."""
-    spec = find_spec("torch")
-    if not spec or not spec.origin:
-        return None
-    folder = os.path.dirname(spec.origin)
-    try:
-        with open(os.path.join(folder, "version.py")) as file:
-            version = re.search(r"^__version__ = .([\w.]+)", file.read(), re.MULTILINE)
-    except OSError:
-        return None
-    return (folder, version[1]) if version else None
+def engine_variables() -> dict[str, str]:
+    """What the binary and the worker's wrapper need to start the built-in engine."""
+    torch, oldest = libtorch.installed(), libtorch.BUNDLED[0]
+    if not torch or libtorch.numbers(torch.release) < libtorch.numbers(oldest):
+        found = f"torch {torch.version} is installed" if torch else "torch is not installed"
+        return {
+            "ELASTIC_NO_ENGINE": f"the built-in engine needs torch {oldest} or newer, but {found}: "
+            f"run `{shlex.quote(sys.executable)} -m pip install 'torch>={oldest}'`. "
+            "Python scripts and `elastic torchrun` work without it"
+        }
+    library = torch.bindings()
+    # Only commands that need the engine run this, because it may compile.
+    prepare = [sys.executable, "-I", libtorch.__file__, str(torch.folder), str(library)]
+    return {
+        "ELASTIC_LIBTORCH_LIB": str(torch.folder / "lib"),
+        "ELASTIC_BINDINGS": str(library),
+        "ELASTIC_PREPARE_ENGINE": shlex.join(prepare),
+    }
 
 
 def main() -> None:
     os.environ.setdefault("ELASTIC_PYTHON", sys.executable)
-    torch = find_torch()
-    if torch and torch[1].startswith(f"{ENGINE_TORCH}."):
-        os.environ["ELASTIC_LIBTORCH_LIB"] = os.path.join(torch[0], "lib")
-        os.environ.pop("ELASTIC_NO_ENGINE", None)
-    else:
-        found = f"torch {torch[1]} is installed" if torch else "torch is not installed"
-        os.environ["ELASTIC_NO_ENGINE"] = (
-            f"the built-in engine needs torch {ENGINE_TORCH}, but {found}: run "
-            f"`{shlex.quote(sys.executable)} -m pip install 'elastic-train[engine]'`. "
-            "Python scripts and `elastic torchrun` work without it"
-        )
+    # They may come from the command of another environment.
+    for name in ("ELASTIC_NO_ENGINE", "ELASTIC_PREPARE_ENGINE"):
+        os.environ.pop(name, None)
+    os.environ.update(engine_variables())
     os.execv(os.path.join(os.path.dirname(__file__), "bin", "elastic"), ["elastic", *sys.argv[1:]])

@@ -42,7 +42,7 @@ pub(super) fn run(args: &ChaosArgs) -> Result<Exit, ExitError> {
         #[cfg(feature = "bench")]
         return simulate::run(args, &resolved);
     }
-    super::worker::check_engine(&resolved.config)?;
+    resolved.notes.extend(super::worker::check_engine(&resolved.config)?);
     resolved.notes.extend(resolved.config.resolve_device());
     resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
     let scenario = schedule::choose(args, &resolved.config)?;

@@ -51,7 +51,7 @@ pub(super) fn load(args: &RunArgs) -> Result<Resolved, Status> {
         Some(config) => machine_error(args, config, usage_error(error)),
         None => usage_error(error).into(),
     })?;
-    worker::check_engine(&resolved.config).map_err(usage_error)?;
+    resolved.notes.extend(worker::check_engine(&resolved.config).map_err(usage_error)?);
     if let Some(group) = role().group() {
         resolved.config.elastic.device = if group.uses_gpus { Device::Cuda } else { Device::Cpu };
     } else {
