@@ -257,6 +257,8 @@ struct Hub<'a> {
     has_token: bool,
     /// Sends the token, and follows redirects only within the hub.
     client: Client,
+    /// Like `client`, without the token.
+    logged_out: Client,
     /// For other hosts. reqwest would send the token again if such a host redirects to itself.
     anonymous: Client,
     timeout: Duration,
@@ -269,6 +271,7 @@ impl<'a> Hub<'a> {
         let endpoint = endpoint.trim_end_matches('/').to_owned();
         let token = token();
         let client = http_client(token.as_deref(), same_origin)?;
+        let logged_out = http_client(None, same_origin)?;
         let anonymous = http_client(None, Policy::default)?;
         let seconds = variable("HF_HUB_DOWNLOAD_TIMEOUT").and_then(|text| text.parse().ok());
         let timeout = Duration::from_secs(seconds.unwrap_or(10));
@@ -276,7 +279,8 @@ impl<'a> Hub<'a> {
             .worker_threads(PARALLEL_DOWNLOADS)
             .enable_all()
             .build()?;
-        Ok(Self { repo, endpoint, has_token: token.is_some(), client, anonymous, timeout, runtime })
+        let has_token = token.is_some();
+        Ok(Self { repo, endpoint, has_token, client, logged_out, anonymous, timeout, runtime })
     }
 
     fn fetch(&self, revision: &str, files: Files) -> Result<PathBuf, Failure> {
@@ -542,12 +546,23 @@ impl<'a> Hub<'a> {
     }
 
     fn send(&self, request: RequestBuilder) -> Result<Response, Failure> {
-        let response = self.wait(async { request.send().await })?;
+        let again = request.try_clone().filter(|_| self.has_token);
+        let mut response = self.wait(async { request.send().await })?;
+        // The hub refuses an expired login even for a public repository. Only the Python client
+        // renews a login.
+        if response.status() == StatusCode::UNAUTHORIZED
+            && let Some(again) = again
+        {
+            response = self.wait(async { self.logged_out.execute(again.build()?).await })?;
+        }
         let status = response.status();
         let endpoint = &self.endpoint;
         let code = response.headers().get("x-error-code").and_then(|code| code.to_str().ok());
         let access = match self.has_token {
-            true => "check that HF_TOKEN is valid and has access",
+            true => {
+                "check with `hf auth whoami` that HF_TOKEN or your login is valid, has not \
+                     expired, and has access"
+            }
             false => "set HF_TOKEN",
         };
         let (what, key) = match self.repo.kind {

@@ -25,6 +25,19 @@ fn serve(answers: Vec<String>) -> (String, JoinHandle<String>) {
 }
 
 #[test]
+fn an_expired_login_hides_no_public_file() {
+    let refusal = || "401 Unauthorized".to_owned();
+    let to_cdn = "302 Found\r\nlocation: http://localhost:9\r\netag: a\r\nx-linked-size: 7";
+    let (url, server) = serve(vec![refusal(), to_cdn.into(), refusal(), refusal()]);
+    let mut hub = Hub::new(Repo { cache: PathBuf::new(), kind: Kind::Model, name: "m" }).unwrap();
+    (hub.client, hub.has_token) = (http_client(Some("expired"), same_origin).unwrap(), true);
+
+    assert_eq!(hub.head(&url).unwrap(), ("a".into(), 7));
+    assert!(hub.head(&url).unwrap_err().message.contains("`hf auth whoami`"));
+    assert_eq!(server.join().unwrap().matches("Bearer expired").count(), 2);
+}
+
+#[test]
 fn redirects_keep_the_range_and_only_the_hub_gets_the_token() {
     let redirect = |to: &str| format!("302 Found\r\nlocation: {to}");
     let (cdn_url, cdn) = serve(vec![redirect("/file"), "206 Partial Content".into()]);
