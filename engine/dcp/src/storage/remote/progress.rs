@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use object_store::client::HttpRequest;
+use object_store::client::{HttpError, HttpRequest, HttpResponse};
 use object_store::{Error, GetResult, PutPayload, PutPayloadMut};
 
 use super::limit::Limit;
@@ -30,6 +30,8 @@ const QUEUED_TIMEOUT: Duration = Duration::from_secs(5);
 const OVERTAKEN: u64 = 256 << 20;
 /// A shorter send queue holds only the headers of a request.
 const HEADERS: u64 = 4096;
+/// The signs of life that count for one response. S3 sends one about every ten seconds.
+const MAX_KEEP_ALIVES: u64 = 360;
 
 /// Changes while a transfer that outlasts a tick moves, so other requests may wait for the link.
 static LINK: AtomicU64 = AtomicU64::new(0);
@@ -105,6 +107,21 @@ pub(super) async fn receive(found: GetResult) -> Result<Vec<u8>, Error> {
         let _ = ATTEMPT.try_with(|it| it.received.fetch_add(frame.len() as u64, Ordering::Relaxed));
     }
     Ok(bytes)
+}
+
+/// Reads a response's body ahead. S3 sends spaces while it completes an upload, and a repeated
+/// request would conflict with that one.
+pub(super) async fn await_body(response: &mut HttpResponse) -> Result<(), HttpError> {
+    let mut frames = std::mem::replace(response.body_mut(), Vec::new().into()).bytes_stream();
+    let (mut body, mut count) = (Vec::new(), 0);
+    while let Some(frame) = frames.try_next().await? {
+        body.extend_from_slice(&frame);
+        count += 1;
+        let is_alive = u64::from(count <= MAX_KEEP_ALIVES);
+        let _ = ATTEMPT.try_with(|it| it.received.fetch_add(is_alive, Ordering::Relaxed));
+    }
+    *response.body_mut() = body.into();
+    Ok(())
 }
 
 /// Appends bytes as small chunks, each with a reference count of its own.

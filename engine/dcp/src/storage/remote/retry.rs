@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use super::client::{Client, Store};
 use super::limit::Limit;
-use super::progress::{note_port, watch};
+use super::progress::{await_body, note_port, watch};
 
 static RETRY_SECONDS: AtomicU64 = AtomicU64::new(20);
 static OUTAGE: Mutex<Option<String>> = Mutex::new(None);
@@ -125,13 +125,17 @@ fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'stat
 }
 
 fn is_transient(error: &Error) -> bool {
-    // S3 reports some failures only in the body of a response with status 200 or 400. Azure
+    // S3 reports some failures only in the body of a response with status 200, 400 or 409. Azure
     // deletes in batches, whose parts have their own status.
-    const IN_BODY: [&str; 3] = ["SlowDown", "InternalError", "RequestTimeout"];
+    const IN_BODY: [&str; 4] = ["SlowDown", "InternalError", "RequestTimeout", "OperationAborted"];
     let text = error.to_string();
+    // The text also has the object's name, which may contain a code.
+    let has_code = |code: &&str| {
+        text.contains(&format!("<Code>{code}<")) || text.ends_with(&format!("(code: {code})"))
+    };
     let status = text.rsplit_once("(code: ").and_then(|(_, code)| code.get(..3)?.parse().ok());
     causes(error).any(|cause| cause.is::<HttpError>())
-        || IN_BODY.iter().any(|code| text.contains(code))
+        || IN_BODY.iter().any(has_code)
         || status.is_some_and(is_transient_status)
 }
 
@@ -195,12 +199,16 @@ impl HttpService for Service {
         note_port(&request);
         let advice = advice_if_unsupported(&request);
         let has_range = request.headers().contains_key(header::RANGE);
-        let response = match crate::fault::before_request(&request).await {
+        let is_post = request.method() == Method::POST;
+        let mut response = match crate::fault::before_request(&request).await {
             Some(injected) => injected,
             None => self.0.execute(request).await?,
         };
         if is_transient_status(response.status().as_u16()) {
             return Err(http_error(response.status().to_string()));
+        }
+        if is_post {
+            await_body(&mut response).await?;
         }
         Ok(explain(response, advice, has_range))
     }

@@ -317,6 +317,44 @@ fn azure_directories_are_deleted_deepest_first_despite_throttling() {
     assert_eq!(*names.lock().unwrap(), ["run/kept".to_owned()].into());
 }
 
+#[test]
+fn only_the_code_of_an_error_makes_it_transient() {
+    let requests = Arc::new(Mutex::new(0));
+    let count = Arc::clone(&requests);
+    let remote = open_double(move |request| {
+        let mut count = count.lock().unwrap();
+        *count += 1;
+        match *count {
+            _ if request.contains("SlowDown") => ("404 Not Found".into(), String::new()),
+            1 => ("409 Conflict".into(), "<Error><Code>OperationAborted</Code></Error>".into()),
+            _ => (STORED.into(), String::new()),
+        }
+    });
+    remote.replace("a", b"x").unwrap();
+    assert_eq!(*requests.lock().unwrap(), 2);
+    assert_eq!(remote.open("SlowDown/a").err().unwrap().kind(), io::ErrorKind::NotFound);
+}
+
+#[test]
+fn a_completion_that_sends_spaces_is_not_repeated() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let remote = open_at(&format!("http://{}", listener.local_addr().unwrap()));
+    // It answers only one request, over twice the time that a silent one would get.
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
+        write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n").unwrap();
+        for _ in 0..20 {
+            std::thread::sleep(Duration::from_millis(200));
+            write!(stream, " ").unwrap();
+        }
+        let result = "<InitiateMultipartUploadResult><UploadId>1</UploadId>";
+        write!(stream, "{result}</InitiateMultipartUploadResult>").unwrap();
+    });
+    let start = |key: Key| async move { key.store.create_multipart(&key.path).await };
+    assert_eq!(remote.object("a").unwrap().request(SHORT, start).unwrap(), "1");
+}
+
 fn open_double(answer: impl FnMut(&str) -> (String, String) + Send + 'static) -> Remote {
     open_at(&serve(answer))
 }
