@@ -323,6 +323,13 @@ fn cg_a_node_needs_the_same_bits_and_a_valid_token() {
         line["mesh"].as_array().is_some_and(|mesh| mesh.iter().any(|node| node == "n3"))
     };
     assert_eq!(history.of("planned").filter(with).count(), 0, "it never trained");
+    check_refusal(&nodes, "n3 was refused, because the canary step");
+    // A command of another release is no node.
+    nodes.join_from_the_next_release(transport::control::unstable::CLIENT_NAME);
+    nodes.join_from_the_next_release("newer");
+    check_refusal(&nodes, "newer was refused, because one side speaks protocol version");
+    nodes.wait("the console's line", |nodes| nodes.console("n1").find("newer was refused"));
+    assert_eq!(nodes.console("n1").matches("protocol version").count(), 1);
     // Other tokens are as bad as another processor.
     let data = nodes.other_dataset();
     nodes.start_with("n4", &[format!("--training.dataset_path={}", data.display())]);
@@ -337,8 +344,16 @@ fn cg_a_node_needs_the_same_bits_and_a_valid_token() {
         let _ = fs::remove_file(nodes.path(&format!("nodes/{node}/address")));
     }
     check_tokens(&mut nodes);
+    nodes.wait("no refusal", |nodes| nodes.ask(&["status", "--json"]).1.find(r#""refusal":null"#));
     let digests = nodes.finish(&["n1", "n2", "n7"]);
     assert_eq!(&digests, quiet(), "TRAJ-1");
+}
+
+/// Waits until `elastic status` gives this reason, as text and as JSON.
+fn check_refusal(nodes: &Nodes, why: &str) {
+    let line = format!("nodes are being refused: {why}");
+    nodes.wait(why, |nodes| nodes.ask(&["status"]).1.find(&line));
+    assert!(nodes.ask(&["status", "--json"]).1.contains(&format!(r#""refusal":"{why}"#)));
 }
 
 /// A token admits nodes until it expires or is revoked. Only n7 gets in.

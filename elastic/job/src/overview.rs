@@ -40,6 +40,8 @@ pub struct Overview {
     pub condition: Condition,
     /// The reason for the condition, unless the job trains or has finished.
     pub reason: Option<String>,
+    /// Why a node was last refused, unless a newer node has trained since.
+    pub refusal: Option<String>,
     /// When training paused or ended, or the job fell silent.
     pub since: Option<Timestamp>,
     /// The step after which the job continues.
@@ -200,6 +202,7 @@ impl Overview {
             checkpoint: job.checkpoints.keys().next_back().copied(),
             saved_at: job.saved_at(),
             loss_explosion: job.loss_explosion(),
+            refusal: latest_refusal(job),
             capacity,
             usable,
             mesh: has_ranks.then(|| job.mesh()),
@@ -407,6 +410,19 @@ fn condition(job: &JobState, capacity: Capacity, has_leader: bool) -> Condition 
         // A join or a departure finishes the step in progress, and the next one follows.
         (Phase::Running, _) => Condition::Training,
     }
+}
+
+/// A quarantined node is left out: it has trained, and is listed as excluded.
+fn latest_refusal(job: &JobState) -> Option<String> {
+    let newest_member = job.latest_workers().map(|worker| worker.incarnation).max();
+    let refused = job.nodes.iter().filter_map(|(name, node)| match &node.standing {
+        Standing::Refused(why) if !node.was_removed_for(FailureKind::Quarantined) => {
+            Some((node.incarnation, name, why))
+        }
+        _ => None,
+    });
+    let (_, name, why) = refused.max().filter(|(last, ..)| Some(*last) > newest_member)?;
+    Some(format!("{name} was refused, because {why}").chars().take(MAX_REASON).collect())
 }
 
 fn stop_reason(cause: Option<StopCause>) -> &'static str {

@@ -111,6 +111,8 @@ fn condition_lines(job: &Overview) -> Vec<String> {
             nodes.present, nodes.needed, nodes.wanted
         ));
     }
+    let refusal = job.refusal.as_deref().filter(|_| nodes.wanted > 0);
+    lines.extend(refusal.map(|why| format!("nodes are being refused: {}", printable(why))));
     lines.extend(job.node_hours().map(|hours| format!("node hours: {hours:.2}")));
     lines.extend(overview::digest_lines(job));
     lines

@@ -56,6 +56,7 @@ struct JobSummary<'a> {
     condition: Condition,
     reason: Option<&'a str>,
     since: Option<String>,
+    refusal: Option<&'a str>,
     /// Whether `elastic stop --hold` is in force. `None` while nodes answer.
     held: Option<bool>,
     total_steps: u64,
@@ -157,6 +158,7 @@ impl<'a> StatusJson<'a> {
                 condition: job.condition,
                 reason: job.reason.as_deref(),
                 since: job.since.map(overview::time),
+                refusal: job.refusal.as_deref(),
                 held: None,
                 total_steps: job.total_steps.0,
                 era: job.era.0,

@@ -70,8 +70,8 @@ pub enum LinkEvent {
         /// Why; the peer was told the same.
         reason: String,
     },
-    /// A member speaks another protocol version: there is no link before both run the
-    /// same release.
+    /// A member, or a node that asks to join, speaks another protocol version: there is no link
+    /// before both run the same release.
     OtherRelease {
         /// Where it is.
         addr: SocketAddr,

@@ -101,6 +101,15 @@ pub(super) fn other_version(own: u16, theirs: u16) -> String {
     )
 }
 
+/// The earlier release that has refused a request for its version. Those do not name themselves,
+/// and their text is the only sign.
+#[must_use]
+pub fn release_of_refusal(reason: &str) -> Option<&'static str> {
+    let releases = [(6, "0.3.0"), (7, "0.4.0"), (8, "0.5.0")];
+    let has_refused = |own| reason.contains(&format!("speaks protocol version {own},"));
+    releases.into_iter().find_map(|(own, release)| has_refused(own).then_some(release))
+}
+
 /// `read_exact` with the connection's own reason where it ended.
 pub(super) async fn read(stream: &mut RecvStream, buffer: &mut [u8]) -> Result<(), Fault> {
     stream.read_exact(buffer).await.map_err(|error| match error {

@@ -28,6 +28,7 @@ use super::{
     certs::{Authority, CertError, Fingerprint, NodeKey},
     close::{self, Code, Fault, harmless, readable},
     endpoint::Inner,
+    event::LinkEvent,
     hello::{other_version, read},
     identity::Identity,
     liveness::{self, Presence},
@@ -37,6 +38,8 @@ use super::{
     turned::Reason,
 };
 
+/// The name in the requests of commands such as `elastic status`, which do not become nodes.
+pub const CLIENT_NAME: &str = "admin-client";
 /// The largest request, in bytes.
 pub const MAX_REQUEST: usize = 4 << 10;
 /// The largest welcome, in bytes.
@@ -387,8 +390,22 @@ pub(super) async fn answer(inner: &Inner, connection: &Connection, place: Place)
         return Code::Busy.close(connection, "too many joins: try again in a second");
     }
     let limit = REQUEST_LIMIT.min(inner.options.handshake);
-    let asked = timeout(limit, receive(inner.options.protocol, connection, &gate, addr)).await;
-    let asked = asked.unwrap_or_else(|_| Err((Reason::Slow, "the request timed out".into())));
+    let protocol = inner.options.protocol;
+    let mut theirs = protocol;
+    let asked = timeout(limit, receive(&mut theirs, connection, &gate, addr)).await;
+    let mut asked = asked.unwrap_or_else(|_| Err((Reason::Slow, "the request timed out".into())));
+    if theirs != protocol {
+        let why = other_version(protocol, theirs);
+        // The permit stays taken until the event has been read.
+        if let Ok((.., JoinRequest { node, .. }, _)) = &asked
+            && node.as_str() != CLIENT_NAME
+            && let Ok(permit) = inner.hellos.clone().try_acquire_owned()
+        {
+            let reason = format!("{node} was refused, because {why}");
+            inner.outbox.post(LinkEvent::OtherRelease { addr, reason }, 0, Some(permit));
+        }
+        asked = Err((Reason::Request, why));
+    }
     let (mut send, exporter, csr, request, token) = match asked {
         Ok(asked) => asked,
         Err((kind, reason)) => {
@@ -430,8 +447,9 @@ pub(super) async fn answer(inner: &Inner, connection: &Connection, place: Place)
 
 type Asked = (SendStream, [u8; 32], Vec<u8>, JoinRequest, JoinToken);
 
+/// Sets `protocol` to the sender's. The request of another release is read too, for its node's name.
 async fn receive(
-    protocol: u16,
+    protocol: &mut u16,
     connection: &Connection,
     gate: &JoinGate,
     addr: SocketAddr,
@@ -446,10 +464,7 @@ async fn receive(
     let mut head = [0; 6];
     read(&mut receive, &mut head).await.map_err(fault)?;
     let [a, b, c, d, low, high] = head;
-    let theirs = u16::from_le_bytes([low, high]);
-    if theirs != protocol {
-        return Err(refuse(other_version(protocol, theirs)));
-    }
+    *protocol = u16::from_le_bytes([low, high]);
     let length = u32::from_le_bytes([a, b, c, d]) as usize;
     if !(2 + PROOF..=MAX_REQUEST - 4).contains(&length) {
         return Err(refuse(format!("a request of {length} bytes, the limit is {MAX_REQUEST}")));

@@ -14,7 +14,10 @@ use dcp::Folder;
 use job::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, spawn_blocking};
-use transport::control::{Control, JoinAsk, JoinError, JoinToken, Options};
+use transport::control::{
+    Control, JoinAsk, JoinError, JoinToken, Options,
+    unstable::{CLIENT_NAME, release_of_refusal},
+};
 
 use super::{Request, Response};
 use crate::{
@@ -113,7 +116,14 @@ impl Client {
             }
         }
         let best_error = errors.iter().min_by_key(|e| matches!(e, JoinError::Unreachable { .. }));
-        Err(best_error.map_or_else(|| "no node has recorded its address".into(), text))
+        let why = best_error.map_or_else(|| "no node has recorded its address".into(), text);
+        Err(match release_of_refusal(&why) {
+            Some(release) => format!(
+                "its nodes run elastic {release}: use that release, or `elastic stop --hold`, which \
+                 needs only the checkpoint folder"
+            ),
+            None => why,
+        })
     }
 
     /// The client of another agent of the same job.
@@ -168,7 +178,7 @@ impl Client {
 }
 
 fn client_name() -> NodeId {
-    NodeId::new("admin-client").expect("a valid name")
+    NodeId::new(CLIENT_NAME).expect("a valid name")
 }
 
 fn text(error: impl std::fmt::Display) -> String {

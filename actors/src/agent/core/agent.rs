@@ -66,6 +66,7 @@ impl AgentCore {
                 settings,
                 backlog: None,
                 errors: Default::default(),
+                other_release: None,
                 warned: Default::default(),
                 timeout_scale: Default::default(),
                 declared_dead: Default::default(),

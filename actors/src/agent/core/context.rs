@@ -65,6 +65,8 @@ pub(super) struct Context {
     /// Set if this node has a `checkpoint.command`.
     pub(super) backlog: Option<super::backlog::Backlog>,
     pub(super) errors: StorageErrors,
+    /// Why a node of another release was last refused, and the job's `incarnations` at that time.
+    pub(super) other_release: Option<(u64, String)>,
     /// Recent lines of [`Self::warn_rarely`], and when they were printed.
     pub(super) warned: VecDeque<(String, Duration)>,
 }

@@ -121,6 +121,9 @@ impl AgentCore {
                 self.cx.on_folder_result(Some(why.clone()));
                 self.on_stalled_request(why, self.cx.timeouts.join);
             }
+            Input::OtherRelease(why) => {
+                self.cx.other_release = Some((self.cx.job.incarnations, why))
+            }
             Input::Store(error) => self.on_raft_store(error),
         }
     }

@@ -74,6 +74,8 @@ pub enum Input {
     EraClaimed(Begun),
     /// Answers [`Effect::EnterEra`] instead, if a member of that era has refused this node.
     EraRefused(String),
+    /// A node of another release was refused, for this reason.
+    OtherRelease(String),
     /// Answers [`Effect::Probe`].
     Probed(Result<(), ProbeError>),
     /// Answers [`Effect::AnnounceSurvivors`].

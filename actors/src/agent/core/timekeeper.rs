@@ -211,6 +211,11 @@ impl AgentCore {
         let mut overview = Overview::new(&cx.job, seen);
         overview.node_micros = self.node_time().total();
         overview.validations = cx.time.clock.validations();
+        if let Some((incarnations, why)) = &cx.other_release
+            && *incarnations == cx.job.incarnations
+        {
+            overview.refusal = Some(why.clone());
+        }
         overview
     }
 

@@ -97,6 +97,24 @@ impl Nodes {
         self.launch(node, command);
     }
 
+    /// Asks n1 to admit `node`, in the protocol of the next release.
+    pub(crate) fn join_from_the_next_release(&self, node: &str) {
+        use transport::control::{Control, Options, PROTOCOL};
+        let address = fs::read_to_string(self.path("nodes/n1/address")).expect("an address");
+        let address = address.trim().parse().expect("an address");
+        let (token, node) = (TOKEN.parse().expect("a token"), job::NodeId::new(node));
+        let store = job::StoreId("1".repeat(32).parse().expect("a UUID"));
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+            let options = Options { protocol: PROTOCOL + 1, ..Options::default() };
+            let own = "127.0.0.1:0".parse().expect("an address");
+            let (control, _events) = Control::bind(own, None, options).expect("a port");
+            let limit = Duration::from_secs(30);
+            let asked = control.join(address, &token, node.expect("a name"), store, vec![], limit);
+            let error = asked.await.expect_err("another release").to_string();
+            assert!(error.contains("install the same release"), "{error}");
+        });
+    }
+
     /// What a command says about the job, and its exit code.
     pub(crate) fn ask(&self, arguments: &[&str]) -> (Option<i32>, String) {
         code_and_output(&mut self.client(arguments))

@@ -126,6 +126,10 @@ fn misfits(
                 "its dataset has the digest {mine}, the job's has {theirs}: give it the same \
                  token files (training.dataset_path)"
             ),
+            What::Arithmetic if view.settings.is_script => format!(
+                "the canary step gives the digest {mine} there and {theirs} on the nodes of this \
+                 job: its script, package versions, thread count, initial weights or hardware differ"
+            ),
             What::Arithmetic => format!(
                 "the canary step gives the digest {mine} there and {theirs} on the nodes \
                  of this job: its CPU, GPU or libtorch is of another kind, and \
