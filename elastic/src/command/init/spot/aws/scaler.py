@@ -47,6 +47,11 @@ class State:
     stalled_minutes: float = 0
     silent_minutes: float = 0
     failed_nodes: int = 0
+    # The job's ranks, and the nodes that have failed since that number last grew.
+    ranks: int = 0
+    refused_nodes: int = 0
+    # Why the fleet rents no further nodes, while the others train on.
+    stopped_renting: str | None = None
 
 
 def handler(event: object, context: object) -> None:
@@ -72,12 +77,15 @@ def handler(event: object, context: object) -> None:
         state = State(LAUNCH, state.node_hours)
 
     record(state, status, exits, group["DesiredCapacity"])
+    limit_refusals(state, status)
     size = wanted_size(state, status)
     if size and not state.ended and (limit := reached_limit(state)):
         state.ended = limit
         announce(f"ends: {limit}")
     if state.ended or state.launch != LAUNCH:
         size = stop(state, status)
+    elif size and state.stopped_renting:
+        size = len(state.nodes)
     elif group["DesiredCapacity"] and not size:
         message = f"ends: the job's condition is {status['job']['condition']}"
         if ENV["IS_SCRIPT"] == "true" and not read(f"exits/output-{ENV['LAUNCH']}"):
@@ -119,7 +127,13 @@ def record(state: State, status: Any, exits: dict[str, int | None], requested: i
     state.stalled_minutes += minutes if exits else 0
     should_train = requested or state.launch != LAUNCH
     state.silent_minutes = state.silent_minutes + minutes if should_train else 0
-    state.failed_nodes += sum(code not in (None, *NORMAL_EXITS) for code in exits.values())
+    failures = sum(code not in (None, *NORMAL_EXITS) for code in exits.values())
+    state.failed_nodes += failures
+    # The exit code does not tell a refusal: a node of another release exits with 2. Nor does
+    # `capacity.present` tell an admission: a node counts there until its packages are compared.
+    ranks = status["mesh"]["world_size"] if status and status["mesh"] else 0
+    state.refused_nodes = 0 if ranks > state.ranks else state.refused_nodes + failures
+    state.ranks = ranks
 
     is_finished = bool(status) and status["job"]["condition"] == "finished"
     if status and [status["step"], is_finished] > state.progress:
@@ -132,6 +146,20 @@ def record(state: State, status: Any, exits: dict[str, int | None], requested: i
     elif not is_finished or (exits and not state.nodes):
         state.needs_final_run = False
     state.nodes = [node for node, code in exits.items() if code is None]
+
+
+def limit_refusals(state: State, status: Any) -> None:
+    """Stops renting once replacements keep failing. A finished job still gets its last run."""
+    if state.refused_nodes < 2 * MAX_NODES or state.needs_final_run:
+        state.stopped_renting = None
+    elif not state.stopped_renting:
+        why = status and status["job"].get("refusal")
+        state.stopped_renting = (
+            f"{state.refused_nodes} nodes in a row were refused or have failed"
+            + (f" ({why})" if why else "")
+        )
+        if state.nodes and not state.ended and not reached_limit(state):
+            announce(f"rents no more nodes until up.sh runs again: {state.stopped_renting}")
 
 
 def wanted_size(state: State, status: Any) -> int:
@@ -149,7 +177,7 @@ def reached_limit(state: State) -> str | None:
         return f"{state.failed_nodes} nodes have failed without a new step"
     if state.stalled_minutes >= float(ENV["MAX_STALL_MINUTES"]):
         return f"nodes ran for {ENV['MAX_STALL_MINUTES']} minutes without a step (MaxStallMinutes)"
-    return None
+    return None if state.nodes else state.stopped_renting
 
 
 def stop(state: State, status: Any) -> int:

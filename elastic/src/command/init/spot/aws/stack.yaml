@@ -82,8 +82,9 @@ Resources:
       AssumeRolePolicyDocument:
         Version: "2012-10-17"
         Statement: [{ Effect: Allow, Action: "sts:AssumeRole", Principal: { Service: ec2.amazonaws.com } }]
-      # The second lets you open a shell on a node with Session Manager.
-      ManagedPolicyArns: [!Ref BucketAccess, "arn:aws:iam::aws:policy/AmazonSSMManagedInstanceCore"]
+      # The second lets you open a shell on a node with Session Manager. AmazonSSMManagedInstanceCore
+      # would also let nodes read the account's whole Parameter Store.
+      ManagedPolicyArns: [!Ref BucketAccess, "arn:aws:iam::aws:policy/AmazonSSMManagedEC2InstanceDefaultPolicy"]
       Policies:
         - PolicyName: node
           PolicyDocument:
