@@ -180,7 +180,7 @@ fn torchrun() {
 
 #[test]
 fn launch() {
-    pytest(&["test_launch.py", "test_init_spot.py"]);
+    pytest(&["test_launch.py", "test_init_spot.py", "test_pins.py", "test_scaler.py"]);
 }
 
 #[test]

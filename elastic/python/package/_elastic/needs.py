@@ -12,6 +12,8 @@ import sys
 from importlib import metadata
 from pathlib import Path
 
+from .requirements import Requirements
+
 # Each node installs these.
 WHEEL = ("elastic-train", "torch", "numpy")
 # Packages that are loaded without an import: by the package that needs them, and a name in it.
@@ -79,12 +81,14 @@ def main(script: str, requirements: str, *arguments: str) -> None:
         for text in texts:
             if found := next(filter(is_input, [os.path.join(folder, text), text]), None):
                 paths.setdefault(os.path.normpath(found), file)
-    lines = Path(requirements).read_text().splitlines() if os.path.isfile(requirements) else []
-    installed = installed_by([*WHEEL, *lines])
+    named = Requirements()
+    named.read(requirements)
+    installed = installed_by([*WHEEL, *map(str, named.wanted)])
     providers = metadata.packages_distributions()
     choices = [list(map(name_of, providers[it])) for it in modules if it in providers]
     missing = {names[0] for names in choices if installed.isdisjoint(names)}
-    print(json.dumps({"packages": sorted(missing), "paths": paths}))
+    imports = sorted(name for names in choices for name in names)
+    print(json.dumps({"imports": imports, "packages": sorted(missing), "paths": paths}))
 
 
 if __name__ == "__main__":

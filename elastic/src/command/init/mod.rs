@@ -26,7 +26,7 @@ const TRAINER_MODEL: &str = "distilbert/distilgpt2";
 
 const REQUIREMENTS: &str = "requirements.txt";
 const PACKAGES: &str = "\
-# Nodes of a spot fleet install these when they boot, so pin the versions that you have tried.
+# Nodes of a spot fleet install these when they boot, in the versions that this machine has.
 transformers
 accelerate
 peft

@@ -14,8 +14,15 @@ use crate::command::{
 };
 
 /// `planned` is the fully loaded job.
-pub(super) fn warnings(args: &SpotArgs, job: &Job, planned: &Config, sizes: &Sizes) -> Vec<String> {
-    let mut all = [access(args, job), packages_and_files(job), gpus(args, job, planned)].concat();
+pub(super) fn warnings(
+    args: &SpotArgs,
+    job: &Job,
+    needs: Needs,
+    planned: &Config,
+    sizes: &Sizes,
+) -> Vec<String> {
+    let mut all =
+        [access(args, job), packages_and_files(job, needs), gpus(args, job, planned)].concat();
     let min_nodes = planned.elastic.min_nodes;
     match sizes.fewest_nodes() {
         None if sizes.lacks_gpu_memory && planned.lora.dropout > 0.0 => all.push(
@@ -79,24 +86,21 @@ fn access(args: &SpotArgs, job: &Job) -> Vec<String> {
 
 /// What `_elastic.needs` finds in a script.
 #[derive(Default, Deserialize)]
-struct Needs {
-    /// The packages that it imports, and that the nodes would not install.
+pub(super) struct Needs {
+    /// The packages that it imports.
+    pub(super) imports: Vec<String>,
+    /// Those of them that the nodes would not install.
     packages: Vec<String>,
     /// The existing paths that it names or imports, each with the file that does so.
     paths: BTreeMap<String, String>,
 }
 
-fn packages_and_files(job: &Job) -> Vec<String> {
+fn packages_and_files(job: &Job, Needs { mut packages, paths, .. }: Needs) -> Vec<String> {
     let file = job.requirements.as_ref().map_or(REQUIREMENTS, |[here, _]| here);
     let requirements = std::fs::read_to_string(file).unwrap_or_default();
-    let local = ["-r", "-c", "-e .", "--requirement", "--constraint", "--editable .", "."];
-    let is_local = |line: &&str| local.iter().any(|start| line.trim_start().starts_with(start));
     let is_copied =
         |path: &str| job.files.iter().any(|it| Path::new(".").join(path).starts_with(it));
-    let lines = requirements.lines().filter(is_local);
-    let lines = lines.filter(|line| !line.split([' ', '=']).next_back().is_some_and(is_copied));
-    let mut all = Vec::from_iter(lines.map(|it| format!("{it:?} in {file} needs an --include")));
-    let Needs { mut packages, paths } = needs(&job.config, file).unwrap_or_default();
+    let mut all = Vec::new();
     let metrics = &job.config.metrics;
     if metrics.enable_wandb
         && !requirements.contains("wandb")
@@ -123,7 +127,9 @@ fn packages_and_files(job: &Job) -> Vec<String> {
     all
 }
 
-fn needs(config: &Config, requirements: &str) -> Option<Needs> {
+pub(super) fn needs(job: &Job) -> Option<Needs> {
+    let config = &job.config;
+    let requirements = job.requirements.as_ref().map_or(REQUIREMENTS, |[here, _]| here);
     let mut command = python_module("_elastic.needs");
     command.arg(config.job.script.as_ref()?).arg(requirements);
     command.args(shlex::split(&config.job.script_args).unwrap_or_default());

@@ -36,6 +36,8 @@ pub(super) struct Job {
     pub(super) packages: Vec<&'static str>,
     /// The lines of `run.sh` that install what the model's GPU kernels need on this machine.
     pub(super) kernels: &'static str,
+    /// The versions that nodes install, as constraints for pip.
+    pub(super) pins: String,
 }
 
 impl Job {
@@ -61,6 +63,11 @@ impl Job {
         }
         job.add_inputs()?;
         Ok(job)
+    }
+
+    /// Whether a script trains, the user's or the package's, instead of the engine.
+    pub(super) fn runs_python(&self) -> bool {
+        self.config.is_script() || !self.packages.is_empty()
     }
 
     /// The file and keys for a plan. That runs a script here, where there may be no GPU.

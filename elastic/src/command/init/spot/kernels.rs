@@ -3,7 +3,7 @@
 use config::{Config, schema::Device};
 
 use super::{Job, SpotArgs};
-use crate::command::plan::{Input, InstanceType};
+use crate::command::plan::Input;
 
 const PACKAGE: &str = "flash-linear-attention";
 /// Among a job's facts if its nodes had the package when it began. See the package's `choices.py`.
@@ -15,7 +15,7 @@ const ONLY_WHEELS: &str = "--only-binary=flash-linear-attention,fla-core";
 const INSTALL_ON_HOPPER: &str = "\
 # On these GPUs, flash-linear-attention refuses Triton from 3.4 to 3.7.0, unless it has tilelang.
 case $(python -c 'import triton; print(triton.__version__)') in
-3.[456].* | 3.7.0*) python -m pip install --quiet --no-compile --only-binary :all: tilelang ;;
+3.[456].* | 3.7.0*) python -m pip install --quiet --no-compile -c ../pins.txt --only-binary :all: tilelang ;;
 esac
 ";
 
@@ -37,9 +37,7 @@ impl Job {
         }
         // One call of pip, so that the job's pins hold for this package's dependencies too.
         self.packages.extend([ONLY_WHEELS, PACKAGE]);
-        let known = args.instance_type.as_deref().and_then(InstanceType::named);
-        let gpu = known.map(|machine| machine.gpu).or(args.gpu);
-        if gpu.is_none_or(|gpu| gpu.sm == HOPPER) {
+        if args.known_gpu().is_none_or(|gpu| gpu.sm == HOPPER) {
             self.kernels = INSTALL_ON_HOPPER;
         }
         planned.data.is_job_unread.then(|| {

@@ -4,6 +4,7 @@
 mod checks;
 mod job;
 mod kernels;
+mod pins;
 mod render;
 
 use std::path::{Path, PathBuf};
@@ -114,6 +115,11 @@ impl SpotArgs {
         crate::cli::RunArgs { nodes, nproc_per_node, overrides, ..Default::default() }.keys()
     }
 
+    fn known_gpu(&self) -> Option<GpuModel> {
+        let known = self.instance_type.as_deref().and_then(InstanceType::named);
+        known.map(|machine| machine.gpu).or(self.gpu)
+    }
+
     fn hardware(&self) -> (ClusterArgs, PriceArgs) {
         let Self { gpu, gbit, price, on_demand_price, .. } = *self;
         let instance_type = self.instance_type.clone();
@@ -134,7 +140,9 @@ pub(super) fn run(folder: &Path, args: &SpotArgs) -> Result<Exit, ExitError> {
     job.follow_plan(&planned.config);
     warnings.extend(planned.data.warnings.clone());
     warnings.extend(job.choose_kernels(&planned, args));
-    warnings.extend(checks::warnings(args, &job, &planned.config, &sizes));
+    let needs = checks::needs(&job).unwrap_or_default();
+    warnings.extend(job.choose_pins(&planned, args, &needs.imports, folder));
+    warnings.extend(checks::warnings(args, &job, needs, &planned.config, &sizes));
     let names = super::write(folder, &render::files(args, &job)?)?;
     print(&format!(
         "{}\nwrote {names} to {}\nnodes get the wheel and: {}\n{limits}\n",

@@ -7,7 +7,7 @@ use common::print::quoted;
 use config::schema::Device;
 use serde_json::json;
 
-use super::{Job, Launcher, STALL_MINUTES, SpotArgs, shell_words};
+use super::{Job, Launcher, STALL_MINUTES, SpotArgs, pins, shell_words};
 
 /// The scaler runs the wheel's program on Amazon Linux 2023, which has glibc 2.34.
 const LAMBDA_GLIBC_MINOR: u32 = 34;
@@ -49,8 +49,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
         let path = wheel_path.display();
         bail!("--wheel {path}: expected the elastic_train-*.whl that you installed");
     }
-    let extra = if job.config.is_script() || !job.packages.is_empty() { "" } else { "[engine]" };
-    let mut packages = vec![format!("../{wheel}{extra}")];
+    let mut packages = vec![format!("../{wheel}")];
     packages.extend(job.requirements.as_ref().map(|[_, file]| format!("-r{file}")));
     packages.extend(job.packages.iter().map(ToString::to_string));
     // tar stores these without their leading slash, so nodes have them below their working folder.
@@ -69,12 +68,14 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     values.set("source", quoted(&source.to_string_lossy()));
     values.set("job_path", quoted(&job_path.to_string_lossy()));
     values.set("wheel_path", quoted(&wheel_path.to_string_lossy()));
+    let requirements = job.requirements.as_ref().map(|[here, _]| source.join(here));
+    values.set("requirements_path", quoted(&requirements.unwrap_or_default().to_string_lossy()));
     values.set("files", shell_words(&job.files) + &String::from_iter(outside));
     values.set("secrets", shell_words(&args.secret));
     values.set("packages", shell_words(&packages));
     values.set("kernels", job.kernels);
-    let runs_python = job.config.is_script() || !job.packages.is_empty();
-    values.set("uses_triton", runs_python && job.config.elastic.device != Device::Cpu);
+    values.set("uses_engine", !job.runs_python());
+    values.set("uses_triton", job.runs_python() && job.config.elastic.device != Device::Cpu);
     values.set("arguments", shell_words(&job.arguments));
     // Under `auto`, a machine with a broken driver would train on its CPUs.
     values.set("device", if job.config.elastic.device == Device::Cpu { "cpu" } else { "cuda" });
@@ -111,6 +112,7 @@ pub(super) fn files(args: &SpotArgs, job: &Job) -> Result<Vec<(&'static str, Str
     };
     let mut files = Vec::from(templates.map(|(name, template)| (name, values.fill(template))));
     files.push(("run.sh", values.fill(include_str!("run.sh"))));
+    files.push((pins::FILE, job.pins.clone()));
     // `pack.sh` compares the job file with this copy, to notice changes since the plan.
     let planned = std::fs::read_to_string(&job_path);
     files.push((".planned", planned.with_context(|| job_path.display().to_string())?));
@@ -160,7 +162,7 @@ fn set_permissions(
 }
 
 /// The name depends only on the checkpoint folder, so regenerated files address the same stack.
-fn fleet_name(checkpoints: &str) -> String {
+pub(super) fn fleet_name(checkpoints: &str) -> String {
     let run = checkpoints.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     let run = String::from_iter(run.chars().filter(char::is_ascii_alphanumeric).take(16));
     format!("elastic-{run}-{:08x}", crc32c::crc32c(checkpoints.as_bytes()))

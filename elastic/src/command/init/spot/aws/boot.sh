@@ -38,6 +38,8 @@ while sleep 60; do upload_log; done &
     if @@uses_triton@@ && ! { command -v gcc && ls /usr/include/python3*/Python.h; }; then
         install_packages gcc python3-dev || true
     fi
+    # The engine compiles a library if the wheel has none for this torch.
+    if @@uses_engine@@ && ! command -v c++; then install_packages g++ || true; fi
     # up.sh writes this marker after the secrets.
     for _ in $(seq 60); do
         aws s3 ls "$fleet/launches/${Launch}/ready" && break

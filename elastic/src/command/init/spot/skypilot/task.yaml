@@ -22,6 +22,10 @@ setup: |
   if @@uses_triton@@ && ! { command -v gcc && ls "$include/Python.h"; }; then
     { sudo apt-get update && sudo apt-get install -y gcc python3-dev; } || true
   fi
+  # The engine compiles a library if the wheel has none for this torch.
+  if @@uses_engine@@ && ! command -v c++; then
+    { sudo apt-get update && sudo apt-get install -y g++; } || true
+  fi
 run: |
   cd ~/node
   # These describe a cluster of one node.
