@@ -82,11 +82,11 @@ def shell(script, code=0):
 
 def init(fleet, flags, launcher="aws", nodes=1):
     """Returns the two commands that it prints."""
+    sizes = f"--elastic.min_nodes {nodes} --elastic.max_nodes {nodes}" if nodes else ""
     said = shell(
         f"elastic init 'my fleet' --spot {launcher} --wheel *.whl --zone us-east-1a "
         f'--instance-type g6.xlarge --checkpoint.folder "s3://my-bucket/Bob\'s run" '
-        f"--elastic.device cpu --elastic.min_nodes {nodes} --elastic.max_nodes {nodes} "
-        f"{fleet.endpoint} {flags}"
+        f"--elastic.device cpu {sizes} {fleet.endpoint} {flags}"
     )
     return re.findall(r"^  (bash .*)", said, re.MULTILINE)
 
@@ -247,6 +247,27 @@ def test_campaign_a_broken_job_file_ends_at_zero(fleet):
     assert "expected Zone=" in shell(f"{up} MaxNodeHour=1", 2)
     assert "has changed" in shell(f"echo >>job.toml; {up}", 2)
     assert "removed" in shell(down)
+
+
+def test_campaign_a_fleet_stops_renting_nodes_that_its_job_refuses(fleet):
+    shell("elastic init")
+    newer = "import os, torch\ntorch.__version__ += os.environ.get('NEWER', '')\n"
+    Path("train.py").write_text(newer + Path("train.py").read_text())
+    flags = "--job train.py --include text.txt --training.steps 1000000 --nodes 1:2"
+    up, down = init(fleet, flags, nodes=None)
+    shell(up)
+    fleet.scale()
+    fleet.variables = {"NEWER": ".post1"}
+    fleet.until(lambda: fleet.emails)
+    [email] = fleet.emails
+    assert "rents no more nodes" in email and "package versions" in email
+    fleet.await_training(1)
+    assert (fleet.size(), len(fleet.gone), fleet.state()["ended"]) == (1, 4, None)
+    [machine] = fleet.machines.values()
+    assert machine.log().count("refused: the canary step") == 4
+    status = shell("elastic status --checkpoint-folder \"s3://my-bucket/Bob's run\"", 4)
+    assert re.search("nodes are being refused: i-.*package versions", status)
+    shell(down)
 
 
 def test_campaign_a_launch_keeps_its_parameters_and_replaces_only_older_nodes(fleet):
